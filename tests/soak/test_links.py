@@ -61,7 +61,7 @@ def crash(site):
 
 
 def suffer(destination, wire, sites, what):
-    """Cuts the wire and kills each site while queue b fills. Checks it, and prints the duplicates."""
+    """Cuts the wire and kills each site while queue b fills. Checks it, and returns the number of duplicates."""
     chance = random.Random(SEED)
     faults = [wire.cut] * 4 + [lambda site=site: crash(site) for site in sites]
     chance.shuffle(faults)
@@ -72,6 +72,25 @@ def suffer(destination, wire, sites, what):
     until(lambda: bodies.extend(destination.bodies("b")) or len(set(bodies)) == COUNT, 180)
     assert first_copies(bodies) == numbers(0, COUNT), SEED
     print(f"\n{what}: {COUNT} messages, {len(faults)} faults, {len(bodies) - COUNT} duplicates")
+    return len(bodies) - COUNT
+
+
+@pytest.mark.parametrize("link", ["push", "pull", "federation"])
+def test_two_menzils_have_no_duplicates(node, menzil, link):
+    there = Site(node(), "there")
+    source, destination = (menzil, there) if link == "push" else (there, menzil)
+    source.declare("a", {"x-queue-type": "quorum"})
+    destination.declare("b", exchange="amq.topic", key="a")
+    with contextlib.closing(Wire(there)) as wire:
+        keys = {"rate_limit": 4000, "reconnect_delay": 1}
+        if link == "federation":
+            menzil.federate("topic", "exchanges", up={"uri": wire.uri, **keys})
+            until(lambda: there.bound_keys("amq.topic") == ["a"])
+        else:
+            keys["dest_uri" if link == "push" else "src_uri"] = wire.uri
+            menzil.shovel(src_queue="a", dest_queue="b", **keys)
+        source.publish("a", numbers(0, COUNT), "amq.topic" if link == "federation" else "")
+        assert suffer(destination, wire, [menzil, there] * 3, f"{link} between two Menzils") == 0
 
 
 @pytest.mark.parametrize("protocol", ["amqp091", "amqp10"])
@@ -92,9 +111,13 @@ def test_our_shovel_under_faults(menzil, rabbit, protocol, pushes):
 def test_rabbitmqs_shovel(menzil, rabbit, pushes):
     source, destination = (rabbit, menzil) if pushes else (menzil, rabbit)
     source.declare("a")
-    source.publish("a", numbers(0, 5000))
-    rabbit.shovel(src_queue="a", dest_queue="b", **{"dest_uri" if pushes else "src_uri": menzil.uri})
-    assert destination.bodies("b", 5000) == numbers(0, 5000)
+    destination.declare("b")
+    source.publish("a", numbers(0, COUNT))
+    with contextlib.closing(Wire(menzil)) as wire:
+        # It has no rate limit, but a small prefetch count slows it.
+        rabbit.shovel(src_queue="a", dest_queue="b", src_prefetch_count=5, reconnect_delay=1,
+                      **{"dest_uri" if pushes else "src_uri": wire.uri})
+        suffer(destination, wire, [menzil, rabbit], f"RabbitMQ's shovel {'to' if pushes else 'from'} Menzil")
 
 
 @pytest.mark.parametrize("is_downstream", [True, False])

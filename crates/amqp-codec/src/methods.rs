@@ -128,6 +128,8 @@ pub enum Method<'a> {
     ConfirmSelect(ConfirmSelect),
     /// `confirm.select-ok`
     ConfirmSelectOk(ConfirmSelectOk),
+    /// `confirm.identify`
+    ConfirmIdentify(ConfirmIdentify<'a>),
     /// `tx.select`
     TxSelect(TxSelect),
     /// `tx.select-ok`
@@ -207,6 +209,7 @@ impl<'a> Method<'a> {
             (60, 120) => Self::BasicNack(BasicNack::read(&mut reader)?),
             (85, 10) => Self::ConfirmSelect(ConfirmSelect::read(&mut reader)?),
             (85, 11) => Self::ConfirmSelectOk(ConfirmSelectOk {}),
+            (85, 200) => Self::ConfirmIdentify(ConfirmIdentify::read(&mut reader)?),
             (90, 10) => Self::TxSelect(TxSelect {}),
             (90, 11) => Self::TxSelectOk(TxSelectOk {}),
             (90, 20) => Self::TxCommit(TxCommit {}),
@@ -281,6 +284,7 @@ impl<'a> Method<'a> {
             Self::BasicNack(_) => BasicNack::ID,
             Self::ConfirmSelect(_) => ConfirmSelect::ID,
             Self::ConfirmSelectOk(_) => ConfirmSelectOk::ID,
+            Self::ConfirmIdentify(_) => ConfirmIdentify::ID,
             Self::TxSelect(_) => TxSelect::ID,
             Self::TxSelectOk(_) => TxSelectOk::ID,
             Self::TxCommit(_) => TxCommit::ID,
@@ -353,6 +357,7 @@ impl<'a> Method<'a> {
             Self::BasicNack(method) => method.write(out),
             Self::ConfirmSelect(method) => method.write(out),
             Self::ConfirmSelectOk(method) => method.write(out),
+            Self::ConfirmIdentify(method) => method.write(out),
             Self::TxSelect(method) => method.write(out),
             Self::TxSelectOk(method) => method.write(out),
             Self::TxCommit(method) => method.write(out),
@@ -364,7 +369,7 @@ impl<'a> Method<'a> {
 }
 
 /// What is known of each method, by class and number.
-pub const METHODS: [Description; 66] = [
+pub const METHODS: [Description; 67] = [
     Description { id: ConnectionStart::ID, name: "connection.start", sender: Sender::Server, synchronous: true, content: false },
     Description { id: ConnectionStartOk::ID, name: "connection.start-ok", sender: Sender::Client, synchronous: false, content: false },
     Description { id: ConnectionSecure::ID, name: "connection.secure", sender: Sender::Server, synchronous: true, content: false },
@@ -425,6 +430,7 @@ pub const METHODS: [Description; 66] = [
     Description { id: BasicNack::ID, name: "basic.nack", sender: Sender::Both, synchronous: false, content: false },
     Description { id: ConfirmSelect::ID, name: "confirm.select", sender: Sender::Client, synchronous: true, content: false },
     Description { id: ConfirmSelectOk::ID, name: "confirm.select-ok", sender: Sender::Server, synchronous: false, content: false },
+    Description { id: ConfirmIdentify::ID, name: "confirm.identify", sender: Sender::Client, synchronous: false, content: false },
     Description { id: TxSelect::ID, name: "tx.select", sender: Sender::Client, synchronous: true, content: false },
     Description { id: TxSelectOk::ID, name: "tx.select-ok", sender: Sender::Server, synchronous: false, content: false },
     Description { id: TxCommit::ID, name: "tx.commit", sender: Sender::Client, synchronous: true, content: false },
@@ -2115,6 +2121,37 @@ impl ConfirmSelectOk {
     /// Appends class, method and fields.
     pub fn write(&self, out: &mut Vec<u8>) {
         Self::ID.write(out);
+    }
+}
+
+/// `confirm.identify`
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConfirmIdentify<'a> {
+    /// `link`
+    pub link: u64,
+    /// `prefetch-count`
+    pub prefetch_count: u16,
+    /// `ids`
+    pub ids: &'a [u8],
+}
+
+impl<'a> ConfirmIdentify<'a> {
+    /// Class and method number.
+    pub const ID: MethodId = MethodId { class: 85, method: 200 };
+
+    fn read(reader: &mut Reader<'a>) -> Result<Self, MethodError> {
+        let link = reader.u64()?;
+        let prefetch_count = reader.u16()?;
+        let ids = reader.long_string()?;
+        Ok(Self { link, prefetch_count, ids })
+    }
+
+    /// Appends class, method and fields.
+    pub fn write(&self, out: &mut Vec<u8>) {
+        Self::ID.write(out);
+        out.put_u64(self.link);
+        out.put_u16(self.prefetch_count);
+        out.put_long_string(self.ids);
     }
 }
 

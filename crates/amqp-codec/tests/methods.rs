@@ -19,7 +19,7 @@ fn the_source_is_what_the_generator_makes_of_the_table() {
 
 #[test]
 fn the_table_has_every_method_once() {
-    assert_eq!(METHODS.len(), 66);
+    assert_eq!(METHODS.len(), 67);
     for known in &METHODS {
         let same = METHODS.iter().filter(|other| other.id == known.id);
         assert_eq!(same.count(), 1, "{}", known.name);

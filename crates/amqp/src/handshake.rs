@@ -177,7 +177,7 @@ pub(crate) fn open_refused(error: OpenError, vhost: &Name, user: &Name) -> Viola
 }
 
 /// Exactly what this broker has.
-const CAPABILITIES: [&str; 9] = [
+const CAPABILITIES: [&str; 10] = [
     "publisher_confirms",
     "exchange_exchange_bindings",
     "basic.nack",
@@ -187,6 +187,7 @@ const CAPABILITIES: [&str; 9] = [
     "authentication_failure_close",
     "per_consumer_qos",
     "direct_reply_to",
+    menzil_core::forwarding::CAPABILITY,
 ];
 
 #[cfg(test)]

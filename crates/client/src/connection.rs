@@ -36,8 +36,8 @@ pub(crate) struct Connection {
     content: Option<Content>,
     /// The broker's reason, while it blocks publishers.
     pub(crate) blocked: Option<String>,
-    /// The server property `cluster_name`.
-    pub(crate) cluster_name: Option<Vec<u8>>,
+    /// An encoded table.
+    pub(crate) server_properties: Vec<u8>,
     /// A larger message is an error.
     pub(crate) body_bytes_max: usize,
 }

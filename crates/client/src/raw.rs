@@ -4,6 +4,7 @@
 use bytes::{Bytes, BytesMut};
 use menzil_amqp_codec::methods::BasicPublish;
 pub use menzil_amqp_codec::methods::{self, Method};
+use menzil_model::table::{Fields, Value};
 
 use crate::address::Address;
 use crate::connection::{Connection, Incoming, Socket, connect};
@@ -67,7 +68,23 @@ impl Channel {
 
     /// The broker's `cluster_name`.
     pub fn cluster_name(&self) -> Option<&[u8]> {
-        self.connection.cluster_name.as_deref()
+        let Value::LongString(name) = self.server_property(b"cluster_name")? else {
+            return None;
+        };
+        Some(name)
+    }
+
+    /// Whether the broker announces that capability.
+    pub fn has_capability(&self, name: &str) -> bool {
+        let Some(Value::Table(mut all)) = self.server_property(b"capabilities") else {
+            return false;
+        };
+        all.any(|(key, value)| key == name.as_bytes() && matches!(value, Value::Bool(true)))
+    }
+
+    fn server_property(&self, name: &[u8]) -> Option<Value<'_>> {
+        let mut all = Fields::of(&self.connection.server_properties);
+        all.find(|(key, _)| *key == name).map(|(_, value)| value)
     }
 
     /// The broker's reason, while it blocks publishers.

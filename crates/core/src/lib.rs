@@ -26,7 +26,7 @@ pub use api::{
     PublishRef, QueueBind, QueueDeclare, Refusal, Rejection, Reply, Request, Right, Sending,
     Subject, Wanted, Warning, credit_bytes,
 };
-pub use api::{LinkOutput, LinkRequest, QueueInfo, Terminus};
+pub use api::{LinkOutput, LinkRequest, QueueInfo, Terminus, forwarding};
 pub use headers::LastDeath;
 pub use memory::{PAGED, Pager, Scratch};
 pub use menzil_amqp1_codec::plain_body;

@@ -31,6 +31,8 @@ pub(crate) struct Bridge {
     /// The topic of the retained `1` or `0`, and whether the other broker has it too.
     state_topic: Option<(String, bool)>,
     restart_delay: Duration,
+    /// Messages per second, in each direction.
+    rate_limit: Option<u32>,
 }
 
 #[derive(Clone, PartialEq)]
@@ -137,6 +139,7 @@ impl Bridge {
             keeps_retain: flag("bridge-outgoing-retain", true)?,
             state_topic: flag("notifications", true)?.then_some((state_topic, is_shared)),
             restart_delay: Duration::from_secs(restart_seconds.into()),
+            rate_limit: keys.number("rate-limit", 1, u32::MAX)?,
         };
         keys.finish("a bridge")?;
         Ok(bridge)

@@ -8,6 +8,7 @@ mod local;
 use std::sync::Arc;
 use std::time::Duration;
 
+use menzil_core::forwarding::{CAPABILITY, MessageId};
 use menzil_core::{Publish, Request};
 use menzil_model::Name;
 use menzil_node::driver::Node;
@@ -39,6 +40,7 @@ pub(crate) enum Event {
     Delivery {
         tag: u64,
         is_redelivered: bool,
+        id: Option<MessageId>,
         message: Publish,
     },
     Confirm {
@@ -108,6 +110,15 @@ impl End {
             Self::Local(end) => Some(end.cluster_name()),
             Self::Amqp091(end) => end.channel.cluster_name().map(Name::cut),
             Self::Amqp10(_) => None,
+        }
+    }
+
+    /// Whether it sends and accepts message identifiers.
+    pub(crate) fn has_ids(&self) -> bool {
+        match self {
+            Self::Local(_) => true,
+            Self::Amqp091(end) => end.channel.has_capability(CAPABILITY),
+            Self::Amqp10(_) => false,
         }
     }
 

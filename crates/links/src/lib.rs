@@ -17,6 +17,7 @@ mod end;
 mod federation;
 mod headers;
 mod keys;
+mod pace;
 mod plan;
 mod pump;
 mod rewrite;

@@ -7,12 +7,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use menzil_core::forwarding::{self, IDS_MAX, Identify, RESENT};
 use menzil_core::{Consume, Rejection, Request};
-use menzil_model::DeliveryTag;
+use menzil_model::{DeliveryTag, Name, Table, TableBuilder, Value};
 use tokio::time::{Instant, sleep};
 
 use crate::end::{End, Event, Fault};
 use crate::federation::{Bound, binding};
+use crate::pace::Pace;
 use crate::rewrite::Peer;
 use crate::spec::{Count, Queue, Source};
 use crate::status::State;
@@ -29,8 +31,6 @@ const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
 const IDLE_SAMPLE_PERIOD: Duration = Duration::from_secs(10);
 /// Bindings are made again after that period, or after this much for each if that is longer.
 const REPAIR_PAUSE: Duration = Duration::from_millis(10);
-/// A rate limit lets this share of a second's messages go at once.
-const BURST: Duration = Duration::from_millis(50);
 
 pub(crate) enum Ending {
     Stopped,
@@ -52,13 +52,14 @@ pub(crate) struct Pump {
     queue: Queue,
     bound: Option<Bound>,
     is_consuming: bool,
+    /// What the destination knows the link by, if the source gives identifiers.
+    link_id: Option<u64>,
     destination: Destination,
     window: Window,
     backoff: Backoff,
     /// When refused messages are sent again.
     retry_at: Option<Instant>,
-    /// The rate limit has been used up to this time.
-    paced_until: Instant,
+    pace: Pace,
     acked_tag: u64,
     /// Deliveries that the link may still take, if it deletes itself after a count.
     wanted: Option<u64>,
@@ -155,11 +156,12 @@ impl Pump {
             queue,
             bound,
             is_consuming: false,
+            link_id: None,
             destination: Destination::Up(destination),
             window: Window::new(prefetch.into()),
             backoff: Backoff::new(spec.options.reconnect_delay),
             retry_at: None,
-            paced_until: Instant::now(),
+            pace: Pace::new(spec.options.rate_limit),
             acked_tag: 0,
             wanted,
             sample: (Instant::now(), status.forwarded),
@@ -262,6 +264,12 @@ impl Pump {
                 })
                 .await;
         }
+        let mut arguments = consumer.arguments.clone();
+        if self.source.has_ids() {
+            let asked = TableBuilder::new().field(forwarding::ARGUMENT, Value::Bool(true));
+            let all = [arguments.as_bytes(), asked.build().as_bytes()].concat();
+            arguments = Table::new(all.into()).map_err(|_| "the consumer arguments are invalid")?;
+        }
         let consume = Consume {
             queue: self.queue.name.clone(),
             consumer_tag,
@@ -269,8 +277,8 @@ impl Pump {
             no_ack: false,
             exclusive: false,
             nowait,
-            arguments: consumer.arguments.clone(),
-            entropy: 0,
+            arguments,
+            entropy: fastrand::u128(..),
             reply_entropy: 0,
         };
         self.source.send(Request::Consume(consume)).await
@@ -283,13 +291,20 @@ impl Pump {
             Event::Delivery {
                 tag,
                 is_redelivered,
+                id,
                 mut message,
             } => {
+                if let (None, Some(id)) = (self.link_id, id) {
+                    let key = &cx.link.key;
+                    let names = [&key.vhost, &key.name, &key.upstream, &key.remote_name];
+                    self.link_id = Some(forwarding::link_id(id.source, &names.map(Name::as_bytes)));
+                }
+                let id = id.map_or(0, |id| id.number) | if is_redelivered { RESENT } else { 0 };
                 self.wanted = self.wanted.map(|wanted| wanted - 1);
                 self.is_busy = true;
                 message.mandatory = cx.spec.destination.is_mandatory;
                 self.window.push(
-                    tag,
+                    (tag, id),
                     cx.spec.rewrite.apply(message, is_redelivered, &self.peer),
                 );
             }
@@ -312,25 +327,26 @@ impl Pump {
         };
         let room = end.room();
         self.cx.link.status.lock().blocked = room.err().map(str::to_owned);
-        let mut count = match room {
+        let count = match room {
             Ok(0) => return Ok(Some(now + ROOM_POLL)),
-            Ok(room) => room,
+            Ok(room) => room.min(self.pace.batch_max()),
             Err(_) => return Ok(Some(now + DEMAND_POLL)),
         };
-        let rate_limit = self.cx.spec.options.rate_limit;
-        if let Some(rate) = rate_limit {
-            if self.paced_until > now {
-                return Ok(Some(self.paced_until));
-            }
-            let burst = u128::from(rate) * BURST.as_millis() / 1000;
-            count = count.min(usize::try_from(burst).unwrap_or(usize::MAX).max(1));
+        if let Some(at) = self.pace.pause() {
+            return Ok(Some(at));
         }
-        let batch = self.window.take(count);
-        if let Some(rate) = rate_limit {
-            let time = Duration::from_secs(batch.len() as u64) / rate;
-            // A timer that fires late does not lower the rate.
-            self.paced_until = self.paced_until.max(now.checked_sub(BURST).unwrap_or(now)) + time;
+        let link = self.link_id.filter(|_| end.has_ids());
+        let (batch, ids) = self.window.take(link.map_or(count, |_| count.min(IDS_MAX)));
+        if let Some(link) = link {
+            let prefetch = self.cx.spec.options.prefetch;
+            let identify = Identify {
+                link,
+                prefetch,
+                ids,
+            };
+            end.send(Request::Identify(identify)).await?;
         }
+        self.pace.spend(batch.len());
         end.publish(batch).await?;
         // A local destination is always ready, so other tasks need a turn.
         tokio::task::consume_budget().await;

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use menzil_core::Publish;
+use menzil_core::forwarding::RESENT;
 use menzil_model::Properties;
 
 /// The source is not read while the window holds this much.
@@ -41,6 +42,8 @@ pub(crate) enum Refusal {
 
 struct Entry {
     tag: u64,
+    /// Its identifier, if the source gives one, with [`RESENT`] once it may have been sent.
+    id: u64,
     /// `None` once it is done.
     message: Option<Publish>,
     is_returned: bool,
@@ -85,29 +88,33 @@ impl Window {
     }
 
     /// Adds a delivery. One without a message is only acknowledged.
-    pub(crate) fn push(&mut self, tag: u64, message: Option<Publish>) {
+    pub(crate) fn push(&mut self, (tag, id): (u64, u64), message: Option<Publish>) {
         self.bytes += message.as_ref().map_or(0, size);
         self.entries.push_back(Entry {
             tag,
+            id,
             message,
             is_returned: false,
         });
         self.trim();
     }
 
-    /// The next messages to publish, which count as sent.
-    pub(crate) fn take(&mut self, count_max: usize) -> Vec<Publish> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+    /// The next messages to publish, which count as sent, and their identifiers.
+    pub(crate) fn take(&mut self, count_max: usize) -> (Vec<Publish>, Vec<u64>) {
+        let (mut batch, mut ids, mut bytes) = (Vec::new(), Vec::new(), 0);
         while batch.len() < count_max && bytes < BATCH_BYTES_MAX && self.can_send() {
             let position = self.next;
             self.next += 1;
             if let Some(Entry {
                 tag,
+                id,
                 message: Some(message),
                 ..
             }) = self.entry(position)
             {
                 let tag = *tag;
+                ids.push(*id);
+                *id |= RESENT;
                 bytes += size(message);
                 batch.push(message.clone());
                 self.sent_tag = self.sent_tag.max(tag);
@@ -115,7 +122,7 @@ impl Window {
                 self.in_flight += 1;
             }
         }
-        batch
+        (batch, ids)
     }
 
     /// Returns how many messages it completes.
@@ -284,12 +291,16 @@ mod tests {
             let mut random = fastrand::Rng::with_seed(seed);
             let (mut window, mut stored, mut delivered) = (Window::new(8), Vec::new(), 0);
             let (mut sequence, mut answers) = (0, VecDeque::new());
+            let mut sent = std::collections::BTreeSet::new();
             while window.ack_tag(false) < 50 {
                 while delivered < 50 && window.len() < 8 {
                     delivered += 1;
-                    window.push(delivered, Some(message(delivered)));
+                    window.push((delivered, 2 * delivered), Some(message(delivered)));
                 }
-                for publish in window.take(random.usize(..4)) {
+                let (batch, ids) = window.take(random.usize(..4));
+                for (publish, id) in batch.into_iter().zip(ids) {
+                    assert_eq!(publish.body, message(id / 2).body);
+                    assert_eq!(sent.insert(id / 2), id & RESENT == 0, "seed {seed}");
                     sequence += 1;
                     let fate = random.u8(..10);
                     if fate > 1 {
@@ -323,8 +334,8 @@ mod tests {
     #[test]
     fn a_return_that_matches_nothing_stands_for_all_in_flight() {
         let mut window = Window::new(8);
-        (1..=2).for_each(|tag| window.push(tag, Some(message(tag))));
-        assert_eq!(window.take(8).len(), 2);
+        (1..=2).for_each(|tag| window.push((tag, 0), Some(message(tag))));
+        assert_eq!(window.take(8).0.len(), 2);
         window.returned(&message(7));
         assert_eq!(window.confirm(2, true, true), 0);
     }
@@ -332,7 +343,7 @@ mod tests {
     #[test]
     fn confirms_of_what_was_not_sent_complete_nothing() {
         let mut window = Window::new(8);
-        window.push(1, Some(message(1)));
+        window.push((1, 0), Some(message(1)));
         for multiple in [false, true] {
             for sequence in [0, 1, u64::MAX] {
                 assert_eq!(window.confirm(sequence, multiple, true), 0);

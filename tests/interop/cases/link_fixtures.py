@@ -70,15 +70,19 @@ class Site:
         except rawamqp.ChannelClosed:
             return None
 
-    def take(self, queue, count=None):
+    def count(self, queue):
+        """The ready and the unacknowledged messages."""
+        return self.api.get(path("queues", "/", queue))["messages"]
+
+    def take(self, queue, count=None, arguments=None):
         """Removes that many messages once they are there, or all that are there now."""
         if count is None:
             count = self.length(queue)
-        else:
+        elif not arguments:
             until(lambda: (self.length(queue) or 0) >= count)
         with self.open() as conn:
             conn.call(1, "basic.qos", prefetch_count=min(count, 1000) or 1)
-            conn.call(1, "basic.consume", queue=queue)
+            conn.call(1, "basic.consume", queue=queue, arguments=arguments or {})
             taken = []
             for number in range(1, count + 1):
                 taken.append(conn.expect(1, "basic.deliver"))
@@ -122,10 +126,14 @@ class Site:
 
 
 class Wire:
-    """A TCP relay on loopback that can be cut. `garbage` replaces what the server sends."""
+    """A TCP relay on loopback that can be cut. `garbage` replaces what the server sends.
+
+    With `drops`, the "requests" or the "answers" are lost until the next cut.
+    """
 
     def __init__(self, site):
         self.target, self.sockets, self.is_up, self.garbage = (site.server.host, site.server.port), [], True, None
+        self.drops = None
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.uri = f"amqp://guest:guest@127.0.0.1:{self.listener.getsockname()[1]}"
         threading.Thread(target=self._accept, daemon=True).start()
@@ -149,7 +157,8 @@ class Wire:
     def _copy(self, source, sink, is_answer):
         with contextlib.suppress(OSError):
             while data := source.recv(65536):
-                sink.sendall(is_answer and self.garbage or data)
+                if self.drops != ("answers" if is_answer else "requests"):
+                    sink.sendall(is_answer and self.garbage or data)
         with contextlib.suppress(OSError):
             sink.shutdown(socket.SHUT_RDWR)
 
@@ -158,6 +167,7 @@ class Wire:
         while self.sockets:
             with contextlib.suppress(OSError):
                 self.sockets.pop().shutdown(socket.SHUT_RDWR)
+        self.drops = None
 
     def close(self):
         self.cut(stays_down=True)

@@ -7,6 +7,7 @@ from link_fixtures import COPIES, Site, Wire, deliveries_in, numbers, until
 from mqtt_node import node  # noqa: F401
 
 import rawamqp
+from cluster import Cluster
 
 BUFFER = "federation: x -> down"
 
@@ -162,3 +163,30 @@ def test_a_new_cluster_name_deletes_no_message_and_a_new_exchange_is_bound_again
     up.call("exchange.delete", exchange="x")
     up.call("exchange.declare", exchange="x", type="topic", durable=True)
     until(lambda: up.bound_keys("x") == ["a"])
+
+
+def test_in_a_cluster_a_link_follows_the_leader_without_duplicates(up):
+    with Cluster(3) as cluster:
+        cluster.wait_until_replicated()
+        first, follower = cluster.leader(), cluster.followers()[0]
+        Site(follower).declare("q", exchange="amq.topic", key="a")
+        follower.api("PUT", "parameters/federation-upstream/%2F/up", {"value": {"uri": up.uri, "rate-limit": 1000}})
+        follower.api("PUT", "policies/%2F/f", {"pattern": "topic", "definition": {"federation-upstream": "up"}})
+        until(lambda: up.bound_keys("amq.topic") == ["a"])
+        up.publish("a", numbers(0, 3000), "amq.topic")
+        [before] = until(lambda: [one for one in follower.api("GET", "federation-links") if one["forwarded"] > 300])
+        first.kill()
+        leader = cluster.leader()
+        until(lambda: [one["messages"] for one in up.api.get("queues")] == [0])
+        [after] = follower.api("GET", "federation-links")
+        assert after["node"] != before["node"] and Site(leader).bodies("q") == numbers(0, 3000)
+
+
+def test_the_doctor_reports_a_policy_whose_upstream_does_not_exist(up, down):
+    def findings():
+        return [one for one in down.api.get("doctor")["findings"] if one["kind"] == "link_failing"]
+
+    down.api.put("policies/%2F/f", {"pattern": "^x$", "definition": {"federation-upstream": "up"}})
+    assert "does not exist" in str(until(findings))
+    down.define("federation-upstream", "up", uri=up.uri)
+    until(lambda: not findings())

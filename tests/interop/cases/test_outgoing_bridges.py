@@ -1,6 +1,9 @@
 """MQTT bridges from Menzil to a real mosquitto, and to another Menzil."""
 
 import contextlib
+import random
+import signal
+import time
 import types
 
 import neighbours
@@ -8,10 +11,11 @@ import pytest
 from link_fixtures import Wire, first_copies, numbers, until
 from mqtt_node import node  # noqa: F401
 from neighbours import STATE
-from tls_fixtures import complaint, pki  # noqa: F401
+from tls_fixtures import complaint, menzil, pki  # noqa: F401
 
 import broker
 import rawmqtt
+from cluster import Cluster
 
 VERSIONS = ["mqttv31", "mqttv311", "mqttv50"]
 
@@ -27,8 +31,8 @@ def bridge_to(address, topics, version="mqttv311", more=""):
             f'remote_clientid = "edge"\nrestart_timeout = 1\nbridge_protocol_version = "{version}"\n{more}')
 
 
-def status(menzil, **wanted):
-    return until(lambda: (found := menzil.api().get("mqtt/bridges")[0]).items() >= wanted.items() and found)
+def status(edge, **wanted):
+    return until(lambda: (found := edge.api().get("mqtt/bridges")[0]).items() >= wanted.items() and found)
 
 
 @pytest.mark.parametrize("version", VERSIONS)
@@ -58,37 +62,103 @@ def test_a_connection_section_maps_topics(node, hub, tmp_path):
             assert (at_hub.message().topic, at_edge.message().topic) == ("east/sensors/1", "commands/stop")
 
 
+class Hub:
+    """A mosquitto that saves its state after every 100 changes, behind a wire."""
+
+    def __init__(self, folder):
+        self.folder, self.running = folder, contextlib.ExitStack()
+        self.start()
+        self.wire = Wire(types.SimpleNamespace(server=types.SimpleNamespace(host=self.address[0], port=self.address[1])))
+
+    def start(self):
+        self.address, self.process = self.running.enter_context(neighbours.mosquitto(
+            self.folder, neighbours.debian_mosquitto(), "max_queued_messages 0", "persistence true",
+            f"persistence_location {self.folder}/", "autosave_on_changes true", "autosave_interval 100"))
+
+    def restart(self, how):
+        self.process.send_signal(how)
+        self.process.wait(60)
+        self.start()
+        self.wire.target = self.address
+
+    def close(self):
+        self.wire.close()
+        self.running.close()
+
+
 @pytest.mark.parametrize("version", ["mqttv311", "mqttv50"])
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize("is_outgoing", [True, False])
-def test_cuts_and_kills_lose_nothing(node, hub, version, qos, is_outgoing):
-    """QoS 2 also has no duplicates."""
-    count = 1500
-    site = types.SimpleNamespace(server=types.SimpleNamespace(host=hub[0], port=hub[1]))
-    with contextlib.closing(Wire(site)) as wire:
-        edge = node(bridge_to(wire.listener.getsockname(), [f"t both {qos}"], version))
+def test_cuts_and_kills_lose_nothing(node, tmp_path, version, qos, is_outgoing):
+    """QoS 2 also has no duplicates.
+
+    A mosquitto that is killed forgets what it has acknowledged, so as a destination or with QoS 2 it gets SIGTERM.
+    """
+    count, chance = 1500, random.Random(f"{version} {qos} {is_outgoing}")
+    with contextlib.closing(Hub(tmp_path / "hub")) as hub:
+        edge = node(bridge_to(hub.wire.listener.getsockname(), [f"t both {qos}"], version, "rate_limit = 500"))
+
+        def address(is_source):
+            return edge.address() if is_source == is_outgoing else hub.address
+
         status(edge, state="running")
-        source, destination = (edge.address(), hub) if is_outgoing else (hub, edge.address())
-        reader = rawmqtt.Client.connect(*destination, "reader", clean=False)
+        reader = rawmqtt.Client.connect(*address(False), "reader", clean=False)
         reader.subscribe(("t", qos))
         reader.disconnect()
-        wire.cut(stays_down=True)
+        hub.wire.cut(stays_down=True)
         status(edge, state="error")
-        writer = rawmqtt.Client.connect(*source)
+        writer = rawmqtt.Client.connect(*address(True))
         for payload in numbers(0, count):
             writer.publish("t", payload, qos)
+        hub.restart(signal.SIGTERM)
         edge.crash()
-        wire.is_up = True
-        for fault in wire.cut, edge.crash, wire.cut:
-            before = edge.api().get("mqtt/bridges")[0]["forwarded"]
+        status(edge, lag=count if is_outgoing else 0)
+        hub.wire.is_up = True
+        how = signal.SIGTERM if is_outgoing or qos == 2 else signal.SIGKILL
+        for fault in chance.sample([hub.wire.cut, hub.wire.cut, edge.crash, lambda: hub.restart(how)], 4):
+            wanted = status(edge)["forwarded"] + chance.randrange(20, 150)
+            # On a busy machine, all messages may have crossed by now.
             with contextlib.suppress(AssertionError):
-                until(lambda before=before: edge.api().get("mqtt/bridges")[0]["forwarded"] > before, limit=1)
+                until(lambda wanted=wanted: status(edge)["forwarded"] > wanted, limit=5)
             fault()
-        reader, got = rawmqtt.Client.connect(*destination, "reader", clean=False), []
+        status(edge, state="running", lag=0)
+        reader, got = rawmqtt.Client.connect(*address(False), "reader", clean=False), []
         while not got or got[-1] != b"%d" % (count - 1):
             got += reader.payloads(1)
-        print(f"{len(got) - count} duplicates")
+        print(f"{version}, QoS {qos}, {'out' if is_outgoing else 'in'}: {len(got) - count} duplicates")
         assert (got if qos == 2 else first_copies(got)) == numbers(0, count)
+
+
+@pytest.mark.parametrize("is_outgoing", [True, False])
+def test_a_rate_limit_paces_each_direction(node, hub, is_outgoing):
+    edge = node(bridge_to(hub, ["t both 1"], more="rate_limit = 50"))
+    status(edge, state="running")
+    source, destination = (edge.address(), hub) if is_outgoing else (hub, edge.address())
+    with neighbours.watcher(destination, "t") as reader:
+        began, writer = time.monotonic(), rawmqtt.Client.connect(*source)
+        for payload in numbers(0, 60):
+            writer.publish("t", payload, 1)
+        assert reader.payloads(60) == numbers(0, 60)
+        # A slow machine only lowers the rate.
+        assert 50 * (time.monotonic() - began) + 5 >= 60
+
+
+def test_in_a_cluster_a_bridge_follows_the_leader(hub, tmp_path):
+    (tmp_path / "bridge.toml").write_text(bridge_to(hub, ["t out 2"], more="rate_limit = 100"))
+    with Cluster(3, ["--config", str(tmp_path / "bridge.toml")]) as cluster:
+        cluster.wait_until_replicated()
+        first, follower = cluster.leader(), cluster.followers()[0]
+        [before] = until(lambda: [one for one in follower.api("GET", "mqtt/bridges") if one["state"] == "running"])
+        reader = rawmqtt.Client.connect(*hub)
+        reader.subscribe(("t", 2))
+        writer = rawmqtt.Client.connect(*first.address("mqtt"))
+        for payload in numbers(0, 300):
+            writer.publish("t", payload, 2)
+        first.kill()
+        assert reader.payloads(300) == numbers(0, 300)
+        cluster.leader()
+        [after] = until(lambda: follower.api("GET", "mqtt/bridges"))
+        assert after["node"] != before["node"]
 
 
 def test_a_bridge_to_menzil_over_tls_carries_properties_and_can_be_paused(node, pki):
@@ -119,3 +189,4 @@ def test_errors_name_the_fix_and_no_password(node, tmp_path):
     address = "127.0.0.1", broker.free_port()
     assert "mqtt_bridges: entry 1: topic: " in complaint(tmp_path, bridge_to(address, ["a sideways"]))
     assert "entry 1: keep_alive: " in complaint(tmp_path, bridge_to(address, ["#"], more="keep_alive = 5"))
+    assert "keep_alive: " in menzil("server", "--config", tmp_path / "wrong.toml", "--print-config").stderr

@@ -182,21 +182,49 @@ def test_a_rate_limit_paces_and_an_edit_or_a_restart_makes_no_duplicates(here, t
     assert there.bodies("b") == numbers(0, 3000)
 
 
-@pytest.mark.parametrize("protocol", ["amqp091", "amqp10"])
+@pytest.mark.parametrize(("protocol", "kind"), [("amqp091", "classic"), ("amqp091", "stream"), ("amqp10", "classic")])
 @pytest.mark.parametrize("pushes", [True, False])
-def test_cuts_and_kills_lose_nothing_and_keep_the_order(here, there, wire, protocol, pushes):
+def test_cuts_and_kills_lose_nothing_and_keep_the_order(here, there, wire, protocol, kind, pushes):
+    """Over AMQP 0-9-1 they also cause no duplicates."""
     source, destination = (here, there) if pushes else (there, here)
     source.declare("a")
-    destination.declare("b")
+    destination.declare("b", {"x-queue-type": kind})
     source.publish("a", numbers(0, 6000))
     keys = (ends("local", "src", "", "a") | ends(protocol, "dest", wire.uri, "b") if pushes
             else ends(protocol, "src", wire.uri, "a") | ends("local", "dest", "", "b"))
     here.shovel(**keys, rate_limit=3000, reconnect_delay=1)
     for number, fault in enumerate([wire.cut, here.server.crash, there.server.crash, wire.cut], 1):
-        until(lambda number=number: destination.length("b") >= 1000 * number)
+        until(lambda number=number: destination.count("b") >= 1000 * number)
         fault()
-    until(lambda: source.api.get("queues/%2F/a")["messages"] == 0)
-    assert first_copies(destination.bodies("b")) == numbers(0, 6000)
+    until(lambda: source.count("a") == 0)
+    arguments = {"x-stream-offset": "first"} if kind == "stream" else {}
+    bodies = [one.body for one in destination.take("b", destination.count("b"), arguments)]
+    assert (first_copies(bodies) if protocol == "amqp10" else bodies) == numbers(0, 6000)
+
+
+@pytest.mark.parametrize("delivery_mode", [1, 2])
+@pytest.mark.parametrize("pushes", [True, False])
+def test_equal_messages_arrive_once_when_confirms_or_acknowledgements_are_lost(
+        here, there, wire, pushes, delivery_mode):
+    source, destination = (here, there) if pushes else (there, here)
+    here.shovel(src_queue="a", dest_queue="b", **{"dest_uri" if pushes else "src_uri": wire.uri})
+    here.reaches(state="running")
+    wire.drops = "answers" if pushes else "requests"
+    source.publish("a", [b"m"] * 700, delivery_mode=delivery_mode)
+    until(lambda: destination.length("b") == 700)
+    assert source.count("a") == 700
+    wire.cut()
+    source.publish("a", [b"m"] * 100, delivery_mode=delivery_mode)
+    until(lambda: source.count("a") == 0)
+    assert destination.length("b") == 800
+
+
+def test_a_shovel_deletes_itself_after_its_duration(here):
+    here.declare("a")
+    here.publish("a", numbers(0, 3))
+    here.shovel(src_queue="a", dest_queue="b", src_delete_after_duration=2)
+    until(lambda: here.api.get("parameters/shovel") == [])
+    assert (here.bodies("b") if here.length("b") else []) + here.bodies("a") == numbers(0, 3)
 
 
 def test_a_link_that_cannot_connect_says_why_without_its_password(here, there):
@@ -237,6 +265,18 @@ def test_tls_verifies_the_broker(node, here, pki, protocol):
     here.shovel(**ends(protocol, "src", uri, "a"), dest_queue="b")
     assert "cacertfile" in here.failure()
     here.shovel(**ends(protocol, "src", f"{uri}?cacertfile={pki.ca}", "a"), dest_queue="b")
+    assert here.bodies("b", 1) == [b"m"]
+
+
+@pytest.mark.parametrize(("protocol", "login"), [("amqp091", "auth_mechanism=external"), ("amqp10", "sasl=external")])
+def test_a_client_certificate_logs_in(node, here, pki, protocol, login):
+    there = Site(node(**pki.settings, tls_client_ca=pki.ca, tls_login_from="common_name",
+                      amqp_mechanisms="EXTERNAL,PLAIN"))
+    there.declare("a")
+    there.publish("a", [b"m"])
+    files = f"cacertfile={pki.ca}&certfile={pki.guest}.pem&keyfile={pki.guest}.key"
+    uri = f"amqps://localhost:{there.server.place('amqp-tls')[1]}?{files}&{login}"
+    here.shovel(**ends(protocol, "src", uri, "a"), dest_queue="b")
     assert here.bodies("b", 1) == [b"m"]
 
 
@@ -331,4 +371,4 @@ def test_in_a_cluster_a_shovel_runs_once_and_follows_the_leader(there):
         until(lambda: there.api.get("queues/%2F/a")["messages"] == 0)
         [after] = follower.api("GET", "shovels")
         assert after["node"] != before["node"] and there.api.get("queues/%2F/a")["consumers"] == 1
-        assert first_copies(Site(leader).bodies("b")) == numbers(0, 3000)
+        assert Site(leader).bodies("b") == numbers(0, 3000)

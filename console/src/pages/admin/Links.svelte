@@ -201,7 +201,7 @@
       { title: 'Name', as: 'name', sort: 'name', value: (b) => b.name },
       { ...vhostColumn, hidden: false },
       { title: 'Broker', as: 'name', value: (b) => b.uri },
-      ...status.slice(0, 2),
+      ...status,
       { title: '', cell: bridgeButtons },
     ]}
     empty="There are no bridges. They are defined in the settings."

@@ -1,8 +1,10 @@
 //! Links that move no messages.
 
 use menzil_links::{Family, Links, State};
-use menzil_model::text_of;
+use menzil_model::{Value, text_of};
+use menzil_node::catalog::link::{UPSTREAM, UPSTREAM_SET};
 
+use super::Host;
 use super::finding::{Finding, Kind};
 use super::report::{Audience, Report};
 use super::words::quoted;
@@ -42,5 +44,36 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
             Audience::VirtualHost(key.vhost.clone()),
             Finding::new(kind, &name, text, fix),
         );
+    }
+}
+
+/// Policies that name an upstream or a set that does not exist. The keys are the components' names.
+pub(super) fn examine_policies(host: &Host<'_>, report: &mut Report) {
+    let vhost = &host.shard.name;
+    let policies: Vec<_> = host.shard.look(|shard| shard.policies().cloned().collect());
+    let catalog = host.node.catalog.read();
+    for policy in &policies {
+        for component in [UPSTREAM, UPSTREAM_SET] {
+            let Some(Value::LongString(wanted)) = policy.definition.find(component.as_bytes())
+            else {
+                continue;
+            };
+            let key = [vhost.as_bytes(), component.as_bytes(), wanted];
+            if (component, wanted) == (UPSTREAM_SET, b"all")
+                || catalog.parameters.get(key).is_some()
+            {
+                continue;
+            }
+            let (name, wanted) = (text_of(policy.name.as_bytes()), quoted(&text_of(wanted)));
+            let text = format!(
+                "Policy {} names the {component} {wanted}, which does not exist.",
+                quoted(&name)
+            );
+            let fix = format!("Correct the policy, or use `menzil ctl set_parameter {component}`.");
+            report.add(
+                Audience::VirtualHost(vhost.clone()),
+                Finding::new(Kind::LinkFailing, &name, text, fix),
+            );
+        }
     }
 }

@@ -171,7 +171,7 @@ const COUNTERS: &[Family<Totals>] = &[
     ("menzil_delayed_unroutable_total", |all| all.counters.unroutable_delayed,
         "Delayed messages that were unroutable when they became due."),
     ("menzil_messages_deduplicated_total", |all| all.counters.deduplicated,
-        "Messages dropped by a queue as duplicates."),
+        "Messages dropped as duplicates, by a queue or at the end of a link."),
     ("menzil_messages_damaged_total", |all| all.counters.damaged,
         "Messages dropped because their journal record could not be read."),
     ("menzil_mqtt_session_overflows_total", |all| all.counters.session_limit_dropped,

@@ -1,5 +1,6 @@
 //! Methods in the core's words.
 
+use menzil_core::forwarding::Identify;
 use menzil_core::{
     Consume, DIRECT_REPLY_TO, ExchangeBind, ExchangeDeclare, QueueBind, QueueDeclare, Rejection,
     Request,
@@ -133,6 +134,13 @@ pub(super) fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> 
             reply: true,
         },
         Method::ConfirmSelect(m) => Request::ConfirmSelect { nowait: m.nowait },
+        Method::ConfirmIdentify(m) => Request::Identify(Identify {
+            link: m.link,
+            prefetch: m.prefetch_count,
+            ids: (m.ids.as_chunks().0.iter().copied())
+                .map(u64::from_be_bytes)
+                .collect(),
+        }),
         Method::TxSelect(_) => Request::TxSelect,
         Method::TxCommit(_) => Request::TxCommit,
         Method::TxRollback(_) => Request::TxRollback,

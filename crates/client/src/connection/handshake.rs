@@ -2,7 +2,6 @@
 
 use menzil_amqp_codec::frame::{FRAME_BYTES_MIN, HEARTBEAT_FRAME};
 use menzil_amqp_codec::methods::{ConnectionOpen, ConnectionStartOk, ConnectionTuneOk, Method};
-use menzil_model::table::{Fields, Value};
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -32,7 +31,7 @@ impl Connection {
                 channel: 0,
                 content: None,
                 blocked: None,
-                cluster_name: None,
+                server_properties: Vec::new(),
                 body_bytes_max: BODY_BYTES_MAX,
             };
             connection.socket.output.extend(b"AMQP\x00\x00\x09\x01");
@@ -59,12 +58,7 @@ impl Connection {
         let Method::ConnectionStart(start) = Incoming::method(start)? else {
             return Err(Error::protocol("expected connection.start"));
         };
-        let mut server_properties = Fields::of(start.server_properties);
-        if let Some((_, Value::LongString(name))) =
-            server_properties.find(|(key, _)| *key == b"cluster_name")
-        {
-            self.cluster_name = Some(name.to_vec());
-        }
+        self.server_properties = start.server_properties.to_vec();
         let (mechanism, response) = if address.is_external {
             ("EXTERNAL", String::new())
         } else {

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Message, Name, QueueId, Sequence, Table};
 use std::sync::Arc;
 
+use super::forwarding::Identify;
 use super::link::LinkRequest;
 use crate::mqtt::SessionRequest;
 
@@ -177,6 +178,8 @@ pub enum Request {
     TxRollback,
     /// A request of an AMQP 1.0 link.
     Link(LinkRequest),
+    /// `confirm.identify`, which is Menzil's own
+    Identify(Identify),
 }
 
 /// Which method rejects.

@@ -4,6 +4,7 @@
 mod command;
 mod context;
 mod effect;
+pub mod forwarding;
 mod generated_name;
 mod link;
 mod log;

@@ -8,6 +8,7 @@ use menzil_model::{DeliveryTag, Message, Name, QueueId};
 use super::consumer::ConsumerId;
 use super::deliveries::{Deliveries, Delivery};
 use super::get_timeouts::GetTimeouts;
+use super::ids::Announced;
 use crate::api::Request;
 use crate::memory::Place;
 use crate::mqtt::SessionTarget;
@@ -32,6 +33,8 @@ pub(crate) struct Channel {
     pub(crate) mode: Mode,
     /// `Some` if it is an AMQP 1.0 link.
     pub(crate) link: Option<Box<Link>>,
+    /// `Some` once it has sent [`Request::Identify`].
+    pub(crate) announced: Option<Box<Announced>>,
     /// It has had a consumer of a stream.
     pub(crate) reads_streams: bool,
     /// What an empty queue name means.

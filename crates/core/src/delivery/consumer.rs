@@ -3,6 +3,7 @@
 use menzil_model::{DeliveryTag, Name, QueueId, Table};
 
 use super::ack_timeout::AckTimeout;
+use super::ids::IdSource;
 use crate::api::ChannelKey;
 use crate::memory::Place;
 
@@ -39,6 +40,8 @@ pub(crate) struct Consumer {
     pub(crate) last_turn: u64,
     /// Where deliveries may be out for so long only.
     pub(crate) ack_timeout: Option<Box<AckTimeout>>,
+    /// Its deliveries have identifiers.
+    pub(crate) ids: Option<Box<IdSource>>,
     /// Only to be shown.
     pub(crate) arguments: Table,
 }

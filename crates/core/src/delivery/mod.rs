@@ -5,6 +5,7 @@ mod channel;
 mod consumer;
 mod deliveries;
 mod get_timeouts;
+mod ids;
 mod settle_batch;
 
 pub(crate) use ack_timeout::AckTimeout;
@@ -13,4 +14,5 @@ pub(crate) use channel::{
 };
 pub(crate) use consumer::{Consumer, ConsumerId, Taker};
 pub(crate) use deliveries::Delivery;
+pub(crate) use ids::{Announced, IdSource, PublishId};
 pub(crate) use settle_batch::{SettleBatch, add_in_order, ranges_of};

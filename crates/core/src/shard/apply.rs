@@ -90,6 +90,10 @@ impl Shard {
                 self.apply_page(origin.index, queue, entries);
             }
             Fact::Seen { queue, keys } => self.apply_seen(queue, &keys),
+            Fact::Identity(identity) => self.forwarded.set_identity(identity),
+            Fact::Forwarded { link, keep, ids } => {
+                self.forwarded.add(origin.index, link, keep, &ids);
+            }
             Fact::Settled { queue, ranges, why } => self.apply_settled(queue, &ranges, why),
             Fact::Delivering { queue, below } => self.apply_delivering(origin.index, queue, below),
             Fact::Returned { queue, entries } => {

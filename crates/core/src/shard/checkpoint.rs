@@ -11,6 +11,7 @@ use menzil_model::fact::{
 use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Sequence, Set};
 
 use super::Shard;
+use super::forwarded::FrozenForwarded;
 use crate::api::Log;
 use crate::memory::without_paged;
 use crate::mqtt::{FrozenSession, Piece, RetainedTopics, session_bytes};
@@ -30,6 +31,7 @@ pub struct Frozen {
     queues: Vec<Option<FrozenQueue>>,
     bindings: FrozenBindings,
     retained: Vec<Piece>,
+    forwarded: FrozenForwarded,
     page_entries: usize,
 }
 
@@ -69,6 +71,7 @@ impl Frozen {
         if self.users_deleted_through > 0 {
             sink(&super::deleted_users::fact(self.users_deleted_through));
         }
+        self.forwarded.write(sink);
         // Before what they are for, which needs them when it is declared.
         for policy in self.policies {
             sink(&Fact::PolicySet(policy));
@@ -296,6 +299,7 @@ impl Shard {
             queues,
             bindings: self.topology.freeze_bindings(),
             retained: self.share_retained(),
+            forwarded: self.forwarded.freeze(),
             page_entries: self.settings.index_page_entries.max(1),
         }
     }
@@ -360,8 +364,8 @@ impl Shard {
             .all()
             .map(|policy| 320 + policy.pattern.len() + policy.definition.as_bytes().len())
             .sum();
-        let retained = self.retained_bytes_of_checkpoint();
-        4096 + retained + 320 * objects + self.topology.arguments_bytes() + policies as u64
+        let kept = self.retained_bytes_of_checkpoint() + self.forwarded.checkpoint_bytes();
+        4096 + kept + 320 * objects + self.topology.arguments_bytes() + policies as u64
     }
 
     /// Before a clean stop: writes how far deliveries really went, so that after the restart

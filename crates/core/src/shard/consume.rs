@@ -4,7 +4,8 @@ use menzil_model::{Name, QueueId};
 
 use super::Shard;
 use crate::api::{
-    ChannelKey, Consume, Context, DIRECT_REPLY_TO, Object, Output, Refusal, Reply, generated_name,
+    ChannelKey, Consume, Context, DIRECT_REPLY_TO, Object, Output, Refusal, Reply, forwarding,
+    generated_name,
 };
 use crate::arguments::Holder;
 use crate::delivery::{AckTimeout, Consumer, ConsumerId, Taker};
@@ -92,6 +93,9 @@ impl Shard {
             return Ok(());
         };
         self.warn_of_arguments(Holder::Consumer, &arguments, &Object::Queue(name));
+        let has_ids =
+            reading.is_none() && arguments.find(forwarding::ARGUMENT.as_bytes()).is_some();
+        let ids = has_ids.then(|| Box::new(self.id_source(cx, id, consume.entropy)));
         let consumer = Consumer {
             channel: key,
             channel_place,
@@ -105,6 +109,7 @@ impl Shard {
             unsettled: 0,
             last_turn: 0,
             ack_timeout: timeout.map(|timeout| Box::new(AckTimeout::new(timeout))),
+            ids,
             arguments,
         };
         self.note_consumer("consumer.created", &consumer);

@@ -7,6 +7,7 @@ use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 use super::returns::delivered_properties;
 use super::watch::Watch;
 use super::{Connection, Shard};
+use crate::api::forwarding::SYNC_PERIOD;
 use crate::api::{Carried, ChannelKey, Context, Delivering, credit_bytes};
 use crate::delivery::{Channel, Consumer, ConsumerId, Delivery, Taker};
 use crate::memory::{Place, Slots};
@@ -21,14 +22,6 @@ pub(super) struct Takers<'a, 'b> {
 }
 
 impl<'a> Takers<'a, '_> {
-    /// The consumer of the queue whose turn it is, moved to the end of the line.
-    #[inline]
-    pub(super) fn next(&self, queue: &mut Queue) -> Option<(Taker, &'a Consumer)> {
-        let (at, taker, consumer) = self.find(queue)?;
-        queue.line.has_turn(at);
-        Some((taker, consumer))
-    }
-
     /// The first consumer in the queue's line that can take one more, and where it stands.
     #[inline]
     pub(super) fn find(&self, queue: &Queue) -> Option<(usize, Taker, &'a Consumer)> {
@@ -158,7 +151,7 @@ impl<'a> Receiver<'a> {
         (item, content): (Item, Option<Arc<Message>>),
     ) {
         queue.went_out(&item, outcome.counters);
-        let after = queue.delivered(&item);
+        let mut after = queue.delivered(&item);
         let tag = self.channel.next_tag();
         let held = || queue.index.content_out(item.sequence);
         if let Some(message) = content.as_ref().or_else(held) {
@@ -170,10 +163,25 @@ impl<'a> Receiver<'a> {
                     .trace_delivery(to, from, message, item.redelivered);
             }
             let properties = delivered_properties(queue, &item, message);
+            let id;
+            let consumer_tag = match &self.consumer.ids {
+                None => &self.consumer.tag,
+                Some(ids) => {
+                    // A crash must not give its identifier to another message.
+                    if item.is_journaled() {
+                        after = after.max(item.origin.index);
+                    }
+                    if tag.0 % SYNC_PERIOD == 1 {
+                        after = after.max(outcome.settled.settle_batch.written);
+                    }
+                    id = ids.id_of(&item, message).to_tag();
+                    &id
+                }
+            };
             cx.effects.deliver(&Delivering {
                 to: self.consumer.channel,
                 after,
-                consumer_tag: &self.consumer.tag,
+                consumer_tag,
                 delivery_tag: tag,
                 redelivered: item.redelivered,
                 properties: properties.as_deref(),

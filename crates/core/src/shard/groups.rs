@@ -129,7 +129,8 @@ impl Shard {
             connections: &self.connections,
             channels: &self.channels,
         };
-        let (taker, _) = takers.next(queue)?;
+        let (at, taker, _) = takers.find(queue)?;
+        queue.line.has_turn(at);
         Some(taker)
     }
 

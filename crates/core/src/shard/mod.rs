@@ -23,6 +23,7 @@ mod expire;
 mod fairness;
 mod fetch;
 mod follow;
+mod forwarded;
 mod get;
 mod groups;
 mod ingest;
@@ -242,6 +243,7 @@ pub struct Shard {
     ingest: ingest::Ingest,
     streams: Streams,
     links: link::Links,
+    forwarded: forwarded::Forwarded,
     /// See [`Shard::set_replicated`].
     is_replicated: bool,
     /// See [`Shard::users_deleted_through`].
@@ -298,6 +300,7 @@ impl Shard {
             ingest: ingest::Ingest::default(),
             streams: Streams::default(),
             links: link::Links::default(),
+            forwarded: forwarded::Forwarded::default(),
             is_replicated: false,
             users_deleted_through: 0,
         }
@@ -526,6 +529,7 @@ impl Shard {
             Request::TxCommit => self.commit_transaction(cx, key),
             Request::TxRollback => self.roll_back_transaction(cx, key),
             Request::Link(request) => self.link_request(cx, key, request),
+            Request::Identify(identify) => self.identify(key, identify),
         }
     }
 
@@ -766,6 +770,7 @@ fn method_of(request: &Request) -> (u16, u16) {
         Request::Recover { reply: false, .. } => (60, 100),
         Request::Recover { reply: true, .. } => (60, 110),
         Request::ConfirmSelect { .. } => (85, 10),
+        Request::Identify(_) => (85, 200),
         Request::TxSelect => (90, 10),
         Request::TxCommit => (90, 20),
         Request::TxRollback => (90, 30),

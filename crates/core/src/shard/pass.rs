@@ -90,7 +90,7 @@ impl Shard {
             Mode::Confirm { last } => Some(last + 1),
             Mode::Transaction(_) => return false,
         };
-        if open.parked.is_some() {
+        if open.parked.is_some() || open.announced.is_some() {
             return false;
         }
         let Some(last) = &mut open.route else {
@@ -286,9 +286,13 @@ impl Shard {
             connections: &self.connections,
             channels: &self.channels,
         };
-        let Some((taker, consumer)) = takers.next(queue) else {
+        let Some((at, taker, consumer)) = takers.find(queue) else {
             return false;
         };
+        if consumer.ids.is_some() {
+            return false;
+        }
+        queue.line.has_turn(at);
         let to = consumer.channel;
         let Some(channel) = self.channels.at_mut(consumer.channel_place, to) else {
             return false;

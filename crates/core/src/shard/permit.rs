@@ -178,6 +178,7 @@ impl Asker<'_> {
             | Request::Reject { .. }
             | Request::Recover { .. }
             | Request::ConfirmSelect { .. }
+            | Request::Identify(_)
             | Request::TxSelect
             | Request::TxCommit
             | Request::TxRollback => Ok(()),

@@ -12,7 +12,7 @@ use super::deduplicate::{Duplicates, PendingKeys, keys_of};
 use super::policy::DROPPED_AT_ONCE;
 use super::session::with_topic;
 use crate::api::{ChannelKey, Context, Output, PublishRef, Refusal};
-use crate::delivery::{HeldPublish, Mode, Taker, ranges_of};
+use crate::delivery::{Announced, HeldPublish, Mode, PublishId, Taker, ranges_of};
 use crate::headers::notes_of_bcc;
 use crate::memory::Place;
 use crate::queue::Overflow;
@@ -195,7 +195,14 @@ impl Shard {
             Mode::Plain | Mode::Transaction(_) => None,
         };
         let transactional = matches!(channel.mode, Mode::Transaction(_));
-        if !transactional && route.is_usual && self.pass(cx, key, publish, route, confirm) {
+        let id = channel.announced.as_deref_mut().and_then(Announced::next);
+        let may_pass = !transactional && id.is_none();
+        if let Some(after) = id.and_then(|id| self.forwarded.original_of(id)) {
+            self.counters.deduplicated += 1;
+            self.confirm(cx, key, confirm, after, true);
+            return Ok(());
+        }
+        if may_pass && route.is_usual && self.pass(cx, key, publish, route, confirm) {
             return Ok(());
         }
         let changed;
@@ -220,15 +227,23 @@ impl Shard {
             self.counters.unroutable_returned += 1;
             let message = Arc::new(publish.message(self.settings.chunk_bytes));
             cx.send(key, 0, Output::Return { message });
+            // A return does not name its publish, and the link must know which to send again.
+            if id.is_some() {
+                self.confirm(cx, key, confirm, 0, false);
+                return Ok(());
+            }
         }
         let is_held = transactional && (publish.mandatory || !unroutable);
         if route.targets.is_empty() && route.notes.is_empty() && !is_held {
             self.counters.routed += u64::from(is_answered);
+            if let Some(id) = id {
+                self.forwarded.note(id, false, 0);
+            }
             self.confirm(cx, key, confirm, 0, true);
             return Ok(());
         }
         let is_alike = route.is_unlimited && route.stripped.is_none() && route.notes.is_empty();
-        if !transactional && is_alike && self.pass(cx, key, kept, route, confirm) {
+        if may_pass && is_alike && self.pass(cx, key, kept, route, confirm) {
             return Ok(());
         }
         let message = if unroutable && route.targets.is_empty() && !route.retains {
@@ -255,24 +270,43 @@ impl Shard {
         if transactional {
             return self.hold_publish(key, held);
         }
+        self.store(cx, (key, confirm), held, route.atomic, id);
+        Ok(())
+    }
+
+    /// Offers a message to its queues, and confirms it. One with an identifier enters all or none,
+    /// because it is sent again after a refusal.
+    fn store(
+        &mut self,
+        cx: &mut Context<'_>,
+        (key, confirm): (ChannelKey, Option<u64>),
+        held: HeldPublish,
+        is_atomic: bool,
+        id: Option<PublishId>,
+    ) {
         let mut pending = Pending::default();
-        let mut intake = self.intake(cx, &held, route.atomic, &mut pending);
+        let mut intake = self.intake(cx, &held, is_atomic || id.is_some(), &mut pending);
         if confirm.is_some() && intake.is_refused() {
             intake.withdraw_from_backlogs();
         }
         self.counters.routed += u64::from(intake.reaches_a_queue());
         let nothing = (Vec::new(), false);
         if !intake.is_refused() {
+            let is_written = intake.is_written();
+            if let (Some(id), true) = (id, is_written) {
+                intake.companions.push(id.to_fact());
+            }
             let index = self.enter_queues(cx, held.message, intake, &pending, nothing);
-            self.confirm(cx, key, confirm, index, true);
-            return Ok(());
+            if let Some(id) = id {
+                self.forwarded.note(id, is_written, index);
+            }
+            return self.confirm(cx, key, confirm, index, true);
         }
         self.counters.refused += 1;
         self.explain_rejection(cx, key, confirm, &intake);
         let (by, message) = (intake.dead_letters.clone(), Arc::clone(&held.message));
         let index = self.enter_queues(cx, held.message, intake, &pending, nothing);
         self.refuse_publish(cx, (key, confirm), index, (&by, &message));
-        Ok(())
     }
 
     /// The message as queues hold it.

@@ -16,6 +16,7 @@ mod delays;
 mod due;
 mod fairness;
 mod follower;
+mod forwarding;
 mod groups;
 mod hashes;
 mod history;

@@ -86,7 +86,7 @@ impl Verb {
             }
             Self::BridgeStatus => {
                 context.output.banner("Listing MQTT bridges");
-                let columns = "vhost name state uri forwarded rate blocked error";
+                let columns = "vhost name state uri forwarded rate lag blocked error";
                 table(context, columns, items(&client.get(&["mqtt", "bridges"])?))
             }
             Self::PauseBridge { name } => put("Pausing", BRIDGE, &name, "pause"),

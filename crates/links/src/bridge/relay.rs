@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Bridge, Direction};
 use crate::end::Fault;
+use crate::pace::Pace;
 use crate::pump::Ending;
 use crate::status::{Link, State};
 use crate::task::{Backoff, Order, interrupted, until};
@@ -62,9 +63,34 @@ struct Relay<'a> {
     /// Answers to releases that the other broker did not send.
     own_releases: usize,
     is_stopping: bool,
+    pace_out: Pace,
+    pace_in: Pace,
 }
 
 pub(crate) async fn run(
+    link: &Link,
+    bridge: &Bridge,
+    (node, shard): (&Arc<Node>, &Arc<ShardDriver>),
+    order: &watch::Receiver<Order>,
+) {
+    tokio::select! {
+        () = keep_connected(link, bridge, (node, shard), order) => {}
+        () = measure_lag(link, bridge, shard) => {}
+    }
+}
+
+/// Only the outgoing messages can be counted. It never returns.
+async fn measure_lag(link: &Link, bridge: &Bridge, shard: &ShardDriver) {
+    loop {
+        sleep(SAMPLE_PERIOD).await;
+        let session = shard.look(|shard| shard.view_session(bridge.local_client_id.as_bytes()));
+        let mut status = link.status.lock();
+        status.source_length =
+            session.map(|one| one.ready + one.in_flight.saturating_sub(status.pending));
+    }
+}
+
+async fn keep_connected(
     link: &Link,
     bridge: &Bridge,
     (node, shard): (&Arc<Node>, &Arc<ShardDriver>),
@@ -124,6 +150,8 @@ pub(crate) async fn run(
                     incoming: 0,
                     own_releases: 0,
                     is_stopping: false,
+                    pace_out: Pace::new(bridge.rate_limit),
+                    pace_in: Pace::new(bridge.rate_limit),
                 };
                 Box::pin(relay.run(is_resumed, &mut stop)).await
             }
@@ -290,6 +318,7 @@ impl Relay<'_> {
         };
         if relayed.is_ok() {
             self.is_stopping = true;
+            (self.pace_out, self.pace_in) = (Pace::new(None), Pace::new(None));
             let _ = timeout(DRAIN_TIMEOUT, self.disconnect()).await;
         }
         announce(self.bridge, &self.session, b"0");
@@ -369,8 +398,9 @@ impl Relay<'_> {
     async fn relay(&mut self) -> Result<(), Fault> {
         let mut sample = (Instant::now(), self.link.status.lock().forwarded);
         loop {
-            let blocked = self.read()?;
+            let (blocked, reads_at) = self.read()?;
             while !self.transport.is_full()
+                && self.pace_out.pause().is_none()
                 && let Some(output) = self.session.try_next()
             {
                 self.on_output(output)?;
@@ -378,10 +408,13 @@ impl Relay<'_> {
             if self.is_stopping && self.outgoing + self.incoming == 0 {
                 return Ok(());
             }
-            let wake_at = self.report(&mut sample, blocked);
-            let (takes, transport) = (!self.transport.is_full(), &mut self.transport);
+            let takes_at = self.pace_out.pause();
+            let times = [self.report(&mut sample, blocked), reads_at, takes_at];
+            let wake_at = times.into_iter().flatten().min();
+            let takes = !self.transport.is_full() && takes_at.is_none();
+            let transport = &mut self.transport;
             let transfer = async {
-                if blocked.is_some() {
+                if reads_at.is_some() {
                     Err(transport.hold().await)
                 } else {
                     transport.transfer().await
@@ -409,9 +442,7 @@ impl Relay<'_> {
             status.set_rate(before, now - std::mem::replace(since, now));
         }
         let is_busy = status.rate > 0 || status.forwarded > *before;
-        blocked
-            .map(|_| now + BLOCKED_POLL)
-            .or_else(|| is_busy.then(|| *since + SAMPLE_PERIOD))
+        is_busy.then(|| *since + SAMPLE_PERIOD)
     }
 
     async fn disconnect(&mut self) -> Result<(), Fault> {
@@ -428,22 +459,26 @@ impl Relay<'_> {
         }
     }
 
-    /// Handles the input up to a message that this node cannot take now, and returns why it cannot.
-    fn read(&mut self) -> Result<Option<&'static str>, Fault> {
-        let (mut input, mut blocked) = (std::mem::take(self.transport.input()), None);
+    /// Handles the input up to a message that must wait. Returns why this node cannot take it,
+    /// unless the rate limit is the reason, and when to try again.
+    fn read(&mut self) -> Result<(Option<&'static str>, Option<Instant>), Fault> {
+        let (mut input, mut halt) = (std::mem::take(self.transport.input()), (None, None));
         while let Some((packet, bytes)) = decode(&input, self.bridge.version, self.node)? {
-            blocked = self
-                .session
-                .why_blocked()
-                .filter(|_| matches!(packet, Packet::Publish(_)));
-            if blocked.is_some() {
-                break;
+            if let Packet::Publish(_) = packet {
+                halt = match self.session.why_blocked() {
+                    Some(why) => (Some(why), Some(Instant::now() + BLOCKED_POLL)),
+                    None => (None, self.pace_in.pause()),
+                };
+                if halt.1.is_some() {
+                    break;
+                }
+                self.pace_in.spend(1);
             }
             self.on_packet(&packet)?;
             input.advance(bytes);
         }
         *self.transport.input() = input;
-        Ok(blocked)
+        Ok(halt)
     }
 
     fn on_packet(&mut self, packet: &Packet<'_>) -> Result<(), Fault> {
@@ -616,6 +651,7 @@ impl Relay<'_> {
             properties: properties.unwrap_or(Properties::EMPTY),
             payload: &payload,
         }))?;
+        self.pace_out.spend(1);
         if copy.qos == 0 {
             self.link.status.lock().forwarded += 1;
         } else {

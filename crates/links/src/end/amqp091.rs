@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use menzil_client::raw::{self, Channel, Method, Received, methods as m};
+use menzil_core::forwarding::MessageId;
 use menzil_core::{Publish, Request};
 use menzil_model::{Name, Properties};
 
@@ -25,13 +26,27 @@ impl Remote {
         let reply = self.channel.call(&method(request)?).await?;
         Ok(match raw::decode(&reply)? {
             Method::QueueDeclareOk(reply) => reply.message_count,
-
             _ => 0,
         })
     }
 
     pub(super) fn send(&mut self, request: &Request) -> Result<(), Fault> {
-        self.channel.send(&method(request)?);
+        let ids: Vec<u8>;
+        self.channel.send(&match request {
+            Request::Identify(identify) => {
+                ids = identify
+                    .ids
+                    .iter()
+                    .flat_map(|id| id.to_be_bytes())
+                    .collect();
+                Method::ConfirmIdentify(m::ConfirmIdentify {
+                    link: identify.link,
+                    prefetch_count: identify.prefetch,
+                    ids: &ids,
+                })
+            }
+            other => method(other)?,
+        });
         Ok(())
     }
 
@@ -127,6 +142,7 @@ fn message(method: &[u8], properties: Bytes, body: Bytes) -> Result<Event, Fault
         Method::BasicDeliver(one) => Ok(Event::Delivery {
             tag: one.delivery_tag,
             is_redelivered: one.redelivered,
+            id: MessageId::of_tag(one.consumer_tag),
             message: message(one.exchange, one.routing_key),
         }),
         Method::BasicReturn(one) => Ok(Event::Returned(message(one.exchange, one.routing_key))),

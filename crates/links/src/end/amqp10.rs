@@ -311,6 +311,7 @@ impl Remote {
                     events.push(Event::Delivery {
                         tag: self.count,
                         is_redelivered: false,
+                        id: None,
                         message,
                     });
                 }

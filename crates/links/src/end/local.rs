@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use menzil_core::forwarding::MessageId;
 use menzil_core::{Output, Publish, Reply, Request};
 use menzil_model::{Message, Name};
 use menzil_node::access::{self, Ask, Identity};
@@ -105,15 +106,16 @@ impl Local {
         let mut is_cancelled = false;
         let each = |output| match output {
             Output::Deliver {
+                consumer_tag,
                 delivery_tag,
                 redelivered,
                 properties,
                 message,
-                ..
             } => {
                 events.push(Event::Delivery {
                     tag: delivery_tag.0,
                     is_redelivered: redelivered,
+                    id: MessageId::of_tag(consumer_tag.as_bytes()),
                     message: publish_of(&message, properties),
                 });
             }

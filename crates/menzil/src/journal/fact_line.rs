@@ -163,6 +163,10 @@ pub(crate) fn describe(fact: &Fact) -> String {
         Fact::Page { queue, entries } => format!("Page {}", packed(*queue, entries)),
         Fact::Copied { queue, entries } => format!("Copied {}", packed(*queue, entries)),
         Fact::Stream { queue, change } => format!("Stream queue={queue} {}", stream_change(change)),
+        Fact::Identity(identity) => format!("Identity {identity:016x}"),
+        Fact::Forwarded { link, keep, ids } => {
+            format!("Forwarded link={link:016x} keep={keep} ids={}", ids.len())
+        }
         Fact::Seen { queue, keys } => {
             let at = |seen: Option<&SeenKey>| seen.map_or(0, |seen| seen.at);
             let (first, last) = (at(keys.first()), at(keys.last()));

@@ -67,6 +67,8 @@ impl Names {
             | Fact::Session { .. }
             | Fact::Retained { .. }
             | Fact::Stream { .. }
+            | Fact::Identity(_)
+            | Fact::Forwarded { .. }
             | Fact::Seen { .. } => {}
         }
     }
@@ -223,6 +225,8 @@ impl Ids {
             | Fact::Catalogued { .. }
             | Fact::Chunk(_)
             | Fact::Retained { .. }
+            | Fact::Identity(_)
+            | Fact::Forwarded { .. }
             | Fact::Numbering { .. } => {}
         }
     }

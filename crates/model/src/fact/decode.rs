@@ -193,6 +193,14 @@ fn decode_body(mut reader: Reader<'_>, content: Content, depth: u8) -> Result<Fa
             queue: QueueId(reader.varint()?),
             keys: decode_seen(&mut reader)?,
         },
+        tag::IDENTITY => Fact::Identity(reader.u64()?),
+        tag::FORWARDED => Fact::Forwarded {
+            link: reader.u64()?,
+            keep: reader.u32()?,
+            ids: (0..reader.varint()?)
+                .map(|_| reader.u64())
+                .collect::<Result<_, _>>()?,
+        },
         other => return Err(FactError::UnknownTag(other)),
     };
     if reader.is_empty() {

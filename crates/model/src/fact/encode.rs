@@ -160,6 +160,19 @@ impl Fact {
                 out.put_varint(queue.0);
                 encode_seen(keys, out);
             }
+            Self::Identity(identity) => {
+                out.put_u8(tag::IDENTITY);
+                out.put_u64(*identity);
+            }
+            Self::Forwarded { link, keep, ids } => {
+                out.put_u8(tag::FORWARDED);
+                out.put_u64(*link);
+                out.put_u32(*keep);
+                out.put_varint(ids.len() as u64);
+                for id in ids {
+                    out.put_u64(*id);
+                }
+            }
         }
     }
 }

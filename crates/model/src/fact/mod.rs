@@ -481,6 +481,18 @@ pub enum Fact {
         /// What happened.
         change: StreamChange,
     },
+    /// The random number that makes the message identifiers of this virtual host unique. In
+    /// checkpoints too.
+    Identity(u64),
+    /// Messages of a shovel or federation link are stored, in the same record. In checkpoints too.
+    Forwarded {
+        /// The link.
+        link: u64,
+        /// How many of its identifiers are kept.
+        keep: u32,
+        /// The identifiers, the oldest first.
+        ids: SmallVec<[u64; 1]>,
+    },
     /// Facts that hold together or not at all.
     Group(Vec<Self>),
     /// The next ids to give out: in a checkpoint, and before a message names a transient queue.
@@ -548,6 +560,7 @@ impl Fact {
             | Self::PolicySet(_)
             | Self::PolicyCleared { .. }
             | Self::Numbering { .. }
+            | Self::Identity(_)
             | Self::QueueState { .. } => Class::Topology,
             Self::Chunk(_)
             | Self::Published(_)
@@ -559,6 +572,7 @@ impl Fact {
             | Self::Copied { .. }
             | Self::Page { .. }
             | Self::Stream { .. }
+            | Self::Forwarded { .. }
             | Self::Seen { .. } => Class::Message,
             Self::Session { .. } | Self::Retained { .. } => Class::Session,
             Self::Group(facts) => {

@@ -28,11 +28,13 @@ pub(super) const RETURNED_GROUPED: u8 = 26;
 /// As [`RETURNED`], in runs of entries that are alike.
 pub(super) const RETURNED_RUNS: u8 = 27;
 pub(super) const ANNOTATED: u8 = 28;
+pub(super) const FORWARDED: u8 = 29;
 pub(super) const NUMBERING: u8 = 32;
 pub(super) const QUEUE_STATE: u8 = 33;
 // 34 was a message that queues still hold, in format version 1.
 pub(super) const PAGE: u8 = 35;
 pub(super) const SEEN: u8 = 36;
+pub(super) const IDENTITY: u8 = 37;
 pub(super) const SESSION: u8 = 48;
 pub(super) const RETAINED: u8 = 49;
 pub(super) const STREAM: u8 = 50;

@@ -220,6 +220,12 @@ fn samples() -> Vec<Fact> {
             queue: QueueId(9),
             entries: page(),
         },
+        Fact::Identity(u64::MAX - 1),
+        Fact::Forwarded {
+            link: u64::MAX - 2,
+            keep: 8120,
+            ids: [4, u64::MAX - 3].into_iter().collect(),
+        },
         Fact::Seen {
             queue: QueueId(9),
             keys: [(1, 50), (u128::MAX, 40), (2, 60)]

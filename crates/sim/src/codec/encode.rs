@@ -240,8 +240,8 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
         Request::TxSelect => send((90, 10), &|_| {}),
         Request::TxCommit => send((90, 20), &|_| {}),
         Request::TxRollback => send((90, 30), &|_| {}),
-        // Simulated clients speak AMQP 0-9-1, which has no links.
-        Request::Link(_) => {}
+        // Simulated clients speak standard AMQP 0-9-1.
+        Request::Link(_) | Request::Identify(_) => {}
     }
 }
 

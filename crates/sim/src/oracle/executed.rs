@@ -120,6 +120,7 @@ impl Oracle {
             | Request::QueueUnbind(_)
             | Request::Qos { .. }
             | Request::Link(_)
+            | Request::Identify(_)
             | Request::Cancel { .. } => {}
         }
     }

@@ -1,0 +1,79 @@
+//! Message identifiers, by which the destination of a shovel or federation link recognizes a
+//! message that it already has (ADR 0033).
+//!
+//! A consumer with [`ARGUMENT`] gets a [`MessageId`] in place of the consumer tag of each delivery.
+//! The link passes the numbers on in [`Identify`], before it publishes the messages.
+
+use menzil_model::Name;
+use twox_hash::XxHash3_128;
+
+/// The AMQP 0-9-1 capability of a broker that sends and accepts identifiers.
+pub const CAPABILITY: &str = "menzil.message_ids";
+/// The consumer argument that asks for identifiers.
+pub const ARGUMENT: &str = "x-menzil-message-ids";
+/// The most identifiers in one [`Identify`]. They fit into the smallest frame.
+pub const IDS_MAX: usize = 500;
+/// Set in the identifier of a message that may have been sent before.
+pub const RESENT: u64 = 1;
+
+/// One of this many deliveries waits until the earlier acknowledgements are committed.
+pub(crate) const SYNC_PERIOD: u64 = 4096;
+/// No consumer tag starts with it, because it is not valid in UTF-8.
+const MARK: u8 = 0xff;
+
+/// Names a message of a queue, across restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MessageId {
+    /// The queue, among those of all brokers.
+    pub source: u64,
+    /// The message, without the bit [`RESENT`].
+    pub number: u64,
+}
+
+impl MessageId {
+    /// The identifier in the consumer tag of a delivery, if it has one.
+    pub fn of_tag(tag: &[u8]) -> Option<Self> {
+        let (source, number) = tag.strip_prefix(&[MARK])?.split_first_chunk()?;
+        Some(Self {
+            source: u64::from_be_bytes(*source),
+            number: u64::from_be_bytes(number.try_into().ok()?) & !RESENT,
+        })
+    }
+
+    pub(crate) fn to_tag(self) -> Name {
+        let mut tag = [MARK; 17];
+        let [_, rest @ ..] = &mut tag;
+        *rest = (u128::from(self.source) << 64 | u128::from(self.number)).to_be_bytes();
+        Name::cut(&tag)
+    }
+}
+
+/// Gives identifiers to the channel's next publishes.
+#[derive(Clone, Debug)]
+pub struct Identify {
+    /// Identifiers are compared only with those of the same link; see [`link_id`].
+    pub link: u64,
+    /// The link's prefetch count, which determines how many identifiers are kept.
+    pub prefetch: u16,
+    /// One for each publish.
+    pub ids: Vec<u64>,
+}
+
+impl Identify {
+    /// After a crash a source delivers again what was not acknowledged (one prefetch count), and
+    /// the acknowledgements that it had not committed (a second, and one period). The rest is a
+    /// margin for deliveries that change their order.
+    pub(crate) fn keep(&self) -> u32 {
+        3 * u32::from(self.prefetch) + 5120
+    }
+}
+
+/// The identity of a link with that [`MessageId::source`] and these names.
+pub fn link_id(source: u64, names: &[&[u8]]) -> u64 {
+    names.iter().fold(source, |seed, name| hash(seed, name))
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "half of a hash")]
+pub(crate) fn hash(seed: u64, bytes: &[u8]) -> u64 {
+    XxHash3_128::oneshot_with_seed(seed, bytes) as u64
+}

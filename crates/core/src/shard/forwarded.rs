@@ -1,0 +1,223 @@
+//! The identifiers of the messages that each shovel and federation link has stored here, and the
+//! identity that this virtual host has as a source. See [`crate::forwarding`].
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use menzil_model::{Fact, Map, QueueId, Set};
+use smallvec::smallvec;
+
+use super::Shard;
+use crate::api::forwarding::{IDS_MAX, Identify, RESENT, hash};
+use crate::api::{ChannelKey, Context, Refusal};
+use crate::delivery::{Announced, IdSource, PublishId};
+
+/// Beyond either limit, the link that has been idle for longest is forgotten.
+const LINKS_MAX: usize = 8192;
+const TOTAL_IDS_MAX: usize = 8 << 20;
+/// Identifiers in one fact of a checkpoint.
+const IDS_AT_ONCE: usize = 2048;
+/// Set in a stored identifier if the journal does not have its message.
+const TRANSIENT: u64 = RESENT;
+
+#[derive(Debug, Default)]
+pub(super) struct Forwarded {
+    identity: Option<u64>,
+    /// See [`IdSource::epoch`].
+    epoch: Option<u64>,
+    windows: Map<u64, Window>,
+    total: usize,
+    /// Counts the additions.
+    clock: u64,
+}
+
+#[derive(Debug, Default)]
+struct Window {
+    /// The oldest first. A checkpoint shares them.
+    ids: Arc<VecDeque<u64>>,
+    keep: u32,
+    /// Those that were stored by a resend. The first attempt may still arrive, on a connection
+    /// that the link has given up.
+    resent: Set<u64>,
+    /// The last record that stored one of them.
+    index: u64,
+    used_at: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct FrozenForwarded {
+    identity: Option<u64>,
+    /// The time of last use, the link, and the fields of its window.
+    windows: Vec<(u64, u64, u32, Arc<VecDeque<u64>>)>,
+}
+
+impl PublishId {
+    pub(super) fn to_fact(self) -> Fact {
+        Fact::Forwarded {
+            link: self.link,
+            keep: self.keep,
+            ids: smallvec![self.number],
+        }
+    }
+}
+
+impl Forwarded {
+    pub(super) fn set_identity(&mut self, identity: u64) {
+        self.identity = Some(identity);
+    }
+
+    /// If the message is stored already, the index that its confirm waits for. Only a resend
+    /// searches the window, which needs no index for that.
+    pub(super) fn original_of(&self, id: PublishId) -> Option<u64> {
+        let window = self.windows.get(&id.link)?;
+        let mut newest_first = window.ids.iter().rev();
+        let is_known = window.resent.contains(&id.number)
+            || id.is_resent && newest_first.any(|other| other & !TRANSIENT == id.number);
+        is_known.then_some(window.index)
+    }
+
+    /// Call it for each accepted publish, after its fact if it `is_written`. Its confirm waits
+    /// for `index`.
+    pub(super) fn note(&mut self, id: PublishId, is_written: bool, index: u64) {
+        if !is_written {
+            self.add(index, id.link, id.keep, &[id.number | TRANSIENT]);
+        }
+        if id.is_resent
+            && let Some(window) = self.windows.get_mut(&id.link)
+        {
+            window.resent.insert(id.number);
+        }
+    }
+
+    pub(super) fn add(&mut self, index: u64, link: u64, keep: u32, added: &[u64]) {
+        self.clock += 1;
+        let window = self.windows.entry(link).or_default();
+        (window.keep, window.used_at) = (keep, self.clock);
+        window.index = window.index.max(index);
+        let ids = Arc::make_mut(&mut window.ids);
+        self.total -= ids.len();
+        for id in added {
+            while ids.len() >= keep as usize
+                && let Some(oldest) = ids.pop_front()
+            {
+                if !window.resent.is_empty() {
+                    window.resent.remove(&(oldest & !TRANSIENT));
+                }
+            }
+            ids.push_back(*id);
+        }
+        self.total += ids.len();
+        while self.total > TOTAL_IDS_MAX || self.windows.len() > LINKS_MAX {
+            let idlest = self.windows.iter().min_by_key(|(_, window)| window.used_at);
+            let idlest = idlest.map(|(link, _)| *link);
+            let Some(window) = idlest.and_then(|link| self.windows.remove(&link)) else {
+                break;
+            };
+            self.total -= window.ids.len();
+        }
+    }
+
+    pub(super) fn freeze(&self) -> FrozenForwarded {
+        let windows = self.windows.iter();
+        FrozenForwarded {
+            identity: self.identity,
+            windows: windows
+                .map(|(link, one)| (one.used_at, *link, one.keep, Arc::clone(&one.ids)))
+                .collect(),
+        }
+    }
+
+    pub(super) fn checkpoint_bytes(&self) -> u64 {
+        (9 * self.total + 64 * self.windows.len()) as u64
+    }
+}
+
+impl FrozenForwarded {
+    pub(super) fn write(mut self, sink: &mut dyn FnMut(&Fact)) {
+        if let Some(identity) = self.identity {
+            sink(&Fact::Identity(identity));
+        }
+        self.windows.sort_unstable_by_key(|(used_at, ..)| *used_at);
+        for (_, link, keep, ids) in self.windows {
+            let stored = ids.iter().copied().filter(|id| id & TRANSIENT == 0);
+            for ids in stored.collect::<Vec<_>>().chunks(IDS_AT_ONCE) {
+                let ids = ids.into();
+                sink(&Fact::Forwarded { link, keep, ids });
+            }
+        }
+    }
+}
+
+impl Shard {
+    /// For a new consumer of that queue. Its reply must wait for the last topology fact.
+    pub(super) fn id_source(
+        &mut self,
+        cx: &mut Context<'_>,
+        queue: QueueId,
+        entropy: u128,
+    ) -> IdSource {
+        let random = hash(cx.now, &entropy.to_be_bytes());
+        if self.forwarded.identity.is_none() {
+            self.record(cx, Fact::Identity(random), true);
+        }
+        let identity = self.forwarded.identity.unwrap_or(random);
+        IdSource {
+            source: hash(identity, &queue.0.to_be_bytes()),
+            epoch: *self.forwarded.epoch.get_or_insert(random),
+        }
+    }
+
+    pub(super) fn identify(&mut self, key: ChannelKey, identify: Identify) -> Result<(), Refusal> {
+        if identify.ids.len() > IDS_MAX {
+            return Err(Refusal::LimitReached {
+                what: "identifiers in confirm.identify",
+                limit: IDS_MAX as u64,
+            });
+        }
+        if let Some(channel) = self.channel(key) {
+            channel.announced = Some(Box::new(Announced {
+                link: identify.link,
+                keep: identify.keep(),
+                ids: identify.ids.into(),
+            }));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn resent(link: u64, number: u64) -> PublishId {
+        PublishId {
+            link,
+            keep: 3,
+            number,
+            is_resent: true,
+        }
+    }
+
+    #[test]
+    fn a_window_keeps_the_newest_identifiers() {
+        let mut all = Forwarded::default();
+        for number in [2, 4, 6, 8] {
+            all.note(resent(1, number), false, 0);
+        }
+        let known = [2, 4, 6, 8].map(|number| all.original_of(resent(1, number)).is_some());
+        assert_eq!(known, [false, true, true, true]);
+        assert_eq!((all.total, all.windows[&1].resent.len()), (3, 3));
+    }
+
+    #[test]
+    fn the_link_that_was_idle_for_longest_is_forgotten() {
+        let mut all = Forwarded::default();
+        for link in (0..LINKS_MAX as u64).chain([0, u64::MAX]) {
+            all.add(7, link, 3, &[2]);
+        }
+        let known = [0, 1, 2, u64::MAX].map(|link| all.original_of(resent(link, 2)));
+        assert_eq!(known, [Some(7), None, Some(7), Some(7)]);
+        all.add(8, 0, u32::MAX, &vec![4; TOTAL_IDS_MAX - 3]);
+        assert_eq!((all.total, all.windows.len()), (TOTAL_IDS_MAX, 2));
+    }
+}

@@ -1,0 +1,42 @@
+//! The rate limit of a link.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// This share of a second's messages may go at once.
+const BURST: Duration = Duration::from_millis(50);
+
+pub(crate) struct Pace {
+    /// Messages per second.
+    rate: Option<u32>,
+    /// The limit has been used up to this time.
+    used_until: Instant,
+}
+
+impl Pace {
+    pub(crate) fn new(rate: Option<u32>) -> Self {
+        let used_until = Instant::now();
+        Self { rate, used_until }
+    }
+
+    /// When the next message may go, if that is not now.
+    pub(crate) fn pause(&self) -> Option<Instant> {
+        let at = self.rate.map(|_| self.used_until);
+        at.filter(|at| *at > Instant::now())
+    }
+
+    pub(crate) fn batch_max(&self) -> usize {
+        let burst = (self.rate).map(|rate| u128::from(rate) * BURST.as_millis() / 1000);
+        let burst = burst.and_then(|burst| usize::try_from(burst).ok());
+        burst.unwrap_or(usize::MAX).max(1)
+    }
+
+    pub(crate) fn spend(&mut self, messages: usize) {
+        let Some(rate) = self.rate else { return };
+        let now = Instant::now();
+        // A timer that fires late does not lower the rate.
+        let from = self.used_until.max(now.checked_sub(BURST).unwrap_or(now));
+        self.used_until = from + Duration::from_secs(messages as u64) / rate;
+    }
+}
