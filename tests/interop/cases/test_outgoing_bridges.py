@@ -68,7 +68,8 @@ class Hub:
     def __init__(self, folder):
         self.folder, self.running = folder, contextlib.ExitStack()
         self.start()
-        self.wire = Wire(types.SimpleNamespace(server=types.SimpleNamespace(host=self.address[0], port=self.address[1])))
+        host, port = self.address
+        self.wire = Wire(types.SimpleNamespace(server=types.SimpleNamespace(host=host, port=port)))
 
     def start(self):
         self.address, self.process = self.running.enter_context(neighbours.mosquitto(
@@ -145,7 +146,11 @@ def test_a_rate_limit_paces_each_direction(node, hub, is_outgoing):
 
 def test_in_a_cluster_a_bridge_follows_the_leader(hub, tmp_path):
     (tmp_path / "bridge.toml").write_text(bridge_to(hub, ["t out 2"], more="rate_limit = 100"))
-    with Cluster(3, ["--config", str(tmp_path / "bridge.toml")]) as cluster:
+    with Cluster(3) as cluster:
+        for one in cluster:
+            one.stop()
+        for one in cluster:
+            one.start("--config", str(tmp_path / "bridge.toml"))
         cluster.wait_until_replicated()
         first, follower = cluster.leader(), cluster.followers()[0]
         [before] = until(lambda: [one for one in follower.api("GET", "mqtt/bridges") if one["state"] == "running"])
