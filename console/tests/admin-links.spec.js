@@ -50,3 +50,15 @@ test('links: a finding leads to the failed link, and no page shows its password'
   await expect(table(page, 'virtual host parameters')).toContainText('amqp://nobody:***@127.0.0.1');
   expect(await page.content()).not.toContain('hush');
 });
+
+test('links: a bridge shows why it fails and its lag, and can be paused', async ({ page, broker, open }) => {
+  await broker.stop();
+  // Its own MQTT listener refuses the login.
+  const login = 'remote_username = "nobody"\nremote_password = "hush"';
+  await broker.start(`[[mqtt_bridges]]\nname = "up"\naddress = "127.0.0.1:${broker.ports.mqtt}"\ntopic = "t"\n${login}`);
+  await open('#/links');
+  await expect(table(page, 'bridges')).toContainText(/Lag.*up.*failed.*check remote_username/s);
+  expect(await page.content()).not.toContain('hush');
+  await button(page, 'Pause up').click();
+  await expect(table(page, 'bridges')).toContainText('paused');
+});
