@@ -147,7 +147,7 @@ impl Examination<'_> {
             own.unroutable.examine(&host, &mut report);
             own.churn.examine(&host, &mut report);
             collections::examine(&host, ingest, &mut report);
-            links::examine_policies(&host, &mut report);
+            links::examine_names(&host, &mut report);
             consumers.insert(shard.id, tracks);
             hosts.insert(shard.id, own);
         }

@@ -1,6 +1,8 @@
 //! The definition of an MQTT bridge, with mosquitto's keys and topic mapping.
 
+mod connect;
 mod relay;
+mod waiting;
 
 use std::time::Duration;
 

@@ -393,7 +393,9 @@ impl Pump {
                 link.fail(&self.cx.describe(Side::Destination, &fault.into()));
                 None
             }
-            Refusal::Rejected => Some("it refuses messages, for example because a queue is full"),
+            Refusal::Rejected => {
+                Some("the destination refuses messages, for example because a queue is full")
+            }
         };
         if let Some(why) = fault {
             link.status.lock().blocked = Some(why.to_owned());

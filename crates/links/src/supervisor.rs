@@ -115,6 +115,12 @@ impl Links {
         })
     }
 
+    /// The virtual hosts and names of the links of the settings whose virtual host does not exist.
+    pub fn without_vhost(&self) -> impl Iterator<Item = (&Name, &Name)> {
+        let all = self.configured.iter().map(|one| (&one.vhost, &one.name));
+        all.filter(|(vhost, _)| !self.node.has_vhost(vhost.as_bytes()))
+    }
+
     /// Returns once the links reflect all earlier changes.
     pub async fn refresh(self: &Arc<Self>) {
         let links = Arc::clone(self);

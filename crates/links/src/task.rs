@@ -152,16 +152,16 @@ pub(crate) async fn run(
 ) {
     let spec = match &plan.work {
         Ok(Work::Pump(spec)) => spec,
-        Ok(Work::Bridge(bridge)) if !plan.is_paused => {
+        Ok(Work::Bridge(bridge)) => {
             return Box::pin(bridge::run(
                 &link,
-                bridge,
+                (bridge, plan.is_paused),
                 (&opener.node, &plan.shard.0),
                 &order,
             ))
             .await;
         }
-        Ok(Work::Bridge(_)) | Err(_) => return,
+        Err(_) => return,
     };
     let cx = Arc::new(Context {
         link,

@@ -188,5 +188,7 @@ def test_the_doctor_reports_a_policy_whose_upstream_does_not_exist(up, down):
 
     down.api.put("policies/%2F/f", {"pattern": "^x$", "definition": {"federation-upstream": "up"}})
     assert "does not exist" in str(until(findings))
+    down.api.put("parameters/federation-upstream-set/%2F/set", {"value": [{"upstream": "up"}]})
+    until(lambda: len(findings()) == 2)
     down.define("federation-upstream", "up", uri=up.uri)
     until(lambda: not findings())

@@ -144,6 +144,23 @@ def test_a_rate_limit_paces_each_direction(node, hub, is_outgoing):
         assert 50 * (time.monotonic() - began) + 5 >= 60
 
 
+@pytest.mark.parametrize("qos", [0, 1])
+@pytest.mark.parametrize("is_outgoing", [True, False])
+def test_a_backlog_does_not_hold_back_the_other_direction(node, qos, is_outgoing):
+    hub = node()
+    edge = node(bridge_to(hub.address(), ["t both 1", "back both 1"], more="rate_limit = 200"))
+    status(edge, state="running")
+    source, destination = (edge, hub) if is_outgoing else (hub, edge)
+    with neighbours.watcher(source.address(), "back") as reader:
+        writer, other = source.mqtt(), destination.mqtt()
+        for payload in numbers(0, 4000):
+            writer.publish("t", payload, qos)
+        for payload in numbers(0, 250):
+            other.publish("back", payload, 1)
+        assert reader.payloads(250) == numbers(0, 250)
+        assert status(edge)["forwarded"] < 4000 and status(edge)["pending"] > 0
+
+
 def test_in_a_cluster_a_bridge_follows_the_leader(hub, tmp_path):
     (tmp_path / "bridge.toml").write_text(bridge_to(hub, ["t out 2"], more="rate_limit = 100"))
     with Cluster(3) as cluster:
@@ -179,6 +196,7 @@ def test_a_bridge_to_menzil_over_tls_carries_properties_and_can_be_paused(node, 
     content_type = b"\x03" + rawmqtt.text("text/plain")
     edge.mqtt(level=5).publish("t", large, 1, properties=content_type)
     reader.silence()
+    status(edge, lag=1)
     edge.api().put("parameters/mqtt-bridge/%2F/up/resume")
     got = reader.message()
     assert (got.payload, got.properties) == (large, content_type)

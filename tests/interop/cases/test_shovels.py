@@ -219,6 +219,26 @@ def test_equal_messages_arrive_once_when_confirms_or_acknowledgements_are_lost(
     assert destination.length("b") == 800
 
 
+def test_the_doctor_sees_no_loss_and_no_copies_in_what_a_shovel_retries(here):
+    def kinds():
+        return {one["kind"] for one in here.api.get("doctor")["findings"]}
+
+    here.declare("full", {"x-max-length": 1, "x-overflow": "reject-publish"}, "amq.direct", "k")
+    here.declare("b", exchange="amq.direct", key="k")
+    for key in "k", "unbound":
+        here.declare(key)
+        here.publish(key, numbers(0, 5))
+        here.shovel(key, src_queue=key, dest_exchange="amq.direct")
+    until(lambda: [one["kind"] for one in here.api.get("doctor")["findings"]].count("link_failing") == 2)
+    assert not kinds() & {"silent_loss", "partial_routing"} and here.length("b") == 1
+
+
+def test_the_doctor_reports_a_link_of_the_settings_without_its_virtual_host(node):
+    keys = "".join(f'{key} = "{value}"\n' for key, value in PLAIN.items())
+    api = node(f'[[shovels]]\nname = "s"\nvhost = "missing"\n{keys}').api()
+    until(lambda: "there is no virtual host" in str(api.get("doctor")["findings"]))
+
+
 def test_a_shovel_deletes_itself_after_its_duration(here):
     here.declare("a")
     here.publish("a", numbers(0, 3))

@@ -1,7 +1,7 @@
 //! Links that move no messages.
 
 use menzil_links::{Family, Links, State};
-use menzil_model::{Value, text_of};
+use menzil_model::{Name, Value, text_of};
 use menzil_node::catalog::link::{UPSTREAM, UPSTREAM_SET};
 
 use super::Host;
@@ -10,6 +10,21 @@ use super::report::{Audience, Report};
 use super::words::quoted;
 
 pub(super) fn examine(links: &Links, report: &mut Report) {
+    for (vhost, name) in links.without_vhost() {
+        let text = format!(
+            "Link {} of the settings does not run, because there is no virtual host {}.",
+            quoted(name),
+            quoted(vhost)
+        );
+        let fix = "Correct its `vhost`, or create the virtual host with `menzil ctl add_vhost`.";
+        let finding = Finding::new(
+            Kind::LinkFailing,
+            &text_of(name.as_bytes()),
+            text,
+            fix.to_owned(),
+        );
+        report.add(Audience::Monitors, finding);
+    }
     for link in links.list() {
         let (key, status) = (&link.key, link.status());
         let (name, upstream) = (
@@ -47,33 +62,46 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
     }
 }
 
-/// Policies that name an upstream or a set that does not exist. The keys are the components' names.
-pub(super) fn examine_policies(host: &Host<'_>, report: &mut Report) {
+/// Policies and sets that name an upstream or a set that does not exist.
+pub(super) fn examine_names(host: &Host<'_>, report: &mut Report) {
     let vhost = &host.shard.name;
     let policies: Vec<_> = host.shard.look(|shard| shard.policies().cloned().collect());
     let catalog = host.node.catalog.read();
+    let mut check = |(kind, name): (&str, &Name), component: &str, wanted: &[u8]| {
+        let key = [vhost.as_bytes(), component.as_bytes(), wanted];
+        if (component, wanted) == (UPSTREAM_SET, b"all") || catalog.parameters.get(key).is_some() {
+            return;
+        }
+        let (name, wanted) = (text_of(name.as_bytes()), quoted(text_of(wanted)));
+        let text = format!(
+            "{kind} {} names the {component} {wanted}, which does not exist.",
+            quoted(&name)
+        );
+        let fix =
+            format!("Correct the name, or define it with `menzil ctl set_parameter {component}`.");
+        report.add(
+            Audience::VirtualHost(vhost.clone()),
+            Finding::new(Kind::LinkFailing, &name, text, fix),
+        );
+    };
     for policy in &policies {
+        // A policy's keys are the names of the components.
         for component in [UPSTREAM, UPSTREAM_SET] {
-            let Some(Value::LongString(wanted)) = policy.definition.find(component.as_bytes())
-            else {
-                continue;
-            };
-            let key = [vhost.as_bytes(), component.as_bytes(), wanted];
-            if (component, wanted) == (UPSTREAM_SET, b"all")
-                || catalog.parameters.get(key).is_some()
-            {
-                continue;
+            if let Some(Value::LongString(wanted)) = policy.definition.find(component.as_bytes()) {
+                check(("Policy", &policy.name), component, wanted);
             }
-            let (name, wanted) = (text_of(policy.name.as_bytes()), quoted(&text_of(wanted)));
-            let text = format!(
-                "Policy {} names the {component} {wanted}, which does not exist.",
-                quoted(&name)
-            );
-            let fix = format!("Correct the policy, or use `menzil ctl set_parameter {component}`.");
-            report.add(
-                Audience::VirtualHost(vhost.clone()),
-                Finding::new(Kind::LinkFailing, &name, text, fix),
-            );
+        }
+    }
+    for ([_, component, name], value) in catalog.parameters.under(vhost.as_bytes()) {
+        let members = value
+            .as_array()
+            .filter(|_| component.as_bytes() == UPSTREAM_SET.as_bytes());
+        for wanted in members
+            .into_iter()
+            .flatten()
+            .filter_map(|one| one.get("upstream")?.as_str())
+        {
+            check(("Upstream set", name), UPSTREAM, wanted.as_bytes());
         }
     }
 }

@@ -46,6 +46,7 @@ struct Track {
     requeued: u64,
     rejected: u64,
     refused: u64,
+    refused_of_clients: u64,
     overflowed: u64,
     /// `None` for most queues.
     symptoms: Option<Box<Symptoms>>,
@@ -55,6 +56,8 @@ struct Track {
 struct Symptoms {
     trend: Option<Trend>,
     refused: Episode,
+    /// Those of them that other queues may have accepted.
+    refused_of_clients: Episode,
     overflowed: Episode,
     /// These two count only in samples in which most deliveries failed.
     requeued: Episode,
@@ -132,6 +135,11 @@ impl Track {
         symptoms.trend = Trend::after(symptoms.trend, previous, level);
 
         let refused = counters.refused.saturating_sub(counters.refused_for_disk);
+        let of_clients = refused.saturating_sub(counters.refused_of_links);
+        let of_clients = increase(&mut self.refused_of_clients, of_clients);
+        symptoms
+            .refused_of_clients
+            .observe(of_clients, now, FULL_SECONDS);
         let refused = increase(&mut self.refused, refused);
         let overflowed = increase(&mut self.overflowed, counters.overflowed);
         symptoms.refused.observe(refused, now, FULL_SECONDS);

@@ -49,7 +49,7 @@ impl MessageId {
 }
 
 /// Gives identifiers to the channel's next publishes.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Identify {
     /// Identifiers are compared only with those of the same link; see [`link_id`].
     pub link: u64,

@@ -149,6 +149,8 @@ pub struct QueueCounters {
     pub refused: u64,
     /// Of these, those that the disk had no room for.
     pub refused_for_disk: u64,
+    /// Of the others, those with an identifier from a link, which then entered no queue.
+    pub refused_of_links: u64,
     /// Publishes that it did not store because it had the message already.
     pub deduplicated: u64,
 }

@@ -221,7 +221,7 @@ impl Shard {
         let unroutable = route.is_unroutable() && !is_answered;
         if unroutable && !is_kept {
             self.counters.unroutable_dropped += u64::from(!publish.mandatory);
-            self.note_unroutable(cx.now, key.connection, publish);
+            self.note_unroutable(cx.now, key, publish);
         }
         if unroutable && publish.mandatory && !transactional {
             self.counters.unroutable_returned += 1;
@@ -303,6 +303,13 @@ impl Shard {
             return self.confirm(cx, key, confirm, index, true);
         }
         self.counters.refused += 1;
+        if id.is_some() && !intake.is_disk_full {
+            for queue in &intake.refused_by {
+                if let Some(queue) = self.queues.get_mut(queue) {
+                    queue.counters.refused_of_links += 1;
+                }
+            }
+        }
         self.explain_rejection(cx, key, confirm, &intake);
         let (by, message) = (intake.dead_letters.clone(), Arc::clone(&held.message));
         let index = self.enter_queues(cx, held.message, intake, &pending, nothing);

@@ -13,9 +13,8 @@ use menzil_core::{
 };
 use menzil_model::ConnectionId;
 use menzil_mqtt::codec::{
-    self, Ack, Connect, Decoded, Disconnect, Oversize, Packet, PacketId, Peer, Place, Properties,
-    Property, PropertyId, PropertyList, Publish, Qos, ReasonCode, RetainHandling, Rules,
-    Subscription, SubscriptionOptions, TextPolicy, TopicFilter, TopicName, Version, Will,
+    self, Ack, Disconnect, Packet, PacketId, Place, Properties, Property, PropertyId, Publish, Qos,
+    ReasonCode, RetainHandling, Subscription, SubscriptionOptions, TextPolicy, TopicFilter,
 };
 use menzil_node::client::Session;
 use menzil_node::driver::Node;
@@ -23,31 +22,20 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::connect::{connect, decode, shared_state_topic, topic_name};
+use super::waiting::Waiting;
 use super::{Bridge, Direction};
 use crate::end::Fault;
-use crate::pace::Pace;
 use crate::pump::Ending;
 use crate::status::{Link, State};
 use crate::task::{Backoff, Order, interrupted, until};
-use crate::uri::Uri;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const BLOCKED_POLL: Duration = Duration::from_millis(20);
 const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
-/// Messages in flight. mosquitto takes 20 of QoS 2, and cannot say so before MQTT 5.0.
-const IN_FLIGHT_MAX: u16 = 100;
-const IN_FLIGHT_QOS_2_MAX: u16 = 20;
 /// The subscription option that sends retained messages only for a new subscription.
 const RETAINED_IF_NEW: u8 = 0x10;
-const PING: [u8; 2] = [0xC0, 0];
-const UNSUPPORTED_VERSION: u8 = 1;
-
-impl From<Oversize> for Fault {
-    fn from(_: Oversize) -> Self {
-        "a packet is too large for MQTT".into()
-    }
-}
 
 struct Relay<'a> {
     bridge: &'a Bridge,
@@ -55,26 +43,34 @@ struct Relay<'a> {
     node: &'a Node,
     transport: Transport,
     session: Session,
-    /// Outgoing packets that wait for the SUBACK, because they may use its packet identifier.
-    held: Option<Vec<SessionOutput>>,
     /// Messages of QoS 1 and 2 that the other broker, and the local session, have not answered.
     outgoing: u64,
     incoming: u64,
     /// Answers to releases that the other broker did not send.
     own_releases: usize,
     is_stopping: bool,
-    pace_out: Pace,
-    pace_in: Pace,
+    /// Outgoing packets wait for the SUBACK, because they may use its packet identifier.
+    is_subscribed: bool,
+    /// Messages that wait, so that the acknowledgements of the other direction can pass them.
+    waiting_out: Waiting<SessionOutput>,
+    waiting_in: Waiting<Bytes>,
 }
 
 pub(crate) async fn run(
     link: &Link,
-    bridge: &Bridge,
+    (bridge, is_paused): (&Bridge, bool),
     (node, shard): (&Arc<Node>, &Arc<ShardDriver>),
     order: &watch::Receiver<Order>,
 ) {
+    let work = async {
+        if is_paused {
+            let _ = order.clone().wait_for(|order| *order != Order::Run).await;
+        } else {
+            keep_connected(link, bridge, (node, shard), order).await;
+        }
+    };
     tokio::select! {
-        () = keep_connected(link, bridge, (node, shard), order) => {}
+        () = work => {}
         () = measure_lag(link, bridge, shard) => {}
     }
 }
@@ -145,13 +141,13 @@ async fn keep_connected(
                     node,
                     transport,
                     session,
-                    held: None,
                     outgoing: 0,
                     incoming: 0,
                     own_releases: 0,
                     is_stopping: false,
-                    pace_out: Pace::new(bridge.rate_limit),
-                    pace_in: Pace::new(bridge.rate_limit),
+                    is_subscribed: false,
+                    waiting_out: Waiting::new(bridge.rate_limit),
+                    waiting_in: Waiting::new(bridge.rate_limit),
                 };
                 Box::pin(relay.run(is_resumed, &mut stop)).await
             }
@@ -190,119 +186,6 @@ fn announce(bridge: &Bridge, session: &Session, state: &[u8]) {
     }
 }
 
-fn topic_name(topic: &[u8]) -> Result<TopicName<'_>, Fault> {
-    TopicName::parse(topic, TextPolicy::default(), u16::MAX)
-        .map_err(|_| format!("{:?} is not a valid topic", menzil_model::text_of(topic)).into())
-}
-
-fn shared_state_topic(bridge: &Bridge) -> Result<Option<TopicName<'_>>, Fault> {
-    let topic = bridge
-        .state_topic
-        .as_ref()
-        .filter(|(_, is_shared)| *is_shared);
-    topic
-        .map(|(topic, _)| topic_name(topic.as_bytes()))
-        .transpose()
-}
-
-/// The first packet of the input, and its size.
-fn decode<'a>(
-    input: &'a [u8],
-    version: Version,
-    node: &Node,
-) -> Result<Option<(Packet<'a>, usize)>, Fault> {
-    let rules = Rules {
-        peer: Peer::Server,
-        packet_bytes_max: node.settings.mqtt_packet_bytes_max.as_u32(),
-        topic_levels_max: node.settings.mqtt_topic_levels_max,
-        ..Rules::default()
-    };
-    match codec::decode(input, version, &rules) {
-        Ok(Decoded::Packet(packet, bytes)) => Ok(Some((packet, bytes))),
-        Ok(Decoded::Incomplete(_)) => Ok(None),
-        Err(violation) => Err(format!("the broker sent an invalid packet: {violation}").into()),
-    }
-}
-
-/// Returns how many messages may be in flight, and whether the broker had the session.
-async fn connect(
-    bridge: &Bridge,
-    uri: &Uri,
-    node: &Node,
-    is_private: &mut bool,
-) -> Result<(Transport, u16, bool), Fault> {
-    let (mut transport, version) = (Transport::open(&uri.options()?).await?, bridge.version);
-    let mut properties = PropertyList::default();
-    let receive_max = IN_FLIGHT_MAX.min(node.settings.mqtt_receive_max);
-    properties.push(Property::Short(PropertyId::ReceiveMaximum, receive_max));
-    if !bridge.is_clean {
-        properties.push(Property::Long(PropertyId::SessionExpiryInterval, u32::MAX));
-    }
-    let will = |topic| Will {
-        qos: Qos::AtLeastOnce,
-        retain: true,
-        properties: Properties::EMPTY,
-        topic,
-        payload: b"0",
-    };
-    let connect = Connect {
-        version,
-        is_bridge: *is_private && !version.is_5(),
-        clean_start: bridge.is_clean,
-        keep_alive_s: bridge.keepalive_seconds,
-        properties: properties.as_properties(),
-        client_id: bridge.client_id.as_bytes(),
-        will: shared_state_topic(bridge)?.map(will),
-        user_name: bridge.user.as_deref().map(str::as_bytes),
-        password: bridge.password.as_deref().map(str::as_bytes),
-    };
-    connect.encode(transport.output())?;
-    while decode(transport.input(), version, node)?.is_none() {
-        transport.transfer().await?;
-    }
-    let Some((Packet::ConnAck(answer), bytes)) = decode(transport.input(), version, node)? else {
-        return Err("the broker did not answer with CONNACK".into());
-    };
-    if answer.code != 0 {
-        // Only some brokers know bridges. The next attempt is an ordinary client's.
-        *is_private &= answer.code != UNSUPPORTED_VERSION;
-        let why = match answer.code {
-            1 | 0x84 => "check bridge_protocol_version",
-            2 | 0x85 => "check remote_clientid",
-            4 | 5 | 0x86 | 0x87 => "check remote_username and remote_password",
-            _ => "see its log",
-        };
-        return Err(format!(
-            "the broker refused the connection with code {}: {why}",
-            answer.code
-        )
-        .into());
-    }
-    let number = |id| {
-        answer
-            .properties
-            .number(id)
-            .and_then(|number| u16::try_from(number).ok())
-    };
-    let has_qos_2 = bridge
-        .routes(Direction::Out)
-        .any(|(_, qos)| qos == Qos::ExactlyOnce);
-    let usual = if has_qos_2 {
-        IN_FLIGHT_QOS_2_MAX
-    } else {
-        IN_FLIGHT_MAX
-    };
-    let in_flight_max =
-        number(PropertyId::ReceiveMaximum).map_or(usual, |count| count.clamp(1, IN_FLIGHT_MAX));
-    let keepalive = number(PropertyId::ServerKeepAlive)
-        .filter(|seconds| *seconds > 0)
-        .unwrap_or(bridge.keepalive_seconds);
-    let is_resumed = answer.is_session_present || version == Version::V3_1 && !bridge.is_clean;
-    transport.input().advance(bytes);
-    transport.start_heartbeats(keepalive, keepalive, &PING);
-    Ok((transport, in_flight_max, is_resumed))
-}
-
 impl Relay<'_> {
     async fn run(
         mut self,
@@ -318,7 +201,8 @@ impl Relay<'_> {
         };
         if relayed.is_ok() {
             self.is_stopping = true;
-            (self.pace_out, self.pace_in) = (Pace::new(None), Pace::new(None));
+            self.waiting_out.lift_limit();
+            self.waiting_in.lift_limit();
             let _ = timeout(DRAIN_TIMEOUT, self.disconnect()).await;
         }
         announce(self.bridge, &self.session, b"0");
@@ -355,7 +239,6 @@ impl Relay<'_> {
         if subscriptions.is_empty() {
             return self.on_subscribed();
         }
-        self.held = Some(Vec::new());
         codec::subscribe(
             id(1)?,
             &Properties::EMPTY,
@@ -370,7 +253,8 @@ impl Relay<'_> {
         announce(self.bridge, &self.session, b"1");
         self.send_state(b"1")?;
         self.link.enter(State::Running);
-        (self.held.take().into_iter().flatten()).try_for_each(|output| self.on_output(output))
+        self.is_subscribed = true;
+        Ok(())
     }
 
     fn send_state(&mut self, payload: &[u8]) -> Result<(), Fault> {
@@ -398,26 +282,33 @@ impl Relay<'_> {
     async fn relay(&mut self) -> Result<(), Fault> {
         let mut sample = (Instant::now(), self.link.status.lock().forwarded);
         loop {
-            let (blocked, reads_at) = self.read()?;
-            while !self.transport.is_full()
-                && self.pace_out.pause().is_none()
+            self.read()?;
+            while self.waiting_out.has_room()
+                && !self.transport.is_full()
                 && let Some(output) = self.session.try_next()
             {
                 self.on_output(output)?;
             }
-            if self.is_stopping && self.outgoing + self.incoming == 0 {
+            let (blocked, publish_at) = self.publish_waiting()?;
+            let forward_at = self.forward_waiting()?;
+            if self.is_stopping && self.outgoing + self.incoming == 0 && self.waiting_out.len() == 0
+            {
                 return Ok(());
             }
-            let takes_at = self.pace_out.pause();
-            let times = [self.report(&mut sample, blocked), reads_at, takes_at];
+            let reads = self.waiting_in.has_room();
+            // The input may hold packets for which there was no room.
+            if reads && decode(self.transport.input(), self.bridge.version, self.node)?.is_some() {
+                continue;
+            }
+            let times = [self.report(&mut sample, blocked), publish_at, forward_at];
             let wake_at = times.into_iter().flatten().min();
-            let takes = !self.transport.is_full() && takes_at.is_none();
+            let takes = self.waiting_out.has_room() && !self.transport.is_full();
             let transport = &mut self.transport;
             let transfer = async {
-                if reads_at.is_some() {
-                    Err(transport.hold().await)
-                } else {
+                if reads {
                     transport.transfer().await
+                } else {
+                    Err(transport.hold().await)
                 }
             };
             tokio::select! {
@@ -435,8 +326,9 @@ impl Relay<'_> {
         blocked: Option<&str>,
     ) -> Option<Instant> {
         let (now, mut status) = (Instant::now(), self.link.status.lock());
-        (status.pending, status.blocked) =
-            (self.outgoing + self.incoming, blocked.map(str::to_owned));
+        let waiting = self.waiting_out.len() + self.waiting_in.len();
+        status.pending = self.outgoing + self.incoming + waiting as u64;
+        status.blocked = blocked.map(str::to_owned);
         if now >= *since + SAMPLE_PERIOD {
             let before = std::mem::replace(before, status.forwarded);
             status.set_rate(before, now - std::mem::replace(since, now));
@@ -459,31 +351,64 @@ impl Relay<'_> {
         }
     }
 
-    /// Handles the input up to a message that must wait. Returns why this node cannot take it,
-    /// unless the rate limit is the reason, and when to try again.
-    fn read(&mut self) -> Result<(Option<&'static str>, Option<Instant>), Fault> {
-        let (mut input, mut halt) = (std::mem::take(self.transport.input()), (None, None));
-        while let Some((packet, bytes)) = decode(&input, self.bridge.version, self.node)? {
+    fn read(&mut self) -> Result<(), Fault> {
+        let mut input = std::mem::take(self.transport.input());
+        while self.waiting_in.has_room()
+            && let Some((packet, bytes)) = decode(&input, self.bridge.version, self.node)?
+        {
             if let Packet::Publish(_) = packet {
-                halt = match self.session.why_blocked() {
-                    Some(why) => (Some(why), Some(Instant::now() + BLOCKED_POLL)),
-                    None => (None, self.pace_in.pause()),
-                };
-                if halt.1.is_some() {
-                    break;
-                }
-                self.pace_in.spend(1);
+                let packet = Bytes::copy_from_slice(input.get(..bytes).unwrap_or_default());
+                self.waiting_in.push(packet, bytes as u64);
+            } else {
+                self.on_packet(&packet)?;
             }
-            self.on_packet(&packet)?;
             input.advance(bytes);
         }
         *self.transport.input() = input;
-        Ok(halt)
+        Ok(())
+    }
+
+    /// Returns why this node takes no messages, if it does not, and when to go on.
+    fn publish_waiting(&mut self) -> Result<(Option<&'static str>, Option<Instant>), Fault> {
+        while self.waiting_in.len() > 0 {
+            if let Some(why) = self.session.why_blocked() {
+                return Ok((Some(why), Some(Instant::now() + BLOCKED_POLL)));
+            }
+            if let Some(at) = self.waiting_in.pause() {
+                return Ok((None, Some(at)));
+            }
+            let packet = self.waiting_in.pop(|_| true).unwrap_or_default();
+            if let Some((Packet::Publish(publish), _)) =
+                decode(&packet, self.bridge.version, self.node)?
+            {
+                self.on_publish(&publish)?;
+            }
+        }
+        Ok((None, None))
+    }
+
+    /// Returns when to go on, if the rate limit stops it.
+    fn forward_waiting(&mut self) -> Result<Option<Instant>, Fault> {
+        while self.is_subscribed && !self.transport.is_full() && self.waiting_out.len() > 0 {
+            if let Some(at) = self.waiting_out.pause() {
+                return Ok(Some(at));
+            }
+            match self
+                .waiting_out
+                .pop(|output| matches!(output, SessionOutput::Copy(_)))
+            {
+                Some(SessionOutput::Copy(copy)) => self.forward(&copy)?,
+                Some(SessionOutput::Release { packet_id, .. }) => {
+                    self.send(&Packet::PubRel(Ack::success(id(packet_id)?)))?;
+                }
+                _ => {}
+            }
+        }
+        Ok(None)
     }
 
     fn on_packet(&mut self, packet: &Packet<'_>) -> Result<(), Fault> {
         let request = match packet {
-            Packet::Publish(publish) => return self.on_publish(publish),
             Packet::PubAck(ack) | Packet::PubRec(ack) if ack.reason.is_error() => {
                 return Err(format!("the broker refuses a message: {}", ack.reason.name()).into());
             }
@@ -567,20 +492,13 @@ impl Relay<'_> {
     }
 
     fn on_output(&mut self, output: SessionOutput) -> Result<(), Fault> {
-        if let (SessionOutput::Copy(_) | SessionOutput::Release { .. }, Some(held)) =
-            (&output, &mut self.held)
-        {
-            // Only QoS 0 could fill it, which may be lost.
-            if held.len() < usize::from(u16::MAX)
-                || !matches!(&output, SessionOutput::Copy(copy) if copy.qos == 0)
-            {
-                held.push(output);
-            }
-            return Ok(());
-        }
         let ack = |packet_id| id(packet_id).map(Ack::success);
         match output {
-            SessionOutput::Copy(copy) => self.forward(&copy),
+            SessionOutput::Copy(ref copy) => {
+                let bytes = copy.message.total_bytes();
+                self.waiting_out.push(output, bytes);
+                Ok(())
+            }
             SessionOutput::Published {
                 verdict: Verdict::Full,
                 ..
@@ -594,7 +512,10 @@ impl Relay<'_> {
                     Packet::PubRec(ack(packet_id)?)
                 })
             }
-            SessionOutput::Release { packet_id, .. } => self.send(&Packet::PubRel(ack(packet_id)?)),
+            SessionOutput::Release { .. } => {
+                self.waiting_out.push(output, 0);
+                Ok(())
+            }
             SessionOutput::Completed { .. } if self.own_releases > 0 => {
                 self.own_releases -= 1;
                 Ok(())
@@ -651,7 +572,6 @@ impl Relay<'_> {
             properties: properties.unwrap_or(Properties::EMPTY),
             payload: &payload,
         }))?;
-        self.pace_out.spend(1);
         if copy.qos == 0 {
             self.link.status.lock().forwarded += 1;
         } else {

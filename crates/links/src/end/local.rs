@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use menzil_core::forwarding::MessageId;
+use menzil_core::forwarding::{Identify, MessageId};
 use menzil_core::{Output, Publish, Reply, Request};
 use menzil_model::{Message, Name};
 use menzil_node::access::{self, Ask, Identity};
@@ -56,7 +56,7 @@ impl Local {
                 format!("there is no vhost '{vhost}'")
             }
         })?;
-        let client = Client::open(Arc::clone(&node), Arc::clone(&shard), &identity).await?;
+        let client = open_client(&node, &shard, &identity).await?;
         Ok(Self {
             client,
             node,
@@ -66,8 +66,7 @@ impl Local {
     }
 
     pub(super) async fn reopen(&mut self) -> Result<(), Fault> {
-        let (node, shard) = (Arc::clone(&self.node), Arc::clone(&self.shard));
-        self.client = Client::open(node, shard, &self.identity).await?;
+        self.client = open_client(&self.node, &self.shard, &self.identity).await?;
         Ok(())
     }
 
@@ -141,6 +140,17 @@ impl Local {
             Ok(())
         }
     }
+}
+
+/// The empty announcement tells the shard that this is a link, which keeps returned messages.
+async fn open_client(
+    node: &Arc<Node>,
+    shard: &Arc<ShardDriver>,
+    identity: &Identity,
+) -> Result<Client, Failure> {
+    let mut client = Client::open(Arc::clone(node), Arc::clone(shard), identity).await?;
+    client.send(Request::Identify(Identify::default())).await?;
+    Ok(client)
 }
 
 pub(super) fn publish_of(message: &Message, properties: Option<Bytes>) -> Publish {

@@ -100,7 +100,8 @@ impl Suspect<'_> {
     }
 
     pub(super) fn partial_routing(&self) -> Option<Finding> {
-        let refused = Some(self.symptoms.refused).filter(|refused| !refused.is_over())?;
+        let refused =
+            Some(self.symptoms.refused_of_clients).filter(|refused| !refused.is_over())?;
         let source = self.inspect(|shard| {
             let topology = shard.topology();
             let bindings = paths::bindings_to(topology, &self.queue.definition.name);

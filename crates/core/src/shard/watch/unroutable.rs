@@ -209,9 +209,11 @@ impl Shard {
     pub(in super::super) fn note_unroutable(
         &mut self,
         now: u64,
-        from: ConnectionId,
+        key: crate::api::ChannelKey,
         publish: &PublishRef<'_>,
     ) {
+        let from = key.connection;
+        let is_link = (self.channels.get(&key)).is_some_and(|channel| channel.announced.is_some());
         let missed = Missed {
             exchange: publish.exchange,
             key: publish.routing_key,
@@ -222,7 +224,7 @@ impl Shard {
             },
             body_bytes: publish.body_bytes(),
             // The HTTP API only reports `routed: false`, and discards the returned message.
-            fate: if publish.mandatory && !from.is_in_process() {
+            fate: if publish.mandatory && (is_link || !from.is_in_process()) {
                 UnroutableFate::Returned
             } else {
                 UnroutableFate::Dropped

@@ -1,0 +1,59 @@
+//! The messages of one direction of a bridge that wait for the rate limit or for their destination.
+
+use std::collections::VecDeque;
+
+use tokio::time::Instant;
+
+use crate::pace::Pace;
+
+/// No more is taken from the source while this much waits.
+const BYTES_MAX: u64 = 16 << 20;
+/// What a message takes in addition to its size.
+const OVERHEAD_BYTES: u64 = 256;
+
+pub(super) struct Waiting<T> {
+    items: VecDeque<(T, u64)>,
+    bytes: u64,
+    pace: Pace,
+}
+
+impl<T> Waiting<T> {
+    pub(super) fn new(rate_limit: Option<u32>) -> Self {
+        Self {
+            items: VecDeque::new(),
+            bytes: 0,
+            pace: Pace::new(rate_limit),
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.items.len()
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.bytes < BYTES_MAX
+    }
+
+    pub(super) fn push(&mut self, item: T, bytes: u64) {
+        self.bytes += bytes + OVERHEAD_BYTES;
+        self.items.push_back((item, bytes + OVERHEAD_BYTES));
+    }
+
+    /// See [`Pace::pause`].
+    pub(super) fn pause(&self) -> Option<Instant> {
+        self.pace.pause()
+    }
+
+    /// The oldest, which counts against the rate limit if it `is_message`.
+    pub(super) fn pop(&mut self, is_message: impl FnOnce(&T) -> bool) -> Option<T> {
+        let (item, bytes) = self.items.pop_front()?;
+        self.bytes -= bytes;
+        self.pace.spend(is_message(&item).into());
+        Some(item)
+    }
+
+    /// For a bridge that stops: the messages of QoS 0 that wait here are nowhere else.
+    pub(super) fn lift_limit(&mut self) {
+        self.pace = Pace::new(None);
+    }
+}
