@@ -55,7 +55,9 @@ test('links: a bridge shows why it fails and its lag, and can be paused', async 
   await broker.stop();
   // Its own MQTT listener refuses the login.
   const login = 'remote_username = "nobody"\nremote_password = "hush"';
-  await broker.start(`[[mqtt_bridges]]\nname = "up"\naddress = "127.0.0.1:${broker.ports.mqtt}"\ntopic = "t"\n${login}`);
+  await broker.start(
+    `[[mqtt_bridges]]\nname = "up"\naddress = "127.0.0.1:${broker.ports.mqtt}"\ntopic = "t"\n${login}`,
+  );
   await open('#/links');
   await expect(table(page, 'bridges')).toContainText(/Lag.*up.*failed.*check remote_username/s);
   expect(await page.content()).not.toContain('hush');
