@@ -51,6 +51,19 @@ test('links: a finding leads to the failed link, and no page shows its password'
   expect(await page.content()).not.toContain('hush');
 });
 
+test('links: an upstream set pauses and resumes its links', async ({ page, broker, open }) => {
+  await broker.api('PUT', 'parameters/federation-upstream/%2F/east', { value: { uri: 'amqp://', exchange: 'x' } });
+  await broker.api('PUT', 'parameters/federation-upstream-set/%2F/sites', { value: [{ upstream: 'east' }] });
+  const definition = { 'federation-upstream-set': 'sites' };
+  await broker.api('PUT', 'policies/%2F/f', { pattern: '^amq.topic$', definition });
+  await open('#/links');
+  await button(page, 'Pause sites').click();
+  await expect(table(page, 'upstream sets')).toContainText(/sites.*east.*paused/s);
+  await expect(table(page, 'federation links')).toContainText('paused');
+  await button(page, 'Resume sites').click();
+  await expect(table(page, 'federation links')).toContainText('running');
+});
+
 test('links: a bridge shows why it fails and its lag, and can be paused', async ({ page, broker, open }) => {
   await broker.stop();
   // Its own MQTT listener refuses the login.

@@ -76,7 +76,7 @@ impl ImportError {
             place: place.into(),
             entry: None,
             line: None,
-            what: what.into(),
+            what: menzil_base::masked(&what.into()),
             is_temporary: false,
         }
     }

@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 pub use backends::{AuthHttpSettings, LdapSettings, OAuth2Settings};
 pub use foreign::Notice;
 pub use ingest::{IngestOverflow, IngestRule};
-pub use layers::{ConfigError, Flag, Sources, load, load_with_notices};
+pub use layers::{ConfigError, Flag, Sources, distance, load, load_with_notices};
 pub use size::Size;
 pub use text::{
     Address, Anonymous, LogFormat, LogLevel, Redirect, SessionLimit, SharedStrategy, Translation,

@@ -28,4 +28,4 @@ pub mod topic_pattern;
 pub mod transport;
 pub mod websocket;
 
-pub use secret::Secret;
+pub use secret::{Secret, masked};

@@ -32,9 +32,38 @@ impl Drop for Secret {
     }
 }
 
+/// An error's text without the password of a URI that it quotes.
+pub fn masked(text: &str) -> String {
+    let parts = || {
+        let quoted = text.find('"')?;
+        let login = quoted + text.get(quoted..)?.find("://")? + 3;
+        let colon = login + text.get(login..)?.find(':')?;
+        let at = text.get(..text.rfind('"')?)?.rfind('@')?;
+        Some((text.get(..=colon)?, text.get(at..)?)).filter(|_| at > colon)
+    };
+    parts().map_or_else(
+        || text.to_owned(),
+        |(start, end)| format!("{start}***{end}"),
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_password_of_a_quoted_uri_is_masked() {
+        assert_eq!(
+            masked(r#"string "amqp://u:a@\"b@h:1", expected a map"#),
+            r#"string "amqp://u:***@h:1", expected a map"#
+        );
+        for text in [
+            r#""amqp://u@h:1""#,
+            r#""x": write amqp://USER:PASSWORD@HOST"#,
+        ] {
+            assert_eq!(masked(text), text);
+        }
+    }
 
     #[test]
     fn printing_a_secret_shows_nothing_of_it() {

@@ -105,6 +105,10 @@ impl Bridge {
         let topics = keys.take("topic", |value| {
             texts(value)?.into_iter().map(Topic::read).collect()
         })?;
+        let addresses =
+            addresses.ok_or_else(|| keys.missing("address", "it is required, as HOST:PORT"))?;
+        let topics = topics
+            .ok_or_else(|| keys.missing("topic", "it is required, such as \"sensors/# out 1\""))?;
         let versions = [
             ("mqttv31", Version::V3_1),
             ("mqttv311", Version::V3_1_1),
@@ -125,8 +129,8 @@ impl Bridge {
         let is_clean = flag("cleansession", false)?;
         let is_shared = !flag("notifications-local-only", false)?;
         let bridge = Self {
-            addresses: addresses.ok_or("address: it is required, as HOST:PORT")?,
-            topics: topics.ok_or("topic: it is required, such as \"sensors/# out 1\"")?,
+            addresses,
+            topics,
             version,
             client_id,
             local_client_id,

@@ -64,6 +64,7 @@ pub(crate) struct Fault {
 }
 
 pub(crate) const NOT_FOUND: u16 = 404;
+const ACCESS_REFUSED: u16 = 403;
 const CANCELLED: &str =
     "the broker cancelled the consumer, for example because its queue was deleted";
 
@@ -91,7 +92,7 @@ impl From<menzil_client::Error> for Fault {
 impl End {
     pub(crate) async fn open(uri: &Uri, opener: &Opener) -> Result<Self, Fault> {
         let open = Box::pin(async {
-            Ok(match uri.protocol {
+            Ok::<_, Fault>(match uri.protocol {
                 Protocol::Local => Self::Local(Box::new(local::Local::open(uri, opener).await?)),
                 Protocol::Amqp091 => {
                     Self::Amqp091(Box::new(amqp091::Remote::open(uri, opener).await?))
@@ -102,7 +103,17 @@ impl End {
             })
         });
         let opened = tokio::time::timeout(OPEN_TIMEOUT, open).await;
-        opened.unwrap_or_else(|_| Err(format!("no answer within {OPEN_TIMEOUT:?}").into()))
+        match opened {
+            Ok(Err(mut fault))
+                if fault.code == Some(ACCESS_REFUSED) && uri.protocol != Protocol::Local =>
+            {
+                let text = fault.text.trim_end_matches('.');
+                fault.text = format!("{text}; check the user and the password in the URI");
+                Err(fault)
+            }
+            Ok(result) => result,
+            Err(_) => Err(format!("no answer within {OPEN_TIMEOUT:?}").into()),
+        }
     }
 
     pub(crate) fn cluster_name(&self) -> Option<Name> {

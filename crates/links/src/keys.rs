@@ -1,5 +1,6 @@
 //! Reads the keys of a definition. Every error begins with its key.
 
+use menzil_base::config::distance;
 use menzil_base::json_table::table_of;
 use menzil_model::{Name, Table};
 use serde_json::{Map, Value};
@@ -112,7 +113,18 @@ impl Keys {
                 .map(|text| Uri::parse(text, protocol, vhost))
                 .collect()
         });
-        uris?.ok_or_else(|| format!("{key}: it is required; amqp:// names this broker"))
+        uris?.ok_or_else(|| self.missing(key, "it is required; amqp:// names this broker"))
+    }
+
+    /// The error for a required key, which may be there in another spelling.
+    pub(crate) fn missing(&self, key: &str, advice: &str) -> String {
+        let similar = (self.0.keys()).find(|given| self.has(given) && distance(key, given) <= 2);
+        match similar {
+            Some(given) => {
+                format!("{key}: it is required, and {given:?} is not a key: check its spelling")
+            }
+            None => format!("{key}: {advice}"),
+        }
     }
 
     /// Refuses the keys that are left.

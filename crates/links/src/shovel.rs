@@ -114,8 +114,8 @@ fn read_queue(keys: &mut Keys, side: &str, protocol: Protocol) -> Result<Option<
     let is_predeclared = keys.flag(&format!("{side}-predeclared"))?;
     if protocol == Protocol::Amqp10 {
         let address = keys.filled_name(&format!("{side}-address"))?;
-        let address =
-            address.ok_or_else(|| format!("{side}-address: an AMQP 1.0 end needs one"))?;
+        let address = address
+            .ok_or_else(|| keys.missing(&format!("{side}-address"), "an AMQP 1.0 end needs one"))?;
         return Ok(Some(Queue::new(address, Table::empty())));
     }
     let arguments = keys.table(&format!("{side}-queue-args"))?;
@@ -145,7 +145,7 @@ fn read_source(keys: &mut Keys, protocol: Protocol, origin: &Origin<'_>) -> Resu
         (Some(_), Some(_)) => {
             Err("src-exchange: a shovel has one source: remove this or the other".to_owned())
         }
-        (None, None) => Err("src-queue: set it or src-exchange".to_owned()),
+        (None, None) => Err(keys.missing("src-queue", "set it or src-exchange")),
     }
 }
 

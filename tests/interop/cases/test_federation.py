@@ -1,8 +1,10 @@
 """Federation between Menzils. tests/soak/test_links.py has RabbitMQ at the other end."""
 
 import contextlib
+import subprocess
 
 import pytest
+from command_line import binary
 from link_fixtures import COPIES, Site, Wire, deliveries_in, numbers, until
 from mqtt_node import node  # noqa: F401
 
@@ -90,6 +92,10 @@ def test_policies_select_upstreams_by_name_pattern_and_set(up, down):
                                ({"federation-upstream-set": "two"}, ["other", "us"])]:
         down.api.put("policies/%2F/p", {"pattern": "^x$", "definition": definition})
         assert sorted(one["upstream_exchange"] for one in down.api.get("federation-links")) == wanted
+    for verb, is_paused in ("pause", True), ("resume", False):
+        words = ["ctl", "--data-dir", down.server.data, f"{verb}_federation_set", "two"]
+        subprocess.run([binary(), *words], check=True, timeout=60)
+        until(lambda wanted=is_paused: [one["paused"] for one in down.api.get("federation-links")] == [wanted] * 2)
     for component, value, key in [("federation-upstream", {}, "uri"),
                                   ("federation-upstream", {"uri": up.uri, "max-hops": 0}, "max-hops"),
                                   ("federation-upstream-set", [{}], "upstream")]:

@@ -307,11 +307,26 @@ def test_a_client_certificate_logs_in(node, here, pki, protocol, login):
     ({"src-prefetch-count": -1}, "src-prefetch-count"), ({"rate-limit": 0}, "rate-limit"),
     ({"src-delete-after": "soon"}, "src-delete-after"), ({"dest-protocol": "stomp"}, "dest-protocol"),
     ({"dest-protocol": "amqp10", "dest-uri": "amqp://h"}, "dest-address"), ({"src-queue-args": 1}, "src-queue-args"),
+    ({"src-uri": None, "src-url": "amqp://"}, '"src-url" is not a key'),
+    ({"src-queue": None, "src_queue": "a"}, '"src_queue" is not a key'),
     ({"dest-publish-properties": {"priority": 256}}, "dest-publish-properties: priority"),
 ])
 def test_a_wrong_definition_names_its_key(api, change, key):
     answer = api.request("PUT", "parameters/shovel/%2F/wrong", {"value": PLAIN | change})
     assert answer.status == 400 and f"{key}: " in answer.json["reason"] and "hidden" not in answer.json["reason"]
+
+
+def test_an_error_does_not_repeat_the_password_of_a_misplaced_uri(api, tmp_path):
+    uri = "amqp://u:hidden@h"
+    errors = [api.request("POST", "definitions", {"parameters": wrong}).json["reason"] for wrong in (uri, [uri])]
+    errors += [complaint(tmp_path, f"shovels = {json.dumps(wrong)}\n") for wrong in (uri, [uri])]
+    assert all("amqp://u:***@h" in error and "hidden" not in error for error in errors), errors
+
+
+@pytest.mark.parametrize("protocol", ["amqp091", "amqp10"])
+def test_a_refused_login_names_the_fix(here, protocol):
+    here.shovel(**ends(protocol, "src", here.uri.replace(":guest", ":wrong"), "a"), dest_queue="b")
+    assert "check the user and the password" in here.failure()
 
 
 def test_a_local_end_has_the_permissions_of_its_creator(here):
@@ -344,8 +359,11 @@ def test_shovels_of_the_settings(node, tmp_path):
     assert site.bodies("b", 1) == [b"m"]
     assert "comes from the settings" in site.api.request("DELETE", "shovels/vhost/%2F/s").json["reason"]
     ctl(site, "pause_shovel", "s")
+    until(lambda: "link.paused" in site.server.logged())
     site.server.crash()
     assert site.status()["paused"]
+    ctl(site, "resume_shovel", "s")
+    until(lambda: "link.resumed" in site.server.logged())
     assert "shovels: entry 1: ack-mode" in complaint(tmp_path, entry + 'ack-mode = "x"\n')
 
 
@@ -365,8 +383,10 @@ def test_migrate_imports_links_paused_and_moves_messages_across_an_interruption(
     assert [one["paused"] for one in here.api.get("shovels")] == [True]
     limit = {"max-length": 5000, "overflow": "reject-publish"}
     here.api.put("policies/%2F/full", {"pattern": "big", "definition": limit})
-    with subprocess.Popen([binary(), "migrate", *words, "--messages"], stderr=subprocess.PIPE, text=True) as command:
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **pipes) as command:
         until(lambda: here.length("big") == 5000)
+        assert any(line.startswith('Waiting for queue "big"') for line in command.stdout)
         command.send_signal(signal.SIGINT)
         assert command.wait(60) == 130 and "run the command again" in command.stderr.read()
     until(lambda: there.length("big") == 25_000)

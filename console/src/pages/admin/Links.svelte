@@ -9,7 +9,7 @@
   import { count, plural, rate, visible } from '../../lib/format';
   import { route, to } from '../../lib/route.svelte';
   import { currentVhost, showsVhosts } from '../../lib/vhosts.svelte';
-  import { endOf, problemOf, stateOf, TONES, urisOf, type Link } from './link';
+  import { endOf, membersOf, problemOf, stateOf, TONES, urisOf, type Link } from './link';
   import LinkForm from './LinkForm.svelte';
   import RowActions from './RowActions.svelte';
 
@@ -28,11 +28,13 @@
   const scope = () => ({ vhost: route.vhost });
   const shovels = liveList('/api/shovels/{vhost}', scope, options);
   const federation = liveList('/api/federation-links/{vhost}', scope, { ...options, prefix: 'federation-' });
-  const upstreams = liveList(
-    '/api/parameters/{component}/{vhost}',
-    () => (showsUpstreams ? { component: 'federation-upstream', ...scope() } : undefined),
-    { ...options, prefix: 'upstream-' },
-  );
+  const parameters = (component: string, prefix: string) =>
+    liveList('/api/parameters/{component}/{vhost}', () => (showsUpstreams ? { component, ...scope() } : undefined), {
+      ...options,
+      prefix,
+    });
+  const upstreams = parameters('federation-upstream', 'upstream-');
+  const sets = parameters('federation-upstream-set', 'set-');
   const bridges = liveList('/api/mqtt/bridges', () => ({}), { ...options, prefix: 'bridge-' });
   let form = $state.raw<{ vhost: string; isShovel: boolean }>();
 
@@ -48,6 +50,10 @@
     { title: 'Rate', as: rate, sort: 'rate', value: (l) => l.rate },
     { title: 'Lag', as: count, sort: 'lag', value: (l) => l.lag },
   ];
+  const upstreamStatus: Column<Schema['Parameter']>[] = [
+    { title: 'State', value: (u) => (u.paused ? 'paused' : 'enabled'), tone: (u) => !!u.paused && 'warn' },
+    { title: '', cell: upstreamButtons },
+  ];
   const localName = (link: Federation): string => link.exchange ?? link.queue ?? '';
   const upstreamEnd = (link: Federation): string[] => [link.upstream_exchange ?? link.upstream_queue ?? '', link.uri];
 
@@ -60,7 +66,7 @@
   }
 
   function remove(key: Record<'component' | 'vhost' | 'name', string>, text: string): void {
-    const kind = key.component.replace('federation-', '');
+    const kind = key.component.replace('federation-', '').replace('-', ' ');
     confirm({
       title: `Delete ${kind} ${key.name}?`,
       text,
@@ -186,10 +192,22 @@
         { title: 'Name', as: 'name', sort: 'name', value: (u) => u.name },
         vhostColumn,
         { title: 'URI', as: 'name', value: urisOf },
-        { title: 'State', value: (u) => (u.paused ? 'paused' : 'enabled'), tone: (u) => !!u.paused && 'warn' },
-        { title: '', cell: upstreamButtons },
+        ...upstreamStatus,
       ]}
       empty="There are no upstreams. An upstream is a broker from which federated exchanges and queues receive messages."
+    />
+    <h2>Upstream sets</h2>
+    <List
+      label="upstream sets"
+      list={sets}
+      key={({ vhost, name }) => `${vhost} ${name}`}
+      columns={[
+        { title: 'Name', as: 'name', sort: 'name', value: (s) => s.name },
+        vhostColumn,
+        { title: 'Upstreams', as: 'name', value: membersOf },
+        ...upstreamStatus,
+      ]}
+      empty="There are no upstream sets. A set lets a policy select several upstreams."
     />
   {/if}
   <h2>MQTT bridges</h2>

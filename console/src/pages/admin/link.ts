@@ -36,3 +36,10 @@ export function urisOf({ value }: Schema['Parameter']): string {
   const uris = [(value as { uri?: unknown } | null)?.uri ?? []].flat();
   return uris.map((uri) => masked(String(uri))).join(', ');
 }
+
+export function membersOf({ value }: Schema['Parameter']): string {
+  return [value]
+    .flat()
+    .map((member) => String((member as { upstream?: unknown } | null)?.upstream ?? ''))
+    .join(', ');
+}

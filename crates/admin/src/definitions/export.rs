@@ -6,7 +6,7 @@ use menzil_base::config::IngestRule;
 use menzil_base::host::RABBITMQ_VERSION;
 use menzil_model::fact::{Destination, PolicyDefinition};
 use menzil_model::{Name, Table, text_of};
-use menzil_node::catalog::link::is_link;
+use menzil_node::catalog::link::is_paused;
 use menzil_node::catalog::{Catalog, VirtualHost};
 use menzil_node::changes::Turn;
 use menzil_node::changes::VHOST_LIMITS;
@@ -263,9 +263,8 @@ pub(crate) fn parameters(catalog: &Catalog, shard: &ShardDriver) -> Vec<Paramete
     let mut all: Vec<_> = kept
         .map(|(key @ [_, component, name], value)| {
             let (component, state) = (text(component), catalog.links.get(key.each_ref()));
-            let is_paused = is_link(&component) && state.is_none_or(|state| state.is_paused);
             Parameter {
-                paused: is_paused.then_some(true),
+                paused: is_paused(&component, state).then_some(true),
                 created_by: state.and_then(|state| state.creator.clone()),
                 ..parameter(&component, text(name), value.clone())
             }

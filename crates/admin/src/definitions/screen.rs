@@ -94,7 +94,7 @@ impl Trial<'_> {
 
     fn enter(&mut self, section: &str, entry: &Value) -> Result<Vec<Ignored>, String> {
         let file = serde_json::from_value(json!({ section: [entry] }));
-        let file = file.map_err(|error| error.to_string())?;
+        let file = file.map_err(|error| menzil_base::masked(&error.to_string()))?;
         let mut parsed = plan::plans(file).map_err(|error| error.what)?;
         if matches!(section, "vhosts" | "users") {
             // These are entered in several steps, and a refused one must leave nothing behind.

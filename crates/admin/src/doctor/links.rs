@@ -39,7 +39,7 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
             let (kind, name, upstream) = (key.kind.name(), quoted(&name), quoted(&upstream));
             (
                 format!("The federation link of {kind} {name} from upstream {upstream}"),
-                "resume_federation_upstream",
+                "resume_federation_upstream` or `resume_federation_set",
             )
         };
         let (kind, text, fix) = match (status.state, status.last_error, status.blocked) {

@@ -48,7 +48,7 @@ pub struct ConfigError {
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.place, self.what)
+        write!(f, "{}: {}", self.place, crate::masked(&self.what))
     }
 }
 
@@ -271,7 +271,7 @@ pub(super) fn unknown(key: &str, known: &Table) -> String {
 }
 
 /// Letters to add, drop or change to get from one to the other; a name cut short is close too.
-pub(super) fn distance(candidate: &str, key: &str) -> usize {
+pub fn distance(candidate: &str, key: &str) -> usize {
     if key.len() > 2 && (candidate.starts_with(key) || key.starts_with(candidate)) {
         return 1;
     }

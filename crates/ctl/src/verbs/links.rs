@@ -11,6 +11,7 @@ use crate::output::{field, items, text};
 const SHOVEL: &str = "shovel";
 const BRIDGE: &str = "mqtt-bridge";
 const UPSTREAM: &str = "federation-upstream";
+const UPSTREAM_SET: &str = "federation-upstream-set";
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -35,6 +36,10 @@ pub(crate) enum Verb {
     PauseFederationUpstream { name: String },
     /// Resume the links of an upstream
     ResumeFederationUpstream { name: String },
+    /// Pause the links of an upstream set
+    PauseFederationSet { name: String },
+    /// Resume the links of an upstream set
+    ResumeFederationSet { name: String },
     /// Show the state of all MQTT bridges
     BridgeStatus,
     /// Pause an MQTT bridge until it is resumed
@@ -95,6 +100,8 @@ impl Verb {
             Self::ResumeShovel { name } => put("Resuming", SHOVEL, &name, "resume"),
             Self::PauseFederationUpstream { name } => put("Pausing", UPSTREAM, &name, "pause"),
             Self::ResumeFederationUpstream { name } => put("Resuming", UPSTREAM, &name, "resume"),
+            Self::PauseFederationSet { name } => put("Pausing", UPSTREAM_SET, &name, "pause"),
+            Self::ResumeFederationSet { name } => put("Resuming", UPSTREAM_SET, &name, "resume"),
             Self::RestartShovel { name } => change("Restarting", SHOVEL, &name, &|| {
                 client.delete(&["shovels", "vhost", vhost, &name, "restart"])
             }),

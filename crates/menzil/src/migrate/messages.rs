@@ -21,6 +21,8 @@ const QUEUES_AT_ONCE: usize = 16;
 const NOT_IMPORTED: &str =
     "the target does not have it: import the definitions first, with --apply";
 const POLL: Duration = Duration::from_millis(100);
+/// The reason for a wait is printed after this long.
+const NOTICE_DELAY: Duration = Duration::from_secs(2);
 /// A queue is given up when its shovel has moved nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -92,6 +94,8 @@ struct Moving<'a> {
     moved_at: Instant,
     /// The last poll found nothing left.
     was_empty: bool,
+    /// The reason for a wait has been printed.
+    is_explained: bool,
 }
 
 pub(super) fn move_all(source: &Source, address: &Address, target: &Client) -> Result<(), Failure> {
@@ -248,6 +252,7 @@ impl<'a> Moving<'a> {
             moved: 0,
             moved_at: Instant::now(),
             was_empty: false,
+            is_explained: false,
         })
     }
 
@@ -272,6 +277,13 @@ impl<'a> Moving<'a> {
         if why.is_some_and(|why| why.contains(": 404 NOT_FOUND") && why.starts_with("destination"))
         {
             return Some(Err(NOT_IMPORTED.to_owned()));
+        }
+        if let Some(why) = why
+            && self.moved_at.elapsed() > NOTICE_DELAY
+            && !std::mem::replace(&mut self.is_explained, true)
+        {
+            let queue = describe((self.vhost, self.queue));
+            bar.suspend(|| print(&format!("Waiting for {queue}: {why}.\n")));
         }
         let why = why.unwrap_or(
             "no message arrives, for example because another consumer is the only active one",

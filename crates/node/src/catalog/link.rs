@@ -15,7 +15,14 @@ pub fn is_link(component: &str) -> bool {
     [SHOVEL, UPSTREAM, UPSTREAM_SET].contains(&component)
 }
 
-/// A definition without one was stored by a release that ran no links, and is paused.
+/// Whether a parameter is paused. One without a state was stored by a release that ran no links.
+/// It is paused unless it is a set, whose upstreams are.
+pub fn is_paused(component: &str, state: Option<&LinkState>) -> bool {
+    let starts_paused = [SHOVEL, UPSTREAM].contains(&component);
+    state.map_or(starts_paused, |state| state.is_paused)
+}
+
+/// What the catalog keeps beside a link's definition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkState {
     /// Random. It distinguishes this link's queues on a remote broker from those of other sites.

@@ -3,9 +3,9 @@
 //! Invariant: password hashes and parameter values are never reported.
 
 use menzil_base::log::{self, Field};
-use menzil_model::Name;
+use menzil_model::{Name, text_of};
 
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, link};
 use crate::driver::Node;
 
 /// Of what a draft has `changed`.
@@ -91,13 +91,15 @@ pub(super) fn tell(node: &Node, by: &Name, before: &Catalog, changed: &Catalog) 
         );
     }
     for (key @ [vhost, component, name], state) in changed.links.changes() {
-        let was_paused = before.parameters.get(key.each_ref()).map(|_| {
-            let old = before.links.get(key.each_ref());
-            old.is_none_or(|old| old.is_paused)
-        });
-        let event = match (was_paused, state.map(|state| state.is_paused)) {
-            (Some(false), Some(true)) => "link.paused",
-            (Some(true), Some(false)) => "link.resumed",
+        let kind = text_of(component.as_bytes());
+        let existed = before.parameters.get(key.each_ref()).is_some();
+        if link::is_link(&kind) && !(existed && state.is_some()) {
+            continue;
+        }
+        let states = [before.links.get(key.each_ref()), state];
+        let event = match states.map(|state| link::is_paused(&kind, state)) {
+            [false, true] => "link.paused",
+            [true, false] => "link.resumed",
             _ => continue,
         };
         tell(

@@ -4,7 +4,7 @@ use menzil_model::Name;
 use serde_json::Value;
 
 use super::{ChangeError, Draft};
-use crate::catalog::link::LinkState;
+use crate::catalog::link::{self, LinkState};
 
 impl Draft<'_> {
     /// Sets a definition. Without `is_paused`, a new one runs and another stays as it is. Returns
@@ -18,7 +18,8 @@ impl Draft<'_> {
     ) -> Result<bool, ChangeError> {
         let is_new = self.catalog.parameters.get(key).is_none();
         let old = self.catalog.links.get(key).cloned();
-        let was_paused = old.as_ref().map_or(!is_new, |old| old.is_paused);
+        let [_, component, _] = key;
+        let was_paused = !is_new && link::is_paused(component, old.as_ref());
         let is_paused = is_paused.unwrap_or(was_paused);
         self.set_parameter(key, value)?;
         let state = LinkState {
@@ -77,4 +78,32 @@ impl Draft<'_> {
 
 fn new_id() -> Result<u32, ChangeError> {
     getrandom::u32().map_err(|error| ChangeError::Unavailable(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use menzil_base::config::Settings;
+    use serde_json::json;
+
+    use super::*;
+    use crate::catalog::Catalog;
+    use crate::catalog::link::{SHOVEL, UPSTREAM, UPSTREAM_SET};
+    use crate::users::Users;
+
+    #[test]
+    fn an_edit_does_not_pause_or_resume_what_0_1_0_stored() {
+        let settings = Settings::default();
+        let mut draft = Draft {
+            catalog: Catalog::default(),
+            settings: &settings,
+            table: Users::new(&settings).unwrap().table(),
+            vhosts: [Name::from("/")].into(),
+        };
+        for (component, is_paused) in [(SHOVEL, true), (UPSTREAM, true), (UPSTREAM_SET, false)] {
+            let key = ["/", component, "old"];
+            draft.set_parameter(key, &json!(1)).unwrap();
+            draft.set_link(key, &json!(2), None, None).unwrap();
+            assert_eq!(draft.catalog.links.get(key).unwrap().is_paused, is_paused);
+        }
+    }
 }

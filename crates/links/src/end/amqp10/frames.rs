@@ -214,7 +214,10 @@ pub(super) async fn handshake(
     Performative::of(code::SASL_INIT, &init).write(transport.output());
     let outcome = expect(transport, code::SASL_OUTCOME).await?;
     if outcome.fields()?.0.fields().map(number) != [Some(0)] {
-        return Err(format!("the broker refused the login with SASL {}", uri.mechanism).into());
+        return Err(Fault {
+            text: format!("the broker refused the login with SASL {}", uri.mechanism),
+            code: Some(crate::end::ACCESS_REFUSED),
+        });
     }
     exchange_headers(transport, *b"AMQP\x00\x01\x00\x00").await?;
     let container = format!("{title} {:08x}", fastrand::u32(..));
