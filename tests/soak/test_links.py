@@ -4,12 +4,13 @@ LINKS_SEED repeats a run's faults.
 """
 
 import contextlib
+import itertools
 import os
 import random
 import time
 
 import pytest
-from link_fixtures import COPIES, Site, Wire, deliveries_in, ends, first_copies, numbers, until
+from link_fixtures import COPIES, Site, Wire, across, deliveries_in, first_copies, numbers, until
 from migration import migrate
 from mqtt_node import node  # noqa: F401
 
@@ -75,11 +76,13 @@ def suffer(destination, wire, sites, what):
     return len(bodies) - COUNT
 
 
-@pytest.mark.parametrize("link", ["push", "pull", "federation"])
-def test_two_menzils_have_no_duplicates(node, menzil, link):
+@pytest.mark.parametrize(("link", "protocol", "kind"), [
+    ("federation", "amqp091", "quorum"),
+    *itertools.product(["push", "pull"], ["amqp091", "amqp10"], ["quorum", "stream"])])
+def test_two_menzils_have_no_duplicates(node, menzil, link, protocol, kind):
     there = Site(node(), "there")
     source, destination = (menzil, there) if link == "push" else (there, menzil)
-    source.declare("a", {"x-queue-type": "quorum"})
+    source.declare("a", {"x-queue-type": kind})
     destination.declare("b", exchange="amq.topic", key="a")
     with contextlib.closing(Wire(there)) as wire:
         keys = {"rate_limit": 4000, "reconnect_delay": 1}
@@ -87,10 +90,10 @@ def test_two_menzils_have_no_duplicates(node, menzil, link):
             menzil.federate("topic", "exchanges", up={"uri": wire.uri, **keys})
             until(lambda: there.bound_keys("amq.topic") == ["a"])
         else:
-            keys["dest_uri" if link == "push" else "src_uri"] = wire.uri
-            menzil.shovel(src_queue="a", dest_queue="b", **keys)
+            menzil.shovel(**across(protocol, wire.uri, link == "push"), **keys)
+            menzil.reaches(state="running")
         source.publish("a", numbers(0, COUNT), "amq.topic" if link == "federation" else "")
-        assert suffer(destination, wire, [menzil, there] * 3, f"{link} between two Menzils") == 0
+        assert suffer(destination, wire, [menzil, there] * 3, f"{protocol} {link} from a Menzil {kind}") == 0
 
 
 @pytest.mark.parametrize("protocol", ["amqp091", "amqp10"])
@@ -101,9 +104,7 @@ def test_our_shovel_under_faults(menzil, rabbit, protocol, pushes):
     destination.declare("b")
     source.publish("a", numbers(0, COUNT))
     with contextlib.closing(Wire(rabbit)) as wire:
-        keys = (ends("local", "src", "", "a") | ends(protocol, "dest", wire.uri, "b") if pushes
-                else ends(protocol, "src", wire.uri, "a") | ends("local", "dest", "", "b"))
-        menzil.shovel(**keys, rate_limit=4000, reconnect_delay=1)
+        menzil.shovel(**across(protocol, wire.uri, pushes), rate_limit=4000, reconnect_delay=1)
         suffer(destination, wire, [menzil, rabbit], f"{protocol} shovel {'to' if pushes else 'from'} RabbitMQ")
 
 
@@ -126,20 +127,29 @@ def test_exchange_federation(menzil, rabbit, is_downstream):
     down.call("exchange.declare", exchange="x", type="topic", durable=True)
     down.declare("b", exchange="x", key="a.*")
     with contextlib.closing(Wire(up)) as wire:
-        down.federate("^x$", "exchanges", up={"uri": wire.uri, "reconnect_delay": 1,
-                                              **({"rate_limit": 4000} if is_downstream else {})})
+        # By default RabbitMQ deletes its upstream queue, with the messages, when its link restarts after a fault.
+        keys = {"rate_limit": 4000} if is_downstream else {"prefetch_count": 5, "resource_cleanup_mode": "never"}
+        down.federate("^x$", "exchanges", up={"uri": wire.uri, "reconnect_delay": 1, **keys})
         down.links_run()
         until(lambda: up.bound_keys("x") == ["a.*"])
         wire.cut(stays_down=True)
         up.publish("a.1", numbers(0, COUNT), "x")
         wire.is_up = True
-        # RabbitMQ deletes its upstream queue when its link restarts after a fault.
-        if is_downstream:
-            suffer(down, wire, [menzil, rabbit], "exchange federation from RabbitMQ")
-        else:
-            assert down.bodies("b", COUNT) == numbers(0, COUNT)
-        down.api.delete("policies/%2F/federate")
-        until(lambda: up.bound_keys("x") == [])
+        suffer(down, wire, [menzil, rabbit], f"exchange federation {'from' if is_downstream else 'to'} RabbitMQ")
+
+
+@pytest.mark.parametrize("is_downstream", [True, False])
+def test_exchange_federation_cleans_up(menzil, rabbit, is_downstream):
+    down, up = (menzil, rabbit) if is_downstream else (rabbit, menzil)
+    down.call("exchange.declare", exchange="x", type="topic", durable=True)
+    down.declare("b", exchange="x", key="c.*")
+    down.federate("^x$", "exchanges", up={"uri": up.uri})
+    down.links_run()
+    until(lambda: up.bound_keys("x") == ["c.*"])
+    up.publish("c.1", numbers(0, 100), "x")
+    assert down.bodies("b", 100) == numbers(0, 100)
+    down.api.delete("policies/%2F/federate")
+    until(lambda: up.bound_keys("x") == [])
 
 
 @pytest.mark.parametrize("is_downstream", [True, False])
@@ -153,6 +163,20 @@ def test_queue_federation(menzil, rabbit, is_downstream):
     with down.open() as conn:
         conn.call(1, "basic.consume", queue="q", no_ack=True)
         assert [conn.expect(1, "basic.deliver").body for _ in range(3000)] == numbers(0, 3000)
+
+
+@pytest.mark.parametrize("is_downstream", [True, False])
+def test_queue_federation_under_faults(menzil, rabbit, is_downstream):
+    down, up = (menzil, rabbit) if is_downstream else (rabbit, menzil)
+    for site, queue in (up, "q"), (down, "q"), (down, "b"):
+        site.declare(queue)
+    up.publish("q", numbers(0, COUNT))
+    with contextlib.closing(Wire(up)) as wire:
+        keys = {"rate_limit": 4000} if is_downstream else {"prefetch_count": 5}
+        down.federate("^q$", "queues", up={"uri": wire.uri, "reconnect_delay": 1, **keys})
+        # The downstream's consumer.
+        down.shovel(src_queue="q", dest_queue="b", reconnect_delay=1)
+        suffer(down, wire, [menzil, rabbit], f"queue federation {'from' if is_downstream else 'to'} RabbitMQ")
 
 
 def test_migrate_moves_the_messages(menzil, rabbit):

@@ -185,6 +185,16 @@ impl<'a> Value<'a> {
             None
         }
     }
+
+    /// Whether a field that holds a symbol or an array of them has that one.
+    pub fn has_symbol(self, symbol: &str) -> bool {
+        match self {
+            Self::Array(mut all) | Self::List(mut all) => {
+                all.any(|one| one == Value::symbol(symbol))
+            }
+            one => one == Value::symbol(symbol),
+        }
+    }
 }
 
 /// Reads a value and skips its descriptors.

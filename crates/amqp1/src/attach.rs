@@ -5,7 +5,7 @@ use menzil_amqp1_codec::{
     Address, Compound, Items, Selector, Value, code, read_composite, read_described, to_table,
     write_array, write_list, write_map, write_value,
 };
-use menzil_core::{Consume, DIRECT_REPLY_TO, Terminus};
+use menzil_core::{Consume, DIRECT_REPLY_TO, Terminus, forwarding};
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Name, text_of};
 
@@ -16,7 +16,7 @@ use crate::frame::{Frame, encoded};
 use crate::incoming::{Incoming, Target};
 use crate::management::ADDRESS as MANAGEMENT;
 use crate::outgoing::Outgoing;
-use crate::performative::{Attach, SETTLED, has_symbol};
+use crate::performative::{Attach, SETTLED};
 use crate::session::{Link, Session, Slot};
 use crate::wire::RELEASED;
 
@@ -114,7 +114,7 @@ impl<'a> End<'a> {
             fields,
             address: address.text(),
             is_dynamic,
-            is_volatile: is_dynamic && has_symbol(capabilities, VOLATILE),
+            is_volatile: is_dynamic && capabilities.has_symbol(VOLATILE),
         })
     }
 
@@ -384,7 +384,7 @@ fn open(cx: &mut Context, place: Place, attach: &Attach<'_>) -> Result<Slot, Fau
         exclusive: false,
         nowait: true,
         arguments: to_table(wishes.arguments),
-        entropy: id.number().into(),
+        entropy: (cx.terms.entropy)(),
         reply_entropy: if end.is_volatile {
             (cx.terms.entropy)()
         } else {
@@ -400,6 +400,7 @@ fn open(cx: &mut Context, place: Place, attach: &Attach<'_>) -> Result<Slot, Fau
     }
     let mut outgoing = Outgoing::new(link, sends_settled, attach.message_bytes_max);
     outgoing.filters = wishes.shown;
+    outgoing.has_ids = attach.properties.get(forwarding::ARGUMENT.as_bytes()) != Value::Null;
     Ok(Slot::Outgoing(Box::new(outgoing)))
 }
 

@@ -224,7 +224,9 @@ impl Open {
 
 /// Appends the broker's `open`.
 pub(crate) fn write_open(terms: &Terms, properties: &[(&str, &str)], out: &mut Vec<u8>) {
-    let capabilities = encoded(|out| write_array(out, true, ["LINK_PAIR_V1_0", "ANONYMOUS-RELAY"]));
+    let message_ids = menzil_core::forwarding::CAPABILITY;
+    let capabilities = ["LINK_PAIR_V1_0", "ANONYMOUS-RELAY", message_ids];
+    let capabilities = encoded(|out| write_array(out, true, capabilities));
     let entries = properties
         .iter()
         .map(|(key, value)| (Value::symbol(key), Value::string(value)));

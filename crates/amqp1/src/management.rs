@@ -131,7 +131,7 @@ impl Session {
             after: 0,
             credit: 0,
         };
-        let queued = partner.queue(cx, &mut self.window, head, message);
+        let queued = partner.queue(cx, &mut self.window, (head, None), message);
         self.send_blocked(cx);
         self.contain(cx, pending.partner, queued)
     }

@@ -1,7 +1,9 @@
 //! A link on which the client receives.
 
 use menzil_amqp1_codec::{Envelope, Value, Wrapping, write_map};
+use menzil_core::forwarding::MessageId;
 use menzil_core::{Body, Carried, Delivering, LinkRequest, Request};
+use menzil_model::Name;
 use menzil_model::wire::Writer as _;
 
 use crate::context::Context;
@@ -19,6 +21,8 @@ pub(crate) struct Outgoing {
     pub(crate) message_bytes_max: u64,
     /// The names of its filters, and the text of those that are strings.
     pub(crate) filters: Vec<(String, String)>,
+    /// Its delivery tags are message identifiers.
+    pub(crate) has_ids: bool,
     drains: bool,
     /// Its deliveries that wait for the session's window.
     blocked: usize,
@@ -110,6 +114,7 @@ impl Outgoing {
             sends_settled,
             message_bytes_max,
             filters: Vec::new(),
+            has_ids: false,
             drains: false,
             blocked: 0,
             report: None,
@@ -153,6 +158,7 @@ impl Outgoing {
             .min(u64::from(cx.client_frame_max) - HEAD_BYTES as u64);
         if let Body::Whole(body) = body
             && window.is_clear()
+            && !self.has_ids
             && (wrapping.bytes_max() + body.len()) as u64 <= room
         {
             self.link.count_delivery();
@@ -160,7 +166,9 @@ impl Outgoing {
             return Ok(false);
         }
         let message = encoded(|out| write_message(wrapping, body, out));
-        self.queue(cx, window, head, message).map(|()| true)
+        let id = delivery.consumer_tag;
+        let tag = (self.has_ids && MessageId::of_tag(id.as_bytes()).is_some()).then(|| id.clone());
+        self.queue(cx, window, (head, tag), message).map(|()| true)
     }
 
     /// Queues a message for [`Window::send_next`].
@@ -168,7 +176,7 @@ impl Outgoing {
         &mut self,
         cx: &mut Context,
         window: &mut Window,
-        head: Head,
+        (head, tag): (Head, Option<Name>),
         message: Vec<u8>,
     ) -> Result<(), Fault> {
         if message.len() as u64 > self.message_bytes_max {
@@ -181,7 +189,7 @@ impl Outgoing {
         }
         self.link.count_delivery();
         self.blocked += 1;
-        window.block(cx, head, message);
+        window.block(cx, (head, tag), message);
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! Reads the fields of the performatives that a client sends (AMQP 1.0 §2.7).
 
 use menzil_amqp1_codec::{Items, Malformed, Value};
+use menzil_core::forwarding::{self, Identify};
 
 /// The fields of a list, read in order. A field of the wrong type is malformed.
 pub(crate) struct Fields<'a>(pub(crate) Items<'a>);
@@ -40,14 +41,6 @@ impl<'a> Fields<'a> {
             self.0.field()?;
         }
         Ok(self)
-    }
-}
-
-/// Whether a field that holds a symbol or an array of them has that one.
-pub(crate) fn has_symbol(field: Value<'_>, symbol: &str) -> bool {
-    match field {
-        Value::Array(mut all) | Value::List(mut all) => all.any(|one| one == Value::symbol(symbol)),
-        one => one == Value::symbol(symbol),
     }
 }
 
@@ -103,6 +96,7 @@ pub(crate) struct Flow {
     pub(crate) credit: Option<u32>,
     pub(crate) drains: bool,
     pub(crate) echoes: bool,
+    pub(crate) identify: Option<Identify>,
 }
 
 impl Flow {
@@ -118,6 +112,11 @@ impl Flow {
             credit: fields.optional()?,
             drains: fields.skip(1)?.flag()?,
             echoes: fields.flag()?,
+            identify: match fields.map()?.get(forwarding::ARGUMENT.as_bytes()) {
+                Value::Null => None,
+                Value::Binary(bytes) => Some(Identify::decode(bytes).ok_or(Malformed)?),
+                _ => return Err(Malformed),
+            },
         })
     }
 }

@@ -169,8 +169,14 @@ impl Session {
         {
             Some((handle, None | Some(Slot::Free))) => return Err(unattached(handle)),
             Some((_, Some(Slot::Outgoing(outgoing)))) => outgoing.receive_flow(cx, flow),
-            Some((_, Some(Slot::Incoming(incoming)))) if flow.echoes => {
-                self.window.send_flow(cx, &incoming.link.flow_fields());
+            Some((_, Some(Slot::Incoming(incoming)))) => {
+                // Other targets outlive a refused message, whose identifier would go to the next.
+                if let (Some(identify), Target::Fixed { .. }) = (&flow.identify, &incoming.target) {
+                    cx.ask(incoming.link.id, Request::Identify(identify.clone()));
+                }
+                if flow.echoes {
+                    self.window.send_flow(cx, &incoming.link.flow_fields());
+                }
             }
             None if flow.echoes => self.window.send_flow(cx, &[]),
             _ => {}

@@ -2,13 +2,13 @@
 
 use std::collections::VecDeque;
 
-use menzil_amqp1_codec::{Value, code};
+use menzil_amqp1_codec::{Value, code, write_list};
 use menzil_model::wire::Writer as _;
-use menzil_model::{ChannelId, DeliveryTag};
+use menzil_model::{ChannelId, DeliveryTag, Name};
 
 use crate::context::Context;
 use crate::fault::{Fault, condition};
-use crate::frame::{AMQP, write_frame, write_performative};
+use crate::frame::{AMQP, encoded, write_frame, write_performative};
 use crate::performative::Flow;
 use crate::settle::Unsettled;
 
@@ -17,6 +17,8 @@ pub(crate) const WINDOW: u32 = 2000;
 
 /// The bytes of a transfer frame before its payload.
 pub(crate) const HEAD_BYTES: usize = 33;
+/// The most with a message identifier as the delivery tag.
+const TAGGED_HEAD_BYTES: usize = 64;
 
 /// Up to this much, deliveries that wait for a window do not hold up the other sessions.
 pub(crate) const BLOCKED_BYTES_MAX: usize = 4 << 20;
@@ -50,6 +52,8 @@ pub(crate) struct Head {
 #[derive(Debug)]
 struct Blocked {
     head: Head,
+    /// It replaces the delivery number as the delivery tag.
+    tag: Option<Name>,
     message: Vec<u8>,
     /// Its delivery number and the bytes that are sent, once it has begun.
     progress: Option<(u32, usize)>,
@@ -145,45 +149,42 @@ impl Window {
         message: impl FnOnce(&mut Vec<u8>),
     ) {
         let id = self.unsettled.add(head.unsettled);
-        self.send_part(cx, head, (id, false), message);
+        self.send_part(cx, (head, false), &transfer(head, id, false), message);
     }
 
     #[inline]
     fn send_part(
         &mut self,
         cx: &mut Context,
-        head: Head,
-        (id, has_more): (u32, bool),
+        (head, has_more): (Head, bool),
+        transfer: &[u8],
         payload: impl FnOnce(&mut Vec<u8>),
     ) {
         self.remote_incoming -= 1;
         self.next_outgoing_id = self.next_outgoing_id.wrapping_add(1);
-        let ([h0, h1, h2, h3], [i0, i1, i2, i3]) = (head.handle.to_be_bytes(), id.to_be_bytes());
-        let [settled, more] =
-            [head.unsettled.is_none(), has_more].map(|flag| 0x42 - u8::from(flag));
-        // The delivery number is also the delivery tag.
-        #[rustfmt::skip]
-        let transfer: [u8; HEAD_BYTES - 8] = [
-            0x00, 0x53, 0x14, 0xC0, 20, 6,
-            0x70, h0, h1, h2, h3, 0x70, i0, i1, i2, i3, 0xA0, 4, i0, i1, i2, i3, 0x43, settled, more,
-        ];
         cx.wire
             .write(head.after, if has_more { 0 } else { head.credit }, |out| {
                 write_frame(out, AMQP, self.channel, |out| {
-                    out.put(&transfer);
+                    out.put(transfer);
                     payload(out);
                 });
             });
     }
 
     /// Queues a message for [`Window::send_next`].
-    pub(crate) fn block(&mut self, cx: &mut Context, mut head: Head, message: Vec<u8>) {
+    pub(crate) fn block(
+        &mut self,
+        cx: &mut Context,
+        (mut head, tag): (Head, Option<Name>),
+        message: Vec<u8>,
+    ) {
         cx.blocked_bytes += message.len() + size_of::<Blocked>();
         if !self.is_clear() && cx.blocked_bytes <= BLOCKED_BYTES_MAX {
             cx.wire.credit += std::mem::take(&mut head.credit);
         }
         self.blocked.push_back(Blocked {
             head,
+            tag,
             message,
             progress: None,
         });
@@ -197,12 +198,14 @@ impl Window {
             let (id, sent) = first
                 .progress
                 .unwrap_or_else(|| (self.unsettled.add(first.head.unsettled), 0));
-            let end = first
-                .message
-                .len()
-                .min(sent + cx.client_frame_max as usize - HEAD_BYTES);
+            let head_bytes = first.tag.as_ref().map_or(HEAD_BYTES, |_| TAGGED_HEAD_BYTES);
+            let end = (first.message.len()).min(sent + cx.client_frame_max as usize - head_bytes);
             let (part, has_more) = (first.message.get(sent..end)?, end < first.message.len());
-            self.send_part(cx, first.head, (id, has_more), |out| out.put(part));
+            let transfer: &[u8] = match &first.tag {
+                None => &transfer(first.head, id, has_more),
+                Some(tag) => &tagged_transfer(first.head, (id, tag), has_more),
+            };
+            self.send_part(cx, (first.head, has_more), transfer, |out| out.put(part));
             if !has_more {
                 cx.blocked_bytes -= first.message.len() + size_of::<Blocked>();
                 return Some(first.head.handle);
@@ -224,4 +227,28 @@ impl Window {
             one.head.handle != handle
         });
     }
+}
+
+/// The performative of a transfer. The delivery number is also the delivery tag.
+#[inline]
+fn transfer(head: Head, id: u32, has_more: bool) -> [u8; HEAD_BYTES - 8] {
+    let ([h0, h1, h2, h3], [i0, i1, i2, i3]) = (head.handle.to_be_bytes(), id.to_be_bytes());
+    let [settled, more] = [head.unsettled.is_none(), has_more].map(|flag| 0x42 - u8::from(flag));
+    #[rustfmt::skip]
+    return [
+        0x00, 0x53, 0x14, 0xC0, 20, 6,
+        0x70, h0, h1, h2, h3, 0x70, i0, i1, i2, i3, 0xA0, 4, i0, i1, i2, i3, 0x43, settled, more,
+    ];
+}
+
+fn tagged_transfer(head: Head, (id, tag): (u32, &Name), has_more: bool) -> Vec<u8> {
+    let fields = [
+        Value::U32(head.handle),
+        Value::U32(id),
+        Value::Binary(tag.as_bytes()),
+        Value::U32(0),
+        Value::Bool(head.unsettled.is_none()),
+        Value::Bool(has_more),
+    ];
+    encoded(|out| write_list(out, code::TRANSFER, &fields))
 }

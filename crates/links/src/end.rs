@@ -129,7 +129,7 @@ impl End {
         match self {
             Self::Local(_) => true,
             Self::Amqp091(end) => end.channel.has_capability(CAPABILITY),
-            Self::Amqp10(_) => false,
+            Self::Amqp10(end) => end.has_ids,
         }
     }
 

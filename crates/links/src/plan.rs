@@ -17,7 +17,7 @@ use crate::bridge::Bridge;
 use crate::federation::Bindings;
 use crate::settings::StaticLink;
 use crate::shovel::{self, Origin, ROUTE_KEYS};
-use crate::spec::{Source, Spec, stable_hash};
+use crate::spec::{Source, Spec};
 use crate::status::{Key, Kind};
 use crate::upstream::{Site, Upstream, read_set};
 
@@ -41,13 +41,15 @@ pub(crate) struct Plan {
 pub(crate) enum Work {
     Pump(Arc<Spec>),
     Bridge(Arc<Bridge>),
+    /// A new shovel of the settings stores its state, and so gets an identifier and another plan.
+    Register,
 }
 
 impl Plan {
     pub(crate) fn spec(&self) -> Option<&Arc<Spec>> {
         match &self.work {
             Ok(Work::Pump(spec)) => Some(spec),
-            Ok(Work::Bridge(_)) | Err(_) => None,
+            Ok(Work::Bridge(_) | Work::Register) | Err(_) => None,
         }
     }
 }
@@ -92,24 +94,8 @@ impl Planner<'_> {
             );
         }
         for one in configured.iter().filter(|one| one.vhost == self.shard.name) {
-            let place = [
-                self.catalog.cluster_name().as_bytes(),
-                one.vhost.as_bytes(),
-                one.name.as_bytes(),
-            ];
-            let id = u32::try_from(stable_hash(&place.join(&0)) >> 32).unwrap_or(0);
-            let state = LinkState {
-                id,
-                creator: None,
-                is_paused: self
-                    .state(
-                        if one.is_bridge { BRIDGE } else { STATIC_SHOVEL },
-                        &one.name,
-                    )
-                    .is_some(),
-                has_run: true,
-            };
             if one.is_bridge {
+                let state = self.state(BRIDGE, &one.name);
                 // The nodes of a cluster must agree on the client identifier.
                 let host = if self.node.cluster.is_some() {
                     "menzil"
@@ -119,7 +105,8 @@ impl Planner<'_> {
                 let bridge = Bridge::read(&one.definition, &text_of(one.name.as_bytes()), host);
                 let plan = Plan {
                     work: bridge.map(|bridge| Work::Bridge(Arc::new(bridge))),
-                    ..self.plan(Err(String::new()), Some(&state), Map::new())
+                    is_paused: state.is_some_and(|state| state.is_paused),
+                    ..self.plan(Err(String::new()), state, Map::new())
                 };
                 plans.insert(
                     self.named(Kind::Bridge, &one.name),
@@ -131,7 +118,7 @@ impl Planner<'_> {
                 Kind::StaticShovel,
                 &one.name,
                 &one.definition,
-                Some(&state),
+                self.state(STATIC_SHOVEL, &one.name),
                 &mut plans,
             );
         }
@@ -228,10 +215,13 @@ impl Planner<'_> {
                 route.insert(key.replace('-', "_"), text.into());
             }
         }
-        let plan = Plan {
+        let mut plan = Plan {
             definition: value.clone(),
             ..self.plan(shovel::read(value, &origin), state, route)
         };
+        if origin.is_static && state.is_none() {
+            (plan.work, plan.is_paused) = (Ok(Work::Register), false);
+        }
         plans.insert(self.named(kind, name), (plan, Bindings::default()));
     }
 

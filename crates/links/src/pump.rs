@@ -266,7 +266,8 @@ impl Pump {
         }
         let mut arguments = consumer.arguments.clone();
         if self.source.has_ids() {
-            let asked = TableBuilder::new().field(forwarding::ARGUMENT, Value::Bool(true));
+            let name = Value::LongString(consumer.name.as_bytes());
+            let asked = TableBuilder::new().field(forwarding::ARGUMENT, name);
             let all = [arguments.as_bytes(), asked.build().as_bytes()].concat();
             arguments = Table::new(all.into()).map_err(|_| "the consumer arguments are invalid")?;
         }
@@ -311,7 +312,14 @@ impl Pump {
             Event::Consuming if matches!(self.destination, Destination::Up(_)) => {
                 cx.link.enter(State::Running);
             }
-            Event::Length(length) => cx.link.status.lock().source_length = Some(length.into()),
+            Event::Length(length) => {
+                cx.link.status.lock().source_length = Some(length.into());
+                // A stream's length includes what the link had before. Only Menzil answers in the
+                // order of its deliveries.
+                if cx.spec.lifetime.messages == Some(Count::QueueLength) && self.source.has_ids() {
+                    self.wanted = self.wanted.map(|wanted| wanted.min(length.into()));
+                }
+            }
             Event::Consuming | Event::Confirm { .. } | Event::Returned(_) => {}
         }
     }

@@ -42,6 +42,12 @@ pub(crate) struct Origin<'a> {
     pub(crate) is_static: bool,
 }
 
+impl Origin<'_> {
+    fn unique_name(&self) -> Name {
+        shortened(format!("shovel-{:08x}: {}", self.id, self.name).as_bytes())
+    }
+}
+
 pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
     let mut keys = Keys::of(value)?;
     for (old, new) in OLD_NAMES {
@@ -62,6 +68,7 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
             .name("src-consumer-name")?
             .filter(|tag| !tag.is_empty()))
         .unwrap_or_else(|| shortened(format!("shovel-{}", origin.name).as_bytes())),
+        name: origin.unique_name(),
         arguments: if from == Protocol::Amqp10 {
             Table::empty()
         } else {
@@ -134,8 +141,7 @@ fn read_source(keys: &mut Keys, protocol: Protocol, origin: &Origin<'_>) -> Resu
         (Some(queue), None) => Ok(Source::Queue(queue)),
         (None, Some(exchange)) => {
             let key = keys.name("src-exchange-key")?.unwrap_or_else(Name::empty);
-            let name = format!("shovel-{:08x}: {}", origin.id, origin.name);
-            let queue = Queue::new(shortened(name.as_bytes()), Table::empty());
+            let queue = Queue::new(origin.unique_name(), Table::empty());
             Ok(Source::Exchange {
                 queue,
                 exchange,

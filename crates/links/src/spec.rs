@@ -69,6 +69,8 @@ pub(crate) struct Queue {
 #[derive(Clone, PartialEq)]
 pub(crate) struct Consumer {
     pub(crate) tag: Name,
+    /// The name under which a stream stores its offset. No other site has it.
+    pub(crate) name: Name,
     pub(crate) arguments: Table,
     /// It consumes only while this local queue has an idle consumer.
     pub(crate) on_demand_of: Option<Name>,

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use menzil_base::log;
 use menzil_core::Request;
-use menzil_model::Name;
-use menzil_node::catalog::link::SHOVEL;
+use menzil_model::{Name, text_of};
+use menzil_node::catalog::link::{SHOVEL, STATIC_SHOVEL};
 use menzil_node::changes;
 use menzil_node::driver::shard_driver::ShardDriver;
 use tokio::sync::watch;
@@ -161,6 +161,16 @@ pub(crate) async fn run(
             ))
             .await;
         }
+        Ok(Work::Register) => {
+            let register = move |[vhost, name]: [&str; 2]| {
+                let key = [vhost, STATIC_SHOVEL, name];
+                let by = Name::from(SHOVEL);
+                let stored =
+                    changes::change(&opener.node, &by, |draft| draft.set_static_link(key, None));
+                stored.map_err(|why| why.to_string())
+            };
+            return persist(&link, &order, "its state cannot be stored", register).await;
+        }
         Err(_) => return,
     };
     let cx = Arc::new(Context {
@@ -243,31 +253,42 @@ async fn delete_definition(cx: &Arc<Context>, plan: &Plan) {
         "shovel finished",
         Some(("forwarded", &forwarded)),
     );
-    let mut backoff = Backoff::new(Duration::from_secs(5));
-    while *cx.order.borrow() == Order::Run {
-        let (own, definition) = (Arc::clone(cx), plan.definition.clone());
-        let deleted = tokio::task::spawn_blocking(move || {
-            let (node, key) = (&own.opener.node, &own.link.key);
-            let [vhost, name] =
-                [&key.vhost, &key.name].map(|name| menzil_model::text_of(name.as_bytes()));
-            // A shovel that is deleted must not have its last acknowledgements undone by a crash.
-            let synced = node.log.sync_blocking(&own.shard.marks);
-            synced.map_err(|why| why.to_string())?;
-            let deleted = changes::change(node, &Name::from(SHOVEL), |draft| {
-                let key = [&vhost, SHOVEL, &name];
-                Ok(draft.catalog.parameters.get(key) == Some(&definition)
-                    && draft.remove_parameter(key))
-            });
-            deleted.map_err(|why| why.to_string())
+    let (own, definition) = (Arc::clone(cx), plan.definition.clone());
+    let delete = move |[vhost, name]: [&str; 2]| {
+        let node = &own.opener.node;
+        // A shovel that is deleted must not have its last acknowledgements undone by a crash.
+        let synced = node.log.sync_blocking(&own.shard.marks);
+        synced.map_err(|why| why.to_string())?;
+        let deleted = changes::change(node, &Name::from(SHOVEL), |draft| {
+            let key = [vhost, SHOVEL, name];
+            Ok(draft.catalog.parameters.get(key) == Some(&definition)
+                && draft.remove_parameter(key))
         });
-        match deleted.await {
-            Ok(Err(why)) => cx
-                .link
-                .fail(&format!("it has finished, but cannot be deleted: {why}")),
-            Ok(Ok(_)) | Err(_) => return,
+        deleted.map(drop).map_err(|why| why.to_string())
+    };
+    let failure = "it has finished, but cannot be deleted";
+    persist(&cx.link, &cx.order, failure, delete).await;
+}
+
+/// Makes a blocking change, given the link's virtual host and name. It is repeated until it succeeds
+/// or the link stops.
+async fn persist(
+    link: &Link,
+    order: &watch::Receiver<Order>,
+    failure: &str,
+    change: impl Fn([&str; 2]) -> Result<(), String> + Send + Sync + 'static,
+) {
+    let [vhost, name] = [&link.key.vhost, &link.key.name].map(|name| text_of(name.as_bytes()));
+    let change = Arc::new(move || change([&vhost, &name]));
+    let mut backoff = Backoff::new(Duration::from_secs(5));
+    while *order.borrow() == Order::Run {
+        let change = Arc::clone(&change);
+        match tokio::task::spawn_blocking(move || change()).await {
+            Ok(Err(why)) => link.fail(&format!("{failure}: {why}")),
+            Ok(Ok(())) | Err(_) => return,
         }
         tokio::select! {
-            Ending::Stopped = cx.interrupted() => {}
+            Ending::Stopped = interrupted(link, order, None) => {}
             () = sleep(backoff.pause()) => {}
         }
     }

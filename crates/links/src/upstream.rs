@@ -156,6 +156,7 @@ impl Upstream {
         spec.consumer.arguments = TableBuilder::new()
             .field("x-priority", Field::I64(-1))
             .build();
+        spec.consumer.name = consumer_name(site, &queue.name.to_string());
         spec.consumer.on_demand_of = Some(queue.name.clone());
         spec.destination.is_mandatory = true;
         (spec.rewrite.exchange, spec.rewrite.key) = (Some(Name::empty()), Some(queue.name.clone()));
@@ -170,6 +171,7 @@ impl Upstream {
             source,
             consumer: Consumer {
                 tag: self.consumer_tag.clone().unwrap_or_else(tag),
+                name: consumer_name(site, site.upstream),
                 arguments: Table::empty(),
                 on_demand_of: None,
             },
@@ -190,4 +192,8 @@ impl Upstream {
             lifetime: Lifetime::default(),
         })
     }
+}
+
+fn consumer_name(site: &Site<'_>, name: &str) -> Name {
+    spec::shortened(format!("federation-{:08x}: {name}", site.id).as_bytes())
 }

@@ -186,6 +186,12 @@ def ends(protocol, side, uri, queue):
             f"{side}_queue": queue}
 
 
+def across(protocol, uri, pushes):
+    """The keys of a shovel from queue a to queue b, with a remote destination if it pushes, or else a remote source."""
+    source, destination = ("local", protocol) if pushes else (protocol, "local")
+    return ends(source, "src", uri, "a") | ends(destination, "dest", uri, "b")
+
+
 def deliveries_in(sites, upstreams, hops, exchange):
     """Federates a fanout exchange, publishes once on each site, and counts the copies on each."""
     for site in sites:

@@ -29,7 +29,7 @@ from rawamqp1 import (
 def test_the_handshake(opened, target):
     conn = opened(hostname="vhost:/", channel_max=5)
     assert set(conn.mechanisms) == {"PLAIN", "AMQPLAIN", "ANONYMOUS"} and conn.opened.channel_max == 5
-    assert set(conn.opened.offered_capabilities) == {"LINK_PAIR_V1_0", "ANONYMOUS-RELAY"}
+    assert set(conn.opened.offered_capabilities) == {"LINK_PAIR_V1_0", "ANONYMOUS-RELAY", "menzil.message_ids"}
     conn.close()
     opened(mechanism="ANONYMOUS").close()
     for options in {"password": "wrong"}, {"mechanism": "GSSAPI"}:

@@ -9,7 +9,7 @@ import time
 
 import pytest
 from command_line import binary
-from link_fixtures import ALL, Site, Wire, ends, first_copies, numbers, until
+from link_fixtures import ALL, Site, Wire, across, ends, numbers, until
 from migration import migrate
 from mqtt_node import node  # noqa: F401
 from tls_fixtures import complaint, pki  # noqa: F401
@@ -184,30 +184,108 @@ def test_a_rate_limit_paces_and_an_edit_or_a_restart_makes_no_duplicates(here, t
 
 @pytest.mark.parametrize(("protocol", "kind"), [("amqp091", "classic"), ("amqp091", "stream"), ("amqp10", "classic")])
 @pytest.mark.parametrize("pushes", [True, False])
-def test_cuts_and_kills_lose_nothing_and_keep_the_order(here, there, wire, protocol, kind, pushes):
-    """Over AMQP 0-9-1 they also cause no duplicates."""
+def test_cuts_and_kills_lose_nothing_repeat_nothing_and_keep_the_order(here, there, wire, protocol, kind, pushes):
     source, destination = (here, there) if pushes else (there, here)
     source.declare("a")
     destination.declare("b", {"x-queue-type": kind})
     source.publish("a", numbers(0, 6000))
-    keys = (ends("local", "src", "", "a") | ends(protocol, "dest", wire.uri, "b") if pushes
-            else ends(protocol, "src", wire.uri, "a") | ends("local", "dest", "", "b"))
-    here.shovel(**keys, rate_limit=3000, reconnect_delay=1)
+    here.shovel(**across(protocol, wire.uri, pushes), rate_limit=3000, reconnect_delay=1)
     for number, fault in enumerate([wire.cut, here.server.crash, there.server.crash, wire.cut], 1):
         until(lambda number=number: destination.count("b") >= 1000 * number)
         fault()
     until(lambda: source.count("a") == 0)
     arguments = {"x-stream-offset": "first"} if kind == "stream" else {}
     bodies = [one.body for one in destination.take("b", destination.count("b"), arguments)]
-    assert (first_copies(bodies) if protocol == "amqp10" else bodies) == numbers(0, 6000)
+    assert bodies == numbers(0, 6000)
 
 
-@pytest.mark.parametrize("delivery_mode", [1, 2])
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_a_stream_source_resumes_where_the_shovel_stopped(here, there, wire, protocol):
+    source = here if protocol == "local" else there
+    source.declare("a", {"x-queue-type": "stream"})
+    source.publish("a", [b"before the shovel"])
+    here.shovel(**ends(protocol, "src", wire.uri, "a"), dest_queue="b", rate_limit=3000, reconnect_delay=1)
+    here.reaches(state="running")
+    here.api.put("parameters/shovel/%2F/s/pause")
+    here.reaches(paused=True)
+    source.publish("a", numbers(0, 4000))
+    here.api.put("parameters/shovel/%2F/s/resume")
+    for number, fault in enumerate([wire.cut, here.server.crash, source.server.crash], 1):
+        until(lambda number=number: here.length("b") >= 1000 * number)
+        fault()
+    source.publish("a", [b"last"])
+    bodies = []
+    until(lambda: bodies.extend(here.bodies("b")) or b"last" in bodies)
+    assert bodies == [*numbers(0, 4000), b"last"]
+    if protocol != "amqp10":
+        here.reaches(lag=0)
+
+
+def test_a_new_shovel_reads_a_stream_again_and_a_resumed_one_finishes(here):
+    here.declare("a", {"x-queue-type": "stream"})
+    here.publish("a", numbers(0, 300))
+    keys = {"src_queue": "a", "src_consumer_args": {"x-stream-offset": "first"}, "src_delete_after": "queue-length"}
+    for _ in range(2):
+        here.shovel(**keys, dest_queue="b", rate_limit=100, src_prefetch_count=10)
+        until(lambda: here.length("b"))
+        here.shovel(**keys, dest_queue="b")
+        until(lambda: here.api.get("parameters") == [])
+        assert here.bodies("b") == numbers(0, 300)
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_pauses_do_not_use_up_the_delivery_limit_of_the_source(here, protocol):
+    here.declare("a", {"x-queue-type": "quorum", "x-delivery-limit": 1})
+    here.declare("b", {"x-max-length": 1, "x-overflow": "reject-publish"})
+    here.publish("a", numbers(0, 2))
+    here.shovel(**ends(protocol, "src", here.uri, "a"), dest_queue="b", reconnect_delay=1)
+    for _ in range(3):
+        here.reaches(pending=1, blocked_status="blocked")
+        here.api.put("parameters/shovel/%2F/s/pause")
+        here.reaches(paused=True)
+        assert until(lambda: here.api.get("queues/%2F/a")["consumers"] == 0) and here.count("a") == 1
+        here.api.put("parameters/shovel/%2F/s/resume")
+    assert here.bodies("b", 1) + here.bodies("b", 1) == numbers(0, 2)
+
+
+def test_equal_settings_on_two_sites_give_each_all_messages(node, there):
+    there.declare("log", {"x-queue-type": "stream"}, "amq.fanout")
+    sources = {"x": 'src-exchange = "amq.fanout"', "log": 'src-queue = "log"'}
+    sites = [Site(node("".join(
+        f'[[shovels]]\nname = "{name}"\nsrc-uri = "{there.uri}"\n{key}\ndest-uri = "amqp://"\ndest-queue = "{name}"\n'
+        for name, key in sources.items()))) for _ in range(2)]
+    for site in sites:
+        for name in sources:
+            site.reaches(name, state="running")
+    sites[1].server.stop()
+    there.publish("", numbers(0, 10), "amq.fanout")
+    assert [sites[0].bodies(name, 10) for name in sources] == [numbers(0, 10)] * 2
+    sites[1].server.start()
+    assert [sites[1].bodies(name, 10) for name in sources] == [numbers(0, 10)] * 2
+
+
+def test_identifiers_fit_into_the_smallest_amqp10_frames(node, here):
+    there = Site(node(frame_max=4096))
+    there.declare("a")
+    there.declare("b")
+    bodies = [*numbers(0, 2000), b"x" * 300_000]
+    there.publish("a", bodies[:-1])
+    here.declare("large")
+    here.publish("large", bodies[-1:])
+    here.shovel(**ends("amqp10", "src", there.uri, "a"), **ends("amqp10", "dest", there.uri, "b"))
+    here.reaches(forwarded=2000)
+    here.shovel("large", **ends("amqp10", "src", here.uri, "large"), **ends("amqp10", "dest", there.uri, "b"))
+    assert there.bodies("b", len(bodies)) == bodies and here.status()["last_error"] is None
+
+
+@pytest.mark.parametrize(("protocol", "delivery_mode"), [("amqp091", 1), ("amqp091", 2), ("amqp10", 2)])
 @pytest.mark.parametrize("pushes", [True, False])
 def test_equal_messages_arrive_once_when_confirms_or_acknowledgements_are_lost(
-        here, there, wire, pushes, delivery_mode):
+        here, there, wire, pushes, protocol, delivery_mode):
     source, destination = (here, there) if pushes else (there, here)
-    here.shovel(src_queue="a", dest_queue="b", **{"dest_uri" if pushes else "src_uri": wire.uri})
+    source.declare("a")
+    destination.declare("b")
+    here.shovel(**across(protocol, wire.uri, pushes))
     here.reaches(state="running")
     wire.drops = "answers" if pushes else "requests"
     source.publish("a", [b"m"] * 700, delivery_mode=delivery_mode)

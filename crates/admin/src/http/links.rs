@@ -379,8 +379,7 @@ async fn set_paused(
             BRIDGE
         };
         change(admin.node, caller, move |draft| {
-            draft.pause_static_link([&vhost, component, &name], is_paused);
-            Ok(())
+            draft.set_static_link([&vhost, component, &name], Some(is_paused))
         })
         .await?;
         return no_content();

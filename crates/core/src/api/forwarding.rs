@@ -2,14 +2,16 @@
 //! message that it already has (ADR 0033).
 //!
 //! A consumer with [`ARGUMENT`] gets a [`MessageId`] in place of the consumer tag of each delivery.
-//! The link passes the numbers on in [`Identify`], before it publishes the messages.
+//! The link passes the numbers on in [`Identify`], before it publishes the messages. AMQP 1.0 has
+//! them in the delivery tag, and in a property of `flow`.
 
 use menzil_model::Name;
 use twox_hash::XxHash3_128;
 
-/// The AMQP 0-9-1 capability of a broker that sends and accepts identifiers.
+/// The capability of a broker that sends and accepts identifiers.
 pub const CAPABILITY: &str = "menzil.message_ids";
-/// The consumer argument that asks for identifiers.
+/// The consumer argument that asks for identifiers. Its value is the name under which a stream
+/// stores the link's offset. In AMQP 1.0 it is a property of `attach`, and of `flow` for [`Identify`].
 pub const ARGUMENT: &str = "x-menzil-message-ids";
 /// The most identifiers in one [`Identify`]. They fit into the smallest frame.
 pub const IDS_MAX: usize = 500;
@@ -60,12 +62,31 @@ pub struct Identify {
 }
 
 impl Identify {
-    /// After a crash a source delivers again what was not acknowledged (one prefetch count), and
-    /// the acknowledgements that it had not committed (a second, and one period). The rest is a
-    /// margin for deliveries that change their order.
-    pub(crate) fn keep(&self) -> u32 {
-        3 * u32::from(self.prefetch) + 5120
+    /// The form for AMQP 1.0: the fields in order, big-endian.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut bytes = [&self.link.to_be_bytes()[..], &self.prefetch.to_be_bytes()].concat();
+        bytes.extend(self.ids.iter().flat_map(|id| id.to_be_bytes()));
+        bytes
     }
+
+    /// Reverses [`Identify::encode`].
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (link, rest) = bytes.split_first_chunk()?;
+        let (prefetch, rest) = rest.split_first_chunk()?;
+        let (ids, rest) = rest.as_chunks();
+        rest.is_empty().then(|| Self {
+            link: u64::from_be_bytes(*link),
+            prefetch: u16::from_be_bytes(*prefetch),
+            ids: ids.iter().copied().map(u64::from_be_bytes).collect(),
+        })
+    }
+}
+
+/// The most messages that a source delivers again after a crash: those that were not acknowledged
+/// (one prefetch count), and those whose acknowledgements it had not committed (a second, and one
+/// period). The rest is a margin for deliveries that change their order.
+pub(crate) fn repeated_max(prefetch: u16) -> u32 {
+    3 * u32::from(prefetch) + 5120
 }
 
 /// The identity of a link with that [`MessageId::source`] and these names.

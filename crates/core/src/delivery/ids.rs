@@ -20,16 +20,20 @@ pub(crate) struct IdSource {
 }
 
 impl IdSource {
-    /// The body is included because a restored backup uses sequences and indexes again.
     pub(crate) fn id_of(self, item: &Item, message: &Message) -> MessageId {
         let stored = if item.is_journaled() {
             item.origin.index
         } else {
             self.epoch
         };
+        self.id_at((item.sequence.0, stored), message)
+    }
+
+    /// The body is included because a restored backup uses sequences and indexes again.
+    pub(crate) fn id_at(self, (sequence, stored): (u64, u64), message: &Message) -> MessageId {
         let mut input = [0; 16 + HASHED_BYTES];
         let (mut free, mut length) = (input.as_mut_slice(), 0);
-        let place = (u128::from(item.sequence.0) << 64 | u128::from(stored)).to_be_bytes();
+        let place = (u128::from(sequence) << 64 | u128::from(stored)).to_be_bytes();
         let chunks = message.chunks().iter().map(|chunk| &chunk[..]);
         for part in [&place[..], message.inline_body()]
             .into_iter()

@@ -386,6 +386,10 @@ impl Queue {
         let next = self.order.start_of(self.next_sequence);
         let below = self.mark.recovered(next);
         self.index.recovered(below, self.order.sent_bits(), next);
+        let end = self.end_offset();
+        if let Some(stream) = &mut self.stream {
+            stream.forwarded_below = end;
+        }
         if let Some(dying) = &mut self.dying {
             // Facts told of some that later ones settled.
             dying.retain(|sequence| self.index.is_out(sequence));

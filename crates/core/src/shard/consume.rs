@@ -93,9 +93,9 @@ impl Shard {
             return Ok(());
         };
         self.warn_of_arguments(Holder::Consumer, &arguments, &Object::Queue(name));
-        let has_ids =
-            reading.is_none() && arguments.find(forwarding::ARGUMENT.as_bytes()).is_some();
-        let ids = has_ids.then(|| Box::new(self.id_source(cx, id, consume.entropy)));
+        let has_ids = arguments.find(forwarding::ARGUMENT.as_bytes()).is_some();
+        let reader = reading.as_ref().and_then(|one| one.name.as_ref());
+        let ids = has_ids.then(|| Box::new(self.id_source(cx, (id, reader), consume.entropy)));
         let consumer = Consumer {
             channel: key,
             channel_place,

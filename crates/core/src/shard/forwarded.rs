@@ -4,11 +4,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use menzil_model::{Fact, Map, QueueId, Set};
+use menzil_model::{Fact, Map, Name, QueueId, Set};
 use smallvec::smallvec;
 
 use super::Shard;
-use crate::api::forwarding::{IDS_MAX, Identify, RESENT, hash};
+use crate::api::forwarding::{IDS_MAX, Identify, RESENT, hash, repeated_max};
 use crate::api::{ChannelKey, Context, Refusal};
 use crate::delivery::{Announced, IdSource, PublishId};
 
@@ -149,11 +149,12 @@ impl FrozenForwarded {
 }
 
 impl Shard {
-    /// For a new consumer of that queue. Its reply must wait for the last topology fact.
+    /// For a new consumer of that queue. Its reply must wait for the last topology fact. Each named
+    /// reader of a stream is a source of its own, so that a new one can read it again.
     pub(super) fn id_source(
         &mut self,
         cx: &mut Context<'_>,
-        queue: QueueId,
+        (queue, reader): (QueueId, Option<&Name>),
         entropy: u128,
     ) -> IdSource {
         let random = hash(cx.now, &entropy.to_be_bytes());
@@ -161,8 +162,9 @@ impl Shard {
             self.record(cx, Fact::Identity(random), true);
         }
         let identity = self.forwarded.identity.unwrap_or(random);
+        let source = hash(identity, &queue.0.to_be_bytes());
         IdSource {
-            source: hash(identity, &queue.0.to_be_bytes()),
+            source: reader.map_or(source, |name| hash(source, name.as_bytes())),
             epoch: *self.forwarded.epoch.get_or_insert(random),
         }
     }
@@ -177,7 +179,7 @@ impl Shard {
         if let Some(channel) = self.channel(key) {
             channel.announced = Some(Box::new(Announced {
                 link: identify.link,
-                keep: identify.keep(),
+                keep: repeated_max(identify.prefetch),
                 ids: identify.ids.into(),
             }));
         }

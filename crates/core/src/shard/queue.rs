@@ -72,11 +72,13 @@ impl Shard {
             self.declare_actively(cx, key, declare)?
         };
         self.counters.queues_declared += 1;
+        let backlog = self.link_backlog(key, id);
         let counts = self.queues.get_mut(&id).map(|queue| {
             // Every declaration renews `x-expires`, a passive one too.
             queue.unused_since = cx.now;
             let consumers = queue.line.count() as u64;
-            (count(queue.message_count()), count(consumers))
+            let messages = backlog.unwrap_or_else(|| queue.message_count());
+            (count(messages), count(consumers))
         });
         self.touch(id);
         self.answer_declare(cx, key, nowait, (name, counts));

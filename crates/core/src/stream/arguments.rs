@@ -5,7 +5,7 @@ use menzil_model::wire::Writer as _;
 use menzil_model::{Name, Table, TableBuilder, Value};
 
 use super::{Filter, Pairs, StartOffset, StreamError};
-use crate::api::{Object, Refusal};
+use crate::api::{Object, Refusal, forwarding};
 use crate::arguments::{milliseconds_of, mistaken};
 
 /// The arguments of `basic.consume` that only streams have.
@@ -29,11 +29,12 @@ impl ReadArguments {
                 None
             }
         })?;
-        let name = read.get(
-            "x-stream-consumer-name",
-            "a name of 1 to 255 bytes",
-            |value| Name::new(text(value)?).filter(|name| !name.is_empty()),
-        )?;
+        let name = |argument| {
+            read.get(argument, "a name of 1 to 255 bytes", |value| {
+                Name::new(text(value)?).filter(|name| !name.is_empty())
+            })
+        };
+        let name = name("x-stream-consumer-name")?.or(name(forwarding::ARGUMENT)?);
         Ok(Self {
             start: start.unwrap_or(StartOffset::Next),
             filter: values.and_then(|values| Filter::new(values, unfiltered == Some(true))),

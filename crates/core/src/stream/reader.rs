@@ -132,6 +132,8 @@ pub(crate) struct Progress {
     pub(crate) has_changed: bool,
     /// Its name has no stored offset yet. Its start is stored, or `next` would skip on its return.
     pub(crate) is_new: bool,
+    /// It started after a stored offset.
+    pub(crate) is_resumed: bool,
 }
 
 impl Progress {

@@ -25,6 +25,8 @@ pub(crate) struct Stream {
     pub(crate) index: u64,
     /// That of the last entries that name earlier records, for which deliveries wait.
     pub(crate) copied_index: u64,
+    /// No link has had a message from this offset on. Recovery sets it to the end.
+    pub(crate) forwarded_below: u64,
 }
 
 impl Stream {

@@ -8,10 +8,13 @@ mod frames;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use menzil_amqp1_codec::{Envelope, Items, Value, Wrapping, code, read_composite, to_basic};
+use menzil_amqp1_codec::{
+    Envelope, Items, Sections, Value, Wrapping, code, read_composite, to_basic,
+};
 use menzil_client::raw::Transport;
+use menzil_core::forwarding::{ARGUMENT, Identify, MessageId};
 use menzil_core::{Publish, Request};
-use menzil_model::Name;
+use menzil_model::{Name, Value as Field};
 
 use self::frames::{Frame, Performative, number};
 use super::local::publish_of;
@@ -23,11 +26,14 @@ const WINDOW: u32 = i32::MAX as u32;
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// What a transfer's frame needs besides the message.
 const TRANSFER_BYTES: usize = 64;
+/// What a flow's frame needs besides the identifiers.
+const IDENTIFY_BYTES: usize = 128;
 /// What the sections of a message may have besides its body.
 const ENVELOPE_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) struct Remote {
     pub(super) transport: Transport,
+    pub(super) has_ids: bool,
     frame_bytes_max: usize,
     message_bytes_max: usize,
     /// The session's transfer numbers, and the first that the peer's window excludes.
@@ -38,6 +44,7 @@ pub(crate) struct Remote {
     backlog: VecDeque<Vec<u8>>,
     /// Deliveries that were received or published.
     count: u64,
+    is_consuming: bool,
     role: Role,
 }
 
@@ -55,6 +62,7 @@ struct Receiver {
     settled: u64,
     /// The delivery that has not arrived in full.
     partial: Option<Vec<u8>>,
+    message_id: Option<MessageId>,
 }
 
 /// Serial numbers wrap.
@@ -68,10 +76,17 @@ fn ahead(end: u32, next: u32) -> u32 {
     end.wrapping_sub(next).cast_signed().max(0).cast_unsigned()
 }
 
+fn is_first_acquirer(message: &[u8]) -> bool {
+    let header = Sections::read(message).ok().and_then(|all| all.header);
+    let [_, _, _, first_acquirer] = header.unwrap_or_default().fields();
+    first_acquirer == Value::Bool(true)
+}
+
 impl Remote {
     pub(super) async fn open(uri: &Uri, opener: &Opener) -> Result<Self, Fault> {
         let mut transport = Transport::open(&uri.options()?).await?;
-        let frame_bytes_max = frames::handshake(&mut transport, uri, &opener.title).await?;
+        let (frame_bytes_max, has_ids) =
+            frames::handshake(&mut transport, uri, &opener.title).await?;
         let window = Value::U32(WINDOW);
         Performative::of(code::BEGIN, &[Value::Null, Value::U32(0), window, window])
             .write(transport.output());
@@ -86,6 +101,7 @@ impl Remote {
             .unwrap_or(usize::MAX);
         Ok(Self {
             transport,
+            has_ids,
             frame_bytes_max,
             message_bytes_max: ENVELOPE_BYTES_MAX.saturating_add(bytes_max),
             next_incoming: number(next_incoming).unwrap_or(0),
@@ -93,12 +109,13 @@ impl Remote {
             outgoing_end: number(window).unwrap_or(0).min(WINDOW),
             backlog: VecDeque::new(),
             count: 0,
+            is_consuming: false,
             role: Role::Sender(0),
         })
     }
 
     pub(super) async fn attach_sender(&mut self, address: Option<&Name>) -> Result<(), Fault> {
-        self.attach(false, address.map_or(b"", Name::as_bytes));
+        Self::attach(false, address.map_or(b"", Name::as_bytes)).write(self.transport.output());
         let attached = async {
             let attach = frames::expect(&mut self.transport, code::ATTACH).await?;
             let [.., target] = attach.fields()?.0.fields::<7>();
@@ -112,7 +129,7 @@ impl Remote {
         attached.unwrap_or_else(|_| Err("the broker did not answer the attach".into()))
     }
 
-    fn attach(&mut self, is_receiver: bool, address: &[u8]) {
+    fn attach(is_receiver: bool, address: &[u8]) -> Performative {
         let name = format!("shovel-{:016x}", fastrand::u64(..));
         let terminus = |is_remote: bool| {
             [if is_remote {
@@ -133,7 +150,6 @@ impl Remote {
             .list(code::SOURCE, &terminus(is_receiver))
             .list(code::TARGET, &terminus(!is_receiver))
             .values(&[Value::Null, Value::Bool(false), Value::U32(0)])
-            .write(self.transport.output());
     }
 
     pub(super) fn send(&mut self, request: &Request) {
@@ -145,7 +161,16 @@ impl Remote {
                     ..Receiver::default()
                 });
             }
-            (Request::Consume(consume), _) => self.attach(true, consume.queue.as_bytes()),
+            (Request::Consume(consume), _) => {
+                let mut attach = Self::attach(true, consume.queue.as_bytes());
+                if let Some(Field::LongString(name)) = consume.arguments.find(ARGUMENT.as_bytes()) {
+                    attach =
+                        (attach.values(&[Value::Null; 3])).property(ARGUMENT, Value::String(name));
+                }
+                attach.write(self.transport.output());
+                self.is_consuming = true;
+            }
+            (Request::Identify(identify), _) => self.identify(identify),
             (
                 Request::Ack {
                     delivery_tag,
@@ -178,21 +203,31 @@ impl Remote {
             return;
         };
         let fields = [
-            self.next_incoming,
-            WINDOW,
-            self.next_outgoing,
-            WINDOW,
-            0,
             receiver.first_count.wrapping_add(serial(self.count)),
             (receiver.prefetch).saturating_sub(serial(self.count - receiver.settled)),
         ];
-        Performative::of(code::FLOW, &fields.map(Value::U32)).write(self.transport.output());
+        (self.flow().values(&fields.map(Value::U32))).write(self.transport.output());
+    }
+
+    /// No transfer waits, because there is [room](Remote::room).
+    fn identify(&mut self, identify: &Identify) {
+        (self.flow().values(&[Value::U32(serial(self.count))]))
+            .values(&[Value::Null; 4])
+            .property(ARGUMENT, Value::Binary(&identify.encode()))
+            .write(self.transport.output());
+    }
+
+    /// A flow up to the link's handle.
+    fn flow(&self) -> Performative {
+        let fields = [self.next_incoming, WINDOW, self.next_outgoing, WINDOW, 0];
+        Performative::of(code::FLOW, &fields.map(Value::U32))
     }
 
     pub(super) fn room(&self) -> usize {
         match self.role {
             Role::Sender(end) if self.backlog.is_empty() && !self.transport.is_full() => {
-                ahead(end, serial(self.count)) as usize
+                let ids_max = (self.frame_bytes_max - IDENTIFY_BYTES) / size_of::<u64>();
+                ids_max.min(ahead(end, serial(self.count)) as usize)
             }
             Role::Sender(_) | Role::Receiver(_) => 0,
         }
@@ -286,7 +321,7 @@ impl Remote {
             }
             (code::DISPOSITION, Role::Sender(_)) => self.confirm(fields, events)?,
             (code::TRANSFER, Role::Receiver(receiver)) => {
-                let [_, id, _, _, _, more, _, _, _, aborted] = fields.fields();
+                let [_, id, tag, _, _, more, _, _, _, aborted] = fields.fields();
                 self.next_incoming = self.next_incoming.wrapping_add(1);
                 if receiver.partial.is_none() {
                     let id = number(id).ok_or("a delivery has no id")?;
@@ -296,6 +331,10 @@ impl Remote {
                     if id != receiver.first_id.wrapping_add(serial(self.count)) {
                         return Err("the broker's delivery ids are not consecutive".into());
                     }
+                    receiver.message_id = match tag {
+                        Value::Binary(tag) if self.has_ids => MessageId::of_tag(tag),
+                        _ => None,
+                    };
                 }
                 if aborted == Value::Bool(true) {
                     return Err("the broker aborted a delivery".into());
@@ -310,8 +349,8 @@ impl Remote {
                     let message = publish_of(&to_basic(&whole, b""), None);
                     events.push(Event::Delivery {
                         tag: self.count,
-                        is_redelivered: false,
-                        id: None,
+                        is_redelivered: !is_first_acquirer(&whole),
+                        id: receiver.message_id,
                         message,
                     });
                 }
@@ -356,6 +395,11 @@ impl Remote {
 
     /// The session ends first, so that the broker has handled its dispositions.
     pub(super) async fn close(mut self) -> Result<(), Fault> {
+        // Unlike the end of its session, a detach does not count against a delivery limit.
+        if self.is_consuming {
+            let fields = [Value::U32(0), Value::Bool(true)];
+            Performative::of(code::DETACH, &fields).write(self.transport.output());
+        }
         for code in [code::END, code::CLOSE] {
             Performative::of(code, &[]).write(self.transport.output());
             frames::skip_to(&mut self.transport, code).await?;

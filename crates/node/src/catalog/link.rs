@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 pub const SHOVEL: &str = "shovel";
 pub const UPSTREAM: &str = "federation-upstream";
 pub const UPSTREAM_SET: &str = "federation-upstream-set";
-/// Links of the settings have no parameter. Their state has these components, and exists while they
-/// are paused.
+/// Links of the settings have no parameter. Their state has these components, and is stored when a
+/// shovel first starts, or a bridge is first paused.
 pub const STATIC_SHOVEL: &str = "static-shovel";
 pub const BRIDGE: &str = "mqtt-bridge";
 

@@ -49,21 +49,22 @@ impl Draft<'_> {
             .map(drop)
     }
 
-    /// Pauses or resumes a link of the settings.
-    pub fn pause_static_link(&mut self, key: [&str; 3], is_paused: bool) {
-        if is_paused {
-            let state = LinkState {
-                id: 0,
-                creator: None,
-                is_paused,
-                has_run: true,
-            };
-            self.catalog
-                .links
-                .set(key.map(|part| Name::cut(part.as_bytes())), state);
-        } else {
-            self.catalog.links.remove(key);
-        }
+    /// Gives a link of the settings a state, and pauses or resumes it unless `is_paused` is `None`.
+    pub fn set_static_link(
+        &mut self,
+        key: [&str; 3],
+        is_paused: Option<bool>,
+    ) -> Result<(), ChangeError> {
+        let old = self.catalog.links.get(key);
+        let state = LinkState {
+            id: old.map_or_else(new_id, |old| Ok(old.id))?,
+            creator: None,
+            is_paused: is_paused.unwrap_or_else(|| old.is_some_and(|old| old.is_paused)),
+            has_run: true,
+        };
+        let key = key.map(|part| Name::cut(part.as_bytes()));
+        self.catalog.links.set(key, state);
+        Ok(())
     }
 
     /// Returns whether the parameter existed.

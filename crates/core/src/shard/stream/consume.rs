@@ -6,7 +6,7 @@ use menzil_amqp1_codec::Selector;
 use menzil_model::{Name, QueueId, Table};
 
 use super::Shard;
-use crate::api::{Context, Log, Refusal};
+use crate::api::{ChannelKey, Context, Log, Refusal};
 use crate::delivery::{Channel, ConsumerId, Delivery, Taker, Verdict};
 use crate::stream::{Cursor, Progress, ReadArguments, Reader, Role};
 
@@ -56,6 +56,7 @@ impl Shard {
             resumes_at: next,
             has_changed: false,
             is_new: stored.is_none(),
+            is_resumed: stored.is_some(),
         });
         let reader = Reader {
             cursor: Cursor::new(next, queue.end_offset()),
@@ -88,6 +89,15 @@ impl Shard {
         } else {
             self.streams.remove(stream, id);
         }
+    }
+
+    /// If the channel is a shovel's that reads this stream, the messages that it has not had yet.
+    pub(in crate::shard) fn link_backlog(&self, key: ChannelKey, id: QueueId) -> Option<u64> {
+        let (queue, stream) = self.stream(id)?;
+        let consumer = self.channels.get(&key)?.consumers.values().next()?;
+        self.consumers.get(consumer)?.ids.as_ref()?;
+        let next = self.streams.readers.get(&id)?.get(consumer)?.cursor.next;
+        Some(queue.end_offset().saturating_sub(next.max(stream.first)))
     }
 
     /// A verdict removes and redelivers nothing. Returns false if the queue is not a stream.

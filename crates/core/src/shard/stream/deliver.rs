@@ -8,6 +8,7 @@ use std::sync::Arc;
 use menzil_model::{Message, Name, QueueId, Sequence};
 
 use super::Shard;
+use crate::api::forwarding::{SYNC_PERIOD, repeated_max};
 use crate::api::{Carried, Context, DELIVERY_OVERHEAD_BYTES, Delivering};
 use crate::delivery::{Delivery, Taker};
 use crate::shard::DiscardReason;
@@ -29,6 +30,16 @@ struct Source {
     first: u64,
     copied_index: u64,
     last_entry: (u64, u64),
+}
+
+/// Where a consumer's next message is.
+#[derive(Clone, Copy)]
+struct Position {
+    offset: u64,
+    /// The journal index that commits it.
+    after: u64,
+    /// The earlier deliveries of a consumer that started after a stored offset.
+    since_resume: Option<u64>,
 }
 
 impl Shard {
@@ -160,8 +171,14 @@ impl Shard {
                 Some(progress) => drop(progress.unsettled.insert(offset)),
                 None => {}
             }
+            let is_resumed = progress.as_ref().is_some_and(|one| one.is_resumed);
+            let position = Position {
+                offset,
+                after,
+                since_resume: is_resumed.then_some(*delivered),
+            };
             *delivered += 1;
-            self.deliver_from_stream(cx, (source.id, taker), (offset, after), &message);
+            self.deliver_from_stream(cx, (source.id, taker), position, &message);
         }
         false
     }
@@ -170,23 +187,41 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         (id, taker): (QueueId, Taker),
-        (offset, after): (u64, u64),
+        position: Position,
         message: &Arc<Message>,
     ) -> Option<()> {
         let consumer = self.consumers.at(taker.place, taker.consumer)?;
         let (to, no_ack, queue_place) =
             (consumer.channel, consumer.no_ack, self.queues.place(&id)?);
         let tag = self.channels.at_mut(consumer.channel_place, to)?.next_tag();
-        cx.effects.deliver(&Delivering {
+        let (queue, offset) = (self.queues.at_mut(queue_place, id)?, position.offset);
+        let message_id;
+        let mut delivering = Delivering {
             to,
-            after,
+            after: position.after,
             consumer_tag: &consumer.tag,
             delivery_tag: tag,
             redelivered: false,
             content: Carried::Stored(message),
             properties: Some(&with_offset(message, offset)),
-        });
-        let queue = self.queues.at_mut(queue_place, id)?;
+        };
+        if let (Some(ids), Some(stream)) = (&consumer.ids, &mut queue.stream) {
+            // Entries are regrouped, so only the offset is stable.
+            message_id = ids.id_at((offset, 0), message).to_tag();
+            delivering.consumer_tag = &message_id;
+            // The credit of an AMQP 1.0 link is not known in advance.
+            let prefetch = u16::try_from(consumer.prefetch)
+                .ok()
+                .filter(|count| *count > 0);
+            let count_max = repeated_max(prefetch.unwrap_or(u16::MAX)).into();
+            delivering.redelivered = offset < stream.forwarded_below
+                && position.since_resume.is_some_and(|count| count < count_max);
+            stream.forwarded_below = stream.forwarded_below.max(offset + 1);
+            if tag.0 % SYNC_PERIOD == 1 {
+                delivering.after = delivering.after.max(stream.index);
+            }
+        }
+        cx.effects.deliver(&delivering);
         if self.watch.is_tracing {
             (self.watch).trace_delivery(to, &queue.definition.name, message, false);
         }

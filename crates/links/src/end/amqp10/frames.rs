@@ -3,9 +3,10 @@
 use bytes::{Buf as _, Bytes};
 use menzil_amqp1_codec::{
     Compound, Items, Malformed, Value, code, read_composite, write_descriptor, write_list,
-    write_value,
+    write_map, write_value,
 };
 use menzil_client::raw::Transport;
+use menzil_core::forwarding::CAPABILITY;
 use menzil_model::Escaped;
 
 use crate::end::Fault;
@@ -51,6 +52,13 @@ impl Performative {
     /// Adds a field that is a described list.
     pub(super) fn list(mut self, code: u16, fields: &[Value<'_>]) -> Self {
         write_list(&mut self.fields, code, fields);
+        self.count += 1;
+        self
+    }
+
+    /// Adds the field `properties`, with one entry.
+    pub(super) fn property(mut self, key: &str, value: Value<'_>) -> Self {
+        write_map(&mut self.fields, [(Value::symbol(key), value)]);
         self.count += 1;
         self
     }
@@ -193,12 +201,13 @@ async fn exchange_headers(transport: &mut Transport, header: [u8; 8]) -> Result<
     Ok(())
 }
 
-/// Logs in and opens the connection. Returns the size of the largest frame to send.
+/// Logs in and opens the connection. Returns the size of the largest frame to send, and whether the
+/// broker has message identifiers.
 pub(super) async fn handshake(
     transport: &mut Transport,
     uri: &Uri,
     title: &str,
-) -> Result<usize, Fault> {
+) -> Result<(usize, bool), Fault> {
     let [host, user, password] = transport.login().map(str::to_owned);
     exchange_headers(transport, *b"AMQP\x03\x01\x00\x00").await?;
     expect(transport, code::SASL_MECHANISMS).await?;
@@ -231,7 +240,8 @@ pub(super) async fn handshake(
         .values(&[Value::U32(1000 * u32::from(HEARTBEAT_SECONDS))])
         .write(transport.output());
     let open = expect(transport, code::OPEN).await?;
-    let [_, _, frame_bytes, _, idle_ms] = open.fields()?.0.fields().map(number);
+    let [_, _, frame_bytes, _, idle_ms, _, _, capabilities] = open.fields()?.0.fields();
+    let [frame_bytes, idle_ms] = [frame_bytes, idle_ms].map(number);
     let idle_seconds = idle_ms
         .filter(|ms| *ms > 0)
         .and_then(|ms| u16::try_from(ms / 1000).ok());
@@ -239,7 +249,8 @@ pub(super) async fn handshake(
         seconds.clamp(1, HEARTBEAT_SECONDS)
     });
     transport.start_heartbeats(period, HEARTBEAT_SECONDS, &HEARTBEAT);
-    Ok(frame_bytes.map_or(FRAME_BYTES_MAX, |bytes| {
+    let frame_bytes = frame_bytes.map_or(FRAME_BYTES_MAX, |bytes| {
         bytes.clamp(FRAME_BYTES_MIN, FRAME_BYTES_MAX)
-    }) as usize)
+    });
+    Ok((frame_bytes as usize, capabilities.has_symbol(CAPABILITY)))
 }
