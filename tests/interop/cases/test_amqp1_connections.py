@@ -168,6 +168,8 @@ BAD_INPUT = {
     "unknown performative": (frame(Described(0x19, [])), "close", "decode-error"),
     "huge list": (frame(Raw(b"\0\x53\x13\xD0\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF")), "close", "decode-error"),
     "missing field": (frame(Composite("flow")), "close", "decode-error"),
+    "cut identifiers": (flow(handle=0, properties=symbols({"x-menzil-message-ids": bytes(11)})), "close",
+                        "decode-error"),
     "deep attach": (attach(1, properties=symbols({"deep": nested(40)})), "close", "decode-error"),
     "second begin": (frame(Composite("begin", next_outgoing_id=0)), "close", "illegal-state"),
     "handle in use": (attach(0), "end", "handle-in-use"),

@@ -25,8 +25,13 @@ struct Delivery {
 
 impl Site {
     fn new() -> Self {
+        Self::of_type(b"classic")
+    }
+
+    fn of_type(kind: &[u8]) -> Self {
         let mut world = World::new();
-        world.declare("q");
+        let kind = [("x-queue-type", Value::LongString(kind))];
+        world.declare_with("q", true, arguments(&kind));
         world.confirm_select();
         let committed = world.log.records.len();
         Self { world, committed }
@@ -56,7 +61,7 @@ impl Site {
         self.world.open(key(2, 1));
         self.world.qos(key(2, 1), PREFETCH);
         let consume = Consume {
-            arguments: arguments(&[(ARGUMENT, Value::Bool(true))]),
+            arguments: arguments(&[(ARGUMENT, Value::LongString(b"link"))]),
             ..self.world.consume_of("q", "link")
         };
         deliveries(&self.request(key(2, 1), Request::Consume(consume)))
@@ -115,8 +120,11 @@ fn deliveries(effects: &[Effect]) -> Vec<Delivery> {
 proptest! {
     /// The bodies differ only behind the part that identifiers depend on.
     #[test]
-    fn each_message_arrives_once_and_in_order(steps in prop::collection::vec(0..12_u8, 0..120)) {
-        let (mut source, mut destination) = (Site::new(), Site::new());
+    fn each_message_arrives_once_and_in_order(
+        kind in prop::sample::select(&["classic", "stream"]),
+        steps in prop::collection::vec(0..12_u8, 0..120),
+    ) {
+        let (mut source, mut destination) = (Site::of_type(kind.as_bytes()), Site::new());
         source.world.restart();
         let mut window = VecDeque::from(source.consume());
         // With the count of records that the source needs for each.
@@ -188,6 +196,18 @@ fn a_source_forgets_fewer_acknowledgements_than_a_destination_remembers() {
     source.crash();
     let left = source.world.drain("q").len();
     assert_eq!(left, 6000 - 4096 + usize::from(PREFETCH));
+}
+
+#[test]
+fn a_stream_marks_only_what_the_link_may_have_had() {
+    let mut source = Site::of_type(b"stream");
+    source.world.restart();
+    source.consume();
+    source.world.publish("", "q", "before the restart");
+    source.world.restart();
+    source.world.publish("", "q", "after it");
+    let marks = source.consume().into_iter().map(|one| one.id & RESENT);
+    assert_eq!(marks.collect::<Vec<_>>(), [RESENT, 0]);
 }
 
 #[test]
