@@ -15,7 +15,7 @@ TEST := cargo test --workspace --all-features --locked
 
 .PHONY: run quick build deb test lint lint-python unit tiny debug wire interop instructions conformance backends docs
 .PHONY: console-check console-test bench bench-client bench-documents differential soak soak-random soak-tests
-.PHONY: soak-client bench-cluster bench-streams bench-amqp1 bench-shovel cluster
+.PHONY: soak-client soak-console bench-cluster bench-streams bench-amqp1 bench-shovel cluster
 
 run: quick
 	$(QUICK) server
@@ -26,7 +26,7 @@ cluster: quick
 
 # With `nice`, because `make test` runs the Rust tests beside it.
 quick:
-	nice -n 19 cargo build --profile quick --locked -p menzil
+	nice -n 10 cargo build --profile quick --locked -p menzil
 
 build:
 	cargo build --release --locked -p menzil
@@ -35,13 +35,13 @@ deb:
 	cargo build --release --locked -p menzil --features auth-ldap,auth-http,otlp
 	packaging/deb
 
-# Stages joined by + run at the same time.
+# The stages of the two builds run side by side. `lint` takes the processor time that the others leave.
 test:
-	scripts/stages lint+lint-python unit+quick tiny+instructions \
-	  conformance+backends+docs+console-check console-test interop
+	scripts/stages lint-python quick instructions conformance docs console-check console-test interop \
+	  + unit tiny backends lint
 
 lint:
-	scripts/lint
+	nice -n 19 scripts/lint
 
 lint-python:
 	scripts/lint-python
@@ -78,7 +78,7 @@ console-check: quick
 	scripts/console check $(QUICK)
 
 console-test: quick
-	JOBS=3 scripts/console test $(QUICK)
+	JOBS=3 scripts/console test $(QUICK) --grep-invert @soak
 
 # The optional features, which only the debug binary has.
 backends: debug
@@ -113,7 +113,7 @@ bench-documents:
 	scripts/bench-documents --write
 
 soak:
-	scripts/stages soak-random soak-tests soak-client
+	scripts/stages soak-random soak-tests soak-console soak-client
 
 soak-random:
 	scripts/soak
@@ -121,6 +121,9 @@ soak-random:
 soak-tests: build
 	scripts/instructions --build release
 	scripts/soak-tests $(BIN)
+
+soak-console: build
+	scripts/console test $(BIN) --grep @soak
 
 # The client library's tests, against RabbitMQ instead of Menzil.
 soak-client:

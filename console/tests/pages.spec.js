@@ -72,11 +72,10 @@ for (const isFull of [false, true]) {
     [1280, isFull ? 'light' : 'dark'],
     [375, isFull ? 'dark' : 'light'],
   ]) {
-    test(`every ${isFull ? 'full' : 'empty'} page is accessible and fits ${width} px in the ${colorScheme} theme`, async ({
-      page,
-      broker,
-      open,
-    }) => {
+    // Each takes minutes. The narrow ones cover both themes.
+    const tag = width > 375 ? '@soak' : [];
+    const title = `every ${isFull ? 'full' : 'empty'} page is accessible and fits ${width} px in the ${colorScheme} theme`;
+    test(title, { tag }, async ({ page, broker, open }) => {
       test.slow();
       if (isFull) await populate(broker);
       await page.setViewportSize({ width, height: 800 });
