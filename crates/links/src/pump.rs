@@ -401,6 +401,12 @@ impl Pump {
                 link.fail(&self.cx.describe(Side::Destination, &fault.into()));
                 None
             }
+            // Its outcomes do not reliably say which it is.
+            Refusal::Rejected if matches!(self.destination, Destination::Up(End::Amqp10(_))) => {
+                Some(
+                    "the destination refuses messages: a queue is full, or the exchange has no binding for them",
+                )
+            }
             Refusal::Rejected => {
                 Some("the destination refuses messages, for example because a queue is full")
             }

@@ -62,7 +62,12 @@ impl Uri {
             hostname: (!path.is_empty()).then(|| format!("vhost:{vhost}")),
             url: format!("{scheme}://{login}{host}/{escaped}?"),
         };
-        if host.is_empty() && protocol != Protocol::Amqp10 {
+        if host.is_empty() && protocol == Protocol::Amqp10 {
+            return Err(
+                "an AMQP 1.0 end needs a host; for this broker, use the protocol local".to_owned(),
+            );
+        }
+        if host.is_empty() {
             uri.protocol = Protocol::Local;
             return Ok(uri);
         }

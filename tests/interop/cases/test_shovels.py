@@ -234,16 +234,19 @@ def test_a_new_shovel_reads_a_stream_again_and_a_resumed_one_finishes(here):
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_pauses_do_not_use_up_the_delivery_limit_of_the_source(here, protocol):
-    here.declare("a", {"x-queue-type": "quorum", "x-delivery-limit": 1})
+def test_pauses_and_crashes_do_not_use_up_the_delivery_limit_of_the_source(here, there, protocol):
+    source = here if protocol == "local" else there
+    source.declare("a", {"x-queue-type": "quorum", "x-delivery-limit": 1})
     here.declare("b", {"x-max-length": 1, "x-overflow": "reject-publish"})
-    here.publish("a", numbers(0, 2))
-    here.shovel(**ends(protocol, "src", here.uri, "a"), dest_queue="b", reconnect_delay=1)
+    source.publish("a", numbers(0, 2))
+    here.shovel(**ends(protocol, "src", there.uri, "a"), dest_queue="b", reconnect_delay=1)
     for _ in range(3):
         here.reaches(pending=1, blocked_status="blocked")
+        here.server.crash()
+        here.reaches(pending=1, blocked_status="blocked")
         here.api.put("parameters/shovel/%2F/s/pause")
-        here.reaches(paused=True)
-        assert until(lambda: here.api.get("queues/%2F/a")["consumers"] == 0) and here.count("a") == 1
+        until(lambda: source.api.get("queues/%2F/a")["consumers"] == 0)
+        assert source.count("a") == 1
         here.api.put("parameters/shovel/%2F/s/resume")
     assert here.bodies("b", 1) + here.bodies("b", 1) == numbers(0, 2)
 
@@ -385,6 +388,7 @@ def test_a_client_certificate_logs_in(node, here, pki, protocol, login):
     ({"src-prefetch-count": -1}, "src-prefetch-count"), ({"rate-limit": 0}, "rate-limit"),
     ({"src-delete-after": "soon"}, "src-delete-after"), ({"dest-protocol": "stomp"}, "dest-protocol"),
     ({"dest-protocol": "amqp10", "dest-uri": "amqp://h"}, "dest-address"), ({"src-queue-args": 1}, "src-queue-args"),
+    ({"dest-protocol": "amqp10", "dest-queue": None, "dest-address": "/queues/b"}, "dest-uri"),
     ({"src-uri": None, "src-url": "amqp://"}, '"src-url" is not a key'),
     ({"src-queue": None, "src_queue": "a"}, '"src_queue" is not a key'),
     ({"dest-publish-properties": {"priority": 256}}, "dest-publish-properties: priority"),

@@ -35,6 +35,8 @@ pub(crate) struct Channel {
     pub(crate) link: Option<Box<Link>>,
     /// `Some` once it has sent [`Request::Identify`].
     pub(crate) announced: Option<Box<Announced>>,
+    /// It has had the consumer of a shovel or a federation link. Its end is no failed delivery.
+    pub(crate) forwards: bool,
     /// It has had a consumer of a stream.
     pub(crate) reads_streams: bool,
     /// What an empty queue name means.

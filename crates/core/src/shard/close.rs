@@ -125,7 +125,7 @@ impl Shard {
         if let Some(parked) = &channel.parked {
             self.leave_replay(parked);
         }
-        let releases = channel.link.as_ref().is_some_and(|link| link.releases);
+        let releases = channel.forwards || channel.link.as_ref().is_some_and(|link| link.releases);
         for delivery in channel.deliveries.iter() {
             self.carry_out(
                 cx,

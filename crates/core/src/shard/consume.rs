@@ -124,6 +124,7 @@ impl Shard {
         }
         if let Some(channel) = self.channels.get_mut(&key) {
             channel.consumers.insert(tag.clone(), consumer_id);
+            channel.forwards |= has_ids;
             channel.reads_streams |= reading.is_some();
         }
         if let Some(arguments) = reading {
