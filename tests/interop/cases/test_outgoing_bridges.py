@@ -8,7 +8,7 @@ import types
 
 import neighbours
 import pytest
-from link_fixtures import Wire, first_copies, numbers, until
+from link_fixtures import Site, Wire, first_copies, numbers, until
 from mqtt_node import node  # noqa: F401
 from neighbours import STATE
 from tls_fixtures import complaint, menzil, pki  # noqa: F401
@@ -65,16 +65,16 @@ def test_a_connection_section_maps_topics(node, hub, tmp_path):
 class Hub:
     """A mosquitto that saves its state after every 100 changes, behind a wire."""
 
-    def __init__(self, folder):
-        self.folder, self.running = folder, contextlib.ExitStack()
+    def __init__(self, folder, *lines, wire=Wire):
+        self.folder, self.lines, self.running = folder, lines, contextlib.ExitStack()
         self.start()
         host, port = self.address
-        self.wire = Wire(types.SimpleNamespace(server=types.SimpleNamespace(host=host, port=port)))
+        self.wire = wire(types.SimpleNamespace(server=types.SimpleNamespace(host=host, port=port)))
 
     def start(self):
         self.address, self.process = self.running.enter_context(neighbours.mosquitto(
             self.folder, neighbours.debian_mosquitto(), "max_queued_messages 0", "persistence true",
-            f"persistence_location {self.folder}/", "autosave_on_changes true", "autosave_interval 100"))
+            f"persistence_location {self.folder}/", "autosave_on_changes true", "autosave_interval 100", *self.lines))
 
     def restart(self, how):
         self.process.send_signal(how)
@@ -128,6 +128,93 @@ def test_cuts_and_kills_lose_nothing(node, tmp_path, version, qos, is_outgoing):
             got += reader.payloads(1)
         print(f"{version}, QoS {qos}, {'out' if is_outgoing else 'in'}: {len(got) - count} duplicates")
         assert (got if qos == 2 else first_copies(got)) == numbers(0, count)
+
+
+def edge_with_backlog(node, hub, version, payloads, qos=2, queue_arguments=None):
+    """The hub has collected the messages for the bridge, which takes them to the session `reader` and a queue."""
+    edge = node(bridge_to(hub.wire.listener.getsockname(), [f"t in {qos}"], version))
+    status(edge, state="running")
+    Site(edge).declare("q", queue_arguments, "amq.topic", "t")
+    reader = rawmqtt.Client.connect(*edge.address(), "reader", clean=False)
+    reader.subscribe(("t", 2))
+    reader.disconnect()
+    hub.wire.cut(stays_down=True)
+    status(edge, state="error")
+    writer = rawmqtt.Client.connect(*hub.address)
+    for payload in payloads:
+        writer.publish("t", payload, 2)
+    hub.wire.is_up = True
+    return edge
+
+
+@pytest.mark.parametrize("padding", [0, 6000])
+def test_a_backlog_of_qos_2_arrives_on_one_connection(node, tmp_path, padding):
+    """mosquitto 2.0.11 soon sends all of it at once. With padding, it exceeds what may wait in the bridge."""
+    payloads = [number + b" " * padding for number in numbers(0, 6000)]
+    with contextlib.closing(Hub(tmp_path / "hub", "autosave_interval 0")) as hub:
+        edge = edge_with_backlog(node, hub, "mqttv311", payloads)
+        status(edge, forwarded=len(payloads))
+        assert len(hub.wire.sockets) == 2
+        assert rawmqtt.Client.connect(*edge.address(), "reader", clean=False).payloads(len(payloads)) == payloads
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+def test_a_full_queue_gets_each_message_once(node, tmp_path, qos):
+    with contextlib.closing(Hub(tmp_path / "hub")) as hub:
+        limit = {"x-max-length": 5, "x-overflow": "reject-publish"}
+        edge, got = edge_with_backlog(node, hub, "mqttv311", numbers(0, 15), qos, limit), []
+        until(lambda: "is full" in status(edge).get("error", ""))
+        while len(got) < 15:
+            got += Site(edge).bodies("q", 5)
+        assert sorted(got, key=int) == numbers(0, 15)
+        if qos == 2:
+            reader = rawmqtt.Client.connect(*edge.address(), "reader", clean=False)
+            assert reader.payloads(15) == got
+            reader.silence()
+
+
+def test_a_refused_message_does_not_repeat_those_behind_it(node):
+    hub = node()
+    Site(hub).declare("q", {"x-max-length": 1, "x-overflow": "reject-publish"}, "amq.topic", "refused")
+    neighbours.send(hub.address(), "refused")
+    edge = node(bridge_to(hub.address(), ["refused out 1", "t out 1"], "mqttv50"))
+    status(edge, state="running")
+    with neighbours.watcher(hub.address(), "t") as reader:
+        edge.mqtt().publish_all([("refused", b"late"), *(("t", payload) for payload in numbers(0, 5))])
+        assert reader.payloads(5) == numbers(0, 5)
+        until(lambda: "refuses a message" in status(edge).get("error", ""))
+        assert Site(hub).bodies("q", 1) + Site(hub).bodies("q", 1) == [b"x", b"late"]
+        neighbours.send(edge.address(), "t")
+        assert reader.payloads(1) == [b"x"]
+
+
+class WireThatLosesPubcomp(Wire):
+    """Once, it loses what the bridge sends from its first PUBCOMP on. `open` counts the PUBRECs that came before."""
+
+    open, has_lost = 0, False
+
+    def _copy(self, source, sink, is_answer):
+        if is_answer or self.has_lost:
+            super()._copy(source, sink, is_answer)
+            return
+        with contextlib.suppress(OSError), source.makefile("rb") as packets:
+            # The bridge sends no packet of 128 bytes or more here.
+            while header := packets.read(2):
+                packet, kind = header + packets.read(header[1]), header[0] >> 4
+                self.open += (kind == rawmqtt.PUBREC and not self.has_lost) - (kind == rawmqtt.PUBCOMP)
+                self.has_lost |= kind == rawmqtt.PUBCOMP
+                if not self.has_lost:
+                    sink.sendall(packet)
+
+
+@pytest.mark.parametrize("version", ["mqttv311", "mqttv50"])
+def test_a_restarted_mosquitto_repeats_no_released_message(node, tmp_path, version):
+    """After a restart, mosquitto publishes all but 20 of its messages in flight again, even after their PUBREL."""
+    with contextlib.closing(Hub(tmp_path / "hub", wire=WireThatLosesPubcomp)) as hub:
+        edge = edge_with_backlog(node, hub, version, numbers(0, 200))
+        until(lambda: hub.wire.has_lost and hub.wire.open <= 0)
+        hub.restart(signal.SIGTERM)
+        assert rawmqtt.Client.connect(*edge.address(), "reader", clean=False).payloads(200) == numbers(0, 200)
 
 
 @pytest.mark.parametrize("is_outgoing", [True, False])

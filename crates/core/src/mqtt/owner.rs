@@ -32,6 +32,12 @@ const CERTIFICATE: u8 = 0xFD;
 const UNVERIFIED: u8 = 0xFC;
 
 impl SessionOwner {
+    /// The owner of the local sessions of bridges, which no topic rule restricts. No user has the
+    /// empty name.
+    pub fn bridge() -> Self {
+        Self::User(Name::empty())
+    }
+
     /// Reads the `user` of a session.
     pub fn decode(stored: &Name) -> Self {
         match stored.as_bytes().split_first() {

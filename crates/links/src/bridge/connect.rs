@@ -14,7 +14,7 @@ use crate::uri::Uri;
 
 /// Messages in flight. mosquitto takes 20 of QoS 2, and cannot say so before MQTT 5.0.
 const IN_FLIGHT_MAX: u16 = 100;
-const IN_FLIGHT_QOS_2_MAX: u16 = 20;
+pub(super) const IN_FLIGHT_QOS_2_MAX: u16 = 20;
 const PING: [u8; 2] = [0xC0, 0];
 const UNSUPPORTED_VERSION: u8 = 1;
 

@@ -3,6 +3,7 @@
 //! The relay stores nothing. Packet identifiers and acknowledgements pass through in both
 //! directions, so each side keeps a message until the other has taken it, also with QoS 2.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::connect::{connect, decode, shared_state_topic, topic_name};
+use super::connect::{IN_FLIGHT_QOS_2_MAX, connect, decode, shared_state_topic, topic_name};
 use super::waiting::Waiting;
 use super::{Bridge, Direction};
 use crate::end::Fault;
@@ -46,9 +47,14 @@ struct Relay<'a> {
     /// Messages of QoS 1 and 2 that the other broker, and the local session, have not answered.
     outgoing: u64,
     incoming: u64,
+    /// Incoming messages of QoS 2 that were published and have no PUBCOMP yet.
+    incomplete: BTreeSet<u16>,
     /// Answers to releases that the other broker did not send.
     own_releases: usize,
     is_stopping: bool,
+    /// Why a message was refused. The bridge then stops cleanly: otherwise the messages that were
+    /// accepted would lose their answers, and come again with every connection.
+    refusal: Option<String>,
     /// Outgoing packets wait for the SUBACK, because they may use its packet identifier.
     is_subscribed: bool,
     /// Messages that wait, so that the acknowledgements of the other direction can pass them.
@@ -143,8 +149,10 @@ async fn keep_connected(
                     session,
                     outgoing: 0,
                     incoming: 0,
+                    incomplete: BTreeSet::new(),
                     own_releases: 0,
                     is_stopping: false,
+                    refusal: None,
                     is_subscribed: false,
                     waiting_out: Waiting::new(bridge.rate_limit),
                     waiting_in: Waiting::new(bridge.rate_limit),
@@ -195,7 +203,9 @@ impl Relay<'_> {
         let relayed = match self.start(is_resumed) {
             Ok(()) => tokio::select! {
                 ending = stop => Ok(ending),
-                relayed = self.relay() => relayed.map(|()| Ending::Restarted),
+                relayed = self.relay() => {
+                    relayed.map(|()| Ending::Failed(self.refusal.take().unwrap_or_default()))
+                }
             },
             Err(fault) => Err(fault),
         };
@@ -278,7 +288,8 @@ impl Relay<'_> {
         Ok(())
     }
 
-    /// Returns without a fault only when it is stopping and nothing is in flight. It is cancel safe.
+    /// Returns without a fault after a refusal, or when it is stopping and nothing is in flight. It
+    /// is cancel safe.
     async fn relay(&mut self) -> Result<(), Fault> {
         let mut sample = (Instant::now(), self.link.status.lock().forwarded);
         loop {
@@ -288,6 +299,9 @@ impl Relay<'_> {
                 && let Some(output) = self.session.try_next()
             {
                 self.on_output(output)?;
+            }
+            if self.refusal.is_some() && !self.is_stopping {
+                return Ok(());
             }
             let (blocked, publish_at) = self.publish_waiting()?;
             let forward_at = self.forward_waiting()?;
@@ -370,7 +384,7 @@ impl Relay<'_> {
 
     /// Returns why this node takes no messages, if it does not, and when to go on.
     fn publish_waiting(&mut self) -> Result<(Option<&'static str>, Option<Instant>), Fault> {
-        while self.waiting_in.len() > 0 {
+        while self.waiting_in.len() > 0 && !self.awaits_release() {
             if let Some(why) = self.session.why_blocked() {
                 return Ok((Some(why), Some(Instant::now() + BLOCKED_POLL)));
             }
@@ -385,6 +399,14 @@ impl Relay<'_> {
             }
         }
         Ok((None, None))
+    }
+
+    /// A restarted mosquitto knows only 20 messages as in flight, and publishes the others again,
+    /// even those that it has released. Without room, the bridge cannot read up to the PUBREL.
+    fn awaits_release(&self) -> bool {
+        self.incomplete.len() >= IN_FLIGHT_QOS_2_MAX.into()
+            && self.waiting_in.has_room()
+            && !self.is_stopping
     }
 
     /// Returns when to go on, if the rate limit stops it.
@@ -410,7 +432,12 @@ impl Relay<'_> {
     fn on_packet(&mut self, packet: &Packet<'_>) -> Result<(), Fault> {
         let request = match packet {
             Packet::PubAck(ack) | Packet::PubRec(ack) if ack.reason.is_error() => {
-                return Err(format!("the broker refuses a message: {}", ack.reason.name()).into());
+                self.outgoing = self.outgoing.saturating_sub(1);
+                self.refusal = Some(format!(
+                    "the broker refuses a message: {}",
+                    ack.reason.name()
+                ));
+                return Ok(());
             }
             Packet::PubAck(ack) => SessionRequest::Acknowledge {
                 packet_id: ack.packet_id.number(),
@@ -485,7 +512,12 @@ impl Relay<'_> {
             },
         });
         match publish.packet_id {
-            Some(_) => self.incoming += 1,
+            Some(packet_id) => {
+                self.incoming += 1;
+                if publish.qos == Qos::ExactlyOnce {
+                    self.incomplete.insert(packet_id.number());
+                }
+            }
             None => self.link.status.lock().forwarded += 1,
         }
         Ok(())
@@ -502,7 +534,12 @@ impl Relay<'_> {
             SessionOutput::Published {
                 verdict: Verdict::Full,
                 ..
-            } => Err("a local queue or session is full, and refuses a message".into()),
+            } => {
+                self.incoming = self.incoming.saturating_sub(1);
+                self.refusal =
+                    Some("a local queue or session is full, and refuses a message".into());
+                Ok(())
+            }
             SessionOutput::Published { packet_id, qos, .. } => {
                 self.incoming = self.incoming.saturating_sub(1);
                 self.link.status.lock().forwarded += 1;
@@ -521,6 +558,7 @@ impl Relay<'_> {
                 Ok(())
             }
             SessionOutput::Completed { packet_id, .. } => {
+                self.incomplete.remove(&packet_id);
                 self.send(&Packet::PubComp(ack(packet_id)?))
             }
             SessionOutput::Subscribed { codes, .. } if codes.iter().any(|code| *code >= 0x80) => {

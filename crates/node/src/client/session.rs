@@ -5,14 +5,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use menzil_core::{Command, SessionOpen, SessionOutput, SessionRequest, TopicPublish};
+use menzil_core::{
+    Command, SessionOpen, SessionOutput, SessionOwner, SessionRequest, TopicPublish,
+};
 use menzil_model::ConnectionId;
 use tokio::sync::mpsc;
 
 use super::{DELETED, Failure, MAINTENANCE, STOPPING, next_connection};
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
-use crate::sessions::review::bridge_owner;
 
 pub struct Session {
     node: Arc<Node>,
@@ -42,9 +43,9 @@ impl Session {
             waiting: None,
         };
         session.send([SessionRequest::Open(Box::new(SessionOpen {
-            repeats_refused: false,
+            repeats_refused: true,
             client_id,
-            user: bridge_owner().encode(),
+            user: SessionOwner::bridge().encode(),
             clean_start: is_clean,
             expiry: if is_clean { 0 } else { u32::MAX },
             receive_max,

@@ -85,17 +85,12 @@ pub(crate) fn end_sessions_of_deleted(node: &Node, shard: &ShardDriver, catalog:
     has_any
 }
 
-/// The owner of the sessions of bridges, which no rule restricts. No user has the empty name.
-pub(crate) fn bridge_owner() -> SessionOwner {
-    SessionOwner::User(Name::empty())
-}
-
 fn review_offline(node: &Node, shard: &ShardDriver, rules: Option<&TopicRules>) {
     shard.change_sessions(
         node,
         |_| true,
         |client, batch, touched| {
-            if client.connection.is_some() || client.owner == bridge_owner() {
+            if client.connection.is_some() || client.owner == SessionOwner::bridge() {
                 return;
             }
             let rights = rules.map(|rules| Arc::new(rights_of_session(rules, node, client)));

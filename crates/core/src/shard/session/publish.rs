@@ -11,8 +11,8 @@ use crate::api::{Context, Effects, Log};
 use crate::delivery::HeldPublish;
 use crate::memory::Place;
 use crate::mqtt::{
-    EndReason, Found, Grant, Group, SessionOutput, SessionTarget, TopicNotes, TopicPublish,
-    TopicRoute, Verdict,
+    EndReason, Found, Grant, Group, SessionOutput, SessionOwner, SessionTarget, TopicNotes,
+    TopicPublish, TopicRoute, Verdict,
 };
 
 /// Who publishes, and what it is to be told.
@@ -56,7 +56,10 @@ impl Shard {
                 self.answer_publish(cx, connection, publish, (Verdict::Accepted, after));
                 return;
             }
-            if session.received.len() >= receive_max {
+            // A bridge cannot hold the other broker to the limit. Packet identifiers bound it.
+            if session.received.len() >= receive_max
+                && SessionOwner::decode(&session.user) != SessionOwner::bridge()
+            {
                 let output = SessionOutput::Ended(EndReason::TooManyAtOnce);
                 cx.send_session(connection, 0, output);
                 self.leave_session(cx, connection, (true, None));
