@@ -2,6 +2,7 @@
 
 mod connect;
 mod relay;
+mod task;
 mod waiting;
 
 use std::time::Duration;
@@ -13,7 +14,7 @@ use serde_json::Value;
 use crate::keys::Keys;
 use crate::uri::{Protocol, Uri};
 
-pub(crate) use relay::run;
+pub(crate) use task::run;
 
 #[derive(Clone, PartialEq)]
 pub(crate) struct Bridge {

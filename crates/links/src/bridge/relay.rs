@@ -4,14 +4,11 @@
 //! directions, so each side keeps a message until the other has taken it, also with QoS 2.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use menzil_client::raw::Transport;
-use menzil_core::{
-    Body, Filter, Options, OwnedCopy, SessionOutput, SessionRequest, TopicPublish, Verdict,
-};
+use menzil_core::{Body, OwnedCopy, SessionOutput, SessionRequest, TopicPublish, Verdict};
 use menzil_model::ConnectionId;
 use menzil_mqtt::codec::{
     self, Ack, Disconnect, Packet, PacketId, Place, Properties, Property, PropertyId, Publish, Qos,
@@ -19,26 +16,21 @@ use menzil_mqtt::codec::{
 };
 use menzil_node::client::Session;
 use menzil_node::driver::Node;
-use menzil_node::driver::shard_driver::ShardDriver;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
-use super::connect::{IN_FLIGHT_QOS_2_MAX, connect, decode, shared_state_topic, topic_name};
+use super::connect::{IN_FLIGHT_QOS_2_MAX, decode, shared_state_topic, topic_name};
 use super::waiting::Waiting;
 use super::{Bridge, Direction};
 use crate::end::Fault;
 use crate::pump::Ending;
 use crate::status::{Link, State};
-use crate::task::{Backoff, Order, interrupted, until};
+use crate::task::until;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const BLOCKED_POLL: Duration = Duration::from_millis(20);
-const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
-/// The subscription option that sends retained messages only for a new subscription.
-const RETAINED_IF_NEW: u8 = 0x10;
+pub(super) const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
 
-struct Relay<'a> {
+pub(super) struct Relay<'a> {
     bridge: &'a Bridge,
     link: &'a Link,
     node: &'a Node,
@@ -62,124 +54,8 @@ struct Relay<'a> {
     waiting_in: Waiting<Bytes>,
 }
 
-pub(crate) async fn run(
-    link: &Link,
-    (bridge, is_paused): (&Bridge, bool),
-    (node, shard): (&Arc<Node>, &Arc<ShardDriver>),
-    order: &watch::Receiver<Order>,
-) {
-    let work = async {
-        if is_paused {
-            let _ = order.clone().wait_for(|order| *order != Order::Run).await;
-        } else {
-            keep_connected(link, bridge, (node, shard), order).await;
-        }
-    };
-    tokio::select! {
-        () = work => {}
-        () = measure_lag(link, bridge, shard) => {}
-    }
-}
-
-/// Only the outgoing messages can be counted. It never returns.
-async fn measure_lag(link: &Link, bridge: &Bridge, shard: &ShardDriver) {
-    loop {
-        sleep(SAMPLE_PERIOD).await;
-        let session = shard.look(|shard| shard.view_session(bridge.local_client_id.as_bytes()));
-        let mut status = link.status.lock();
-        status.source_length =
-            session.map(|one| one.ready + one.in_flight.saturating_sub(status.pending));
-    }
-}
-
-async fn keep_connected(
-    link: &Link,
-    bridge: &Bridge,
-    (node, shard): (&Arc<Node>, &Arc<ShardDriver>),
-    order: &watch::Receiver<Order>,
-) {
-    let open = |receive_max| {
-        let client_id = Bytes::from(bridge.local_client_id.clone());
-        let session = Session::open(
-            Arc::clone(node),
-            Arc::clone(shard),
-            client_id,
-            bridge.is_locally_clean,
-            receive_max,
-        );
-        let filter = |(route, qos): (&super::Route, Qos)| Filter {
-            filter: route.filter.clone().into(),
-            options: Options(Options::BRIDGE.0 | RETAINED_IF_NEW | qos.number()),
-            refused: None,
-        };
-        let filters: Vec<_> = bridge.routes(Direction::Out).map(filter).collect();
-        if !filters.is_empty() {
-            session.send([SessionRequest::Subscribe {
-                packet_id: 1,
-                id: 0,
-                filters,
-            }]);
-        }
-        session
-    };
-    // From now on the session collects messages, also while the other broker is down.
-    announce(bridge, &open(1), b"0");
-    let (mut backoff, mut is_private) = (Backoff::new(bridge.restart_delay), bridge.is_private);
-    for uri in bridge.addresses.iter().cycle() {
-        uri.shown
-            .clone_into(&mut link.status.lock().destination_uri);
-        let mut stop = Box::pin(interrupted(link, order, None));
-        let connected = tokio::select! {
-            biased;
-            ending = &mut stop => Err(ending),
-            done = timeout(CONNECT_TIMEOUT, Box::pin(connect(bridge, uri, node, &mut is_private))) => {
-                let done = done.unwrap_or_else(|_| Err("no answer to CONNECT".into()));
-                done.map_err(|fault| Ending::Failed(fault.text.replace("add ?cacertfile=FILE to the URL", "set bridge_cafile").replace("cacertfile", "bridge_cafile")))
-            }
-        };
-        let started = Instant::now();
-        let mut ending = match connected {
-            Ok((transport, receive_max, is_resumed)) => {
-                let session = open(receive_max);
-                let relay = Relay {
-                    bridge,
-                    link,
-                    node,
-                    transport,
-                    session,
-                    outgoing: 0,
-                    incoming: 0,
-                    incomplete: BTreeSet::new(),
-                    own_releases: 0,
-                    is_stopping: false,
-                    refusal: None,
-                    is_subscribed: false,
-                    waiting_out: Waiting::new(bridge.rate_limit),
-                    waiting_in: Waiting::new(bridge.rate_limit),
-                };
-                Box::pin(relay.run(is_resumed, &mut stop)).await
-            }
-            Err(ending) => ending,
-        };
-        if started.elapsed() > SAMPLE_PERIOD {
-            backoff.reset();
-        }
-        if let Ending::Failed(why) = &ending {
-            link.fail(&format!("{}: {why}", uri.shown));
-            ending = tokio::select! {
-                ending = &mut stop => ending,
-                () = sleep(backoff.pause()) => continue,
-            };
-        }
-        if matches!(ending, Ending::Stopped) {
-            return;
-        }
-        link.enter(State::Starting);
-    }
-}
-
 /// Publishes the bridge's state locally.
-fn announce(bridge: &Bridge, session: &Session, state: &[u8]) {
+pub(super) fn announce(bridge: &Bridge, session: &Session, state: &[u8]) {
     if let Some((topic, _)) = &bridge.state_topic {
         let (topic, payload) = (topic.as_bytes(), Body::Whole(state));
         session.publish(&TopicPublish {
@@ -194,8 +70,33 @@ fn announce(bridge: &Bridge, session: &Session, state: &[u8]) {
     }
 }
 
-impl Relay<'_> {
-    async fn run(
+impl<'a> Relay<'a> {
+    pub(super) fn new(
+        bridge: &'a Bridge,
+        link: &'a Link,
+        node: &'a Node,
+        transport: Transport,
+        session: Session,
+    ) -> Self {
+        Self {
+            bridge,
+            link,
+            node,
+            transport,
+            session,
+            outgoing: 0,
+            incoming: 0,
+            incomplete: BTreeSet::new(),
+            own_releases: 0,
+            is_stopping: false,
+            refusal: None,
+            is_subscribed: false,
+            waiting_out: Waiting::new(bridge.rate_limit),
+            waiting_in: Waiting::new(bridge.rate_limit),
+        }
+    }
+
+    pub(super) async fn run(
         mut self,
         is_resumed: bool,
         stop: &mut (impl Future<Output = Ending> + Unpin),
