@@ -206,9 +206,9 @@ impl End {
         }
     }
 
-    pub(crate) async fn publish(&mut self, messages: Vec<Publish>) -> Result<(), Fault> {
+    pub(crate) async fn publish(&mut self, messages: Vec<&Publish>) -> Result<(), Fault> {
         match self {
-            Self::Local(end) => end.publish(messages).await,
+            Self::Local(end) => end.publish(messages.into_iter().cloned().collect()).await,
             Self::Amqp091(end) => messages.iter().try_for_each(|one| end.publish(one)),
             Self::Amqp10(end) => messages.iter().try_for_each(|one| end.publish(one)),
         }

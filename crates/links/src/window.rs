@@ -100,27 +100,27 @@ impl Window {
     }
 
     /// The next messages to publish, which count as sent, and their identifiers.
-    pub(crate) fn take(&mut self, count_max: usize) -> (Vec<Publish>, Vec<u64>) {
+    pub(crate) fn take(&mut self, count_max: usize) -> (Vec<&Publish>, Vec<u64>) {
         let (mut batch, mut ids, mut bytes) = (Vec::new(), Vec::new(), 0);
-        while batch.len() < count_max && bytes < BATCH_BYTES_MAX && self.can_send() {
-            let position = self.next;
-            self.next += 1;
-            if let Some(Entry {
-                tag,
-                id,
-                message: Some(message),
-                ..
-            }) = self.entry(position)
-            {
-                let tag = *tag;
-                ids.push(*id);
-                *id |= RESENT;
+        if !self.can_send() {
+            return (batch, ids);
+        }
+        let count_max = count_max.min(self.in_flight_max - self.in_flight);
+        let first = usize::try_from(self.next - self.start).unwrap_or(usize::MAX);
+        for entry in self.entries.iter_mut().skip(first) {
+            if batch.len() == count_max || bytes >= BATCH_BYTES_MAX {
+                break;
+            }
+            if let Some(message) = &entry.message {
+                ids.push(entry.id);
+                entry.id |= RESENT;
                 bytes += size(message);
-                batch.push(message.clone());
-                self.sent_tag = self.sent_tag.max(tag);
-                self.sent.push_back(Some(position));
+                batch.push(message);
+                self.sent_tag = self.sent_tag.max(entry.tag);
+                self.sent.push_back(Some(self.next));
                 self.in_flight += 1;
             }
+            self.next += 1;
         }
         (batch, ids)
     }
