@@ -31,6 +31,8 @@ const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
 const IDLE_SAMPLE_PERIOD: Duration = Duration::from_secs(10);
 /// Bindings are made again after that period, or after this much for each if that is longer.
 const REPAIR_PAUSE: Duration = Duration::from_millis(10);
+/// A source delivers as many messages as are acknowledged. Small steps keep both ends busy.
+const ACKS_AT_ONCE: u64 = 250;
 
 pub(crate) enum Ending {
     Stopped,
@@ -206,6 +208,7 @@ impl Pump {
                 return Ok(Ending::Finished);
             }
             self.consume_if_wanted().await?;
+            let before = self.window.in_flight();
             let sent = self.send().await;
             let send_at = match sent {
                 Ok(send_at) => send_at,
@@ -214,15 +217,17 @@ impl Pump {
                     None => None,
                 },
             };
-            self.acknowledge().await?;
-            let wake_at = self.report(send_at);
+            // A batch is written first, so that the destination works while the source delivers.
+            let has_sent = self.window.in_flight() > before;
+            let is_behind = self
+                .acknowledge(if has_sent { 0 } else { ACKS_AT_ONCE })
+                .await?;
+            let wake_at = self.report(is_behind.then(Instant::now).or(send_at));
             let reads = self.window.has_room();
             tokio::select! {
+                biased;
                 ending = &mut interrupted => return Ok(ending),
-                result = self.source.events(&mut deliveries, reads) => {
-                    result?;
-                    deliveries.drain(..).for_each(|event| self.on_source_event(event));
-                }
+                Ok(()) = bindings.changed(), if self.bound.is_some() => self.update_bindings().await?,
                 result = self.destination.progress(&mut answers) => {
                     answers.drain(..).for_each(|event| self.on_answer(event));
                     let ending = match result {
@@ -233,7 +238,10 @@ impl Pump {
                         return Ok(ending);
                     }
                 }
-                Ok(()) = bindings.changed(), if self.bound.is_some() => self.update_bindings().await?,
+                result = self.source.events(&mut deliveries, reads) => {
+                    result?;
+                    deliveries.drain(..).for_each(|event| self.on_source_event(event));
+                }
                 () = until(Some(wake_at)) => {}
             }
             if self.sample().await? {
@@ -431,8 +439,10 @@ impl Pump {
         None
     }
 
-    async fn acknowledge(&mut self) -> Result<(), Fault> {
-        let tag = self.window.ack_tag(self.cx.spec.options.acks_early);
+    /// Returns whether more messages are left to acknowledge.
+    async fn acknowledge(&mut self, count_max: u64) -> Result<bool, Fault> {
+        let last = self.window.ack_tag(self.cx.spec.options.acks_early);
+        let tag = last.min(self.acked_tag.saturating_add(count_max));
         if tag > self.acked_tag {
             self.acked_tag = tag;
             let delivery_tag = DeliveryTag(tag);
@@ -443,7 +453,7 @@ impl Pump {
                 })
                 .await?;
         }
-        Ok(())
+        Ok(tag < last)
     }
 
     /// Updates the status, and returns when the pump must run again.
@@ -545,7 +555,7 @@ impl Pump {
                 })
                 .await?;
         }
-        self.acknowledge().await?;
+        self.acknowledge(u64::MAX).await?;
         for tag in self.window.done_tags().filter(|tag| *tag > self.acked_tag) {
             let delivery_tag = DeliveryTag(tag);
             self.source
