@@ -306,7 +306,7 @@ mod tests {
                     if fate > 1 {
                         stored.push(publish.body.clone());
                     }
-                    answers.push_back((sequence, fate, publish));
+                    answers.push_back((sequence, fate, publish.clone()));
                 }
                 if let Some((sequence, fate, publish)) = answers.pop_front() {
                     if fate == 0 {
