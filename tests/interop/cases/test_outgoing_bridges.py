@@ -173,6 +173,21 @@ def test_a_full_queue_gets_each_message_once(node, tmp_path, qos):
             reader.silence()
 
 
+@pytest.mark.parametrize("version", ["mqttv311", "mqttv50"])
+def test_qos_2_that_one_queue_of_the_hub_refuses_reaches_the_others_once(node, version):
+    hub = node()
+    Site(hub).declare("full", {"x-max-length": 1, "x-overflow": "reject-publish"}, "amq.topic", "t")
+    Site(hub).declare("other", None, "amq.topic", "t")
+    edge = node(bridge_to(hub.address(), ["t out 2"], version))
+    status(edge, state="running")
+    writer = edge.mqtt()
+    for payload in numbers(0, 2):
+        writer.publish("t", payload, 2)
+    status(edge, state="error")
+    assert Site(hub).bodies("full", 1) + Site(hub).bodies("full", 1) == numbers(0, 2)
+    assert Site(hub).bodies("other") == numbers(0, 2)
+
+
 def test_a_refused_message_does_not_repeat_those_behind_it(node):
     hub = node()
     Site(hub).declare("q", {"x-max-length": 1, "x-overflow": "reject-publish"}, "amq.topic", "refused")

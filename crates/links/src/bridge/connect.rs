@@ -69,6 +69,7 @@ pub(super) async fn connect(
     let mut properties = PropertyList::default();
     let receive_max = IN_FLIGHT_MAX.min(node.settings.mqtt_receive_max);
     properties.push(Property::Short(PropertyId::ReceiveMaximum, receive_max));
+    properties.push(Property::REPEATS_REFUSED);
     if !bridge.is_clean {
         properties.push(Property::Long(PropertyId::SessionExpiryInterval, u32::MAX));
     }

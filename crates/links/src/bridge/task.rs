@@ -98,7 +98,7 @@ async fn keep_connected(
                 done.map_err(|fault| Ending::Failed(fault.text.replace("add ?cacertfile=FILE to the URL", "set bridge_cafile").replace("cacertfile", "bridge_cafile")))
             }
         };
-        let started = Instant::now();
+        let (started, forwarded) = (Instant::now(), link.status.lock().forwarded);
         let mut ending = match connected {
             Ok((transport, receive_max, is_resumed)) => {
                 let relay = Relay::new(bridge, link, node, transport, open(receive_max));
@@ -106,7 +106,7 @@ async fn keep_connected(
             }
             Err(ending) => ending,
         };
-        if started.elapsed() > SAMPLE_PERIOD {
+        if started.elapsed() > SAMPLE_PERIOD || link.status.lock().forwarded > forwarded {
             backoff.reset();
         }
         if let Ending::Failed(why) = &ending {

@@ -33,6 +33,12 @@ pub enum Property<'a> {
 }
 
 impl Property<'_> {
+    /// In CONNECT, it tells Menzil that the client sends a refused message again.
+    pub const REPEATS_REFUSED: Property<'static> = Property::User {
+        name: b"menzil.repeats_refused",
+        value: b"true",
+    };
+
     /// Its identifier.
     #[inline]
     pub fn id(&self) -> PropertyId {

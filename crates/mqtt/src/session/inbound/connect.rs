@@ -190,7 +190,8 @@ impl Inbound {
         let copy = |bytes: Option<&[u8]>| bytes.map(Bytes::copy_from_slice);
         Draft {
             open: SessionOpen {
-                repeats_refused: !connect.version.is_5(),
+                repeats_refused: !connect.version.is_5()
+                    || asked.iter().any(|one| one == Property::REPEATS_REFUSED),
                 client_id: self.client_id.clone(),
                 user: Name::empty(),
                 clean_start: connect.clean_start,
