@@ -68,7 +68,7 @@ pub enum SessionRequest {
 /// CONNECT.
 #[derive(Clone, Debug)]
 pub struct SessionOpen {
-    /// Its client cannot be told that a publish is refused, as before 5.0, and sends it again.
+    /// Its client sends a refused publish again, as bridges and clients before MQTT 5.0 do.
     pub repeats_refused: bool,
     /// Who it is; not empty.
     pub client_id: Bytes,

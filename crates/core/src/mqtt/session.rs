@@ -61,7 +61,7 @@ pub(crate) struct SessionLink {
     pub(crate) receive_max: u16,
     /// With so many bytes of them out it gets no more.
     pub(crate) bytes_max: u32,
-    /// It sends a refused publish again, not knowing of the refusal.
+    /// It sends a refused publish again.
     pub(crate) repeats_refused: bool,
 }
 

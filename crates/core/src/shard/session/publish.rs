@@ -56,7 +56,7 @@ impl Shard {
                 self.answer_publish(cx, connection, publish, (Verdict::Accepted, after));
                 return;
             }
-            // A bridge cannot hold the other broker to the limit. Packet identifiers bound it.
+            // A bridge is exempt: the other broker may send up to 65,535 messages at once.
             if session.received.len() >= receive_max
                 && SessionOwner::decode(&session.user) != SessionOwner::bridge()
             {
