@@ -167,6 +167,11 @@ impl Node {
         self.let_publishers_go_on();
     }
 
+    /// Whether every node can read what that feature level added. Always true on a single node.
+    pub fn has_feature_level(&self, level: u32) -> bool {
+        self.cluster.is_none() || self.catalog.read().cluster_entry().feature_level >= level
+    }
+
     /// Whether the virtual host exists, whichever node leads it.
     pub fn has_vhost(&self, name: &[u8]) -> bool {
         self.cluster.as_ref().map_or_else(

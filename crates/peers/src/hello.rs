@@ -24,7 +24,7 @@ pub struct Version {
 impl Version {
     /// This build's. In debug builds, `MENZIL_TEST_CLUSTER_PROTOCOL=MIN-MAX` replaces the range.
     pub fn current() -> Self {
-        let (protocol_min, protocol_max) = range_for_tests().unwrap_or((1, 1));
+        let (protocol_min, protocol_max) = range_for_tests().unwrap_or((1, 2));
         Self {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             protocol_min,
