@@ -8,6 +8,7 @@ mod client;
 mod commands;
 mod error;
 mod output;
+mod spreadsheet;
 mod top;
 mod verbs;
 

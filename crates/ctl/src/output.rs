@@ -3,7 +3,10 @@
 use std::io::Write as _;
 
 use clap::{Args, ValueEnum};
+use csv::QuoteStyle;
 use serde_json::Value;
+
+use crate::spreadsheet::{Cell, CsvWriter};
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Output")]
@@ -87,7 +90,11 @@ impl Output {
             Formatter::Json if rows.is_empty() => vec!["[]".to_owned()],
             Formatter::Json => json(columns, rows),
             Formatter::Table => texts.map(|row: Vec<String>| row.join("\t")).collect(),
-            Formatter::Csv => texts.map(|row| csv(&row)).collect(),
+            Formatter::Csv => {
+                // A closed pipe is not an error.
+                let _ = print_csv(has_header.then_some(columns), rows);
+                return;
+            }
             Formatter::PrettyTable => aligned(&texts.collect::<Vec<_>>(), |_| true, PADDED_MAX),
         };
         if !lines.is_empty() {
@@ -107,12 +114,16 @@ fn json(columns: &[&str], rows: &[Vec<Value>]) -> Vec<String> {
     lines
 }
 
-fn csv(row: &[String]) -> String {
-    joined(
-        row.iter()
-            .map(|cell| format!("\"{}\"", cell.replace('"', "\"\""))),
-        ",",
-    )
+fn print_csv(header: Option<&[&str]>, rows: &[Vec<Value>]) -> csv::Result<()> {
+    let mut writer = CsvWriter::new(std::io::stdout().lock(), QuoteStyle::Always);
+    if let Some(names) = header {
+        writer.row(names.iter().map(|name| Cell::new(&escaped(name), false)))?;
+    }
+    for row in rows {
+        let cell = |value: &Value| Cell::new(&escaped(&text(value)), value.is_number());
+        writer.row(row.iter().map(cell))?;
+    }
+    Ok(writer.flush()?)
 }
 
 /// Pads each cell to the width of its column, but to no more than `width_max` characters.

@@ -92,7 +92,7 @@ def test_csv_has_every_field_and_no_formula(broker, documents, tmp_path):
     documents("export", "readings", "-o", tmp_path / "all.csv")
     rows = read_csv(tmp_path / "all.csv")
     assert len(rows) == 1211 and [row["temp"] for row in rows[:4]] == ["-18.5", "4", "9", ""]
-    assert [row["text"] for row in rows[3:10]] == [f"'{one}" for one in formulas]
+    assert [row["text"] for row in rows[3:10]] == ["'=1+1", "'+1", "'-1+1", "'@A1", "'\t'=1", "'\r'=1", "' =1"]
     assert (rows[1]["gps.lat"], rows[-1]["'=late"], rows[-1]["none"]) == ("41", last["=late"], "")
     assert [json.loads(rows[-1][key]) for key in ("list", "big")] == [last["list"], last["big"]]
     selected = documents("export", "readings", '{"room": "b"}', "--format", "csv", "--fields", "temp,gps.lon,absent")

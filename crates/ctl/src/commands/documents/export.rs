@@ -1,11 +1,11 @@
 //! `menzil documents export`: streams a collection to NDJSON or CSV, one document at a time.
 
-use std::borrow::Cow;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal as _, Seek as _, Write};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
+use csv::QuoteStyle;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::value::RawValue;
 
@@ -14,6 +14,7 @@ use super::request::{Selection, Server, failure_reason};
 use super::show::safe_json;
 use crate::error::{Error, Exit};
 use crate::output::safe;
+use crate::spreadsheet::{Cell, CsvWriter};
 
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -193,19 +194,26 @@ impl Arguments {
             return Ok(());
         }
         let is_terminal = self.writes_to_terminal();
-        let shown = |cell: Cow<'_, str>| {
+        let shown = |text: &str, is_number| {
             if is_terminal {
-                safe(&cell)
+                Cell::new(&safe(text), is_number)
             } else {
-                cell.into_owned()
+                Cell::new(text, is_number)
             }
         };
-        let mut writer = csv::Writer::from_writer(output);
-        writer.write_record(paths.iter().map(|path| shown(without_formula(path.into()))))?;
+        // Null and missing values are empty.
+        let cell = |value: Option<&RawValue>| match value.filter(|value| value.get() != "null") {
+            None => shown("", false),
+            Some(value) => shown(
+                &cells::text(value),
+                !value.get().starts_with(['"', '[', '{']),
+            ),
+        };
+        let mut writer = CsvWriter::new(output, QuoteStyle::Necessary);
+        writer.row(paths.iter().map(|path| shown(path, false)))?;
         documents.each(|one| {
             let cells = Cells::of(one, &self.fields)?;
-            let row = paths.iter().map(|path| shown(cell(cells.get(path))));
-            Ok(writer.write_record(row)?)
+            Ok(writer.row(paths.iter().map(|path| cell(cells.get(path))))?)
         })?;
         Ok(writer.flush()?)
     }
@@ -240,24 +248,5 @@ impl<R: BufRead> Documents<'_, R> {
                 }
             }
         }
-    }
-}
-
-/// Null and missing values are empty. Only a string can start a formula, so -5 stays a number.
-fn cell(value: Option<&RawValue>) -> Cow<'_, str> {
-    match value.filter(|value| value.get() != "null") {
-        None => Cow::Borrowed(""),
-        Some(value) if value.get().starts_with('"') => without_formula(cells::text(value)),
-        Some(value) => Cow::Borrowed(value.get()),
-    }
-}
-
-/// Puts an apostrophe before text that a spreadsheet could run as a formula.
-fn without_formula(text: Cow<'_, str>) -> Cow<'_, str> {
-    const STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
-    if text.starts_with(char::is_control) || text.trim_start().starts_with(STARTS) {
-        format!("'{text}").into()
-    } else {
-        text
     }
 }
