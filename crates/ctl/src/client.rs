@@ -9,8 +9,8 @@ use std::sync::Once;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde_json::Value;
-use ureq::Agent;
-use ureq::http::{HeaderMap, Request, StatusCode, request::Builder};
+use ureq::http::{HeaderMap, Request, Response, StatusCode, request::Builder};
+use ureq::{Agent, Body};
 
 pub use target::{Target, of_folder, usual_folder};
 
@@ -39,6 +39,22 @@ pub(crate) fn path(names: &[&str]) -> String {
         _ => utf8_percent_encode(name, RESERVED).to_string(),
     });
     encoded.collect::<Vec<_>>().join("/")
+}
+
+/// The virtual hosts and nodes that a cluster's answer leaves out, such as `virtual hosts a, b`.
+fn missing_parts(headers: &HeaderMap) -> Option<String> {
+    let missing = [
+        ("menzil-missing-vhosts", "virtual hosts"),
+        ("menzil-missing-nodes", "nodes"),
+    ];
+    let missing = missing.into_iter().filter_map(|(header, kind)| {
+        let names = headers.get(header)?.to_str().ok()?.replace(',', ", ");
+        Some(format!(
+            "{kind} {}",
+            percent_decode_str(&names).decode_utf8_lossy()
+        ))
+    });
+    Some(joined(missing, " and ")).filter(|missing| !missing.is_empty())
 }
 
 impl Client {
@@ -136,8 +152,19 @@ impl Client {
 
     /// An empty answer is null; of one that tells its progress, the last line counts.
     pub(crate) fn send(&self, request: Builder, body: &[u8]) -> Result<Value, Error> {
+        self.json(self.answer(request, body)?)
+    }
+
+    /// As [`Client::send`] for a `GET`, but it returns what the answer lacks instead of warning.
+    pub(crate) fn get_partial(&self, target: &str) -> Result<(Value, Option<String>), Error> {
+        let response = self.response(self.request("GET", target), &[])?;
+        let missing = missing_parts(response.headers());
+        Ok((self.json(response.into_body().into_reader())?, missing))
+    }
+
+    fn json(&self, mut body: impl Read) -> Result<Value, Error> {
         let mut bytes = Vec::new();
-        let read = self.answer(request, body)?.read_to_end(&mut bytes);
+        let read = body.read_to_end(&mut bytes);
         read.map_err(|error| self.unreachable(&error.into()))?;
         let mut values = serde_json::Deserializer::from_slice(&bytes).into_iter();
         values.try_fold(Value::Null, |_, value| value).map_err(|_| {
@@ -150,6 +177,12 @@ impl Client {
 
     /// The body of a successful response, as it arrives.
     pub(crate) fn answer(&self, request: Builder, body: &[u8]) -> Result<impl Read + use<>, Error> {
+        let response = self.response(request, body)?;
+        self.warn_if_incomplete(response.headers());
+        Ok(response.into_body().into_reader())
+    }
+
+    fn response(&self, request: Builder, body: &[u8]) -> Result<Response<Body>, Error> {
         let request = request
             .body(body)
             .map_err(|error| Exit::Usage.because(error))?;
@@ -163,8 +196,7 @@ impl Client {
             .run(request)
             .map_err(|error| self.unreachable(&error))?;
         if response.status().is_success() {
-            self.warn_if_incomplete(response.headers());
-            return Ok(response.into_body().into_reader());
+            return Ok(response);
         }
         let said = response.body_mut().read_to_vec().unwrap_or_default();
         let said = serde_json::from_slice(&said).unwrap_or_default();
@@ -173,22 +205,10 @@ impl Client {
         Err(error)
     }
 
-    /// A cluster names the virtual hosts and nodes that its answer leaves out. Warns once.
+    /// Warns once.
     fn warn_if_incomplete(&self, headers: &HeaderMap) {
         static WARNED: Once = Once::new();
-        let missing = [
-            ("menzil-missing-vhosts", "virtual hosts"),
-            ("menzil-missing-nodes", "nodes"),
-        ];
-        let missing = missing.into_iter().filter_map(|(header, kind)| {
-            let names = headers.get(header)?.to_str().ok()?.replace(',', ", ");
-            Some(format!(
-                "{kind} {}",
-                percent_decode_str(&names).decode_utf8_lossy()
-            ))
-        });
-        let missing = joined(missing, " and ");
-        if !missing.is_empty() {
+        if let Some(missing) = missing_parts(headers) {
             WARNED.call_once(|| {
                 warning(&format!(
                     "menzil: warning: the answer of {} is incomplete, because it lacks the \

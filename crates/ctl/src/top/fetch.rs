@@ -18,6 +18,8 @@ pub(super) struct Snapshot {
     /// What the rows are.
     pub(super) selection: Selection,
     pub(super) overview: Value,
+    /// The virtual hosts and nodes of a cluster that the totals and rows leave out.
+    pub(super) missing: Option<String>,
     /// `None` if the server has no such route, or refuses it.
     pub(super) findings: Option<Vec<Value>>,
     pub(super) rows: Vec<Value>,
@@ -43,13 +45,13 @@ impl Source {
 
     /// If the selected page no longer exists, the result has the first page.
     pub(super) fn fetch(&mut self, mut selection: Selection) -> Result<Snapshot, Error> {
-        let overview = self.client.get(&["overview"])?;
+        let (overview, missing) = self.client.get_partial("overview")?;
         if self.findings_due <= Instant::now() {
-            let report = self.client.get(&["doctor"]).unwrap_or_default();
+            let (report, _) = self.client.get_partial("doctor").unwrap_or_default();
             self.findings = field(&report, "findings").as_array().cloned();
             self.findings_due = Instant::now() + FINDINGS_INTERVAL;
         }
-        let page = match self.page(&selection) {
+        let (page, missing_rows) = match self.page(&selection) {
             Err(error) if error.status == Some(400) && selection.page > 0 => {
                 selection.page = 0;
                 self.page(&selection)?
@@ -60,6 +62,7 @@ impl Source {
         let count = field(&page, "filtered_count").as_u64();
         Ok(Snapshot {
             overview,
+            missing: missing.or(missing_rows),
             findings: self.findings.clone(),
             rows: rows.iter().take(selection.page_size).cloned().collect(),
             count: count
@@ -70,7 +73,7 @@ impl Source {
         })
     }
 
-    fn page(&self, selection: &Selection) -> Result<Value, Error> {
+    fn page(&self, selection: &Selection) -> Result<(Value, Option<String>), Error> {
         let fields: Vec<_> = selection
             .tab
             .columns()
@@ -91,6 +94,6 @@ impl Source {
             path(&[&selection.filter]),
             fields.join(","),
         );
-        self.client.send(self.client.request("GET", &target), &[])
+        self.client.get_partial(&target)
     }
 }

@@ -106,6 +106,13 @@ fn status(view: &View, waited: Duration) -> Line<'static> {
             .bold()
             .into();
     }
+    if let Some(missing) = &view.snapshot.missing {
+        let missing = safe(missing);
+        return format!("Unknown: no answer from the {missing}; see `menzil ctl cluster_status`")
+            .red()
+            .bold()
+            .into();
+    }
     let part = |name| safe(&text(field(&view.snapshot.overview, name)));
     let product = format!("{} {}", part("product_name"), part("product_version"));
     let paused = if view.is_paused { "Paused  " } else { "" };
@@ -121,7 +128,16 @@ fn summary(view: &View) -> [Line<'static>; 3] {
     SUMMARY.map(|(title, figures)| {
         let mut line = Line::from(format!("{title:<10}"));
         for (label, path, format) in figures {
-            line.push_span(format.of(field(&view.snapshot.overview, path)).bold());
+            let value = field(&view.snapshot.overview, path);
+            // The parts that did not answer may have what the others do not.
+            let is_unknown =
+                view.snapshot.missing.is_some() && value.as_f64().is_none_or(|one| one == 0.0);
+            let value = if is_unknown {
+                "?".to_owned()
+            } else {
+                format.of(value)
+            };
+            line.push_span(value.bold());
             line.push_span(format!(" {label}  "));
         }
         line
@@ -134,7 +150,11 @@ fn findings(view: &View, cells: usize) -> Option<Line<'static>> {
     let all = view.snapshot.findings.as_ref()?;
     let is_serious = |finding: &Value| field(finding, "severity") == "serious";
     let Some(first) = all.iter().min_by_key(|finding| !is_serious(finding)) else {
-        return Some(Line::from(vec![TITLE.into(), "none".green()]));
+        let state = match view.snapshot.missing {
+            None => "none".green(),
+            Some(_) => "unknown".yellow(),
+        };
+        return Some(Line::from(vec![TITLE.into(), state]));
     };
     let (count, severity) = (all.len(), text(field(first, "severity")));
     let message = format!("1 of {count}, {severity}: {}", text(field(first, "text")));
@@ -167,6 +187,7 @@ fn range(view: &View) -> String {
     let count = |number: usize| Format::Count.of(&number.into());
     let range = match snapshot.rows.len() {
         _ if shown.tab != view.selection.tab => return "loading".to_owned(),
+        0 if snapshot.missing.is_some() => "unknown".to_owned(),
         0 => "none".to_owned(),
         rows => {
             let [first, last, all] = [before + 1, before + rows, snapshot.count].map(count);
