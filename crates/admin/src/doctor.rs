@@ -17,6 +17,7 @@ mod links;
 mod paths;
 mod progress;
 mod queues;
+mod remedies;
 mod report;
 mod trend;
 mod unroutable;

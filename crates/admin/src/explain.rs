@@ -7,14 +7,14 @@
 
 mod align;
 mod question;
+mod route;
 mod text;
 mod tree;
 
 use std::fmt::Write as _;
 
 use menzil_base::text_file::{NotText, Text};
-use menzil_core::explain::Explanation;
-use menzil_core::{QueueDeclare, Shard, ShardSettings, Topology};
+use menzil_core::{QueueDeclare, Shard, ShardSettings};
 use menzil_model::{Name, Table};
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::null_log::NullLog;
@@ -24,8 +24,9 @@ use utoipa::ToSchema;
 
 use crate::definitions::{self, Plan};
 
-use question::Message;
 pub use question::Question;
+use route::Route;
+pub(crate) use route::corrected_key;
 pub(crate) use tree::ExplainedBinding;
 use tree::RouteExplanation;
 
@@ -37,7 +38,7 @@ pub struct Answer {
     /// What was left out of a file, and why.
     #[serde(default)]
     pub notes: Vec<String>,
-    /// Why the question ends with a failure: a message would reach no queue, or be refused.
+    /// Why the question ends with a failure: a message would be dropped or refused.
     pub failure: Option<String>,
 }
 
@@ -53,7 +54,7 @@ pub fn of_definitions(file: &[u8], question: &Question) -> Result<Answer, String
         return Err(no_virtual_host(&question.vhost, &names));
     }
     let (shard, notes) = declared(&plan.unwrap_or_default(), &question.vhost);
-    let mut answer = answer(shard.topology(), question)?;
+    let mut answer = answer(&shard, question)?;
     answer.notes = notes;
     Ok(answer)
 }
@@ -65,7 +66,7 @@ pub(crate) struct Explained {
     text: String,
     /// Always empty.
     notes: Vec<String>,
-    /// Null if every key reaches a queue.
+    /// Null if every key reaches a queue or a collection.
     failure: Option<String>,
     /// Null for a list of `keys`.
     explanation: Option<RouteExplanation>,
@@ -84,14 +85,19 @@ pub(crate) fn of_server(
     };
     let message = question.message()?;
     let (answer, explanation) = if let Some(lines) = &question.keys {
-        (many(&shard.topology(), question, &message, lines)?, None)
+        let topology = shard.topology();
+        let route = |exchange: &str, key: &str| {
+            let explanation = message.explain(&topology, exchange, key)?;
+            let collections = shard.look(|shard| message.collections(shard, exchange, key));
+            Ok(Route::new(explanation, collections))
+        };
+        (many(question, lines, route)?, None)
     } else {
         // For one key, this holds the shard for less time than a copy of the topology does.
-        let explanation = shard
-            .look(|shard| message.explain(shard.topology(), &question.exchange, &question.key))?;
+        let route = shard.look(|shard| message.route(shard, &question.exchange, &question.key))?;
         (
-            one(&explanation, question),
-            Some(RouteExplanation::new(&explanation, &question.key)),
+            one(&route, question),
+            Some(RouteExplanation::new(&route, &question.key)),
         )
     };
     Ok(Explained {
@@ -112,51 +118,53 @@ fn no_virtual_host(vhost: &str, names: &[&str]) -> String {
     )
 }
 
-fn answer(topology: &Topology, question: &Question) -> Result<Answer, String> {
+fn answer(shard: &Shard, question: &Question) -> Result<Answer, String> {
     let message = question.message()?;
+    let route = |exchange: &str, key: &str| message.route(shard, exchange, key);
     match &question.keys {
-        None => Ok(one(
-            &message.explain(topology, &question.exchange, &question.key)?,
-            question,
-        )),
-        Some(lines) => many(topology, question, &message, lines),
+        None => Ok(one(&route(&question.exchange, &question.key)?, question)),
+        Some(lines) => many(question, lines, route),
     }
 }
 
-fn one(explanation: &Explanation, question: &Question) -> Answer {
+fn one(route: &Route, question: &Question) -> Answer {
+    let explanation = &route.explanation;
     let failure = match &explanation.refusal {
         Some(refusal) => Some(text::refusal(
             refusal,
             &explanation.similar,
             &question.vhost,
         )),
-        None if explanation.is_unroutable() => Some("the message would reach no queue".to_owned()),
+        None if route.is_lost() => Some("the message would reach no queue".to_owned()),
         None => None,
     };
     Answer {
-        text: text::whole(explanation),
+        text: text::whole(route),
         notes: Vec::new(),
         failure,
     }
 }
 
+/// `route` takes an exchange and a routing key.
 fn many(
-    topology: &Topology,
     question: &Question,
-    message: &Message,
     lines: &str,
+    route: impl Fn(&str, &str) -> Result<Route, String>,
 ) -> Result<Answer, String> {
-    let (mut count, mut lost) = (0, 0);
+    let (mut count, mut lost, mut destination) = (0, 0, "a queue");
     let mut text = String::new();
     let lines = Text::decode(lines.as_bytes());
     for line in lines.lossy().lines().filter_map(key_line) {
         let (exchange, key) = line
             .split_once('\t')
             .unwrap_or((question.exchange.as_str(), line));
-        let explanation = message.explain(topology, exchange, key)?;
+        let route = route(exchange, key)?;
         count += 1;
-        lost += usize::from(explanation.is_unroutable());
-        text += &text::line(&explanation, line, &question.vhost);
+        lost += usize::from(route.is_lost());
+        if route.explanation.is_unroutable() {
+            destination = "a queue or a collection";
+        }
+        text += &text::line(&route, line, &question.vhost);
     }
     if count == 0 {
         let failure = "no keys to check; expected one routing key per line";
@@ -166,7 +174,7 @@ fn many(
         });
     }
     if lost == 0 {
-        let _ = writeln!(text, "{count} keys, each reaches a queue");
+        let _ = writeln!(text, "{count} keys, each reaches {destination}");
     }
     Ok(Answer {
         text,

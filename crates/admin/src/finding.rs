@@ -28,6 +28,8 @@ pub(crate) struct Finding {
 }
 
 /// Findings of equal severity are listed in this order.
+// Each kind needs a test that carries out its fix, marked with `@clears("KIND")` from
+// tests/interop/cases/doctor_repairs.py.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = FindingKind)]
@@ -47,6 +49,7 @@ pub(crate) enum Kind {
     CollectionBacklog,
     LinkFailing,
     LinkPaused,
+    DeadLetterBacklog,
     GrowingBacklog,
     WideBindingBacklog,
     StuckConsumer,

@@ -131,7 +131,7 @@ impl Alarms {
                 "Publishers have been blocked for {time} by a {} alarm. Consumers continue.",
                 alarm.resource()
             );
-            let fix = "Consume or purge queues with a backlog, and tell an administrator.";
+            let fix = "Consume the queues that have a backlog, and tell an administrator.";
             let finding = Finding::new(Kind::Alarm, object, text, fix.to_owned());
             report.add(Audience::Others, finding.serious_if(true));
         }
@@ -141,12 +141,14 @@ impl Alarms {
     }
 }
 
-const MEMORY_FIX: &str = "Consume or purge the largest queues, or raise the watermark: `menzil ctl \
-                          set_vm_memory_high_watermark 0.8` (`memory_high_watermark` in the \
-                          configuration).";
-const DISK_FIX: &str = "Free space on the data directory's disk, or consume or purge the largest \
-                        queues. If the limit is too high, lower it: `menzil ctl set_disk_free_limit \
-                        50MB` (`disk_free_limit` in the configuration).";
+const MEMORY_FIX: &str = "Consume the largest queues; purging them is faster, and deletes their \
+                          messages. If the machine has memory to spare, raise the watermark: \
+                          `menzil ctl set_vm_memory_high_watermark 0.8` (`memory_high_watermark` \
+                          in the configuration).";
+const DISK_FIX: &str = "Consume the largest queues, or free space outside the data directory; \
+                        deleting its files loses messages. Purging a queue frees space too, and \
+                        deletes its messages. If the limit is too high, lower it: `menzil ctl \
+                        set_disk_free_limit 50MB` (`disk_free_limit` in the configuration).";
 
 /// The setting, the cause and the fix.
 fn describe(alarm: Alarm, reading: &Reading) -> (&'static str, String, &'static str) {
@@ -160,7 +162,8 @@ fn describe(alarm: Alarm, reading: &Reading) -> (&'static str, String, &'static 
         Alarm::DiskFull => (
             "data_dir",
             "the disk is full".to_owned(),
-            "Free space on the data directory's disk, or consume or purge the largest queues.",
+            "Consume the largest queues, or free space outside the data directory; deleting its files \
+             loses messages. Purging a queue frees space too, and deletes its messages.",
         ),
         Alarm::DiskStalled => (
             "data_dir",

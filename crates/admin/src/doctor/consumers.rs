@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use menzil_core::{ConsumerProgress, ConsumerView};
+use menzil_core::{ConsumerProgress, ConsumerView, QueueView};
 use menzil_model::{Map, Name, Set};
 use menzil_node::views;
 
@@ -86,14 +86,42 @@ fn describe(host: &Host<'_>, stuck: &Stuck, others: u64) -> Option<Finding> {
     };
     let text =
         format!("A consumer of queue {queue} on connection {client} {problem}{waiting}.{others}");
+    let view = (host.shard).look(|shard| shard.view_queue(consumer.queue.as_bytes()))?;
     let fix = format!(
-        "Check whether the application hangs or omits acknowledgements. Closing the connection \
-         requeues its messages: `menzil ctl close_connection {} stuck`. To cancel such consumers \
-         automatically from then on, set `consumer-timeout` in a policy.",
-        argument(connection.name())
+        "Check whether the application hangs or omits acknowledgements. {}",
+        closing(consumer, &view, &connection.name())
     );
     Some(Finding {
         connection: Some(connection.name()),
         ..Finding::of_queue(Kind::StuckConsumer, &consumer.queue, text, fix)
     })
+}
+
+/// Whether and how to close the consumer's connection, and what that loses.
+fn closing(consumer: &ConsumerView, queue: &QueueView, connection: &str) -> String {
+    if queue.definition.exclusive || queue.definition.auto_delete {
+        let (kind, event) = if queue.definition.exclusive {
+            ("exclusive", "its connection closes")
+        } else {
+            ("auto-delete", "its last consumer ends")
+        };
+        return format!(
+            "The queue is {kind}, so it is deleted with its {} when {event}, as in a restart of \
+             the application.",
+            count(queue.ready + queue.unsettled, "message")
+        );
+    }
+    let held = if consumer.no_ack {
+        "The messages that it was sent are then lost, because it uses automatic acknowledgement"
+    } else if queue.dead_letter_route().is_some() {
+        "That requeues its messages, and dead-letters those that reach a delivery limit"
+    } else {
+        "That requeues its messages, and drops those that reach a delivery limit"
+    };
+    format!(
+        "To release the queue, close the connection: `menzil ctl close_connection {} stuck`. \
+         {held}. Exclusive and auto-delete queues that only this connection uses are deleted with \
+         their messages.",
+        argument(connection)
+    )
 }

@@ -10,6 +10,7 @@ use menzil_node::driver::Node;
 
 use super::episode::Episode;
 use super::finding::{Finding, Kind, ObjectType};
+use super::remedies::{self, RESTART};
 use super::report::{Audience, Report};
 use super::words::{count, quoted};
 
@@ -36,7 +37,7 @@ impl Discards {
         all.sort_by_key(|(key, episode)| (!is_serious(key.reason), Reverse(episode.count)));
         for (key, episode) in all {
             let audience = Audience::VirtualHost(key.virtual_host.clone());
-            let describe = || Some(describe(key, episode, now));
+            let describe = || Some(describe(node, key, episode, now));
             report.add_with(kind_of(key.reason), audience, describe);
         }
     }
@@ -67,7 +68,7 @@ fn is_serious(reason: Reason) -> bool {
     )
 }
 
-fn describe(key: &Key, episode: &Episode, now: u64) -> Finding {
+fn describe(node: &Node, key: &Key, episode: &Episode, now: u64) -> Finding {
     let (why, setting) = key.reason.describe();
     let (noun, object_type, name): (_, _, &[u8]) = match &key.source {
         Source::Session(client_id) => ("MQTT session", ObjectType::MqttSession, client_id),
@@ -87,7 +88,13 @@ fn describe(key: &Key, episode: &Episode, now: u64) -> Finding {
         count(episode.count, "message"),
         episode.period(now),
     );
-    let fix = fix(key.reason, setting.unwrap_or_default());
+    let fix = match (&key.source, node.shards.get(key.virtual_host.as_bytes())) {
+        (Source::Queue(queue), Some(shard)) if key.reason == Reason::DeliveryLimit => format!(
+            "Keep such messages in a dead-letter queue: {}.",
+            remedies::dead_letter_queue(&shard, queue)
+        ),
+        _ => fix(key.reason, setting.unwrap_or_default()),
+    };
     let finding = Finding {
         object_type,
         ..Finding::new(kind_of(key.reason), &text_of(name), text, fix)
@@ -100,12 +107,13 @@ fn fix(reason: Reason, setting: &str) -> String {
     let fix = match reason {
         Reason::SessionMessages | Reason::SessionBytes => {
             return format!(
-                "Reconnect the client or make it read faster, or raise `{setting}`. Delete the \
-                 session if its client will not return."
+                "Reconnect the client without a clean start, or make it read faster. If it will \
+                 not return, delete the session, with the messages that it holds. Otherwise raise \
+                 `{setting}`. {RESTART}"
             );
         }
         Reason::SessionExpiry | Reason::RetainedTopics | Reason::RetainedBytes => {
-            return format!("Raise `{setting}` if these messages are needed.");
+            return format!("Raise `{setting}` if these messages are needed. {RESTART}");
         }
         Reason::Qos0Memory => "Make the subscriber read faster, or narrow its subscriptions.",
         Reason::SessionReplaced => "Give each client its own client identifier.",
@@ -115,7 +123,7 @@ fn fix(reason: Reason, setting: &str) -> String {
             "Raise the client's Maximum Packet Size, or publish smaller messages."
         }
         Reason::TopicLength => "Use topic names of at most 255 bytes.",
-        Reason::DeliveryLimit => "Set `dead-letter-exchange` in a policy to keep such messages.",
+        Reason::DeliveryLimit => "Give the queues a dead-letter exchange that leads to a queue.",
         Reason::DeadLetterUnroutable => {
             "Declare the queue's dead-letter exchange, and bind a queue that matches the routing \
              keys of its dead letters."
@@ -125,13 +133,18 @@ fn fix(reason: Reason, setting: &str) -> String {
              does not lead back to an earlier one."
         }
         Reason::DeadLetterRefused | Reason::DeadLetterBacklog => {
-            "Drain the dead-letter queue, or raise its `max-length`."
+            "Consume or replay the messages of the dead-letter queue, so that it has room."
         }
         Reason::IngestBacklog => {
             "Check the sink with `menzil documents list`, or raise the rule's `backlog_max`."
         }
         Reason::ReplyBacklog => {
             "Make the RPC client read its replies before it sends more requests."
+        }
+        Reason::StreamRetention => {
+            "Make the reader faster, or raise `max-age` or `max-length-bytes` in the stream's \
+             policy. A limit that is an argument changes only if the stream is deleted, with its \
+             messages."
         }
         _ => "See the warning in the server's log.",
     };

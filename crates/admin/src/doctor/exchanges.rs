@@ -38,6 +38,8 @@ struct Capture {
     id: QueueId,
     name: Name,
     ready: u64,
+    /// Whether a TTL or a length limit applies.
+    is_limited: bool,
 }
 
 /// A queue of a hash exchange.
@@ -123,8 +125,7 @@ fn expensive(exchange: &ExchangeView, track: &Track) -> Finding {
     } else {
         (
             "patterns with several wildcards are the likely cause",
-            "Merge or remove binding keys that contain `#` more than once, and use shorter \
-             routing keys.",
+            "Replace the binding keys that contain `#` more than once with simpler ones.",
         )
     };
     let text = format!(
@@ -134,7 +135,11 @@ fn expensive(exchange: &ExchangeView, track: &Track) -> Finding {
         number(track.steps.sum / track.published.sum.max(1)),
         count(exchange.bindings, "binding"),
     );
-    Finding::of_exchange(Kind::RoutingCost, &definition.name, text, fix.to_owned())
+    let fix = format!(
+        "{fix} Add the new bindings before you remove the old ones, because a message that matches \
+         none is dropped."
+    );
+    Finding::of_exchange(Kind::RoutingCost, &definition.name, text, fix)
 }
 
 /// The queues whose messages can be attributed to the exchange, because they have no other binding.
@@ -216,6 +221,7 @@ fn captures_of(shard: &Shard, alternate: &Name) -> Vec<Capture> {
         .filter_map(|(name, _)| shard.view_queue(name.as_bytes()));
     let waiting = queues.filter(|queue| queue.ready > 0 && queue.consumers == 0);
     let captures = waiting.map(|queue| Capture {
+        is_limited: queue.has_message_ttl() || queue.length_limits() != (None, None),
         id: queue.definition.id,
         name: queue.definition.name,
         ready: queue.ready,
@@ -229,13 +235,19 @@ fn captured(host: &Host<'_>, capture: &Capture) -> Finding {
         Some(exchange) => format!("of exchange {}", quoted(exchange)),
         None => "from an alternate exchange".to_owned(),
     };
+    let limits = if capture.is_limited {
+        " It loses those that exceed its TTL or length limit."
+    } else {
+        ""
+    };
     let text = format!(
-        "Queue {} holds {} {origin}, waiting for replay.",
+        "Queue {} holds {} {origin}, waiting for replay.{limits}",
         quoted(name),
         count(capture.ready, "unroutable message"),
     );
     let fix = format!(
-        "Add the missing binding, then replay the messages: `menzil ctl replay_queue{} {}`.",
+        "Bind every queue that needs these messages, then replay them: `menzil ctl replay_queue{} \
+         {}`. Each is replayed once, so a queue that you bind later does not get it.",
         vhost_option(&host.shard.name),
         argument(name),
     );

@@ -10,6 +10,7 @@ use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
 use super::finding::{Finding, Kind};
+use super::remedies::RESTART;
 use super::report::{Audience, Report};
 use super::words::{argument, duration, number, quoted, vhost_option};
 
@@ -100,7 +101,7 @@ fn of_node(node: &Node) -> Vec<Usage> {
         things,
         used,
         limit,
-        fix: format!("Look for clients that leak connections, or raise {fix} and restart."),
+        fix: format!("Look for clients that leak connections, or raise {fix}. {RESTART}"),
     };
     let counts = (connections, node.settings.connections_max as u64);
     let mut all = vec![usage(
@@ -162,7 +163,10 @@ fn of_virtual_host(node: &Node, shard: &ShardDriver, connections: u64) -> Vec<Us
         ));
     }
     if let limit @ 1.. = node.settings.mqtt_sessions_max {
-        let fix = "Delete abandoned sessions, or raise `mqtt_sessions_max`.".to_owned();
+        let fix = format!(
+            "Delete abandoned sessions, with the messages that they hold, or raise \
+             `mqtt_sessions_max`. {RESTART}"
+        );
         let used = shard.look(Shard::session_count);
         all.push(usage(
             "mqtt_sessions_max",

@@ -1,6 +1,8 @@
 //! Questions about the topology around one queue or exchange. Each holds the shard briefly.
 
-use menzil_core::{BindingView, Bindings, Object, RoutingKeys, Shard, Targets, Topology};
+use menzil_core::{
+    BindingView, Bindings, Object, RoutingKeys, Shard, Targets, Topology, VIEWED_AT_ONCE,
+};
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{Name, Properties};
 
@@ -32,6 +34,16 @@ pub(super) fn bound_queues(topology: &Topology, exchange: &Name) -> Vec<(Name, N
         Object::Exchange(_) => None,
     });
     queues.collect()
+}
+
+/// The queues that a message without headers would reach, by name.
+pub(super) fn reached_queues(shard: &Shard, exchange: &Name, key: &Name) -> Vec<Name> {
+    let targets = targets(shard.topology(), exchange, key);
+    let ids = targets.queues().iter().take(VIEWED_AT_ONCE);
+    let queues = ids.filter_map(|id| shard.view_queue_by_id(*id));
+    let mut names: Vec<_> = queues.map(|queue| queue.definition.name).collect();
+    names.sort_unstable();
+    names
 }
 
 /// A binding of the queue to a fanout exchange, or to a topic exchange with `#`.

@@ -1,5 +1,6 @@
 //! Follows every queue that has had messages, and finds growth, refusals and retry loops.
 
+mod dead_letters;
 mod findings;
 
 use std::cmp::Reverse;
@@ -27,6 +28,8 @@ pub(super) struct Queues {
     tracks: Map<QueueId, Track>,
     /// The queues that matched a rule in this examination.
     suspects: Vec<(QueueView, Symptoms)>,
+    /// The queues of this examination that have dead-lettered messages.
+    sources: Vec<QueueView>,
 }
 
 /// What the other rules have found that explains a queue's symptoms.
@@ -66,7 +69,7 @@ struct Symptoms {
 
 impl Queues {
     pub(super) fn begin(&mut self) {
-        self.suspects = Vec::new();
+        (self.suspects, self.sources) = (Vec::new(), Vec::new());
     }
 
     pub(super) fn observe(&mut self, queue: &QueueView, now: u64) {
@@ -88,6 +91,9 @@ impl Queues {
         if symptoms.is_suspect() {
             self.suspects.push((queue.clone(), symptoms));
         }
+        if counters.dead_lettered > 0 {
+            self.sources.push(queue.clone());
+        }
     }
 
     /// The messages that entered a queue recently; see [`Recent`].
@@ -102,12 +108,18 @@ impl Queues {
         let mut suspects = std::mem::take(&mut self.suspects);
         suspects.retain(|(queue, _)| !causes.captures.contains(&queue.definition.id));
         suspects.sort_by_key(|(queue, _)| Reverse(queue.ready + queue.unsettled));
+        let sources = std::mem::take(&mut self.sources);
+        if suspects.is_empty() {
+            return;
+        }
+        let sources = dead_letters::sources_by_target(host, &sources);
         for (index, (queue, symptoms)) in suspects.iter().enumerate() {
             let suspect = findings::Suspect {
                 host,
                 causes,
                 queue,
                 symptoms,
+                sources: sources.get(&queue.definition.id).map_or(&[], Vec::as_slice),
                 is_inspected: index < INSPECTED_MAX,
             };
             if symptoms.trend.is_some_and(|trend| trend.is_growing()) {

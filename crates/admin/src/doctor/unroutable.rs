@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use crate::explain::corrected_key;
 use crate::finding::exchange_name;
 use menzil_core::{DIRECT_REPLY_TO, RoutingKeys, Topology, UnroutableExchange};
 use menzil_model::fact::ExchangeKind;
@@ -17,6 +18,8 @@ use super::{Host, paths};
 const REPORTED_SECONDS: u64 = 600;
 /// Keys of one exchange that get a finding of their own.
 const KEYS_MAX: usize = 3;
+/// Queues that a fix names.
+const QUEUES_MAX: usize = 10;
 
 /// The routing keys that the shard tracks, by exchange.
 #[derive(Default)]
@@ -29,7 +32,14 @@ struct Key {
     dropped: u64,
     lost: Episode,
     /// Searching for it is expensive, so it is kept with the number of bindings at that time.
-    nearest: Option<(usize, Option<Name>)>,
+    nearest: Option<(usize, Option<Nearest>)>,
+}
+
+#[derive(Clone)]
+struct Nearest {
+    binding_key: Name,
+    /// The routing key that would match it, which the publisher probably means.
+    routing_key: Option<Name>,
 }
 
 impl Unroutable {
@@ -111,7 +121,8 @@ fn describe(
         let alternate = topology.alternate_of(definition.id).cloned();
         Some((definition.routes_as(), bindings, nearest, alternate))
     })?;
-    let cause = match nearest {
+    let meant = nearest.as_ref().and_then(|near| near.routing_key.clone());
+    let cause = match nearest.map(|near| near.binding_key) {
         Some(near) if exchange.is_empty() => {
             format!("No queue has that name; the nearest is {}", quoted(near))
         }
@@ -144,21 +155,29 @@ fn describe(
             Kind::SilentLoss,
             exchange,
             text,
-            fix(host, exchange, name, kind),
+            fix(host, (exchange, kind), name, meant.as_ref()),
         )
     };
     // A broadcast may have no subscribers for a while.
     Some(finding.serious_if(kind != ExchangeKind::Fanout || bindings > 0))
 }
 
-fn nearest_key(topology: &Topology, exchange: &Name, key: &Name) -> Option<Name> {
+fn nearest_key(topology: &Topology, exchange: &Name, key: &Name) -> Option<Nearest> {
     let keys = RoutingKeys::one(key.as_bytes());
     let explanation = topology.explain(exchange, &keys, &Properties::default());
     let mut near = explanation.visits.into_iter().flat_map(|visit| visit.near);
-    near.next().map(|near| near.binding.key)
+    near.next().map(|near| Nearest {
+        routing_key: corrected_key(key.as_bytes(), &near.misses),
+        binding_key: near.binding.key,
+    })
 }
 
-fn fix(host: &Host<'_>, exchange: &Name, key: &Name, kind: ExchangeKind) -> String {
+fn fix(
+    host: &Host<'_>,
+    (exchange, kind): (&Name, ExchangeKind),
+    key: &Name,
+    meant: Option<&Name>,
+) -> String {
     let (vhost, key) = (vhost_option(&host.shard.name), argument(key));
     if exchange.is_empty() {
         return format!(
@@ -169,15 +188,34 @@ fn fix(host: &Host<'_>, exchange: &Name, key: &Name, kind: ExchangeKind) -> Stri
     }
     let bind = if matches!(kind, ExchangeKind::Direct | ExchangeKind::Topic) {
         format!(
-            "Correct the publisher's routing key, or bind it: `menzil ctl declare binding{vhost} \
-             source={} destination=QUEUE routing_key={key}`",
+            "Correct the publisher's routing key, or bind it to {}: `menzil ctl declare \
+             binding{vhost} source={} destination=QUEUE routing_key={key}`",
+            destinations(host, exchange, meant),
             argument(exchange)
         )
     } else {
-        "Bind a queue that matches these messages".to_owned()
+        "Bind every queue that needs these messages".to_owned()
     };
     format!(
-        "{bind}. Until then, capture the messages for replay, in the console or with an \
-         `alternate-exchange` policy."
+        "{bind}. Until then, capture the messages for replay, in the console or with \
+         `alternate-exchange` in a layered policy."
+    )
+}
+
+/// What a renamed key must be bound to, so that no queue of the old key misses its messages.
+fn destinations(host: &Host<'_>, exchange: &Name, meant: Option<&Name>) -> String {
+    let reached = |key| (host.shard).look(|shard| paths::reached_queues(shard, exchange, key));
+    let queues = meant.map(reached).unwrap_or_default();
+    let Some(meant) = meant.filter(|_| !queues.is_empty()) else {
+        return "every queue that needs it".to_owned();
+    };
+    let mut names: Vec<_> = queues.iter().take(QUEUES_MAX).map(quoted).collect();
+    if queues.len() > QUEUES_MAX {
+        names.push("and the others that `menzil explain route` lists".to_owned());
+    }
+    format!(
+        "every queue that {} reaches ({})",
+        quoted(meant),
+        names.join(", ")
     )
 }

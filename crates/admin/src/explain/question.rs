@@ -1,12 +1,13 @@
 //! The message that is asked about.
 
 use menzil_core::explain::Explanation;
-use menzil_core::{RoutingKeys, Topology};
+use menzil_core::{RoutingKeys, Shard, Topology};
 use menzil_model::{Name, Properties, Table};
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 use utoipa::ToSchema;
 
+use super::route::Route;
 use crate::definitions::table_of_fields;
 
 /// A message to explain, or several that differ only in their routing keys.
@@ -109,6 +110,22 @@ impl Message {
         let keys = RoutingKeys::new(key.as_bytes(), &properties)
             .map_err(|_| "--header: CC and BCC must be lists; use --cc".to_owned())?;
         Ok(topology.explain(&exchange, &keys, &properties))
+    }
+
+    /// The collections that would store it. [`Message::explain`] reports invalid names and headers.
+    pub(super) fn collections(&self, shard: &Shard, exchange: &str, key: &str) -> Vec<String> {
+        let (exchange, properties) = (Name::cut(exchange.as_bytes()), self.properties());
+        RoutingKeys::new(key.as_bytes(), &properties)
+            .map(|keys| shard.collections_reached(&exchange, &keys, &properties))
+            .unwrap_or_default()
+    }
+
+    pub(super) fn route(&self, shard: &Shard, exchange: &str, key: &str) -> Result<Route, String> {
+        let explanation = self.explain(shard.topology(), exchange, key)?;
+        Ok(Route::new(
+            explanation,
+            self.collections(shard, exchange, key),
+        ))
     }
 }
 

@@ -9,9 +9,11 @@ use menzil_core::{Object, Refusal};
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{Escaped, Name, Value};
 
+use super::route::Route;
+
 /// The whole way of one message.
-pub(super) fn whole(explanation: &Explanation) -> String {
-    let mut out = String::new();
+pub(super) fn whole(route: &Route) -> String {
+    let (explanation, mut out) = (&route.explanation, String::new());
     for visit in &explanation.visits {
         put_visit(&mut out, visit);
         out.push('\n');
@@ -19,9 +21,12 @@ pub(super) fn whole(explanation: &Explanation) -> String {
     // Why it ends with a failure is told apart, once.
     if explanation.refusal.is_none() && !explanation.is_unroutable() {
         let _ = writeln!(out, "{}", outcome(explanation));
-    } else if !explanation.is_cut {
+    } else if route.is_lost() && !explanation.is_cut {
         // Nothing follows the last exchange.
         out.pop();
+    }
+    for collection in &route.collections {
+        let _ = writeln!(out, "The message is stored in collection '{collection}'");
     }
     if explanation.is_cut {
         out.push_str("There is more than is listed here.\n");
@@ -30,13 +35,13 @@ pub(super) fn whole(explanation: &Explanation) -> String {
 }
 
 /// One key of many: what becomes of it, and where nothing does, what may have been meant.
-pub(super) fn line(explanation: &Explanation, key: &str, vhost: &str) -> String {
-    let key = Escaped(key.as_bytes());
+pub(super) fn line(route: &Route, key: &str, vhost: &str) -> String {
+    let (explanation, key) = (&route.explanation, Escaped(key.as_bytes()));
     if let Some(why) = &explanation.refusal {
         let why = refusal(why, &explanation.similar, vhost);
         return format!("LOST  {key}: {why}\n");
     }
-    if explanation.is_unroutable() {
+    if route.is_lost() {
         let near = explanation
             .visits
             .iter()
@@ -52,9 +57,12 @@ pub(super) fn line(explanation: &Explanation, key: &str, vhost: &str) -> String 
             Arrival::AlternateOf(exchange) => Some(format!(", by the alternate of '{exchange}'")),
             Arrival::Publisher | Arrival::Exchange(_) => None,
         });
-    let queues = queues(explanation, QUEUES_OF_LINE);
+    let queues = Some(queues(explanation, QUEUES_OF_LINE)).filter(|names| !names.is_empty());
+    let collections = (route.collections.iter()).map(|name| format!("collection '{name}'"));
+    let destinations: Vec<_> = queues.into_iter().chain(collections).collect();
     format!(
-        "ok    {key} → {queues}{}\n",
+        "ok    {key} → {}{}\n",
+        destinations.join(", "),
         by_alternate.unwrap_or_default()
     )
 }

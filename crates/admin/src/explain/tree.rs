@@ -1,6 +1,6 @@
 //! An explanation as structured data: the verdict, and the path as a tree.
 
-use menzil_core::explain::{Arrival, Explanation, Miss, Taken, Visit, Wait};
+use menzil_core::explain::{Arrival, Miss, Taken, Visit, Wait};
 use menzil_core::{CAPTURE_PREFIX, Object};
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{Map, Name, text_of};
@@ -9,6 +9,7 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::align::{AlignedWord, align};
+use super::route::{Route, corrected_key};
 use super::text;
 use crate::definitions::json_of;
 
@@ -18,6 +19,8 @@ pub(crate) struct RouteExplanation {
     verdict: RouteVerdict,
     /// The queues that it reaches, by name; at most 10,000.
     queues: Vec<ReachedQueue>,
+    /// The collections that store it, by name.
+    collections: Vec<String>,
     /// Exchanges with similar names, if the exchange does not exist.
     similar_exchanges: Vec<String>,
     /// The exchange that it is published to; null if the publish would be refused.
@@ -26,8 +29,8 @@ pub(crate) struct RouteExplanation {
     truncated: bool,
 }
 
-/// `captured` means that the message reaches only a capture queue, and `refused` that the exchange
-/// is internal or does not exist.
+/// `routed` means that the message reaches a queue or a collection, `captured` that its only queue is
+/// a capture queue, and `refused` that the exchange is internal or does not exist.
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum RouteVerdict {
@@ -100,6 +103,9 @@ pub(crate) struct ExplainedBinding {
     words: Vec<AlignedWord>,
     /// Why it does not match; empty if it does.
     differences: Vec<String>,
+    /// The routing key without that difference, which would match.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    corrected_key: Option<String>,
 }
 
 impl ExplainedBinding {
@@ -131,12 +137,16 @@ impl ExplainedBinding {
             condition: text::condition(kind, binding),
             words,
             differences: misses.iter().map(text::miss_text).collect(),
+            corrected_key: corrected_key(key.as_bytes(), misses)
+                .as_ref()
+                .map(name_text),
         }
     }
 }
 
 impl RouteExplanation {
-    pub(super) fn new(explanation: &Explanation, key: &str) -> Self {
+    pub(super) fn new(route: &Route, key: &str) -> Self {
+        let explanation = &route.explanation;
         let queues = explanation.queues.iter().map(|reach| ReachedQueue {
             name: name_text(&reach.queue),
             by_chance: reach.by_chance,
@@ -144,11 +154,12 @@ impl RouteExplanation {
         let queues: Vec<_> = queues.collect();
         let verdict = if explanation.refusal.is_some() {
             RouteVerdict::Refused
-        } else if queues.is_empty() {
+        } else if route.is_lost() {
             RouteVerdict::Unroutable
-        } else if queues
-            .iter()
-            .all(|queue| queue.name.starts_with(CAPTURE_PREFIX))
+        } else if !queues.is_empty()
+            && queues
+                .iter()
+                .all(|queue| queue.name.starts_with(CAPTURE_PREFIX))
         {
             RouteVerdict::Captured
         } else {
@@ -165,6 +176,7 @@ impl RouteExplanation {
         Self {
             verdict,
             queues,
+            collections: route.collections.clone(),
             similar_exchanges: explanation.similar.iter().map(name_text).collect(),
             path: explanation.visits.first().map(|first| tree.step(first, 1)),
             truncated: explanation.is_cut || !tree.left.is_empty(),

@@ -40,6 +40,8 @@ struct LiveEvent {
     watch: usize,
     /// The status of the response.
     status: u16,
+    /// The response's header `Menzil-Missing-Vhosts`, if it has one.
+    missing_vhosts: Option<String>,
     /// The JSON body of the response.
     body: Value,
 }

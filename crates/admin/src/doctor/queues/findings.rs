@@ -1,12 +1,13 @@
 //! Finds the cause of a queue's symptoms, and describes it.
 
-use menzil_core::{BindingView, QueueView, Shard};
+use menzil_core::{BindingView, QueueView, Shard, Targets};
 use menzil_model::fact::ExchangeKind;
+use menzil_model::{Table, Value};
 
-use super::{Causes, Symptoms, is_sustained};
+use super::{Causes, Symptoms, dead_letters, is_sustained};
 use crate::doctor::finding::{Finding, Kind};
-use crate::doctor::words::{count, duration, number, quoted};
-use crate::doctor::{Host, paths};
+use crate::doctor::words::{argument, count, duration, number, quoted, vhost_option};
+use crate::doctor::{Host, paths, remedies};
 
 /// A growing backlog is serious if it will reach its limit within this time.
 const LIMIT_SOON_SECONDS: u64 = 300;
@@ -18,6 +19,8 @@ pub(super) struct Suspect<'a> {
     pub(super) causes: &'a Causes<'a>,
     pub(super) queue: &'a QueueView,
     pub(super) symptoms: &'a Symptoms,
+    /// The queues that have dead-lettered messages to it.
+    pub(super) sources: &'a [&'a QueueView],
     /// Whether the examination has time to look at the topology around this queue.
     pub(super) is_inspected: bool,
 }
@@ -25,8 +28,7 @@ pub(super) struct Suspect<'a> {
 impl Suspect<'_> {
     pub(super) fn backlog(&self) -> Option<Finding> {
         let (queue, trend) = (self.queue, self.symptoms.trend?);
-        // Messages are meant to wait in a queue that only delays them.
-        if queue.consumers == 0 && queue.has_message_ttl() && queue.dead_letter_route().is_some() {
+        if dead_letters::only_delays(queue) {
             return None;
         }
         let per_minute = trend.per_minute();
@@ -42,9 +44,10 @@ impl Suspect<'_> {
         };
         let (cause, remedy) = match queue.consumers {
             0 => ("It has no consumers", "Start a consumer"),
-            _ if self.causes.stuck.contains(&queue.definition.name) => {
-                ("A consumer is stuck", "Restart the stuck consumer")
-            }
+            _ if self.causes.stuck.contains(&queue.definition.name) => (
+                "A consumer is stuck",
+                "Follow the finding about the stuck consumer",
+            ),
             _ => (
                 "Its consumers do not keep up",
                 "Add consumers or raise their prefetch count",
@@ -56,36 +59,138 @@ impl Suspect<'_> {
             duration(self.host.now.saturating_sub(trend.start.second)),
             number(queue.ready + queue.unsettled),
         );
-        let bound = match until_full {
-            Some(_) => "",
-            None => {
-                " Set `max-length` in a policy, so that the queue cannot fill the disk and \
-                     block all publishers."
-            }
-        };
-        let wide =
-            self.inspect(|shard| paths::wide_binding(shard.topology(), &queue.definition.name));
-        let finding = match wide {
-            None => self.finding(
-                Kind::GrowingBacklog,
-                format!("{text}."),
-                format!("{remedy}.{bound}"),
-            ),
-            Some(BindingView { source, key, .. }) => {
-                let matching = if key.as_bytes().contains(&b'#') {
-                    format!(" that matches {}", quoted(key))
-                } else {
-                    String::new()
-                };
-                let source = quoted(source);
-                self.finding(
-                    Kind::WideBindingBacklog,
-                    format!("{text}, and it gets a copy of every message of exchange {source}{matching}."),
-                    format!("{remedy}, or narrow or remove the binding to {source}.{bound}"),
-                )
-            }
+        let finding = if self.holds_failures() {
+            let text = format!("{text}.{}", self.origin());
+            self.finding(Kind::DeadLetterBacklog, text, self.replay())
+        } else {
+            let limit = until_full.map_or_else(|| self.limit(), |_| String::new());
+            self.growth(&text, remedy, &limit)
         };
         Some(finding.serious_if(until_full.is_some_and(|seconds| seconds <= LIMIT_SOON_SECONDS)))
+    }
+
+    fn growth(&self, text: &str, remedy: &str, limit: &str) -> Finding {
+        let origin = self.origin();
+        let wide = self.inspect(|shard| {
+            let topology = shard.topology();
+            let binding = paths::wide_binding(topology, &self.queue.definition.name)?;
+            let source = topology.exchange(binding.source.as_bytes())?;
+            Some((binding, topology.count_from(source.id)))
+        });
+        let Some((BindingView { source, key, .. }, bindings)) = wide else {
+            let (text, fix) = (format!("{text}.{origin}"), format!("{remedy}.{limit}"));
+            return self.finding(Kind::GrowingBacklog, text, fix);
+        };
+        let matching = if key.as_bytes().contains(&b'#') {
+            format!(" that matches {}", quoted(key))
+        } else {
+            String::new()
+        };
+        let source = quoted(source);
+        // Without this binding, dead letters or all messages of the exchange would be dropped.
+        let narrow = if bindings == 1 || !self.sources.is_empty() {
+            String::new()
+        } else {
+            format!(
+                " If the queue does not need all these messages, narrow its binding to {source}; \
+                 those that then match no binding are dropped."
+            )
+        };
+        self.finding(
+            Kind::WideBindingBacklog,
+            format!("{text}, and it gets a copy of every message of exchange {source}{matching}.{origin}"),
+            format!("{remedy}.{narrow}{limit}"),
+        )
+    }
+
+    /// Whether nobody consumes the queue, and most of its messages have failed in other queues.
+    fn holds_failures(&self) -> bool {
+        let mut sources = self.sources.iter();
+        let dead: u64 = sources.clone().map(|one| one.counters.dead_lettered).sum();
+        self.queue.consumers == 0
+            && 2 * dead >= self.queue.counters.entered
+            && sources.any(|source| !dead_letters::only_delays(source))
+    }
+
+    /// A sentence after a space, or nothing.
+    fn origin(&self) -> String {
+        if self.sources.is_empty() {
+            return String::new();
+        }
+        let sources = dead_letters::describe(self.sources);
+        format!(" It gets the dead letters of {sources}.")
+    }
+
+    fn replay(&self) -> String {
+        format!(
+            "Correct what makes the messages fail; the console's Dead letters page shows them by \
+             cause. Then move them back: `menzil ctl replay_queue{} {} --to queue`. Keep the \
+             queue's bindings, because a dead letter without a route is dropped.",
+            vhost_option(&self.host.shard.name),
+            argument(&self.queue.definition.name),
+        )
+    }
+
+    /// Advice to limit the queue, after a space. There is none if the limit would drop the queue's
+    /// oldest messages or the dead letters of others.
+    fn limit(&self) -> String {
+        let drops = |table: &Table, key: &[u8]| {
+            matches!(table.find(key), Some(Value::LongString(b"drop-head")))
+        };
+        let is_imposed = self.host.shard.look(|shard| {
+            let mut policies = shard.policies();
+            policies.any(|one| one.is_operator && drops(&one.definition, b"overflow"))
+        });
+        let definition = &self.queue.definition;
+        if is_imposed || drops(&definition.arguments, b"x-overflow") || !self.sources.is_empty() {
+            return String::new();
+        }
+        let keys = r#""max-length":N,"overflow":"reject-publish""#;
+        format!(
+            " So that it cannot fill the disk and block all publishers, limit it to N messages: \
+             {}. It then refuses further ones, which are lost unless their publishers use confirms \
+             and retry.",
+            remedies::policy(self.host.shard, &definition.name, "limit", keys)
+        )
+    }
+
+    /// How to make room in a full queue.
+    fn make_room(&self) -> String {
+        if self.holds_failures() {
+            return self.replay();
+        }
+        let (definition, name) = (&self.queue.definition, self.name());
+        let has = |key: &[u8]| definition.arguments.find(key).is_some();
+        if has(b"x-max-length") || has(b"x-max-length-bytes") {
+            return format!(
+                "Add consumers to {name}. Its limit is an argument, which no policy can raise, and \
+                 deleting the queue to declare it again loses its messages."
+            );
+        }
+        format!(
+            "Add consumers to {name}, or raise `max-length` or `max-length-bytes` in the policy \
+             that `menzil policy effective{} {}` names.",
+            vhost_option(&self.host.shard.name),
+            argument(&definition.name),
+        )
+    }
+
+    /// What must come first, so that the queue keeps the messages that consumers give up on.
+    fn keep_failures(&self) -> String {
+        let Some((exchange, key)) = self.queue.dead_letter_route() else {
+            return format!(
+                " The queue drops what is rejected or reaches a delivery limit, so first give it \
+                 a dead-letter queue: {}.",
+                remedies::dead_letter_queue(self.host.shard, &self.queue.definition.name)
+            );
+        };
+        let targets = |shard: &Shard| shard.dead_letter_targets(exchange, key, &mut Targets::new());
+        if self.host.shard.look(targets).is_empty() {
+            return " First make sure that the queue's dead-letter exchange leads to a queue, \
+                    because other dead letters are dropped."
+                .to_owned();
+        }
+        String::new()
     }
 
     /// The messages that fit below the queue's limits, at the current average size.
@@ -127,9 +232,9 @@ impl Suspect<'_> {
             refused.period(self.host.now),
         );
         let fix = format!(
-            "Drain {name}, or set its `overflow` to `drop-head` with a dead-letter exchange. To \
-             store a message in all queues or none, delete {source} and declare it again with \
-             `atomic-routing`; to ignore retries, use `x-deduplication` on the other queues."
+            "{} To store a message in all queues or none, declare a new exchange with \
+             `atomic-routing` and the bindings of {source}, and move the publishers to it.",
+            self.make_room()
         );
         Some(self.finding(Kind::PartialRouting, text, fix))
     }
@@ -149,14 +254,14 @@ impl Suspect<'_> {
             return None;
         };
         let text = format!(
-            "Queue {} reached its length limit and {verb} {} {}. It has {}.",
+            "Queue {} reached its length limit and {verb} {} {}. It has {}.{}",
             self.name(),
             count(episode.count, "message"),
             episode.period(self.host.now),
             count(queue.consumers, "consumer"),
+            self.origin(),
         );
-        let fix = "Add consumers, or raise the queue's `max-length` or `max-length-bytes`.";
-        Some(self.finding(Kind::QueueFull, text, fix.to_owned()))
+        Some(self.finding(Kind::QueueFull, text, self.make_room()))
     }
 
     pub(super) fn retry_loop(&self) -> Option<Finding> {
@@ -171,11 +276,14 @@ impl Suspect<'_> {
                 count(requeued.count, "time"),
                 requeued.period(now),
             );
-            let fix = "Find the error in the consumer's log, and reject such messages with \
-                       `requeue=false` to a dead-letter exchange. In a policy, \
-                       `delayed-retry-type: all` with `delayed-retry-min` slows retries down, and \
-                       `delivery-limit` ends those of `basic.reject`, but not of `basic.nack`.";
-            return Some(self.finding(Kind::RetryLoop, text, fix.to_owned()));
+            let fix = format!(
+                "Find the error in the consumer's log.{} Make the consumer reject such messages \
+                 with `requeue=false`. In a layered policy, `delayed-retry-type: all` with \
+                 `delayed-retry-min` slows retries down, and `delivery-limit` ends those of \
+                 `basic.reject`, but not of `basic.nack`.",
+                self.keep_failures()
+            );
+            return Some(self.finding(Kind::RetryLoop, text, fix));
         }
         if !is_sustained(rejected) {
             return None;
@@ -192,9 +300,9 @@ impl Suspect<'_> {
             count(rejected.count, "time"),
             rejected.period(now),
         );
-        let fix = "Find the error in the consumer's log. Make the consumer give up after a few \
-                   attempts (`count` in the `x-death` header), or replace the cycle with \
-                   `delayed-retry-type` and `delivery-limit` in a policy.";
+        let fix = "Find the error in the consumer's log. After a few attempts (`count` in the \
+                   `x-death` header), make the consumer publish the message to another queue, and \
+                   acknowledge it once that is confirmed.";
         Some(self.finding(Kind::RetryLoop, text, fix.to_owned()))
     }
 

@@ -1,0 +1,72 @@
+//! Finds the queues whose dead letters fill another queue, and why their messages fail.
+
+use std::cmp::Reverse;
+
+use menzil_core::{QueueView, Targets};
+use menzil_model::{Map, QueueId};
+
+use crate::doctor::Host;
+use crate::doctor::words::{count, number, quoted};
+
+/// Queues whose dead-letter routes one examination follows.
+const FOLLOWED_MAX: usize = 200;
+/// Queues that a finding names.
+const NAMED_MAX: usize = 3;
+
+/// For each queue, those that have dead-lettered messages to it, the one with the most first.
+pub(super) fn sources_by_target<'a>(
+    host: &Host<'_>,
+    sources: &'a [QueueView],
+) -> Map<QueueId, Vec<&'a QueueView>> {
+    let mut sources: Vec<_> = sources.iter().collect();
+    sources.sort_by_key(|source| Reverse(source.counters.dead_lettered));
+    let (mut by_target, mut scratch) = (Map::<_, Vec<_>>::default(), Targets::new());
+    for source in sources.into_iter().take(FOLLOWED_MAX) {
+        let Some((exchange, key)) = source.dead_letter_route() else {
+            continue;
+        };
+        let mut targets =
+            (host.shard).look(|shard| shard.dead_letter_targets(exchange, key, &mut scratch));
+        targets.sort_unstable();
+        targets.dedup();
+        for target in targets {
+            by_target.entry(target).or_default().push(source);
+        }
+    }
+    by_target
+}
+
+/// Whether messages are meant to wait in the queue, and then to move on as dead letters.
+pub(super) fn only_delays(queue: &QueueView) -> bool {
+    queue.consumers == 0 && queue.has_message_ttl() && queue.dead_letter_route().is_some()
+}
+
+/// `queue 'a' (12 rejected by consumers, 3 expired), queue 'b' (1 expired)`
+pub(super) fn describe(sources: &[&QueueView]) -> String {
+    let named = sources.iter().take(NAMED_MAX);
+    let named =
+        named.map(|one| format!("queue {} ({})", quoted(&one.definition.name), reasons(one)));
+    let mut parts: Vec<_> = named.collect();
+    if sources.len() > NAMED_MAX {
+        let others = (sources.len() - NAMED_MAX) as u64;
+        parts.push(format!("and {}", count(others, "other queue")));
+    }
+    parts.join(", ")
+}
+
+fn reasons(source: &QueueView) -> String {
+    let counters = &source.counters;
+    let known = counters.rejected + counters.limited + counters.expired;
+    let reasons = [
+        (counters.rejected, "rejected by consumers"),
+        (counters.limited, "over its delivery limit"),
+        (counters.expired, "expired"),
+        (
+            counters.dead_lettered.saturating_sub(known),
+            "over its length limit",
+        ),
+    ];
+    let reasons = reasons.into_iter().filter(|(messages, _)| *messages > 0);
+    let reasons = reasons.map(|(messages, reason)| format!("{} {reason}", number(messages)));
+    reasons.collect::<Vec<_>>().join(", ")
+}

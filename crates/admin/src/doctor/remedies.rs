@@ -1,0 +1,63 @@
+//! Advice that several findings share.
+//!
+//! Invariant: a fix names every loss that following it can cause, and a suggested policy keeps the
+//! settings that the queue already has from other policies.
+
+use std::fmt::Write as _;
+
+use menzil_model::{Name, text_of};
+use menzil_node::driver::shard_driver::ShardDriver;
+use serde_json::Value;
+
+use super::words::{argument, vhost_option};
+
+/// Follows the advice to change a setting that is read only at startup.
+pub(super) const RESTART: &str =
+    "That needs a restart, which loses transient messages and queues that are not durable.";
+
+/// A command that adds `keys`, the members of a JSON object, to one queue. Only one policy applies
+/// to a queue, so the new one is layered and has the highest priority.
+pub(super) fn policy(shard: &ShardDriver, queue: &Name, purpose: &str, keys: &str) -> String {
+    let highest = shard.look(|shard| {
+        let policies = shard.policies().filter(|one| !one.is_operator);
+        policies.map(|one| one.priority).max()
+    });
+    format!(
+        "`menzil ctl set_policy{} --apply-to queues --priority {} {} {} {}`",
+        vhost_option(&shard.name),
+        highest.unwrap_or(0).saturating_add(1).max(0),
+        argument(format!("{purpose}.{}", text_of(queue.as_bytes()))),
+        argument(exact_pattern(queue)),
+        argument(format!(r#"{{"layered":true,{keys}}}"#)),
+    )
+}
+
+/// Commands that give a queue without a dead-letter exchange a queue for its dead letters.
+pub(super) fn dead_letter_queue(shard: &ShardDriver, queue: &Name) -> String {
+    let target = format!("{}.dead", text_of(queue.as_bytes()));
+    let keys = format!(
+        r#""dead-letter-exchange":"","dead-letter-routing-key":{}"#,
+        Value::from(target.as_str())
+    );
+    format!(
+        "`menzil ctl declare queue{} name={} durable=true`, then {}",
+        vhost_option(&shard.name),
+        argument(&target),
+        policy(shard, queue, "dead-letters", &keys),
+    )
+}
+
+/// A regular expression that matches only this name.
+fn exact_pattern(name: &Name) -> String {
+    let mut pattern = "^".to_owned();
+    for byte in name.as_bytes() {
+        match char::from(*byte) {
+            '.' => pattern.push_str("[.]"),
+            one if one.is_ascii_alphanumeric() || "_-:/".contains(one) => pattern.push(one),
+            _ => {
+                let _ = write!(pattern, "\\x{byte:02x}");
+            }
+        }
+    }
+    pattern + "$"
+}
