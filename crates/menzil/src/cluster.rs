@@ -43,7 +43,7 @@ pub(crate) fn run(command: &ClusterCommand) -> Result<(), Failure> {
             let dir = data_dir.display();
             print(&format!(
                 "{dir} is the first member of a new cluster; start it with `menzil server \
-                 --data-dir {dir}`\n{content}\n"
+                 --data-dir {dir} --cluster {cluster}`\n{content}\n"
             ));
         }
         ClusterCommand::Recover(arguments) => crate::recover::run(arguments)?,

@@ -36,9 +36,10 @@ pub fn init(data_dir: &Path, address: &str) -> Result<(), String> {
     if let Some(member) = Credentials::load(data_dir)? {
         return Err(format!(
             "{dir} already belongs to a cluster, as {name}: start it with `menzil server \
-             --data-dir {dir}`, or use another directory",
+             --data-dir {dir} --cluster {address}`, or use another directory",
             dir = data_dir.display(),
-            name = member.peer().name
+            name = member.peer().name,
+            address = member.peer().address
         ));
     }
     menzil_peers::check_address(address)?;
@@ -110,7 +111,7 @@ fn apply_settings(settings: &Settings, credentials: Credentials) -> Result<Crede
     let _locked = lock_directory(data_dir)?;
     if !settings.cluster.is_empty() && settings.cluster != me.address {
         return Err(format!(
-            "--cluster is {}, but {} belongs to the member {} at {}: omit --cluster. A member's \
+            "--cluster is {}, but {} belongs to the member {} at {}: use that address. A member's \
              address cannot change, and a copy of its directory cannot run as another node; to \
              add a node, start it with an empty data directory and a new join token",
             settings.cluster,
@@ -118,6 +119,13 @@ fn apply_settings(settings: &Settings, credentials: Credentials) -> Result<Crede
             me.name,
             me.address
         ));
+    }
+    if !joining::is_asked_for(settings) {
+        log::warn(
+            "the setting cluster is missing, so this node would start as a separate broker if its \
+             data directory were empty or not mounted; set it to this member's address",
+            &[("cluster", &me.address)],
+        );
     }
     if (settings.cluster_join.parse()).is_ok_and(|token| !credentials.is_issuer_of(&token)) {
         log::warn(

@@ -69,9 +69,10 @@ fn method(settings: &Settings) -> Result<Method, String> {
     }
     if settings.cluster_peers.is_empty() {
         return Err(format!(
-            "--cluster is set, but {dir} does not belong to a cluster: create one with `menzil \
-             cluster init --data-dir {dir} --cluster {}`, or join one with cluster_peers or \
-             --join TOKEN; an empty token counts as none",
+            "--cluster is set, but {dir} does not belong to a cluster. If this node is a member, \
+             check that its volume is mounted. Otherwise join a cluster with cluster_peers or \
+             --join TOKEN (an empty token counts as none), or create one with `menzil cluster \
+             init --data-dir {dir} --cluster {}`",
             settings.cluster,
             dir = settings.data_dir.display()
         ));
