@@ -24,7 +24,7 @@ pub(crate) enum Verb {
         /// As `cluster_status` shows it
         #[arg(value_name = "NODE")]
         name: String,
-        /// Proceed even if the other nodes lack a quorum
+        /// Proceed even if the other nodes lack a quorum, and do not wait
         #[arg(long)]
         force: bool,
     },
@@ -53,8 +53,12 @@ fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {
     output.banner(&format!("Removing node {name} from the cluster"));
     let request = json!({"node": name, "force": force});
     let begun = client.post(&["cluster", "removals"], &request)?;
-    if field(&begun, "lacks_quorum") == true {
-        output.remark("The node is leaving. It is removed once the other nodes have a quorum.");
+    if force {
+        output.remark(if field(&begun, "lacks_quorum") == true {
+            "The node is leaving. It is removed once the other nodes have a quorum."
+        } else {
+            "The node is leaving. `cluster_status` lists it until its replicas have moved."
+        });
         return Ok(());
     }
     let (id, is_own) = (text(field(&begun, "id")), field(&begun, "is_this_node"));

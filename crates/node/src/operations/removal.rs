@@ -17,7 +17,7 @@ use crate::driver::Node;
 /// A removal that has begun.
 pub struct Begun {
     pub id: NodeId,
-    /// It was forced, and cannot complete until more nodes are running.
+    /// It cannot complete until more nodes are running, or a virtual host is recovered.
     pub lacks_quorum: bool,
 }
 
@@ -50,7 +50,9 @@ pub fn begin(
                     && !after.members.has_quorum(|id| view.alive.contains(&id))
             })
         });
-        let lacks_quorum = lost.is_some();
+        // The intended members can all be running, while the actual ones have no majority.
+        let lacks_leader = after.keys().any(|group| !view.claims.contains_key(group));
+        let lacks_quorum = lost.is_some() || lacks_leader;
         match lost.filter(|_| !is_forced) {
             None => Ok(Begun { id, lacks_quorum }),
             Some(groups) => Err(format!(
