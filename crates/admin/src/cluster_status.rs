@@ -4,6 +4,7 @@
 //! nodes' [`Reports`] only add details.
 
 mod group;
+mod readiness;
 mod survey;
 
 use menzil_base::host;
@@ -17,6 +18,7 @@ use utoipa::ToSchema;
 use crate::finding::Finding;
 use group::Groups;
 pub(crate) use group::{GroupState, GroupStatus};
+pub(crate) use readiness::check_served;
 pub(crate) use survey::{Report, Reports, Survey, ask};
 
 /// A single node has only `enabled`.

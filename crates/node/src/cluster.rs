@@ -17,15 +17,18 @@ use menzil_journal::OsDisk;
 use menzil_model::Name;
 use menzil_peers::Peers;
 use parking_lot::{Mutex, MutexGuard};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 pub(crate) use inbox::Inbox;
-pub use view::{Unavailable, View};
+pub use view::{Outage, Unavailable, View};
 
 use crate::catalog::Store;
 
-/// How long a node serves logins without contact to the catalog's leader.
+/// How long a node serves clients without contact to the catalog's leader.
 const CATALOG_PATIENCE_MS: u64 = 10_000;
 /// A node's first ping may come after its request.
 const FIRST_PING_PATIENCE: Duration = Duration::from_secs(2);
@@ -41,6 +44,8 @@ pub struct Cluster {
     pub view: watch::Sender<Arc<View>>,
     /// The groups that this node leads.
     pub(crate) leaderships: Mutex<BTreeMap<GroupId, Arc<Leadership>>>,
+    /// The groups that are out of service through this node.
+    pub outages: Mutex<BTreeMap<GroupId, Outage>>,
     /// Held for one checkpoint or reload.
     pub(crate) storage: Mutex<()>,
     /// On the catalog's leader: held by the node that may change the catalog.
@@ -69,6 +74,7 @@ impl Cluster {
             catalog,
             view: watch::Sender::default(),
             leaderships: Mutex::default(),
+            outages: Mutex::default(),
             storage: Mutex::default(),
             catalog_turn: Arc::default(),
             catalog_applied: watch::Sender::default(),
@@ -181,7 +187,37 @@ impl Cluster {
         }
     }
 
-    /// Whether users and permissions are recent enough to decide on logins.
+    /// Asks those of the nodes that are reachable, at the same time, and returns the answers that
+    /// came in time. This node is not asked.
+    pub async fn ask<A: DeserializeOwned + Send + 'static>(
+        &self,
+        nodes: &[NodeId],
+        service: &'static str,
+        question: &(impl Serialize + Sync),
+        patience: Duration,
+    ) -> BTreeMap<NodeId, A> {
+        let question = Arc::new(serde_json::to_value(question).unwrap_or_default());
+        let mut calls = JoinSet::new();
+        for &id in nodes.iter().filter(|id| **id != self.me()) {
+            let (peers, question) = (Arc::clone(&self.peers), Arc::clone(&question));
+            let mut view = self.view.subscribe();
+            calls.spawn(async move {
+                let lost = async { view.wait_for(|view| !view.alive.contains(&id)).await.is_ok() };
+                tokio::select! {
+                    biased;
+                    _ = tokio::time::timeout(patience, lost) => None,
+                    answer = peers.call::<_, A>(id, service, &*question) => Some((id, answer.ok()?)),
+                }
+            });
+        }
+        let mut answers = BTreeMap::new();
+        while let Some(answer) = calls.join_next().await {
+            answers.extend(answer.ok().flatten());
+        }
+        answers
+    }
+
+    /// Whether users and permissions are recent enough to serve clients.
     pub fn check_catalog(&self, uptime_ms: u64) -> Result<(), Unavailable> {
         let current_ms = self.catalog_current_ms.load(Ordering::Acquire);
         if current_ms != u64::MAX && uptime_ms <= current_ms + CATALOG_PATIENCE_MS {

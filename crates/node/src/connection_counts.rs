@@ -6,6 +6,7 @@ use std::collections::HashMap;
 
 use menzil_model::Name;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 /// What the limits of users and virtual hosts are compared with.
 #[derive(Default)]
@@ -16,6 +17,28 @@ pub(crate) struct Taken {
     pub(crate) vhosts: Counts,
     pub(crate) users: Counts,
     pub(crate) channels: Counts,
+    /// In a cluster: what users with limits have on the other nodes, as those last reported.
+    pub(crate) elsewhere: HashMap<Name, Usage>,
+}
+
+/// What one user has open.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Usage {
+    pub(crate) connections: u64,
+    pub(crate) channels: u64,
+}
+
+impl Taken {
+    pub(crate) fn here(&self, user: &Name) -> Usage {
+        Usage {
+            connections: self.users.of(user),
+            channels: self.channels.of(user),
+        }
+    }
+
+    pub(crate) fn elsewhere(&self, user: &Name) -> Usage {
+        self.elsewhere.get(user).copied().unwrap_or_default()
+    }
 }
 
 /// Has no zeros.

@@ -9,10 +9,12 @@
 //! ```
 //! Invariant: the engine's thread never waits for a shard's mutex or for a commit.
 
+mod availability;
 mod engine_loop;
 mod joining;
 mod leadership;
 mod snapshots;
+mod stale_catalog;
 
 use std::io;
 use std::sync::Arc;
@@ -23,6 +25,7 @@ use std::time::{Duration, Instant};
 use menzil_base::fatal::stop_node;
 use menzil_cluster::GroupId;
 
+pub use availability::check_commits;
 pub use joining::new_token;
 
 use crate::cluster::Cluster;
@@ -48,6 +51,10 @@ pub(crate) fn start(
     snapshots::serve(node, cluster);
     joining::serve(node, cluster);
     crate::operations::start(node, cluster);
+    let runtime = &cluster.runtime;
+    runtime.spawn(availability::watch(Arc::clone(node)));
+    runtime.spawn(stale_catalog::watch(Arc::clone(node)));
+    runtime.spawn(crate::slot::cluster::watch(Arc::clone(node)));
     // Collections are copied outside the log, so `menzil-ingest` approves new voters.
     cluster.engine().require_approval();
     let inbox = Arc::clone(&cluster.inbox);

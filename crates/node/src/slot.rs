@@ -1,6 +1,8 @@
 //! A connection's slot in a virtual host: the permission and limits checked when it opens, and the
 //! conditions that close it. Invariant: it counts against the limits until it is dropped.
 
+pub(crate) mod cluster;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -39,8 +41,26 @@ impl ConnectionSlot {
         }
         let limited = identity.has_user_limits.then(|| identity.name.clone());
         let (user, vhost) = (limited.unwrap_or_else(Name::empty), shard.name.clone());
-        let of_vhost = vhost_limit(node, &vhost);
         let of_user = user_limit(node, &user, Limits::CONNECTIONS);
+        let (slot, here) = Self::count(node, user, vhost, of_user)?;
+        if node.cluster.is_some() && node.catalog.read().user_limits.get([&slot.user]).is_some() {
+            let elsewhere = Box::pin(cluster::refresh(node, &slot.user)).await;
+            if let Some(limit) = of_user.filter(|limit| here + elsewhere.connections > *limit) {
+                return Err(OpenError::UserLimit(limit));
+            }
+        }
+        link.set_shard(shard);
+        Ok(slot)
+    }
+
+    /// Counts the connection on this node. Also returns how many its user then has here.
+    fn count(
+        node: &Arc<Node>,
+        user: Name,
+        vhost: Name,
+        of_user: Option<u64>,
+    ) -> Result<(Self, u64), OpenError> {
+        let of_vhost = vhost_limit(node, &vhost);
         let mut taken = node.connection_counts.0.lock();
         taken
             .vhosts
@@ -52,13 +72,14 @@ impl ConnectionSlot {
             .map_err(OpenError::UserLimit)?;
         taken.vhosts.add(&vhost);
         taken.users.add(&user);
-        link.set_shard(shard);
-        Ok(Self {
+        let here = taken.users.of(&user);
+        let slot = Self {
             node: Arc::clone(node),
             user,
             vhost,
             channels: BTreeSet::new(),
-        })
+        };
+        Ok((slot, here))
     }
 
     /// Whether its virtual host or its user is near the limit of connections.
@@ -66,8 +87,9 @@ impl ConnectionSlot {
         let of_vhost = vhost_limit(&self.node, &self.vhost);
         let of_user = user_limit(&self.node, &self.user, Limits::CONNECTIONS);
         let taken = self.node.connection_counts.0.lock();
+        let of_cluster = taken.users.of(&self.user) + taken.elsewhere(&self.user).connections;
         of_vhost.is_some_and(|most| takes_last_places(taken.vhosts.of(&self.vhost), most))
-            || of_user.is_some_and(|most| takes_last_places(taken.users.of(&self.user), most))
+            || of_user.is_some_and(|most| takes_last_places(of_cluster, most))
     }
 
     /// The error is RabbitMQ's text.
@@ -75,11 +97,14 @@ impl ConnectionSlot {
         self.close_channel(channel);
         let user = &self.user;
         let limit = user_limit(&self.node, user, Limits::CHANNELS);
-        let counts = &mut self.node.connection_counts.0.lock().channels;
-        counts.check(user, limit).map_err(|limit| {
-            format!("number of channels opened for user '{user}' has reached the maximum allowed user limit of {limit}")
-        })?;
-        counts.add(user);
+        let mut taken = self.node.connection_counts.0.lock();
+        let open = || taken.channels.of(user) + taken.elsewhere(user).channels;
+        if let Some(limit) = limit.filter(|limit| open() >= *limit) {
+            return Err(format!(
+                "number of channels opened for user '{user}' has reached the maximum allowed user limit of {limit}"
+            ));
+        }
+        taken.channels.add(user);
         self.channels.insert(channel);
         Ok(())
     }

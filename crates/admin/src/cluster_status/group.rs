@@ -36,6 +36,9 @@ pub(crate) struct GroupStatus {
     pub(crate) lag_entries: BTreeMap<String, u64>,
     /// The replicas that are catching up by snapshot.
     pub(crate) receiving_snapshot: Vec<String>,
+    /// Its leader cannot commit. A finding reports that.
+    #[serde(skip)]
+    pub(crate) is_stalled: bool,
 }
 
 /// `under_replicated` means that a replica is offline or still to be added, and `quorum_critical`
@@ -135,6 +138,7 @@ impl<'a> Groups<'a> {
             learners: members.learners.iter().filter_map(name).collect(),
             settled: claim.is_some() && members.is_same(intended),
             receiving_snapshot: receiving.filter_map(|lag| name(&lag.node)).collect(),
+            is_stalled: report.is_some_and(|report| report.stalled.contains(&id.0)),
             lag_entries: lags
                 .filter_map(|lag| Some((name(&lag.node)?, lag.entries)))
                 .collect(),

@@ -2,19 +2,20 @@
 //!
 //! Invariant: no request waits for a node for longer than [`DEADLINE`], or after that node is lost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use menzil_base::config::Protocol;
 use menzil_base::host;
 use menzil_cluster::NodeId;
-use menzil_node::cluster::Cluster;
+use menzil_node::cluster::{Cluster, Outage};
 use menzil_node::driver::Node;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
+
+use super::availability;
 
 const SERVICE: &str = "status-report";
 const DEADLINE: Duration = Duration::from_secs(3);
@@ -33,6 +34,12 @@ pub(crate) struct Report {
     /// As in `/api/overview`.
     pub(crate) listeners: Vec<Value>,
     pub(crate) contexts: Vec<Value>,
+    /// It is not drained, and has a quorum and the current catalog.
+    pub(super) is_available: bool,
+    /// The groups that are out of service through it.
+    pub(super) unserved: BTreeSet<u64>,
+    /// Those of them that it leads, and in which it cannot commit.
+    pub(super) stalled: BTreeSet<u64>,
     /// For the groups that it leads, the followers that lack entries.
     pub(super) lags: BTreeMap<u64, Vec<Lag>>,
 }
@@ -57,6 +64,13 @@ impl Report {
             ..Self::default()
         };
         report.alarms.dedup();
+        if let Some(cluster) = &node.cluster {
+            report.is_available = !report.is_drained && availability(node, cluster).is_ok();
+            let outages = cluster.outages.lock();
+            let stalled = outages.iter().filter(|(_, one)| **one == Outage::Stalled);
+            report.stalled = stalled.map(|(group, _)| group.0).collect();
+            report.unserved = outages.keys().map(|group| group.0).collect();
+        }
         for endpoint in node.listening.lock().iter() {
             let (ip, port) = (endpoint.address.ip(), endpoint.address.port());
             let (protocol, tls) = (endpoint.protocol.api_name(endpoint.is_tls), endpoint.is_tls);
@@ -169,28 +183,12 @@ pub(crate) async fn ask(
     service: &'static str,
     question: &Value,
 ) -> BTreeMap<NodeId, Value> {
-    let mut calls = JoinSet::new();
-    for &id in nodes {
-        let (node, question) = (Arc::clone(node), question.clone());
-        calls.spawn(async move {
-            let cluster = node.cluster.as_ref().filter(|one| one.me() != id)?;
-            let mut view = cluster.view.subscribe();
-            let lost = async {
-                view.wait_for(|view| !view.alive.contains(&id))
-                    .await
-                    .is_ok()
-            };
-            let answer: Value = tokio::select! {
-                biased;
-                _ = tokio::time::timeout(DEADLINE, lost) => return None,
-                answer = cluster.peers.call(id, service, &question) => answer.ok()?,
-            };
-            (!answer.is_null()).then_some((id, answer))
-        });
-    }
-    let mut answers = BTreeMap::new();
-    while let Some(answer) = calls.join_next().await {
-        answers.extend(answer.ok().flatten());
-    }
+    let Some(cluster) = &node.cluster else {
+        return BTreeMap::new();
+    };
+    let mut answers = cluster
+        .ask::<Value>(nodes, service, question, DEADLINE)
+        .await;
+    answers.retain(|_, answer| !answer.is_null());
     answers
 }

@@ -44,6 +44,7 @@ impl Seen {
 /// The most severe first. There is at most one of a kind for each node.
 pub(crate) fn findings(status: &ClusterStatus) -> Vec<Finding> {
     let mut all = Vec::from_iter(no_quorum(status).or_else(|| no_leader(status)));
+    all.extend(status.nodes.iter().filter_map(|one| stalled(status, one)));
     all.extend(status.nodes.iter().filter_map(node_down));
     all.extend(quorum_critical(status));
     all.extend(under_replicated(status));
@@ -86,6 +87,21 @@ fn no_leader(status: &ClusterStatus) -> Option<Finding> {
     let fix = "A leader needs more than half of the replicas. Start the nodes that \
                `menzil ctl cluster_status` lists as offline.";
     Some(finding(Kind::NoLeader, "cluster", text, fix).serious_if(true))
+}
+
+fn stalled(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
+    let name = &node.name;
+    let groups = status.groups();
+    let groups: Vec<_> = (groups.filter(|one| one.is_stalled && one.is_led_by(name))).collect();
+    (!groups.is_empty()).then(|| {
+        let text = format!(
+            "Node {name} leads {} but cannot commit, so clients are refused there.",
+            group_names(&groups)
+        );
+        let fix = "A commit needs more than half of the replicas. Start the nodes that are down, \
+                   and add disk space on those that have a disk alarm.";
+        finding(Kind::NoLeader, name, text, fix).serious_if(true)
+    })
 }
 
 fn node_down(node: &NodeStatus) -> Option<Finding> {
@@ -194,7 +210,8 @@ fn unbalanced(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
 }
 
 fn names_in_state(status: &ClusterStatus, state: GroupState) -> Option<String> {
-    let groups: Vec<_> = status.groups().filter(|one| one.state == state).collect();
+    let groups = status.groups();
+    let groups: Vec<_> = (groups.filter(|one| one.state == state && !one.is_stalled)).collect();
     (!groups.is_empty()).then(|| group_names(&groups))
 }
 

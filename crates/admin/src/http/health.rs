@@ -9,7 +9,7 @@ use menzil_base::{host, log};
 
 use super::prelude::*;
 use super::schemas::HealthCheck;
-use crate::cluster_status::{Report, Reports, availability};
+use crate::cluster_status::{Report, Reports, availability, check_served};
 
 pub(super) fn routes() -> Routes {
     cluster::routes()
@@ -180,14 +180,23 @@ async fn check_connections(State(node): State<Arc<Node>>) -> Reply {
 }
 
 /// Fails if the node is out of service, is at its connection limit, has no quorum, or lacks the
-/// current catalog. Needs no authentication.
+/// current catalog. In a cluster it also fails if the node serves no virtual host, or fewer than
+/// another node. Needs no authentication.
 #[utoipa::path(get, path = "/api/health/checks/ready-to-serve-clients", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_readiness(State(node): State<Arc<Node>>) -> Reply {
-    out_of_service(&node)
-        .or_else(|| cut_off(&node))
-        .or_else(|| crowded(&node))
-        .unwrap_or_else(passed)
+async fn check_readiness(State(admin): State<Admin>) -> Reply {
+    let node = &admin.node;
+    let known = out_of_service(node).or_else(|| cut_off(node));
+    if let Some(failure) = known.or_else(|| crowded(node)) {
+        return failure;
+    }
+    let Some(cluster) = &node.cluster else {
+        return passed();
+    };
+    match check_served(node, cluster, &admin.survey.recent(node).await) {
+        Ok(()) => passed(),
+        Err(reason) => failed(&json!({"status": "failed", "reason": reason})),
+    }
 }
 
 fn out_of_service(node: &Node) -> Option<Reply> {

@@ -14,6 +14,15 @@ pub struct View {
     pub claims: BTreeMap<GroupId, Claim>,
 }
 
+/// Why a group has been out of service through this node for longer than an election takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outage {
+    /// This node reaches no leader that serves it.
+    NoLeader,
+    /// This node leads it, and cannot commit.
+    Stalled,
+}
+
 /// Why a virtual host or the catalog cannot be used through this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unavailable {

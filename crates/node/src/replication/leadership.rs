@@ -2,7 +2,7 @@
 //! force.
 //!
 //! Invariant: one thread does both, so a shard gets every change of the catalog, either when it
-//! starts or afterwards.
+//! starts or afterwards. A shard starts only while the catalog is current.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub(super) enum Change {
 }
 
 pub(super) fn run(node: &Node, cluster: &Cluster, changes: Receiver<Change>) {
-    // Groups that were won before the catalog here names their virtual hosts.
+    // Groups that were won before the catalog here was current and named their virtual hosts.
     let mut unnamed: BTreeMap<GroupId, (Arc<Leadership>, Box<Shard>)> = BTreeMap::new();
     for change in changes {
         match change {
@@ -66,7 +66,7 @@ pub(super) fn run(node: &Node, cluster: &Cluster, changes: Receiver<Change>) {
                 cluster.catalog_current_ms.store(at_ms, Ordering::Release);
             }
         }
-        if !unnamed.is_empty() {
+        if !unnamed.is_empty() && cluster.check_catalog(node.clock.uptime_ms()).is_ok() {
             let catalog = node.catalog.read();
             for ([name], group) in catalog.groups.iter() {
                 if let Some((leadership, shard)) = unnamed.remove(&GroupId(group.id)) {

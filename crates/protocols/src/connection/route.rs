@@ -7,6 +7,7 @@ use menzil_model::{Name, text_of};
 use menzil_node::cluster::{Cluster, Unavailable};
 use menzil_node::driver::Node;
 use menzil_node::driver::link::{Entry, Link};
+use menzil_node::replication::check_commits;
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::time::{Instant, timeout};
 
@@ -107,6 +108,11 @@ async fn reach(
     let Some(cluster) = &node.cluster else {
         return Ok(None);
     };
+    let here = async { check_commits(node, cluster, vhost).await.map(|()| None) };
+    // A client that came through a tunnel is never tunnelled further.
+    if link.entry.is_some() {
+        return here.await;
+    }
     if node.maintenance.is_draining() {
         return Err(ServerClose::Maintenance.text().to_owned());
     }
@@ -126,7 +132,7 @@ async fn reach(
     loop {
         let leader = match wait(node, cluster, deadline, find).await {
             Ok(leader) if leader != cluster.me() => leader,
-            Ok(_) | Err(Unavailable::NoVirtualHost) => return Ok(None),
+            Ok(_) | Err(Unavailable::NoVirtualHost) => return here.await,
             Err(why) => return Err(why.to_string()),
         };
         let mut changes = cluster.view.subscribe();

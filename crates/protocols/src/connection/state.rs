@@ -66,9 +66,8 @@ impl<R> ConnectionState<R> {
             // The entry node may have been lost before the link was registered.
             link.wake.notify_one();
         }
-        let may_tunnel = node.cluster.is_some() && link.entry.is_none();
         Self {
-            recording: may_tunnel.then(|| Box::new(Recording::new(listener))),
+            recording: (node.cluster.is_some()).then(|| Box::new(Recording::new(listener))),
             tunnel: None,
             node: Arc::clone(node),
             link,

@@ -1,0 +1,46 @@
+//! Whether a load balancer should send clients to this node.
+//!
+//! Invariant: a virtual host that no node serves makes no node unready while others are served,
+//! because that would take those out of service too.
+
+use std::collections::BTreeSet;
+
+use menzil_cluster::GroupId;
+use menzil_node::cluster::Cluster;
+use menzil_node::driver::Node;
+
+use super::{Report, Reports};
+
+/// Fails if this node serves no virtual host, or if another node serves the same ones and more.
+/// The reason names none, since anybody may ask.
+pub(crate) fn check_served(
+    node: &Node,
+    cluster: &Cluster,
+    others: &Reports,
+) -> Result<(), &'static str> {
+    let (catalog, view, own) = (node.catalog.read(), cluster.view(), Report::of(node));
+    let is_down_at_leader = |group: &u64| {
+        let claim = view.claims.get(&GroupId(*group));
+        let leader = claim.and_then(|claim| others.get(&claim.leader));
+        leader.is_some_and(|leader| leader.unserved.contains(group)) || own.stalled.contains(group)
+    };
+    let served_by = |report: &Report| -> BTreeSet<u64> {
+        let groups = catalog.groups.iter().map(|(_, group)| group.id);
+        let served =
+            groups.filter(|group| !report.unserved.contains(group) && !is_down_at_leader(group));
+        served.collect()
+    };
+    let served = served_by(&own);
+    if served.len() == catalog.groups.iter().len() {
+        return Ok(());
+    }
+    if served.is_empty() {
+        return Err("this node reaches no leader of a virtual host that can commit");
+    }
+    let usable = (others.values()).filter(|one| one.is_available);
+    let mut theirs = usable.map(|report| served_by(report));
+    if theirs.any(|theirs| theirs.len() > served.len() && theirs.is_superset(&served)) {
+        return Err("this node does not reach the leader of a virtual host that other nodes serve");
+    }
+    Ok(())
+}

@@ -1,0 +1,138 @@
+"""What holds for a cluster as a whole: readiness, user limits, links between leaders, and a member's identity."""
+
+import re
+import shutil
+import socket
+import subprocess
+
+import broker
+import pytest
+import rawamqp
+from cluster import WAIT_SECONDS, Cluster
+from cluster_traffic import SMALL_FILES, add_vhost, publish, stored, until
+from management import Api
+
+EVERYTHING = {"configure": ".*", "write": ".*", "read": ".*"}
+
+
+@pytest.fixture(scope="module")
+def shared():
+    with Cluster(3) as cluster:
+        add_vhost(cluster[0], "v")
+        yield cluster
+
+
+@pytest.fixture
+def cluster(shared):
+    """Different nodes lead `/` and `v`."""
+    for node in shared:
+        if not node.running:
+            node.start()
+    shared.wait_until_replicated()
+    if shared.leader() is shared.leader("v"):
+        shared[0].ctl("rebalance")
+    assert shared.leader() is not shared.leader("v")
+    yield shared
+    shared.print_logs()
+
+
+def add_user(cluster, name, tags=""):
+    api = cluster[0].api()
+    api.put(f"users/{name}", {"password": "secret", "tags": tags})
+    for vhost in "%2F", "v":
+        api.put(f"permissions/{vhost}/{name}", EVERYTHING)
+    return api.as_user(name, "secret")
+
+
+def refusal(work):
+    """The reason for which the connection was closed, or None."""
+    try:
+        work()
+    except rawamqp.ConnectionClosed as closed:
+        return closed.reply_text
+    return None
+
+
+def readiness(node):
+    return Api(*node.address("http"), None).request("GET", "health/checks/ready-to-serve-clients").status
+
+
+def findings(answer, kind):
+    return [one["text"] for one in answer["findings"] if one["kind"] == kind]
+
+
+def test_k13_user_limits_count_over_the_whole_cluster(cluster):
+    add_user(cluster, "limited")
+    for name, value in ("max-connections", 2), ("max-channels", 3):
+        cluster[0].api().put(f"user-limits/limited/{name}", {"value": value})
+
+    def connect(vhost):
+        return rawamqp.Conn.open(cluster[2].target(vhost, "limited", "secret"), timeout=WAIT_SECONDS)
+
+    with connect("/") as first:
+        first.channel(), first.channel()
+        with connect("v") as second:
+            for vhost in "/", "v":
+                assert "user connection limit (2) is reached" in str(refusal(lambda: connect(vhost)))  # noqa: B023
+            second.channel()
+            assert "user limit of 3" in str(refusal(second.channel))
+        until(lambda: not refusal(lambda: connect("/").close()), "the closed connection to be free")
+
+
+def test_k15_the_advised_start_refuses_an_empty_volume():
+    with Cluster(0) as cluster:
+        node = cluster.new_node()
+        advice = node.run("cluster", "init", "--data-dir", node.data, "--cluster", node.cluster_address)
+        flags = re.search("`menzil server --data-dir [^ `]+(.*)`", advice)[1].split()
+        assert flags == ["--cluster", node.cluster_address]
+        node.start(*flags)
+        node.stop()
+        assert "the setting cluster is missing" not in node.log
+        node.start()
+        node.stop()
+        assert "the setting cluster is missing" in node.log
+
+        shutil.rmtree(node.data)
+        node.data.mkdir()
+        listeners = [f"--{name}=off" for name in ("mqtt", "http", "metrics", "stream")]
+        refused = node.run("server", "--data-dir", node.data, *flags, *listeners, "--amqp=127.0.0.1:0", code=1)
+        assert "check that its volume is mounted" in refused
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    mount = ["mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", tmp_path]
+    mounted = subprocess.run(mount, capture_output=True, text=True)
+    if mounted.returncode:
+        pytest.skip(f"needs a small file system, and mounting one failed: {mounted.stderr.strip()}")
+    yield tmp_path
+    subprocess.run(["umount", "-l", tmp_path], check=False)
+
+
+def test_k9_a_leader_that_cannot_commit_refuses_logins_and_is_not_ready(small_disk):
+    redis = broker.free_port()
+    with Cluster(2, [*SMALL_FILES, "disk_free_limit=0", "journal_pending_bytes_max=1 MiB"]) as cluster:
+        full = cluster.new_node([f"resp=127.0.0.1:{redis}"])
+        full.data = full.data_dir = small_disk / "data"
+        full.join(cluster[0].token())
+        cluster.wait_until_replicated()
+        bodies = [b"%d" % number + b"." * 200_000 for number in range(120)]
+        publish(cluster, "orders", bodies)
+        leader = cluster.leader()
+        (other,) = set(cluster) - {leader, full}
+        other.kill()
+
+        def login(node):
+            return str(refusal(lambda: rawamqp.Conn.open(node.target(), timeout=30).channel()))
+
+        for node in leader, full:
+            until(lambda: "cannot commit" in login(node), "a refusal")  # noqa: B023
+            until(lambda: readiness(node) == 503, "the readiness check to fail")  # noqa: B023
+        with socket.create_connection(("127.0.0.1", redis), WAIT_SECONDS) as sock:
+            sock.sendall(b"SUBSCRIBE news\r\n")
+            assert re.match(b"-LOADING .*cannot commit", sock.recv(1000))
+        assert "cannot commit" in str(findings(full.status(), "no_leader"))
+
+        other.start()
+        until(lambda: not findings(leader.status(), "no_leader") and readiness(leader) == 200, "the finding to clear")
+        assert stored(cluster, "orders") == set(bodies)
