@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use menzil_model::fact::{Entry, QueueDefinition, Range, Ranges, Why};
-use menzil_model::{CollectionName, Fact, Name, QueueId, Sequence, Table};
+use menzil_model::{CollectionName, Fact, Name, Properties, QueueId, Sequence, Table};
 
 use super::publish::{Intake, Pending};
 use super::{DiscardReason, DiscardSource, Shard};
@@ -21,7 +21,7 @@ use crate::api::{Context, Log};
 use crate::delivery::HeldPublish;
 use crate::memory::Place;
 use crate::mqtt::{Found, TopicNotes, Tree, matches};
-use crate::topology::{Taps, TrieScratch, add_missing};
+use crate::topology::{RoutingKeys, Taps, Targets, TrieScratch, add_missing};
 
 /// All rules of one collection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -251,6 +251,31 @@ impl Shard {
             intake.is_disk_full |= !is_full;
             intake.refused_by.push(id);
         }
+    }
+
+    /// The collections that would store a message that is published to an exchange, by name.
+    #[doc(hidden)]
+    pub fn collections_reached(
+        &self,
+        exchange: &Name,
+        keys: &RoutingKeys<'_>,
+        properties: &Properties<'_>,
+    ) -> Vec<String> {
+        let exchange = self.topology.exchange(exchange.as_bytes());
+        let Some(exchange) = exchange.filter(|_| !self.ingest.rules.is_empty()) else {
+            return Vec::new();
+        };
+        let mut targets = Targets::new();
+        let _routed = (self.topology).route(exchange.id, keys, properties, &mut targets);
+        let by_topic = self.subscribers(&targets, (keys, properties), &mut TrieScratch::default());
+        let ids = targets.queues().iter().chain(&by_topic.backlogs);
+        let backlogs = ids.filter_map(|id| self.ingest.backlogs.get(id));
+        let mut names: Vec<_> = backlogs
+            .map(|one| one.collection.as_str().to_owned())
+            .collect();
+        names.sort_unstable();
+        names.dedup();
+        names
     }
 
     /// The backlogs of all collections.

@@ -126,7 +126,7 @@ impl Topology {
         })
     }
 
-    fn binding_view(&self, number: usize) -> Option<BindingView> {
+    pub(super) fn binding_view(&self, number: usize) -> Option<BindingView> {
         let (binding, record) = (self.binding(number)?, self.bindings.get(number)?);
         Some(BindingView {
             source: self.points.get(record.source)?.name()?.clone(),

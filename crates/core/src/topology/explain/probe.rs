@@ -2,8 +2,9 @@
 
 use menzil_model::{Name, Properties};
 
+use super::super::index::{End, Index, Scratch};
 use super::super::point::Point;
-use super::super::{RoutingKeys, Targets, Topology};
+use super::super::{BindingView, RoutingKeys, Targets, Topology};
 use super::Miss;
 use super::words::{self, Budget};
 
@@ -53,6 +54,26 @@ impl Topology {
             alternates.extend(passed.alternate.clone());
         }
         Some(probe)
+    }
+
+    /// The first `count` bindings that match a key, in every direct and topic exchange on its path.
+    #[doc(hidden)]
+    pub fn matching_bindings(&self, exchange: &Name, key: &Name, count: usize) -> Vec<BindingView> {
+        let (keys, properties) = (RoutingKeys::one(key.as_bytes()), Properties::default());
+        let (mut targets, mut scratch, mut found) =
+            (Targets::new(), Scratch::default(), Vec::new());
+        if let Some(from) = self.exchange(exchange.as_bytes()) {
+            let _routed = self.route(from.id, &keys, &properties, &mut targets);
+        }
+        let passed = targets.exchanges().iter();
+        for passed in passed.filter_map(|number| self.points.get(*number)?.exchange()) {
+            if matches!(passed.index, Index::Direct(_) | Index::Topic(_)) {
+                let add = |end: End| found.push(end.binding);
+                (passed.index).matches(&keys, &properties, self.living(), &mut scratch, add);
+            }
+        }
+        let views = found.into_iter().filter_map(|one| self.binding_view(one));
+        views.take(count).collect()
     }
 }
 
