@@ -1,6 +1,33 @@
 # Alert rules for Prometheus; docs/guides/monitoring.md explains them. Adjust the thresholds to your load.
-# Per-queue and per-exchange rules need the menzil-objects job in prometheus.yml.
+# Rules about single queues, exchanges, collections and links need the menzil-objects job in prometheus.yml.
 groups:
+  - name: menzil-availability
+    rules:
+      # Prometheus sets `up` itself. If you rename the job, change the name here too.
+      - alert: MenzilDown
+        expr: up{job="menzil"} == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Node {{ $labels.instance }} does not answer, so its state is unknown and its other alerts are silent.
+          action: Start the server or repair the network. Its log says why it stopped.
+
+      - alert: MenzilCollectionFailing
+        expr: menzil_ingest_sink_failing{collection!=""} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Collection {{ $labels.collection }} in {{ $labels.vhost }} cannot be written.
+          action: Repair the database; menzil documents list shows the error. Messages wait in the backlog, and are refused or dropped when it is full.
+
+      - alert: MenzilLinkDown
+        expr: menzil_link_up{type!=""} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Link {{ $labels.name }} in {{ $labels.vhost }} is failing or paused, and moves no messages.
+          action: Run menzil doctor for the error. Correct or resume the link; deleting it can delete the messages that wait for it.
+
   - name: menzil-routing
     rules:
       # MQTT is excluded: a topic without subscribers is normal.
@@ -11,7 +38,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Messages published on {{ $labels.instance }} are confirmed but reach no queue.
-          action: Find the exchange with menzil_exchange_unroutable_total, add an alternate exchange, fix the binding, then replay.
+          action: Find the exchange with menzil_exchange_unroutable_total, capture its messages, bind every queue that needs them, then replay.
 
       - alert: MenzilTopologyChurn
         expr: |
@@ -29,14 +56,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Queue {{ $labels.queue }} in {{ $labels.vhost }} is growing by {{ $value | humanize }} messages a second.
-          action: Start a consumer, set a length limit, or narrow its bindings.
+          action: Start a consumer, or follow menzil doctor. A length limit drops the oldest messages unless overflow is reject-publish.
 
       - alert: MenzilPartialRouting
         expr: increase(menzil_queue_nacks_total[2m]) > 0
         labels: {severity: warning}
         annotations:
           summary: Queue {{ $labels.queue }} in {{ $labels.vhost }} is rejecting publishes ({{ $labels.reason }}).
-          action: Each retry duplicates the message in its other queues. Use drop-head, atomic-routing or deduplication.
+          action: Each retry duplicates the message in its other queues. Add consumers, or publish to an exchange with atomic-routing.
 
       - record: menzil:hash_queue_entered:rate1m
         expr: menzil_hash_binding_info * on(instance, job, vhost, queue) group_left() rate(menzil_queue_entered_total[1m])
@@ -59,7 +86,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Exchange {{ $labels.exchange }} in {{ $labels.vhost }} uses over 25% of a core, or visits over 1000 bindings per message.
-          action: Merge binding keys with many wildcards, and bindings that match the same headers.
+          action: Add simpler bindings, then remove those with many wildcards or shared headers. A message that matches no binding is dropped.
 
   - name: menzil-resources
     rules:
@@ -69,14 +96,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Memory or disk space is low on {{ $labels.instance }}; publishers to growing queues are throttled.
-          action: Drain or purge the longest queues.
+          action: Consume the longest queues. Purging them is faster, and deletes their messages.
 
       - alert: MenzilPublishersBlocked
         expr: menzil_alarm == 1
         labels: {severity: critical}
         annotations:
           summary: All publishers on {{ $labels.instance }} are blocked ({{ $labels.alarm }}).
-          action: Drain or purge the longest queues, free memory or disk space, or adjust the watermark.
+          action: Consume the longest queues, free memory or disk space outside the data directory, or adjust the watermark. Purging a queue deletes its messages.
 
   # Only the members of a cluster export these metrics. Scrape every node.
   - name: menzil-cluster
