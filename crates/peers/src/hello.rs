@@ -23,10 +23,12 @@ pub struct Version {
 
 impl Version {
     /// This build's. In debug builds, `MENZIL_TEST_CLUSTER_PROTOCOL=MIN-MAX` replaces the range.
+    /// `MENZIL_TEST_CLUSTER_RELEASE` replaces the release, which is only displayed.
     pub fn current() -> Self {
         let (protocol_min, protocol_max) = range_for_tests().unwrap_or((1, 2));
         Self {
-            release: env!("CARGO_PKG_VERSION").to_owned(),
+            release: std::env::var("MENZIL_TEST_CLUSTER_RELEASE")
+                .unwrap_or_else(|_| env!("CARGO_PKG_VERSION").to_owned()),
             protocol_min,
             protocol_max,
         }

@@ -1,15 +1,23 @@
-"""The six failures of the article on exchange routing. A broker is brought into each and scraped as
+"""The alerts of a single node. A broker is brought into each failure and scraped as
 monitoring/prometheus.yml does; promtool takes the scrapes to be 15 s apart, and says which alerts fire."""
 
 import itertools
 import json
+import re
+import socket
 
 import install
 import pytest
 from conftest import ready_count
+from doctor_repairs import clears
+from ingest_fixtures import postgres, postgres_server, put_rule, values  # noqa: F401
+from link_fixtures import Site
 from watched import node, promtool  # noqa: F401
 
-OBJECTS = ["menzil_queues", "menzil_exchanges"]
+MONITORING = install.ROOT / "monitoring"
+CONFIGURATION = (MONITORING / "prometheus.yml").read_text()
+JOBS = re.findall(r"job_name: (\S+)", CONFIGURATION)
+OBJECTS = re.search(r"family: \[(.*)]", CONFIGURATION)[1].split(", ")
 
 
 class Scene:
@@ -32,18 +40,25 @@ class Scene:
         """A scrape after each round; then these alerts fire, and no other."""
         for _ in range(rounds):
             work()
-            ready_count(self.conn, 1, "billing")
-            self.scrapes.append(self.node.metrics() | self.node.metrics("/detailed", family=OBJECTS))
+            self.scrapes.append(self.scrape())
         self.checks.append({
-            "expr": 'count by(alertname, queue, exchange, reason) (ALERTS{alertstate="firing"})',
+            "expr": 'count by(alertname, queue, exchange, reason, collection, name) (ALERTS{alertstate="firing"})',
             "eval_time": f"{15 * (len(self.scrapes) - 1)}s",
             "exp_samples": [{"labels": "{alertname=%s}" % labels, "value": 1} for labels in firing]})
 
+    def scrape(self):
+        """With the series that Prometheus adds for each job."""
+        up = {f'up{{job="{job}"}}': int(self.node.alive()) for job in JOBS}
+        if not self.node.alive():
+            return up
+        ready_count(self.conn, 1, "billing")
+        return up | self.node.metrics() | self.node.metrics("/detailed", family=OBJECTS)
+
     def judge(self):
         series = [{"series": name, "values": " ".join(str(scrape.get(name, "_")) for scrape in self.scrapes)}
-                  for name in self.scrapes[-1]]
+                  for name in set().union(*self.scrapes)]
         (self.folder / "test").write_text(json.dumps({
-            "rule_files": [str(install.ROOT / "monitoring" / "alerts.yml")], "evaluation_interval": "15s",
+            "rule_files": [str(MONITORING / "alerts.yml")], "evaluation_interval": "15s",
             "tests": [{"interval": "15s", "input_series": series, "promql_expr_test": self.checks}]}))
         promtool("test", "rules", self.folder / "test")
 
@@ -51,6 +66,64 @@ class Scene:
 @pytest.fixture
 def scene(node, tmp_path):
     return Scene(node, tmp_path)
+
+
+def test_a6_a_node_that_is_down(scene, node):
+    scene.play(4, lambda: None)
+    scene.play(3, node.kill9, '"MenzilDown"')
+    scene.judge()
+
+
+@clears("collection_backlog")
+def test_a6_a_stopped_database(postgres, node, tmp_path, until):
+    def findings():
+        return [one["kind"] for one in node.api().get("doctor")["findings"]]
+
+    node.kill9()
+    node.settings = ["--set", f"ingest_url={postgres.url}"]
+    node.start()
+    put_rule(node, "readings", topic="t")
+    scene, sensor, numbers = Scene(node, tmp_path), node.mqtt("sensor"), itertools.count()
+    scene.play(5, lambda: sensor.publish("t", b"%d" % next(numbers), qos=1))
+    postgres.kill9()
+    sensor.publish("t", b"%d" % next(numbers), qos=1)
+    until(lambda: findings() == ["collection_backlog"], limit=90)
+    scene.play(5, lambda: None, '"MenzilCollectionFailing",collection="readings"')
+    postgres.start()
+    until(lambda: not findings(), limit=90)
+    scene.play(1, lambda: None)
+    scene.judge()
+    assert values(node, "readings") == list(range(6))
+
+
+def test_a6_a_shovel_to_a_closed_port(scene, node):
+    site = Site(node)
+    site.shovel("healthy", src_queue="c", dest_queue="d")
+    site.reaches("healthy", state="running")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        site.shovel(src_queue="a", dest_queue="b", dest_uri=f"amqp://127.0.0.1:{closed.getsockname()[1]}")
+        site.failure()
+        scene.play(5, lambda: None, '"MenzilLinkDown",name="s"')
+    site.shovel(src_queue="a", dest_queue="b")
+    site.reaches(state="running")
+    scene.play(21, lambda: None)
+    scene.judge()
+
+
+def test_every_alert_has_a_test_and_uses_series_that_the_server_exports(scene, node):
+    promtool("check", "config", MONITORING / "prometheus.yml")
+    rules = (MONITORING / "alerts.yml").read_text()
+    cases = install.HERE / "cases"
+    tests = (cases / "test_alerts.py").read_text() + (cases / "test_cluster_status.py").read_text()
+    alerts = re.findall(r"alert: (\w+)", rules)
+    assert alerts and [one for one in alerts if f'"{one.removeprefix("MenzilCluster")}"' not in tests] == []
+    put_rule(node, "readings", topic="t")
+    Site(node).shovel(src_queue="a", dest_queue="b")
+    Site(node).reaches(state="running")
+    exported = set(re.findall(r"# TYPE (\w+)", node.page() + node.page("/detailed", family=OBJECTS)))
+    # The cluster's rules are evaluated on a cluster's scrapes in test_cluster_status.py.
+    assert set(re.findall(r"\b(?:menzil|rabbitmq)_(?!cluster_)\w+", rules)) - exported == set()
 
 
 def test_silent_loss_shows_in_one_scrape_and_not_after_42_minutes(scene, node):

@@ -180,23 +180,6 @@ def test_consumer_states(faulty, healthy, until):
     assert "expected one of" in healthy.api.request("GET", "consumers", state="asleep").json["reason"]
 
 
-def test_the_suggested_commands_clear_their_findings(faulty, until, tmp_path):
-    api = faulty.api()
-    api.put("queues/hostile_key/billing")
-    vhosts = ("renamed_key", "hostile_key", "captured")
-    for vhost in vhosts[:2]:
-        [finding] = until(lambda vhost=vhost: findings(api, vhost=vhost))
-        command = re.search("`menzil ctl (.*?)`", finding["fix"])[1].replace("QUEUE", "billing")
-        script = f'"$0" ctl --data-dir "$1" {command}'
-        subprocess.run(["bash", "-c", script, binary(), faulty.data], cwd=tmp_path, check=True)
-    assert not list(tmp_path.iterdir())
-    api.put("queues/captured/fixed", {"arguments": {"x-max-length": 1}})
-    api.post("bindings/captured/e/orders/q/fixed", {"routing_key": "unknown"})
-    command = re.search("`menzil ctl (.*?)`", findings(api, vhost="captured")[0]["fix"])[1]
-    menzil("ctl", "--data-dir", faulty.data, *command.split())
-    until(lambda: not any(findings(api, vhost=vhost) for vhost in vhosts), "the findings clear")
-
-
 def test_a_healthy_broker_reports_nothing(healthy, until):
     until(lambda: len(healthy.seen) >= 45, "nine samples", limit=200)
     assert [answer for answer in healthy.seen if answer != {"findings": []}] == []
