@@ -4,12 +4,18 @@
 //! only between entries, so consecutive facts that have references are consecutive records.
 
 use menzil_model::wire::{Reader, Truncated, Writer};
+use menzil_model::{FactIndex, RecordIndex};
 
 /// For each change of the difference, the first fact index and the new difference.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Offsets(Vec<(u64, u64)>);
 
 impl Offsets {
+    /// Where this node's journal has a fact.
+    pub fn locate(&self, fact: FactIndex) -> RecordIndex {
+        RecordIndex(self.record_of(fact.0))
+    }
+
     /// The journal index of a fact.
     pub fn record_of(&self, fact: u64) -> u64 {
         fact + self.offset_of(fact)

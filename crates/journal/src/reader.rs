@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use menzil_model::{Position, ShardId};
+use menzil_model::{Position, RecordIndex, ShardId};
 
 use crate::batch;
 use crate::contents::REACH_MAX;
@@ -80,6 +80,32 @@ impl<D: Disk> Journal<D> {
         if let Some(place) = place {
             place.segment.file.read_ahead(place.stretch.end);
         }
+    }
+
+    /// The payload of a record, whether it is pending, being written or on disk.
+    #[doc(hidden)]
+    pub fn payload(&self, shard: ShardId, record: RecordIndex) -> Result<Vec<u8>, ReadError> {
+        let index = record.0;
+        self.read(Position { shard, index })
+    }
+
+    /// Calls `each` once for every record, with its place among `records` and its payload. The
+    /// records must ascend. Those that fail may come last.
+    #[doc(hidden)]
+    pub fn visit_payloads(
+        &self,
+        shard: ShardId,
+        records: impl IntoIterator<Item = RecordIndex>,
+        each: &mut impl FnMut(usize, Result<&[u8], ReadError>),
+    ) {
+        let indexes: Vec<u64> = records.into_iter().map(|record| record.0).collect();
+        self.read_each(shard, &indexes, each);
+    }
+
+    /// Asks the system to load what follows a record, on the calling thread.
+    #[doc(hidden)]
+    pub fn prefetch_after(&self, shard: ShardId, record: RecordIndex) {
+        self.read_ahead(shard, record.0);
     }
 
     /// Records that are on disk, with their headers.

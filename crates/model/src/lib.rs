@@ -5,6 +5,7 @@
 mod collection;
 pub mod fact;
 mod id;
+mod index;
 mod message;
 mod name;
 mod properties;
@@ -17,6 +18,8 @@ pub use id::{
     ChannelId, Class, ConnectionId, DeliveryTag, ExchangeId, Position, QueueId, Sequence, ShardId,
     StorePurpose,
 };
+#[doc(hidden)]
+pub use index::{FactIndex, RecordIndex};
 pub use message::Message;
 pub use name::{Escaped, Name, text_of};
 pub use properties::{Properties, PropertiesError};

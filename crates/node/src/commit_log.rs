@@ -1,9 +1,10 @@
-//! Appending records and waiting for their commit.
+//! Appending facts, waiting for their commit, and reading them back.
 //!
 //! This is the only code that appends to the journal or decides what "committed" means, which
 //! `scripts/layers` checks. Other code uses the journal directly only for what is local to this
-//! node: reading, disk space, checkpoints and statistics.
+//! node: disk space, checkpoints and statistics.
 
+mod facts;
 mod marks;
 mod shard_log;
 
@@ -14,6 +15,7 @@ use menzil_model::{Class, ShardId};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
+pub use facts::FactReader;
 pub use marks::{CommitMarks, NotLeader};
 pub(crate) use shard_log::ShardLog;
 

@@ -10,7 +10,7 @@ use menzil_core::{
     Wanted,
 };
 use menzil_model::fact::{read_chunk, read_without_chunks};
-use menzil_model::{Map, Message, Name, Position, QueueId, Sequence};
+use menzil_model::{Map, Message, Name, QueueId, Sequence};
 
 use crate::driver::shard_driver::ShardDriver;
 use crate::driver::{Node, fetcher};
@@ -218,7 +218,7 @@ fn read_checked(
         let Some(wanted) = entry.stored() else {
             continue;
         };
-        if wanted.chunks.count > 0 && body_bytes < entry.body_bytes() {
+        if wanted.chunks.count > 0 && !wanted.is_paged() && body_bytes < entry.body_bytes() {
             let start = read_start(node, shard, &wanted, body_bytes);
             found.insert(wanted.sequence, start);
         } else {
@@ -244,15 +244,17 @@ fn read_start(
     wanted: &Wanted,
     body_bytes: u64,
 ) -> Option<Arc<Message>> {
-    let shard = shard.id;
-    let record = |index| node.journal.read(Position { shard, index }).ok();
-    let head = read_without_chunks(&record(wanted.origin.index)?, wanted.origin.part).ok()?;
+    let origin = wanted.origin.fact();
+    let facts = node.log.facts_through(shard.id, &shard.marks, Some(origin));
+    let facts = facts.ok()?;
+    let record = |fact| facts.read(fact).ok();
+    let head = read_without_chunks(&record(origin)?, wanted.origin.part).ok()?;
     let (mut chunks, mut bytes) = (Vec::new(), 0);
-    for index in wanted.chunks.indexes() {
+    for fact in wanted.chunks.facts() {
         if bytes >= body_bytes {
             break;
         }
-        let chunk = read_chunk(&record(index)?).ok()?;
+        let chunk = read_chunk(&record(fact)?).ok()?;
         bytes += chunk.len() as u64;
         chunks.push(chunk);
     }

@@ -293,20 +293,26 @@ fn read_keys(node: &Node, shard: &ShardDriver, listed: &mut [Listed]) {
     let mut by_record: Vec<&mut Listed> = listed.iter_mut().collect();
     by_record.retain(|one| one.delay.origin.index > 0);
     by_record.sort_by_key(|one| one.delay.origin.index);
-    let mut indexes: Vec<u64> = by_record.iter().map(|one| one.delay.origin.index).collect();
+    let mut indexes: Vec<_> = by_record
+        .iter()
+        .map(|one| one.delay.origin.fact())
+        .collect();
     indexes.dedup();
-    node.journal
-        .read_each(shard.id, &indexes, &mut |at, record| {
-            // What was sent on meanwhile may be gone.
-            let (Some(index), Ok(record)) = (indexes.get(at), record) else {
-                return;
-            };
-            let first = by_record.partition_point(|one| one.delay.origin.index < *index);
-            let of_record = by_record.iter_mut().skip(first);
-            for one in of_record.take_while(|one| one.delay.origin.index == *index) {
-                one.routing_key = read_routing_key(record, one.delay.origin.part).ok();
-            }
-        });
+    let last = indexes.last().copied();
+    let Ok(facts) = node.log.facts_through(shard.id, &shard.marks, last) else {
+        return;
+    };
+    facts.read_each(indexes.iter().copied(), &mut |at, record| {
+        // What was sent on meanwhile may be gone.
+        let (Some(index), Ok(record)) = (indexes.get(at), record) else {
+            return;
+        };
+        let first = by_record.partition_point(|one| one.delay.origin.fact() < *index);
+        let of_record = by_record.iter_mut().skip(first);
+        for one in of_record.take_while(|one| one.delay.origin.fact() == *index) {
+            one.routing_key = read_routing_key(record, one.delay.origin.part).ok();
+        }
+    });
 }
 
 /// Cancels, and returns when that is on disk. Not for tasks.

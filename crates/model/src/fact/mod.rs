@@ -256,7 +256,7 @@ pub struct Extent {
 /// group, which fact of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Origin {
-    /// Index of the record; 0 is none.
+    /// Index of the fact; 0 is none. In a cluster it is not the index of the journal's record.
     pub index: u64,
     /// Place in the group, from 0; 0 where the record is no group.
     pub part: u32,
@@ -369,7 +369,7 @@ pub enum Fact {
     /// The virtual host and all that it had are gone; another may be created in the shard.
     VirtualHostDeleted,
     /// An entry of the node's catalog has another value, or none. In [`crate::ShardId::CATALOG`]
-    /// and its checkpoints. In a cluster, a virtual host has one for the last deleted user that it applied.
+    /// and its checkpoints. A virtual host uses it for notes that earlier releases may ignore.
     Catalogued {
         /// Such as `user`.
         section: Name,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use menzil_cluster::{Barrier, Leadership};
 use menzil_journal::Marks;
+use menzil_model::{FactIndex, RecordIndex};
 
 /// Indexes are fact indexes, which on a single node are the journal's.
 #[derive(Clone)]
@@ -80,10 +81,10 @@ impl CommitMarks {
         self.leadership().map_or(Barrier::NONE, |one| one.barrier())
     }
 
-    /// The journal index of a fact.
+    /// Where this node's journal has a committed fact.
     #[inline]
-    pub(crate) fn record_of(&self, fact: u64) -> u64 {
+    pub(super) fn locate(&self, fact: FactIndex) -> RecordIndex {
         self.leadership()
-            .map_or(fact, |one| one.offsets.record_of(fact))
+            .map_or(RecordIndex(fact.0), |one| one.offsets.locate(fact))
     }
 }

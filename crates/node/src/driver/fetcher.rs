@@ -16,12 +16,13 @@ use std::time::{Duration, Instant};
 use menzil_base::log;
 use menzil_core::{Command, Effect, Wanted};
 use menzil_model::fact::{Origin, read_chunk, read_message, read_parts, read_short_message};
-use menzil_model::{Message, Position, QueueId, Sequence, ShardId};
+use menzil_model::{FactIndex, Map, Message, Position, QueueId, Sequence, ShardId};
 use parking_lot::{Condvar, Mutex};
 
 use super::Node;
 use super::chunks::SharedChunks;
 use super::shard_driver::{ShardDriver, Touched};
+use crate::commit_log::FactReader;
 use crate::pager::{ReadRecord, shared_bytes};
 
 /// What is to be read. Shards bound how much they ask for.
@@ -203,9 +204,10 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
         }
         node.flush(&mut touched);
         // Only now: nobody waits for this.
-        if let Some(last) = last {
-            node.journal
-                .read_ahead(fetch.shard, shard.marks.record_of(last));
+        if let Some(last) = last
+            && let Ok(facts) = node.log.facts_through(shard.id, &shard.marks, None)
+        {
+            facts.prefetch_after(last);
         }
     }
 }
@@ -241,37 +243,35 @@ fn read_run(
     spare: Vec<Arc<Message>>,
 ) -> (Read, Vec<Wanted>) {
     let marks = &shard.marks;
-    if marks.leadership().is_some() {
-        // Before its commit a fact may not be in the journal, or may be superseded there.
-        let stored = fetch.wanted.iter().filter(|one| !one.is_paged());
-        let last = stored.map(|one| one.origin.index).max().unwrap_or(0);
-        if node.log.committed_blocking(marks, last).is_err() {
-            return (Read::default(), fetch.wanted.clone());
-        }
-    }
+    let stored = fetch.wanted.iter().filter(|one| !one.is_paged());
+    let last = stored.map(|one| one.origin.fact()).max();
+    let Ok(facts) = node.log.facts_through(shard.id, marks, last) else {
+        return (Read::default(), fetch.wanted.clone());
+    };
     let mut all = if fetch.wanted.iter().any(Wanted::is_paged) {
-        read_with_paged((node, marks), fetch, spare)
+        read_with_paged((node, facts), fetch, spare)
     } else {
-        read((node, marks), fetch, spare)
+        read((node, facts), fetch, spare)
     };
     let leadership = marks.leadership().filter(|_| !all.1.is_empty());
-    let postponed = leadership.map(|one| replicas::repair(node, one, fetch, &mut all));
+    let postponed =
+        leadership.map(|one| replicas::repair((node, facts), one.group, fetch, &mut all));
     (all, postponed.unwrap_or_default())
 }
 
-/// A node, and the marks that say where its journal has a shard's facts.
-type Source<'a> = (&'a Node, &'a crate::commit_log::CommitMarks);
+/// A node, and the reader of a shard's facts.
+type Source<'a> = (&'a Node, FactReader<'a>);
 
 /// The last record of a run of neighbours in the journal. What follows scattered records is
 /// mostly not this queue's, and is not read ahead.
-fn read_ahead_from(wanted: &[Wanted]) -> Option<u64> {
+fn read_ahead_from(wanted: &[Wanted]) -> Option<FactIndex> {
     let (first, last) = (wanted.first()?, wanted.last()?);
     let span = last.origin.index.checked_sub(first.origin.index)?;
     let records: u64 = wanted
         .iter()
         .map(|one| 1 + u64::from(one.chunks.count))
         .sum();
-    (!last.is_paged() && span < 2 * records).then_some(last.origin.index)
+    (!last.is_paged() && span < 2 * records).then_some(last.origin.fact())
 }
 
 fn report(shard: &ShardDriver, unread: &[(u64, String)]) {
@@ -300,7 +300,7 @@ type Read = (Messages, Vec<(u64, String)>);
 type Messages = Vec<(Sequence, Option<Arc<Message>>)>;
 
 /// Reads a run of which the pager has some messages, or all.
-fn read_with_paged((node, marks): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
+fn read_with_paged((node, facts): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
     let all = &fetch.wanted;
     let (paged, wanted): (Vec<Wanted>, _) = all.iter().partition(|wanted| wanted.is_paged());
     let origins: Vec<_> = paged.iter().map(|wanted| wanted.origin).collect();
@@ -314,7 +314,7 @@ fn read_with_paged((node, marks): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<
         spare: Vec::new(),
         ..*fetch
     };
-    let (journaled, mut unread) = read((node, marks), &of_journal, spare);
+    let (journaled, mut unread) = read((node, facts), &of_journal, spare);
     let mut journaled = journaled.into_iter();
     let messages = all.iter().filter_map(|wanted| {
         if !wanted.is_paged() {
@@ -340,44 +340,42 @@ fn read(source: Source<'_>, fetch: &Fetch, spare: Vec<Arc<Message>>) -> Read {
 }
 
 /// The usual run: each message is made where its record was read, which is copied once.
-fn read_in_order((node, marks): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
+fn read_in_order((_, facts): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
     let wanted = &fetch.wanted;
-    let indexes: Vec<u64> = wanted
-        .iter()
-        .map(|one| marks.record_of(one.origin.index))
-        .collect();
+    let origins = wanted.iter().map(|one| one.origin.fact());
     let absent = |wanted: &Wanted| (wanted.sequence, None);
     let mut messages: Vec<_> = wanted.iter().map(absent).collect();
     let mut unread = Vec::new();
-    node.journal
-        .read_each(fetch.shard, &indexes, &mut |at, record| {
-            let (Some(wanted), Some(place)) = (wanted.get(at), messages.get_mut(at)) else {
-                return;
-            };
-            let message = record
-                .map_err(|error| error.to_string())
-                .and_then(|record| {
-                    read_short_message(record, wanted.origin.part, spare.pop())
-                        .map_err(|error| error.to_string())
-                });
-            match message {
-                Ok(message) => place.1 = Some(message),
-                Err(why) => unread.push((wanted.origin.index, why)),
-            }
-        });
+    facts.read_each(origins, &mut |at, record| {
+        let (Some(wanted), Some(place)) = (wanted.get(at), messages.get_mut(at)) else {
+            return;
+        };
+        let message = record
+            .map_err(|error| error.to_string())
+            .and_then(|record| {
+                read_short_message(record, wanted.origin.part, spare.pop())
+                    .map_err(|error| error.to_string())
+            });
+        match message {
+            Ok(message) => place.1 = Some(message),
+            Err(why) => unread.push((wanted.origin.index, why)),
+        }
+    });
     (messages, unread)
 }
 
 /// Bodies in parts, and several messages of one record.
-fn read_any((node, marks): Source<'_>, fetch: &Fetch) -> Read {
-    let mut indexes: Vec<u64> = fetch.wanted.iter().map(|one| one.origin.index).collect();
+fn read_any((node, facts): Source<'_>, fetch: &Fetch) -> Read {
+    let mut indexes: Vec<_> = fetch.wanted.iter().map(|one| one.origin.fact()).collect();
     indexes.sort_unstable();
     indexes.dedup();
-    let records: Vec<u64> = indexes.iter().map(|fact| marks.record_of(*fact)).collect();
-    let records = node.journal.read_many(fetch.shard, &records);
+    let mut records = Map::default();
+    facts.read_each(indexes.iter().copied(), &mut |at, record| {
+        records.insert(at, record.map(<[u8]>::to_vec));
+    });
     let record = |index: u64| {
-        let at = indexes.binary_search(&index).ok();
-        match at.and_then(|at| records.get(at)) {
+        let at = indexes.binary_search(&FactIndex(index)).ok();
+        match at.and_then(|at| records.get(&at)) {
             Some(Ok(record)) => Ok(record),
             Some(Err(why)) => Err(why.to_string()),
             None => Err("the read returned no result".to_owned()),
@@ -397,7 +395,7 @@ fn read_any((node, marks): Source<'_>, fetch: &Fetch) -> Read {
             (decoded, parts) = (index, all.unwrap_or_default());
         }
         let known = parts.get(part as usize).filter(|_| is_inline).cloned();
-        let read = || message_of((node, marks), fetch, wanted, record);
+        let read = || message_of((node, facts), fetch, wanted, record);
         let message = match known.flatten().map_or_else(read, Ok) {
             Ok(message) => Some(message),
             Err(why) => {
@@ -410,12 +408,11 @@ fn read_any((node, marks): Source<'_>, fetch: &Fetch) -> Read {
     (messages, unread)
 }
 
-fn chunk_of((node, marks): Source<'_>, fetch: &Fetch, index: u64) -> Result<bytes::Bytes, String> {
+fn chunk_of((node, facts): Source<'_>, fetch: &Fetch, index: u64) -> Result<bytes::Bytes, String> {
     let shard = fetch.shard;
     let key = ((shard, fetch.since), index);
     node.fetches.chunks.get_or_read(key, || {
-        let index = marks.record_of(index);
-        let record = node.journal.read(Position { shard, index });
+        let record = facts.read(FactIndex(index));
         read_chunk(&record.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
     })
 }

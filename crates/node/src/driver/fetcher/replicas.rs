@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use menzil_base::log;
-use menzil_cluster::{GroupId, Leadership, NodeId, RecordCopy};
+use menzil_cluster::{GroupId, NodeId, RecordCopy};
 use menzil_core::Wanted;
 use menzil_model::fact::{read_chunk, read_message};
-use menzil_model::{Message, Position};
+use menzil_model::{Message, RecordIndex};
 use menzil_peers::{PeerStream, Peers, read_frame, write_frame};
 
-use super::{Fetch, Read};
+use super::{Fetch, Read, Source};
 use crate::cluster::Cluster;
 use crate::driver::Node;
 
@@ -28,8 +28,8 @@ const DAMAGED: u8 = 2;
 /// Fills in the messages that could not be read. Those that a missing replica may have are taken
 /// out, and returned.
 pub(super) fn repair(
-    node: &Node,
-    leadership: &Leadership,
+    source: Source<'_>,
+    group: GroupId,
     fetch: &Fetch,
     read: &mut Read,
 ) -> Vec<Wanted> {
@@ -42,7 +42,7 @@ pub(super) fn repair(
         else {
             return true;
         };
-        match read_from_any(node, leadership, wanted) {
+        match read_from_any(source, group, wanted) {
             Ok(found) => *message = found,
             Err(Postponed) => postponed.push(*wanted),
         }
@@ -56,18 +56,14 @@ pub(super) fn repair(
 struct Postponed;
 
 fn read_from_any(
-    node: &Node,
-    leadership: &Leadership,
+    (node, facts): Source<'_>,
+    group: GroupId,
     wanted: &Wanted,
 ) -> Result<Option<Arc<Message>>, Postponed> {
     let mut records = Vec::new();
-    for fact in wanted.chunks.indexes().chain([wanted.origin.index]) {
-        let (shard, index) = (leadership.shard, leadership.offsets.record_of(fact));
-        let own = node.journal.read(Position { shard, index });
-        match own.map_or_else(
-            |_| ask_replicas(node, leadership.group, fact),
-            RecordCopy::Found,
-        ) {
+    for fact in wanted.chunks.facts().chain([wanted.origin.fact()]) {
+        let own = facts.read(fact);
+        match own.map_or_else(|_| ask_replicas(node, group, fact.0), RecordCopy::Found) {
             RecordCopy::Found(record) => records.push(record),
             RecordCopy::Damaged => return Ok(None),
             RecordCopy::Unknown => return Err(Postponed),
@@ -151,7 +147,8 @@ async fn answer(node: Arc<Node>, mut stream: PeerStream) -> Option<()> {
     let fact = u64::from_be_bytes(*question.last_chunk()?);
     let read = tokio::task::spawn_blocking(move || {
         let position = node.cluster.as_ref()?.engine().locate(group, fact)?;
-        Some(match node.journal.read(position) {
+        let record = RecordIndex(position.index);
+        Some(match node.journal.payload(position.shard, record) {
             Ok(record) => [&[FOUND], record.as_slice()].concat(),
             Err(_) => vec![DAMAGED],
         })

@@ -1,0 +1,58 @@
+//! Reads a shard's facts back from the journal.
+//!
+//! Invariant: in a cluster only committed facts are read. Before its commit a fact may be missing
+//! from the journal, or another leader's fact may have taken its place.
+
+use menzil_journal::ReadError;
+use menzil_model::{FactIndex, ShardId};
+
+use super::{CommitLog, CommitMarks, NotLeader};
+
+/// Reads the facts up to the one that it was made for. All its methods block.
+#[derive(Clone, Copy)]
+pub struct FactReader<'a> {
+    log: &'a CommitLog,
+    shard: ShardId,
+    marks: &'a CommitMarks,
+}
+
+impl CommitLog {
+    /// A reader of the facts up to `last`. In a cluster this blocks until they are committed.
+    pub fn facts_through<'a>(
+        &'a self,
+        shard: ShardId,
+        marks: &'a CommitMarks,
+        last: Option<FactIndex>,
+    ) -> Result<FactReader<'a>, NotLeader> {
+        if let Some(last) = last.filter(|_| marks.leadership().is_some()) {
+            self.committed_blocking(marks, last.0)?;
+        }
+        Ok(FactReader {
+            log: self,
+            shard,
+            marks,
+        })
+    }
+}
+
+impl FactReader<'_> {
+    /// The encoded fact.
+    pub fn read(self, fact: FactIndex) -> Result<Vec<u8>, ReadError> {
+        (self.log.journal).payload(self.shard, self.marks.locate(fact))
+    }
+
+    /// Calls `each` once for every fact, with its place among `facts`, which must ascend.
+    pub fn read_each(
+        self,
+        facts: impl IntoIterator<Item = FactIndex>,
+        each: &mut impl FnMut(usize, Result<&[u8], ReadError>),
+    ) {
+        let records = facts.into_iter().map(|fact| self.marks.locate(fact));
+        self.log.journal.visit_payloads(self.shard, records, each);
+    }
+
+    /// Asks the system to load what follows a fact.
+    pub(crate) fn prefetch_after(self, fact: FactIndex) {
+        (self.log.journal).prefetch_after(self.shard, self.marks.locate(fact));
+    }
+}
