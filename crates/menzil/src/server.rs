@@ -10,6 +10,7 @@ use crate::cli::ServerArguments;
 use crate::{Failure, print};
 
 pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<(), Failure> {
+    menzil_server::exit_on_early_signal().map_err(Failure::new)?;
     let sources = launcher.with_defaults(sources(arguments)?);
     let (settings, notices) = config::load_with_notices(&sources).map_err(Failure::usage)?;
     if arguments.print_config {

@@ -23,6 +23,8 @@ pub use menzil_node::driver::recovery::inventory::Census;
 pub use menzil_node::startup::format_advice;
 pub use menzil_node::users::Users;
 pub use server::{Ready, Server, StartError};
+#[doc(hidden)]
+pub use signals::exit_on_early_signal;
 
 /// Settings, their defaults, and how file, environment and flags are layered.
 pub mod config {

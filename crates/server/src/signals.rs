@@ -3,8 +3,26 @@
 //! Their handlers stay installed, so a signal is lost unless a [`Signals`] exists at that time.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
+
+/// Whether no [`Signals`] has existed yet.
+static IS_STARTING: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
+
+/// Makes SIGTERM and SIGINT end process 1 of a container until the server handles them. The kernel
+/// discards a signal to that process unless it has a handler. A start can be cut short at any point.
+#[doc(hidden)]
+pub fn exit_on_early_signal() -> io::Result<()> {
+    use signal_hook::consts::{SIGINT, SIGTERM};
+    if std::process::id() == 1 {
+        for signal in [SIGTERM, SIGINT] {
+            signal_hook::flag::register_conditional_shutdown(signal, 0, Arc::clone(&IS_STARTING))?;
+        }
+    }
+    Ok(())
+}
 
 pub(crate) struct Signals {
     terminate: Signal,
@@ -15,11 +33,13 @@ pub(crate) struct Signals {
 impl Signals {
     pub(crate) fn new() -> Result<Self, String> {
         let error = |error: io::Error| format!("cannot listen for signals: {error}");
-        Ok(Self {
+        let signals = Self {
             terminate: signal(SignalKind::terminate()).map_err(error)?,
             interrupt: signal(SignalKind::interrupt()).map_err(error)?,
             hangup: signal(SignalKind::hangup()).map_err(error)?,
-        })
+        };
+        IS_STARTING.store(false, Ordering::SeqCst);
+        Ok(signals)
     }
 
     /// The next that asks to stop.
