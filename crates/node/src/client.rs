@@ -181,7 +181,7 @@ impl Client {
         if !self.has_credit() {
             return Err(Failure::Unavailable("too many publishes are unconfirmed"));
         }
-        if self.node.maintenance.is_draining() {
+        if self.node.refuses_in_process() {
             return Err(Failure::Unavailable(MAINTENANCE));
         }
         loop {

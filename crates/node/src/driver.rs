@@ -310,12 +310,33 @@ impl Node {
 
     /// Each connection's own task does what the stage requires.
     pub fn enter_maintenance(&self, stage: crate::maintenance::Stage) {
+        if matches!(stage, crate::maintenance::Stage::Closing) {
+            self.interrupt_clients();
+        }
         self.maintenance.set(stage);
         if let Some(cluster) = &self.cluster {
             // A transfer closes the virtual host's connections, so it waits for the last stage.
             (cluster.engine()).set_draining(self.maintenance.closes_connections());
         }
         self.wake_connections();
+    }
+
+    /// Call it before the node closes its clients. See [`menzil_core::Shard::interrupt`].
+    pub fn interrupt_clients(&self) {
+        for shard in self.shards.all() {
+            shard.in_one_turn(self, |batch, _| batch.interrupt_all());
+        }
+    }
+
+    /// Whether a drain keeps that client out. Until it closes connections, the node still serves
+    /// the clients of other nodes, which can use no other leader.
+    pub fn refuses(&self, link: &Link) -> bool {
+        self.maintenance.refuses(link.entry.is_some())
+    }
+
+    /// As [`Node::refuses`] for in-process clients. In a cluster their requests come from any node.
+    pub(crate) fn refuses_in_process(&self) -> bool {
+        self.maintenance.refuses(self.cluster.is_some())
     }
 
     /// Makes every task and connection begin to stop.

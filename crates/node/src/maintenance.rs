@@ -27,6 +27,10 @@ impl Maintenance {
         self.0.load(Ordering::Acquire) != Stage::Serving as u8
     }
 
+    pub(crate) fn refuses(&self, is_forwarded: bool) -> bool {
+        self.closes_connections() || !is_forwarded && self.is_draining()
+    }
+
     pub fn closes_connections(&self) -> bool {
         self.0.load(Ordering::Acquire) == Stage::Closing as u8
     }

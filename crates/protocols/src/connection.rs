@@ -223,6 +223,18 @@ fn on_timer(handler: &mut impl Handler) {
     handler.state().flush();
 }
 
+/// Ends a connection whose socket has failed. An entry node sends `close_notify` only when its
+/// client has left, so a tunnel that ends without it was cut by that node's stop or failure.
+fn lose_socket<R>(state: &mut ConnectionState<R>, why: &str) {
+    let tunnel = state.link.records().filter(|_| state.link.entry.is_some());
+    if tunnel.is_some_and(|records| !records.is_closed_by_peer())
+        && let Some(shard) = state.link.shard()
+    {
+        shard.batch(&state.node).interrupt(state.link.id);
+    }
+    state.abort(why);
+}
+
 /// Owns a handler, and makes it leave its shard however the task ends.
 struct Task<H: Handler>(H);
 
@@ -322,7 +334,7 @@ impl<H: Handler> Task<H> {
                     bytes.len()
                 }
                 Err(why) => {
-                    self.0.state().abort(&why);
+                    lose_socket(self.0.state(), &why);
                     0
                 }
             })
@@ -333,13 +345,13 @@ impl<H: Handler> Task<H> {
     fn on_wake(&mut self) {
         let handler = &mut self.0;
         if handler.state().is_entry_lost() {
-            return handler.state().abort("the client's node is unreachable");
+            return lose_socket(handler.state(), "the client's node is unreachable");
         }
         if handler.state().node.maintenance.closes_connections() {
             handler.close(ServerClose::Maintenance);
         }
         if !H::READS_AFTER_WRITE_ERROR && handler.state().link.broken.load(Ordering::Acquire) {
-            return handler.state().abort("writing to the socket failed");
+            return lose_socket(handler.state(), "writing to the socket failed");
         }
         apply_refusals(handler);
         if let Some(reason) = handler.state().link.take_closing() {

@@ -80,7 +80,7 @@ async fn choose(
     let leader = cluster.wait_for(PROMOTION_PATIENCE, find).await;
     if leader != Ok(cluster.me()) {
         Err("it is not ready".to_owned())
-    } else if node.maintenance.is_draining() || *node.stopping.borrow() {
+    } else if node.maintenance.closes_connections() || *node.stopping.borrow() {
         Err("it is stopping or in maintenance mode".to_owned())
     } else {
         Ok(Arc::clone(service))

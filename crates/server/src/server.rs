@@ -90,7 +90,14 @@ impl Server {
         warn_about_platform();
         crate::refounding::complete(settings).map_err(StartError)?;
         let mut signals = None;
-        let peers = member::connect(settings, &runtime, &mut signals).map_err(StartError)?;
+        let peers = match member::connect(settings, &runtime, &mut signals) {
+            Ok(peers) => peers,
+            Err(why) => {
+                // Dropping it would wait for a name lookup that hangs.
+                runtime.shutdown_background();
+                return Err(StartError(why));
+            }
+        };
         let of_cluster = definitions.take_if(|_| peers.is_some());
         startup.member = peers.map(|peers| (peers, runtime.handle().clone()));
         startup.topic_rules = listeners.shared_rules();
@@ -305,6 +312,7 @@ const OTHER_FILES: u64 = 128;
 /// Connections say goodbye, a bounded time long.
 async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
     let node = &admin.node;
+    node.interrupt_clients();
     admin.links.stop().await;
     node.begin_stop();
     // First, so that the clients find a leader when they reconnect to another node.

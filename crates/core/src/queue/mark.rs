@@ -10,7 +10,8 @@ use menzil_model::Sequence;
 
 use super::order::{Order, class_start};
 
-/// Room that a `Delivering` fact reserves ahead of what goes out, in entries.
+/// The most entries that a `Delivering` fact reserves. The first reserves one entry and each
+/// further one twice as many, so a crash flags few entries of a queue that delivered few.
 const DELIVERING_AHEAD: u64 = 4096;
 
 /// The last two `Delivering` facts, and how far deliveries really went.
@@ -22,10 +23,17 @@ struct Mark {
     earlier_index: u64,
     /// One past the highest durable sequence that went out.
     delivered_below: u64,
+    /// How many entries the last fact reserved; 0 if the mark is exact.
+    ahead: u64,
 }
 
 impl Mark {
     fn advance(&mut self, below: u64, index: u64) {
+        self.ahead = if below > self.below {
+            self.next_ahead()
+        } else {
+            0
+        };
         self.earlier_below = self.below.min(below);
         self.earlier_index = self.index;
         self.below = below;
@@ -34,8 +42,12 @@ impl Mark {
 
     #[inline]
     fn due(&self, sequence: Sequence) -> Option<Sequence> {
-        (sequence.0 + DELIVERING_AHEAD / 2 >= self.below)
-            .then_some(Sequence(sequence.0 + DELIVERING_AHEAD))
+        (sequence.0 + self.ahead / 2 >= self.below)
+            .then(|| Sequence(sequence.0 + self.next_ahead()))
+    }
+
+    fn next_ahead(&self) -> u64 {
+        (2 * self.ahead).clamp(1, DELIVERING_AHEAD)
     }
 
     /// As [`Mark::due`], with no room ahead.
@@ -63,6 +75,7 @@ impl Mark {
         self.earlier_below = self.below;
         self.index = 0;
         self.earlier_index = 0;
+        self.ahead = 0;
     }
 }
 
@@ -107,6 +120,15 @@ impl Marks {
                 None => Mark::default().due(sequence),
                 Some(mark) => mark.due(sequence),
             },
+        }
+    }
+
+    /// Marks an entry as delivered while the fact at `index` is applied. The result does not
+    /// depend on `ahead`, which recovery does not restore.
+    pub(crate) fn cover(&mut self, sequence: Sequence, index: u64) {
+        let mark = self.mark_of(sequence);
+        if sequence.0 + DELIVERING_AHEAD / 2 >= mark.below {
+            mark.advance(sequence.0 + DELIVERING_AHEAD, index);
         }
     }
 

@@ -62,6 +62,7 @@ impl Shard {
                     self.watch.deleted_at(slot).exchange_publishes += publishes;
                 }
                 self.topology.delete_exchange(id);
+                self.once_bound.remove(&id);
                 self.apply_stores_deleted(id);
                 self.watch.forget_exchange(id);
             }
@@ -82,7 +83,12 @@ impl Shard {
                 self.sweep.start();
             }
             Fact::Chunk(_) => {}
-            Fact::Catalogued { section, value, .. } => {
+            Fact::Catalogued {
+                section,
+                key,
+                value,
+            } => {
+                self.apply_once_bound(&section, &key);
                 self.apply_users_deleted(&section, value.as_deref());
             }
             Fact::Published(published) => self.apply_published(origin, published),

@@ -26,6 +26,7 @@ pub struct Frozen {
     next_exchange: u64,
     next_queue: u64,
     users_deleted_through: u64,
+    once_bound: Vec<ExchangeId>,
     policies: Vec<PolicyDefinition>,
     exchanges: Vec<ExchangeDefinition>,
     queues: Vec<Option<FrozenQueue>>,
@@ -79,6 +80,9 @@ impl Frozen {
         self.exchanges.sort_unstable_by_key(|exchange| exchange.id);
         for exchange in &self.exchanges {
             sink(&Fact::ExchangeDeclared(exchange.clone()));
+        }
+        for exchange in self.once_bound {
+            sink(&super::auto_delete::fact(exchange));
         }
         let mut queues: Vec<_> = self.queues.into_iter().flatten().collect();
         queues.sort_unstable_by_key(|queue| queue.definition.id);
@@ -294,6 +298,7 @@ impl Shard {
             next_exchange: self.next_exchange,
             next_queue: self.next_queue,
             users_deleted_through: self.users_deleted_through,
+            once_bound: self.once_bound.iter().copied().collect(),
             policies: self.policies.all().cloned().collect(),
             exchanges: exchanges.filter(|one| one.durable).cloned().collect(),
             queues,
@@ -375,13 +380,18 @@ impl Shard {
         self.note_dying();
         self.finish(log);
         for id in self.durable_queues() {
-            let queue = self.queues.get(&id);
-            let exact = queue.map(|queue| queue.mark.exact().collect::<Vec<_>>());
-            for below in exact.unwrap_or_default() {
-                let fact = Fact::Delivering { queue: id, below };
-                let index = log.append_lazy(&fact);
-                self.apply(index, fact);
-            }
+            self.write_exact_marks(id, log);
+        }
+    }
+
+    /// Gives up the entries that a queue has reserved for deliveries and not delivered.
+    pub(super) fn write_exact_marks(&mut self, id: QueueId, log: &mut dyn Log) {
+        let queue = self.queues.get(&id).filter(|one| one.definition.durable);
+        let exact = queue.map(|queue| queue.mark.exact().collect::<Vec<_>>());
+        for below in exact.unwrap_or_default() {
+            let fact = Fact::Delivering { queue: id, below };
+            let index = log.append_lazy(&fact);
+            self.apply(index, fact);
         }
     }
 }

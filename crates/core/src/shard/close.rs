@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use menzil_model::{ConnectionId, Name};
 
 use super::{Connection, Shard};
-use crate::api::{ChannelKey, ConnectionOutput, Context, Reply, Request};
+use crate::api::{ChannelKey, ConnectionOutput, Context, Log, Reply, Request};
 use crate::delivery::{Channel, Mode, Verdict};
 
 impl Shard {
@@ -20,6 +20,7 @@ impl Shard {
             user,
             is_impersonator: false,
             cancel_notify,
+            is_interrupted: false,
             node: 0,
             credit,
             turns: 0,
@@ -28,6 +29,34 @@ impl Shard {
             session: None,
         };
         self.connections.insert(connection, state);
+    }
+
+    /// Says that a connection is about to end because of a node, not because of its client. Its
+    /// end then destroys nothing that a crash would keep: it counts no failed delivery, deletes no
+    /// durable auto-delete queue, and stores its will in durable queues.
+    #[doc(hidden)]
+    pub fn interrupt(&mut self, connection: ConnectionId) {
+        if let Some(connection) = self.connections.get_mut(&connection) {
+            connection.is_interrupted = true;
+        }
+    }
+
+    /// Before a planned stop: interrupts all connections, and records which entries were not
+    /// delivered.
+    #[doc(hidden)]
+    pub fn interrupt_all(&mut self, log: &mut dyn Log) {
+        for connection in self.connections.keys().copied().collect::<Vec<_>>() {
+            self.interrupt(connection);
+        }
+        for queue in self.durable_queues() {
+            if log.has_room(0) {
+                self.write_exact_marks(queue, log);
+            }
+        }
+    }
+
+    pub(super) fn is_interrupted(&self, connection: ConnectionId) -> bool {
+        (self.connections.get(&connection)).is_some_and(|connection| connection.is_interrupted)
     }
 
     /// Takes the connection's state away and says so, whether it was there or not.
@@ -125,24 +154,23 @@ impl Shard {
         if let Some(parked) = &channel.parked {
             self.leave_replay(parked);
         }
-        let releases = channel.forwards || channel.link.as_ref().is_some_and(|link| link.releases);
+        let releases = channel.forwards
+            || channel.link.as_ref().is_some_and(|link| link.releases)
+            || self.is_interrupted(key.connection);
+        let verdict = if releases {
+            Verdict::Requeue
+        } else {
+            Verdict::Fail
+        };
         for delivery in channel.deliveries.iter() {
-            self.carry_out(
-                cx,
-                delivery,
-                if releases {
-                    Verdict::Requeue
-                } else {
-                    Verdict::Fail
-                },
-            );
+            self.carry_out(cx, delivery, verdict);
         }
         if let Some(link) = &channel.link {
             self.detach(cx, key, link);
         }
         if let Mode::Transaction(transaction) = channel.mode {
             for held in transaction.settles {
-                self.carry_out(cx, &held.delivery, Verdict::Fail);
+                self.carry_out(cx, &held.delivery, verdict);
             }
         }
     }

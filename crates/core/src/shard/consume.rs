@@ -172,6 +172,7 @@ impl Shard {
         if let Some(channel) = self.channels.get_mut(&consumer.channel) {
             channel.consumers.remove(&consumer.tag);
         }
+        let is_interrupted = self.is_interrupted(consumer.channel.connection);
         let Some(queue) = self.queues.get_mut(&consumer.queue) else {
             return;
         };
@@ -184,9 +185,12 @@ impl Shard {
         }
         if queue.line.is_unused() {
             queue.unused_since = cx.now;
-            if queue.definition.auto_delete {
+            if queue.definition.auto_delete && !(is_interrupted && queue.is_durable()) {
                 self.delete_queue(cx, consumer.queue);
                 return;
+            }
+            if queue.mark.exact().next().is_some() && cx.log.has_room(0) {
+                self.write_exact_marks(consumer.queue, cx.log);
             }
         }
         self.touch(consumer.queue);

@@ -69,6 +69,7 @@ impl Shard {
             };
             self.record(&mut cx, Fact::ExchangeDeclared(definition), true);
         }
+        self.delete_unbound_exchanges(&mut cx);
         self.start_ingest(&mut cx);
         self.recover_policies(now);
         let mut ids: Vec<_> = self.queues.keys().copied().collect();
@@ -238,6 +239,9 @@ impl Shard {
             if let Some(from) = from {
                 self.start_replay(cx, (binding, durable), from, asker);
                 return Ok(());
+            }
+            if !durable {
+                self.note_transient_binding(cx, binding.source);
             }
             self.record(cx, Fact::Bound(binding), durable);
         }

@@ -7,6 +7,7 @@
 //! take it, unless it waits for the journal to read the entry.
 
 mod apply;
+mod auto_delete;
 mod checkpoint;
 mod close;
 mod consume;
@@ -57,7 +58,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hint::black_box;
 use std::sync::Arc;
 
-use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Fact, Map, Message, Name, QueueId};
+use menzil_model::{
+    ChannelId, ConnectionId, DeliveryTag, ExchangeId, Fact, Map, Message, Name, QueueId,
+};
 
 use crate::api::{
     ChannelKey, Command, Context, Effects, LinkOutput, Log, Output, PublishRef, Refusal, Reply,
@@ -163,6 +166,8 @@ struct Connection {
     /// Its `user_id` properties may name anybody.
     is_impersonator: bool,
     cancel_notify: bool,
+    /// See [`Shard::interrupt`].
+    is_interrupted: bool,
     /// The node of the cluster that its client is connected to.
     node: u64,
     /// Bytes that deliveries may still add to its outbox; deliveries stop at zero or below.
@@ -248,6 +253,8 @@ pub struct Shard {
     is_replicated: bool,
     /// See [`Shard::users_deleted_through`].
     users_deleted_through: u64,
+    /// Durable auto-delete exchanges that have had a transient binding.
+    once_bound: BTreeSet<ExchangeId>,
 }
 
 impl Shard {
@@ -303,6 +310,7 @@ impl Shard {
             forwarded: forwarded::Forwarded::default(),
             is_replicated: false,
             users_deleted_through: 0,
+            once_bound: BTreeSet::new(),
         }
     }
 

@@ -437,6 +437,9 @@ impl Shard {
             return Ok(());
         }
         let (mut written, mut volatile) = (Vec::new(), Vec::new());
+        if !replay.durable {
+            self.note_transient_binding(cx, binding.source);
+        }
         let bound = Fact::Bound(binding);
         if replay.durable {
             written.push(bound);

@@ -1,6 +1,7 @@
 //! Clients that leave what they got unanswered (case M12).
 
-use menzil_core::ShardSettings;
+use menzil_core::{Body, Effect, SessionOutput, ShardSettings, TopicPublish};
+use menzil_model::ConnectionId;
 
 use crate::sessions::{Clients, clean, lasting};
 
@@ -54,4 +55,42 @@ fn quality_zero_flows_while_the_window_is_full_but_not_past_a_retained_message()
             "2: copy q0 #0 t c"
         ]
     );
+}
+
+#[test]
+fn in_a_cluster_a_copy_that_overtakes_waits_for_the_commit_of_its_message() {
+    let mut clients = Clients::new();
+    clients.world.declare("q");
+    clients.world.bind("q", "amq.topic", "zero");
+    clients.connect(2, lasting().receives(1));
+    clients.subscribe(2, "t", 1);
+    clients.subscribe(2, "zero", 0);
+    clients.connect(3, clean());
+    clients.publish(3, 1, "t", "out");
+    clients.publish(3, 1, "t", "waits");
+    let publish = TopicPublish {
+        packet_id: 9,
+        qos: 1,
+        retain: false,
+        topic: b"zero",
+        properties: b"",
+        expiry: None,
+        payload: Body::Whole(b"stored"),
+    };
+    let (world, mut effects) = (&mut clients.world, Vec::new());
+    world.shard.set_replicated();
+    let publisher = ConnectionId(3);
+    (world.shard).publish_topic(world.now, publisher, &publish, &mut world.log, &mut effects);
+    let copies = effects.iter().filter_map(|effect| {
+        let Effect::Session {
+            after,
+            output: SessionOutput::Copy(_),
+            ..
+        } = effect
+        else {
+            return None;
+        };
+        Some(*after)
+    });
+    assert_eq!(copies.collect::<Vec<_>>(), [world.log.records.len() as u64]);
 }

@@ -9,7 +9,7 @@ const OUTPUTS_AT_ONCE: usize = 1024;
 impl Client {
     /// How many messages [`Client::publish_all`] may take now, or why publishers are blocked.
     pub fn room(&self) -> Result<u64, &'static str> {
-        if self.node.maintenance.is_draining() {
+        if self.node.refuses_in_process() {
             return Err(MAINTENANCE);
         }
         match self.node.why_blocked() {

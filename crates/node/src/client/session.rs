@@ -80,7 +80,7 @@ impl Session {
     /// Why it must not publish now.
     pub fn why_blocked(&self) -> Option<&'static str> {
         let node = &self.node;
-        (node.maintenance.is_draining().then_some(MAINTENANCE))
+        (node.refuses_in_process().then_some(MAINTENANCE))
             .or_else(|| node.why_blocked())
             .or_else(|| node.is_journal_behind().then_some("the disk is behind"))
     }

@@ -88,7 +88,7 @@ impl Handler for Connection {
     async fn authenticate(&mut self) {
         match self.auth_request.take() {
             Some(AuthRequest::Login(response)) => self.log_in(response).await,
-            Some(AuthRequest::Open { .. }) if self.state.node.maintenance.is_draining() => {
+            Some(AuthRequest::Open { .. }) if self.state.node.refuses(&self.state.link) => {
                 // The client may disconnect without a `close-ok`, which would hide the cause.
                 let why = "the node is in maintenance mode";
                 log::info(

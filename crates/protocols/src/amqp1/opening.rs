@@ -109,7 +109,7 @@ impl Connection {
         match question {
             Question::Login(response) => self.log_in(response).await,
             Question::Token(token) => self.renew(token).await,
-            Question::Open(_) if self.state.node.maintenance.is_draining() => {
+            Question::Open(_) if self.state.node.refuses(&self.state.link) => {
                 self.fail(
                     condition::CONNECTION_FORCED,
                     ServerClose::Maintenance.text(),

@@ -62,7 +62,7 @@ impl Connection {
             Arc::clone(&self.state.link),
             Arc::clone(&self.client.service),
         );
-        if node.maintenance.is_draining() && !self.client.has_session {
+        if node.refuses(&link) && !self.client.has_session {
             return Some(Err(unavailable("the node is in maintenance mode")));
         }
         if !service.takes_connect(self.state.now_ms()) {

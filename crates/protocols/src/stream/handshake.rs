@@ -183,7 +183,7 @@ impl Connection {
     pub(super) async fn answer(&mut self, question: Question) {
         match question {
             Question::Login(tag, response) => self.log_in(tag, response).await,
-            Question::Open(tag, _) if self.state.node.maintenance.is_draining() => {
+            Question::Open(tag, _) if self.state.node.refuses(&self.state.link) => {
                 self.refuse(tag, Code::InternalError, "the node is in maintenance mode");
             }
             Question::Open(tag, virtual_host) => match self.state.route(&virtual_host).await {

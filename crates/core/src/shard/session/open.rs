@@ -185,6 +185,7 @@ impl Shard {
         let Some(at) = self.session_of(connection) else {
             return;
         };
+        let is_interrupted = self.is_interrupted(connection);
         self.drop_connection(cx, connection);
         let now = cx.now;
         let expiry_max = self.settings.sessions.expiry_max;
@@ -212,7 +213,7 @@ impl Shard {
         self.session_left(cx, at.0);
         if let Some(will) = will {
             // Before the session knows that it has none: else a crash between would lose it.
-            self.publish_will(cx, at.0, &will);
+            self.publish_will(cx, at.0, &will, is_interrupted);
         }
         if is_over {
             self.end_session(cx, at.0, false);
@@ -233,7 +234,7 @@ impl Shard {
             .and_then(|session| session.state.will.clone());
         let had_will = self.session(at).is_some_and(|session| session.had_will);
         if let Some(will) = will.filter(|_| with_will) {
-            self.publish_will(cx, id, &will);
+            self.publish_will(cx, id, &will, false);
         }
         self.leave_groups(cx, at);
         let shares = !self.shared_filters(id).is_empty();
@@ -270,7 +271,7 @@ impl Shard {
         if will_at(&state).is_some_and(|due| due <= cx.now)
             && let Some(will) = &state.will
         {
-            self.publish_will(cx, id, will);
+            self.publish_will(cx, id, will, false);
             let without = SessionState {
                 will: None,
                 ..state.clone()

@@ -97,23 +97,23 @@ impl Shard {
         passes
     }
 
-    /// Hands a PUBLISH that goes another way to the sessions in which it overtakes what waits.
-    /// Returns the others.
-    pub(super) fn overtake(
-        &mut self,
-        cx: &mut Context<'_>,
+    /// The sessions in which a PUBLISH on the general path overtakes waiting entries, and the
+    /// others.
+    pub(super) fn overtaken(
+        &self,
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
-    ) -> Vec<SessionTarget> {
+    ) -> (Vec<(SessionTarget, SessionLink)>, Vec<SessionTarget>) {
+        let mut overtaken = Vec::new();
         let mut others = Vec::with_capacity(route.sessions.len());
         for target in &route.sessions {
             let queue = self.queues.at(target.place, target.session);
             match queue.and_then(|queue| self.overtaker_of(queue, grant_of(publish, target))) {
-                Some(link) => self.hand_copy(cx, (publish, route), (target, &link), (0, 0)),
+                Some(link) => overtaken.push((*target, link)),
                 None => others.push(*target),
             }
         }
-        others
+        (overtaken, others)
     }
 
     /// `None` where the session is at its limit.
@@ -256,7 +256,7 @@ impl Shard {
 
     /// Sends it to a session's client.
     #[inline]
-    fn hand_copy(
+    pub(super) fn hand_copy(
         &mut self,
         cx: &mut Context<'_>,
         (publish, route): (&TopicPublish<'_>, &TopicRoute),

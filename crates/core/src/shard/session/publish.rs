@@ -21,6 +21,8 @@ struct Publisher {
     session: QueueId,
     /// The session's place, and its connection, where a client asks.
     client: Option<(Place, ConnectionId)>,
+    /// The message is persistent even with QoS 0.
+    must_last: bool,
 }
 
 impl Shard {
@@ -80,6 +82,7 @@ impl Shard {
         let publisher = Publisher {
             session: at.0,
             client: Some((at.1, connection)),
+            must_last: false,
         };
         let has_passed = self.pass_topic(cx, connection, publish, &route);
         let (verdict, after) = if has_passed {
@@ -128,11 +131,16 @@ impl Shard {
         cx: &mut Context<'_>,
         session: QueueId,
         publish: &TopicPublish<'_>,
+        must_last: bool,
     ) {
         let mut route = Box::default();
         self.find_topic_route(session, publish, &mut route);
-        let client = None;
-        self.place_topic(cx, Publisher { session, client }, publish, &route);
+        let publisher = Publisher {
+            session,
+            client: None,
+            must_last,
+        };
+        self.place_topic(cx, publisher, publish, &route);
     }
 
     /// The way of a PUBLISH, that of the client's last one if it holds.
@@ -206,14 +214,14 @@ impl Shard {
                 .client
                 .and_then(link)
                 .is_some_and(|link| link.repeats_refused);
-        let sessions = if is_atomic && !route.queues.is_empty() {
-            route.sessions.clone()
+        let (overtaken, sessions) = if is_atomic && !route.queues.is_empty() {
+            (Vec::new(), route.sessions.clone())
         } else {
-            self.overtake(cx, publish, route)
+            self.overtaken(publish, route)
         };
-        let has_overtaken = sessions.len() < route.sessions.len();
         let message = Arc::new(self.message_of_topic(publisher.session, publish, route));
-        let held = HeldPublish::of_topic(message, publish, sessions, route);
+        let mut held = HeldPublish::of_topic(message, publish, sessions, route);
+        held.persistent |= publisher.must_last;
         let mut pending = Pending::default();
         let mut intake = self.intake(cx, &held, is_atomic, &mut pending);
         let is_refused = intake.is_refused();
@@ -224,7 +232,7 @@ impl Shard {
         if is_refused && publish.qos > 0 && !is_will {
             intake.withdraw_from_backlogs();
         }
-        let has_any = has_overtaken || intake.reaches_a_queue();
+        let has_any = !overtaken.is_empty() || intake.reaches_a_queue();
         self.counters.routed += u64::from(has_any);
         self.counters.wills_routed += u64::from(has_any && is_will);
         let is_recorded = publisher
@@ -244,6 +252,11 @@ impl Shard {
         let gone = is_lasting_will.then(|| self.will_is_gone(publisher.session));
         let also = (Vec::from_iter(gone.flatten()), is_lasting_will);
         let after = self.enter_queues(cx, held.message, intake, &pending, also);
+        // A new leader may discard the record, so in a cluster no copy precedes its commit.
+        let committed = after * u64::from(self.is_replicated);
+        for (target, link) in &overtaken {
+            self.hand_copy(cx, (publish, route), (target, link), (0, committed));
+        }
         let verdict = match (is_refused, has_any || publish.retain) {
             (true, _) => Verdict::Full,
             (false, true) => Verdict::Accepted,

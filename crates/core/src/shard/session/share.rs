@@ -161,9 +161,7 @@ impl Shard {
                 group.index.put_back_unsent(link.there);
             } else if group.put_back(link.there) {
                 group.counters.requeued += 1;
-                if let Some(below) = group.mark.due(link.there) {
-                    group.mark.advance(below, origin.index);
-                }
+                group.mark.cover(link.there, origin.index);
             }
         }
     }

@@ -8,8 +8,15 @@ use crate::api::{Body, Context};
 use crate::mqtt::{TopicNotes, TopicPublish};
 
 impl Shard {
-    /// Publishes a session's will.
-    pub(super) fn publish_will(&mut self, cx: &mut Context<'_>, session: QueueId, will: &Will) {
+    /// Publishes a session's will. With `must_last`, durable queues store it whatever its QoS,
+    /// because the node is about to stop.
+    pub(super) fn publish_will(
+        &mut self,
+        cx: &mut Context<'_>,
+        session: QueueId,
+        will: &Will,
+        must_last: bool,
+    ) {
         let notes = TopicNotes::read(will.message.notes()).unwrap_or_default();
         let parts: Vec<_> = will.message.body_parts().collect();
         let payload = match parts.as_slice() {
@@ -28,7 +35,8 @@ impl Shard {
         };
         self.counters.published += 1;
         self.counters.wills += 1;
-        self.publish_for(cx, session, &publish);
+        let must_last = must_last && cx.log.has_room(will.message.total_bytes());
+        self.publish_for(cx, session, &publish, must_last);
     }
 
     /// That the session has its will no more. It is one record with the message, whose copies wait

@@ -54,6 +54,18 @@ impl ShardDriver {
 }
 
 impl Batch<'_> {
+    /// See [`Shard::interrupt`].
+    pub fn interrupt(&mut self, connection: ConnectionId) {
+        self.state.shard.interrupt(connection);
+    }
+
+    /// See [`Shard::interrupt_all`].
+    pub(crate) fn interrupt_all(&mut self) {
+        let mut touched = Touched::new();
+        let (shard, _, log) = self.parts(&mut touched);
+        shard.interrupt_all(log);
+    }
+
     /// To be asked, not changed.
     pub fn shard(&self) -> &Shard {
         &self.state.shard

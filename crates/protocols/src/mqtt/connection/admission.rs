@@ -29,7 +29,7 @@ impl Connection {
             self.redirect(reason, &reloadable);
             return;
         }
-        if self.state.node.maintenance.is_draining() && !login.is_renewal {
+        if self.state.node.refuses(&self.state.link) && !login.is_renewal {
             self.redirect_or(ReasonCode::ServerUnavailable);
             return;
         }

@@ -1,0 +1,53 @@
+//! Durable auto-delete exchanges that lose their last binding in a restart or a failover.
+//!
+//! The journal has no bindings of transient queues and exchanges, so without a note recovery could
+//! not tell such an exchange from one that was never bound.
+
+use menzil_model::{ExchangeId, Fact, Name};
+
+use super::Shard;
+use super::exchange::Gone;
+use crate::api::Context;
+
+const SECTION: &str = "exchange-once-bound";
+
+impl Shard {
+    /// Call it when an exchange gets a binding that is not durable.
+    pub(super) fn note_transient_binding(&mut self, cx: &mut Context<'_>, source: ExchangeId) {
+        let exchange = self.topology.exchange_by_id(source);
+        if exchange.is_some_and(|exchange| exchange.durable && exchange.auto_delete)
+            && !self.once_bound.contains(&source)
+            && cx.log.has_room(0)
+        {
+            self.record(cx, fact(source), true);
+        }
+    }
+
+    pub(super) fn apply_once_bound(&mut self, section: &Name, key: &[Name]) {
+        let id = key.first().and_then(|id| id.to_string().parse().ok());
+        if let Some(id) = id.map(ExchangeId)
+            && section.as_bytes() == SECTION.as_bytes()
+            && self.topology.exchange_by_id(id).is_some()
+        {
+            self.once_bound.insert(id);
+        }
+    }
+
+    /// After recovery.
+    pub(super) fn delete_unbound_exchanges(&mut self, cx: &mut Context<'_>) {
+        for id in self.once_bound.clone() {
+            if self.once_bound.contains(&id) && !self.topology.has_bindings_from(id) {
+                let gone = self.exchanges_gone_with(Gone::Exchange(id));
+                self.record_deleted(cx, None, &gone);
+            }
+        }
+    }
+}
+
+pub(super) fn fact(exchange: ExchangeId) -> Fact {
+    Fact::Catalogued {
+        section: Name::from(SECTION),
+        key: vec![Name::cut(exchange.to_string().as_bytes())],
+        value: Some("true".into()),
+    }
+}
