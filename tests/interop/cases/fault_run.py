@@ -1,4 +1,4 @@
-"""Runs tests/interop/faults/run from a test."""
+"""Runs tests/interop/faults/run and tests/interop/product/run from a test."""
 
 import os
 import subprocess
@@ -14,8 +14,12 @@ UNAVAILABLE = 77
 def fault_run(*options, seconds, seed=None):
     """Returns the exit status and the output. FAULTS_SECONDS and FAULTS_SEED override the arguments."""
     seconds, seed = os.environ.get("FAULTS_SECONDS", seconds), os.environ.get("FAULTS_SEED", seed)
-    command = [install.HERE / "faults" / "run", "--binary", os.path.abspath(binary()), "--seconds", str(seconds),
-               *([] if seed is None else ["--seed", str(seed)]), *options]
+    return run("faults", "--seconds", seconds, *([] if seed is None else ["--seed", seed]), *options)
+
+
+def run(harness, *options):
+    """Returns the exit status and the output."""
+    command = [install.HERE / harness / "run", "--binary", os.path.abspath(binary()), *map(str, options)]
     lines = []
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         try:
