@@ -2,6 +2,8 @@
 //!
 //! The crate knows nothing of the broker. Its functions block, so async tasks must not call them.
 
+#[doc(hidden)]
+pub mod control;
 pub mod document;
 mod error;
 pub mod query;

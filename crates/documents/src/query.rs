@@ -16,6 +16,7 @@ mod key;
 mod keys;
 mod matching;
 mod path;
+mod pattern;
 mod pipeline;
 mod plan;
 mod projection;

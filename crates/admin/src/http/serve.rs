@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
@@ -63,9 +64,10 @@ impl Service {
         (peer, slot): (Peer, &Arc<Slot>),
         has_mqtt: bool,
     ) -> Option<Vec<u8>> {
-        let lent = ClientIo::new(stream, 3 * patience(node));
+        let is_query = AtomicBool::new(false);
+        let lent = ClientIo::new(stream, 3 * patience(node), &is_query);
         let upgrade = self
-            .converse(node, lent, (peer, Arc::clone(slot)), has_mqtt)
+            .converse(node, lent, (peer, Arc::clone(slot)), has_mqtt, &is_query)
             .await;
         if upgrade.is_none() {
             // Closing with a refused body unread would take the refusal back.
@@ -80,11 +82,13 @@ impl Service {
         stream: ClientIo<'_>,
         (peer, slot): (Peer, Arc<Slot>),
         has_mqtt: bool,
+        is_query: &AtomicBool,
     ) -> Option<Vec<u8>> {
         let router = self.router.clone();
         let (upgrade, mut upgrades) = mpsc::channel(1);
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             let (router, place) = (router.clone(), Place::new(&slot));
+            is_query.store(queries_documents(&request), Ordering::Relaxed);
             let is_upgrade =
                 has_mqtt && is_mqtt(&request) && upgrade.try_send(head_of(&request)).is_ok();
             async move {
@@ -148,6 +152,13 @@ fn without_last_slash(uri: &Uri) -> Option<Uri> {
     format!("{path}?{}", uri.query().unwrap_or_default())
         .parse()
         .ok()
+}
+
+/// A query changes nothing, so it can end with its client.
+fn queries_documents(request: &Request<Incoming>) -> bool {
+    let path = request.uri().path();
+    request.method() == Method::POST
+        && (path.starts_with("/api/collections/") || path.starts_with("/api/sql/"))
 }
 
 fn is_mqtt(request: &Request<Incoming>) -> bool {

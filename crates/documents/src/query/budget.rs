@@ -1,27 +1,68 @@
 //! The time and memory that one query may use.
 
+use std::cell::{Cell, OnceCell};
 use std::time::Instant;
 
 use super::syntax::invalid;
 use crate::Error;
+use crate::control::{Control, Memory};
 
-const HELD_MIB_MAX: usize = 32;
+const HELD_MIB_MAX: u64 = 32;
+/// Enough for the parsed form of the largest document.
+const UNWOUND_MIB_MAX: u64 = 64;
+
+/// A step takes at most one pass over a document.
+const STEPS_PER_CHECK: u32 = 32;
 
 pub(super) struct Budget {
-    deadline: Option<Instant>,
+    pub(super) clock: Clock,
     /// The memory of all sorts and groups.
-    held_bytes: usize,
+    pub(super) held: Allowance,
+    /// The documents that `$unwind` stages are copying.
+    pub(super) unwound: Allowance,
+}
+
+/// Ends a query at its deadline or when it is stopped, even within one document.
+pub(super) struct Clock {
+    deadline: Option<Instant>,
+    control: Control,
+    steps: Cell<u32>,
+    failure: OnceCell<Error>,
+}
+
+/// Memory with a limit for each query.
+pub(super) struct Allowance {
+    memory: Memory,
+    mib_max: u64,
 }
 
 impl Budget {
     pub(super) fn new(deadline: Option<Instant>) -> Self {
+        let allowance = |mib_max| Allowance {
+            memory: Memory::new(),
+            mib_max,
+        };
+        Self {
+            clock: Clock::new(deadline),
+            held: allowance(HELD_MIB_MAX),
+            unwound: allowance(UNWOUND_MIB_MAX),
+        }
+    }
+}
+
+impl Clock {
+    pub(super) fn new(deadline: Option<Instant>) -> Self {
         Self {
             deadline,
-            held_bytes: 0,
+            control: Control::current(),
+            steps: Cell::new(0),
+            failure: OnceCell::new(),
         }
     }
 
-    pub(super) fn check_time(&self) -> Result<(), Error> {
+    pub(super) fn check(&self) -> Result<(), Error> {
+        self.result()?;
+        self.control.check()?;
         if self.deadline.is_some_and(|end| Instant::now() >= end) {
             return Err(invalid(
                 "the query exceeded its time limit; narrow the filter or create an index",
@@ -30,17 +71,37 @@ impl Budget {
         Ok(())
     }
 
+    /// Counts one step within a document. Once it returns false, [`Clock::result`] says why.
+    pub(super) fn step(&self) -> bool {
+        self.steps.set(self.steps.get().wrapping_add(1));
+        if self.steps.get().is_multiple_of(STEPS_PER_CHECK) {
+            return self.passes(self.check());
+        }
+        self.failure.get().is_none()
+    }
+
+    /// Whether `result` is a success. The first error is kept for [`Clock::result`].
+    pub(super) fn passes(&self, result: Result<(), Error>) -> bool {
+        result.map_err(|error| self.failure.set(error)).is_ok()
+    }
+
+    pub(super) fn result(&self) -> Result<(), Error> {
+        self.failure.get().cloned().map_or(Ok(()), Err)
+    }
+}
+
+impl Allowance {
     pub(super) fn hold(&mut self, bytes: usize, stage: &str, fix: &str) -> Result<(), Error> {
-        self.held_bytes += bytes;
-        if self.held_bytes > HELD_MIB_MAX << 20 {
+        if self.memory.bytes() + bytes as u64 > self.mib_max << 20 {
             return Err(invalid(format!(
-                "{stage} needs more than {HELD_MIB_MAX} MiB of memory; {fix}"
+                "{stage} needs more than {} MiB of memory; {fix}",
+                self.mib_max
             )));
         }
-        Ok(())
+        self.memory.grow(bytes)
     }
 
     pub(super) fn release(&mut self, bytes: usize) {
-        self.held_bytes = self.held_bytes.saturating_sub(bytes);
+        self.memory.shrink(bytes);
     }
 }

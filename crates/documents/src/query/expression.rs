@@ -1,5 +1,6 @@
 //! The expressions of `$group` and `$project`.
 
+use super::budget::Clock;
 use super::date::{self, Bins};
 use super::json::Needs;
 use super::path::Path;
@@ -24,6 +25,7 @@ pub(super) enum Expression {
 /// The document that expressions read, and how much they have copied for it.
 pub(super) struct Scope<'a> {
     root: &'a Value,
+    clock: &'a Clock,
     copied_bytes: usize,
 }
 
@@ -96,15 +98,19 @@ impl Expression {
 }
 
 impl<'a> Scope<'a> {
-    pub(super) fn new(root: &'a Value) -> Self {
+    pub(super) fn new(root: &'a Value, clock: &'a Clock) -> Self {
         Self {
             root,
+            clock,
             copied_bytes: 0,
         }
     }
 
     /// The value of an expression, or `None` for a missing field.
     pub(super) fn evaluate(&mut self, expression: &Expression) -> Result<Option<Value>, Error> {
+        if !self.clock.step() {
+            self.clock.result()?;
+        }
         let value = match expression {
             Expression::Literal(value) => self.copied(value.clone())?,
             Expression::Root => self.copied(self.root.clone())?,

@@ -2,18 +2,15 @@
 
 use std::cmp::Ordering;
 
-use regex_lite::{Regex, RegexBuilder};
-
 use super::geo::Shape;
 use super::json::Needs;
 use super::path::Path;
+use super::pattern::Pattern;
 use super::syntax::{self, invalid, needs, unknown};
 use super::value::Value;
 use crate::Error;
 
 const IN_VALUES_MAX: usize = 10_000;
-const REGEX_BYTES_MAX: usize = 4096;
-const REGEX_COMPILED_BYTES_MAX: usize = 256 << 10;
 
 /// A condition on a document.
 pub(super) type Filter = Logic<Condition>;
@@ -42,7 +39,7 @@ pub(super) enum Test {
         or_equal: bool,
     },
     Exists,
-    Regex(Regex),
+    Regex(Pattern),
     Size(u64),
     /// `$elemMatch` with a filter on the fields of an element.
     ElementFields(Box<Filter>),
@@ -182,7 +179,7 @@ impl Test {
                 Some(false) => Logic::Is(Self::Exists).negated(),
                 None => return Err(needs(name, "true or false")),
             },
-            "$regex" => Logic::Is(Self::Regex(regex(operand, options)?)),
+            "$regex" => Logic::Is(Self::Regex(Pattern::parse(operand, options)?)),
             "$size" => Logic::Is(Self::Size(syntax::natural(name, operand)?)),
             "$not" if syntax::is_operator(operand) => Self::parse_all(operand)?.negated(),
             "$not" => return Err(needs(name, "an object of operators, such as {\"$gt\": 8}")),
@@ -225,25 +222,4 @@ impl Test {
             Self::ElementFields(Box::new(Filter::parse("$elemMatch", operand)?))
         })
     }
-}
-
-fn regex(pattern: &Value, options: Option<&Value>) -> Result<Regex, Error> {
-    let pattern = pattern.as_str().filter(|it| it.len() <= REGEX_BYTES_MAX);
-    let pattern = pattern.ok_or_else(|| needs("$regex", "a string of at most 4096 bytes"))?;
-    let options = options.map_or(Some(""), Value::as_str);
-    let options = options
-        .filter(|options| options.chars().all(|option| "imsxu".contains(option)))
-        .ok_or_else(|| needs("$options", "a string of the letters i, m, s, x and u"))?;
-    RegexBuilder::new(pattern)
-        .case_insensitive(options.contains('i'))
-        .multi_line(options.contains('m'))
-        .dot_matches_new_line(options.contains('s'))
-        .ignore_whitespace(options.contains('x'))
-        .size_limit(REGEX_COMPILED_BYTES_MAX)
-        .build()
-        .map_err(|error| {
-            invalid(format!(
-                "$regex cannot use the pattern {pattern:?}: {error}"
-            ))
-        })
 }

@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 
 use serde_json::Number;
 
-use super::budget::Budget;
+use super::budget::{Allowance, Budget};
 use super::expression::{Expression, Scope};
 use super::json::{Document, Needs};
 use super::syntax::{self, needs, unknown};
@@ -199,7 +199,7 @@ impl<'a> Grouper<'a> {
         budget: &mut Budget,
     ) -> Result<(), Error> {
         let (group, fields) = (self.group, document.read(&self.group.needs)?);
-        let mut scope = Scope::new(&fields);
+        let (mut scope, budget) = (Scope::new(&fields, &budget.clock), &mut budget.held);
         let accumulators = match self.held.entry(group.key_in(&mut scope)?) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
@@ -216,7 +216,7 @@ impl<'a> Grouper<'a> {
     }
 
     /// Takes the next document of the result.
-    pub(super) fn pop(&mut self, budget: &mut Budget) -> Option<Document<'static>> {
+    pub(super) fn pop(&mut self, budget: &mut Allowance) -> Option<Document<'static>> {
         let (key, accumulators) = self.held.pop_first()?;
         budget.release(entry_bytes(&key, self.group));
         let mut fields = vec![("_id".to_owned(), key)];

@@ -1,16 +1,27 @@
 //! Decides whether a document matches a filter. SQL only approximates this.
 
+use super::budget::Clock;
 use super::filter::{Condition, Filter, Test};
 use super::path::{Found, Path};
 use super::value::Value;
+use crate::Error;
 
 impl Filter {
-    pub(super) fn matches(&self, document: &Value) -> bool {
+    pub(super) fn matches(&self, document: &Value, clock: &Clock) -> Result<bool, Error> {
+        let matches = self.accepts(document, clock);
+        clock.result().map(|()| matches)
+    }
+
+    /// The result has no meaning once the clock has failed.
+    fn accepts(&self, document: &Value, clock: &Clock) -> bool {
         self.holds(&|condition| match condition {
-            Condition::Field(path, test) => path.any(document, &mut |found| test.finds(found)),
+            _ if !clock.step() => false,
+            Condition::Field(path, test) => {
+                path.any(document, &mut |found| test.finds(found, clock))
+            }
             Condition::Within(Some(path), shape) if exists(path, document) => {
                 let test = Test::Within(*shape);
-                path.any(document, &mut |found| test.finds(found))
+                path.any(document, &mut |found| test.finds(found, clock))
             }
             Condition::Within(_, shape) => shape.contains_fields(document),
         })
@@ -18,27 +29,28 @@ impl Filter {
 }
 
 fn exists(path: &Path, document: &Value) -> bool {
-    path.any(document, &mut |found| Test::Exists.finds(found))
+    path.any(document, &mut |found| !matches!(found, Found::Missing))
 }
 
 impl Test {
-    fn finds(&self, found: Found<'_>) -> bool {
+    fn finds(&self, found: Found<'_>, clock: &Clock) -> bool {
         let whole = matches!(
             self,
             Self::Size(_) | Self::Element(_) | Self::ElementFields(_)
         );
         match found {
-            Found::Missing => !matches!(self, Self::Exists) && self.accepts(&Value::Null),
+            Found::Missing => !matches!(self, Self::Exists) && self.accepts(&Value::Null, clock),
             Found::Field(value @ Value::Array(items)) if !whole => {
-                items.iter().any(|item| self.accepts(item)) || self.accepts(value)
+                items.iter().any(|item| self.accepts(item, clock)) || self.accepts(value, clock)
             }
-            Found::Field(value) | Found::Element(value) => self.accepts(value),
+            Found::Field(value) | Found::Element(value) => self.accepts(value, clock),
         }
     }
 
-    fn accepts(&self, value: &Value) -> bool {
+    fn accepts(&self, value: &Value, clock: &Clock) -> bool {
         let mut elements = value.as_array().unwrap_or_default().iter();
         match self {
+            _ if !clock.step() => false,
             Self::In(values) => values.binary_search(&value.sorted()).is_ok(),
             Self::Compare {
                 operand,
@@ -49,12 +61,13 @@ impl Test {
                 value.rank() == operand.rank() && (order == *side || *or_equal && order.is_eq())
             }
             Self::Exists => true,
-            Self::Regex(regex) => value.as_str().is_some_and(|text| regex.is_match(text)),
+            Self::Regex(pattern) => value.as_str().is_some_and(|it| pattern.finds(it, clock)),
             Self::Size(size) => value.as_array().is_some_and(|it| it.len() as u64 == *size),
             Self::ElementFields(filter) => elements.any(|element| {
-                matches!(element, Value::Object(_) | Value::Array(_)) && filter.matches(element)
+                matches!(element, Value::Object(_) | Value::Array(_))
+                    && filter.accepts(element, clock)
             }),
-            Self::Element(tests) => elements.any(|it| tests.holds(&|test| test.accepts(it))),
+            Self::Element(tests) => elements.any(|it| tests.holds(&|test| test.accepts(it, clock))),
             Self::Within(shape) => shape.contains(value),
         }
     }

@@ -4,7 +4,7 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Instant;
 
 use super::EachDocument;
-use super::budget::Budget;
+use super::budget::{Allowance, Budget};
 use super::filter::Filter;
 use super::group::Grouper;
 use super::json::{Document, Needs};
@@ -74,7 +74,7 @@ impl<'a, 'b> Pipeline<'a, 'b> {
         while let Some((step, later)) = steps.split_first_mut() {
             let mut wanted = true;
             // Unwanted documents are taken too, which releases their memory for later stages.
-            while let Some(document) = step.pop(&mut self.output.budget) {
+            while let Some(document) = step.pop(&mut self.output.budget.held) {
                 wanted = wanted && push(later, document, &mut self.output)?.is_continue();
             }
             steps = later;
@@ -87,10 +87,10 @@ fn push(steps: &mut [Step<'_>], document: Document<'_>, output: &mut Output<'_, 
     let Some((step, later)) = steps.split_first_mut() else {
         return Ok((output.each)(&document.text()));
     };
-    output.budget.check_time()?;
+    output.budget.clock.check()?;
     match step {
         Step::Match(filter, needs) => {
-            if filter.matches(&*document.read(needs)?) {
+            if filter.matches(&*document.read(needs)?, &output.budget.clock)? {
                 return push(later, document, output);
             }
         }
@@ -104,13 +104,20 @@ fn push(steps: &mut [Step<'_>], document: Document<'_>, output: &mut Output<'_, 
             }
         }
         Step::Project(projection) => {
-            return push(later, Document::Value(projection.apply(document)?), output);
+            let document = projection.apply(document, &output.budget.clock)?;
+            return push(later, Document::Value(document), output);
         }
         Step::Unwind(unwind) => {
+            let document = document.into_value(&Needs::ALL)?;
+            let bytes = unwind.held_bytes(&document);
+            let fix = "remove large fields with $project first, or use fewer $unwind stages";
+            output.budget.unwound.hold(bytes, "$unwind", fix)?;
             let mut each = |document| push(later, Document::Value(document), output);
-            return unwind.apply(document.into_value(&Needs::ALL)?, &mut each);
+            let flow = unwind.apply(document, &mut each);
+            output.budget.unwound.release(bytes);
+            return flow;
         }
-        Step::Sort(sorter) => sorter.push(document, &mut output.budget)?,
+        Step::Sort(sorter) => sorter.push(document, &mut output.budget.held)?,
         Step::Group(grouper) => grouper.push(&document, &mut output.budget)?,
         Step::Count(_, count) => *count.get_or_insert(0) += 1,
     }
@@ -131,7 +138,7 @@ impl<'a> Step<'a> {
         }
     }
 
-    fn pop(&mut self, budget: &mut Budget) -> Option<Document<'static>> {
+    fn pop(&mut self, budget: &mut Allowance) -> Option<Document<'static>> {
         match self {
             Self::Sort(sorter) => sorter.pop(budget),
             Self::Group(grouper) => grouper.pop(budget),

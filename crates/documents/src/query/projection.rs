@@ -1,5 +1,6 @@
 //! `projection` and `$project`.
 
+use super::budget::Clock;
 use super::expression::{Expression, Scope};
 use super::json::{Document, Needs};
 use super::path::Path;
@@ -17,7 +18,11 @@ pub(super) struct Projection {
 }
 
 #[derive(Default)]
-struct Tree(Vec<(String, Node)>);
+struct Tree {
+    nodes: Vec<(String, Node)>,
+    /// Whether a field is computed, at any depth.
+    computes: bool,
+}
 
 enum Node {
     Listed,
@@ -66,14 +71,15 @@ impl Projection {
         })
     }
 
-    pub(super) fn apply(&self, document: Document<'_>) -> Result<Value, Error> {
+    pub(super) fn apply(&self, document: Document<'_>, clock: &Clock) -> Result<Value, Error> {
         let mut document = document.into_value(&self.needs)?;
         if !self.inclusive {
             self.tree.exclude(&mut document);
             return Ok(document);
         }
         let mut result = self.tree.include(&document).unwrap_or_default();
-        self.tree.compute(&mut result, &mut Scope::new(&document))?;
+        self.tree
+            .compute(&mut result, &mut Scope::new(&document, clock))?;
         Ok(result)
     }
 }
@@ -116,20 +122,24 @@ impl Node {
 
 impl Tree {
     fn get(&self, name: &str) -> Option<&Node> {
-        self.0.iter().find(|(key, _)| key == name).map(|(_, it)| it)
+        self.nodes
+            .iter()
+            .find(|(key, _)| key == name)
+            .map(|(_, it)| it)
     }
 
     /// Returns `None` if the path overlaps another.
     fn insert(&mut self, parts: &[String], node: Node) -> Option<()> {
         let (part, rest) = parts.split_first()?;
-        match self.0.iter_mut().find(|(key, _)| key == part) {
+        self.computes |= matches!(node, Node::Computed(_));
+        match self.nodes.iter_mut().find(|(key, _)| key == part) {
             Some((_, Node::Nested(tree))) => tree.insert(rest, node)?,
             Some(_) => return None,
-            None if rest.is_empty() => self.0.push((part.clone(), node)),
+            None if rest.is_empty() => self.nodes.push((part.clone(), node)),
             None => {
                 let mut tree = Self::default();
                 tree.insert(rest, node)?;
-                self.0.push((part.clone(), Node::Nested(tree)));
+                self.nodes.push((part.clone(), Node::Nested(tree)));
             }
         }
         Some(())
@@ -154,13 +164,13 @@ impl Tree {
     fn include(&self, value: &Value) -> Option<Value> {
         if let Value::Array(items) = value {
             // `compute` turns an element without fields into an object.
-            let placeholder = || self.computes().then_some(Value::Null);
+            let placeholder = || self.computes.then_some(Value::Null);
             let items = items
                 .iter()
                 .filter_map(|item| self.include(item).or_else(placeholder));
             return Some(Value::Array(items.collect()));
         }
-        let kept = self.0.iter().filter_map(|(name, node)| {
+        let kept = self.nodes.iter().filter_map(|(name, node)| {
             let value = match node {
                 Node::Listed => value.get(name)?.clone(),
                 Node::Nested(tree) => tree.include(value.get(name)?)?,
@@ -169,14 +179,6 @@ impl Tree {
             Some((name.clone(), value))
         });
         value.as_object().map(|_| Value::Object(kept.collect()))
-    }
-
-    fn computes(&self) -> bool {
-        self.0.iter().any(|(_, node)| match node {
-            Node::Listed => false,
-            Node::Computed(_) => true,
-            Node::Nested(tree) => tree.computes(),
-        })
     }
 
     /// Adds the computed fields to what `include` kept.
@@ -189,10 +191,10 @@ impl Tree {
         } else {
             Fields::new()
         };
-        for (name, node) in &self.0 {
+        for (name, node) in &self.nodes {
             let computed = match node {
                 Node::Computed(expression) => scope.evaluate(expression)?,
-                Node::Nested(tree) if tree.computes() => {
+                Node::Nested(tree) if tree.computes => {
                     let kept = fields.iter_mut().find(|(key, _)| key == name);
                     let mut nested = kept.map(|(_, it)| std::mem::take(it)).unwrap_or_default();
                     tree.compute(&mut nested, scope)?;

@@ -17,6 +17,7 @@ use super::table::{Table, column, direction, id_within, within};
 use super::translate;
 use super::value::Value;
 use crate::Error;
+use crate::control::Memory;
 use crate::sink::Dialect;
 
 const FIRST_PAGE_ROWS_MAX: u64 = 256;
@@ -135,6 +136,9 @@ impl<'a> Scan<'a> {
     fn pages(&mut self, among: Option<&Expr>, each: &mut Each<'_>) -> Flow {
         loop {
             let (page, more) = self.page(among)?;
+            // The text, its parsed form, and the result.
+            let mut memory = Memory::new();
+            memory.grow(3 * page.iter().map(String::len).sum::<usize>())?;
             for text in page {
                 if each(Document::Text(Cow::Owned(text)))?.is_break() {
                     return Ok(Break(()));

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::budget::Budget;
+use super::budget::Allowance;
 use super::json::{Document, Needs};
 use super::path::{self, Path};
 use super::syntax::{self, needs};
@@ -118,7 +118,7 @@ impl<'a> Sorter<'a> {
     pub(super) fn push(
         &mut self,
         document: Document<'_>,
-        budget: &mut Budget,
+        budget: &mut Allowance,
     ) -> Result<(), Error> {
         let fields = document.read(&self.sort.needs)?;
         let ranks: Vec<_> = self.sort.keys.iter().map(|key| key.rank(&fields)).collect();
@@ -141,7 +141,7 @@ impl<'a> Sorter<'a> {
     }
 
     /// Takes the next document of the result.
-    pub(super) fn pop(&mut self, budget: &mut Budget) -> Option<Document<'static>> {
+    pub(super) fn pop(&mut self, budget: &mut Allowance) -> Option<Document<'static>> {
         let (_, (document, bytes)) = self.held.pop_first()?;
         budget.release(bytes);
         Some(document)

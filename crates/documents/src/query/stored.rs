@@ -3,7 +3,7 @@
 use std::ops::ControlFlow::Continue;
 
 use super::EachDocument;
-use super::budget::Budget;
+use super::budget::Clock;
 use super::json::{Document, Needs};
 use super::key::sql;
 use super::pipeline::Pipeline;
@@ -64,10 +64,10 @@ fn feed(
             verdict.possible(dialect)
         });
     }
-    let clock = Budget::new(table.deadline);
+    let clock = Clock::new(table.deadline);
     let mut each = |document: Document<'_>| match plan.filter {
-        Some(filter) if !filter.matches(&*document.read(&needs)?) => {
-            clock.check_time().map(Continue)
+        Some(filter) if !filter.matches(&*document.read(&needs)?, &clock)? => {
+            clock.check().map(Continue)
         }
         _ => pipeline.push(document),
     };

@@ -43,6 +43,15 @@ impl Unwind {
         })
     }
 
+    /// The memory that [`Unwind::apply`] keeps while later stages work on a copy.
+    pub(super) fn held_bytes(&self, document: &Value) -> usize {
+        let found = (self.path.parts().iter()).try_fold(document, |value, part| value.get(part));
+        match found.and_then(Value::as_array) {
+            Some([_, ..]) => document.bytes(),
+            Some([]) | None => 0,
+        }
+    }
+
     pub(super) fn apply(&self, mut document: Value, each: &mut dyn FnMut(Value) -> Flow) -> Flow {
         let mut emit = |mut document: Value, position: Value| {
             if let Some(path) = &self.position {

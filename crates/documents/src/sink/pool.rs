@@ -1,59 +1,115 @@
 //! A bounded pool of the connections that read.
+//!
+//! Users take turns: no user holds all slots, and a free slot goes to the waiting user who holds
+//! the fewest.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
 use crate::Error;
+use crate::control::{CHECK_INTERVAL, Control};
 
 /// The reads of one virtual host that run at once.
 const READERS_MAX: usize = 4;
+const READERS_OF_USER_MAX: usize = READERS_MAX - 1;
 
 /// The time limit of a read that has no deadline of its own.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// `None` is the broker itself.
+type User = Option<Arc<str>>;
+
 pub(super) struct Pool<T> {
+    slots: Mutex<Slots<T>>,
+    changed: Condvar,
+}
+
+struct Slots<T> {
     /// The slots that are not in use, each with its connection if it has one.
-    free: Mutex<Vec<Option<T>>>,
-    returned: Condvar,
+    free: Vec<Option<T>>,
+    /// The user of each other slot.
+    holders: Vec<User>,
+    /// In the order of their tickets.
+    waiting: Vec<(u64, User)>,
+    last_ticket: u64,
 }
 
 /// One slot of a pool. Its holder opens the connection if there is none.
 pub(super) struct Lease<'a, T> {
     pool: &'a Pool<T>,
+    user: User,
     pub(super) connection: Option<T>,
 }
 
 impl<T> Pool<T> {
     pub(super) fn new() -> Self {
         Self {
-            free: Mutex::new((0..READERS_MAX).map(|_| None).collect()),
-            returned: Condvar::new(),
+            slots: Mutex::new(Slots {
+                free: (0..READERS_MAX).map(|_| None).collect(),
+                holders: Vec::new(),
+                waiting: Vec::new(),
+                last_ticket: 0,
+            }),
+            changed: Condvar::new(),
         }
     }
 
     pub(super) fn lease(&self, deadline: Instant) -> Result<Lease<'_, T>, Error> {
-        let mut free = self.free.lock();
-        (self.returned).wait_while_until(&mut free, |free| free.is_empty(), deadline);
-        let connection = free.pop().ok_or_else(|| {
+        let control = Control::current();
+        let (user, mut slots) = (control.user(), self.slots.lock());
+        slots.last_ticket += 1;
+        let ticket = slots.last_ticket;
+        slots.waiting.push((ticket, user.clone()));
+        while slots.next() != Some(ticket) && !control.is_stopped() && Instant::now() < deadline {
+            let until = deadline.min(Instant::now() + CHECK_INTERVAL);
+            self.changed.wait_until(&mut slots, until);
+        }
+        let is_next = slots.next() == Some(ticket);
+        slots.waiting.retain(|(other, _)| *other != ticket);
+        self.changed.notify_all();
+        control.check()?;
+        let connection = slots.free.pop_if(|_| is_next).ok_or_else(|| {
             Error::Unavailable(format!(
-                "{READERS_MAX} other queries are running in this virtual host: try again later"
+                "a virtual host runs {READERS_MAX} queries at once, and at most \
+                 {READERS_OF_USER_MAX} of one user: try again later"
             ))
         })?;
-        let pool = self;
-        Ok(Lease { pool, connection })
+        slots.holders.push(user.clone());
+        Ok(Lease {
+            pool: self,
+            user,
+            connection,
+        })
     }
 
     /// Closes the connections that are not in use.
     pub(super) fn close_idle(&self) {
-        self.free.lock().fill_with(|| None);
+        self.slots.lock().free.fill_with(|| None);
+    }
+}
+
+impl<T> Slots<T> {
+    /// The ticket that may take a slot now.
+    fn next(&self) -> Option<u64> {
+        let candidates = self.waiting.iter().filter_map(|(ticket, user)| {
+            let held = self.holders.iter().filter(|other| *other == user).count();
+            (user.is_none() || held < READERS_OF_USER_MAX).then_some((held, *ticket))
+        });
+        let (_, ticket) = candidates.min()?;
+        (!self.free.is_empty()).then_some(ticket)
     }
 }
 
 impl<T> Drop for Lease<'_, T> {
     fn drop(&mut self) {
         let connection = self.connection.take().filter(|_| !std::thread::panicking());
-        self.pool.free.lock().push(connection);
-        self.pool.returned.notify_one();
+        let mut slots = self.pool.slots.lock();
+        slots.free.push(connection);
+        if let Some(at) = slots.holders.iter().position(|user| *user == self.user) {
+            slots.holders.swap_remove(at);
+        }
+        self.pool.changed.notify_all();
     }
 }

@@ -1,5 +1,6 @@
 //! The PostgreSQL sink: one schema, one writer and a pool of readers.
 
+mod cancel;
 mod connection;
 mod index;
 mod read;
@@ -184,7 +185,10 @@ impl Sink for Postgres {
             &mut lease.connection,
             Role::Reader,
             timeout,
-            async |client| read::select(client, query, deadline, each).await,
+            async |client| {
+                let select = read::select(client, query, deadline, each);
+                cancel::unless_stopped(&self.server, client, select).await
+            },
         )?;
         if flow.is_break() {
             // The server still sends the remaining rows. Only closing stops a long result.

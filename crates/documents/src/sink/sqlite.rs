@@ -21,6 +21,7 @@ use super::{
     CollectionInfo, Cursor, Dialect, EachRow, Removable, Retention, Sink, SqlResult, errors,
 };
 use crate::Error;
+use crate::control::Control;
 use crate::document::Row;
 
 pub(super) struct Sqlite {
@@ -93,7 +94,9 @@ impl Sqlite {
         let Some(connection) = &mut lease.connection else {
             return Ok(None);
         };
-        connection.progress_handler(1000, Some(move || Instant::now() >= deadline))?;
+        let control = Control::current();
+        let interrupts = move || control.is_stopped() || Instant::now() >= deadline;
+        connection.progress_handler(1000, Some(interrupts))?;
         read(connection).map(Some)
     }
 }

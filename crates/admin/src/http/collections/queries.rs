@@ -9,13 +9,14 @@ use menzil_core::Right;
 use menzil_documents::Error;
 use menzil_documents::query::{Documents, Query as DocumentQuery};
 use menzil_model::CollectionName;
+use parking_lot::Mutex;
 use serde_json::value::RawValue;
 use tokio::runtime::Handle;
 
 use super::access::Collections;
 use super::broker_state::BrokerState;
 use super::results::{self, Format, Writer};
-use super::turn::Turn;
+use super::turn::{Turn, check_access};
 use crate::http::prelude::*;
 
 /// The `limit` of a `find` that has none.
@@ -68,7 +69,7 @@ async fn export(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
 
 /// A caller that may read the path's collection.
 struct Reader {
-    collections: Collections,
+    collections: Arc<Collections>,
     source: Source,
 }
 
@@ -90,7 +91,7 @@ impl FromRequestParts<Admin> for Reader {
             Source::Stored(collections.permitted(&name, Right::Read).await?)
         };
         Ok(Self {
-            collections,
+            collections: Arc::new(collections),
             source,
         })
     }
@@ -114,13 +115,25 @@ impl Reader {
             Format::Array | Format::Object => Turn::of_query(&change.caller).await?,
         };
         let stopping = change.node.stopping.subscribe();
+        let (collections, deadline) = (Arc::clone(&self.collections), turn.deadline);
+        let names = Arc::new(Mutex::new(self.names().to_vec()));
         results::respond(format, move |chunks| {
-            let (turn, check) = (turn, || self.may_reveal());
-            let mut writer = Writer::new(format, chunks, &check, stopping, turn.deadline);
-            self.run(&query, &body, turn.deadline, &mut writer)?;
-            writer.finish()
+            turn.start(collections, names, move || {
+                let check = || self.may_reveal();
+                let mut writer = Writer::new(format, chunks, &check, stopping, deadline);
+                self.run(&query, &body, deadline, &mut writer)?;
+                writer.finish()
+            })
         })
         .await
+    }
+
+    /// The stored collections that the query reads.
+    fn names(&self) -> &[CollectionName] {
+        match &self.source {
+            Source::Stored(name) => std::slice::from_ref(name),
+            Source::Broker(_) => &[],
+        }
     }
 
     fn run(
@@ -152,13 +165,9 @@ impl Reader {
     /// the broker's state in it must be committed. It blocks.
     fn may_reveal(&self) -> Result<(), ApiError> {
         let change = &self.collections.change;
-        change.caller.confirm(&change.node)?;
-        match &self.source {
-            Source::Stored(name) => {
-                let check = self.collections.permitted(name.as_str(), Right::Read);
-                Handle::current().block_on(check)?;
-            }
-            Source::Broker(_) => change.node.log.sync_blocking(&change.shard.marks)?,
+        Handle::current().block_on(check_access(&self.collections, self.names()))?;
+        if let Source::Broker(_) = self.source {
+            change.node.log.sync_blocking(&change.shard.marks)?;
         }
         Ok(())
     }

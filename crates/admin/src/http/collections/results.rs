@@ -16,16 +16,14 @@ use bytes::Bytes;
 use hyper::body::Frame;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
-use tokio::task::{JoinError, JoinHandle};
 
-use super::turn::QUERY_TIME_MAX;
+use super::turn::{QUERY_TIME_MAX, Running};
 use crate::http::prelude::*;
 
 /// A chunk is sent once it has this size.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// An export also sends a smaller chunk after this time. Only a failed write shows that a client
-/// has gone.
+/// An export also sends a smaller chunk after this time.
 const CHUNK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How the documents of a result are joined.
@@ -38,15 +36,15 @@ pub(super) enum Format {
     Lines,
 }
 
-/// Runs a query on a blocking thread. It sends all chunks but the last, which it returns.
+/// Starts a query, which sends all chunks but the last, and returns that.
 pub(super) async fn respond(
     format: Format,
-    query: impl FnOnce(mpsc::Sender<Vec<u8>>) -> Result<Vec<u8>, ApiError> + Send + 'static,
+    start: impl FnOnce(mpsc::Sender<Vec<u8>>) -> Running<Vec<u8>>,
 ) -> Reply {
     let (sender, mut chunks) = mpsc::channel(1);
-    let query = tokio::task::spawn_blocking(move || query(sender));
+    let query = start(sender);
     let body = match chunks.recv().await {
-        None => last_chunk(query.await)?.into(),
+        None => query.await?.into(),
         first @ Some(_) => axum::body::Body::new(Streamed {
             first,
             chunks,
@@ -152,7 +150,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// The body of a long result. Dropping it stops the query at its next chunk.
+/// The body of a long result. Dropping it stops the query.
 struct Streamed {
     first: Option<Vec<u8>>,
     chunks: mpsc::Receiver<Vec<u8>>,
@@ -160,7 +158,7 @@ struct Streamed {
 }
 
 enum Stage {
-    Running(JoinHandle<Result<Vec<u8>, ApiError>>),
+    Running(Running<Vec<u8>>),
     Complete,
     /// hyper has the error's line, and would discard it if the body failed at once.
     Flushing,
@@ -184,7 +182,7 @@ impl hyper::body::Body for Streamed {
         }
         match &mut self.stage {
             Stage::Running(query) => {
-                let (stage, chunk) = match last_chunk(ready!(Pin::new(query).poll(cx))) {
+                let (stage, chunk) = match ready!(Pin::new(query).poll(cx)) {
                     Ok(chunk) => (Stage::Complete, chunk),
                     Err(error) => (Stage::Flushing, error_line(&error)),
                 };
@@ -200,10 +198,6 @@ impl hyper::body::Body for Streamed {
             Stage::Failed => Poll::Ready(Some(Err(io::ErrorKind::Interrupted.into()))),
         }
     }
-}
-
-fn last_chunk(joined: Result<Result<Vec<u8>, ApiError>, JoinError>) -> Result<Vec<u8>, ApiError> {
-    joined.map_err(ApiError::internal)?
 }
 
 fn error_line(error: &ApiError) -> Vec<u8> {

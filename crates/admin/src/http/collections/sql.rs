@@ -3,9 +3,11 @@
 use std::cell::Cell;
 
 use menzil_model::CollectionName;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
 
 use super::access::Collections;
-use super::turn::Turn;
+use super::turn::{Turn, check_access};
 use crate::http::prelude::*;
 
 pub(super) fn routes() -> Routes {
@@ -32,30 +34,37 @@ struct SqlRows {
 #[utoipa::path(post, path = "/api/sql/{vhost}", tag = "documents", request_body = SqlQuery,
     responses((status = 200, body = SqlRows)))]
 async fn run(collections: Collections, Body(SqlQuery { query }): Body<SqlQuery>) -> Reply {
+    // A statement cannot read a table without spelling its name.
+    let text = query.to_ascii_lowercase();
+    let is_named = move |name: &str| text.contains(&name.to_ascii_lowercase());
     // PostgreSQL refuses the query whether or not it lags.
     if collections.change.node.settings.ingest_url.is_empty() {
-        // A statement cannot read a table without spelling its name.
-        let text = query.to_ascii_lowercase();
-        let is_named = |name: &str| text.contains(&name.to_ascii_lowercase());
-        collections.catch_up_readable(is_named).await?;
+        collections.catch_up_readable(&is_named).await?;
     }
-    let sink = collections.sink()?;
+    let (sink, collections) = (collections.sink()?, Arc::new(collections));
     let turn = Turn::of_query(&collections.change.caller).await?;
-    blocking(move || {
-        let (_turn, backend_error) = (turn, Cell::new(None));
+    let names = Arc::new(Mutex::new(Vec::new()));
+    let running = turn.start(Arc::clone(&collections), Arc::clone(&names), move || {
+        let backend_error = Cell::new(None);
         let may_read = |name: &CollectionName| {
-            collections.may_read_blocking(name).unwrap_or_else(|error| {
+            let may_read = collections.may_read_blocking(name).unwrap_or_else(|error| {
                 backend_error.set(Some(error));
                 false
-            })
+            });
+            if may_read && is_named(name.as_str()) {
+                names.lock().push(name.clone());
+            }
+            may_read
         };
         let result = sink.sql(&query, &may_read);
         let result =
             result.map_err(|error| backend_error.take().unwrap_or_else(|| error.into()))?;
+        let names = names.lock().clone();
+        Handle::current().block_on(check_access(&collections, &names))?;
         ok(&SqlRows {
             columns: result.columns,
             rows: result.rows,
         })
-    })
-    .await
+    });
+    running.await
 }

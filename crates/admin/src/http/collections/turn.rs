@@ -1,13 +1,21 @@
 //! Limits on how many queries run at once, and for how long.
 //!
 //! Exports have their own turns, so that long ones cannot delay other queries. A user gets half of
-//! the turns.
+//! the turns. A query is stopped once nobody waits for its result, or its user may not read it.
 
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use menzil_core::Right;
+use menzil_documents::control::Control;
+use menzil_model::CollectionName;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
-use tokio::time::timeout;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
 
+use super::access::Collections;
 use crate::http::prelude::*;
 
 static QUERIES: Semaphore = Semaphore::const_new(8);
@@ -19,6 +27,9 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 /// How long a query other than an export may take, including the transfer of its result.
 pub(super) const QUERY_TIME_MAX: Duration = Duration::from_mins(1);
 
+/// How often a running query's permissions and the node's memory are checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
 /// The right to run one query.
 pub(super) struct Turn {
     pub(super) deadline: Option<Instant>,
@@ -26,7 +37,44 @@ pub(super) struct Turn {
     _shared: SemaphorePermit<'static>,
 }
 
+/// The result of a running query. Dropping it stops the query.
+pub(super) struct Running<T> {
+    control: Control,
+    supervisor: JoinHandle<Result<T, ApiError>>,
+}
+
 impl Turn {
+    /// Runs a query of the collections `names` on a blocking thread, which keeps the turn. The query
+    /// may add to `names`.
+    pub(super) fn start<T: Send + 'static>(
+        self,
+        collections: Arc<Collections>,
+        names: Arc<Mutex<Vec<CollectionName>>>,
+        query: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+    ) -> Running<T> {
+        let control = Control::new(&collections.change.caller.name());
+        report_memory(&collections.change.node, &control);
+        let (of_thread, of_supervisor) = (control.clone(), control.clone());
+        let supervisor = tokio::spawn(async move {
+            let result = blocking(move || {
+                let _turn = self;
+                of_thread.run(query)
+            });
+            tokio::select! {
+                biased;
+                result = result => result,
+                reason = supervise(&collections, &names, &of_supervisor) => {
+                    of_supervisor.stop();
+                    Err(reason)
+                }
+            }
+        });
+        Running {
+            control,
+            supervisor,
+        }
+    }
+
     pub(super) async fn of_query(caller: &Caller) -> Result<Self, ApiError> {
         let mut turn = Self::wait("queries", &caller.quota.queries, &QUERIES).await?;
         turn.deadline = Some(Instant::now() + QUERY_TIME_MAX);
@@ -54,4 +102,63 @@ impl Turn {
             ApiError::unavailable(format_args!("too many {kind} are running; try again later"))
         })
     }
+}
+
+impl<T> Future for Running<T> {
+    type Output = Result<T, ApiError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let joined = Pin::new(&mut self.supervisor).poll(cx);
+        joined.map(|joined| joined.map_err(ApiError::internal)?)
+    }
+}
+
+impl<T> Drop for Running<T> {
+    fn drop(&mut self) {
+        self.control.stop();
+        self.supervisor.abort();
+    }
+}
+
+/// Returns the reason once the query must stop.
+async fn supervise(
+    collections: &Collections,
+    names: &Mutex<Vec<CollectionName>>,
+    control: &Control,
+) -> ApiError {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        report_memory(&collections.change.node, control);
+        let names = names.lock().clone();
+        if let Err(reason) = check_access(collections, &names).await {
+            return reason;
+        }
+    }
+}
+
+/// Fails unless the caller may still read the collections `names`.
+pub(super) async fn check_access(
+    collections: &Collections,
+    names: &[CollectionName],
+) -> Result<(), ApiError> {
+    let change = &collections.change;
+    change.caller.confirm(&change.node)?;
+    if change.shard.is_deleted() {
+        return Err(ApiError::unavailable(
+            "the virtual host was deleted, or has a new leader",
+        ));
+    }
+    let vhost = menzil_model::text_of(change.shard.name.as_bytes());
+    change.caller.check_enters(&change.node, &vhost)?;
+    for name in names {
+        collections.permitted(name.as_str(), Right::Read).await?;
+    }
+    Ok(())
+}
+
+fn report_memory(node: &Node, control: &Control) {
+    let reading = node.alarms.reading();
+    // Both are 0 if the system does not report its memory.
+    let limit = Some(reading.memory_limit).filter(|limit| *limit > 0 || reading.memory_total > 0);
+    control.set_memory(reading.memory_used, limit.unwrap_or(u64::MAX));
 }

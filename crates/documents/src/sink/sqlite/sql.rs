@@ -1,31 +1,43 @@
 //! Runs a user's SQL statement on a read-only connection, within limits of time and memory.
 
 mod access;
+mod costly;
 mod math;
+mod temporary;
 
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use base64ct::{Base64, Encoding};
 use menzil_model::CollectionName;
+use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 use rusqlite::types::ValueRef;
-use rusqlite::{Connection, ErrorCode};
 use serde_json::Value;
 
 use self::access::Access;
+use self::temporary::TemporaryFiles;
 use super::{file, message, read};
 use crate::Error;
+use crate::control::{Control, Memory};
 use crate::sink::SqlResult;
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 const ROWS_MAX: usize = 10_000;
 
 /// The memory that a result may take.
-const RESULT_BYTES_MAX: usize = 32 << 20;
+const RESULT_BYTES_MAX: u64 = 32 << 20;
 
-/// By how much a string or blob may exceed the largest document.
+/// By how much a string or blob may exceed the largest document that the user can read.
 const VALUE_BYTES_MAX: i32 = 1 << 20;
+
+/// SQLite checks the time only at the end of a loop. This limits the function calls in between,
+/// multiplied by the size of the largest value.
+const CALL_BYTES_MAX: i64 = 1 << 31;
+
+const INSTRUCTIONS_PER_CHECK: i32 = 20;
+const FILES_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 const LIMITS: [(Limit, i32); 5] = [
     (Limit::SQLITE_LIMIT_SQL_LENGTH, 100_000),
@@ -45,24 +57,78 @@ pub(super) fn run(
     // The permissions and the statement must see the same tables.
     db.execute_batch("BEGIN")?;
     let access = Access::new(&db, may_read)?;
-    let largest = "SELECT coalesce(max(largest_bytes), 0) FROM _collections";
-    let largest: i32 = db.query_one(largest, [], |row| row.get(0))?;
-    db.set_limit(
-        Limit::SQLITE_LIMIT_LENGTH,
-        VALUE_BYTES_MAX.saturating_add(largest),
-    )?;
-    for (limit, value) in LIMITS {
-        db.set_limit(limit, value)?;
+    let (readable_bytes, largest_bytes) = readable_sizes(&db, &access)?;
+    let value_bytes_max = VALUE_BYTES_MAX.saturating_add(largest_bytes);
+    let originals = Connection::open_in_memory()?;
+    for connection in [&db, &originals] {
+        connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, value_bytes_max)?;
+        for (limit, value) in LIMITS {
+            connection.set_limit(limit, value)?;
+        }
     }
     // Otherwise a misspelled column in double quotes is a string.
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, false)?;
     math::register(&db)?;
-    db.progress_handler(100, Some(move || Instant::now() >= deadline))?;
+    costly::register(&db, originals)?;
+    let interruption = supervise(&mut db, deadline, readable_bytes)?;
     access.enforce(&mut db)?;
-    execute(&db, query, &access).map_err(|error| {
-        let refusal = access.refusal();
+    let calls_max = CALL_BYTES_MAX / i64::from(value_bytes_max);
+    execute(&db, query, &access, calls_max).map_err(|error| {
+        let refusal = access.refusal().or_else(|| interruption.get().cloned());
         (refusal.or_else(|| hide_absence(&error, may_read))).unwrap_or(error)
     })
+}
+
+/// The size of the collections that the user can read, and of their largest document.
+fn readable_sizes(db: &Connection, access: &Access) -> Result<(u64, i32), Error> {
+    let (mut all_bytes, mut largest_bytes) = (0, 0);
+    let mut select = db.prepare("SELECT lower(name), bytes, largest_bytes FROM _collections")?;
+    for row in select.query_map([], |row| <(String, u64, i32)>::try_from(row))? {
+        let (table, bytes, largest) = row?;
+        if access.can_read(&table) {
+            (all_bytes, largest_bytes) = (all_bytes + bytes, largest.max(largest_bytes));
+        }
+    }
+    Ok((all_bytes, largest_bytes))
+}
+
+/// Interrupts the statement at a limit, or when it is stopped. The result then holds the reason.
+fn supervise(
+    db: &mut Connection,
+    deadline: Instant,
+    readable_bytes: u64,
+) -> Result<Arc<OnceLock<Error>>, Error> {
+    let mut files = TemporaryFiles::new(readable_bytes);
+    if files.is_none() {
+        // SQLite's heap limit then applies to them.
+        db.execute_batch("PRAGMA temp_store = MEMORY")?;
+    }
+    let (control, mut files_due) = (Control::current(), Instant::now());
+    let mut check = move || {
+        let now = Instant::now();
+        if now >= deadline {
+            return Err(Error::Invalid(format!(
+                "the statement ran for more than {} s: narrow it, for example by received_at",
+                TIMEOUT.as_secs()
+            )));
+        }
+        if let Some(files) = files.as_mut().filter(|_| now >= files_due) {
+            files_due = now + FILES_CHECK_INTERVAL;
+            if files.are_too_large() {
+                return Err(Error::Invalid(format!(
+                    "the statement needs more than {} MiB of temporary files: sort, group or \
+                     materialize fewer rows or columns",
+                    files.bytes_max >> 20
+                )));
+            }
+        }
+        control.check()
+    };
+    let reason = Arc::new(OnceLock::new());
+    let noted = Arc::clone(&reason);
+    let interrupts = move || check().map_err(|error| noted.set(error)).is_err();
+    db.progress_handler(INSTRUCTIONS_PER_CHECK, Some(interrupts))?;
+    Ok(reason)
 }
 
 /// A caller without permission gets the same answer whether or not the collection exists.
@@ -73,7 +139,12 @@ fn hide_absence(error: &Error, may_read: &dyn Fn(&CollectionName) -> bool) -> Op
     (!may_read(&table.parse().ok()?)).then(|| access::denied(&table.to_ascii_lowercase()))
 }
 
-fn execute(db: &Connection, query: &str, access: &Access) -> Result<SqlResult, Error> {
+fn execute(
+    db: &Connection,
+    query: &str,
+    access: &Access,
+    calls_max: i64,
+) -> Result<SqlResult, Error> {
     // SQLite would ignore the text after a NUL.
     if query.contains('\0') {
         return Err(access::not_a_select());
@@ -82,9 +153,13 @@ fn execute(db: &Connection, query: &str, access: &Access) -> Result<SqlResult, E
     if !statement.readonly() || statement.is_explain() != 0 || statement.column_count() == 0 {
         return Err(access::not_a_select());
     }
-    access.check_program(db, query)?;
+    if access.check_program(db, query)? > calls_max {
+        return Err(Error::Invalid(format!(
+            "the statement has more than {calls_max} function calls: split it into several"
+        )));
+    }
     let columns: Vec<_> = statement.column_names().map(str::to_owned).collect();
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let (mut rows, mut memory) = (Vec::new(), Memory::new());
     let mut cursor = statement.query([]).map_err(statement_error)?;
     while let Some(row) = cursor.next().map_err(statement_error)? {
         if rows.len() == ROWS_MAX {
@@ -92,16 +167,16 @@ fn execute(db: &Connection, query: &str, access: &Access) -> Result<SqlResult, E
                 "the result has more than {ROWS_MAX} rows: add a LIMIT clause"
             )));
         }
-        let cells = (0..columns.len()).map(|column| cell(db, row.get_ref(column)?, &mut bytes));
+        let cells = (0..columns.len()).map(|column| cell(db, row.get_ref(column)?, &mut memory));
         rows.push(cells.collect::<Result<_, _>>()?);
     }
     Ok(SqlResult { columns, rows })
 }
 
-/// Converts a value and adds its size to `bytes`.
-fn cell(db: &Connection, value: ValueRef<'_>, bytes: &mut usize) -> Result<Value, Error> {
+/// Converts a value and adds its size to `memory`.
+fn cell(db: &Connection, value: ValueRef<'_>, memory: &mut Memory) -> Result<Value, Error> {
     reserve(
-        bytes,
+        memory,
         size_of::<Value>() + value.as_bytes().map_or(0, <[u8]>::len),
     )?;
     Ok(match value {
@@ -115,7 +190,7 @@ fn cell(db: &Connection, value: ValueRef<'_>, bytes: &mut usize) -> Result<Value
                 .unwrap_or_default();
             // In the parsed form, an element takes one value and an object at least one tree node.
             let values = json.matches([',', '[']).count() + 20 * json.matches('{').count();
-            reserve(bytes, values * size_of::<Value>())?;
+            reserve(memory, values * size_of::<Value>())?;
             serde_json::from_str(&json).unwrap_or_else(|_| Base64::encode_string(blob).into())
         }
     })
@@ -126,15 +201,14 @@ fn from_jsonb(db: &Connection, blob: &[u8]) -> rusqlite::Result<Option<String>> 
         .query_one([blob], |row| row.get(0))
 }
 
-fn reserve(bytes: &mut usize, more: usize) -> Result<(), Error> {
-    *bytes += more;
-    if *bytes > RESULT_BYTES_MAX {
+fn reserve(memory: &mut Memory, bytes: usize) -> Result<(), Error> {
+    if memory.bytes() + bytes as u64 > RESULT_BYTES_MAX {
         return Err(Error::Invalid(format!(
             "the result needs more than {} MiB: select fewer columns or add a LIMIT clause",
             RESULT_BYTES_MAX >> 20
         )));
     }
-    Ok(())
+    memory.grow(bytes)
 }
 
 fn statement_error(error: rusqlite::Error) -> Error {
@@ -143,11 +217,6 @@ fn statement_error(error: rusqlite::Error) -> Error {
         rusqlite::Error::Empty | rusqlite::Error::MultipleStatement
     ) {
         access::not_a_select()
-    } else if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) {
-        Error::Invalid(format!(
-            "the statement ran for more than {} s: narrow it, for example by received_at",
-            TIMEOUT.as_secs()
-        ))
     } else if read::is_query_fault(&error) {
         Error::Invalid(format!("SQL error: {}", message(&error)))
     } else {

@@ -81,20 +81,25 @@ impl Access {
         self.refusal.get().cloned()
     }
 
-    /// Checks the tables and indexes that a valid statement opens.
-    pub(super) fn check_program(&self, db: &Connection, query: &str) -> Result<(), Error> {
+    /// Checks the tables and indexes that a valid statement opens, and counts its function calls.
+    pub(super) fn check_program(&self, db: &Connection, query: &str) -> Result<i64, Error> {
         let mut explain = db
             .prepare(&format!("EXPLAIN {query}"))
             .map_err(statement_error)?;
-        let mut instructions = explain.raw_query();
+        let (mut instructions, mut calls) = (explain.raw_query(), 0);
         while let Some(instruction) = instructions.next().map_err(statement_error)? {
             let opcode: String = instruction.get("opcode")?;
+            calls += i64::from(matches!(opcode.as_str(), "Function" | "PureFunc"));
             if matches!(opcode.as_str(), "OpenRead" | "ReopenIdx") {
                 let table = self.tables.get(&instruction.get("p2")?);
                 self.check_table(table.map_or("sqlite_schema", String::as_str))?;
             }
         }
-        Ok(())
+        Ok(calls)
+    }
+
+    pub(super) fn can_read(&self, table: &str) -> bool {
+        self.readable.contains(table)
     }
 
     fn check(&self, action: &AuthAction<'_>) -> Result<(), Error> {
@@ -130,7 +135,7 @@ impl Access {
     }
 
     fn check_table(&self, table: &str) -> Result<(), Error> {
-        if self.readable.contains(table) {
+        if self.can_read(table) {
             Ok(())
         } else if table != "dbstat" && table.parse::<CollectionName>().is_ok() {
             Err(denied(table))

@@ -1,0 +1,150 @@
+//! Lets the broker stop a running query, and limits the memory that all queries hold together.
+//!
+//! A query runs on one thread from start to end. Its [`Control`] belongs to that thread, so it also
+//! reaches the waits and statements behind [`crate::sink::Sink`].
+
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::Duration;
+
+use crate::Error;
+
+/// How often a waiting query checks whether it was stopped.
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A query may always hold this much, so that small ones work during a memory alarm.
+const GUARANTEED_BYTES: u64 = 8 << 20;
+
+/// The memory that all queries of this process hold.
+static HELD_BYTES: AtomicU64 = AtomicU64::new(0);
+
+thread_local! {
+    static CURRENT: RefCell<Option<Control>> = const { RefCell::new(None) };
+}
+
+/// A handle on one query. The default has no user and no limit.
+#[derive(Clone, Default)]
+pub struct Control(Arc<State>);
+
+#[derive(Default)]
+struct State {
+    user: Option<Arc<str>>,
+    is_stopped: AtomicBool,
+    held_bytes: AtomicU64,
+    /// The limit on [`HELD_BYTES`], if there is a user.
+    shared_bytes_max: AtomicU64,
+}
+
+/// Memory that a query holds until this is dropped.
+pub(crate) struct Memory {
+    control: Control,
+    bytes: u64,
+}
+
+impl Control {
+    /// For a query of `user`.
+    pub fn new(user: &str) -> Self {
+        Self(Arc::new(State {
+            user: Some(user.into()),
+            ..State::default()
+        }))
+    }
+
+    /// Runs the query on this thread.
+    pub fn run<T>(&self, query: impl FnOnce() -> T) -> T {
+        struct Restore(Option<Control>);
+        impl Drop for Restore {
+            fn drop(&mut self) {
+                CURRENT.set(self.0.take());
+            }
+        }
+        let _restore = Restore(CURRENT.replace(Some(self.clone())));
+        query()
+    }
+
+    /// Makes the query fail at its next check.
+    pub fn stop(&self) {
+        self.0.is_stopped.store(true, Relaxed);
+    }
+
+    /// Reports the memory of the process. All queries together may hold half of the watermark, and
+    /// only what is still free below it.
+    pub fn set_memory(&self, used_bytes: u64, watermark_bytes: u64) {
+        let available = HELD_BYTES.load(Relaxed).saturating_add(watermark_bytes);
+        let bytes_max = available
+            .saturating_sub(used_bytes)
+            .min(watermark_bytes / 2);
+        self.0.shared_bytes_max.store(bytes_max, Relaxed);
+    }
+
+    pub(crate) fn current() -> Self {
+        CURRENT.with_borrow(Clone::clone).unwrap_or_default()
+    }
+
+    /// `None` for the broker's own reads.
+    pub(crate) fn user(&self) -> Option<Arc<str>> {
+        self.0.user.clone()
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.0.is_stopped.load(Relaxed)
+    }
+
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        if self.is_stopped() {
+            return Err(Error::Unavailable("the query was stopped".to_owned()));
+        }
+        Ok(())
+    }
+}
+
+impl Memory {
+    /// Holds nothing yet, for the query of this thread.
+    pub(crate) fn new() -> Self {
+        let control = Control::current();
+        Self { control, bytes: 0 }
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), Error> {
+        let (state, bytes) = (&self.control.0, bytes as u64);
+        if bytes == 0 {
+            return Ok(());
+        }
+        self.bytes += bytes;
+        let own = state.held_bytes.fetch_add(bytes, Relaxed) + bytes;
+        let all = HELD_BYTES.fetch_add(bytes, Relaxed) + bytes;
+        let is_limited = state.user.is_some() && own > GUARANTEED_BYTES;
+        if is_limited && all > state.shared_bytes_max.load(Relaxed) {
+            return Err(Error::Unavailable(format!(
+                "the query needs more than {} MiB of memory, and too little is free below \
+                 memory_high_watermark; narrow the query, try again later, or raise that setting",
+                GUARANTEED_BYTES >> 20
+            )));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn shrink(&mut self, bytes: usize) {
+        self.release(self.bytes.min(bytes as u64));
+    }
+
+    fn release(&mut self, bytes: u64) {
+        if bytes > 0 {
+            self.bytes -= bytes;
+            self.control.0.held_bytes.fetch_sub(bytes, Relaxed);
+            HELD_BYTES.fetch_sub(bytes, Relaxed);
+        }
+    }
+}
+
+impl Drop for Memory {
+    fn drop(&mut self) {
+        self.release(self.bytes);
+    }
+}

@@ -1,0 +1,87 @@
+//! `$regex`. A search cannot be interrupted, so its work and memory are limited before it starts.
+
+use regex_lite::{Regex, RegexBuilder};
+
+use super::budget::Clock;
+use super::syntax::{invalid, needs};
+use super::value::Value;
+use crate::Error;
+
+const BYTES_MAX: usize = 4096;
+
+/// The compiled size of one state of the automaton.
+const STATE_BYTES: usize = 32;
+const STATES_MIN: usize = 32;
+const STATES_MAX: usize = 8192;
+
+/// A search visits each state at most once for each byte of the text.
+const VISITS_MAX: usize = 1 << 29;
+/// A search that may take longer than this checks the clock first.
+const UNCHECKED_VISITS_MAX: usize = 1 << 16;
+
+/// A search keeps 32 bytes for each capture group in each state.
+const GROUP_STATES_MAX: usize = 1 << 16;
+
+pub(super) struct Pattern {
+    regex: Regex,
+    /// Rounded up to a power of two.
+    states: usize,
+}
+
+impl Pattern {
+    pub(super) fn parse(pattern: &Value, options: Option<&Value>) -> Result<Self, Error> {
+        let pattern = pattern.as_str().filter(|it| it.len() <= BYTES_MAX);
+        let pattern = pattern.ok_or_else(|| needs("$regex", "a string of at most 4096 bytes"))?;
+        let options = options.map_or(Some(""), Value::as_str);
+        let options = options
+            .filter(|options| options.chars().all(|option| "imsxu".contains(option)))
+            .ok_or_else(|| needs("$options", "a string of the letters i, m, s, x and u"))?;
+        let mut builder = RegexBuilder::new(pattern);
+        builder
+            .case_insensitive(options.contains('i'))
+            .multi_line(options.contains('m'))
+            .dot_matches_new_line(options.contains('s'))
+            .ignore_whitespace(options.contains('x'));
+        let unusable = |reason: String| {
+            invalid(format!(
+                "$regex cannot use the pattern {pattern:?}: {reason}"
+            ))
+        };
+        // The library reports a pattern's size only by refusing it.
+        let mut states = STATES_MIN;
+        let regex = loop {
+            match builder.size_limit(states * STATE_BYTES).build() {
+                Ok(regex) => break regex,
+                Err(_) if states < STATES_MAX => states *= 2,
+                Err(error) => return Err(unusable(error.to_string())),
+            }
+        };
+        let groups_max = GROUP_STATES_MAX / states;
+        if regex.captures_len() - 1 > groups_max {
+            return Err(unusable(format!(
+                "a pattern of this size may have {groups_max} capture groups; write (?:...) \
+                 instead of (...)"
+            )));
+        }
+        Ok(Self { regex, states })
+    }
+
+    /// False if the query must end; the clock then has the reason.
+    pub(super) fn finds(&self, text: &str, clock: &Clock) -> bool {
+        let is_short = text.len() <= UNCHECKED_VISITS_MAX / self.states;
+        (is_short || clock.passes(self.check(text, clock))) && self.regex.is_match(text)
+    }
+
+    fn check(&self, text: &str, clock: &Clock) -> Result<(), Error> {
+        let bytes_max = VISITS_MAX / self.states;
+        if text.len() > bytes_max {
+            return Err(invalid(format!(
+                "a $regex of this size can search at most {} KiB, but a document has a string of \
+                 {} bytes; shorten the pattern, or split it with $or",
+                bytes_max >> 10,
+                text.len()
+            )));
+        }
+        clock.check()
+    }
+}

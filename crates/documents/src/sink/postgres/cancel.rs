@@ -1,0 +1,30 @@
+//! Cancels the statement of a query that was stopped.
+
+use std::pin::pin;
+
+use tokio::time::timeout;
+use tokio_postgres::Client;
+
+use super::{CANCEL_TIMEOUT, Server};
+use crate::Error;
+use crate::control::{CHECK_INTERVAL, Control};
+
+/// Runs a statement of `client`. The error after a stop closes the connection.
+pub(super) async fn unless_stopped<T>(
+    server: &Server,
+    client: &Client,
+    statement: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let (control, mut statement) = (Control::current(), pin!(statement));
+    loop {
+        if let Ok(result) = timeout(CHECK_INTERVAL, &mut statement).await {
+            return result;
+        }
+        if let Err(error) = control.check() {
+            // PostgreSQL would notice the closed connection only when it sends a row.
+            let token = client.cancel_token();
+            let _ = timeout(CANCEL_TIMEOUT, token.cancel_query(server.tls.clone())).await;
+            return Err(error);
+        }
+    }
+}

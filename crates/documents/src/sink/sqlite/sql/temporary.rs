@@ -1,0 +1,67 @@
+//! Limits the temporary files of a user's statement.
+//!
+//! SQLite has no such limit and does not report the files' size. The statement is read-only, so all
+//! that its thread writes goes to them. But pages can be written many times, so a statement is
+//! stopped only if SQLite's open temporary files really are that large.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::{env, fs};
+
+/// Allowed beyond twice the size of the collections that the user can read.
+const BYTES_MIN: u64 = 128 << 20;
+
+/// Listing the open files of a busy process is slow, so it waits for this much more output.
+const LISTING_STEP_BYTES: u64 = 16 << 20;
+
+pub(super) struct TemporaryFiles {
+    pub(super) bytes_max: u64,
+    /// The thread's count of written bytes at which the files are measured next.
+    listing_due: u64,
+}
+
+impl TemporaryFiles {
+    /// `None` if the system cannot measure them.
+    pub(super) fn new(readable_bytes: u64) -> Option<Self> {
+        let bytes_max = BYTES_MIN.saturating_add(readable_bytes.saturating_mul(2));
+        Some(Self {
+            bytes_max,
+            listing_due: written_bytes()?.saturating_add(bytes_max),
+        })
+    }
+
+    pub(super) fn are_too_large(&mut self) -> bool {
+        let Some(written) = written_bytes().filter(|written| *written > self.listing_due) else {
+            return false;
+        };
+        self.listing_due = written + LISTING_STEP_BYTES;
+        open_bytes().is_none_or(|bytes| bytes > self.bytes_max)
+    }
+}
+
+fn written_bytes() -> Option<u64> {
+    let counters = fs::read_to_string("/proc/thread-self/io").ok()?;
+    let written = counters.lines().find_map(|it| it.strip_prefix("wchar:"))?;
+    written.trim().parse().ok()
+}
+
+/// The size of the open files of this process that are in one of SQLite's temporary directories, and
+/// have no name there.
+fn open_bytes() -> Option<u64> {
+    let configured = ["SQLITE_TMPDIR", "TMPDIR"].map(env::var_os).into_iter();
+    let fixed = ["/var/tmp", "/usr/tmp", "/tmp", "."].map(Into::into);
+    let directories: Vec<_> = (configured.flatten().chain(fixed))
+        .filter_map(|directory| fs::canonicalize(directory).ok())
+        .collect();
+    let sizes = fs::read_dir("/proc/self/fd").ok()?.filter_map(|entry| {
+        let descriptor = entry.ok()?.path();
+        let file = fs::metadata(&descriptor)
+            .ok()
+            .filter(|it| it.nlink() == 0)?;
+        let target = fs::read_link(&descriptor).ok()?;
+        let is_temporary = directories
+            .iter()
+            .any(|it| target.parent() == Some(it.as_path()));
+        is_temporary.then_some(file.len())
+    });
+    Some(sizes.sum())
+}
