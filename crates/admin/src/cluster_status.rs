@@ -4,6 +4,7 @@
 //! nodes' [`Reports`] only add details.
 
 mod group;
+mod links;
 mod readiness;
 mod survey;
 
@@ -18,6 +19,7 @@ use utoipa::ToSchema;
 use crate::finding::Finding;
 use group::Groups;
 pub(crate) use group::{GroupState, GroupStatus};
+pub(crate) use links::{PartialLink, partial_links};
 pub(crate) use readiness::check_served;
 pub(crate) use survey::{Report, Reports, Survey, ask};
 

@@ -2,6 +2,7 @@
 
 use menzil_base::config::Settings;
 use menzil_model::{Name, text_of};
+use menzil_node::catalog::link::{BRIDGE, SHOVEL};
 use serde_json::{Map, Value};
 
 use crate::bridge::Bridge;
@@ -13,6 +14,19 @@ pub struct StaticLink {
     pub(crate) name: Name,
     pub(crate) definition: Value,
     pub(crate) is_bridge: bool,
+}
+
+impl StaticLink {
+    /// Its virtual host, component and name.
+    pub fn key(&self) -> [String; 3] {
+        let component = if self.is_bridge { BRIDGE } else { SHOVEL };
+        [
+            self.vhost.as_bytes(),
+            component.as_bytes(),
+            self.name.as_bytes(),
+        ]
+        .map(text_of)
+    }
 }
 
 /// Checks and returns the links of the settings. In their keys, `_` and `-` are the same.

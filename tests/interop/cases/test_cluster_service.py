@@ -10,7 +10,7 @@ import pytest
 import rawamqp
 from cluster import WAIT_SECONDS, Cluster
 from cluster_traffic import SMALL_FILES, add_vhost, publish, stored, until
-from management import Api
+from management import Api, path
 
 EVERYTHING = {"configure": ".*", "write": ".*", "read": ".*"}
 
@@ -77,6 +77,34 @@ def test_k13_user_limits_count_over_the_whole_cluster(cluster):
             second.channel()
             assert "user limit of 3" in str(refusal(second.channel))
         until(lambda: not refusal(lambda: connect("/").close()), "the closed connection to be free")
+
+
+def length(cluster, queue, vhost):
+    answer = cluster.running()[0].api().request("GET", path("queues", vhost, queue))
+    return answer.json.get("messages") if answer.status == 200 else None
+
+
+def test_k18_a_shovel_that_only_a_follower_has_is_a_finding(cluster, tmp_path):
+    config = tmp_path / "menzil.toml"
+    config.write_text('[[shovels]]\nname="set"\nsrc-uri="amqp://"\nsrc-queue="in"\ndest-uri="amqp://"\ndest-queue="out"')
+
+    def add_shovel(node):
+        node.stop()
+        node.settings += ["--config", config]
+        node.start()
+        cluster.wait_until_replicated()
+
+    def reported():
+        return findings(follower.api().get("doctor"), "link_failing")
+
+    follower = cluster.followers()[0]
+    add_shovel(follower)
+    publish(cluster, "in", [b"waits"])
+    until(lambda: f"does not run, because {cluster.leader().name} leads" in str(reported()), "the finding")
+    for node in set(cluster) - {follower}:
+        add_shovel(node)
+    until(lambda: not reported() and length(cluster, "out", "/"), "the finding to clear")
+    assert stored(cluster, "out") == {b"waits"}
 
 
 def test_k15_the_advised_start_refuses_an_empty_volume():

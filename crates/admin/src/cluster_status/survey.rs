@@ -116,6 +116,7 @@ pub(crate) struct Survey {
 impl Survey {
     /// Answers the other nodes' surveys.
     pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+        super::links::serve(node, cluster);
         let node = Arc::clone(node);
         cluster.peers.answer(SERVICE, move |_, _: Value| {
             let node = Arc::clone(&node);

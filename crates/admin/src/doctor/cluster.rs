@@ -10,7 +10,9 @@ use menzil_node::driver::Node;
 use super::finding::{Finding, Kind, ObjectType};
 use super::report::{Audience, Report};
 use super::words::{argument, count, duration, quoted};
-use crate::cluster_status::{self, ClusterStatus, GroupState, GroupStatus, NodeStatus, Reports};
+use crate::cluster_status::{
+    self, ClusterStatus, GroupState, GroupStatus, NodeStatus, PartialLink, Reports,
+};
 
 const CLOCK_OFFSET_MS_MAX: u64 = 2000;
 /// With fewer virtual hosts, one node may well lead them all.
@@ -37,6 +39,9 @@ impl Seen {
                 report.add(Audience::Monitors, finding);
             }
             self.0.insert(key);
+        }
+        for link in cluster_status::partial_links(node, cluster) {
+            report.add(Audience::Monitors, partial_link(&link));
         }
     }
 }
@@ -207,6 +212,23 @@ fn unbalanced(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
                    leader moves have to reconnect.";
         finding(Kind::UnbalancedLeaders, &node.name, text, fix)
     })
+}
+
+fn partial_link(link: &PartialLink) -> Finding {
+    let ([vhost, _, name], lacking) = (&link.key, link.lacking.join(" and "));
+    let effect = match &link.lacking_leader {
+        Some(leader) => format!("does not run, because {leader} leads"),
+        None => "stops when one of those nodes leads".to_owned(),
+    };
+    let text = format!(
+        "Link {} is in the settings of {}, but not of {lacking}. It {effect} vhost {}.",
+        quoted(name),
+        menzil_base::host::node_name(),
+        quoted(vhost)
+    );
+    let fix = "Add the link to the settings of every node, and restart them one at a time. Its \
+               messages wait at the source.";
+    Finding::new(Kind::LinkFailing, name, text, fix.to_owned())
 }
 
 fn names_in_state(status: &ClusterStatus, state: GroupState) -> Option<String> {

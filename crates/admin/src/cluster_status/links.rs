@@ -1,0 +1,65 @@
+//! Compares the links in this node's settings with those of the nodes that can lead their virtual
+//! hosts. Such a link runs only while a node that has it leads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_cluster::GroupId;
+use menzil_node::cluster::Cluster;
+use menzil_node::driver::Node;
+
+const SERVICE: &str = "configured-links";
+const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
+
+/// The virtual host, the component and the name.
+type Key = [String; 3];
+
+/// A link of this node's settings that other replicas of its virtual host lack.
+pub(crate) struct PartialLink {
+    pub(crate) key: Key,
+    /// The running voters without it.
+    pub(crate) lacking: Vec<String>,
+    /// The leader, if it is one of them.
+    pub(crate) lacking_leader: Option<String>,
+}
+
+pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+    let own = keys(node);
+    (cluster.peers).answer(SERVICE, move |_, (): ()| std::future::ready(own.clone()));
+}
+
+/// Blocks the thread while it asks the other nodes.
+pub(crate) fn partial_links(node: &Node, cluster: &Cluster) -> Vec<PartialLink> {
+    let own = keys(node);
+    if own.is_empty() || !node.has_feature_level(2) {
+        return Vec::new();
+    }
+    let (catalog, view) = (node.catalog.read(), cluster.view());
+    let asked = cluster.ask::<Vec<Key>>(&view.alive, SERVICE, &(), ANSWER_PATIENCE);
+    let answers = cluster
+        .runtime
+        .block_on(node.until_stopped(asked))
+        .unwrap_or_default();
+    let partial = own.into_iter().filter_map(|key| {
+        let [vhost, ..] = &key;
+        let group = catalog.groups.get([vhost])?;
+        let name_if_lacking = |id: &u64| {
+            answers.get(id).filter(|keys| !keys.contains(&key))?;
+            Some(catalog.member(*id)?.peer.name.clone())
+        };
+        let claim = view.claims.get(&GroupId(group.id));
+        let lacking: Vec<_> = group.voters.iter().filter_map(name_if_lacking).collect();
+        let lacking_leader = claim.and_then(|claim| name_if_lacking(&claim.leader));
+        (!lacking.is_empty()).then_some(PartialLink {
+            key,
+            lacking,
+            lacking_leader,
+        })
+    });
+    partial.collect()
+}
+
+fn keys(node: &Node) -> Vec<Key> {
+    let links = menzil_links::static_links(&node.settings).unwrap_or_default();
+    links.iter().map(menzil_links::StaticLink::key).collect()
+}
