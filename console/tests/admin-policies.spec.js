@@ -27,7 +27,7 @@ test('task 8: set a TTL by policy, with a preview', async ({ page, broker, open,
   await page.keyboard.type('600000');
   await expect(dialog).toContainText('Milliseconds that a message may wait');
   await expect(dialog.getByRole('status')).toHaveText(
-    'Applies to 2 queues. Displaces policy old on 1 queue. Another policy takes precedence on 1 queue.',
+    'Applies to 2 queues. Displaces policy old on 1 queue. They lose its settings, such as a dead letter exchange or retention, unless you add layered. Another policy takes precedence on 1 queue.',
   );
   await expect(dialog).toContainText(
     'after 10 min in the queue. The TTL does not apply to the 3 messages already there.',

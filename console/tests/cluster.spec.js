@@ -25,7 +25,7 @@ const inCluster = test.extend({
   broker: ({ nodes }, use) => use(nodes[0]),
 });
 
-inCluster('a cluster is shown while healthy, with a node down, and without a quorum', async ({ page, nodes, open }) => {
+inCluster('A3: a cluster is shown healthy, with a node down, and without a quorum', async ({ page, nodes, open }) => {
   const [own, second, third] = nodes;
   const row = (table, text) => page.getByRole('table', { name: table }).getByRole('row').filter({ hasText: text });
   await own.api('PUT', 'queues/%2F/orders', { durable: true });
@@ -51,9 +51,14 @@ inCluster('a cluster is shown while healthy, with a node down, and without a quo
   await expect(page.locator('dt:has(:text-is("Leader")) + dd')).toContainText('menzil');
   await expect(page.getByText(`${names[2]} (offline)`)).toBeVisible();
 
+  await navigate(page, 'Overview');
+  await expect(page.getByText('Longest queues').first()).toBeVisible();
   await second.stop();
   const warning = page.getByRole('alert').filter({ hasText: 'This node has no quorum' });
   await expect(warning).toContainText('reaches 1 of 3');
+  await expect(page.getByText('this node reaches no leader of virtual host /')).toBeVisible();
+  await expect(page.locator('dt:has(:text-is("Queued")) + dd')).toHaveText('Unknown');
+  await expect(page.getByText(/no queues or connections|No problems found/)).toHaveCount(0);
   await warning.getByRole('link', { name: 'Open cluster' }).click();
   await expect(row('virtual hosts', 'No leader')).toHaveCount(3);
 

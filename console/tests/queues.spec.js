@@ -176,3 +176,46 @@ test('a stream shows its lag, and its messages by offset and time', async ({ pag
   await page.getByRole('button', { name: 'Show offset 7' }).click();
   await expect(page.getByRole('dialog')).toContainText('event 7');
 });
+
+const figure = (page, label) => page.locator(`dt:text-is("${label}") + dd`);
+
+test('A8: the largest lag includes a consumer that has stopped', async ({ page, broker, open }) => {
+  const channel = await broker.channel();
+  await channel.assertQueue('events', { arguments: { 'x-queue-type': 'stream' } });
+  await open('#/queues/%2F/events');
+  for (let number = 0; number < 60; number++) channel.sendToQueue('events', Buffer.from('event'));
+  await channel.waitForConfirms();
+  await broker.api('PUT', 'queues/%2F/events/stream/offsets/stopped', { offset: 9 });
+  await expect(figure(page, 'Largest lag')).toHaveText('50');
+});
+
+test('A4: a move ends when the queue is empty', async ({ page, broker, open }) => {
+  const channel = await broker.channel();
+  const length = async (queue) => (await channel.checkQueue(queue)).messageCount;
+  for (const queue of ['old', 'new']) await channel.assertQueue(queue);
+  for (let number = 0; number < 20; number++) channel.sendToQueue('old', Buffer.from('early'));
+  await channel.waitForConfirms();
+  await open('#/queues/%2F/old');
+  await page.getByRole('button', { name: 'Move messages' }).click();
+  await page.getByLabel('To queue').fill('new');
+  await expectAccessible(page);
+  await page.getByRole('button', { name: 'Move 20 messages' }).click();
+  await expect.poll(() => length('new')).toBe(20);
+  await expect.poll(() => broker.api('GET', 'parameters/shovel')).toEqual([]);
+  channel.sendToQueue('old', Buffer.from('late'));
+  await channel.waitForConfirms();
+  expect([await length('old'), await length('new')]).toEqual([1, 20]);
+});
+
+test.describe(() => {
+  test.use({ settings: 'history_bytes_max = 0' });
+
+  test('a rate that is not measured is unknown', async ({ page, broker, open }) => {
+    const channel = await broker.channel();
+    await channel.assertQueue('jobs');
+    channel.sendToQueue('jobs', Buffer.from('job'));
+    await open('#/queues/%2F/jobs');
+    await expect(figure(page, 'Incoming')).toHaveText('Unknown');
+    await expect(figure(page, 'Growth')).toHaveText('Unknown');
+  });
+});

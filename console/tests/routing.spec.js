@@ -43,12 +43,12 @@ test('task 6: which binding matches a key', async ({ broker, page, open, clicks 
   await expectAccessible(page);
 });
 
-test('a renamed key is found, captured, bound and replayed', async ({ broker, page, open, clicks }) => {
+test('A2: a renamed key is found, captured, bound and replayed', async ({ broker, page, open, clicks }) => {
   const { channel, billed } = await shop(broker);
   const analysed = new Set();
   await channel.assertQueue('analytics');
   await channel.consume('analytics', ({ content }) => analysed.add(Number(content)), { noAck: true });
-  await channel.bindQueue('analytics', 'orders', 'order.created');
+  await channel.bindQueue('analytics', 'orders', 'order.#');
   let [key, sent] = ['order.created', 0];
   const stop = broker.repeat(50, () => channel.publish('orders', key, Buffer.from(String(sent++))));
   await open();
@@ -83,6 +83,20 @@ test('a renamed key is found, captured, bound and replayed', async ({ broker, pa
   await button(page.getByRole('dialog'), 'Stop capture').click();
   await expect(page.getByRole('region', { name: 'Capture' })).toContainText('Capture is off');
   expect(await broker.api('GET', 'policies')).toEqual([]);
+});
+
+test('A5: Explain names a collection, and binds a key to every destination', async ({ broker, page, open }) => {
+  const { channel } = await shop(broker);
+  await channel.bindQueue('regional', 'orders', 'order.*');
+  await broker.api('PUT', 'ingest-rules/%2F/new', { collection: 'new', exchange: 'orders', binding_key: 'orders.*' });
+  await broker.api('PUT', 'ingest-rules/%2F/old', { collection: 'old', exchange: 'orders', binding_key: 'order.*' });
+  await open('#/explain?exchange=orders&key=orders.created');
+  await expect(verdict(page)).toContainText('stored in collection new');
+  await expect(verdict(page)).not.toContainText('dropped');
+  await button(page.getByRole('listitem').filter({ hasText: 'billing' }), 'Bind this key').click();
+  await expect(page.getByRole('dialog')).toContainText('Collection old stores the old key');
+  await button(page.getByRole('dialog'), 'Bind').click();
+  await expect(verdict(page)).toContainText('Reaches 2 queues');
 });
 
 test('an exchange with a hostile name is added, bound, unbound and deleted', async ({ broker, page, open }) => {

@@ -67,3 +67,10 @@ export async function jsonOf<T>(response: Response): Promise<T> {
   const text = await response.text();
   return (text ? JSON.parse(text) : undefined) as T;
 }
+
+/** The virtual hosts in a `Menzil-Missing-Vhosts` header, as text. */
+export function missingNames(header: string | null | undefined): string | undefined {
+  // Unlike decodeURIComponent, this accepts names that are not UTF-8.
+  const decoded = (name: string) => new URLSearchParams(`name=${name.replace('+', '%2B')}`).get('name');
+  return header ? header.split(',').map(decoded).join(', ') : undefined;
+}

@@ -9,17 +9,20 @@ export interface Live<T> {
   /** Undefined until the first response. It keeps its value while there is an error or a new request. */
   readonly data: T | undefined;
   readonly error: ApiError | undefined;
+  /** The virtual hosts of a cluster that `data` leaves out, because their leaders did not answer. */
+  readonly missing: string | undefined;
 }
 
 function watch<T>(pathOf: () => string | undefined): Live<T> {
   let data = $state.raw<T>();
   let error = $state.raw<ApiError>();
+  let missing = $state<string>();
   const path = $derived(pathOf());
   $effect(() => {
-    if (path === undefined) return void (data = error = undefined);
-    return stream.watch(path, (body, failure) => {
+    if (path === undefined) return void (data = error = missing = undefined);
+    return stream.watch(path, (body, failure, leftOut) => {
       error = failure;
-      if (!failure) data = body as T;
+      if (!failure) [data, missing] = [body as T, leftOut];
     });
   });
   return {
@@ -28,6 +31,9 @@ function watch<T>(pathOf: () => string | undefined): Live<T> {
     },
     get error() {
       return error;
+    },
+    get missing() {
+      return missing;
     },
   };
 }
@@ -91,6 +97,9 @@ export function liveList<P extends Path<'get'>>(
     },
     get error() {
       return list.error;
+    },
+    get missing() {
+      return list.missing;
     },
     get sort() {
       return sort;

@@ -1,10 +1,10 @@
 // One stream of server-sent events carries the responses of all routes that the page watches.
 
-import { address, ApiError } from './http';
+import { address, ApiError, missingNames } from './http';
 import { session } from './session.svelte';
 import type { Schema } from './types';
 
-type Listener = (body: unknown, error?: ApiError) => void;
+type Listener = (body: unknown, error?: ApiError, missing?: string) => void;
 
 /** The server sends something every second. */
 const SILENCE_MS_MAX = 15_000;
@@ -59,11 +59,12 @@ class Stream {
       for await (const line of lines(response)) {
         [heardAt, this.#failures, this.lostAt, this.refusal] = [Date.now(), 0, undefined, undefined];
         if (!line.startsWith('data: ')) continue;
-        const { watch, status, body } = JSON.parse(line.slice(6)) as Schema['LiveEvent'];
+        const { watch, status, body, missing_vhosts } = JSON.parse(line.slice(6)) as Schema['LiveEvent'];
         if (this.isPaused && answered[watch]) continue;
         answered[watch] = true;
         const error = status < 400 ? undefined : ApiError.of(status, body);
-        for (const [listener, path] of this.#listeners) if (path === paths[watch]) listener(body, error);
+        const missing = missingNames(missing_vhosts);
+        for (const [listener, path] of this.#listeners) if (path === paths[watch]) listener(body, error, missing);
       }
     } catch (error) {
       if (abort.signal.aborted) return;

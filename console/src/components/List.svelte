@@ -2,7 +2,7 @@
 <script lang="ts" generics="Row">
   import type { Snippet } from 'svelte';
   import { session, type Page } from '../api';
-  import { jsonOf } from '../api/http';
+  import { jsonOf, missingNames } from '../api/http';
   import type { LiveList } from '../api/live.svelte';
   import { csv, download } from '../lib/download';
   import { attempt } from '../lib/feedback.svelte';
@@ -38,7 +38,10 @@
     const exported = columns.filter((column) => column.value);
     const rows: unknown[][] = [exported.map((column) => column.title)];
     for (let page = 1, pages = 1; page <= pages; page++) {
-      const { items, page_count } = await jsonOf<Page<Row>>(await session.send(list.address(page, 500)));
+      const response = await session.send(list.address(page, 500));
+      const missing = missingNames(response.headers.get('Menzil-Missing-Vhosts'));
+      if (missing) throw new Error(`The export would lack virtual host ${missing}. Select another one, or try later.`);
+      const { items, page_count } = await jsonOf<Page<Row>>(response);
       rows.push(...items.map((row) => exported.map((column) => column.value?.(row))));
       pages = page_count;
     }
@@ -82,7 +85,14 @@
   </div>
   <Loaded of={list} what="virtual host or object">
     {#snippet children({ items })}
-      <Table {label} rows={items} {key} {columns} {order} empty={route.get(named('q')) ? noMatch : empty} />
+      <Table
+        {label}
+        rows={items}
+        {key}
+        {columns}
+        {order}
+        empty={list.missing ? 'Unknown.' : route.get(named('q')) ? noMatch : empty}
+      />
     {/snippet}
   </Loaded>
 </div>

@@ -1,4 +1,4 @@
-<!-- @component Shows its content once a live response has arrived, and any error above it. -->
+<!-- @component Shows its content once a live response has arrived, and above it any error or missing part. -->
 <script lang="ts" generics="T">
   import type { Snippet } from 'svelte';
   import type { Live } from '../api';
@@ -16,6 +16,11 @@
     {:else}
       {visible(of.error.message)}
     {/if}
+  </p>
+{:else if of.missing}
+  <p class="notice warn" role="status">
+    <b>Unknown:</b> this node reaches no leader of virtual host {visible(of.missing)}, so what is stored there is not
+    shown.
   </p>
 {/if}
 {#if of.data !== undefined}

@@ -86,7 +86,8 @@
           <tr>
             {#each columns as column, at (at)}
               {const value = $derived(column.value?.(row))}
-              {const isBlank = $derived(!column.cell && !value && !(at === 0 && column.href))}
+              {const isUnknown = $derived(column.isUnknown?.(row))}
+              {const isBlank = $derived(!isUnknown && !column.cell && !value && !(at === 0 && column.href))}
               <td
                 data-label={column.title || undefined}
                 class={[
@@ -94,7 +95,8 @@
                   isBlank ? 'blank muted' : column.tone?.(row),
                 ]}
               >
-                {#if column.cell}{@render column.cell(row)}
+                {#if isUnknown}Unknown
+                {:else if column.cell}{@render column.cell(row)}
                 {:else if isBlank}{typeof column.as === 'function' ? '–' : ''}
                 {:else if column.as === 'name'}<Name text={String(value ?? '')} href={column.href?.(row)} />
                 {:else}

@@ -7,6 +7,8 @@ export interface Column<Row> {
   value?: (row: Row) => string | number | null | undefined;
   /** `name` is monospaced; a function from `lib/format` makes it a number, aligned right. */
   as?: 'name' | ((value: number) => string);
+  /** Whether the value cannot be determined now. An empty cell would read as zero. */
+  isUnknown?: (row: Row) => boolean;
   href?: (row: Row) => string | undefined;
   /** A colour class, such as `warn`. */
   tone?: (row: Row) => string | false | undefined;

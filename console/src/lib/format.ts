@@ -22,6 +22,13 @@ export function rate(value: Maybe): string {
   return `${decimal(value)}/s`;
 }
 
+/** The rate of one of an object's counters. The server has none while `history_bytes_max` is 0. */
+export function rateOf<S extends object>(stats: S | null | undefined, counter: keyof S & string): string {
+  const fields = (stats ?? {}) as Record<string, unknown>;
+  const details = fields[`${counter}_details`] as { rate: number } | undefined;
+  return fields[counter] && !details ? 'Unknown' : rate(details?.rate);
+}
+
 export function growth(value: Maybe): string {
   return `${(value ?? 0) > 0 ? '+' : ''}${rate(value)}`.replace('-', '−');
 }

@@ -45,7 +45,10 @@
           {@render field(`${title} queue`, `${side}-queue`, 'Declared if it is missing')}
         </div>
       {/each}
-      <p class="muted">The URI of another broker is <code>{URI}</code>. The shovel starts to move messages at once.</p>
+      <p class="muted">
+        The URI of another broker is <code>{URI}</code>. The shovel starts at once, and also takes every later message
+        until you delete it. To move only what a queue holds now, use <b>Move messages</b> on its page.
+      </p>
     {:else}
       {@render field('URI', 'uri', URI)}
       <p class="muted">To use the upstream, add a policy with the key <code>federation-upstream</code>.</p>

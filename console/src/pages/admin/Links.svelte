@@ -9,7 +9,7 @@
   import { count, plural, rate, visible } from '../../lib/format';
   import { route, to } from '../../lib/route.svelte';
   import { currentVhost, showsVhosts } from '../../lib/vhosts.svelte';
-  import { endOf, membersOf, problemOf, stateOf, TONES, urisOf, type Link } from './link';
+  import { endOf, membersOf, problemOf, stateOf, TONES, UPSTREAM_LOSS, urisOf, type Link } from './link';
   import LinkForm from './LinkForm.svelte';
   import RowActions from './RowActions.svelte';
 
@@ -48,7 +48,7 @@
   const status: Column<Link>[] = [
     { title: 'State', cell: stateCell, value: (l) => [stateOf(l), problemOf(l)].filter(Boolean).join(': ') },
     { title: 'Rate', as: rate, sort: 'rate', value: (l) => l.rate },
-    { title: 'Lag', as: count, sort: 'lag', value: (l) => l.lag },
+    { title: 'Lag', as: count, sort: 'lag', value: (l) => l.lag, isUnknown: (l) => typeof l.lag !== 'number' },
   ];
   const upstreamStatus: Column<Schema['Parameter']>[] = [
     { title: 'State', value: (u) => (u.paused ? 'paused' : 'enabled'), tone: (u) => !!u.paused && 'warn' },
@@ -80,9 +80,6 @@
     if (src_exchange === undefined) return 'Messages that it has not moved stay at the source.';
     return `Its queue at the source is deleted too, with ${typeof lag === 'number' ? plural(lag, 'message') : 'its messages'}.`;
   }
-
-  const UPSTREAM_LOSS =
-    'Its links stop. The queues that its exchange links have on the upstream are deleted with their messages, unless resource-cleanup-mode is never.';
 </script>
 
 {#snippet stateCell(link: Link)}

@@ -48,7 +48,7 @@
     const { connections } = await api.get('/api/maintenance', {});
     confirm({
       title: 'Drain this node?',
-      text: `This closes ${plural(connections, 'client connection')} and refuses new ones until the node is revived or restarted. Unacknowledged messages are requeued. This console keeps working.`,
+      text: `This closes ${plural(connections, 'client connection')} and refuses new ones until the node is revived or restarted. Unacknowledged messages are requeued. Exclusive queues and non-persistent MQTT sessions are deleted with their messages; in a cluster, so are the transient queues and messages of the virtual hosts that this node leads. This console keeps working.`,
       action: 'Drain node',
       run: () => api.put('/api/maintenance', {}, {}),
     });

@@ -7,7 +7,7 @@
   import Form from '../../components/Form.svelte';
   import List from '../../components/List.svelte';
   import { confirm, toast } from '../../lib/feedback.svelte';
-  import { masked } from './link';
+  import { lossOf, masked } from './link';
   import RowActions from './RowActions.svelte';
 
   const globals = liveList('/api/global-parameters', () => ({}), { pageSize: 20 });
@@ -35,10 +35,10 @@
     form = undefined;
   }
 
-  function remove(name: string, request: () => Promise<unknown>): void {
+  function remove(name: string, request: () => Promise<unknown>, loss = ''): void {
     confirm({
       title: `Delete parameter ${name}?`,
-      text: 'Its value cannot be restored, except from an export.',
+      text: `Its value cannot be restored, except from an export. ${loss}`,
       action: 'Delete parameter',
       run: () => request().then(() => toast(`Deleted ${name}.`)),
     });
@@ -49,12 +49,17 @@
   <RowActions {name} ondelete={() => remove(name, () => api.delete('/api/global-parameters/{name}', { name }))} />
 {/snippet}
 
-{#snippet buttons({ component, vhost, name }: Schema['Parameter'])}
+{#snippet buttons(parameter: Schema['Parameter'])}
+  {const { component, vhost, name } = $derived(parameter)}
   {#if component !== 'operator_policy'}
     <RowActions
       {name}
       ondelete={() =>
-        remove(name, () => api.delete('/api/parameters/{component}/{vhost}/{name}', { component, vhost, name }))}
+        remove(
+          name,
+          () => api.delete('/api/parameters/{component}/{vhost}/{name}', { component, vhost, name }),
+          lossOf(parameter),
+        )}
     />
   {/if}
 {/snippet}

@@ -34,7 +34,7 @@
       title: `Clear the ${kind} of ${user} in ${vhost}?`,
       text:
         exchange === undefined
-          ? 'The user loses access to this virtual host. This also applies to its open connections.'
+          ? 'The user loses access to this virtual host. This also applies to its open connections. An MQTT client that then connects loses the messages that wait in its session.'
           : `The user may then use every routing key on ${exchange}, as far as its permissions allow.`,
       action: `Clear ${kind}`,
       run: async () => {

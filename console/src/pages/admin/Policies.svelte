@@ -7,7 +7,7 @@
   import { count, value, visible } from '../../lib/format';
   import { route } from '../../lib/route.svelte';
   import { currentVhost, showsVhosts } from '../../lib/vhosts.svelte';
-  import { APPLY_TO, objects, pathOf } from './policy';
+  import { APPLY_TO, lossesWithout, objects, pathOf } from './policy';
   import PolicyForm from './PolicyForm.svelte';
   import RowActions from './RowActions.svelte';
 
@@ -44,7 +44,7 @@
     confirm({
       title: `Delete ${kind} ${name}?`,
       text: users
-        ? `It applies to ${users}. The next matching ${kind}, if there is one, takes its place at once, with its own limits.`
+        ? `It applies to ${users}. The next matching ${kind}, if there is one, takes its place at once, with its own limits. ${lossesWithout(policy.definition).join(' ')}`
         : `No queue or exchange has it as its ${kind}.`,
       action: `Delete ${kind}`,
       run: () => api.delete(path, { vhost, name }).then(() => toast(`Deleted ${name}.`)),

@@ -33,6 +33,9 @@
 <p role="status">
   <b>{winning ? `Applies to ${winning}.` : 'Applies to no existing queue or exchange.'}</b>
   {visible(displaced.join(' '))}
+  {#if displaced.length && !isLayered}
+    They lose its settings, such as a dead letter exchange or retention, unless you add <code>layered</code>.
+  {/if}
   {#if losing}Another policy takes precedence on {losing}.{/if}
   {#if released}No longer applies to {released}.{/if}
 </p>

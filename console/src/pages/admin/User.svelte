@@ -24,7 +24,7 @@
     const isSelf = name === session.user?.name;
     confirm({
       title: `Delete user ${name}?`,
-      text: `This deletes the user with its permissions and limits, and closes ${plural(open, 'connection')}.${isSelf ? ' It is your own user, so you will be logged out.' : ''}`,
+      text: `This deletes the user with its permissions and limits, and closes ${plural(open, 'connection')}, whose exclusive and auto-delete queues are deleted with their messages.${isSelf ? ' It is your own user, so you will be logged out.' : ''}`,
       action: 'Delete user',
       run: async () => {
         await api.delete('/api/users/{user}', { user: name });

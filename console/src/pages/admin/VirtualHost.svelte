@@ -7,7 +7,7 @@
   import RangePicker from '../../components/RangePicker.svelte';
   import TrafficCharts from '../../components/TrafficCharts.svelte';
   import { attempt, confirm, nameToType, toast } from '../../lib/feedback.svelte';
-  import { count, plural, rate } from '../../lib/format';
+  import { count, plural, rateOf } from '../../lib/format';
   import { samples } from '../../lib/history';
   import { href, route } from '../../lib/route.svelte';
   import LimitsCard from './LimitsCard.svelte';
@@ -56,8 +56,8 @@
         figures={[
           { label: 'Ready', value: count(vhost.messages_ready), href: within('queues') },
           { label: 'Unacked', value: count(vhost.messages_unacknowledged), href: within('channels') },
-          { label: 'Publish', value: rate(stats?.publish_details?.rate), href: within('exchanges') },
-          { label: 'Deliver', value: rate(stats?.deliver_get_details?.rate), href: within('consumers') },
+          { label: 'Publish', value: rateOf(stats, 'publish'), href: within('exchanges') },
+          { label: 'Deliver', value: rateOf(stats, 'deliver_get'), href: within('consumers') },
         ]}
       />
       <div><RangePicker /></div>

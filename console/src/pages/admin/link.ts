@@ -7,6 +7,16 @@ export type Link = Schema['Shovel'] | Schema['FederationLink'] | Schema['MqttBri
 
 export const TONES = { running: 'ok', starting: 'muted', paused: 'warn', blocked: 'warn', failed: 'lost' };
 
+export const UPSTREAM_LOSS =
+  'Its links stop. The queues that its exchange links have on the upstream are deleted with their messages, unless resource-cleanup-mode is never.';
+
+/** What is lost with a parameter that defines links. */
+export function lossOf({ component, value }: Schema['Parameter']): string {
+  if (component.startsWith('federation-upstream')) return UPSTREAM_LOSS;
+  const ownsQueue = component === 'shovel' && 'src-exchange' in Object(value);
+  return ownsQueue ? 'Its queue at the source is deleted too, with its messages.' : '';
+}
+
 export function stateOf(link: Link): keyof typeof TONES {
   if (link.paused) return 'paused';
   const state = 'state' in link ? link.state : link.status;

@@ -74,3 +74,14 @@ export function losses(definition: Record<string, unknown>, messages: Schema['Po
       `Queues without consumers hold ${plural(unused, 'message')}. After ${duration(expires)} without use, they are deleted with their messages.`,
   ].filter((sentence) => sentence !== false);
 }
+
+/** A sentence for each key without which messages are lost. */
+export function lossesWithout(definition: Record<string, unknown>): string[] {
+  const has = (start: string): boolean => Object.keys(definition).some((key) => key.startsWith(start));
+  return [
+    has('dead-letter-exchange') && 'Without a dead letter exchange, rejected and expired messages are dropped.',
+    has('alternate-exchange') && 'Without an alternate exchange, unroutable messages are dropped.',
+    has('retain-') && 'Without retention, the messages that exchanges have retained are deleted.',
+    has('federation-') && 'Without federation, the messages that wait upstream for an exchange can be deleted.',
+  ].filter((sentence) => sentence !== false);
+}

@@ -7,7 +7,7 @@
   import Page from '../../components/Page.svelte';
   import RangePicker from '../../components/RangePicker.svelte';
   import Tabs from '../../components/Tabs.svelte';
-  import { count, rate } from '../../lib/format';
+  import { count, rateOf } from '../../lib/format';
   import { samples } from '../../lib/history';
   import { href, to } from '../../lib/route.svelte';
   import { modeOf, peerOf } from './clients';
@@ -33,10 +33,10 @@
       {const connection = $derived(c.connection_details.name)}
       <Figures
         figures={[
-          { label: 'Publish', value: rate(stats?.publish_details?.rate) },
+          { label: 'Publish', value: rateOf(stats, 'publish') },
           { label: 'Unconfirmed', value: count(c.messages_unconfirmed) },
-          { label: 'Deliver', value: rate(stats?.deliver_get_details?.rate) },
-          { label: 'Ack', value: rate(stats?.ack_details?.rate) },
+          { label: 'Deliver', value: rateOf(stats, 'deliver_get') },
+          { label: 'Ack', value: rateOf(stats, 'ack') },
           { label: 'Unacked', value: count(c.messages_unacknowledged) },
           { label: 'Consumers', value: count(c.consumer_count) },
         ]}

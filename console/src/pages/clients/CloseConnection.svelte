@@ -57,6 +57,9 @@
       {:else}
         The client's session is deleted with its messages, unless it is persistent.
       {/if}
+      {#if closesAll || connection.protocol.includes('AMQP')}
+        So is an auto-delete queue that loses its last consumer. A requeue counts towards a queue's delivery limit.
+      {/if}
       Most clients reconnect automatically.
     </p>
     <Field label="Reason" hint="Optional. AMQP clients receive it.">

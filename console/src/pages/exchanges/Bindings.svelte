@@ -40,7 +40,7 @@
     const ends = { vhost, source, kind: destination_type.charAt(0), destination, properties_key };
     confirm({
       title: 'Remove this binding?',
-      text: `This removes 1 binding: exchange "${source}" will stop routing "${routing_key}" to ${destination_type} "${destination}". Messages that match no other binding become unroutable.`,
+      text: `This removes 1 binding: exchange "${source}" will stop routing "${routing_key}" to ${destination_type} "${destination}". Messages that match no other binding become unroutable, and are dropped unless the exchange has an alternate exchange.`,
       action: 'Unbind',
       run: async () => {
         await api.delete('/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}', ends);

@@ -6,7 +6,7 @@
   import Page from '../../components/Page.svelte';
   import Tabs from '../../components/Tabs.svelte';
   import { attempt, confirm, toast } from '../../lib/feedback.svelte';
-  import { count, exchangeName, plural, rate } from '../../lib/format';
+  import { count, exchangeName, plural, rateOf } from '../../lib/format';
   import { samples } from '../../lib/history';
   import { href, route, to } from '../../lib/route.svelte';
   import PublishForm from '../messages/PublishForm.svelte';
@@ -30,13 +30,9 @@
       api.get('/api/exchanges/{vhost}/{name}/bindings/source', first),
       api.get('/api/exchanges/{vhost}/{name}/bindings/destination', first),
     ])) as [Listed<unknown>, Listed<unknown>];
-    const held =
-      exchange.data?.type === 'x-delayed-message'
-        ? 'all delayed messages that wait in it'
-        : 'any messages that it retains';
     confirm({
       title: `Delete ${name}?`,
-      text: `This destroys the exchange, its ${plural(from.total_count + into.total_count, 'binding')} and ${held}. Queues keep their messages. A client that publishes to it will have its channel closed. It cannot be undone.`,
+      text: `This destroys the exchange, its ${plural(from.total_count + into.total_count, 'binding')} and all delayed and retained messages in it. Queues keep their messages, but dead letters and unroutable messages that are sent to it from then on are dropped. A client that publishes to it will have its channel closed. It cannot be undone.`,
       action: 'Delete exchange',
       run: async () => {
         await api.delete('/api/exchanges/{vhost}/{name}', { vhost, name });
@@ -70,24 +66,24 @@
         figures={[
           {
             label: 'Publish (in)',
-            value: rate(stats?.publish_in_details?.rate),
+            value: rateOf(stats, 'publish_in'),
             note: `${count(stats?.publish_in)} in total`,
           },
           {
             label: 'Publish (out)',
-            value: rate(stats?.publish_out_details?.rate),
+            value: rateOf(stats, 'publish_out'),
             note: `${count(stats?.publish_out)} in total`,
           },
           {
             label: 'Unroutable (drop)',
-            value: rate(dropping),
+            value: rateOf(stats, 'drop_unroutable'),
             note: `${count(stats?.drop_unroutable)} in total`,
             tone: !!dropping && 'lost',
             href: to.unroutable(vhost, name),
           },
           {
             label: 'Unroutable (return)',
-            value: rate(stats?.return_unroutable_details?.rate),
+            value: rateOf(stats, 'return_unroutable'),
             note: `${count(stats?.return_unroutable)} in total`,
           },
         ]}

@@ -6,7 +6,13 @@
 
   type Finding = Schema['Finding'];
 
-  let { findings }: { findings: Finding[] } = $props();
+  interface Props {
+    findings: Finding[];
+    /** Whether some virtual hosts could not be examined. */
+    isPartial?: boolean;
+  }
+
+  let { findings, isPartial = false }: Props = $props();
 
   const SHOWN = 3;
   let showsAll = $state(false);
@@ -16,6 +22,7 @@
     const vhost = finding.vhost ?? '';
     const all: [string, string][] = [];
     if (finding.kind === 'collection_backlog') all.push(['Open collection', to.collection(vhost, object)]);
+    else if (finding.kind === 'dead_letter_backlog') all.push(['Open dead letters', to.deadLetters(vhost, object)]);
     else if (finding.kind === 'link_failing' || finding.kind === 'link_paused')
       all.push(['Open links', href(['links'], { vhost })]);
     else if (object_type === 'exchange' && typeof routing_key === 'string') {
@@ -59,7 +66,7 @@
       </button>
     {/if}
   </section>
-{:else}
+{:else if !isPartial}
   <p class="notice ok"><b class="ok">✓</b>&ensp;No problems found.</p>
 {/if}
 

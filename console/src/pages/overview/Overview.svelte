@@ -5,7 +5,7 @@
   import Page from '../../components/Page.svelte';
   import RangePicker from '../../components/RangePicker.svelte';
   import TrafficCharts from '../../components/TrafficCharts.svelte';
-  import { bytes, count, duration, growth, rate, visible } from '../../lib/format';
+  import { bytes, count, duration, growth, rateOf, visible } from '../../lib/format';
   import { samples } from '../../lib/history';
   import { ownListeners, ownNode } from '../../lib/nodes';
   import { href, route } from '../../lib/route.svelte';
@@ -28,6 +28,12 @@
     }));
   const [growing, longest] = [top('messages_details.rate'), top('messages')];
   const node = $derived(ownNode(Array.isArray(nodes.data) ? nodes.data : [], overview.data));
+
+  /** A total that leaves out a virtual host is unknown. */
+  const total = (value: string, note?: string | false) =>
+    overview.missing
+      ? { value: 'Unknown', note: /^[1-9]|^0\./.test(value) && `${value} in the others` }
+      : { value, note };
 </script>
 
 <Page title="Overview">
@@ -42,26 +48,33 @@
   {#snippet actions()}<RangePicker />{/snippet}
 
   <Loaded of={diagnosis} what="virtual host">
-    {#snippet children({ findings })}<Findings {findings} />{/snippet}
+    {#snippet children({ findings })}<Findings
+        {findings}
+        isPartial={!!overview.missing || !!overview.error}
+      />{/snippet}
   </Loaded>
   <Loaded of={overview} what="virtual host">
     {#snippet children({ message_stats: stats, queue_totals: totals, object_totals: objects, rates_mode })}
       {const dropped = $derived(stats.drop_unroutable_details?.rate)}
       {const change = $derived(totals.messages_details?.rate)}
-      {const isUnused = $derived(!objects.queues && !objects.connections)}
+      {const isUnused = $derived(!objects.queues && !objects.connections && !overview.missing)}
       {#if isUnused}<FirstRun listeners={ownListeners(overview.data)} />{/if}
       <Figures
         figures={[
-          { label: 'Publish', value: rate(stats.publish_details?.rate), href: href(['exchanges']) },
+          { label: 'Publish', ...total(rateOf(stats, 'publish')), href: href(['exchanges']) },
           {
             label: 'Deliver',
-            value: rate(stats.deliver_get_details?.rate),
-
+            ...total(rateOf(stats, 'deliver_get')),
             href: href(['consumers']),
           },
-          { label: 'Unroutable (drop)', value: rate(dropped), tone: !!dropped && 'lost', href: href(['unroutable']) },
-          { label: 'Queued', value: count(totals.messages), note: !!change && growth(change), href: href(['queues']) },
-          { label: 'Connections', value: count(objects.connections), href: href(['connections']) },
+          {
+            label: 'Unroutable (drop)',
+            ...total(rateOf(stats, 'drop_unroutable')),
+            tone: !!dropped && 'lost',
+            href: href(['unroutable']),
+          },
+          { label: 'Queued', ...total(count(totals.messages), !!change && growth(change)), href: href(['queues']) },
+          { label: 'Connections', ...total(count(objects.connections)), href: href(['connections']) },
           ...(node
             ? [
                 { label: 'Memory', value: bytes(node.mem_used), tone: node.mem_alarm && 'lost', href: href(['node']) },
@@ -77,7 +90,7 @@
       />
       {#if rates_mode === 'none'}
         <p class="notice">Rates and charts are off, because history_bytes_max is 0.</p>
-      {:else if !isUnused}
+      {:else if !isUnused && !overview.missing}
         <TrafficCharts {stats} lengths={totals} />
       {/if}
       {#if objects.queues}
@@ -86,7 +99,7 @@
             title="Fastest growing queues"
             list={growing}
             by={(queue) => queue.messages_details?.rate}
-            empty="No queue is growing."
+            empty={rates_mode === 'none' ? 'Unknown.' : 'No queue is growing.'}
           />
           <TopQueues
             title="Longest queues"

@@ -33,6 +33,6 @@
       { title: 'Messages', as: count, value: (queue) => queue.messages },
       { title: 'Growth', as: growth, value: (queue) => queue.messages_details?.rate },
     ]}
-    {empty}
+    empty={list.error || list.missing ? 'Unknown.' : list.data ? empty : 'Loading…'}
   />
 </section>

@@ -6,7 +6,7 @@
   import Page from '../../components/Page.svelte';
   import Tabs from '../../components/Tabs.svelte';
   import { attempt, confirm, nameToType, toast } from '../../lib/feedback.svelte';
-  import { bytes, count, duration, growth, plural, rate } from '../../lib/format';
+  import { bytes, count, duration, growth, plural, rateOf } from '../../lib/format';
   import { samples } from '../../lib/history';
   import { href, route } from '../../lib/route.svelte';
   import QueueConsumers from '../clients/QueueConsumers.svelte';
@@ -16,6 +16,7 @@
   import Readable from '../messages/Readable.svelte';
   import StreamMessages from '../messages/StreamMessages.svelte';
   import Features from './Features.svelte';
+  import MoveMessages from './MoveMessages.svelte';
   import QueueOverview from './QueueOverview.svelte';
   import StreamReaders from './StreamReaders.svelte';
 
@@ -30,7 +31,17 @@
   const may = rights(() => ({ vhost, queue: name }));
   const mayPublish = rights(() => ({ vhost, exchange: '' }));
   const isStream = $derived(queue.data?.type === 'stream');
+  const stream = live('/api/queues/{vhost}/{name}/stream', () => (isStream ? { vhost, name } : undefined));
+  /** A consumer that has stopped is no reader, but it has stored its offset. */
+  const largestLag = $derived.by(() => {
+    if (!stream.data || stream.error) return 'Unknown';
+    const consumers = [...stream.data.readers, ...stream.data.stored_offsets];
+    return consumers.length ? count(consumers.reduce((most, { lag }) => Math.max(most, lag), 0)) : 'No consumer';
+  });
+  // The end of the shovel's consumer would delete an auto-delete queue.
+  const mayMove = $derived(may.policies && may.read && !isStream && !queue.data?.exclusive && !queue.data?.auto_delete);
   let isPublishing = $state(false);
+  let isMoving = $state(false);
 
   /** The question gives the numbers of this moment, even while updates are paused. */
   const current = (): Promise<Schema['Queue']> => api.get('/api/queues/{vhost}/{name}', { vhost, name });
@@ -73,6 +84,7 @@
   {#snippet actions()}
     {#if queue.data && !queue.error}
       {#if mayPublish.write}<button onclick={() => (isPublishing = true)}>Publish message</button>{/if}
+      {#if mayMove}<button onclick={() => (isMoving = true)}>Move messages</button>{/if}
       {#if may.read && !queue.data.exclusive && !isStream}<button class="danger" onclick={() => attempt(purge)}>
           Purge
         </button>{/if}
@@ -92,11 +104,16 @@
             note: bytes(queue.message_bytes_ready),
           },
           isStream
-            ? { label: 'Largest lag', value: count(queue.offset_lag) }
+            ? { label: 'Largest lag', value: largestLag }
             : { label: 'Unacked', value: count(queue.messages_unacknowledged) },
-          { label: 'Growth', value: growth(change), tone: change > 0 && !isStream && 'warn', note: trend(queue) },
-          { label: 'Incoming', value: rate(queue.message_stats?.publish_details?.rate) },
-          { label: 'Deliver', value: rate(queue.message_stats?.deliver_get_details?.rate) },
+          {
+            label: 'Growth',
+            value: queue.messages_details ? growth(change) : 'Unknown',
+            tone: change > 0 && !isStream && 'warn',
+            note: trend(queue),
+          },
+          { label: 'Incoming', value: rateOf(queue.message_stats, 'publish') },
+          { label: 'Deliver', value: rateOf(queue.message_stats, 'deliver_get') },
           { label: 'Consumers', value: count(queue.consumers) },
         ]}
       />
@@ -115,7 +132,7 @@
                   {name}
                 />{/if}
             </Readable>
-          {:else if tab === 'consumers' && isStream}<StreamReaders {vhost} {name} />
+          {:else if tab === 'consumers' && isStream}<StreamReaders {stream} />
           {:else if tab === 'consumers'}<QueueConsumers {vhost} {name} />
           {:else if tab === 'bindings'}<QueueBindings {vhost} {name} />
           {:else}<QueueOverview {queue} />{/if}
@@ -124,6 +141,7 @@
     {/snippet}
   </Loaded>
 </Page>
+{#if isMoving && queue.data}<MoveMessages queue={queue.data} onclose={() => (isMoving = false)} />{/if}
 {#if isPublishing}
   <Dialog title="Publish a message to {name}" onclose={() => (isPublishing = false)}>
     <PublishForm {vhost} exchange="" routingKey={name} />

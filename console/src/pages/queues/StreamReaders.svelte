@@ -1,14 +1,12 @@
 <!-- @component How far the readers of a stream, and its stored offsets, are behind. -->
 <script lang="ts">
-  import { live } from '../../api';
+  import type { Live, Schema } from '../../api';
   import Loaded from '../../components/Loaded.svelte';
   import Table from '../../components/Table.svelte';
   import { count } from '../../lib/format';
   import { to } from '../../lib/route.svelte';
 
-  let { vhost, name }: { vhost: string; name: string } = $props();
-
-  const stream = live('/api/queues/{vhost}/{name}/stream', () => ({ vhost, name }));
+  let { stream }: { stream: Live<Schema['StreamStatus']> } = $props();
 </script>
 
 <Loaded of={stream} what="stream">

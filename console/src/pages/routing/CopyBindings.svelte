@@ -22,7 +22,7 @@
     api.post('/api/bindings/{vhost}/e/{source}/copy', { vhost, source, dry_run }, keys);
 
   async function bind(): Promise<void> {
-    toast(`Added ${plural((await copy(false)).destinations.length, 'binding')} to ${source}.`);
+    toast(`Bound the key to ${plural((await copy(false)).destinations.length, 'destination')}.`);
     onclose();
   }
 </script>
@@ -31,7 +31,7 @@
   <Form action="Bind" onsubmit={bind} oncancel={onclose}>
     {#await copy(true)}
       <p aria-busy="true">Loading…</p>
-    {:then { destinations }}
+    {:then { destinations, collections }}
       <p>
         Messages with the key <Name text={keys.to} /> will go to the {plural(destinations.length, 'destination')} of
         <Name text={keys.from} />. The new bindings take effect together.
@@ -39,6 +39,12 @@
       <ul class="row">
         {#each destinations as name, at (at)}<li class="notice"><Name text={name} /></li>{/each}
       </ul>
+      {#if collections}
+        <p class="notice warn">
+          Collection <Name text={collections.join(', ')} /> stores the old key and not the new one. Add a rule for the new
+          key under Collections before you replay, or it will lack these messages.
+        </p>
+      {/if}
     {:catch error}
       <p class="notice warn">{visible(messageOf(error))}</p>
     {/await}

@@ -5,7 +5,7 @@
   import Name from '../../components/Name.svelte';
   import { plural, visible } from '../../lib/format';
   import { route, to } from '../../lib/route.svelte';
-  import AddBinding from '../exchanges/AddBinding.svelte';
+  import BindKey from './BindKey.svelte';
   import RouteStep from './RouteStep.svelte';
 
   type Binding = Schema['ExplainedBinding'];
@@ -18,6 +18,7 @@
   // Compared as text, so that an equal question is not asked again.
   const asked = $derived(JSON.stringify(question));
   let answer = $state.raw<Schema['Explained']>();
+  const reachesQueue = $derived(answer?.explanation?.verdict === 'routed' && answer.explanation.queues.length > 0);
   let error = $state('');
   let binding = $state.raw<Binding>();
 
@@ -33,21 +34,23 @@
 </script>
 
 {#snippet fix(near: Binding)}
-  {#if may.read && may.write && near.source && near.words.length && answer?.explanation?.verdict !== 'routed'}
-    <button class="small" onclick={() => (binding = { ...near, routing_key: key })}>Bind this key</button>
+  {#if may.read && may.write && near.source && near.words.length && !reachesQueue}
+    <button class="small" onclick={() => (binding = near)}>Bind this key</button>
   {/if}
 {/snippet}
 
 {#if error}
   <p class="notice warn" role="alert">{visible(error)}</p>
 {:else if answer?.explanation}
-  {const { verdict, queues, path, similar_exchanges, truncated } = $derived(answer.explanation)}
+  {const { verdict, queues, collections, path, similar_exchanges, truncated } = $derived(answer.explanation)}
   <div
     class="notice {{ routed: 'ok', captured: 'warn', unroutable: 'lost', refused: 'lost' }[verdict]}"
     role="status"
     aria-label="Verdict"
   >
-    {#if verdict === 'routed'}
+    {#if verdict === 'routed' && !queues.length}
+      <h2>Reaches no queue, and is stored</h2>
+    {:else if verdict === 'routed'}
       <h2>{queues.some((queue) => queue.by_chance) ? 'May reach' : 'Reaches'} {plural(queues.length, 'queue')}</h2>
       <div class="row queues">
         {#each queues.slice(0, QUEUES_SHOWN) as { name }, at (at)}<Name
@@ -59,7 +62,9 @@
     {:else if verdict === 'captured'}
       <h2>Unroutable, and captured</h2>
       <p>
-        The message reaches only a capture queue. Add a binding, then <a href={to.unroutable(vhost, exchange)}>
+        The message reaches only a capture queue. Bind every queue that needs it, then <a
+          href={to.unroutable(vhost, exchange)}
+        >
           replay the captured messages
         </a>.
       </p>
@@ -77,6 +82,9 @@
         {#each similar_exchanges as name (name)}<Name text={name} href={route.with({ exchange: name })} />{/each}
       </div>
     {/if}
+    {#each collections as name (name)}
+      <p>The message is stored in collection <Name text={name} href={to.collection(vhost, name)} />.</p>
+    {/each}
   </div>
   {#if path}
     <section class="card" aria-label="Path">
@@ -85,7 +93,13 @@
     </section>
   {/if}
 {/if}
-{#if binding}<AddBinding {vhost} start={binding} onclose={() => (binding = undefined)} />{/if}
+{#if binding}<BindKey
+    {vhost}
+    source={binding.source}
+    {key}
+    nearest={binding}
+    onclose={() => (binding = undefined)}
+  />{/if}
 
 <style>
   h2 {

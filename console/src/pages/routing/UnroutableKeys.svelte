@@ -1,5 +1,4 @@
 <script lang="ts">
-  import type { ComponentProps } from 'svelte';
   import { live, rights, type Schema } from '../../api';
   import Figures from '../../components/Figures.svelte';
   import Loaded from '../../components/Loaded.svelte';
@@ -8,9 +7,8 @@
   import Table from '../../components/Table.svelte';
   import { count, exchangeName, rate, time, visible } from '../../lib/format';
   import { href, to } from '../../lib/route.svelte';
-  import AddBinding from '../exchanges/AddBinding.svelte';
+  import BindKey from './BindKey.svelte';
   import Capture from './Capture.svelte';
-  import CopyBindings from './CopyBindings.svelte';
   import Samples from './Samples.svelte';
 
   type Key = Schema['UnroutableRoutingKey'];
@@ -21,14 +19,7 @@
   const details = live('/api/exchanges/{vhost}/{name}/unroutable', () => ({ vhost, name }));
   const may = rights(() => ({ vhost, exchange: name }));
   const mayAny = rights(() => ({ vhost }));
-  let binding = $state.raw<ComponentProps<typeof AddBinding>['start']>();
-  /** The key of the nearest binding, whose destinations the unroutable key probably needs. */
-  let oldKey = $state<string>();
-
-  function bind({ nearest, ends_at, routing_key }: Key): void {
-    binding = { source: ends_at ?? name, ...nearest, routing_key };
-    oldKey = nearest?.routing_key;
-  }
+  let unbound = $state.raw<Key>();
 </script>
 
 {#snippet cause({ routes_now, nearest, ends_at }: Key)}
@@ -42,7 +33,7 @@
 
 {#snippet buttons(key: Key)}
   <a class="button" href={to.explain(vhost, name, key.routing_key)}>Explain</a>
-  {#if name && may.read && mayAny.write && !key.routes_now}<button onclick={() => bind(key)}>Bind</button>{/if}
+  {#if name && may.read && mayAny.write && !key.routes_now}<button onclick={() => (unbound = key)}>Bind</button>{/if}
 {/snippet}
 
 <Page title={exchangeName(name)} parent={{ title: 'Unroutable', href: href(['unroutable']) }}>
@@ -95,12 +86,12 @@
     {/snippet}
   </Loaded>
 </Page>
-{#if binding && oldKey !== undefined}
-  <CopyBindings
+{#if unbound}
+  <BindKey
     {vhost}
-    source={binding.source ?? name}
-    keys={{ from: oldKey, to: binding.routing_key ?? '' }}
-    onchoose={() => (oldKey = undefined)}
-    onclose={() => (binding = undefined)}
+    source={unbound.ends_at ?? name}
+    key={unbound.routing_key}
+    nearest={unbound.nearest}
+    onclose={() => (unbound = undefined)}
   />
-{:else if binding}<AddBinding {vhost} start={binding} onclose={() => (binding = undefined)} />{/if}
+{/if}
