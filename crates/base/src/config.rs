@@ -371,6 +371,8 @@ pub struct Settings {
     pub node_name: String,
     /// The log that is kept for a cluster node that is away. Default 1 GiB.
     pub cluster_log_bytes: Size,
+    /// The silence after which a cluster node counts as down. Default 1000.
+    pub cluster_node_timeout_ms: u64,
     /// Memory for queued messages per virtual host, capped at a third of the memory watermark.
     /// Default 64 MiB.
     pub body_cache_bytes: Size,
@@ -601,6 +603,7 @@ impl Default for Settings {
             cluster_secret_file: PathBuf::new(),
             node_name: String::new(),
             cluster_log_bytes: Size::mib(1024),
+            cluster_node_timeout_ms: 1000,
             body_cache_bytes: Size::mib(64),
             paging_bytes_max: Size::mib(1 << 20),
             index_page_entries: 256,

@@ -15,6 +15,7 @@ use raft::eraftpb::MessageType;
 
 use crate::group::{GroupId, NodeId, Placement};
 use crate::leadership::Leadership;
+use crate::log_read::LogRead;
 use crate::message::{Body, Envelope, Message, Ping};
 use crate::record::Tombstone;
 use crate::replica::{Replica, Shared};
@@ -36,7 +37,17 @@ pub struct Options {
     pub log_bytes: u64,
     /// The size at which an entry is ended.
     pub entry_bytes: usize,
+    /// The silence after which a node counts as lost, and a leader is replaced.
+    pub node_timeout_ms: u64,
     pub shard: ShardSettings,
+}
+
+impl Options {
+    /// From the node timeout to one and a half times that.
+    pub(crate) fn election_ticks(&self) -> std::ops::Range<usize> {
+        let ticks = usize::try_from(self.node_timeout_ms / TICK_MS).unwrap_or_default();
+        ticks..ticks + ticks / 2
+    }
 }
 
 /// What the host is to do.
@@ -56,6 +67,8 @@ pub enum Event {
     Demoted(Arc<Leadership>),
     /// Run [`Engine::begin_reload`].
     Reload(GroupId),
+    /// Run it on another thread, and pass the result to [`Engine::finish_read`].
+    Read(LogRead),
     /// Make a checkpoint, and send it with [`crate::Outgoing`].
     SnapshotWanted {
         group: GroupId,
@@ -70,6 +83,19 @@ pub enum Event {
     },
     /// The result of [`Engine::claims`] or [`Engine::is_alive`] has changed.
     ViewChanged,
+    /// Tell the operator about a follower of a group that this node leads.
+    Warning {
+        group: GroupId,
+        node: NodeId,
+        what: Warning,
+    },
+}
+
+pub enum Warning {
+    /// It has committed entries that this node lacks, so its acknowledgements do not count.
+    Diverged,
+    /// The entries that it needs cannot be read, for that reason. It gets a snapshot.
+    Unreadable(String),
 }
 
 pub struct Engine<D: Disk> {
@@ -138,7 +164,8 @@ impl<D: Disk> Engine<D> {
         envelope.raft.from = from;
         if let Some(replica) = self.replicas.get_mut(&group) {
             self.dirty.insert(group);
-            return replica.receive(envelope, &self.shared);
+            return (replica.receive(envelope, &mut self.shared))
+                .map_err(|why| of_group(group, &why));
         }
         if envelope.raft.msg_type == MessageType::MsgHeartbeat {
             self.send(from, Body::Missing(group));
@@ -165,7 +192,7 @@ impl<D: Disk> Engine<D> {
         let shared = &mut self.shared;
         (shared.now_ms, shared.ticks) = (now_ms, shared.ticks + 1);
         shared.written = shared.journal.counters().bytes;
-        for node in shared.nodes.tick() {
+        for node in shared.nodes.tick(shared.options.election_ticks().start) {
             self.lose(node);
         }
         self.take_signals();
@@ -217,8 +244,7 @@ impl<D: Disk> Engine<D> {
             let Some(replica) = self.replicas.get_mut(&group) else {
                 continue;
             };
-            let has_more = (replica.turn(&mut self.shared))
-                .map_err(|why| format!("replica of group {}: {why}", group.0))?;
+            let has_more = (replica.turn(&mut self.shared)).map_err(|why| of_group(group, &why))?;
             set(&mut self.dirty, group, has_more);
             set(&mut self.awake, group, !replica.timers.is_quiet);
             set(&mut self.syncing, group, replica.is_syncing());
@@ -326,6 +352,10 @@ impl<D: Disk> Engine<D> {
         let message = Message(body);
         self.shared.events.push(Event::Send { to, message });
     }
+}
+
+fn of_group(group: GroupId, why: &str) -> String {
+    format!("replica of group {}: {why}", group.0)
 }
 
 fn set(groups: &mut BTreeSet<GroupId>, group: GroupId, is_member: bool) {

@@ -10,8 +10,9 @@
 //! follower:                            └─► journal → response ──┘   commit → Shard::follow
 //! ```
 //!
-//! Work that reads or writes much ([`Checkpoint`], [`Reload`], [`Outgoing`], [`Incoming`]) begins and
-//! ends in the engine and runs outside of it. The host runs checkpoints and reloads one at a time.
+//! Work that reads or writes much ([`Checkpoint`], [`Reload`], [`LogRead`], [`Outgoing`],
+//! [`Incoming`]) begins and ends in the engine and runs outside of it. The host runs checkpoints and
+//! reloads one at a time. A read must wait for neither, because a checkpoint may wait for it.
 //!
 //! Invariant: a fact index names the same fact on every replica once it is committed, and the
 //! journal counts only the references of committed facts.
@@ -26,6 +27,7 @@ mod group;
 mod inspect;
 mod leadership;
 mod log;
+mod log_read;
 mod message;
 mod nodes;
 mod offline;
@@ -40,11 +42,12 @@ mod state;
 
 pub use checkpoint::{Checkpoint, Cut, write_checkpoint_fact};
 pub use engine::{
-    Counters, Engine, Event, FollowerStatus, Options, ReplicaStatus, TICK_MS, VacantShard,
+    Counters, Engine, Event, FollowerStatus, Options, ReplicaStatus, TICK_MS, VacantShard, Warning,
 };
 pub use group::{Claim, GroupId, Members, NodeId, Placement};
 pub use inspect::{Logs, describe_record};
 pub use leadership::{Barrier, Leadership, Uncommitted};
+pub use log_read::{LogData, LogRead};
 pub use message::Message;
 pub use offline::Offline;
 pub use offsets::Offsets;

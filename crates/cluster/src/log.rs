@@ -15,6 +15,7 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 
 use crate::entry::{Summary, facts, push_fact};
 use crate::group::NodeId;
+use crate::log_read::Reads;
 use crate::offsets::Offsets;
 use crate::record::Record;
 
@@ -63,6 +64,7 @@ pub(crate) struct Log<D: Disk> {
     pub(crate) initial: RaftState,
     /// Followers that need entries which are gone.
     pub(crate) snapshots_wanted: RefCell<Vec<NodeId>>,
+    pub(crate) reads: RefCell<Reads>,
 }
 
 impl Slot {
@@ -110,7 +112,7 @@ impl Slots {
         usize::try_from(index.checked_sub(self.first_index())?).ok()
     }
 
-    fn at(&self, index: u64) -> Option<Before> {
+    pub(crate) fn at(&self, index: u64) -> Option<Before> {
         if index == self.before.index {
             return Some(self.before);
         }
@@ -233,16 +235,18 @@ impl<D: Disk> Log<D> {
         summary.ok_or_else(|| format!("entry {} is malformed", entry.index))
     }
 
-    /// The data of consecutive entries, from memory or from the journal.
-    pub(crate) fn data_of(&self, slots: &[&Slot]) -> Result<Vec<Bytes>, String> {
-        let absent: Vec<&Slot> = (slots.iter().copied())
-            .filter(|slot| slot.data.is_none())
-            .collect();
-        let mut read = read(&self.journal, self.shard, &absent)?.into_iter();
-        let all = slots
-            .iter()
-            .map(|slot| slot.data.clone().or_else(|| read.next()));
-        Ok(all.flatten().collect())
+    /// The data of the entries from the index `first` on, as far as it is in memory. If that is
+    /// none, it asks for a [`crate::LogRead`].
+    pub(crate) fn data_of(&self, first: u64, slots: &[&Slot]) -> Vec<Bytes> {
+        let mut reads = self.reads.borrow_mut();
+        let present =
+            |slot: &&Slot| (slot.data.as_ref().or(reads.loaded.get(&slot.record))).cloned();
+        let data: Vec<Bytes> = slots.iter().map_while(present).collect();
+        if data.is_empty() && !slots.is_empty() && !reads.is_running {
+            let absent = slots.iter().copied().take_while(|slot| slot.data.is_none());
+            reads.wanted.insert(first, absent.cloned().collect());
+        }
+        data
     }
 
     /// The entries from that index on that fit into so many bytes, but at least one.
@@ -322,11 +326,15 @@ impl<D: Disk> raft::Storage for Log<D> {
                 entry_type: entry_type(&slot.summary),
                 ..Entry::default()
             });
-            return Ok(entries.collect());
+            let mut entries = entries.collect();
+            raft::util::limit_size(&mut entries, max_size.into());
+            return Ok(entries);
         }
         let slots = self.some(low, high - 1, max_size.into().unwrap_or(u64::MAX));
-        // If they are damaged the follower gets a snapshot.
-        let data = self.data_of(&slots).map_err(|_| StorageError::Compacted)?;
+        let data = self.data_of(low, &slots);
+        if data.is_empty() {
+            return Err(StorageError::LogTemporarilyUnavailable.into());
+        }
         let entries = (low..).zip(slots).zip(data);
         let entries = entries.map(|((index, slot), data)| Entry {
             index,

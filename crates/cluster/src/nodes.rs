@@ -5,9 +5,6 @@ use std::collections::BTreeMap;
 use crate::group::{Claim, GroupId, Members, NodeId};
 use crate::message::Ping;
 
-/// Ticks without a message after which a node counts as lost.
-const SILENCE_TICKS: u32 = 20;
-
 pub(crate) struct Nodes {
     pub(crate) me: NodeId,
     pub(crate) has_room: bool,
@@ -18,7 +15,7 @@ pub(crate) struct Nodes {
 #[derive(Default)]
 struct Other {
     /// Ticks since its last message; `None` while it is lost.
-    silence: Option<u32>,
+    silence: Option<usize>,
     /// Its last ping, and the time here when that arrived.
     ping: Option<(Ping, u64)>,
     claims: BTreeMap<GroupId, (Claim, u64)>,
@@ -88,12 +85,12 @@ impl Nodes {
         })
     }
 
-    /// Counts a tick, and returns the nodes that have been silent for too long.
-    pub(crate) fn tick(&mut self) -> Vec<NodeId> {
+    /// Counts a tick, and returns the nodes that have been silent for more than so many.
+    pub(crate) fn tick(&mut self, silence_max: usize) -> Vec<NodeId> {
         let silent = self.others.iter_mut().filter_map(|(id, other)| {
             let silence = other.silence.as_mut()?;
             *silence += 1;
-            (*silence > SILENCE_TICKS).then_some(*id)
+            (*silence > silence_max).then_some(*id)
         });
         silent.collect()
     }

@@ -9,8 +9,10 @@
 
 mod apply;
 mod election;
+mod history;
 mod lead;
 mod membership;
+mod reads;
 mod ready;
 mod retention;
 
@@ -32,9 +34,7 @@ use crate::nodes::Nodes;
 use crate::record::Vote;
 use crate::state::State;
 
-/// Raft's timers, in ticks.
 const HEARTBEAT_TICKS: usize = 2;
-const ELECTION_TICKS: std::ops::Range<usize> = 20..30;
 /// Messages with entries that a follower has not answered.
 const INFLIGHT_MAX: usize = 16;
 
@@ -64,6 +64,8 @@ pub(crate) struct Replica<D: Disk> {
     pub(crate) timers: election::Timers,
     /// Followers that get a snapshot now (`None`), or may get the next after so many ticks.
     pub(crate) snapshots: BTreeMap<NodeId, Option<u32>>,
+    /// Followers with another history than this leader's, with the term in which that was seen.
+    diverged: BTreeMap<NodeId, u64>,
 }
 
 /// How far the state has followed the log.
@@ -144,8 +146,8 @@ impl<D: Disk> Replica<D> {
             id: shared.nodes.me,
             applied: index,
             heartbeat_tick: HEARTBEAT_TICKS,
-            election_tick: ELECTION_TICKS.start,
-            max_election_tick: ELECTION_TICKS.end,
+            election_tick: shared.options.election_ticks().start,
+            max_election_tick: shared.options.election_ticks().end,
             max_size_per_msg: shared.options.entry_bytes as u64,
             max_inflight_msgs: INFLIGHT_MAX,
             check_quorum: true,
@@ -168,6 +170,7 @@ impl<D: Disk> Replica<D> {
             slots,
             initial: RaftState::new(hard_state, conf_state),
             snapshots_wanted: RefCell::default(),
+            reads: RefCell::default(),
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&config, log, &logger).map_err(|error| error.to_string())?;
@@ -188,6 +191,7 @@ impl<D: Disk> Replica<D> {
             unsynced: VecDeque::new(),
             timers: election::Timers::default(),
             snapshots: BTreeMap::new(),
+            diverged: BTreeMap::new(),
         })
     }
 
@@ -226,6 +230,7 @@ impl<D: Disk> Replica<D> {
         self.handle_ready(shared)?;
         self.check_leadership(shared);
         self.request_snapshots(shared);
+        self.request_reads(shared);
         self.evict(shared);
         Ok(has_more || self.can_apply())
     }

@@ -212,6 +212,7 @@ const RULES: &[(&str, Rule)] = &[
     ("cluster_secret_file", Rule::Text),
     ("node_name", Rule::Text),
     ("cluster_log_bytes", Rule::Bytes(0, 1024 * GIB)),
+    ("cluster_node_timeout_ms", Rule::Number(500, 5000)),
     ("body_cache_bytes", Rule::Bytes(0, 1024 * GIB)),
     ("paging_bytes_max", Rule::Bytes(0, 1024 * 1024 * GIB)),
     ("index_page_entries", Rule::Number(4, 65_536)),

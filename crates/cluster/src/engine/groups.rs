@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use menzil_journal::Disk;
 use menzil_model::{Class, ShardId};
 
-use super::{Engine, Event, Vacant};
+use super::{Engine, Event, Vacant, of_group};
 use crate::entry::Point;
 use crate::group::{Claim, GroupId, Members, NodeId, Placement};
 use crate::offsets::Offsets;
@@ -208,6 +208,10 @@ impl<D: Disk> Engine<D> {
     /// group has been deleted.
     pub fn install_snapshot(&mut self, staged: Staged) -> Result<(), String> {
         let (group, shard, point) = (staged.group, staged.shard, staged.point);
+        if let Some(replica) = self.replicas.get(&group) {
+            (replica.check_committed(point.index, point.term))
+                .map_err(|why| of_group(group, &why))?;
+        }
         // The leader learns how far the log reaches from its commit index, so that must advance.
         let is_reached = self.replicas.get_mut(&group).is_some_and(|replica| {
             let log = &mut replica.node.raft.raft_log;

@@ -53,7 +53,7 @@ impl<D: Disk> Engine<D> {
         self.shared.counters
     }
 
-    /// Whether that node has been heard in the last second. This node is alive.
+    /// Whether that node has been heard within the node timeout. This node is alive.
     pub fn is_alive(&self, node: NodeId) -> bool {
         self.shared.nodes.is_alive(node)
     }

@@ -1,11 +1,12 @@
-//! The engine's part of checkpoints, reloads and outgoing snapshots.
+//! The engine's part of checkpoints, reloads, reads of the log and outgoing snapshots.
 
 use menzil_journal::{CheckpointError, Disk, Journal};
 use menzil_model::{Position, ShardId};
 
-use super::Engine;
+use super::{Engine, of_group};
 use crate::checkpoint::{Checkpoint, Content, header};
 use crate::group::{GroupId, NodeId};
+use crate::log_read::LogData;
 use crate::record::{Record, Tombstone};
 use crate::reload::{Reload, Reloaded};
 use crate::snapshot::Outgoing;
@@ -112,6 +113,16 @@ impl<D: Disk> Engine<D> {
             replica.state = Some(reloaded.state);
             self.touch(reloaded.group);
         }
+    }
+
+    /// Answers [`crate::Event::Read`]. An error stops the node.
+    pub fn finish_read(&mut self, data: LogData) -> Result<(), String> {
+        let (group, replica) = (data.group, self.replicas.get_mut(&data.group));
+        if let Some(replica) = replica.filter(|one| one.shard() == data.shard) {
+            (replica.finish_read(data, &mut self.shared)).map_err(|why| of_group(group, &why))?;
+            self.touch(group);
+        }
+        Ok(())
     }
 
     /// The shard and term for [`crate::Outgoing::open`], while this node leads the group. Until

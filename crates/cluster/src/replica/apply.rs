@@ -17,7 +17,11 @@ const TURN_BYTES: u64 = 1 << 20;
 
 impl<D: Disk> Replica<D> {
     pub(super) fn can_apply(&self) -> bool {
-        self.applied.point.index < self.committed && (self.state.is_some() || self.lead.is_some())
+        let is_able = match self.state {
+            Some(_) => !self.is_reading(),
+            None => self.lead.is_some(),
+        };
+        is_able && self.applied.point.index < self.committed
     }
 
     /// Returns whether the state has housekeeping left.
@@ -61,8 +65,9 @@ impl<D: Disk> Replica<D> {
 
     fn follow(&mut self, shared: &mut Shared<D>) -> Result<bool, String> {
         let log = self.node.store();
-        let slots = log.some(self.applied.point.index + 1, self.committed, TURN_BYTES);
-        let data = (log.data_of(&slots)).map_err(|why| format!("cannot read the log: {why}"))?;
+        let first = self.applied.point.index + 1;
+        let slots = log.some(first, self.committed, TURN_BYTES);
+        let data = log.data_of(first, &slots);
         let (new_after, mut counts) = (self.applied.batch_end, Counts::default());
         let mut changes = Vec::new();
         for (slot, data) in slots.iter().zip(&data) {
@@ -81,10 +86,10 @@ impl<D: Disk> Replica<D> {
         }
         if let Some(State::Shard(shard)) = &mut self.state {
             // Only after facts, or while housekeeping is left: heartbeats must stay cheap.
-            let is_due = !slots.is_empty() || self.has_housekeeping;
+            let is_due = !data.is_empty() || self.has_housekeeping;
             self.has_housekeeping = is_due && shard.finish_following(&mut counts);
             counts.tell(&shared.journal, (log.shard, &log.slots.offsets), new_after);
-        } else if !slots.is_empty() {
+        } else if !data.is_empty() {
             shared.events.push(Event::Catalog {
                 facts: changes,
                 is_whole: false,

@@ -6,7 +6,7 @@
 use menzil_journal::Disk;
 use raft::StateRole;
 
-use super::{ELECTION_TICKS, Replica, Shared};
+use super::{Replica, Shared};
 use crate::group::{Members, NodeId};
 use crate::proposal::Urgency;
 
@@ -113,8 +113,8 @@ impl<D: Disk> Replica<D> {
                 .wrapping_mul(0x9E37_79B9_7F4A_7C15)
                 .rotate_left(29)
         });
-        let spread = usize::try_from(mixed % ELECTION_TICKS.len() as u64).unwrap_or_default();
-        ELECTION_TICKS.start + spread
+        let ticks = shared.options.election_ticks();
+        ticks.start + usize::try_from(mixed % ticks.len() as u64).unwrap_or_default()
     }
 
     /// Stands for election after so many ticks, unless a leader appears.

@@ -41,27 +41,23 @@ impl<D: Disk> Replica<D> {
         (self.unsynced.front()).is_some_and(|first| first.record <= self.marks.committed())
     }
 
-    pub(crate) fn receive(&mut self, envelope: Envelope, shared: &Shared<D>) -> Result<(), String> {
+    pub(crate) fn receive(
+        &mut self,
+        envelope: Envelope,
+        shared: &mut Shared<D>,
+    ) -> Result<(), String> {
         let mut message = envelope.raft;
         message.to = shared.nodes.me;
         let (from, term, kind) = (message.from, message.term, message.msg_type);
         let is_heartbeat = kind == MessageType::MsgHeartbeat && term >= self.node.raft.term;
-        if is_heartbeat && message.commit > self.last_index() {
-            return Err(
-                "the data directory lacks entries that this node has acknowledged, so it is an \
-                 older copy: remove the node from the cluster, and join with an empty directory"
-                    .to_owned(),
-            );
-        }
-        if !self.has_room_for(&message, shared) {
+        if !self.check_history(&message, shared)? || !self.has_room_for(&message, shared) {
             return Ok(());
         }
         if kind == MessageType::MsgRequestPreVote && from == self.node.raft.leader_id {
             self.node.raft.leader_id = raft::INVALID_ID;
         }
         let is_leader_behind = is_heartbeat && message.commit < self.node.raft.raft_log.committed;
-        // The only errors are for a response from a node that is no member.
-        let _ = self.node.step(message);
+        self.step(message);
         if is_leader_behind {
             // This tells the leader of a snapshot.
             self.report_commit(from, term);
@@ -95,7 +91,7 @@ impl<D: Disk> Replica<D> {
 
     /// Raft answers an append at index 0 with its commit index.
     fn report_commit(&mut self, leader: NodeId, term: u64) {
-        let _ = self.node.step(eraftpb::Message {
+        self.step(eraftpb::Message {
             msg_type: MessageType::MsgAppend,
             from: leader,
             term,
@@ -183,10 +179,11 @@ impl<D: Disk> Replica<D> {
     }
 
     fn send(&self, messages: Vec<eraftpb::Message>, shared: &mut Shared<D>) {
-        for raft in messages {
+        for mut raft in messages {
             if !Envelope::carries(raft.msg_type) {
                 continue;
             }
+            self.add_fingerprint(&mut raft);
             let to = raft.to;
             let envelope = Envelope {
                 group: self.group,

@@ -107,15 +107,20 @@ impl<D: Disk> Replica<D> {
         if !self.is_raft_leader() || !self.members.contains(node) {
             return;
         }
+        self.diverged.remove(&node);
         if self.members.voters.contains(&node) {
             (self.snapshots.entry(node)).or_insert(Some(SNAPSHOT_PAUSE_TICKS));
         }
         self.node.store().snapshots_wanted.borrow_mut().push(node);
     }
 
+    pub(super) fn is_snapshot_due(&self, to: NodeId) -> bool {
+        matches!(self.snapshots.get(&to), None | Some(Some(0))) && !self.has_diverged(to)
+    }
+
     pub(super) fn request_snapshots(&mut self, shared: &mut Shared<D>) {
         for to in self.node.store().snapshots_wanted.take() {
-            let is_due = matches!(self.snapshots.get(&to), None | Some(Some(0)));
+            let is_due = self.is_snapshot_due(to);
             if self.is_commit_blocked_by(to, shared) {
                 self.demote(shared);
             }

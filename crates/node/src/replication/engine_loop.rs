@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use menzil_base::fatal::stop_node;
 use menzil_base::log;
-use menzil_cluster::{Engine, Event, GroupId, Message, NodeId, TICK_MS};
+use menzil_cluster::{Engine, Event, GroupId, LogRead, Message, NodeId, TICK_MS, Warning};
 use menzil_journal::OsDisk;
 use menzil_peers::{Input, Lane};
 
@@ -128,6 +128,12 @@ fn dispatch(node: &Arc<Node>, cluster: &Cluster, events: Vec<Event>, workers: &W
                 through,
             }),
             Event::Reload(group) => drop(workers.reloads.send(group)),
+            Event::Read(read) => read_log(node, cluster, read),
+            Event::Warning {
+                group,
+                node: id,
+                what,
+            } => warn(node, group, id, &what),
             Event::SnapshotWanted { group, to } => snapshots::start(node, cluster, group, to),
             Event::ViewChanged => update_view(cluster),
         }
@@ -137,6 +143,31 @@ fn dispatch(node: &Arc<Node>, cluster: &Cluster, events: Vec<Event>, workers: &W
     }
     if has_waiters {
         node.log.notify();
+    }
+}
+
+fn read_log(node: &Arc<Node>, cluster: &Cluster, read: LogRead) {
+    let node = Arc::clone(node);
+    cluster.runtime.spawn_blocking(move || {
+        let Some(cluster) = &node.cluster else { return };
+        let data = read.run(&node.journal);
+        let finished = cluster.engine().finish_read(data);
+        finished.unwrap_or_else(|why| stop_node(&why));
+    });
+}
+
+fn warn(node: &Node, group: GroupId, follower: NodeId, what: &Warning) {
+    let (of, name) = snapshots::names(node, group, follower);
+    match what {
+        Warning::Diverged => log::error(
+            "the cluster's history was rolled back: a node has committed entries that this leader \
+             lacks, and no longer counts as a copy; keep its data directory, and see its log",
+            &[("of", &of), ("node", &name)],
+        ),
+        Warning::Unreadable(why) => log::warn(
+            "cannot read the entries that a node needs; it gets a snapshot instead",
+            &[("of", &of), ("node", &name), ("why", why)],
+        ),
     }
 }
 

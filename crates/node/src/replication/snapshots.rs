@@ -33,9 +33,7 @@ pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: Nod
         };
         let sent = send(&node, cluster, group, to).await;
         cluster.engine().end_snapshot(group, to, sent.is_ok());
-        let catalog = node.catalog.read();
-        let name = catalog.member(to).map_or("", |member| &member.peer.name);
-        let of = name_groups(&catalog, |one| one == group).unwrap_or_default();
+        let (of, name) = names(&node, group, to);
         match sent {
             Ok(bytes) => log::info(
                 "snapshot sent",
@@ -47,6 +45,16 @@ pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: Nod
             ),
         }
     });
+}
+
+/// The names of a group and a member, for the log.
+pub(super) fn names(node: &Node, group: GroupId, member: NodeId) -> (String, String) {
+    let catalog = node.catalog.read();
+    let of = name_groups(&catalog, |one| one == group).unwrap_or_default();
+    let name = catalog
+        .member(member)
+        .map(|member| member.peer.name.clone());
+    (of, name.unwrap_or_default())
 }
 
 /// Returns its size.

@@ -50,6 +50,7 @@ pub(super) fn open(
         seed: getrandom::u64().unwrap_or_default(),
         log_bytes: settings.cluster_log_bytes.0,
         entry_bytes: ENTRY_BYTES,
+        node_timeout_ms: settings.cluster_node_timeout_ms,
         shard,
     };
     let inbox = Arc::new(Inbox::default());

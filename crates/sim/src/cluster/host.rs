@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use menzil_cluster::{
-    Engine, Event, GroupId, Leadership, Message, NodeId, RecordCopy, Recovery, TICK_MS,
+    Engine, Event, GroupId, Leadership, LogRead, Message, NodeId, RecordCopy, Recovery, TICK_MS,
+    Warning,
 };
 use menzil_journal::{Damage, Journal, Replay, Space};
 use menzil_model::{Class, Position, ShardId};
@@ -30,6 +31,7 @@ pub(super) struct Host {
     pub(super) storage: Storage,
     /// Events for the leadership thread.
     changes: VecDeque<Event>,
+    reads: VecDeque<LogRead>,
     /// Its clock at step 0.
     pub(super) epoch_ms: u64,
     tick_step: u64,
@@ -59,6 +61,7 @@ impl Host {
             seed: env.prng.next(),
             log_bytes: scenario.log_bytes,
             entry_bytes: scenario.entry_bytes,
+            node_timeout_ms: 1000,
             shard: scenario.shard.clone(),
         };
         let now_ms = epoch_ms + env.step * STEP_MS;
@@ -79,6 +82,7 @@ impl Host {
             plan: None,
             storage: Storage::default(),
             changes: VecDeque::new(),
+            reads: VecDeque::new(),
             epoch_ms,
             tick_step: 0,
             has_more: false,
@@ -129,7 +133,17 @@ impl Host {
                 Event::SnapshotWanted { group, to } => {
                     self.storage.jobs.push_back(Job::Snapshot(group, to));
                 }
-                Event::ViewChanged => {}
+                Event::Read(read) => self.reads.push_back(read),
+                Event::Warning {
+                    group,
+                    node,
+                    what: Warning::Diverged,
+                } => {
+                    return Err(format!(
+                        "node {node} seems to have another history of {group:?}"
+                    ));
+                }
+                Event::ViewChanged | Event::Warning { .. } => {}
                 change => self.changes.push_back(change),
             }
         }
@@ -195,6 +209,14 @@ impl Host {
             _ => {}
         }
         Ok(())
+    }
+
+    pub(super) fn run_reads(&mut self, env: &mut Env) -> Checked {
+        let Some(read) = self.reads.pop_front() else {
+            return Ok(());
+        };
+        env.report.note("reads of the log", 1);
+        self.engine.finish_read(read.run(&self.journal))
     }
 
     /// Runs the timers and the queued commands of the shards that it leads.

@@ -219,7 +219,10 @@ impl World {
             0..3 => host.run_engine(env)?,
             3 => host.run_leadership(env)?,
             4 => host.run_shards(env),
-            5 => self.run_fetches(id)?,
+            5 => {
+                host.run_reads(env)?;
+                self.run_fetches(id)?;
+            }
             6 if can_write => match host.journal.step() {
                 // The server's writer would wait for space, with the same effect on the others.
                 Err(StorageError::Full) => {

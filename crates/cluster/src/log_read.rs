@@ -1,0 +1,71 @@
+//! Reads entries that are no longer in memory, outside the engine, so that a slow disk delays no
+//! ping or heartbeat.
+//!
+//! Invariant: a replica has one read at a time, of at most one message's size for each member.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use menzil_journal::{Disk, Journal};
+use menzil_model::ShardId;
+
+use crate::group::GroupId;
+use crate::log::{Slot, read};
+
+/// Runs of consecutive entries, by the Raft index of the first.
+pub(crate) type Runs = BTreeMap<u64, Vec<Slot>>;
+
+/// The entries that a replica waits for.
+pub struct LogRead {
+    pub(crate) group: GroupId,
+    pub(crate) shard: ShardId,
+    pub(crate) runs: Runs,
+}
+
+/// For [`crate::Engine::finish_read`].
+pub struct LogData {
+    pub(crate) group: GroupId,
+    pub(crate) shard: ShardId,
+    /// By the journal index of the entry's trailer, which a later entry never reuses.
+    pub(crate) entries: BTreeMap<u64, Bytes>,
+    pub(crate) failures: Vec<Failure>,
+}
+
+/// A run that cannot be read.
+pub(crate) struct Failure {
+    /// Of its first entry.
+    pub(crate) index: u64,
+    pub(crate) record: u64,
+    pub(crate) why: String,
+}
+
+/// A replica's reads.
+#[derive(Default)]
+pub(crate) struct Reads {
+    pub(crate) wanted: Runs,
+    pub(crate) is_running: bool,
+    /// [`LogData::entries`], until the end of the next turn.
+    pub(crate) loaded: BTreeMap<u64, Bytes>,
+}
+
+impl LogRead {
+    /// Blocks the thread.
+    pub fn run<D: Disk>(self, journal: &Journal<D>) -> LogData {
+        let (mut entries, mut failures) = (BTreeMap::new(), Vec::new());
+        for (index, slots) in self.runs {
+            let mut records = slots.iter().map(|slot| slot.record);
+            match read(journal, self.shard, &Vec::from_iter(&slots)) {
+                Ok(data) => entries.extend(records.zip(data)),
+                Err(why) => {
+                    failures.extend(records.next().map(|record| Failure { index, record, why }));
+                }
+            }
+        }
+        LogData {
+            group: self.group,
+            shard: self.shard,
+            entries,
+            failures,
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! Detects a history that was rolled back, as when a member starts from an older copy of its disk.
+//!
+//! Raft assumes that no node forgets, so a follower acknowledges its commit index without comparing
+//! any entry. Here both sides compare: an acknowledgement carries the term of its entry. After a
+//! rollback a term can have a second leader, so it also carries a fingerprint of the entry, as an
+//! append does of the entry that it follows. Release 0.2 ignores both fields and sends 0.
+//!
+//! Invariant: a leader counts no acknowledgement of an entry that differs from its own, and a node
+//! stops rather than give up an entry that it has committed.
+
+use menzil_journal::Disk;
+use menzil_model::wire::Reader;
+use raft::eraftpb::{self, Entry, MessageType};
+
+use super::{Replica, Shared};
+use crate::engine::{Event, Warning};
+use crate::entry::Summary;
+
+const OLDER_COPY: &str = "the data directory lacks entries that this node has acknowledged, so it \
+    is an older copy: remove the node from the cluster, and join with an empty directory";
+const ROLLED_BACK: &str = "the cluster's history was rolled back: the leader lacks entries that \
+    this node has committed, because a member was started from an older copy of its data \
+    directory. Confirmed messages may now exist only in this node's directory, so keep it; \
+    `menzil cluster recover` makes it readable as a separate cluster. To continue with the \
+    leader's history, join again with an empty directory";
+
+impl<D: Disk> Replica<D> {
+    /// Whether Raft may have that message. An error stops the node.
+    pub(super) fn check_history(
+        &mut self,
+        message: &eraftpb::Message,
+        shared: &mut Shared<D>,
+    ) -> Result<bool, String> {
+        let (kind, term) = (message.msg_type, self.node.raft.term);
+        if message.term < term {
+            return Ok(true);
+        }
+        if kind == MessageType::MsgHeartbeat && message.commit > self.last_index() {
+            return Err(OLDER_COPY.to_owned());
+        }
+        if kind == MessageType::MsgAppend {
+            return self.check_append(message);
+        }
+        let is_response =
+            kind == MessageType::MsgAppendResponse || kind == MessageType::MsgHeartbeatResponse;
+        if is_response && message.term == term && self.is_raft_leader() {
+            return Ok(self.check_response(message, shared));
+        }
+        Ok(true)
+    }
+
+    /// Fails if an entry that another node has committed differs from this node's.
+    pub(crate) fn check_committed(&self, index: u64, term: u64) -> Result<(), String> {
+        if self.contradicts(index, term) {
+            return Err(ROLLED_BACK.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Whether that follower has acknowledged entries that this leader does not have.
+    pub(super) fn has_diverged(&self, follower: u64) -> bool {
+        self.diverged.get(&follower) == Some(&self.node.raft.term)
+    }
+
+    /// Steps Raft, and adds the entry's term to the acknowledgements that result.
+    pub(super) fn step(&mut self, message: eraftpb::Message) {
+        let queued = self.node.raft.msgs.len();
+        // The only errors are for a response from a node that is no member.
+        let _ = self.node.step(message);
+        let mut messages = std::mem::take(&mut self.node.raft.msgs);
+        for response in messages.iter_mut().skip(queued) {
+            if is_acknowledgement(response) {
+                response.log_term = self.term_at(response.index).unwrap_or(0);
+            }
+        }
+        self.node.raft.msgs = messages;
+    }
+
+    /// Adds the fingerprint to a message that is about to be sent.
+    pub(super) fn add_fingerprint(&self, message: &mut eraftpb::Message) {
+        if message.msg_type == MessageType::MsgAppend || is_acknowledgement(message) {
+            message.reject_hint = self.fingerprint(message).unwrap_or(0);
+        }
+    }
+
+    /// Of the entry at the message's index, if it has the term that the message names.
+    fn fingerprint(&self, message: &eraftpb::Message) -> Option<u64> {
+        let entry = self.slots().at(message.index);
+        let entry = entry.filter(|entry| entry.term == message.log_term)?;
+        let mixed =
+            (entry.fact.rotate_left(32) ^ entry.time_ms).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+        Some(mixed >> 32 | 1)
+    }
+
+    fn has_other_fingerprint(&self, message: &eraftpb::Message) -> bool {
+        let theirs = message.reject_hint;
+        theirs != 0 && self.fingerprint(message).is_some_and(|own| own != theirs)
+    }
+
+    fn check_append(&self, append: &eraftpb::Message) -> Result<bool, String> {
+        let committed = self.node.raft.raft_log.committed;
+        // A leader of release 0.2 continues after an acknowledged entry that it does not have.
+        let is_missing = append.log_term == 0 && (1..=committed).contains(&append.index);
+        if is_missing
+            || self.has_other_fingerprint(append)
+            || append
+                .entries
+                .iter()
+                .any(|entry| self.has_other_summary(entry))
+        {
+            return Err(ROLLED_BACK.to_owned());
+        }
+        let before = self.contradicts(append.index, append.log_term);
+        let mut known = (append.entries.iter()).take_while(|entry| entry.index <= committed);
+        let conflict = (before.then_some(append.index)).or_else(|| {
+            Some(
+                known
+                    .find(|entry| self.contradicts(entry.index, entry.term))?
+                    .index,
+            )
+        });
+        match conflict {
+            Some(index) if index <= append.commit => Err(ROLLED_BACK.to_owned()),
+            // An uncommitted entry proves nothing, because its leader may have been deposed.
+            conflict => Ok(conflict.is_none()),
+        }
+    }
+
+    fn check_response(&mut self, response: &eraftpb::Message, shared: &mut Shared<D>) -> bool {
+        let (node, index, term) = (response.from, response.index, self.node.raft.term);
+        let is_other = |own: u64| response.log_term != 0 && response.log_term != own;
+        if is_acknowledgement(response)
+            && (index > self.last_index()
+                || self.term_at(index).is_some_and(is_other)
+                || self.has_other_fingerprint(response))
+            && self.diverged.insert(node, term) != Some(term)
+        {
+            let (group, what) = (self.group, Warning::Diverged);
+            shared.events.push(Event::Warning { group, node, what });
+        }
+        if !self.has_diverged(node) {
+            return true;
+        }
+        if response.msg_type == MessageType::MsgHeartbeatResponse {
+            self.show_committed(node, response.commit);
+        }
+        false
+    }
+
+    /// Names the last entry that both nodes have committed, so that the follower can compare it.
+    fn show_committed(&mut self, to: u64, its_commit: u64) {
+        let commit = self.node.raft.raft_log.committed;
+        let index = commit.min(its_commit);
+        if let Some(log_term) = self.term_at(index) {
+            let term = self.node.raft.term;
+            self.node.raft.msgs.push(eraftpb::Message {
+                msg_type: MessageType::MsgAppend,
+                to,
+                term,
+                index,
+                log_term,
+                commit,
+                ..eraftpb::Message::default()
+            });
+        }
+    }
+
+    /// Whether this node has a different entry with the same index and term.
+    fn has_other_summary(&self, entry: &Entry) -> bool {
+        let slot = self.slots().get(entry.index);
+        slot.filter(|slot| slot.term == entry.term)
+            .is_some_and(|slot| {
+                Summary::decode(&mut Reader::new(&entry.context))
+                    .is_ok_and(|one| one != slot.summary)
+            })
+    }
+
+    /// Whether this node has committed an entry of another term at that index.
+    fn contradicts(&self, index: u64, term: u64) -> bool {
+        // Terms never fall, which also tells something about entries that are no longer kept.
+        let oldest = || self.term_at(self.slots().first_index() - 1);
+        index <= self.node.raft.raft_log.committed
+            && match self.term_at(index) {
+                Some(own) => own != term,
+                None => oldest().is_some_and(|oldest| term > oldest),
+            }
+    }
+
+    fn term_at(&self, index: u64) -> Option<u64> {
+        let term = self.node.raft.raft_log.term(index).ok();
+        term.filter(|term| *term != 0)
+    }
+}
+
+fn is_acknowledgement(message: &eraftpb::Message) -> bool {
+    message.msg_type == MessageType::MsgAppendResponse && !message.reject
+}

@@ -1,0 +1,74 @@
+//! Starts the reads of old entries, and continues what waited for them.
+
+use menzil_journal::Disk;
+
+use super::{Replica, Shared};
+use crate::engine::{Event, Warning};
+use crate::group::NodeId;
+use crate::log_read::{LogData, LogRead};
+
+impl<D: Disk> Replica<D> {
+    pub(super) fn is_reading(&self) -> bool {
+        self.node.store().reads.borrow().is_running
+    }
+
+    pub(super) fn request_reads(&mut self, shared: &mut Shared<D>) {
+        let (group, shard) = (self.group, self.shard());
+        let reads = self.node.mut_store().reads.get_mut();
+        reads.loaded.clear();
+        if !reads.wanted.is_empty() {
+            reads.is_running = true;
+            let runs = std::mem::take(&mut reads.wanted);
+            shared
+                .events
+                .push(Event::Read(LogRead { group, shard, runs }));
+        }
+    }
+
+    /// A follower gets a snapshot in place of entries that cannot be read. An error means that
+    /// this node needs them itself.
+    pub(crate) fn finish_read(
+        &mut self,
+        mut data: LogData,
+        shared: &mut Shared<D>,
+    ) -> Result<(), String> {
+        let reads = self.node.mut_store().reads.get_mut();
+        (reads.is_running, reads.loaded) = (false, data.entries);
+        let slots = self.slots();
+        (data.failures).retain(|one| {
+            slots
+                .get(one.index)
+                .is_some_and(|at| at.record == one.record)
+        });
+        let failure_at = |index: u64| data.failures.iter().find(|one| one.index == index);
+        if let Some(failure) = failure_at(self.applied.point.index + 1)
+            && self.state.is_some()
+        {
+            return Err(format!("cannot read the log: {}", failure.why));
+        }
+        let followers = self.followers().filter(|_| self.is_raft_leader());
+        for (node, next) in Vec::from_iter(followers.map(|(id, one)| (id, one.next_idx))) {
+            let Some(failure) = failure_at(next) else {
+                self.send_entries(node);
+                continue;
+            };
+            if self.is_snapshot_due(node) {
+                let (group, what) = (self.group, Warning::Unreadable(failure.why.clone()));
+                shared.events.push(Event::Warning { group, node, what });
+            }
+            self.node.store().snapshots_wanted.borrow_mut().push(node);
+        }
+        Ok(())
+    }
+
+    /// Sends until the follower's window is full, or the next entry has to be read.
+    fn send_entries(&mut self, to: NodeId) {
+        let mut tried = None;
+        while let Some(next) = self.node.raft.prs().get(to).map(|one| one.next_idx)
+            && next <= self.last_index()
+            && tried.replace(next) != Some(next)
+        {
+            self.node.raft.send_append(to);
+        }
+    }
+}
