@@ -59,7 +59,8 @@ spec:
         app.kubernetes.io/name: menzil
     spec:
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 120
+      # The wait of `preStop` below, and a minute to hand over and stop.
+      terminationGracePeriodSeconds: 660
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -122,14 +123,15 @@ spec:
               command: [menzil, ctl, ping]
             periodSeconds: 30
             timeoutSeconds: 20
+          # A restarted pod is ready once its replicas have caught up, so a rolling update waits for that.
           readinessProbe:
             httpGet: {path: /api/health/checks/ready-to-serve-clients, port: http}
             timeoutSeconds: 5
-          # In a rolling update, waits until the pod that was restarted before this one has caught up.
+          # Waits while a quorum depends on this pod, as when another has fallen behind since.
           lifecycle:
             preStop:
               exec:
-                command: [menzil, ctl, await_online_quorum_plus_one, --timeout, "60"]
+                command: [menzil, ctl, await_online_quorum_plus_one, --timeout, "600"]
           # The memory watermark follows this limit.
           resources:
             requests: {cpu: 250m, memory: 1Gi}
