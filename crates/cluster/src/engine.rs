@@ -1,6 +1,7 @@
 //! All replicas of a node.
 
 mod groups;
+mod resources;
 mod start;
 mod status;
 mod storage;
@@ -19,7 +20,9 @@ use crate::log_read::LogRead;
 use crate::message::{Body, Envelope, Message, Ping};
 use crate::record::Tombstone;
 use crate::replica::{Replica, Shared};
+use status::Start;
 
+pub use resources::Resources;
 pub use status::{Counters, FollowerStatus, ReplicaStatus};
 pub use storage::VacantShard;
 
@@ -74,6 +77,11 @@ pub enum Event {
         group: GroupId,
         to: NodeId,
     },
+    /// That follower stays behind because its disk is full. Consider [`Engine::rebuild`].
+    FollowerFull {
+        group: GroupId,
+        node: NodeId,
+    },
     /// The catalog is committed up to the fact index `through`. The facts are its changes, or all of
     /// its entries.
     Catalog {
@@ -81,7 +89,7 @@ pub enum Event {
         is_whole: bool,
         through: u64,
     },
-    /// The result of [`Engine::claims`] or [`Engine::is_alive`] has changed.
+    /// The result of [`Engine::claims`], [`Engine::is_alive`] or [`Engine::has_alarm`] has changed.
     ViewChanged,
     /// Tell the operator about a follower of a group that this node leads.
     Warning {
@@ -113,6 +121,7 @@ pub struct Engine<D: Disk> {
     syncing: BTreeSet<GroupId>,
     own_claims: Vec<crate::Claim>,
     has_view_changed: bool,
+    start: Start,
 }
 
 #[derive(Clone, Copy)]
@@ -136,6 +145,7 @@ impl<D: Disk> Engine<D> {
             Body::Ping(ping) => {
                 if self.shared.nodes.pinged(from, ping, now_ms) {
                     self.wake_leaders();
+                    self.has_view_changed = true;
                 }
             }
             Body::Claims(claims) => {
@@ -214,6 +224,9 @@ impl<D: Disk> Engine<D> {
                 self.ping(node);
             }
         }
+        if self.shared.ticks.is_multiple_of(CLAIMS_EVERY_TICKS) {
+            self.behind_since_start();
+        }
         self.shared.has_new_claims |= self.shared.ticks.is_multiple_of(CLAIMS_EVERY_TICKS)
             || self
                 .own_claims
@@ -267,13 +280,6 @@ impl<D: Disk> Engine<D> {
         self.shared.nodes.set(nodes);
     }
 
-    /// Whether this node's disk can take more messages.
-    pub fn set_has_room(&mut self, has_room: bool) {
-        if std::mem::replace(&mut self.shared.nodes.has_room, has_room) != has_room {
-            self.wake_leaders();
-        }
-    }
-
     /// A draining node hands its groups to others, and is given none.
     pub fn set_draining(&mut self, is_draining: bool) {
         if std::mem::replace(&mut self.shared.nodes.is_draining, is_draining) != is_draining {
@@ -281,10 +287,10 @@ impl<D: Disk> Engine<D> {
         }
     }
 
-    /// Hands a group to a voter that has caught up. False if this node cannot do that now.
+    /// Hands a group to a voter that has caught up and has no alarm. False if this node cannot do that now.
     pub fn transfer(&mut self, group: GroupId, to: NodeId) -> bool {
         self.touch(group);
-        let replica = self.replicas.get_mut(&group);
+        let replica = (self.replicas.get_mut(&group)).filter(|_| !self.shared.nodes.has_alarm(to));
         replica.is_some_and(|replica| replica.transfer(to, &mut self.shared))
     }
 
@@ -328,7 +334,8 @@ impl<D: Disk> Engine<D> {
     fn ping(&mut self, to: NodeId) {
         let ping = Ping {
             time_ms: self.shared.now_ms,
-            has_room: self.shared.nodes.has_room,
+            has_room: self.shared.nodes.resources.has_room,
+            has_memory_alarm: self.shared.nodes.resources.has_memory_alarm,
             is_draining: self.shared.nodes.is_draining,
         };
         self.send(to, Body::Ping(ping));

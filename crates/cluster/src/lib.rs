@@ -42,7 +42,8 @@ mod state;
 
 pub use checkpoint::{Checkpoint, Cut, write_checkpoint_fact};
 pub use engine::{
-    Counters, Engine, Event, FollowerStatus, Options, ReplicaStatus, TICK_MS, VacantShard, Warning,
+    Counters, Engine, Event, FollowerStatus, Options, ReplicaStatus, Resources, TICK_MS,
+    VacantShard, Warning,
 };
 pub use group::{Claim, GroupId, Members, NodeId, Placement};
 pub use inspect::{Logs, describe_record};

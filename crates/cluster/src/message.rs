@@ -39,6 +39,8 @@ pub(crate) struct Ping {
     pub(crate) time_ms: u64,
     pub(crate) has_room: bool,
     pub(crate) is_draining: bool,
+    /// Release 0.2 ignores this flag, and never sets it.
+    pub(crate) has_memory_alarm: bool,
 }
 
 /// The Raft messages that cross the network, by their codes. A proposal is never forwarded: its
@@ -57,6 +59,8 @@ const RAFT_TYPES: [MessageType; 9] = [
 const PING: u8 = 32;
 const CLAIMS: u8 = 33;
 const MISSING: u8 = 34;
+/// The third flag of a ping.
+const MEMORY_ALARM: u8 = 4;
 
 impl Message {
     /// Whether it belongs with the entries, where it cannot delay heartbeats and votes.
@@ -68,7 +72,8 @@ impl Message {
         match &self.0 {
             Body::Raft(envelope) => envelope.encode(out),
             Body::Ping(ping) => {
-                out.put(&[PING, flags(ping.has_room, ping.is_draining)]);
+                let alarm = u8::from(ping.has_memory_alarm) * MEMORY_ALARM;
+                out.put(&[PING, flags(ping.has_room, ping.is_draining) | alarm]);
                 out.put_varint(ping.time_ms);
             }
             Body::Claims(claims) => {
@@ -102,11 +107,13 @@ impl Message {
 fn decode(from: NodeId, frame: &Bytes, reader: &mut Reader<'_>) -> Result<Body, Truncated> {
     Ok(match reader.u8()? {
         PING => {
-            let (has_room, is_draining) = decode_flags(reader)?;
+            let flags = reader.u8()?;
+            let (has_room, is_draining) = split_flags(flags);
             Body::Ping(Ping {
                 time_ms: reader.varint()?,
                 has_room,
                 is_draining,
+                has_memory_alarm: flags & MEMORY_ALARM != 0,
             })
         }
         CLAIMS => {
@@ -169,7 +176,7 @@ impl Envelope {
     }
 
     fn decode(frame: &Bytes, reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-        let (is_quiet, reject) = decode_flags(reader)?;
+        let (is_quiet, reject) = split_flags(reader.u8()?);
         let (group, floor) = (GroupId(reader.varint()?), reader.varint()?);
         let mut raft = eraftpb::Message {
             reject,
@@ -208,8 +215,8 @@ fn flags(first: bool, second: bool) -> u8 {
     u8::from(first) | u8::from(second) << 1
 }
 
-fn decode_flags(reader: &mut Reader<'_>) -> Result<(bool, bool), Truncated> {
-    reader.u8().map(|flags| (flags & 1 != 0, flags & 2 != 0))
+fn split_flags(flags: u8) -> (bool, bool) {
+    (flags & 1 != 0, flags & 2 != 0)
 }
 
 #[cfg(test)]

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use crate::engine::Resources;
 use crate::group::{Claim, GroupId, Members, NodeId};
 use crate::message::Ping;
 
 pub(crate) struct Nodes {
     pub(crate) me: NodeId,
-    pub(crate) has_room: bool,
+    pub(crate) resources: Resources,
     pub(crate) is_draining: bool,
     others: BTreeMap<NodeId, Other>,
 }
@@ -25,7 +26,11 @@ impl Nodes {
     pub(crate) fn new(me: NodeId) -> Self {
         Self {
             me,
-            has_room: true,
+            resources: Resources {
+                has_room: true,
+                has_memory_alarm: false,
+                spare_bytes: u64::MAX,
+            },
             is_draining: false,
             others: BTreeMap::new(),
         }
@@ -49,10 +54,22 @@ impl Nodes {
 
     pub(crate) fn has_room(&self, node: NodeId) -> bool {
         if node == self.me {
-            return self.has_room;
+            return self.resources.has_room;
         }
         // Without a live majority the leader steps down, which tells clients more than a nack.
         !self.is_alive(node) || self.ping(node).is_none_or(|ping| ping.has_room)
+    }
+
+    pub(crate) fn has_memory_alarm(&self, node: NodeId) -> bool {
+        if node == self.me {
+            return self.resources.has_memory_alarm;
+        }
+        self.is_alive(node) && self.ping(node).is_some_and(|ping| ping.has_memory_alarm)
+    }
+
+    /// Whether that node would block publishers if it led.
+    pub(crate) fn has_alarm(&self, node: NodeId) -> bool {
+        !self.has_room(node) || self.has_memory_alarm(node)
     }
 
     pub(crate) fn is_draining(&self, node: NodeId) -> bool {
@@ -72,9 +89,8 @@ impl Nodes {
     /// Returns whether the ping changes more than the time.
     pub(crate) fn pinged(&mut self, node: NodeId, ping: Ping, now_ms: u64) -> bool {
         let before = (self.others.entry(node).or_default().ping).replace((ping, now_ms));
-        before.is_none_or(|(before, _)| {
-            (before.has_room, before.is_draining) != (ping.has_room, ping.is_draining)
-        })
+        let time_ms = ping.time_ms;
+        before.is_none_or(|(before, _)| Ping { time_ms, ..before } != ping)
     }
 
     /// Returns whether the node was alive until now.

@@ -10,10 +10,12 @@
 mod apply;
 mod election;
 mod history;
+mod lag;
 mod lead;
 mod membership;
 mod reads;
 mod ready;
+mod rebuild;
 mod retention;
 
 use std::cell::RefCell;
@@ -37,6 +39,8 @@ use crate::state::State;
 const HEARTBEAT_TICKS: usize = 2;
 /// Messages with entries that a follower has not answered.
 const INFLIGHT_MAX: usize = 16;
+/// Ticks that an alarm may last before the node gives up its leaderships.
+const ALARM_TICKS: u64 = 60;
 
 pub(crate) struct Replica<D: Disk> {
     pub(crate) group: GroupId,
@@ -48,6 +52,12 @@ pub(crate) struct Replica<D: Disk> {
     pub(crate) members: Members,
     /// The membership that it would use after a restart, which depends on the trailers on disk.
     saved_members: Members,
+    /// The commit index at the last change of membership.
+    changed_at: u64,
+    /// The membership before a removal, until an entry is committed without the removed node.
+    before_removal: Option<Members>,
+    commits: lag::Commits,
+    pub(crate) rebuilds: rebuild::Rebuilds,
     /// The last entry that is committed and on this node's disk.
     pub(crate) committed: u64,
     /// `None` while it leads a virtual host or reloads.
@@ -100,10 +110,18 @@ pub(crate) struct Shared<D: Disk> {
     pub(crate) ticks: u64,
     /// The bytes that the journal had written at the last tick.
     pub(crate) written: u64,
+    /// For how many ticks this node has had an alarm.
+    pub(crate) alarm_ticks: u64,
     /// The groups that this node leads, or their members, have changed.
     pub(crate) has_new_claims: bool,
     /// See [`crate::Engine::require_approval`].
     pub(crate) needs_approval: bool,
+}
+
+impl<D: Disk> Shared<D> {
+    pub(crate) fn has_lasting_alarm(&self) -> bool {
+        self.alarm_ticks >= ALARM_TICKS
+    }
 }
 
 impl Applied {
@@ -181,6 +199,10 @@ impl<D: Disk> Replica<D> {
             vote,
             saved_members: members.clone(),
             members,
+            changed_at: index,
+            before_removal: None,
+            commits: lag::Commits::default(),
+            rebuilds: rebuild::Rebuilds::default(),
             committed: index,
             state: Some(state),
             applied,

@@ -104,6 +104,8 @@ pub use os_disk::{OsDisk, OsFile};
 pub use recovery::Replay;
 pub use remains::remains;
 pub use repair::{repair, repair_with};
+#[doc(hidden)]
+pub use replica::ShardBytes;
 pub use report::{OpenReport, Quarantined, Report, TornTail};
 pub use resume::ResumePoint;
 pub use salvage::{LostShard, Salvage};

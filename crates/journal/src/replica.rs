@@ -20,7 +20,24 @@ use crate::preparer::folder;
 use crate::record::RecordHeader;
 use crate::releases::{Release, Way};
 
+/// The disk space of a shard's records, in bytes.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ShardBytes {
+    /// In files to which nothing more is written.
+    pub held: u64,
+    /// About those that have references.
+    pub needed: u64,
+}
+
 impl<D: Disk> Journal<D> {
+    /// Takes time in proportion to the shard's records.
+    #[doc(hidden)]
+    pub fn shard_bytes(&self, shard: ShardId) -> ShardBytes {
+        let (held, needed) = reading(&self.directory).bytes_of(shard);
+        ShardBytes { held, needed }
+    }
+
     /// Adds references to consecutive records that have some, or removes references if `change` is
     /// negative. [`Journal::need`] gives a record its first.
     pub fn adjust(&self, shard: ShardId, first: u64, records: u64, change: i64) {

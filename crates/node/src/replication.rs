@@ -14,6 +14,7 @@ mod engine_loop;
 mod joining;
 mod leadership;
 mod snapshots;
+mod space;
 mod stale_catalog;
 
 use std::io;

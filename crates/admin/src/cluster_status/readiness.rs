@@ -8,16 +8,18 @@ use std::collections::BTreeSet;
 use menzil_cluster::GroupId;
 use menzil_node::cluster::Cluster;
 use menzil_node::driver::Node;
+use menzil_node::operations::catch_up::check_start;
 
 use super::{Report, Reports};
 
-/// Fails if this node serves no virtual host, or if another node serves the same ones and more.
-/// The reason names none, since anybody may ask.
+/// Fails if this node is still catching up after its start, if it serves no virtual host, or if
+/// another node serves the same ones and more. The reason names none, since anybody may ask.
 pub(crate) fn check_served(
     node: &Node,
     cluster: &Cluster,
     others: &Reports,
 ) -> Result<(), &'static str> {
+    check_start(cluster)?;
     let (catalog, view, own) = (node.catalog.read(), cluster.view(), Report::of(node));
     let is_down_at_leader = |group: &u64| {
         let claim = view.claims.get(&GroupId(*group));

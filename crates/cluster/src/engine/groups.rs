@@ -10,6 +10,7 @@ use menzil_model::{Class, ShardId};
 use super::{Engine, Event, Vacant, of_group};
 use crate::entry::Point;
 use crate::group::{Claim, GroupId, Members, NodeId, Placement};
+use crate::message::Body;
 use crate::offsets::Offsets;
 use crate::record::{Record, Start, Tombstone, Vote};
 use crate::replica::{Replica, Stored};
@@ -149,20 +150,29 @@ impl<D: Disk> Engine<D> {
         Some(members)
     }
 
-    /// Retires the replicas of groups that have removed this node and that it is not meant to join.
+    /// Retires the replicas of groups that have removed this node. If it is meant to be a member,
+    /// the leader is rebuilding its replica, and waits to hear that the old one is gone.
     pub(super) fn retire_removed(&mut self, claims: &[(Claim, u64)]) {
         let me = self.shared.nodes.me;
-        for (Claim { group, members, .. }, index) in claims {
-            let is_unwanted = !members.contains(me)
-                && (self.placements.get(group)).is_some_and(|one| !one.members.contains(me));
+        for (claim, index) in claims.iter().filter(|(one, _)| !one.members.contains(me)) {
+            let group = claim.group;
+            let is_meant = match self
+                .placements
+                .get(&group)
+                .map(|one| one.members.contains(me))
+            {
+                Some(true) if group == GroupId::CATALOG => continue,
+                Some(is_meant) => is_meant,
+                None => continue,
+            };
             // With a longer log it may have acknowledged entries as a member again.
-            let replica = self
-                .replicas
-                .get(group)
-                .filter(|one| one.last_index() <= *index);
-            if let Some(vote) = replica.filter(|_| is_unwanted).map(Replica::current_vote) {
-                let group = *group;
+            let replica = self.replicas.get(&group);
+            let replica = replica.filter(|one| one.last_index() <= *index);
+            if let Some(vote) = replica.map(Replica::current_vote) {
                 self.retire(group, Some(Tombstone { group, vote }));
+            }
+            if is_meant && !self.replicas.contains_key(&group) {
+                self.send(claim.leader, Body::Missing(group));
             }
         }
     }

@@ -91,6 +91,7 @@ impl<D: Disk> Engine<D> {
                 now_ms,
                 ticks: 0,
                 written: 0,
+                alarm_ticks: 0,
                 has_new_claims: false,
                 needs_approval: false,
             },
@@ -104,6 +105,7 @@ impl<D: Disk> Engine<D> {
             syncing: BTreeSet::new(),
             own_claims: Vec::new(),
             has_view_changed: false,
+            start: super::Start::WithoutCatalog,
         }
     }
 

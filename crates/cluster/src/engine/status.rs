@@ -11,6 +11,18 @@ use super::Engine;
 use crate::group::{Claim, GroupId, Members, NodeId};
 use crate::state::State;
 
+/// Ticks that a node which has just got the catalog waits to hear of the other groups' leaders.
+const CLAIMS_PATIENCE_TICKS: u64 = 100;
+
+/// How far a node has come since its start.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Start {
+    WithoutCatalog,
+    /// It has had the current catalog since that tick.
+    CatchingUp(u64),
+    CaughtUp,
+}
+
 /// Since the start of the process.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counters {
@@ -61,6 +73,42 @@ impl<D: Disk> Engine<D> {
     /// Whether that node's disk could take more messages at its last ping.
     pub fn has_room(&self, node: NodeId) -> bool {
         self.shared.nodes.has_room(node)
+    }
+
+    /// Whether that node had a memory alarm at its last ping.
+    pub fn has_memory_alarm(&self, node: NodeId) -> bool {
+        self.shared.nodes.has_memory_alarm(node)
+    }
+
+    /// Whether that node had a disk or memory alarm at its last ping.
+    pub fn has_alarm(&self, node: NodeId) -> bool {
+        self.shared.nodes.has_alarm(node)
+    }
+
+    /// The groups whose leaders do not count this node as caught up. Once there are none, it stays
+    /// empty until the next start.
+    pub fn behind_since_start(&mut self) -> Vec<GroupId> {
+        let (me, now) = (self.shared.nodes.me, self.shared.ticks);
+        let has_catalog = self.is_current(GroupId::CATALOG) && !self.placements.is_empty();
+        let since = match self.start {
+            Start::CaughtUp => return Vec::new(),
+            Start::WithoutCatalog if !has_catalog => return vec![GroupId::CATALOG],
+            Start::WithoutCatalog => now,
+            Start::CatchingUp(since) => since,
+        };
+        let claims = self.claims();
+        let is_behind = |group: &GroupId| match claims.get(group) {
+            Some(claim) => !claim.members.contains(me) || claim.behind.contains(&me),
+            None => now < since + CLAIMS_PATIENCE_TICKS,
+        };
+        let own = (self.placements.iter()).filter(|(_, one)| one.members.contains(me));
+        let behind = Vec::from_iter(own.map(|(group, _)| *group).filter(is_behind));
+        self.start = if behind.is_empty() && has_catalog {
+            Start::CaughtUp
+        } else {
+            Start::CatchingUp(since)
+        };
+        behind
     }
 
     /// Whether that node was draining at its last ping.

@@ -69,6 +69,11 @@ impl<D: Disk> Engine<D> {
         }
     }
 
+    /// Whether a dropped replica or an abandoned snapshot still has its references.
+    pub fn wants_release(&self) -> bool {
+        self.vacant.values().any(|vacant| !vacant.is_released)
+    }
+
     pub fn vacant_shards(&self) -> Vec<VacantShard> {
         let all = self.vacant.iter().map(|(shard, vacant)| VacantShard {
             shard: *shard,

@@ -47,6 +47,7 @@ fn samples() -> Vec<Message> {
         time_ms: 1 << 41,
         has_room: false,
         is_draining: true,
+        has_memory_alarm: true,
     };
     let others = [
         Body::Ping(ping),

@@ -69,6 +69,7 @@ impl<D: Disk> Replica<D> {
         self.node.tick();
         self.propose(Urgency::NextTick, shared);
         self.count_snapshot_pauses();
+        self.watch_full_followers(shared);
         let is_busy = self.hand_over_if_unfit(shared)
             || self.save_members()
             || intended.is_some_and(|intended| self.change_membership(intended, shared));
@@ -106,6 +107,7 @@ impl<D: Disk> Replica<D> {
         raft.promotable() && raft.raft_log.persisted == self.last_index() && !self.is_syncing()
     }
 
+    /// A node with an alarm waits longest, so that another one wins if it can.
     fn draw_timeout(&self, shared: &Shared<D>) -> usize {
         let parts = [shared.nodes.me, self.group.0, shared.ticks];
         let mixed = parts.into_iter().fold(shared.options.seed, |hash, part| {
@@ -114,6 +116,9 @@ impl<D: Disk> Replica<D> {
                 .rotate_left(29)
         });
         let ticks = shared.options.election_ticks();
+        if shared.nodes.has_alarm(shared.nodes.me) {
+            return ticks.end - 1 - usize::from(mixed.is_multiple_of(2));
+        }
         ticks.start + usize::try_from(mixed % ticks.len() as u64).unwrap_or_default()
     }
 
@@ -159,13 +164,15 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// This node's place among the live voters. It differs by group, which spreads the leaders.
+    /// This node's place among the live voters, of which those with an alarm come last. It differs
+    /// by group, which spreads the leaders.
     fn rank(&self, shared: &Shared<D>) -> u32 {
         let mut voters = self.members.voters.clone();
         voters.retain(|id| shared.nodes.is_alive(*id));
         voters.sort_unstable();
         let shift = self.group.0.checked_rem(voters.len() as u64);
         voters.rotate_left(usize::try_from(shift.unwrap_or(0)).unwrap_or(0));
+        voters.sort_by_key(|id| shared.nodes.has_alarm(*id));
         let place = (0..).zip(voters).find(|(_, id)| *id == shared.nodes.me);
         place.map_or(0, |(place, _)| place)
     }

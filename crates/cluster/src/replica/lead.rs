@@ -26,8 +26,6 @@ use crate::state::State;
 const UNCOMMITTED_ENTRIES: usize = 3;
 /// Ticks that a write may take before the leader gives way to a follower with a faster disk.
 const STALL_TICKS: u64 = 60;
-/// A follower has caught up if it has what was appended before the journal's last so many bytes.
-const LAG_BYTES_MAX: u64 = 32 << 20;
 
 pub(crate) struct Lead {
     pub(crate) leadership: Arc<Leadership>,
@@ -190,31 +188,47 @@ impl<D: Disk> Replica<D> {
         true
     }
 
-    /// Transfers the leadership to the candidate that has the most of the log.
+    /// Transfers the leadership to the candidate that has the most of the log. One with an alarm
+    /// is chosen only if no other is near.
     pub(super) fn transfer_to_best(
         &mut self,
         is_candidate: impl Fn(NodeId, &Progress) -> bool,
         shared: &mut Shared<D>,
     ) -> bool {
-        let candidates = self.followers().filter(|(id, progress)| {
+        let possible = self.followers().filter(|(id, progress)| {
             self.members.voters.contains(id)
-                && self.has_caught_up(*id, shared)
                 && !shared.nodes.is_draining(*id)
                 && is_candidate(*id, progress)
         });
+        let (alarmed, mut candidates): (Vec<_>, Vec<_>) =
+            possible.partition(|(id, _)| shared.nodes.has_alarm(*id));
+        if !candidates.iter().any(|(id, _)| self.is_near(*id, shared)) {
+            candidates = alarmed;
+        }
+        let candidates = (candidates.into_iter()).filter(|(id, _)| self.has_caught_up(*id, shared));
         let spread = |id: NodeId| (id ^ self.group.0).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         let best = candidates.max_by_key(|(id, progress)| (progress.matched, spread(*id)));
         (best.map(|(id, _)| id)).is_some_and(|to| self.transfer(to, shared))
     }
 
-    /// Gives way if this node is draining or its disk has stalled. Returns whether it did.
+    /// Gives way if this node is draining, its disk has stalled, or it has an alarm that blocks
+    /// publishers whom another leader could serve. Returns whether it did.
     pub(super) fn hand_over_if_unfit(&mut self, shared: &mut Shared<D>) -> bool {
         let oldest = self.unsynced.front();
         let is_stalled = oldest.is_some_and(|one| one.since_tick + STALL_TICKS < shared.ticks);
         let (persisted, is_draining) =
             (self.node.raft.raft_log.persisted, shared.nodes.is_draining);
-        (is_stalled || is_draining)
-            && self.transfer_to_best(|_, other| is_draining || other.matched > persisted, shared)
+        if is_stalled || is_draining {
+            return self
+                .transfer_to_best(|_, other| is_draining || other.matched > persisted, shared);
+        }
+        let nodes = &shared.nodes;
+        let has_room = |id| nodes.is_alive(id) && nodes.has_room(id);
+        if !shared.has_lasting_alarm() || !self.members.has_quorum(has_room) {
+            return false;
+        }
+        let fit = Vec::from_iter(self.members.all().filter(|id| !nodes.has_alarm(*id)));
+        self.transfer_to_best(|id, _| fit.contains(&id), shared)
     }
 
     pub(super) fn update_room(&self, shared: &Shared<D>) {
@@ -236,19 +250,6 @@ impl<D: Disk> Replica<D> {
         let raft = &self.node.raft;
         let others = self.members.all().filter(|id| *id != raft.id);
         others.filter_map(|id| Some((id, raft.prs().get(id)?)))
-    }
-
-    /// Whether this node leads, and that member is alive and has nearly all of the log.
-    pub(crate) fn has_caught_up(&self, node: NodeId, shared: &Shared<D>) -> bool {
-        let Some(progress) = self.node.raft.prs().get(node) else {
-            return false;
-        };
-        let next = self.slots().get(progress.matched + 1);
-        self.is_raft_leader()
-            && shared.nodes.is_alive(node)
-            && (progress.matched >= self.committed
-                || progress.state == raft::ProgressState::Replicate
-                    && next.is_some_and(|next| next.written + LAG_BYTES_MAX >= shared.written))
     }
 
     pub(crate) fn claim(&self, shared: &Shared<D>) -> Option<(Claim, u64)> {

@@ -15,7 +15,7 @@ impl<D: Disk> Replica<D> {
         if self.lead.is_none() || intended.voters.is_empty() || self.members.is_same(intended) {
             return false;
         }
-        if self.node.raft.has_pending_conf() {
+        if self.node.raft.has_pending_conf() || self.rebuilds.dropping.is_some() {
             return true;
         }
         if let Some(next) = self.next_members(intended, shared) {
@@ -31,7 +31,8 @@ impl<D: Disk> Replica<D> {
     /// Proposes an empty entry, whose trailer records that the last change is committed. Returns
     /// whether that is not on disk yet.
     pub(super) fn save_members(&self) -> bool {
-        let is_unsaved = self.members != self.saved_members;
+        let is_unsaved = self.members != self.saved_members
+            || self.before_removal.is_some() && self.last_index() <= self.changed_at;
         if let Some(lead) = self
             .lead
             .as_ref()
@@ -42,11 +43,13 @@ impl<D: Disk> Replica<D> {
         is_unsaved
     }
 
-    /// A node drops its replica when a claim omits it. That must wait until this node would not
-    /// need its vote after a restart.
+    /// A node drops its replica when a claim omits it. That must wait until a majority without it
+    /// has the whole log, and this node would not need its vote after a restart.
     pub(super) fn claimed_members(&self) -> &Members {
         let applied = &self.applied.point.members;
-        if self.saved_members.all().all(|node| applied.contains(node)) {
+        if let Some(before) = &self.before_removal {
+            before
+        } else if self.saved_members.all().all(|node| applied.contains(node)) {
             applied
         } else {
             &self.saved_members
@@ -78,7 +81,12 @@ impl<D: Disk> Replica<D> {
             .filter(|node| !current.voters.contains(node))
             .peekable();
         if waiting.peek().is_some() {
-            let node = waiting.find(|node| self.has_caught_up(*node, shared))?;
+            // With the entry that added it, no older claim can make it drop its replica.
+            let has_change = |id| {
+                (self.node.raft.prs().get(id)).is_some_and(|one| one.matched >= self.changed_at)
+            };
+            let node =
+                waiting.find(|node| self.has_caught_up(*node, shared) && has_change(*node))?;
             let mut next = current.without(node);
             next.voters.push(node);
             return Some(next);
@@ -100,12 +108,19 @@ impl<D: Disk> Replica<D> {
     pub(super) fn commit(&mut self, last: u64, shared: &mut Shared<D>) -> Result<(), String> {
         let slots = (self.committed..last).zip(self.slots().from(self.committed + 1));
         let changes = slots.filter_map(|(_, slot)| slot.summary.members.as_deref().cloned());
-        for next in changes.collect::<Vec<_>>() {
+        let changes = Vec::from_iter(changes);
+        shared.has_new_claims |= self.before_removal.take().is_some() && self.lead.is_some();
+        for next in changes {
+            if self.members.all().any(|node| !next.contains(node)) {
+                (self.before_removal).get_or_insert_with(|| self.members.clone());
+            }
+            self.changed_at = last;
             let change = difference(&self.members, &next);
             (self.node.apply_conf_change(&change)).map_err(|error| error.to_string())?;
             self.members = next;
             shared.has_new_claims |= self.lead.is_some();
         }
+        self.commits.note(shared.ticks, self.committed);
         self.committed = last;
         self.node.advance_apply_to(last);
         Ok(())

@@ -43,16 +43,29 @@ impl<D: Disk> Replica<D> {
             self.slots()
                 .last_before(shared.written.saturating_sub(bytes))
         };
-        if shared.journal.space() == Space::Full || !shared.nodes.has_room {
+        if shared.journal.space() == Space::Full || !shared.nodes.resources.has_room {
             // Followers that are only a moment behind must not need a snapshot.
             return self.floor().max(beyond(0).min(self.checkpointed));
         }
+        // The log for a member that cannot take it gives way before it causes an alarm.
+        let (nodes, spare) = (&shared.nodes, beyond(shared.nodes.resources.spare_bytes));
+        let given_up = |id: NodeId| match (nodes.is_alive(id), nodes.has_room(id)) {
+            (true, true) => 0,
+            (true, false) => spare.min(self.checkpointed),
+            (false, _) => spare,
+        };
         if !self.is_raft_leader() {
-            return self.floor.max(beyond(limit));
+            let leader = self.node.raft.leader_id;
+            let others = self
+                .members
+                .all()
+                .filter(|id| *id != nodes.me && *id != leader);
+            let given_up = others.map(given_up).min().unwrap_or(0);
+            return self.floor.max(beyond(limit)).max(given_up);
         }
         let each = self.followers().map(|(id, progress)| {
-            let least = u64::from(shared.nodes.is_alive(id)) * LIVE_LOG_BYTES_MIN;
-            progress.matched.max(beyond(limit.max(least)))
+            let least = u64::from(nodes.is_alive(id)) * LIVE_LOG_BYTES_MIN;
+            (progress.matched.max(beyond(limit.max(least)))).max(given_up(id))
         });
         each.min().unwrap_or(u64::MAX)
     }
@@ -105,6 +118,7 @@ impl<D: Disk> Replica<D> {
     /// That member has no replica.
     pub(crate) fn note_missing(&mut self, node: NodeId) {
         if !self.is_raft_leader() || !self.members.contains(node) {
+            (self.rebuilds.dropping).take_if(|(id, _)| *id == node);
             return;
         }
         self.diverged.remove(&node);

@@ -25,6 +25,19 @@ impl<F> Directory<F> {
         places.is_some_and(|places| !places.log.is_empty() || !places.cold.is_empty())
     }
 
+    /// The bytes of the shard's records in complete files, and of those that have references.
+    pub(crate) fn bytes_of(&self, shard: ShardId) -> (u64, u64) {
+        let (mut held, mut needed) = (0, 0);
+        for entry in self.files.values() {
+            if let Some(run) = entry.contents.runs.get(&shard) {
+                let marks = run.marks.iter().filter(|_| entry.is_complete());
+                held += marks.map(|mark| u64::from(mark.bytes)).sum::<u64>();
+                needed += run.live_bytes();
+            }
+        }
+        (held, needed)
+    }
+
     pub(crate) fn clear_references(&mut self, shard: ShardId) {
         let entries = self.files.values_mut();
         for run in entries.filter_map(|entry| entry.contents.runs.get_mut(&shard)) {

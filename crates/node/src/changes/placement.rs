@@ -95,14 +95,15 @@ impl<'a> Load<'a> {
     }
 }
 
-/// Counts one more for the node that has the fewest, preferring live ones.
+/// Counts one more for the node that has the fewest, preferring live ones without an alarm.
 fn take_least(
     counts: &mut BTreeMap<NodeId, usize>,
     view: &View,
     except: &[NodeId],
 ) -> Option<NodeId> {
     let others = counts.iter_mut().filter(|(id, _)| !except.contains(id));
-    let (node, count) = others.min_by_key(|(id, count)| (!view.alive.contains(id), **count))?;
+    let rank = |id| (!view.alive.contains(id), view.alarmed.contains(id));
+    let (node, count) = others.min_by_key(|(id, count)| (rank(*id), **count))?;
     *count += 1;
     Some(*node)
 }

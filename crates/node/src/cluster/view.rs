@@ -8,8 +8,10 @@ use menzil_model::Name;
 
 #[derive(Debug, Default)]
 pub struct View {
-    /// The members that were heard in the last second, and this node.
+    /// The members that were heard within the node timeout, and this node.
     pub alive: Vec<NodeId>,
+    /// Those of them that have a disk or memory alarm.
+    pub alarmed: Vec<NodeId>,
     /// The groups that one of them leads.
     pub claims: BTreeMap<GroupId, Claim>,
 }

@@ -112,12 +112,14 @@ impl Last {
         // A large state is not written again for little.
         let costs = self.size.saturating_mul(2);
         let unneeded = node.journal.unneeded_bytes();
+        let has_dropped_replica =
+            (node.cluster.as_ref()).is_some_and(|one| one.engine().wants_release());
         let is_early = |early: u64| state_bytes <= early && bytes >= early.saturating_add(costs);
         bytes >= node.settings.checkpoint_bytes.0.saturating_add(costs)
             || early_bytes(node).is_some_and(is_early)
                 && age_ms >= self.took_ms * EARLY_PAUSE_FACTOR
             || bytes > 0 && age_ms >= age_ms_max
-            || unneeded > costs && age_ms >= RECLAIM_AGE_MS
+            || (unneeded > costs || has_dropped_replica) && age_ms >= RECLAIM_AGE_MS
     }
 
     /// Gives back the space of segments that the traffic of late had no use for.

@@ -1,5 +1,5 @@
-//! Brings this node's journal up to date before a backup: each leader commits an entry and reports
-//! its index, and this node waits until its replicas have stored that much.
+//! Whether this node's replicas are up to date, after a start and before a backup. For a backup each
+//! leader commits an entry and reports its index, and this node waits until it has stored that much.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,6 +27,15 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
         let node = Arc::clone(&node);
         async move { commit(&node, &groups).await }
     });
+}
+
+/// Fails, with the reason, until this node's replicas have caught up for the first time. A rolling
+/// update must not stop the next node before that.
+pub fn check_start(cluster: &Cluster) -> Result<(), &'static str> {
+    if cluster.engine().behind_since_start().is_empty() {
+        return Ok(());
+    }
+    Err("this node's replicas have not caught up since its start")
 }
 
 /// Completes once this node's replicas have everything that was confirmed before the call.

@@ -8,7 +8,7 @@ mod plan;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use menzil_cluster::{GroupId, NodeId};
+use menzil_cluster::{Claim, GroupId, NodeId};
 use menzil_model::Name;
 
 use super::name_groups;
@@ -52,7 +52,12 @@ pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeErr
     let groups = catalog.groups.iter();
     let claims: Vec<_> =
         (groups.filter_map(|(_, one)| view.claims.get(&GroupId(one.id)))).collect();
-    let moves = plan::leaders(&claims, &nodes);
+    let mut moves = plan::leaders(&claims, &nodes);
+    moves.extend(
+        claims
+            .iter()
+            .filter_map(|one| leave_alarm(one, &view, &nodes)),
+    );
     if let Some(groups) = name_groups(&catalog, |group| moves.contains_key(&group)) {
         transfer(cluster, &view, &moves);
         return Ok(Step::Waiting(groups));
@@ -64,12 +69,19 @@ pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeErr
     Ok(Step::Balanced(counts.collect()))
 }
 
-/// The nodes that are running, and neither drained nor leaving.
+/// The nodes that are running without an alarm, and neither drained nor leaving.
 fn in_service(catalog: &Catalog, cluster: &Cluster) -> Vec<NodeId> {
     let mut nodes = catalog.staying_nodes();
     let engine = cluster.engine();
-    nodes.retain(|id| engine.is_alive(*id) && !engine.is_draining(*id));
+    nodes.retain(|id| engine.is_alive(*id) && !engine.is_draining(*id) && !engine.has_alarm(*id));
     nodes
+}
+
+/// A new leader for a group whose leader has an alarm.
+fn leave_alarm(claim: &Claim, view: &View, nodes: &[NodeId]) -> Option<(GroupId, NodeId)> {
+    let is_fit = |id: &&NodeId| nodes.contains(id) && !claim.behind.contains(id);
+    let to = claim.members.voters.iter().find(is_fit)?;
+    (view.alarmed.contains(&claim.leader)).then_some((claim.group, *to))
 }
 
 /// Returns whether any has moved.

@@ -8,12 +8,15 @@ use std::time::{Duration, Instant};
 
 use menzil_base::fatal::stop_node;
 use menzil_base::log;
-use menzil_cluster::{Engine, Event, GroupId, LogRead, Message, NodeId, TICK_MS, Warning};
+use menzil_cluster::{
+    Engine, Event, GroupId, LogRead, Message, NodeId, Resources, TICK_MS, Warning,
+};
 use menzil_journal::OsDisk;
 use menzil_peers::{Input, Lane};
 
 use super::leadership::Change;
-use super::snapshots;
+use super::{snapshots, space};
+use crate::alarms::Alarm;
 use crate::cluster::{Cluster, View};
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
@@ -39,7 +42,7 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, workers: Workers) {
             .try_for_each(|one| receive(&mut engine, one, now_ms));
         if now >= tick_at {
             tick_at = now + TICK;
-            engine.set_has_room(node.alarms.has_disk_room());
+            engine.set_resources(resources(node));
             engine.tick(now_ms);
         }
         let has_more = received.and_then(|()| engine.turn(now_ms));
@@ -58,6 +61,22 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, workers: Workers) {
     let events = cluster.engine().take_events();
     dispatch(node, cluster, events, &workers);
     drop(workers);
+}
+
+fn resources(node: &Node) -> Resources {
+    let (reading, segment) = (node.alarms.reading(), node.settings.segment_bytes.0);
+    // Publishers are throttled below twice the limit and two segments. A checkpoint comes too late
+    // for up to two more.
+    let reserved = (reading.disk_free_limit.saturating_mul(2)).saturating_add(4 * segment);
+    Resources {
+        has_room: node.alarms.has_disk_room(),
+        has_memory_alarm: node.alarms.is_raised(Alarm::Memory),
+        spare_bytes: match reading.disk_free {
+            // The system does not tell.
+            0 => u64::MAX,
+            free => free.saturating_sub(reserved),
+        },
+    }
 }
 
 /// The leadership thread confirms it, behind the changes that it has yet to put in force.
@@ -135,6 +154,7 @@ fn dispatch(node: &Arc<Node>, cluster: &Cluster, events: Vec<Event>, workers: &W
                 what,
             } => warn(node, group, id, &what),
             Event::SnapshotWanted { group, to } => snapshots::start(node, cluster, group, to),
+            Event::FollowerFull { group, node: id } => space::relieve(node, cluster, group, id),
             Event::ViewChanged => update_view(cluster),
         }
     }
@@ -157,7 +177,7 @@ fn read_log(node: &Arc<Node>, cluster: &Cluster, read: LogRead) {
 }
 
 fn warn(node: &Node, group: GroupId, follower: NodeId, what: &Warning) {
-    let (of, name) = snapshots::names(node, group, follower);
+    let (of, name) = space::names(node, group, follower);
     match what {
         Warning::Diverged => log::error(
             "the cluster's history was rolled back: a node has committed entries that this leader \
@@ -177,6 +197,7 @@ pub(super) fn update_view(cluster: &Cluster) {
     let engine = cluster.engine();
     let nodes = members.iter().map(|peer| peer.id);
     let view = View {
+        alarmed: nodes.clone().filter(|id| engine.has_alarm(*id)).collect(),
         alive: nodes.filter(|id| engine.is_alive(*id)).collect(),
         claims: engine.claims(),
     };

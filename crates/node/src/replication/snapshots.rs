@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::operations::name_groups;
 use menzil_base::fatal::stop_node;
 use menzil_base::log;
 use menzil_cluster::{GroupId, Incoming, NodeId, Outgoing};
@@ -12,6 +11,7 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use super::space;
 use crate::cluster::Cluster;
 use crate::driver::{Node, checkpointer, fetcher};
 
@@ -31,9 +31,12 @@ pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: Nod
             GroupId::CATALOG => None,
             _ => Some(SENDING.acquire().await),
         };
+        if !space::check(&node, cluster, group, to).await {
+            return cluster.engine().end_snapshot(group, to, false);
+        }
         let sent = send(&node, cluster, group, to).await;
         cluster.engine().end_snapshot(group, to, sent.is_ok());
-        let (of, name) = names(&node, group, to);
+        let (of, name) = space::names(&node, group, to);
         match sent {
             Ok(bytes) => log::info(
                 "snapshot sent",
@@ -47,16 +50,6 @@ pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: Nod
     });
 }
 
-/// The names of a group and a member, for the log.
-pub(super) fn names(node: &Node, group: GroupId, member: NodeId) -> (String, String) {
-    let catalog = node.catalog.read();
-    let of = name_groups(&catalog, |one| one == group).unwrap_or_default();
-    let name = catalog
-        .member(member)
-        .map(|member| member.peer.name.clone());
-    (of, name.unwrap_or_default())
-}
-
 /// Returns its size.
 async fn send(
     node: &Arc<Node>,
@@ -64,8 +57,8 @@ async fn send(
     group: GroupId,
     to: NodeId,
 ) -> Result<usize, String> {
-    if !cluster.view().alive.contains(&to) || !cluster.engine().has_room(to) {
-        return Err("the node is unreachable, or its disk is full".to_owned());
+    if !cluster.view().alive.contains(&to) {
+        return Err("the node is unreachable".to_owned());
     }
     let own = Arc::clone(node);
     let mut outgoing = spawn_blocking(move || open(&own, group))
@@ -105,6 +98,7 @@ fn open(node: &Node, group: GroupId) -> Result<Outgoing, String> {
 }
 
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+    space::serve(node, cluster);
     let node = Arc::clone(node);
     cluster.peers.serve(SERVICE, move |_, stream| {
         let node = Arc::clone(&node);

@@ -24,6 +24,8 @@ enum Fault {
     PowerCutAfterCheckpoint,
     PowerCutOfAll,
     FullDisk,
+    MemoryAlarm,
+    Rebuild,
     ClockChange,
     Transfer,
     Drain,
@@ -31,7 +33,7 @@ enum Fault {
     NewPlan,
 }
 
-const WEIGHTS: [(Fault, u64); 17] = [
+const WEIGHTS: [(Fault, u64); 19] = [
     (Fault::Partition, 8),
     (Fault::Isolation, 2),
     (Fault::UnreliableNetwork, 4),
@@ -44,6 +46,8 @@ const WEIGHTS: [(Fault, u64); 17] = [
     (Fault::PowerCutAfterCheckpoint, 2),
     (Fault::PowerCutOfAll, 1),
     (Fault::FullDisk, 3),
+    (Fault::MemoryAlarm, 2),
+    (Fault::Rebuild, 6),
     (Fault::ClockChange, 2),
     (Fault::Transfer, 4),
     (Fault::Drain, 2),
@@ -125,6 +129,11 @@ impl World {
                 self.was_full.insert(id);
                 "full disks"
             }
+            Fault::MemoryAlarm => {
+                host.memory_alarm_until = until + 300;
+                "memory alarms"
+            }
+            Fault::Rebuild => self.rebuild(id, other),
             Fault::ClockChange => {
                 host.epoch_ms += prng.below(SKEW_MS);
                 machine.epoch_ms = EPOCH_MS + prng.below(SKEW_MS);
@@ -152,6 +161,14 @@ impl World {
         self.env.report.note(kind, 1);
         self.env.report.note("faults and changes", 1);
         self.damage_one(id);
+    }
+
+    /// Makes a follower drop the replicas of the groups that `id` leads, however current they are.
+    fn rebuild(&mut self, id: NodeId, follower: NodeId) -> &'static str {
+        let engine = &mut self.hosts.get_mut(&id).expect("it runs").engine;
+        let begun = (engine.groups().into_iter()).filter(|group| engine.rebuild(*group, follower));
+        (self.env.report).note("replicas rebuilt", begun.count() as u64);
+        "requests to rebuild replicas"
     }
 
     /// From the first fault at which every group has several voters, one node reads damaged bodies.

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use menzil_cluster::{
-    Engine, Event, GroupId, Leadership, LogRead, Message, NodeId, RecordCopy, Recovery, TICK_MS,
-    Warning,
+    Engine, Event, GroupId, Leadership, LogRead, Message, NodeId, RecordCopy, Recovery, Resources,
+    TICK_MS, Warning,
 };
 use menzil_journal::{Damage, Journal, Replay, Space};
 use menzil_model::{Class, Position, ShardId};
@@ -39,6 +39,7 @@ pub(super) struct Host {
     pub(super) paused_until: u64,
     /// Its writer makes no progress before this step.
     pub(super) stalled_until: u64,
+    pub(super) memory_alarm_until: u64,
 }
 
 impl Host {
@@ -88,6 +89,7 @@ impl Host {
             has_more: false,
             paused_until: 0,
             stalled_until: 0,
+            memory_alarm_until: 0,
         })
     }
 
@@ -109,7 +111,11 @@ impl Host {
         }
         if env.step >= self.tick_step {
             self.tick_step = env.step + TICK_MS / STEP_MS;
-            (self.engine).set_has_room(self.journal.space() == Space::Ample);
+            self.engine.set_resources(Resources {
+                has_room: self.journal.space() == Space::Ample,
+                has_memory_alarm: env.step < self.memory_alarm_until,
+                spare_bytes: env.scenario.spare_bytes,
+            });
             self.engine.tick(now_ms);
         }
         self.has_more = self.engine.turn(now_ms)?;
@@ -132,6 +138,10 @@ impl Host {
                 Event::Reload(group) => self.storage.jobs.push_back(Job::Reload(group)),
                 Event::SnapshotWanted { group, to } => {
                     self.storage.jobs.push_back(Job::Snapshot(group, to));
+                }
+                Event::FollowerFull { group, node } => {
+                    let is_begun = self.engine.rebuild(group, node);
+                    env.report.note("replicas rebuilt", is_begun.into());
                 }
                 Event::Read(read) => self.reads.push_back(read),
                 Event::Warning {

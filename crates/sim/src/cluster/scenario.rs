@@ -58,6 +58,7 @@ pub(super) struct Scenario {
     pub(super) shard: ShardSettings,
     pub(super) journal: menzil_journal::Options,
     pub(super) log_bytes: u64,
+    pub(super) spare_bytes: u64,
     pub(super) entry_bytes: usize,
     /// One node's disk returns damaged bodies. Groups then have at least two voters.
     pub(super) has_damage: bool,
@@ -163,6 +164,7 @@ impl Scenario {
                 ..menzil_journal::Options::default()
             },
             log_bytes: prng.pick(&[0, 32 << 10, 1 << 20]),
+            spare_bytes: prng.pick(&[0, u64::MAX]),
             entry_bytes: prng.pick(&[300, 2000, 8000]),
             has_damage: prng.one_in(4),
             fault_one_in: prng.pick(&[30, 80, 200]),

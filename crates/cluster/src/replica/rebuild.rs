@@ -1,0 +1,73 @@
+//! Rebuilds the replica of a follower whose disk is too full to catch up.
+//!
+//! ```text
+//! leader:    removes it ─► commits without it ─► claim ─┐              ┌─► adds it as a learner
+//! follower:                                             └─► drops it ──┘
+//! ```
+//! These are ordinary changes of membership, so an interruption leaves nothing to repair.
+//!
+//! Invariant: a follower drops its replica only when it is no member, and a majority of the
+//! remaining voters has every committed entry.
+
+use std::collections::BTreeMap;
+
+use menzil_journal::Disk;
+
+use super::{Replica, Shared};
+use crate::engine::Event;
+use crate::group::{GroupId, NodeId};
+
+/// Ticks that a follower is behind for lack of space before the host is told, and told again.
+const FULL_TICKS: u64 = 100;
+/// Ticks that a removed follower has for dropping its replica, before it is added again anyway.
+const DROP_TICKS: u64 = 200;
+
+#[derive(Default)]
+pub(crate) struct Rebuilds {
+    /// For how many ticks a follower has been behind with a disk alarm.
+    full_ticks: BTreeMap<NodeId, u64>,
+    /// The follower that is being removed, and the tick until which it is waited for.
+    pub(super) dropping: Option<(NodeId, u64)>,
+    /// See [`crate::Engine::set_space_needed`].
+    pub(crate) space_needed: BTreeMap<NodeId, u64>,
+}
+
+impl<D: Disk> Replica<D> {
+    /// See [`crate::Engine::rebuild`].
+    pub(crate) fn rebuild(&mut self, node: NodeId, shared: &mut Shared<D>) -> bool {
+        let me = shared.nodes.me;
+        let holds_all = |id| id == me || id != node && self.has_caught_up(id, shared);
+        let is_safe = self.group != GroupId::CATALOG
+            && self.lead.is_some()
+            && self.followers().any(|(id, _)| id == node)
+            && self.members.has_quorum(holds_all)
+            && self.members == self.saved_members
+            && self.rebuilds.dropping.is_none()
+            && !self.node.raft.has_pending_conf();
+        if is_safe {
+            self.rebuilds.dropping = Some((node, shared.ticks + DROP_TICKS));
+            self.propose_with(Some(self.members.without(node)), shared, |_| true);
+        }
+        is_safe
+    }
+
+    /// Reports the followers that stay behind for lack of space, and forgets those that do not.
+    pub(super) fn watch_full_followers(&mut self, shared: &mut Shared<D>) {
+        let behind = self.followers().map(|(id, _)| id);
+        let behind =
+            behind.filter(|id| shared.nodes.is_alive(*id) && !self.has_caught_up(*id, shared));
+        let mut behind = Vec::from_iter(behind);
+        let (group, rebuilds) = (self.group, &mut self.rebuilds);
+        (rebuilds.dropping).take_if(|(_, until)| *until <= shared.ticks);
+        rebuilds.space_needed.retain(|id, _| behind.contains(id));
+        behind.retain(|id| !shared.nodes.has_room(*id) && group != GroupId::CATALOG);
+        rebuilds.full_ticks.retain(|id, _| behind.contains(id));
+        for node in behind {
+            let ticks = rebuilds.full_ticks.entry(node).or_default();
+            *ticks += 1;
+            if ticks.is_multiple_of(FULL_TICKS) {
+                shared.events.push(Event::FollowerFull { group, node });
+            }
+        }
+    }
+}
