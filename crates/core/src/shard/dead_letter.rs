@@ -9,9 +9,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use menzil_model::fact::{Range, Ranges, Why};
-use menzil_model::{Fact, Message, Properties, QueueId, Sequence};
+use menzil_model::{Fact, Message, QueueId, Sequence};
 
 use super::publish::{Intake, Pending};
+use super::reroute::moved_properties;
 use super::route::is_atomic;
 use super::{DiscardReason, Shard};
 use crate::api::{ChannelKey, Context};
@@ -73,6 +74,8 @@ struct Waiting {
 struct Refused {
     by: QueueId,
     message: Arc<Message>,
+    /// It was on its way from a place on disk.
+    was_durable: bool,
     verdict: Option<u64>,
 }
 
@@ -425,7 +428,7 @@ impl Shard {
             ranges: Ranges::from_slice(&[range]),
             why: reason.why(),
         };
-        let (held, intake, pending) = match self.address(cx, id, reason, message) {
+        let (held, intake, pending) = match self.address(cx, id, reason, (message, is_durable)) {
             Address::Queues { held, atomic } => {
                 let dying = self.dying_mut(id, place).filter(|_| waits);
                 let by = dying.map(|dying| dying.blocked_by(attempt, &held.targets));
@@ -456,7 +459,7 @@ impl Shard {
             self.counters.dead_letters_refused += 1;
             self.note_discard(id, DiscardReason::DeadLetterRefused, 1);
         }
-        self.refuse_letters(&intake.dead_letters, &held.message, None);
+        self.refuse_moved(&intake, &held, None);
         let settled = (vec![settled], is_durable);
         self.enter_letter(cx, id, held.message, intake, &pending, settled);
         Move::Done
@@ -487,12 +490,23 @@ impl Shard {
         }
     }
 
+    /// As [`Shard::refuse_letters`], for a message that the broker moves.
+    pub(super) fn refuse_moved(
+        &mut self,
+        intake: &Intake,
+        held: &HeldPublish,
+        verdict: Option<u64>,
+    ) {
+        let message = (&held.message, held.persistent);
+        self.refuse_letters(&intake.dead_letters, message, verdict);
+    }
+
     /// Queues refused a message, and it is to go through their dead-letter exchanges. Who waits
     /// for a verdict waits for these copies too.
-    pub(super) fn refuse_letters(
+    fn refuse_letters(
         &mut self,
         by: &[QueueId],
-        message: &Arc<Message>,
+        (message, was_durable): (&Arc<Message>, bool),
         verdict: Option<u64>,
     ) {
         for by in by {
@@ -507,6 +521,7 @@ impl Shard {
             letters.refused.push_back(Refused {
                 by: *by,
                 message: Arc::clone(message),
+                was_durable,
                 verdict,
             });
             if let Some(held) = verdict.and_then(|id| letters.verdicts.get_mut(&id)) {
@@ -525,7 +540,7 @@ impl Shard {
         (by, message): (&[QueueId], &Arc<Message>),
     ) {
         let Some(sequence) = sequence else {
-            self.refuse_letters(by, message, None);
+            self.refuse_letters(by, (message, false), None);
             return;
         };
         let id = self.letters.next_verdict;
@@ -537,7 +552,7 @@ impl Shard {
             left: 1,
         };
         self.letters.verdicts.insert(id, held);
-        self.refuse_letters(by, message, Some(id));
+        self.refuse_letters(by, (message, false), Some(id));
         self.copy_is_written(cx, Some(id), 0);
     }
 
@@ -575,7 +590,7 @@ impl Shard {
 
     /// Returns the index of the copy's record, 0 where it has none.
     fn bury_copy(&mut self, cx: &mut Context<'_>, refused: &Refused) -> u64 {
-        let (id, message) = (refused.by, &refused.message);
+        let (id, message) = (refused.by, (&*refused.message, refused.was_durable));
         let address = self.address(cx, id, Reason::MaxLength, message);
         let Address::Queues { held, atomic } = address else {
             self.drop_letter(id, &address);
@@ -588,7 +603,7 @@ impl Shard {
             self.counters.dead_letters_refused += 1;
             self.note_discard(id, DiscardReason::DeadLetterRefused, 1);
         }
-        self.refuse_letters(&intake.dead_letters, &held.message, refused.verdict);
+        self.refuse_moved(&intake, &held, refused.verdict);
         let nothing = (Vec::new(), false);
         self.enter_letter(cx, id, held.message, intake, &pending, nothing)
     }
@@ -622,13 +637,13 @@ impl Shard {
         self.enter_queues(cx, letter, intake, pending, also)
     }
 
-    /// Writes the letter and finds its queues.
+    /// Writes the letter and finds its queues. The flag says whether the message was on disk.
     fn address(
         &mut self,
         cx: &Context<'_>,
         id: QueueId,
         reason: Reason,
-        message: &Message,
+        message: (&Message, bool),
     ) -> Address {
         let mut targets = std::mem::take(&mut self.targets);
         let queue = self.queues.get(&id);
@@ -642,7 +657,7 @@ impl Shard {
         &self,
         cx: &Context<'_>,
         queue: &Queue,
-        (reason, message): (Reason, &Message),
+        (reason, (message, was_durable)): (Reason, (&Message, bool)),
         targets: &mut Targets,
     ) -> Address {
         let Some(DeadLetters {
@@ -665,7 +680,7 @@ impl Shard {
             counts_client_headers: self.settings.dead_letter_counts_client_headers,
         };
         let letter = Arc::new(death::letter(message, &death));
-        let properties = Properties::of_stored(letter.properties());
+        let properties = moved_properties(letter.properties(), was_durable);
         let delay = delay_of(&properties).unwrap_or_default();
         let mut held = self.route_again(definition.id, (&letter, &properties), delay, targets);
         if held.is_for_nobody() {

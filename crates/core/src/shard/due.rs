@@ -13,11 +13,12 @@
 use std::sync::Arc;
 
 use menzil_model::fact::{Entry, Published, Range, Ranges, Why};
-use menzil_model::{Fact, Message, Name, Properties, QueueId, Sequence};
+use menzil_model::{Fact, Message, Name, QueueId, Sequence};
 
 use super::Shard;
 use super::delays::Stray;
 use super::publish::{Intake, Pending, extent_of};
+use super::reroute::moved_properties;
 use super::route::is_atomic;
 use super::session::{Subscribers, with_topic};
 use crate::api::Context;
@@ -293,7 +294,7 @@ impl Shard {
         item: Item,
         message: &Arc<Message>,
     ) -> Sent {
-        let Some(mut way) = self.way_when_due(id, message) else {
+        let Some(mut way) = self.way_when_due(id, item.durable, message) else {
             self.drop_stray(cx, id, item, message);
             return Sent::Gone;
         };
@@ -321,7 +322,7 @@ impl Shard {
         self.counters.routed += u64::from(!way.is_rest && intake.reaches_a_queue());
         self.note_if_captured(cx.now, None, held);
         pending.chunks = self.chunks_to_share(&item);
-        self.refuse_letters(&intake.dead_letters, &held.message, None);
+        self.refuse_moved(&intake, held, None);
         let gone = settled(id, item.sequence, Why::Acknowledged);
         let also = if left.is_empty() {
             self.counters.undelayed += 1;
@@ -407,7 +408,7 @@ impl Shard {
     }
 
     /// The message as it goes on, and where to; `None` where no queue and no store takes it.
-    fn way_when_due(&mut self, id: QueueId, message: &Message) -> Option<Way> {
+    fn way_when_due(&mut self, id: QueueId, is_durable: bool, message: &Message) -> Option<Way> {
         let (exchange, _) = id.store()?;
         let notes = Notes::of(message);
         let is_rest = notes.queues_left().next().is_some();
@@ -415,7 +416,7 @@ impl Shard {
         let rewritten = arrived(message.properties()).filter(|_| !is_rest);
         let properties = rewritten.as_deref();
         let properties = properties.unwrap_or_else(|| message.properties());
-        let properties = Properties::of_stored(properties);
+        let properties = moved_properties(properties, is_durable);
         let mut found = Subscribers::default();
         let queues = if is_rest {
             let queues = notes.queues_left();

@@ -82,8 +82,8 @@ impl Shard {
         let item = queue.index.find_ready(sequence);
         let item = item.filter(|item| !item.has_expired(now))?;
         let held = match target {
-            ReplayTarget::Queue => self.address_to_queue(origin, message),
-            ReplayTarget::Exchange => self.address_to_exchange(message),
+            ReplayTarget::Queue => self.address_to_queue(origin, message, &item),
+            ReplayTarget::Exchange => self.address_to_exchange(message, &item),
         };
         let moved = held.and_then(|held| {
             // A full queue with `drop-head` would make room by discarding another message.
@@ -107,23 +107,32 @@ impl Shard {
         let queue = self.queues.get(&delivery.queue);
         let item = queue.and_then(|queue| queue.index.out(delivery.sequence).copied());
         let item = item.ok_or(Stays::Unroutable)?;
-        let held = self.address_to_exchange(message)?;
+        let held = self.address_to_exchange(message, &item)?;
         self.move_entry(cx, (delivery.queue, &item), held)
     }
 
-    fn address_to_exchange(&mut self, message: &Arc<Message>) -> Result<HeldPublish, Stays> {
+    fn address_to_exchange(
+        &mut self,
+        message: &Arc<Message>,
+        item: &Item,
+    ) -> Result<HeldPublish, Stays> {
         let exchange = self.topology.exchange(message.exchange());
         let exchange = exchange.ok_or(Stays::Unroutable)?.id;
-        let properties = Properties::of_stored(message.properties());
+        let properties = moved_properties(message.properties(), item.durable);
         let mut targets = std::mem::take(&mut self.targets);
         let held = self.route_again(exchange, (message, &properties), 0, &mut targets);
         self.targets = targets;
         Ok(held)
     }
 
-    fn address_to_queue(&self, name: &Name, message: &Arc<Message>) -> Result<HeldPublish, Stays> {
+    fn address_to_queue(
+        &self,
+        name: &Name,
+        message: &Arc<Message>,
+        item: &Item,
+    ) -> Result<HeldPublish, Stays> {
         let queue = self.topology.queue(name.as_bytes());
-        let properties = Properties::of_stored(message.properties());
+        let properties = moved_properties(message.properties(), item.durable);
         let targets = vec![queue.ok_or(Stays::Unroutable)?];
         Ok(moved_to(targets, Arc::clone(message), &properties))
     }
@@ -200,6 +209,16 @@ impl Shard {
             ..moved_to(queues, message, properties)
         }
     }
+}
+
+/// The properties by which a message is routed and stored when the broker moves it. One that was
+/// on disk counts as persistent, whatever its delivery mode. The message itself is not changed.
+pub(super) fn moved_properties(stored: &[u8], was_durable: bool) -> Properties<'_> {
+    let mut properties = Properties::of_stored(stored);
+    if was_durable {
+        properties.delivery_mode = Some(2);
+    }
+    properties
 }
 
 /// A message that the broker moves to these queues.

@@ -647,20 +647,20 @@ impl Host {
     fn verdict(&self, queue: u8, letter: &Letter, before: &[Letter]) -> Taken {
         let (mail, body) = (&letter.mail, &letter.body);
         let of = &self.queues[&queue];
-        let durable = |mail: &Mail| mail.persistent && of.durable;
+        let durable = |letter: &Letter| letter.persists() && of.durable;
         if let (Some((size, age)), Some(id), true) =
             (of.arguments.once, mail.id, letter.deaths.is_empty())
         {
             let before = before
                 .iter()
-                .filter_map(|one| Some((one.mail.id?, self.now, durable(&one.mail))));
+                .filter_map(|one| Some((one.mail.id?, self.now, durable(one))));
             let seen: Vec<_> = of.seen.iter().copied().chain(before).collect();
             let known = |kind: bool| {
                 let kind = seen.iter().rev().filter(|one| one.2 == kind);
                 let mut last = kind.take(size as usize);
                 last.any(|one| one.0 == id && self.now < one.1 + age)
             };
-            if known(true) || (!durable(mail) && known(false)) {
+            if known(true) || (!durable(letter) && known(false)) {
                 return Taken::Duplicate;
             }
         }
@@ -714,14 +714,15 @@ impl Host {
         let appetite = self.appetite(queue);
         let now = self.now;
         let mut places = BTreeSet::new();
-        for letter in letters {
+        for mut letter in letters {
             let mail = letter.mail;
             let is_new = letter.deaths.is_empty();
             let number = self.number();
             let of = self.queue(queue);
             let own = mail.expiration.filter(|_| is_new);
             let ttl = [own, of.settings.ttl].into_iter().flatten().min();
-            let durable = mail.persistent && of.durable;
+            let durable = letter.persists() && of.durable;
+            letter.is_stored = durable;
             if let (Some(_), Some(id), true) = (of.arguments.once, mail.id, is_new) {
                 of.seen.push((id, now, durable));
             }

@@ -44,7 +44,8 @@ impl Letter {
 }
 
 impl Host {
-    pub(super) fn keep(&mut self, exchange: Exchange, letter: Letter) {
+    pub(super) fn keep(&mut self, exchange: Exchange, mut letter: Letter) {
+        letter.is_stored = true;
         let delay = u64::try_from(letter.delay.unwrap()).unwrap();
         let number = self.number();
         self.waiting.push(Waiting {

@@ -11,6 +11,8 @@ pub(super) struct Letter {
     /// The header, which is negative of what has waited.
     pub(super) delay: Option<i64>,
     pub(super) deaths: Vec<Death>,
+    /// Its last place was on disk.
+    pub(super) is_stored: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +43,13 @@ impl Letter {
             key,
             delay: mail.delay.map(i64::from),
             deaths: Vec::new(),
+            is_stored: false,
         }
+    }
+
+    /// Whether a durable queue keeps it on disk.
+    pub(super) fn persists(&self) -> bool {
+        self.mail.persistent || self.is_stored
     }
 
     /// Dies in that queue, once more.
