@@ -29,6 +29,6 @@ pub use fields::read_composite;
 pub use from_basic::write_table;
 pub use sections::{ENCODED_BODY_TYPE, Sections, content_after, plain_body};
 pub use selector::Selector;
-pub use to_basic::{to_basic, to_table, write_stored};
+pub use to_basic::{SECTIONS_BYTES_MAX, from_stream, to_basic, to_table, write_stored};
 pub use value::{DEPTH_MAX, Items, Malformed, Value, read_described, read_value};
 pub use wrapping::{Envelope, Wrapping, from_basic};

@@ -7,23 +7,91 @@ use menzil_model::wire::Writer as _;
 use menzil_model::{Message, Name, Properties, Table};
 use percent_encoding::percent_decode;
 
+use crate::encode::write_value;
 use crate::original::Original;
 use crate::sections::{ENCODED_BODY_TYPE, Sections};
 use crate::value::{Items, Value};
 
+/// The limit of the sections other than the body, and also of their form in AMQP 0-9-1, whose
+/// properties must fit into one frame.
+#[doc(hidden)]
+pub const SECTIONS_BYTES_MAX: usize = 120 << 10;
+/// What is kept of headers beyond that limit. It leaves room for those that links add.
+const SHORTENED_BYTES_MAX: usize = 64 << 10;
+/// The header that counts the omitted ones.
+pub(crate) const OMITTED_HEADER: &[u8] = b"x-omitted-headers";
+
 /// The stored form of a message. Unless its annotations say otherwise, it comes from the default
 /// exchange with `routing_key`. Bytes that are not AMQP 1.0 become the body of a message without
-/// properties.
+/// properties. Headers that exceed 120 KiB are shortened; the original sections are not.
 pub fn to_basic(bytes: &[u8], routing_key: &[u8]) -> Message {
     let Ok(sections) = Sections::read(bytes) else {
         return Message::copied(b"", routing_key, &[0, 0], bytes);
     };
-    let mut properties = Vec::new();
-    write_stored(&sections, &mut properties);
     let annotation = |key: &[u8]| short(sections.message_annotations.get(key));
     let exchange = annotation(b"x-exchange").unwrap_or_default();
     let routing_key = annotation(b"x-routing-key").unwrap_or(routing_key);
+    stored(&sections, exchange, routing_key)
+}
+
+/// As [`to_basic`], for a message that was published with the stream protocol. Its publisher needed
+/// no permission but that for the stream, so its annotations have no effect on its route.
+#[doc(hidden)]
+pub fn from_stream(bytes: &[u8], stream: &[u8]) -> Message {
+    let Ok(sections) = Sections::read(bytes) else {
+        return Message::copied(b"", stream, &[0, 0], bytes);
+    };
+    let is_copies = |key| short(key) == Some(b"x-cc");
+    let all = sections.message_annotations;
+    if !all.pairs().any(|(key, _)| is_copies(key)) {
+        return stored(&sections, b"", stream);
+    }
+    let (mut others, mut count) = (Vec::new(), 0);
+    for (key, value) in all.encoded_pairs().filter(|(key, _)| !is_copies(*key)) {
+        write_value(&mut others, key);
+        others.put(value);
+        count += 2;
+    }
+    let message_annotations = Items {
+        count,
+        code: None,
+        bytes: &others,
+    };
+    let sections = Sections {
+        message_annotations,
+        ..sections
+    };
+    stored(&sections, b"", stream)
+}
+
+fn stored(sections: &Sections<'_>, exchange: &[u8], routing_key: &[u8]) -> Message {
+    let mut properties = Vec::new();
+    write_stored(sections, &mut properties);
+    if Properties::split(&properties).1.len() > SECTIONS_BYTES_MAX {
+        properties = shortened(&properties);
+    }
     Message::copied(exchange, routing_key, &properties, &sections.payload())
+}
+
+/// Stored properties with those headers that fit, in their order.
+fn shortened(stored: &[u8]) -> Vec<u8> {
+    let properties = Properties::of_stored(stored);
+    let (mut headers, mut omitted) = (Vec::new(), 0);
+    for (name, field) in properties.header_fields().encoded() {
+        if name != OMITTED_HEADER && headers.len() + field.len() <= SHORTENED_BYTES_MAX {
+            headers.put(field);
+        } else {
+            omitted += 1;
+        }
+    }
+    headers.put_short_string(OMITTED_HEADER);
+    table::write_value(&mut headers, Field::I64(omitted));
+    let headers = Some(headers.as_slice());
+    Properties {
+        headers,
+        ..properties
+    }
+    .replacing(stored)
 }
 
 /// Appends the stored properties of a message: its original sections, then the list of AMQP 0-9-1.

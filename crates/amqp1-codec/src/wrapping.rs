@@ -16,7 +16,7 @@ use crate::from_basic::{
 };
 use crate::original::{Original, read_constructor};
 use crate::sections::{ENCODED_BODY_TYPE, Sections};
-use crate::to_basic::write_headers;
+use crate::to_basic::{OMITTED_HEADER, write_headers};
 use crate::value::{Value, WIDE};
 
 /// The descriptor of a data section.
@@ -208,7 +208,11 @@ fn added_headers<'a>(properties: &Properties<'a>, original: Option<Original<'_>>
     let fields = properties.header_fields();
     let is_annotation = |name: &[u8]| match name {
         b"CC" => original.is_none(),
-        b"x-message-id" | CORRELATION_HEADER | REPLY_KEY_HEADER if original.is_some() => false,
+        b"x-message-id" | CORRELATION_HEADER | REPLY_KEY_HEADER | OMITTED_HEADER
+            if original.is_some() =>
+        {
+            false
+        }
         CORRELATION_HEADER => properties.correlation_id.is_some(),
         REPLY_KEY_HEADER => properties.reply_to.is_some(),
         _ => {

@@ -2,15 +2,14 @@
 
 use std::borrow::Cow;
 
-use menzil_amqp1_codec::{Address, Sections, Value, content_after, write_stored};
+use menzil_amqp1_codec::{
+    Address, SECTIONS_BYTES_MAX, Sections, Value, content_after, write_stored,
+};
 use menzil_core::{Body, ChannelKey, PublishRef};
 use menzil_model::{Name, Properties, text_of};
 
 use crate::fault::{Fault, condition};
 use crate::incoming::Target;
-
-/// The limit of the sections other than the body, and also of their form in AMQP 0-9-1.
-const SECTIONS_BYTES_MAX: usize = 120 << 10;
 
 /// The buffers that a [`Transfer`] borrows.
 #[derive(Debug, Default)]

@@ -14,7 +14,7 @@ use super::batch::{Batch, StreamEntry, body_of};
 /// with `None`, and stands for all that are left of it.
 #[derive(Debug)]
 pub struct StreamMessages {
-    /// The routing key of messages that have none.
+    /// The routing key of the messages of a batch.
     stream: Name,
     /// An entry that is not a batch.
     single: Option<Arc<Message>>,
@@ -97,7 +97,7 @@ impl Iterator for StreamMessages {
             let offset = self.offset - 1;
             if offset >= self.from {
                 let key = self.stream.as_bytes();
-                let message = record.map(|record| menzil_amqp1_codec::to_basic(&record, key));
+                let message = record.map(|record| menzil_amqp1_codec::from_stream(&record, key));
                 return Some((offset, message.map(Arc::new)));
             }
         }
