@@ -216,7 +216,7 @@ struct NewOffset {
 
 /// Stores the offset of a named consumer, which takes effect when it next starts.
 ///
-/// Needs read permission on the stream.
+/// Needs read permission on the stream, and for the offset of a link also configure permission.
 #[utoipa::path(put, path = "/api/queues/{vhost}/{name}/stream/offsets/{consumer}", tag = "streams",
     request_body = NewOffset)]
 async fn set_offset(
@@ -229,7 +229,7 @@ async fn set_offset(
 
 /// Removes the stored offset of a named consumer.
 ///
-/// Needs read permission on the stream.
+/// Needs read permission on the stream, and for the offset of a link also configure permission.
 #[utoipa::path(
     delete,
     path = "/api/queues/{vhost}/{name}/stream/offsets/{consumer}",
@@ -244,6 +244,9 @@ async fn delete_offset(
 
 async fn store(change: &Change, name: &Short, consumer: Name, offset: Option<u64>) -> Reply {
     check(change, name, Right::Read).await?;
+    if menzil_core::forwarding::is_link_name(consumer.as_bytes()) {
+        check(change, name, Right::Configure).await?;
+    }
     let stored = commit(change, |batch, touched| {
         let shard = batch.shard();
         let id = shard

@@ -22,6 +22,9 @@ pub const RESENT: u64 = 1;
 pub(crate) const SYNC_PERIOD: u64 = 4096;
 /// No consumer tag starts with it, because it is not valid in UTF-8.
 const MARK: u8 = 0xff;
+/// Set in the last byte of a tag if the source has the message only in memory. Version 0.2.0
+/// neither sets nor reads it.
+const TRANSIENT: u8 = 1;
 
 /// Names a message of a queue, across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,12 +45,35 @@ impl MessageId {
         })
     }
 
-    pub(crate) fn to_tag(self) -> Name {
+    pub(crate) fn to_tag(self, is_durable: bool) -> Name {
         let mut tag = [MARK; 17];
         let [_, rest @ ..] = &mut tag;
-        *rest = (u128::from(self.source) << 64 | u128::from(self.number)).to_be_bytes();
+        let number = self.number | if is_durable { 0 } else { TRANSIENT.into() };
+        *rest = (u128::from(self.source) << 64 | u128::from(number)).to_be_bytes();
         Name::cut(&tag)
     }
+}
+
+/// Whether the tag of a delivery says that a restart of the source would lose the message.
+#[doc(hidden)]
+pub fn is_transient(tag: &[u8]) -> bool {
+    MessageId::of_tag(tag).is_some() && tag.last().is_some_and(|byte| byte & TRANSIENT != 0)
+}
+
+/// Whether a link stores its offset in a stream under this name: `shovel-ID: NAME` or
+/// `federation-ID: NAME`, with eight hexadecimal digits as the ID.
+#[doc(hidden)]
+pub fn is_link_name(name: &[u8]) -> bool {
+    const BYTES_MAX: usize = 253;
+    let rest = (name.strip_prefix(b"shovel-")).or_else(|| name.strip_prefix(b"federation-"));
+    let parts = rest.and_then(<[u8]>::split_first_chunk::<8>);
+    parts.is_some_and(|(id, rest)| id.iter().all(u8::is_ascii_hexdigit) && rest.starts_with(b": "))
+        && name.len() <= BYTES_MAX
+}
+
+/// Whether this is the name of a queue or an exchange that a link declares on its source.
+pub(crate) fn is_link_object(name: &[u8]) -> bool {
+    is_link_name(name) || name.starts_with(b"federation: ")
 }
 
 /// Gives identifiers to the channel's next publishes.

@@ -1,8 +1,9 @@
 //! What consumers and channels hold of message identifiers; see [`crate::forwarding`].
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
-use menzil_model::Message;
+use menzil_model::{Message, Name};
 
 use crate::api::forwarding::{MessageId, RESENT, hash};
 use crate::queue::Item;
@@ -11,26 +12,49 @@ use crate::queue::Item;
 const HASHED_BYTES: usize = 256;
 
 /// What the identifiers of a consumer's deliveries are made from.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct IdSource {
     /// See [`MessageId::source`].
     pub(crate) source: u64,
     /// Changes with each start, after which the sequences of transient entries may be used again.
-    pub(crate) epoch: u64,
+    pub(crate) transient_seed: u64,
+    /// The oldest first.
+    pub(crate) epochs: Arc<[Epoch]>,
+}
+
+/// The records from one start of a shard to the next. A journal that was restored, repaired or cut
+/// short uses indexes, sequences and offsets again, but in another epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Epoch {
+    /// The last index before it.
+    pub(crate) after: u64,
+    pub(crate) seed: u64,
 }
 
 impl IdSource {
-    pub(crate) fn id_of(self, item: &Item, message: &Message) -> MessageId {
-        let stored = if item.is_journaled() {
-            item.origin.index
+    /// The consumer tag for a delivery from a queue.
+    pub(crate) fn tag_of(&self, item: &Item, message: &Message) -> Name {
+        let (stored, seed) = if item.is_journaled() {
+            (item.origin.index, self.seed_at(item.origin.index))
         } else {
-            self.epoch
+            (self.transient_seed, 0)
         };
-        self.id_at((item.sequence.0, stored), message)
+        (self.id((item.sequence.0, stored), seed, message)).to_tag(item.durable)
     }
 
-    /// The body is included because a restored backup uses sequences and indexes again.
-    pub(crate) fn id_at(self, (sequence, stored): (u64, u64), message: &Message) -> MessageId {
+    /// The same for a stream. Regrouping changes the index of an entry, but not its epoch.
+    pub(crate) fn tag_at(&self, offset: u64, index: u64, message: &Message) -> Name {
+        (self.id((offset, 0), self.seed_at(index), message)).to_tag(true)
+    }
+
+    /// Records before the first epoch keep the identifiers that version 0.2.0 gave them.
+    fn seed_at(&self, index: u64) -> u64 {
+        let started = self.epochs.partition_point(|epoch| epoch.after < index);
+        let epoch = started.checked_sub(1).and_then(|at| self.epochs.get(at));
+        epoch.map_or(0, |epoch| epoch.seed)
+    }
+
+    fn id(&self, (sequence, stored): (u64, u64), seed: u64, message: &Message) -> MessageId {
         let mut input = [0; 16 + HASHED_BYTES];
         let (mut free, mut length) = (input.as_mut_slice(), 0);
         let place = (u128::from(sequence) << 64 | u128::from(stored)).to_be_bytes();
@@ -47,7 +71,7 @@ impl IdSource {
         }
         MessageId {
             source: self.source,
-            number: hash(0, input.get(..length).unwrap_or_default()) & !RESENT,
+            number: hash(seed, input.get(..length).unwrap_or_default()) & !RESENT,
         }
     }
 }

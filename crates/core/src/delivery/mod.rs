@@ -14,5 +14,5 @@ pub(crate) use channel::{
 };
 pub(crate) use consumer::{Consumer, ConsumerId, Taker};
 pub(crate) use deliveries::Delivery;
-pub(crate) use ids::{Announced, IdSource, PublishId};
+pub(crate) use ids::{Announced, Epoch, IdSource, PublishId};
 pub(crate) use settle_batch::{SettleBatch, add_in_order, ranges_of};

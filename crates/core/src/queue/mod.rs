@@ -383,6 +383,10 @@ impl Queue {
     /// After recovery: what was noted as delivered may have been.
     pub(crate) fn recovered(&mut self, now: u64) {
         self.unused_since = now;
+        // A truncation may have outlived the records of the last messages.
+        if let Some(first) = self.stream.as_ref().map(|stream| stream.first) {
+            self.note_place(Sequence(first));
+        }
         let next = self.order.start_of(self.next_sequence);
         let below = self.mark.recovered(next);
         self.index.recovered(below, self.order.sent_bits(), next);

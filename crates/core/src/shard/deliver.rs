@@ -174,7 +174,7 @@ impl<'a> Receiver<'a> {
                     if tag.0 % SYNC_PERIOD == 1 {
                         after = after.max(outcome.settled.settle_batch.written);
                     }
-                    id = ids.id_of(&item, message).to_tag();
+                    id = ids.tag_of(&item, message);
                     &id
                 }
             };

@@ -70,6 +70,7 @@ impl Shard {
             self.record(&mut cx, Fact::ExchangeDeclared(definition), true);
         }
         self.delete_unbound_exchanges(&mut cx);
+        self.begin_epoch(&mut cx);
         self.start_ingest(&mut cx);
         self.recover_policies(now);
         let mut ids: Vec<_> = self.queues.keys().copied().collect();

@@ -10,7 +10,7 @@ use smallvec::smallvec;
 use super::Shard;
 use crate::api::forwarding::{IDS_MAX, Identify, RESENT, hash, repeated_max};
 use crate::api::{ChannelKey, Context, Refusal};
-use crate::delivery::{Announced, IdSource, PublishId};
+use crate::delivery::{Announced, Epoch, IdSource, PublishId};
 
 /// Beyond either limit, the link that has been idle for longest is forgotten.
 const LINKS_MAX: usize = 8192;
@@ -19,12 +19,18 @@ const TOTAL_IDS_MAX: usize = 8 << 20;
 const IDS_AT_ONCE: usize = 2048;
 /// Set in a stored identifier if the journal does not have its message.
 const TRANSIENT: u64 = RESENT;
+/// The link whose identifiers are the shard's epochs, two even numbers for each. A cluster member
+/// of version 0.2.0 keeps them as it keeps any window.
+const EPOCHS_LINK: u64 = u64::from_be_bytes(*b"\xffepochs\xff");
+/// A message that is older than all of them gets another identifier, and may then arrive twice.
+const EPOCHS_MAX: u32 = 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct Forwarded {
     identity: Option<u64>,
-    /// See [`IdSource::epoch`].
-    epoch: Option<u64>,
+    /// See [`IdSource::transient_seed`].
+    transient_seed: Option<u64>,
+    epochs: Vec<Epoch>,
     windows: Map<u64, Window>,
     total: usize,
     /// Counts the additions.
@@ -47,6 +53,7 @@ struct Window {
 #[derive(Debug)]
 pub(super) struct FrozenForwarded {
     identity: Option<u64>,
+    epochs: Vec<Epoch>,
     /// The time of last use, the link, and the fields of its window.
     windows: Vec<(u64, u64, u32, Arc<VecDeque<u64>>)>,
 }
@@ -57,6 +64,16 @@ impl PublishId {
             link: self.link,
             keep: self.keep,
             ids: smallvec![self.number],
+        }
+    }
+}
+
+impl Epoch {
+    fn to_fact(self) -> Fact {
+        Fact::Forwarded {
+            link: EPOCHS_LINK,
+            keep: 2 * EPOCHS_MAX,
+            ids: smallvec![self.after << 1, self.seed],
         }
     }
 }
@@ -90,6 +107,9 @@ impl Forwarded {
     }
 
     pub(super) fn add(&mut self, index: u64, link: u64, keep: u32, added: &[u64]) {
+        if link == EPOCHS_LINK {
+            return self.add_epochs(added);
+        }
         self.clock += 1;
         let window = self.windows.entry(link).or_default();
         (window.keep, window.used_at) = (keep, self.clock);
@@ -117,10 +137,20 @@ impl Forwarded {
         }
     }
 
+    fn add_epochs(&mut self, numbers: &[u64]) {
+        for &[after, seed] in numbers.as_chunks().0 {
+            let after = after >> 1;
+            self.epochs.push(Epoch { after, seed });
+        }
+        let excess = self.epochs.len().saturating_sub(EPOCHS_MAX as usize);
+        self.epochs.drain(..excess);
+    }
+
     pub(super) fn freeze(&self) -> FrozenForwarded {
         let windows = self.windows.iter();
         FrozenForwarded {
             identity: self.identity,
+            epochs: self.epochs.clone(),
             windows: windows
                 .map(|(link, one)| (one.used_at, *link, one.keep, Arc::clone(&one.ids)))
                 .collect(),
@@ -128,7 +158,7 @@ impl Forwarded {
     }
 
     pub(super) fn checkpoint_bytes(&self) -> u64 {
-        (9 * self.total + 64 * self.windows.len()) as u64
+        (9 * self.total + 64 * (self.windows.len() + self.epochs.len())) as u64
     }
 }
 
@@ -136,6 +166,9 @@ impl FrozenForwarded {
     pub(super) fn write(mut self, sink: &mut dyn FnMut(&Fact)) {
         if let Some(identity) = self.identity {
             sink(&Fact::Identity(identity));
+        }
+        for epoch in self.epochs {
+            sink(&epoch.to_fact());
         }
         self.windows.sort_unstable_by_key(|(used_at, ..)| *used_at);
         for (_, link, keep, ids) in self.windows {
@@ -149,6 +182,16 @@ impl FrozenForwarded {
 }
 
 impl Shard {
+    /// Begins an epoch, unless no link has ever read from this shard. Call it at each start, before
+    /// anything is published. The identity is recorded again for its index.
+    pub(super) fn begin_epoch(&mut self, cx: &mut Context<'_>) {
+        if let Some(identity) = self.forwarded.identity {
+            let after = self.record(cx, Fact::Identity(identity), true);
+            let seed = hash(after, &cx.now.to_be_bytes()) & !TRANSIENT;
+            self.record(cx, Epoch { after, seed }.to_fact(), true);
+        }
+    }
+
     /// For a new consumer of that queue. Its reply must wait for the last topology fact. Each named
     /// reader of a stream is a source of its own, so that a new one can read it again.
     pub(super) fn id_source(
@@ -165,7 +208,8 @@ impl Shard {
         let source = hash(identity, &queue.0.to_be_bytes());
         IdSource {
             source: reader.map_or(source, |name| hash(source, name.as_bytes())),
-            epoch: *self.forwarded.epoch.get_or_insert(random),
+            transient_seed: *self.forwarded.transient_seed.get_or_insert(random),
+            epochs: self.forwarded.epochs.as_slice().into(),
         }
     }
 
@@ -178,7 +222,8 @@ impl Shard {
         }
         if let Some(channel) = self.channel(key) {
             channel.announced = Some(Box::new(Announced {
-                link: identify.link,
+                // No client can add an epoch.
+                link: identify.link ^ u64::from(identify.link == EPOCHS_LINK),
                 keep: repeated_max(identify.prefetch),
                 ids: identify.ids.into(),
             }));

@@ -10,6 +10,7 @@ use menzil_model::{ConnectionId, Name, Properties, Table, Value};
 use super::queue::name_for_client;
 use super::{PUBLISH, Shard, method_of};
 use crate::api::Right::{self, Configure, Read, Write};
+use crate::api::forwarding::{ARGUMENT, is_link_object};
 use crate::api::{
     ChannelKey, DIRECT_REPLY_TO, Effects, ExchangeDeclare, Log, Output, PublishRef, QueueDeclare,
     Request,
@@ -146,13 +147,17 @@ impl Asker<'_> {
                 name => self.exchange(name, Configure),
             },
             Request::ExchangeBind(bind) | Request::ExchangeUnbind(bind) => {
-                self.exchange(bind.destination.as_bytes(), Write)?;
+                let destination = bind.destination.as_bytes();
+                self.exchange(destination, Write)?;
+                if is_link_object(destination) {
+                    self.exchange(destination, Configure)?;
+                }
                 self.source(&bind.source, &bind.routing_key)
             }
             Request::QueueDeclare(declare) => self.declare_queue(declare),
             Request::QueueBind(bind) | Request::QueueUnbind(bind) => {
                 let queue = self.meant(&bind.queue)?;
-                self.queue(&queue, Write)?;
+                self.change_queue(&queue, Write)?;
                 let names_itself = bind.queue.is_empty() && bind.routing_key.is_empty();
                 self.source(
                     &bind.exchange,
@@ -165,10 +170,10 @@ impl Asker<'_> {
             }
             Request::QueueDelete { queue, .. } => self.queue(&self.meant(queue)?, Configure),
             Request::QueuePurge { queue, .. } | Request::Get { queue, .. } => {
-                self.queue(&self.meant(queue)?, Read)
+                self.change_queue(&self.meant(queue)?, Read)
             }
             Request::Consume(consume) if consume.queue.as_bytes() != DIRECT_REPLY_TO => {
-                self.queue(&self.meant(&consume.queue)?, Read)
+                self.consume(&self.meant(&consume.queue)?, &consume.arguments)
             }
             Request::Link(request) => self.link_request(request),
             Request::Consume(_)
@@ -199,7 +204,8 @@ impl Asker<'_> {
                         return Ok(());
                     }
                     Terminus::Source(consume, _) => {
-                        self.queue(&consume.queue, Read).map(|()| &consume.queue)?
+                        self.consume(&consume.queue, &consume.arguments)?;
+                        &consume.queue
                     }
                 };
                 if *is_temporary {
@@ -270,6 +276,27 @@ impl Asker<'_> {
                 self.queue(&name, Read)?;
                 self.exchange(exchange, Write)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Whoever reads a stream under the name of another user's link moves that link's offset.
+    fn consume(&mut self, queue: &Name, arguments: &Table) -> Result<(), Refusal> {
+        self.change_queue(queue, Read)?;
+        if let Some(Value::LongString(link)) = arguments.find(ARGUMENT.as_bytes())
+            && !self.key.connection.is_in_process()
+            && (self.shard).is_foreign_offset(self.key, queue, &Name::cut(link))
+        {
+            self.queue(queue, Configure)?;
+        }
+        Ok(())
+    }
+
+    /// The messages and bindings of a link's own queue are only for a user who could delete it.
+    fn change_queue(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
+        self.queue(name, right)?;
+        if is_link_object(name.as_bytes()) {
+            self.queue(name, Configure)?;
         }
         Ok(())
     }

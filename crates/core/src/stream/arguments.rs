@@ -34,7 +34,10 @@ impl ReadArguments {
                 Name::new(text(value)?).filter(|name| !name.is_empty())
             })
         };
-        let name = name("x-stream-consumer-name")?.or(name(forwarding::ARGUMENT)?);
+        read.get(CONSUMER_NAME, NOT_OF_A_LINK, |value| {
+            (!text(value).is_some_and(forwarding::is_link_name)).then_some(())
+        })?;
+        let name = name(CONSUMER_NAME)?.or(name(forwarding::ARGUMENT)?);
         Ok(Self {
             start: start.unwrap_or(StartOffset::Next),
             filter: values.and_then(|values| Filter::new(values, unfiltered == Some(true))),
@@ -42,6 +45,9 @@ impl ReadArguments {
         })
     }
 }
+
+const CONSUMER_NAME: &str = "x-stream-consumer-name";
+const NOT_OF_A_LINK: &str = "a name that is not reserved for a shovel or a federation link";
 
 const OFFSET_FORMS: &str = "first, last, next, an offset, a timestamp, or an interval such as \
                             30s, 12h or 7D (units s m h D M Y)";

@@ -26,6 +26,6 @@ pub(crate) use cursor::{Cursor, Loaded};
 pub use messages::StreamMessages;
 pub(crate) use messages::with_offset;
 pub(crate) use reader::{Activity, Filter, Progress, Reader, Role, Streams, Subscription};
-pub(crate) use state::{BEFORE_FIRST, NAMES_MAX, Stream};
+pub(crate) use state::{BEFORE_FIRST, NAMES_MAX, Stream, owned_link, owner_change, owner_of};
 pub(crate) use tail::Tails;
 pub use view::{PublisherView, ReaderKind, ReaderView, StreamRun, StreamSummary, StreamView};

@@ -5,11 +5,17 @@ use std::collections::BTreeMap;
 use menzil_model::Name;
 use menzil_model::fact::{LastPublish, StreamChange};
 
-/// Named publishers, and named consumers, that one stream remembers.
+use crate::api::forwarding::{hash, is_link_name};
+
+/// Named publishers, named consumers, and links, that one stream remembers.
 pub(crate) const NAMES_MAX: usize = 10_000;
 
 /// The stored offset of a consumer that resumes at offset 0. It is not shown to clients.
 pub(crate) const BEFORE_FIRST: u64 = u64::MAX;
+
+/// The owner of a link's offset is recorded as the offset of a consumer whose name is this prefix
+/// and the link's name. So a cluster member of version 0.2.0 keeps it too.
+const OWNER_PREFIX: &[u8] = b"\xff\xff";
 
 /// See the module.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +27,8 @@ pub(crate) struct Stream {
     pub(crate) publishers: BTreeMap<Name, LastPublish>,
     /// The last offset that each named consumer has processed.
     pub(crate) consumers: BTreeMap<Name, u64>,
+    /// For the offset of each link, the [owner](owner_of) that last read under its name.
+    pub(crate) owners: BTreeMap<Name, u64>,
     /// The journal index of the last change, for which replies about the stream wait.
     pub(crate) index: u64,
     /// That of the last entries that name earlier records, for which deliveries wait.
@@ -37,7 +45,10 @@ impl Stream {
                 (self.first, self.last_entry) = (first, last_entry);
             }
             StreamChange::Publisher { name, last } => set(&mut self.publishers, name, last),
-            StreamChange::Consumer { name, offset } => set(&mut self.consumers, name, offset),
+            StreamChange::Consumer { name, offset } => match owned_link(&name) {
+                Some(link) => set(&mut self.owners, link, offset),
+                None => set(&mut self.consumers, name, offset),
+            },
             StreamChange::Regrouped { .. } => {}
         }
     }
@@ -54,17 +65,40 @@ impl Stream {
             name,
             offset: Some(offset),
         });
+        let owners =
+            (self.owners.into_iter()).map(|(link, owner)| owner_change(&link, Some(owner)));
         [StreamChange::Offsets { first, last_entry }]
             .into_iter()
             .chain(publishers)
             .chain(consumers)
+            .chain(owners)
     }
 
     /// An upper bound of its size in a checkpoint.
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
         let names = self.publishers.keys().chain(self.consumers.keys());
+        let names = names.chain(self.owners.keys());
         names.map(|name| name.as_bytes().len() as u64 + 48).sum()
     }
+}
+
+/// Stands for a user.
+pub(crate) fn owner_of(user: &Name) -> u64 {
+    hash(0, user.as_bytes())
+}
+
+/// Sets or removes the owner of a link's offset.
+pub(crate) fn owner_change(link: &Name, owner: Option<u64>) -> StreamChange {
+    StreamChange::Consumer {
+        name: Name::cut(&[OWNER_PREFIX, link.as_bytes()].concat()),
+        offset: owner,
+    }
+}
+
+/// The link whose owner is recorded under this name, if any.
+pub(crate) fn owned_link(name: &Name) -> Option<Name> {
+    let link = name.as_bytes().strip_prefix(OWNER_PREFIX)?;
+    is_link_name(link).then(|| Name::cut(link))
 }
 
 fn set<T>(map: &mut BTreeMap<Name, T>, name: Name, value: Option<T>) {

@@ -296,3 +296,24 @@ fn too_many_identifiers_are_refused() {
         [Seen::Refused(Refusal::LimitReached { .. })]
     ));
 }
+
+#[test]
+fn a_lost_end_of_the_journal_does_not_repeat_identifiers() {
+    for kind in ["classic", "stream"] {
+        let mut source = Site::of_type(kind.as_bytes());
+        source.world.restart();
+        source.consume();
+        let kept = source.world.log.records.len();
+        let ids = [1, 2].map(|elapsed| {
+            source.committed = kept;
+            source.world.now += elapsed;
+            source.crash();
+            source.world.publish("", "q", "equal");
+            let first = source.consume()[0].id | RESENT;
+            source.world.restart_from_checkpoint();
+            assert_eq!(source.consume()[0].id, first, "{kind}");
+            first
+        });
+        assert_ne!(ids[0], ids[1], "{kind}");
+    }
+}

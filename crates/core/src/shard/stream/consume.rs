@@ -20,6 +20,9 @@ impl Shard {
         arguments: &Table,
     ) -> Result<ReadArguments, Refusal> {
         let arguments = ReadArguments::parse(stream, arguments, self.by_calendar(cx.now))?;
+        if let Some(name) = &arguments.name {
+            self.check_room_for_link(stream, name)?;
+        }
         if channel.link.is_some() {
             Ok(arguments)
         } else if channel.prefetch_next == 0 {
@@ -151,6 +154,9 @@ impl Shard {
         };
         if let Some(offset) = progress.advance(reader.cursor.next) {
             self.store_offset(id, progress.name.clone(), Some(offset), log);
+        }
+        if let Some(taker) = *taker {
+            self.claim_offset(log, (id, &progress.name), taker);
         }
         taker.is_none() && progress.unsettled.is_empty()
     }

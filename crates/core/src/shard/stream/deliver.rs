@@ -36,6 +36,8 @@ struct Source {
 #[derive(Clone, Copy)]
 struct Position {
     offset: u64,
+    /// The journal index of its record.
+    index: u64,
     /// The journal index that commits it.
     after: u64,
     /// The earlier deliveries of a consumer that started after a stored offset.
@@ -146,7 +148,7 @@ impl Shard {
             let Some(entry) = cursor.peek(source.first) else {
                 return true;
             };
-            let (after, end) = (entry.index.max(source.copied_index), entry.end);
+            let (index, end) = (entry.index, entry.end);
             let open = || StreamMessages::new(&source.name, entry.message, from, end);
             let rest = messages.get_or_insert_with(open);
             let (offset, message) = rest.next().unwrap_or((end - 1, None));
@@ -174,7 +176,8 @@ impl Shard {
             let is_resumed = progress.as_ref().is_some_and(|one| one.is_resumed);
             let position = Position {
                 offset,
-                after,
+                index,
+                after: index.max(source.copied_index),
                 since_resume: is_resumed.then_some(*delivered),
             };
             *delivered += 1;
@@ -206,8 +209,7 @@ impl Shard {
             properties: Some(&with_offset(message, offset)),
         };
         if let (Some(ids), Some(stream)) = (&consumer.ids, &mut queue.stream) {
-            // Entries are regrouped, so only the offset is stable.
-            message_id = ids.id_at((offset, 0), message).to_tag();
+            message_id = ids.tag_at(offset, position.index, message);
             delivering.consumer_tag = &message_id;
             // The credit of an AMQP 1.0 link is not known in advance.
             let prefetch = u16::try_from(consumer.prefetch)

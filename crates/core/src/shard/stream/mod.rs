@@ -3,6 +3,7 @@
 mod consume;
 mod declare;
 mod deliver;
+mod offsets;
 mod publish;
 mod request;
 mod subscribe;
@@ -11,13 +12,13 @@ mod view;
 use std::sync::Arc;
 
 use menzil_model::fact::{Entry, Extent, Published, Range, Ranges, StreamChange, Why};
-use menzil_model::{Fact, Message, Name, QueueId, Sequence};
+use menzil_model::{Fact, Message, QueueId, Sequence};
 
 use super::Shard;
-use crate::api::{Context, Effects, Log, Warning};
+use crate::api::{Context, Effects, Log};
 use crate::memory::Counted;
 use crate::queue::{Item, Queue};
-use crate::stream::{NAMES_MAX, StartOffset, Stream};
+use crate::stream::{StartOffset, Stream};
 
 pub use request::StreamOutcome;
 
@@ -73,7 +74,12 @@ impl Shard {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
-        if let StreamChange::Regrouped { from } = change {
+        if let StreamChange::Regrouped { from } = change
+            && from >= queue.end_offset()
+        {
+            // It is beyond the end if the records of the last messages were damaged.
+            queue.note_place(Sequence(from));
+        } else if let StreamChange::Regrouped { from } = change {
             let (first, last) = (Sequence(from.saturating_add(1)), Sequence(u64::MAX));
             let (count, releases) = (0, &mut self.releases);
             let gone = &mut Counted { count, releases };
@@ -198,59 +204,6 @@ impl Shard {
             self.settle_down(&mut cx);
         }
         Some(count)
-    }
-
-    /// Sets or removes the stored offset of a named consumer. Returns false if the disk is full.
-    pub fn store_offset(
-        &mut self,
-        id: QueueId,
-        name: Name,
-        offset: Option<u64>,
-        log: &mut dyn Log,
-    ) -> bool {
-        let Some((queue, stream)) = self.stream(id) else {
-            return true;
-        };
-        let current = stream.consumers.get(&name).copied();
-        if current == offset {
-            return true;
-        }
-        if current.is_none() && !log.may_grow(name.as_bytes().len() as u64) {
-            let stream = queue.definition.name.clone();
-            self.watch
-                .warnings
-                .add(Warning::OffsetNotStored { stream, name });
-            return false;
-        }
-        if current.is_none() && stream.consumers.len() >= NAMES_MAX {
-            let oldest = stream
-                .consumers
-                .iter()
-                .min_by_key(|(_, offset)| offset.wrapping_add(1));
-            if let Some(name) = oldest.map(|(name, _)| name.clone()) {
-                self.warn_of_forgotten(id, &name);
-                self.record_change(log, id, StreamChange::Consumer { name, offset: None });
-            }
-        }
-        self.record_change(log, id, StreamChange::Consumer { name, offset });
-        true
-    }
-
-    fn warn_of_forgotten(&mut self, id: QueueId, name: &Name) {
-        if let Some(queue) = self.queues.get(&id) {
-            let (stream, name) = (queue.definition.name.clone(), name.clone());
-            self.watch
-                .warnings
-                .add(Warning::NameForgotten { stream, name });
-        }
-    }
-
-    /// Records a change that needs no sync of its own.
-    fn record_change(&mut self, log: &mut dyn Log, queue: QueueId, change: StreamChange) {
-        let fact = Fact::Stream { queue, change };
-        self.settle_batch.write(log);
-        let index = log.append_lazy(&fact);
-        self.apply(index, fact);
     }
 }
 

@@ -5,6 +5,7 @@ use menzil_model::{ConnectionId, Name, QueueId};
 
 use super::Shard;
 use crate::api::Right::{self, Configure, Read, Write};
+use crate::api::forwarding::is_link_name;
 use crate::api::{Context, Effects, Log, Subject};
 use crate::stream::{BEFORE_FIRST, Client, StreamAction, StreamError, StreamOutput, StreamReply};
 
@@ -137,6 +138,11 @@ impl Shard {
             }
             StreamAction::Updated { correlation, start } => {
                 self.complete_update(cx, (connection, correlation), start);
+            }
+            StreamAction::StoreOffset { name, .. } if is_link_name(name) => {
+                return Err(StreamError::Invalid(
+                    "the name is reserved for a shovel or a federation link: use another",
+                ));
             }
             StreamAction::StoreOffset {
                 name,

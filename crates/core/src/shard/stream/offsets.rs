@@ -1,0 +1,133 @@
+//! The stored offsets of named consumers and of links.
+//!
+//! Invariant: the end of a stream is recorded with each offset, so it never falls behind an offset
+//! that a reader has processed. The offset of a link is never forgotten to make room.
+
+use menzil_model::fact::StreamChange;
+use menzil_model::{Fact, Name, QueueId};
+
+use super::Shard;
+use crate::api::forwarding::is_link_name;
+use crate::api::{ChannelKey, Log, Refusal, Warning};
+use crate::delivery::Taker;
+use crate::stream::{NAMES_MAX, Stream, owned_link, owner_change, owner_of};
+
+impl Shard {
+    /// Sets or removes the stored offset of a named consumer. Returns false if the disk is full.
+    pub fn store_offset(
+        &mut self,
+        id: QueueId,
+        name: Name,
+        offset: Option<u64>,
+        log: &mut dyn Log,
+    ) -> bool {
+        let Some((queue, stream)) = self.stream(id).filter(|_| owned_link(&name).is_none()) else {
+            return true;
+        };
+        let current = stream.consumers.get(&name).copied();
+        if current == offset {
+            return true;
+        }
+        if current.is_none() && !log.may_grow(name.as_bytes().len() as u64) {
+            let stream = queue.definition.name.clone();
+            self.watch
+                .warnings
+                .add(Warning::OffsetNotStored { stream, name });
+            return false;
+        }
+        // A regrouping of no entries states the end, in a form that version 0.2.0 ignores.
+        let from = queue.end_offset();
+        let mut changes = vec![StreamChange::Regrouped { from }];
+        if offset.is_none() && stream.owners.contains_key(&name) {
+            changes.push(owner_change(&name, None));
+        }
+        if current.is_none()
+            && !is_link_name(name.as_bytes())
+            && let Some(name) = to_forget(stream)
+        {
+            self.warn_of_forgotten(id, &name);
+            changes.push(StreamChange::Consumer { name, offset: None });
+        }
+        changes.push(StreamChange::Consumer { name, offset });
+        self.record_changes(log, id, changes);
+        true
+    }
+
+    /// Refuses the offset of one more link, because none can be forgotten.
+    pub(super) fn check_room_for_link(&self, stream: &Name, link: &Name) -> Result<(), Refusal> {
+        let found = self.stream_id(stream.as_bytes());
+        let is_full = found
+            .and_then(|id| self.stream(id))
+            .is_some_and(|(_, one)| {
+                one.owners.len() >= NAMES_MAX && !one.consumers.contains_key(link)
+            });
+        if is_full && is_link_name(link.as_bytes()) {
+            return Err(Refusal::LimitReached {
+                what: "offsets of links in one stream (see `menzil ctl reset_offset --delete`)",
+                limit: NAMES_MAX as u64,
+            });
+        }
+        Ok(())
+    }
+
+    /// Makes the user of a link's consumer the owner of its offset.
+    pub(super) fn claim_offset(
+        &mut self,
+        log: &mut dyn Log,
+        (id, link): (QueueId, &Name),
+        taker: Taker,
+    ) -> Option<()> {
+        is_link_name(link.as_bytes()).then_some(())?;
+        let owner = self.owner_on(self.consumers.at(taker.place, taker.consumer)?.channel)?;
+        let (_, stream) = self.stream(id)?;
+        if stream.consumers.contains_key(link) && stream.owners.get(link) != Some(&owner) {
+            self.record_changes(log, id, vec![owner_change(link, Some(owner))]);
+        }
+        Some(())
+    }
+
+    /// Whether the stream has an offset for the link, and it is not that of the channel's user.
+    pub(in crate::shard) fn is_foreign_offset(
+        &self,
+        key: ChannelKey,
+        stream: &Name,
+        link: &Name,
+    ) -> bool {
+        let found = self.stream_id(stream.as_bytes());
+        let owner = found.and_then(|id| self.stream(id)?.1.owners.get(link).copied());
+        owner.is_some() && owner != self.owner_on(key)
+    }
+
+    fn owner_on(&self, key: ChannelKey) -> Option<u64> {
+        Some(owner_of(&self.connections.get(&key.connection)?.user))
+    }
+
+    pub(super) fn warn_of_forgotten(&mut self, id: QueueId, name: &Name) {
+        if let Some(queue) = self.queues.get(&id) {
+            let (stream, name) = (queue.definition.name.clone(), name.clone());
+            self.watch
+                .warnings
+                .add(Warning::NameForgotten { stream, name });
+        }
+    }
+
+    /// Writes one record, which needs no sync of its own.
+    fn record_changes(&mut self, log: &mut dyn Log, queue: QueueId, changes: Vec<StreamChange>) {
+        let facts = changes.into_iter();
+        let fact = Fact::Group(facts.map(|change| Fact::Stream { queue, change }).collect());
+        self.settle_batch.write(log);
+        let index = log.append_lazy(&fact);
+        self.apply(index, fact);
+    }
+}
+
+/// The named consumer that is furthest behind, if there is no room for another.
+fn to_forget(stream: &Stream) -> Option<Name> {
+    (stream.consumers.len() >= NAMES_MAX).then_some(())?;
+    let mut count = 0;
+    let (oldest, _) = (stream.consumers.iter())
+        .filter(|(name, _)| !is_link_name(name.as_bytes()))
+        .inspect(|_| count += 1)
+        .min_by_key(|(_, offset)| offset.wrapping_add(1))?;
+    (count >= NAMES_MAX).then(|| oldest.clone())
+}
