@@ -41,6 +41,8 @@ pub(crate) enum Event {
         tag: u64,
         is_redelivered: bool,
         id: Option<MessageId>,
+        /// The source says that it has the message only in memory.
+        is_transient: bool,
         message: Publish,
     },
     Confirm {
@@ -65,7 +67,7 @@ pub(crate) struct Fault {
 
 pub(crate) const NOT_FOUND: u16 = 404;
 const ACCESS_REFUSED: u16 = 403;
-const CANCELLED: &str =
+pub(crate) const CANCELLED: &str =
     "the broker cancelled the consumer, for example because its queue was deleted";
 
 impl From<String> for Fault {
@@ -130,6 +132,14 @@ impl End {
             Self::Local(_) => true,
             Self::Amqp091(end) => end.channel.has_capability(CAPABILITY),
             Self::Amqp10(end) => end.has_ids,
+        }
+    }
+
+    /// Whether the queue is a stream, if the end can tell.
+    pub(crate) fn is_stream(&self, queue: &Name) -> Option<bool> {
+        match self {
+            Self::Local(end) => Some(end.is_stream(queue)),
+            Self::Amqp091(_) | Self::Amqp10(_) => None,
         }
     }
 

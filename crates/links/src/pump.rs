@@ -3,23 +3,28 @@
 //! The source stays connected while the destination is replaced, so an outage there causes no
 //! redelivery, which would count against the source queue's delivery limit.
 
+mod streams;
+
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use menzil_core::forwarding::{self, IDS_MAX, Identify, RESENT};
 use menzil_core::{Consume, Rejection, Request};
-use menzil_model::{DeliveryTag, Name, Table, TableBuilder, Value};
+use menzil_model::{DeliveryTag, Name, Table, Value};
 use tokio::time::{Instant, sleep};
 
 use crate::end::{End, Event, Fault};
 use crate::federation::{Bound, binding};
+use crate::headers::Headers;
 use crate::pace::Pace;
-use crate::rewrite::Peer;
+use crate::rewrite::{Delivered, Peer};
 use crate::spec::{Count, Queue, Source};
 use crate::status::State;
 use crate::task::{Backoff, Context, Side, until};
 use crate::window::{Refusal, Window};
+
+pub(crate) use streams::KnownStreams;
 
 /// How long a link that stops waits for the confirms of what it has sent.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,6 +59,10 @@ pub(crate) struct Pump {
     queue: Queue,
     bound: Option<Bound>,
     is_consuming: bool,
+    /// Unless the source says otherwise of a message, it may have it on disk.
+    may_store_all: bool,
+    /// The first delivery has been examined for the signs of a stream.
+    has_delivered: bool,
     /// What the destination knows the link by, if the source gives identifiers.
     link_id: Option<u64>,
     destination: Destination,
@@ -91,10 +100,17 @@ async fn open_destination(cx: Arc<Context>, pause: Duration) -> Result<End, Faul
     let (mut end, _) = cx.open(Side::Destination).await?;
     let queue = cx.spec.destination.queue.as_ref();
     if let Some(queue) = queue {
-        end.ensure(queue).await?;
+        streams::ensure(&cx, Side::Destination, &mut end, queue).await?;
     }
     end.start_publishing(queue.map(|queue| &queue.name)).await?;
     Ok(end)
+}
+
+/// Whether the definition says that the queue keeps only persistent messages on disk. Another broker
+/// does not tell the type of a queue, and its quorum queues and streams keep all.
+fn is_classic(queue: &Queue) -> bool {
+    let kind = queue.arguments.find(b"x-queue-type");
+    !queue.durable || matches!(kind, Some(Value::LongString(b"classic")))
 }
 
 impl Pump {
@@ -118,7 +134,7 @@ impl Pump {
             cluster: source.cluster_name(),
         };
         let queue = spec.source.queue(&uri.vhost);
-        let length = u64::from(source.ensure(&queue).await?);
+        let length = u64::from(streams::ensure(cx, Side::Source, &mut source, &queue).await?);
         let mut bound = None;
         match &spec.source {
             Source::Queue(_) => {}
@@ -153,6 +169,8 @@ impl Pump {
         status.source_length = (!matches!(source, End::Amqp10(_))).then_some(length);
         Ok(Self {
             cx: Arc::clone(cx),
+            may_store_all: source.has_ids() || !is_classic(&queue),
+            has_delivered: false,
             source,
             peer,
             queue,
@@ -177,8 +195,9 @@ impl Pump {
         let cx = Arc::clone(&self.cx);
         let failed = |fault| Ending::Failed(cx.describe(Side::Source, &fault));
         let ending = self.pump().await;
-        if ending.is_ok() {
-            let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.drain()).await;
+        match &ending {
+            Ok(_) => drop(tokio::time::timeout(DRAIN_TIMEOUT, self.drain()).await),
+            Err(fault) => streams::note_fault(&cx, &self.queue, fault),
         }
         let unconfirmed = (self.window.len() - self.window.done_tags().count()) as u64;
         *remaining = self.wanted.map(|wanted| wanted + unconfirmed);
@@ -272,13 +291,14 @@ impl Pump {
                 })
                 .await;
         }
-        let mut arguments = consumer.arguments.clone();
+        let mut arguments = Headers(consumer.arguments.as_bytes().to_vec());
         if self.source.has_ids() {
             let name = Value::LongString(consumer.name.as_bytes());
-            let asked = TableBuilder::new().field(forwarding::ARGUMENT, name);
-            let all = [arguments.as_bytes(), asked.build().as_bytes()].concat();
-            arguments = Table::new(all.into()).map_err(|_| "the consumer arguments are invalid")?;
+            arguments.set(forwarding::ARGUMENT, name);
+            streams::set_start(&self.cx, &self.queue, &mut arguments);
         }
+        let arguments = Table::new(arguments.0.into());
+        let arguments = arguments.map_err(|_| "the consumer arguments are invalid")?;
         let consume = Consume {
             queue: self.queue.name.clone(),
             consumer_tag,
@@ -301,8 +321,12 @@ impl Pump {
                 tag,
                 is_redelivered,
                 id,
+                is_transient,
                 mut message,
             } => {
+                if !std::mem::replace(&mut self.has_delivered, true) {
+                    streams::note_delivery(cx, &self.source, &self.queue, &message);
+                }
                 if let (None, Some(id)) = (self.link_id, id) {
                     let key = &cx.link.key;
                     let names = [&key.vhost, &key.name, &key.upstream, &key.remote_name];
@@ -312,10 +336,12 @@ impl Pump {
                 self.wanted = self.wanted.map(|wanted| wanted - 1);
                 self.is_busy = true;
                 message.mandatory = cx.spec.destination.is_mandatory;
-                self.window.push(
-                    (tag, id),
-                    cx.spec.rewrite.apply(message, is_redelivered, &self.peer),
-                );
+                let delivered = Delivered {
+                    is_redelivered,
+                    is_durable: self.may_store_all && !is_transient,
+                };
+                let message = cx.spec.rewrite.apply(message, delivered, &self.peer);
+                self.window.push((tag, id), message);
             }
             Event::Consuming if matches!(self.destination, Destination::Up(_)) => {
                 cx.link.enter(State::Running);

@@ -37,12 +37,20 @@ pub(crate) struct Peer {
     pub(crate) cluster: Option<Name>,
 }
 
+/// What the source has said about a message.
+#[derive(Clone, Copy)]
+pub(crate) struct Delivered {
+    pub(crate) is_redelivered: bool,
+    /// It may be on disk there, so it must be persistent from here on.
+    pub(crate) is_durable: bool,
+}
+
 impl Rewrite {
     /// `None` for a message that has made its last hop.
     pub(crate) fn apply(
         &self,
         mut message: Publish,
-        is_redelivered: bool,
+        delivered: Delivered,
         peer: &Peer,
     ) -> Option<Publish> {
         let mut properties = Properties::of_stored(&message.properties);
@@ -58,13 +66,18 @@ impl Rewrite {
         // On the default exchange, `CC` would send copies to the queues that it names.
         let has_copies = self.exchange.as_ref().is_some_and(Name::is_empty)
             && properties.header_fields().any(|(name, _)| name == b"CC");
-        if has_copies || self.mark.is_some() || self.adds_timestamp || !self.properties.is_empty() {
+        let persists = delivered.is_durable && !properties.is_persistent();
+        if persists {
+            properties.delivery_mode = Some(2);
+        }
+        let is_edited = self.mark.is_some() || self.adds_timestamp || !self.properties.is_empty();
+        if has_copies || persists || is_edited {
             let mut headers = Headers(properties.headers.unwrap_or_default().to_vec());
             if has_copies {
                 headers.rename("CC", "x-original-cc");
             }
             if let Some(mark) = &self.mark {
-                mark.add(&mut headers, &message, is_redelivered, peer);
+                mark.add(&mut headers, &message, delivered.is_redelivered, peer);
             }
             if self.adds_timestamp {
                 let seconds = menzil_base::clock::system_seconds();

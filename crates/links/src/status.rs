@@ -6,6 +6,8 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::Notify;
 
+use crate::pump::KnownStreams;
+
 /// A link's identity on a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
@@ -147,6 +149,7 @@ pub struct Link {
     pub(crate) route: Mutex<Map<String, Value>>,
     pub(crate) status: Mutex<Status>,
     pub(crate) restart: Notify,
+    pub(crate) streams: Mutex<KnownStreams>,
 }
 
 impl Link {
@@ -160,6 +163,7 @@ impl Link {
             route: Mutex::default(),
             status: status.into(),
             restart: Notify::new(),
+            streams: Mutex::default(),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use menzil_client::raw::{self, Channel, Method, Received, methods as m};
-use menzil_core::forwarding::MessageId;
+use menzil_core::forwarding::{MessageId, is_transient};
 use menzil_core::{Publish, Request};
 use menzil_model::{Name, Properties};
 
@@ -143,6 +143,7 @@ fn message(method: &[u8], properties: Bytes, body: Bytes) -> Result<Event, Fault
             tag: one.delivery_tag,
             is_redelivered: one.redelivered,
             id: MessageId::of_tag(one.consumer_tag),
+            is_transient: is_transient(one.consumer_tag),
             message: message(one.exchange, one.routing_key),
         }),
         Method::BasicReturn(one) => Ok(Event::Returned(message(one.exchange, one.routing_key))),

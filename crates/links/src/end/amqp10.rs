@@ -9,12 +9,12 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use menzil_amqp1_codec::{
-    Envelope, Items, Sections, Value, Wrapping, code, read_composite, to_basic,
+    Envelope, Items, SECTIONS_BYTES_MAX, Sections, Value, Wrapping, code, read_composite, to_basic,
 };
 use menzil_client::raw::Transport;
-use menzil_core::forwarding::{ARGUMENT, Identify, MessageId};
+use menzil_core::forwarding::{ARGUMENT, Identify, MessageId, is_transient};
 use menzil_core::{Publish, Request};
-use menzil_model::{Name, Value as Field};
+use menzil_model::{Name, Properties, Value as Field};
 
 use self::frames::{Frame, Performative, number};
 use super::local::publish_of;
@@ -62,7 +62,8 @@ struct Receiver {
     settled: u64,
     /// The delivery that has not arrived in full.
     partial: Option<Vec<u8>>,
-    message_id: Option<MessageId>,
+    /// Its tag, if the broker sends identifiers.
+    tag: Vec<u8>,
 }
 
 /// Serial numbers wrap.
@@ -235,10 +236,17 @@ impl Remote {
 
     pub(super) fn publish(&mut self, message: &Publish) -> Result<(), Fault> {
         let (mut wrapping, mut encoded) = (Wrapping::default(), Vec::new());
+        // Menzil would refuse the original sections, so it gets their converted form.
+        let (original, converted) = Properties::split(&message.properties);
+        let is_refused = self.has_ids && original.len() > SECTIONS_BYTES_MAX;
         wrapping.fill(&Envelope {
             exchange: message.exchange.as_bytes(),
             routing_key: message.routing_key.as_bytes(),
-            properties: &message.properties,
+            properties: if is_refused {
+                converted
+            } else {
+                &message.properties
+            },
             is_redelivered: None,
         });
         wrapping.write(&message.body.concat(), &mut encoded);
@@ -331,10 +339,10 @@ impl Remote {
                     if id != receiver.first_id.wrapping_add(serial(self.count)) {
                         return Err("the broker's delivery ids are not consecutive".into());
                     }
-                    receiver.message_id = match tag {
-                        Value::Binary(tag) if self.has_ids => MessageId::of_tag(tag),
-                        _ => None,
-                    };
+                    receiver.tag.clear();
+                    if let (Value::Binary(tag), true) = (tag, self.has_ids) {
+                        receiver.tag.extend(tag);
+                    }
                 }
                 if aborted == Value::Bool(true) {
                     return Err("the broker aborted a delivery".into());
@@ -350,7 +358,8 @@ impl Remote {
                     events.push(Event::Delivery {
                         tag: self.count,
                         is_redelivered: !is_first_acquirer(&whole),
-                        id: receiver.message_id,
+                        id: MessageId::of_tag(&receiver.tag),
+                        is_transient: is_transient(&receiver.tag),
                         message,
                     });
                 }

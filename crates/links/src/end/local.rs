@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use menzil_core::forwarding::{Identify, MessageId};
+use menzil_core::forwarding::{Identify, MessageId, is_transient};
 use menzil_core::{Output, Publish, Reply, Request};
 use menzil_model::{Message, Name};
 use menzil_node::access::{self, Ask, Identity};
@@ -74,6 +74,10 @@ impl Local {
         Name::cut(self.node.catalog.read().cluster_name().as_bytes())
     }
 
+    pub(super) fn is_stream(&self, queue: &Name) -> bool {
+        (self.shard).look(|shard| shard.stream_id(queue.as_bytes()).is_some())
+    }
+
     pub(super) async fn call(&mut self, request: Request) -> Result<u32, Fault> {
         Ok(match self.client.ask(request).await? {
             Output::Reply(Reply::QueueDeclareOk { message_count, .. }) => message_count,
@@ -115,6 +119,7 @@ impl Local {
                     tag: delivery_tag.0,
                     is_redelivered: redelivered,
                     id: MessageId::of_tag(consumer_tag.as_bytes()),
+                    is_transient: is_transient(consumer_tag.as_bytes()),
                     message: publish_of(&message, properties),
                 });
             }

@@ -110,6 +110,8 @@ pub(super) fn move_all(source: &Source, address: &Address, target: &Client) -> R
         ));
     }
     let (mut waiting, total) = choose(source);
+    let classic = (source.queues.iter()).filter(|one| text(one, "type") == "classic");
+    let classic: BTreeSet<_> = classic.map(key).collect();
     let bar = ProgressBar::new(total);
     if let Ok(style) =
         ProgressStyle::with_template("{wide_bar} {human_pos}/{human_len} messages, {eta} left")
@@ -124,7 +126,7 @@ pub(super) fn move_all(source: &Source, address: &Address, target: &Client) -> R
         if moving.len() < QUEUES_AT_ONCE
             && let Some(queue) = waiting.pop_front()
         {
-            match Moving::start(queue, address, target) {
+            match Moving::start(queue, classic.contains(&queue), address, target) {
                 Ok(one) => moving.push(one),
                 Err(why) => break Err(format!("{}: {why}", describe(queue))),
             }
@@ -217,6 +219,7 @@ impl<'a> Moving<'a> {
     /// It takes over the shovel that an earlier run has left.
     fn start(
         (vhost, queue): (&'a str, &'a str),
+        is_classic: bool,
         Address(start, query): &Address,
         target: &Client,
     ) -> Result<Self, String> {
@@ -227,9 +230,16 @@ impl<'a> Moving<'a> {
             "migrate-{hash:08x}: {}",
             queue.chars().take(50).collect::<String>()
         );
+        // The shovel leaves transient messages transient only if it knows that they are not on disk.
+        let arguments = if is_classic {
+            json!({"x-queue-type": "classic"})
+        } else {
+            json!({})
+        };
         let value = json!({
             "src-uri": format!("{start}/{}{query}", escaped(vhost)),
             "src-queue": queue,
+            "src-queue-args": arguments,
             "src-predeclared": true,
             "dest-uri": format!("amqp:///{}", escaped(vhost)),
             "dest-queue": queue,

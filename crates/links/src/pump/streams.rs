@@ -1,0 +1,94 @@
+//! Streams at the ends of a link. A link declares a missing queue, but it waits for a missing
+//! stream: a classic queue of that name would keep the stream's owner from declaring it again.
+
+use menzil_core::Publish;
+use menzil_model::{Name, Properties, Value};
+
+use crate::end::{CANCELLED, End, Fault, NOT_FOUND};
+use crate::headers::{Headers, find};
+use crate::spec::Queue;
+use crate::task::{Context, Side};
+
+const OFFSET: &str = "x-stream-offset";
+
+/// What a link has learned since its node started.
+#[derive(Default)]
+pub(crate) struct KnownStreams {
+    source: Option<Name>,
+    destination: Option<Name>,
+    /// The source stream, if it was deleted or missing since the link last consumed from it.
+    deleted: Option<Name>,
+}
+
+impl KnownStreams {
+    fn at(&mut self, side: Side) -> &mut Option<Name> {
+        match side {
+            Side::Source => &mut self.source,
+            Side::Destination => &mut self.destination,
+        }
+    }
+}
+
+/// Declares the queue unless it exists or is a stream, and returns its length.
+pub(super) async fn ensure(
+    cx: &Context,
+    side: Side,
+    end: &mut End,
+    queue: &Queue,
+) -> Result<u32, Fault> {
+    let waits = is_stream(cx, side, queue) && queue.arguments.find(b"x-queue-type").is_none();
+    let wanted = Queue {
+        is_predeclared: queue.is_predeclared || waits,
+        ..queue.clone()
+    };
+    let mut result = end.ensure(&wanted).await;
+    match (&mut result, end.is_stream(&queue.name)) {
+        (Ok(_), Some(is_stream)) => {
+            *cx.link.streams.lock().at(side) = is_stream.then(|| queue.name.clone());
+        }
+        (Err(fault), _) if waits && fault.code == Some(NOT_FOUND) => {
+            if matches!(side, Side::Source) {
+                note_fault(cx, queue, fault);
+            }
+            fault.text += "; a link does not declare a stream by itself: declare it";
+        }
+        _ => {}
+    }
+    result
+}
+
+fn is_stream(cx: &Context, side: Side, queue: &Queue) -> bool {
+    let mut arguments = cx.spec.consumer.arguments.fields();
+    cx.link.streams.lock().at(side).as_ref() == Some(&queue.name)
+        || matches!(side, Side::Source) && arguments.any(|(name, _)| name.starts_with(b"x-stream-"))
+}
+
+/// A remote stream is known by the header that it adds.
+pub(super) fn note_delivery(cx: &Context, source: &End, queue: &Queue, message: &Publish) {
+    if source.is_stream(&queue.name).is_none() {
+        let headers = Properties::of_stored(&message.properties).header_fields();
+        cx.link.streams.lock().source = find(headers, OFFSET).map(|_| queue.name.clone());
+    }
+}
+
+/// Call it when the source has failed.
+pub(super) fn note_fault(cx: &Context, queue: &Queue, fault: &Fault) {
+    let is_gone = fault.code == Some(NOT_FOUND) || fault.text == CANCELLED;
+    if is_gone && is_stream(cx, Side::Source, queue) {
+        cx.link.streams.lock().deleted = Some(queue.name.clone());
+    }
+}
+
+/// A stream that was declared again is read from its start, because `next` would skip what was
+/// published before the link reconnected. If it is the old stream, its stored offset applies.
+pub(super) fn set_start(cx: &Context, queue: &Queue, arguments: &mut Headers) {
+    let is_new = cx.link.streams.lock().deleted.take().as_ref() == Some(&queue.name);
+    if is_new
+        && matches!(
+            arguments.get(OFFSET),
+            None | Some(Value::LongString(b"next"))
+        )
+    {
+        arguments.set(OFFSET, Value::LongString(b"first"));
+    }
+}
