@@ -435,6 +435,9 @@ pub struct Settings {
     pub shovels: Vec<toml::Table>,
     /// Bridges to other MQTT brokers, each with a `name` and mosquitto's keys. Default none.
     pub mqtt_bridges: Vec<toml::Table>,
+    /// Directories whose certificates and keys the links of users other than administrators may
+    /// use. Default none.
+    pub link_file_directories: Vec<PathBuf>,
 
     /// Users by name; `menzil hash-password` prints an entry. Last, because TOML puts tables last.
     pub users: BTreeMap<String, User>,
@@ -631,6 +634,7 @@ impl Default for Settings {
             ingest_rules: Vec::new(),
             shovels: Vec::new(),
             mqtt_bridges: Vec::new(),
+            link_file_directories: Vec::new(),
             users: BTreeMap::new(),
         }
     }

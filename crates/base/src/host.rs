@@ -43,7 +43,12 @@ pub fn is_own_host(header: &str) -> bool {
     })
 }
 
+/// The source address with which the links of users other than administrators connect to this
+/// machine. It does not count as loopback, so they get no more access than a remote client.
+pub const REMOTE_LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 255, 0, 1));
+
 /// Whether it is this machine's own.
 pub fn is_loopback(address: IpAddr) -> bool {
-    address.to_canonical().is_loopback()
+    let address = address.to_canonical();
+    address.is_loopback() && address != REMOTE_LOOPBACK
 }

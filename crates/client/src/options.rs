@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::address::Address;
+use crate::raw::Restrictions;
 use crate::{Declaration, Error};
 
 /// The brokers to connect to, and the topology to declare there.
@@ -23,6 +24,7 @@ use crate::{Declaration, Error};
 #[non_exhaustive]
 pub struct ConnectOptions {
     pub(crate) addresses: Vec<Address>,
+    pub(crate) restrictions: Option<Arc<dyn Restrictions>>,
     /// What is declared, in this order, on every new channel.
     pub topology: Vec<Declaration>,
     /// The name that the broker shows for the connection.
@@ -57,6 +59,7 @@ impl ConnectOptions {
     pub fn new(url: &str) -> Result<Self, Error> {
         Ok(Self {
             addresses: vec![Address::parse(url)?],
+            restrictions: None,
             topology: Vec::new(),
             name: None,
             tls: None,

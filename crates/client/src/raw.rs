@@ -1,6 +1,10 @@
 //! A single channel that neither reconnects nor decodes properties, for programs that forward
 //! messages between brokers.
 
+use std::fmt::Debug;
+use std::net::IpAddr;
+use std::sync::Arc;
+
 use bytes::{Bytes, BytesMut};
 use menzil_amqp_codec::methods::BasicPublish;
 pub use menzil_amqp_codec::methods::{self, Method};
@@ -44,6 +48,36 @@ pub enum Received {
 /// Decodes the payload of a method frame.
 pub fn decode(method: &[u8]) -> Result<Method<'_>, Error> {
     Incoming::method(method)
+}
+
+/// Limits for a URL that a less trusted user has written.
+#[doc(hidden)]
+pub trait Restrictions: Debug + Send + Sync {
+    /// Returns the content of a file that the URL names. It may block.
+    fn read(&self, file: &str) -> Result<Vec<u8>, String>;
+
+    /// The IPv4 address to connect from, if it matters, or why `peer` must not be contacted.
+    fn source_for(&self, peer: IpAddr) -> Result<Option<IpAddr>, String>;
+}
+
+#[doc(hidden)]
+impl ConnectOptions {
+    /// Applies them to every connection.
+    pub fn restrict(&mut self, restrictions: Arc<dyn Restrictions>) {
+        self.restrictions = Some(restrictions);
+    }
+
+    /// The files that the URLs name.
+    pub fn files(&self) -> Vec<String> {
+        let all = self.addresses.iter().filter_map(|one| one.tls.as_ref());
+        let all = all.flat_map(|files| [&files.roots, &files.certificate, &files.key]);
+        all.flatten().cloned().collect()
+    }
+
+    /// The user of the first URL, and whether a certificate logs in instead.
+    pub fn login(&self) -> Option<(&str, bool)> {
+        (self.addresses.first()).map(|one| (one.user.as_str(), one.is_external))
+    }
 }
 
 fn first_address(options: &ConnectOptions) -> Result<&Address, Error> {

@@ -7,6 +7,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 
 use crate::Error;
+use crate::raw::Restrictions;
 
 /// PEM files. They are read at every connection, so renewed certificates take effect.
 #[derive(Clone, Default)]
@@ -21,7 +22,25 @@ pub(crate) struct TlsFiles {
 }
 
 impl TlsFiles {
-    pub(crate) fn load(&self) -> Result<Arc<ClientConfig>, Error> {
+    /// Reads the files on a blocking thread.
+    pub(crate) async fn load(
+        &self,
+        restrictions: Option<Arc<dyn Restrictions>>,
+    ) -> Result<Arc<ClientConfig>, Error> {
+        let files = self.clone();
+        let loaded = tokio::task::spawn_blocking(move || files.read(restrictions.as_deref()));
+        loaded.await.map_err(Error::invalid)?
+    }
+
+    fn read(&self, restrictions: Option<&dyn Restrictions>) -> Result<Arc<ClientConfig>, Error> {
+        let read = |file: &str| match restrictions {
+            Some(restrictions) => restrictions.read(file),
+            None => std::fs::read(file).map_err(|error| error.to_string()),
+        };
+        let certificates = |parameter: &str, file: &str| {
+            (read(file).and_then(|pem| certificates(&pem)))
+                .map_err(|why| Error::invalid(format!("cannot read {parameter} {file}: {why}")))
+        };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(match &self.roots {
             Some(file) => certificates("cacertfile", file)?,
@@ -42,22 +61,23 @@ impl TlsFiles {
             (Some(certificate), key) => {
                 let chain = certificates("certfile", certificate)?;
                 let file = key.as_ref().unwrap_or(certificate);
-                let unusable = |error: &dyn std::error::Error| {
-                    Error::invalid(format!("cannot use the key in {file}: {error}"))
-                };
-                let key = PrivateKeyDer::from_pem_file(file).map_err(|error| unusable(&error))?;
-                (builder.with_client_auth_cert(chain, key)).map_err(|error| unusable(&error))?
+                let unusable =
+                    |why: &str| Error::invalid(format!("cannot use the key in {file}: {why}"));
+                let pem = read(file).map_err(|why| unusable(&why))?;
+                let key = PrivateKeyDer::from_pem_slice(&pem)
+                    .map_err(|_| unusable("it has no valid, unencrypted PEM private key"))?;
+                (builder.with_client_auth_cert(chain, key))
+                    .map_err(|error| unusable(&error.to_string()))?
             }
         };
         Ok(Arc::new(config))
     }
 }
 
-fn certificates(parameter: &str, file: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
-    match found {
-        Ok(found) if found.is_empty() => Err(Error::invalid("it has no PEM certificate")),
-        found => found.map_err(Error::invalid),
+/// The parser's errors are not passed on, because they quote the file.
+fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
+        Ok(found) if found.is_empty() => Err("it has no PEM certificate".to_owned()),
+        found => found.map_err(|_| "it is not a valid PEM file".to_owned()),
     }
-    .map_err(|error| error.context(format!("cannot read {parameter} {file}")))
 }

@@ -18,8 +18,10 @@ mod federation;
 mod headers;
 mod keys;
 mod pace;
+mod permit;
 mod plan;
 mod pump;
+mod restrictions;
 mod rewrite;
 mod settings;
 mod shovel;
@@ -31,30 +33,23 @@ mod upstream;
 mod uri;
 mod window;
 
-use menzil_model::Name;
 use menzil_node::catalog::link::{SHOVEL, UPSTREAM};
 use serde_json::Value;
 
+pub use permit::permit;
+pub use plan::SUSPENDED;
 pub use settings::{StaticLink, static_links};
 pub use status::{Family, Key, Kind, Link, State, Status};
 pub use supervisor::Links;
 
-/// Checks the value of a parameter for which [`menzil_node::catalog::link::is_link`] holds. Returns
-/// the virtual hosts of its local ends.
-pub fn check([vhost, component, name]: [&str; 3], value: &Value) -> Result<Vec<Name>, String> {
-    let uris = match component {
-        SHOVEL => {
-            let spec = shovel::read(value, &shovel::Origin::default())?;
-            [spec.source_uris, spec.destination_uris].concat()
-        }
-        UPSTREAM => upstream::Upstream::read(value, vhost)?.uris().to_vec(),
+/// Checks the value of a parameter for which [`menzil_node::catalog::link::is_link`] holds.
+pub fn check([vhost, component, name]: [&str; 3], value: &Value) -> Result<(), String> {
+    match component {
+        SHOVEL => shovel::read(value, &shovel::Origin::default()).map(drop),
+        UPSTREAM => upstream::Upstream::read(value, vhost).map(drop),
         _ if name == "all" => {
-            return Err("name: the set all is predefined: choose another name".to_owned());
+            Err("name: the set all is predefined: choose another name".to_owned())
         }
-        _ => upstream::read_set(value).map(|_| Vec::new())?,
-    };
-    let local = uris
-        .into_iter()
-        .filter(|uri| uri.protocol == uri::Protocol::Local);
-    Ok(local.map(|uri| uri.vhost).collect())
+        _ => upstream::read_set(value).map(drop),
+    }
 }

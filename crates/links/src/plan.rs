@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use menzil_core::{Applied, Pattern, Shard};
 use menzil_model::{Name, Value as Field, text_of};
+use menzil_node::access::Owner;
 use menzil_node::catalog::link::{
     BRIDGE, LinkState, SHOVEL, STATIC_SHOVEL, UPSTREAM, UPSTREAM_SET,
 };
@@ -15,11 +16,15 @@ use serde_json::{Map, Value, json};
 
 use crate::bridge::Bridge;
 use crate::federation::Bindings;
+use crate::permit::{admit, admit_member};
 use crate::settings::StaticLink;
 use crate::shovel::{self, Origin, ROUTE_KEYS};
 use crate::spec::{Source, Spec};
 use crate::status::{Key, Kind};
 use crate::upstream::{Site, Upstream, read_set};
+
+/// The error of a link begins with this while its creator lacks a right that it needs.
+pub const SUSPENDED: &str = "it is suspended";
 
 /// A link restarts when its plan changes.
 #[derive(Clone, PartialEq)]
@@ -32,6 +37,8 @@ pub(crate) struct Plan {
     pub(crate) creator: Option<Name>,
     /// It stands for the creator's tags and permissions.
     rights: String,
+    /// Why it must not connect.
+    pub(crate) suspension: Option<String>,
     pub(crate) is_paused: bool,
     pub(crate) has_run: bool,
     pub(crate) shard: Leadership,
@@ -73,6 +80,8 @@ struct Selected<'a> {
     overrides: Map<String, Value>,
     /// A set that is paused pauses its members.
     is_paused: bool,
+    /// The set, and its creator.
+    set: Option<(Name, &'a str)>,
 }
 
 pub(crate) struct Planner<'a> {
@@ -83,16 +92,7 @@ pub(crate) struct Planner<'a> {
 
 impl Planner<'_> {
     pub(crate) fn plans(&self, configured: &[StaticLink]) -> Plans {
-        let mut plans = Plans::new();
-        for (name, value) in self.parameters(SHOVEL) {
-            self.add_shovel(
-                Kind::DynamicShovel,
-                name,
-                value,
-                self.state(SHOVEL, name),
-                &mut plans,
-            );
-        }
+        let mut plans = self.shovels(self.parameters(SHOVEL).map(|(name, _)| name));
         for one in configured.iter().filter(|one| one.vhost == self.shard.name) {
             if one.is_bridge {
                 let state = self.state(BRIDGE, &one.name);
@@ -128,6 +128,18 @@ impl Planner<'_> {
         plans
     }
 
+    /// The plans of those of these dynamic shovels that exist.
+    pub(crate) fn shovels<'n>(&self, names: impl IntoIterator<Item = &'n Name>) -> Plans {
+        let mut plans = Plans::new();
+        for name in names {
+            if let Some(value) = self.catalog.parameters.get(self.key(SHOVEL, name)) {
+                let state = self.state(SHOVEL, name);
+                self.add_shovel(Kind::DynamicShovel, name, value, state, &mut plans);
+            }
+        }
+        plans
+    }
+
     pub(crate) fn has_upstreams(&self) -> bool {
         self.parameters(UPSTREAM).next().is_some()
     }
@@ -152,14 +164,17 @@ impl Planner<'_> {
 
     fn plan(
         &self,
-        spec: Result<Spec, String>,
+        mut spec: Result<Spec, String>,
         state: Option<&LinkState>,
         route: Map<String, Value>,
     ) -> Plan {
-        let creator = state
-            .and_then(|state| state.creator.as_ref())
-            .map(|user| Name::cut(user.as_bytes()));
+        let creator = state.and_then(|state| state.creator.as_deref());
+        let owner = Owner::stored(&self.node.users, creator);
+        let denial = (spec.as_mut().ok())
+            .and_then(|spec| admit(&owner, &self.shard.name, spec, &self.node.settings).err());
+        let creator = creator.map(|user| Name::cut(user.as_bytes()));
         Plan {
+            suspension: denial.map(|why| format!("{SUSPENDED}: {why}")),
             work: spec
                 .map(|spec| Work::Pump(Arc::new(spec)))
                 .map_err(|why| format!("its definition is not valid: {why}")),
@@ -302,6 +317,7 @@ impl Planner<'_> {
                     name,
                     overrides: Map::new(),
                     is_paused: false,
+                    set: None,
                 })
                 .collect()
         };
@@ -325,11 +341,13 @@ impl Planner<'_> {
                 let members = members
                     .and_then(|value| read_set(value).ok())
                     .unwrap_or_default();
+                let creator = self.catalog.creator(self.key(UPSTREAM_SET, &set));
                 let select = |(wanted, overrides): (String, _)| {
                     let plain = named(&|name| name == wanted.as_bytes()).pop()?;
                     Some(Selected {
                         overrides,
                         is_paused,
+                        set: creator.map(|creator| (set.clone(), creator)),
                         ..plain
                     })
                 };
@@ -364,7 +382,16 @@ impl Planner<'_> {
             id: state.map_or(0, |state| state.id),
         };
         let upstream = Upstream::read(&value, &text_of(self.shard.name.as_bytes()));
-        let spec = upstream.and_then(|upstream| spec(&upstream, &site));
+        let mut spec = upstream.and_then(|upstream| spec(&upstream, &site));
+        let of_set = selected.set.as_ref().and_then(|(set, creator)| {
+            let owner = Owner::stored(&self.node.users, Some(creator));
+            let member = (&self.shard.name, &selected.overrides);
+            let why =
+                admit_member(&owner, member, spec.as_mut().ok()?, &self.node.settings).err()?;
+            Some(format!(
+                "{SUSPENDED}: set '{set}' replaces keys of the upstream, and {why}"
+            ))
+        });
         let mut route = Map::new();
         let mut add =
             |key: &str, name: &Name| route.insert(key.to_owned(), text_of(name.as_bytes()).into());
@@ -387,6 +414,7 @@ impl Planner<'_> {
         };
         let mut plan = self.plan(spec, state, route);
         plan.is_paused |= selected.is_paused;
+        plan.suspension = plan.suspension.or(of_set);
         (key, plan)
     }
 }

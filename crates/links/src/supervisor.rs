@@ -2,14 +2,14 @@
 //!
 //! Invariant: a link's task starts only after its previous one has ended.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use menzil_model::Name;
 use menzil_model::fact::PolicyDefinition;
-use menzil_node::catalog::Catalog;
-use menzil_node::catalog::link::{BRIDGE, SHOVEL};
+use menzil_node::catalog::link::{BRIDGE, CAPTURE, INGEST_RULE, SHOVEL};
+use menzil_node::catalog::{CLUSTER_NAME, Catalog};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::users::UserTable;
@@ -23,7 +23,7 @@ use crate::federation::Bindings;
 use crate::plan::{Leadership, Plan, Planner, Plans};
 use crate::settings::StaticLink;
 use crate::spec::Source;
-use crate::status::{Key, Link, State};
+use crate::status::{Key, Kind, Link, State};
 use crate::task::{self, Order};
 
 /// How often leaderships, policies and bindings are compared while any link is defined. A
@@ -163,17 +163,19 @@ impl Links {
                 shard: &shard,
             };
             let inputs = Inputs::of(node, &catalog, &shard, planner.has_upstreams());
-            if before
-                .remove(&shard.name)
-                .is_none_or(|old| !old.is_same(&inputs))
-            {
-                let plans = planner.plans(&self.configured);
+            let old = before.remove(&shard.name);
+            let shovels = old.and_then(|old| inputs.changed_shovels(&old));
+            if shovels.as_ref().is_none_or(|names| !names.is_empty()) {
+                let plans = match &shovels {
+                    Some(names) => planner.shovels(names),
+                    None => planner.plans(&self.configured),
+                };
                 // A shard that was replaced meanwhile looks empty.
                 if shard.is_deleted() || shard.marks.is_over() {
                     before.insert(shard.name.clone(), inputs);
                     continue;
                 }
-                self.apply(&shard.name, plans, Order::Remove);
+                self.apply(&shard.name, shovels.as_ref(), plans, Order::Remove);
             }
             planned.inputs.insert(shard.name.clone(), inputs);
         }
@@ -181,6 +183,7 @@ impl Links {
             let has_moved = node.has_vhost(vhost.as_bytes());
             self.apply(
                 vhost,
+                None,
                 Plans::new(),
                 if has_moved {
                     Order::Stop
@@ -192,11 +195,19 @@ impl Links {
         (self.running.lock()).retain(|_, one| one.plan.is_some() || !one.task.is_finished());
     }
 
-    /// Makes these the links of a virtual host. Its other links get `order`.
-    fn apply(&self, vhost: &Name, plans: Plans, order: Order) {
+    /// Makes these the links of a virtual host. Its other links get `order`. With `shovels`, only
+    /// the dynamic shovels of those names are affected.
+    fn apply(&self, vhost: &Name, shovels: Option<&BTreeSet<Name>>, plans: Plans, order: Order) {
         let mut running = self.running.lock();
         for (key, one) in &mut *running {
-            if key.vhost == *vhost && !plans.contains_key(key) && one.plan.take().is_some() {
+            let is_meant = |names: &BTreeSet<Name>| {
+                key.kind == Kind::DynamicShovel && names.contains(&key.name)
+            };
+            if shovels.is_none_or(is_meant)
+                && key.vhost == *vhost
+                && !plans.contains_key(key)
+                && one.plan.take().is_some()
+            {
                 one.order.send_replace(order);
             }
         }
@@ -286,10 +297,10 @@ fn show(link: &Link, plan: &Plan) {
         (status.source_uri, status.destination_uri) =
             (first(&spec.source_uris), first(&spec.destination_uris));
     }
-    match &plan.work {
+    match (&plan.work, &plan.suspension) {
         _ if plan.is_paused => link.enter(State::Paused),
-        Ok(_) => link.enter(State::Starting),
-        Err(why) => link.fail(why),
+        (Err(why), _) | (_, Some(why)) => link.fail(why),
+        (Ok(_), None) => link.enter(State::Starting),
     }
 }
 
@@ -313,10 +324,25 @@ impl Inputs {
         }
     }
 
-    fn is_same(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.catalog, &other.catalog)
-            && Arc::ptr_eq(&self.users, &other.users)
-            && self.shard == other.shard
-            && self.federated == other.federated
+    /// The dynamic shovels that have changed since `old`, or `None` if something else has too.
+    fn changed_shovels(&self, old: &Self) -> Option<BTreeSet<Name>> {
+        let (catalog, vhost) = (&self.catalog, self.shard.0.name.as_bytes());
+        let is_same = Arc::ptr_eq(&self.users, &old.users)
+            && self.shard == old.shard
+            && self.federated == old.federated
+            && catalog.has_same_rights(&old.catalog)
+            && catalog.global_parameters.get([CLUSTER_NAME])
+                == old.catalog.global_parameters.get([CLUSTER_NAME]);
+        if !is_same {
+            return None;
+        }
+        let mut keys = (catalog.parameters).changed_since(&old.catalog.parameters, vhost);
+        keys.extend(catalog.links.changed_since(&old.catalog.links, vhost));
+        let is = |component: &Name, wanted: &str| component.as_bytes() == wanted.as_bytes();
+        keys.retain(|[_, component, _]| !is(component, INGEST_RULE) && !is(component, CAPTURE));
+        let names = keys.into_iter();
+        names
+            .map(|[_, component, name]| is(component, SHOVEL).then(|| name.clone()))
+            .collect()
     }
 }

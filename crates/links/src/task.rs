@@ -186,7 +186,7 @@ pub(crate) async fn run(
             .map(|duration| Instant::now() + duration),
         attempts: Default::default(),
     });
-    if !plan.is_paused && work(&cx).await {
+    if !plan.is_paused && plan.suspension.is_none() && work(&cx).await {
         delete_definition(&cx, &plan).await;
     }
     let order = order
@@ -198,7 +198,10 @@ pub(crate) async fn run(
         && plan.has_run
         && has_own_queue
     {
-        let cleaned = tokio::time::timeout(CLEANUP_TIMEOUT, Box::pin(clean_up(&cx, order))).await;
+        let cleaned = match &plan.suspension {
+            Some(why) => Ok(Err(why.as_str().into())),
+            None => tokio::time::timeout(CLEANUP_TIMEOUT, Box::pin(clean_up(&cx, order))).await,
+        };
         if let Err(fault) = cleaned.unwrap_or_else(|_| Err("no answer".into())) {
             let why = cx.describe(Side::Source, &fault);
             let message =

@@ -1,8 +1,13 @@
 //! The URI of a link's end. Invariant: neither an error nor [`Uri::shown`] contains a password.
 
+use std::sync::Arc;
+
 use menzil_client::ConnectOptions;
 use menzil_model::Name;
+use menzil_node::users::GUEST;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
+use crate::restrictions::Restrictions;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protocol {
@@ -29,6 +34,7 @@ pub(crate) struct Uri {
     /// For AMQP 1.0: the SASL mechanism, and the `hostname` of `open` if it is not the host.
     pub(crate) mechanism: &'static str,
     pub(crate) hostname: Option<String>,
+    pub(crate) restrictions: Restrictions,
     url: String,
 }
 
@@ -60,6 +66,7 @@ impl Uri {
                 "PLAIN"
             },
             hostname: (!path.is_empty()).then(|| format!("vhost:{vhost}")),
+            restrictions: Restrictions::default(),
             url: format!("{scheme}://{login}{host}/{escaped}?"),
         };
         if host.is_empty() && protocol == Protocol::Amqp10 {
@@ -87,7 +94,22 @@ impl Uri {
     }
 
     pub(crate) fn options(&self) -> Result<ConnectOptions, String> {
-        ConnectOptions::new(&self.url).map_err(|error| error.text)
+        let mut options = ConnectOptions::new(&self.url).map_err(|error| error.text)?;
+        let (user, is_external) = options.login().unwrap_or_default();
+        let mut restrictions = self.restrictions.clone();
+        restrictions.refuses_local_guest &= match (self.protocol, self.mechanism) {
+            (Protocol::Amqp10, "ANONYMOUS") => true,
+            (Protocol::Amqp10, mechanism) => mechanism == "PLAIN" && user == GUEST,
+            _ => !is_external && user == GUEST,
+        };
+        options.restrict(Arc::new(restrictions));
+        Ok(options)
+    }
+
+    /// The certificates and keys that it names.
+    pub(crate) fn files(&self) -> Vec<String> {
+        let options = ConnectOptions::new(&self.url);
+        options.map(|options| options.files()).unwrap_or_default()
     }
 }
 

@@ -8,6 +8,7 @@ mod authority;
 mod guard;
 mod identity;
 mod internal;
+mod owner;
 
 pub(crate) use attempts::Logins;
 #[cfg(feature = "auth-http")]
@@ -19,3 +20,4 @@ pub(crate) use internal::certificate_only;
 pub use internal::known;
 pub use internal::{absent, anonymous};
 pub use menzil_core::{Right, Subject};
+pub use owner::{Denial, Owner};

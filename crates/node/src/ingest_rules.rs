@@ -1,13 +1,18 @@
 //! The ingest rules in effect: those of the settings, and those of the catalog.
 
+use std::borrow::{Borrow, Cow};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_base::config::{IngestOverflow, IngestRule, Settings};
-use menzil_core::CollectionRules;
+use menzil_core::{CollectionRules, Right, Shard, Subject, Translation};
 use menzil_model::{Name, text_of};
 
+use crate::access::{Denial, Owner};
 use crate::catalog::Catalog;
+use crate::catalog::link::INGEST_RULE;
+use crate::users::Users;
 
 const BACKLOG_MAX: u64 = 1_000_000;
 
@@ -19,17 +24,148 @@ pub fn configured(settings: &Settings, vhost: &Name) -> Vec<IngestRule> {
 
 /// All rules of a virtual host. One that is the same in the settings and the catalog comes once.
 pub fn all(settings: &Settings, catalog: &Catalog, vhost: &Name) -> Vec<IngestRule> {
-    let mut rules = configured(settings, vhost);
-    let stored = catalog.ingest_rules.under(vhost.as_bytes());
-    let stored: Vec<_> = stored.filter(|(_, rule)| !rules.contains(rule)).collect();
-    rules.extend(stored.into_iter().map(|(_, rule)| rule.clone()));
-    rules
+    let configured = configured(settings, vhost);
+    let stored = stored(catalog, vhost, &configured);
+    configured.iter().chain(stored).cloned().collect()
 }
 
-/// The same as the shard needs them.
-pub(crate) fn by_collection(rules: &[IngestRule]) -> Vec<CollectionRules> {
+/// The rules of the catalog, except those that the settings have too.
+pub(crate) fn stored<'a>(
+    catalog: &'a Catalog,
+    vhost: &'a Name,
+    configured: &'a [IngestRule],
+) -> impl Iterator<Item = &'a IngestRule> {
+    let all = catalog.ingest_rules.under(vhost.as_bytes());
+    all.map(|(_, rule)| rule)
+        .filter(|rule| !configured.contains(rule))
+}
+
+/// The first of these collections that differs from one of the shard only in case, with the error.
+/// SQLite's table names ignore case, and a collection outlives its rules.
+pub fn case_conflict<'a>(
+    shard: &Shard,
+    names: impl IntoIterator<Item = &'a str>,
+) -> Option<(usize, String)> {
+    let mut names = names.into_iter().enumerate().peekable();
+    names.peek()?;
+    let backlogs = shard.backlogs();
+    let existing = || backlogs.iter().map(|one| one.collection.as_str());
+    names.find_map(|(number, name)| {
+        let other = existing().find(|other| *other != name && other.eq_ignore_ascii_case(name))?;
+        let why = format!("collections {name} and {other} differ only in case: use another name");
+        existing().all(|own| own != name).then_some((number, why))
+    })
+}
+
+/// Checks rules against the rights of their creators.
+pub struct Checker<'a> {
+    pub(crate) settings: &'a Settings,
+    pub(crate) users: &'a Arc<Users>,
+    /// Whether MQTT topic access rules are in effect.
+    pub(crate) has_topic_rules: bool,
+}
+
+impl Checker<'_> {
+    /// A rule must not store messages that its creator could not consume.
+    pub fn check(&self, owner: &Owner, vhost: &Name, rule: &IngestRule) -> Result<(), Denial> {
+        let vhost = vhost.as_bytes();
+        owner.check_defines(vhost)?;
+        owner.check(
+            vhost,
+            Subject::Queue(rule.collection.as_bytes(), Right::Configure),
+        )?;
+        if let Some(topic) = &rule.topic {
+            if self.has_topic_rules && !owner.is_administrator() {
+                return Err(owner.refuse(
+                    "is not an administrator, which a topic rule needs while MQTT topic access \
+                     rules are in effect",
+                ));
+            }
+            let mut key = Vec::new();
+            Translation::from(self.settings.mqtt_translation).write_key(topic.as_bytes(), &mut key);
+            return owner.check_binds(vhost, self.settings.mqtt_exchange.as_bytes(), &key);
+        }
+        let (exchange, key) = (exchange_of(rule).unwrap_or_default(), rule.binding_key());
+        owner.check_binds(vhost, exchange.as_bytes(), key.as_bytes())?;
+        // The keys of the default exchange are the names of queues.
+        if !exchange.is_empty() || owner.is_administrator() || owner.reads_everything(vhost) {
+            return Ok(());
+        }
+        if key.split('.').any(|word| ["*", "#"].contains(&word)) {
+            return Err(owner.refuse(
+                "may not read all queues, which a wildcard on amq.default needs: set binding_key \
+                 to the name of one queue, or use an administrator",
+            ));
+        }
+        owner.check(vhost, Subject::Queue(key.as_bytes(), Right::Read))
+    }
+
+    /// The names of the rules that their creators could not set now, in order.
+    pub fn suspended(&self, vhost: &Name) -> Vec<(Name, Denial)> {
+        self.suspended_in(&self.users.catalog.read(), vhost)
+    }
+
+    fn suspended_in(&self, catalog: &Catalog, vhost: &Name) -> Vec<(Name, Denial)> {
+        let (configured, mut owners) = (configured(self.settings, vhost), BTreeMap::new());
+        let suspended = catalog
+            .creators(vhost, INGEST_RULE)
+            .filter_map(|(name, creator)| {
+                let owner = owners.entry(creator).or_insert_with(|| {
+                    let owner = Owner::stored(self.users, Some(creator));
+                    let is_unlimited =
+                        owner.is_administrator() && owner.may_do_everything(vhost.as_bytes());
+                    (!is_unlimited).then_some(owner)
+                });
+                let owner = owner.as_ref()?;
+                let rule = catalog.ingest_rules.get([vhost, name]);
+                let rule = rule.filter(|rule| !configured.contains(rule))?;
+                Some((name.clone(), self.check(owner, vhost, rule).err()?))
+            });
+        suspended.collect()
+    }
+
+    /// The rules as the shard needs them. A suspended one keeps its limits, and matches nothing.
+    pub(crate) fn in_effect(&self, vhost: &Name) -> Vec<CollectionRules> {
+        let (catalog, configured) = (self.users.catalog.read(), configured(self.settings, vhost));
+        let suspended = self.suspended_in(&catalog, vhost);
+        let stored = stored(&catalog, vhost, &configured).map(|rule| {
+            let name = rule.name().as_bytes();
+            if suspended
+                .binary_search_by_key(&name, |(one, _)| one.as_bytes())
+                .is_err()
+            {
+                return Cow::Borrowed(rule);
+            }
+            Cow::Owned(IngestRule {
+                topic: None,
+                exchange: None,
+                ..rule.clone()
+            })
+        });
+        by_collection(
+            &configured
+                .iter()
+                .map(Cow::Borrowed)
+                .chain(stored)
+                .collect::<Vec<_>>(),
+        )
+    }
+}
+
+/// The default exchange has two spellings.
+fn exchange_of(rule: &IngestRule) -> Option<&str> {
+    let exchange = rule.exchange.as_deref()?;
+    Some(if exchange == "amq.default" {
+        ""
+    } else {
+        exchange
+    })
+}
+
+pub(crate) fn by_collection(rules: &[impl Borrow<IngestRule>]) -> Vec<CollectionRules> {
     let mut collections = BTreeMap::new();
     for rule in rules {
+        let rule: &IngestRule = rule.borrow();
         let Ok(collection) = rule.collection.parse() else {
             continue;
         };
@@ -43,12 +179,7 @@ pub(crate) fn by_collection(rules: &[IngestRule]) -> Vec<CollectionRules> {
                 drops: false,
             });
         all.topics.extend(rule.topic.clone().map(Bytes::from));
-        if let Some(exchange) = rule.exchange.as_deref() {
-            let exchange = if exchange == "amq.default" {
-                ""
-            } else {
-                exchange
-            };
+        if let Some(exchange) = exchange_of(rule) {
             let binding = (
                 Name::cut(exchange.as_bytes()),
                 Name::cut(rule.binding_key().as_bytes()),

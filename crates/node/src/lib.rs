@@ -26,6 +26,7 @@ pub mod meters;
 pub mod monitor;
 pub mod null_log;
 pub mod operations;
+pub mod owners;
 pub mod pager;
 pub mod peek;
 pub mod replication;

@@ -114,8 +114,13 @@ impl Startup {
             stored_clock::resume(&mut clock, &mut recovery, journal.report().last_seconds);
             users.catalog.recovered(recovery.catalog.clone());
             let check = |recovered: &[Recovered]| check(&settings, &users, recovered);
+            let rule_checker = crate::ingest_rules::Checker {
+                settings: &settings,
+                users: &users,
+                has_topic_rules: topic_rules.is_some(),
+            };
             let shards =
-                shards::start_shards(&settings, &clock, (&journal, &log), recovery, check)?;
+                shards::start_shards(&rule_checker, &clock, (&journal, &log), recovery, check)?;
             (journal, shards, None)
         };
         let log = CommitLog::new(&journal);

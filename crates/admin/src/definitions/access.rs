@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use menzil_base::Secret;
-use menzil_base::config::IngestRule;
 use menzil_base::password::{Hashing, StoredPassword};
 use menzil_node::catalog::link;
 use menzil_node::catalog::{self, Limits, TagList};
@@ -11,7 +10,7 @@ use menzil_node::changes::{ChangeError, Description, Draft, VHOST_LIMITS};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::file::{Parameter, object};
+use super::file::{Parameter, Rule, object};
 use super::ignored::{Ignored, add};
 use super::{ImportError, Place};
 
@@ -24,7 +23,7 @@ pub(super) struct Access {
     /// Each with its number in the file; operator policies are not among them.
     pub(super) parameters: Vec<(usize, Parameter)>,
     pub(super) global_parameters: Vec<GlobalParameter>,
-    pub(super) ingest_rules: Vec<IngestRule>,
+    pub(super) ingest_rules: Vec<Rule>,
 }
 
 #[derive(Default, Deserialize)]
@@ -167,7 +166,7 @@ impl Access {
                 (Some(vhost), &one.name, exists)
             }
             "ingest_rules" => {
-                let rule = self.ingest_rules.get(number)?;
+                let rule = &self.ingest_rules.get(number)?.rule;
                 let (vhost, name) = (rule.vhost.as_deref()?, rule.name());
                 let exists = !entry.differs || catalog.ingest_rules.get([vhost, name]).is_some();
                 (Some(vhost), name, exists)
@@ -237,7 +236,7 @@ impl Access {
                     return draft.set_parameter(key, &one.value);
                 }
                 // An import never lifts the restriction of a link that exists.
-                let creator = || draft.catalog.links.get(key)?.creator.clone();
+                let creator = || draft.catalog.creator(key).map(str::to_owned);
                 let creator = one.created_by.clone().or_else(creator);
                 draft
                     .set_link(key, &one.value, creator, one.paused)
@@ -251,15 +250,22 @@ impl Access {
                     .map(drop)
             })?;
         }
-        for (number, rule) in self.ingest_rules.iter().enumerate() {
+        for (number, Rule { rule, created_by }) in self.ingest_rules.iter().enumerate() {
             entered.one(draft, ("ingest_rules", number, rule.name()), |draft| {
-                draft.set_ingest_rule(rule.clone()).map(drop)
+                let key = [
+                    rule.vhost.as_deref().unwrap_or_default(),
+                    link::INGEST_RULE,
+                    rule.name(),
+                ];
+                let creator = created_by.as_deref().or_else(|| draft.catalog.creator(key));
+                let creator = creator.map(str::to_owned);
+                draft.set_ingest_rule(rule.clone(), creator).map(drop)
             })?;
         }
         let vhosts = self
             .ingest_rules
             .iter()
-            .filter_map(|rule| rule.vhost.as_ref());
+            .filter_map(|one| one.rule.vhost.as_ref());
         for vhost in vhosts.collect::<BTreeSet<_>>() {
             let checked = draft.check_ingest_rules(vhost);
             checked.map_err(|why| ImportError::new("ingest_rules".to_owned(), why.to_string()))?;

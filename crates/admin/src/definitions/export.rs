@@ -6,19 +6,22 @@ use menzil_base::config::IngestRule;
 use menzil_base::host::RABBITMQ_VERSION;
 use menzil_model::fact::{Destination, PolicyDefinition};
 use menzil_model::{Name, Table, text_of};
-use menzil_node::catalog::link::is_paused;
+use menzil_node::access::Owner;
+use menzil_node::catalog::link::{INGEST_RULE, is_paused};
 use menzil_node::catalog::{Catalog, VirtualHost};
 use menzil_node::changes::Turn;
 use menzil_node::changes::VHOST_LIMITS;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::ingest_rules;
 use menzil_node::users::{Account, Directory};
+use menzil_node::{ingest_rules, owners};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::access::{Granted, OnExchange};
-use super::file::{Arguments, Binding, Exchange, Objects, Parameter, Policy, PolicyParts, Queue};
+use super::file::{
+    Arguments, Binding, Exchange, Objects, Parameter, Policy, PolicyParts, Queue, Rule,
+};
 use super::import::finish_last;
 use super::json::json_of;
 use super::plan::{OPERATOR_POLICY, QUEUE_TYPE, is_passed_over};
@@ -127,9 +130,21 @@ impl Export {
                 parts: parts(&one),
             }));
         let rules = ingest_rules::all(&node.settings, catalog, &shard.name).into_iter();
-        objects.ingest_rules.extend(rules.map(|one| IngestRule {
-            vhost: vhost(),
-            ..one
+        let suspended = owners::rule_checker(node).suspended(&shard.name);
+        objects.ingest_rules.extend(rules.map(|one| {
+            let name = one.name().as_bytes();
+            let creator = catalog.creator([shard.name.as_bytes(), INGEST_RULE.as_bytes(), name]);
+            // An administrator's rule belongs to the administrators of the broker that imports it.
+            let is_restricted = !Owner::stored(&node.users, creator).is_administrator()
+                || suspended.iter().any(|(other, _)| other.as_bytes() == name);
+            let creator = creator.filter(|_| is_restricted && node.has_feature_level(2));
+            Rule {
+                created_by: creator.map(str::to_owned),
+                rule: IngestRule {
+                    vhost: vhost(),
+                    ..one
+                },
+            }
         }));
         let mut outline = shard.outline();
         outline

@@ -30,7 +30,7 @@ pub(super) struct Objects {
     pub(super) queues: Vec<Queue>,
     pub(super) bindings: Vec<Binding>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) ingest_rules: Vec<IngestRule>,
+    pub(super) ingest_rules: Vec<Rule>,
 }
 
 impl Objects {
@@ -43,7 +43,7 @@ impl Objects {
         self.ingest_rules.extend(later.ingest_rules);
     }
 
-    /// By virtual host and in the same order, without the ingest rules.
+    /// By virtual host and in the same order.
     pub(super) fn split(self) -> BTreeMap<Option<String>, Self> {
         let mut all = BTreeMap::<_, Self>::new();
         for one in self.parameters {
@@ -67,6 +67,12 @@ impl Objects {
         for one in self.bindings {
             all.entry(one.vhost.clone()).or_default().bindings.push(one);
         }
+        for one in self.ingest_rules {
+            all.entry(one.rule.vhost.clone())
+                .or_default()
+                .ingest_rules
+                .push(one);
+        }
         all
     }
 }
@@ -76,7 +82,12 @@ impl File {
     pub(super) fn place_in(&mut self, name: &str, moves_all: bool) {
         let objects = &mut self.objects;
         let vhosts = (objects.parameters.iter_mut().map(|one| &mut one.vhost))
-            .chain(objects.ingest_rules.iter_mut().map(|one| &mut one.vhost))
+            .chain(
+                objects
+                    .ingest_rules
+                    .iter_mut()
+                    .map(|one| &mut one.rule.vhost),
+            )
             .chain(objects.policies.iter_mut().map(|one| &mut one.vhost))
             .chain(objects.exchanges.iter_mut().map(|one| &mut one.vhost))
             .chain(objects.queues.iter_mut().map(|one| &mut one.vhost))
@@ -129,6 +140,30 @@ impl File {
 }
 
 pub(super) type Arguments = serde_json::Map<String, serde_json::Value>;
+
+/// An ingest rule with its creator.
+#[derive(Clone, serde::Deserialize, serde::Serialize)]
+#[serde(try_from = "Arguments")]
+pub(super) struct Rule {
+    #[serde(flatten)]
+    pub(super) rule: IngestRule,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) created_by: Option<String>,
+}
+
+/// Deserializing through `flatten` would ignore misspelled fields.
+impl TryFrom<Arguments> for Rule {
+    type Error = String;
+
+    fn try_from(mut fields: Arguments) -> Result<Self, String> {
+        let created_by = serde_json::from_value(fields.remove("created_by").unwrap_or_default());
+        let rule = serde_path_to_error::deserialize(serde_json::Value::Object(fields));
+        Ok(Self {
+            rule: rule.map_err(|error| error.to_string())?,
+            created_by: created_by.map_err(|_| "created_by: it must be a user name")?,
+        })
+    }
+}
 
 #[derive(Debug, serde::Deserialize, serde::Serialize)]
 pub(crate) struct Parameter {

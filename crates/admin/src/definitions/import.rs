@@ -167,6 +167,7 @@ pub(super) fn refusal(shard: &Shard, vhost: &str, plan: &Plan) -> Option<(usize,
             }
             (number, text)
         })
+        .or_else(|| plan.refused_rule(shard))
 }
 
 /// The second half, after which the catalog forgets the objects.

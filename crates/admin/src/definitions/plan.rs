@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use menzil_base::config::IngestRule;
 use menzil_core::{
     Definitions, ExchangeBind, ExchangeDeclare, PolicyMistake, PolicyRequest, QueueBind,
-    QueueDeclare, VirtualHostTerms,
+    QueueDeclare, Shard, VirtualHostTerms,
 };
 use menzil_model::fact::PolicyDefinition;
 use menzil_model::{Name, Table, Value};
+use menzil_node::ingest_rules;
 use serde_json::Value as Json;
 
 use super::access::Access;
@@ -33,6 +35,8 @@ pub(crate) struct Plan {
     queues: Vec<Place>,
     exchange_bindings: Vec<Place>,
     queue_bindings: Vec<Place>,
+    /// The ingest rules, which are numbered after the definitions.
+    rules: Vec<(Place, IngestRule)>,
 }
 
 impl Plan {
@@ -61,7 +65,8 @@ impl Plan {
         let between = definitions.exchange_bindings.iter();
         let names = names.chain(between.map(|one| pair(&one.source, &one.destination)));
         let bindings = definitions.queue_bindings.iter();
-        let mut names = names.chain(bindings.map(|one| pair(&one.exchange, &one.queue)));
+        let names = names.chain(bindings.map(|one| pair(&one.exchange, &one.queue)));
+        let mut names = names.chain(self.rules.iter().map(|(_, rule)| rule.name().to_owned()));
         self.places().nth(number).zip(names.nth(number))
     }
 
@@ -76,7 +81,15 @@ impl Plan {
     fn places(&self) -> impl Iterator<Item = Place> + '_ {
         let places = self.policies.iter().chain(&self.exchanges);
         let places = places.chain(&self.queues).chain(&self.exchange_bindings);
-        places.chain(&self.queue_bindings).copied()
+        let rules = self.rules.iter().map(|(place, _)| place);
+        places.chain(&self.queue_bindings).chain(rules).copied()
+    }
+
+    /// The number of the first ingest rule that the shard's collections exclude, and the reason.
+    pub(super) fn refused_rule(&self, shard: &Shard) -> Option<(usize, String)> {
+        let collections = self.rules.iter().map(|(_, rule)| rule.collection.as_str());
+        let (number, why) = ingest_rules::case_conflict(shard, collections)?;
+        Some((self.places().count() - self.rules.len() + number, why))
     }
 }
 
@@ -85,7 +98,12 @@ fn pair(source: &Name, target: &Name) -> String {
 }
 
 /// Sorts a file's objects by virtual host.
-pub(super) fn plans(file: File) -> Result<Parsed, ImportError> {
+pub(super) fn plans(mut file: File) -> Result<Parsed, ImportError> {
+    // Other nodes need no creators, and those of Menzil 0.2.0 would refuse them.
+    let rules = file.objects.ingest_rules.clone();
+    for one in &mut file.objects.ingest_rules {
+        one.created_by = None;
+    }
     let objects = serde_json::to_string(&file.objects).ok();
     let named = file
         .access
@@ -103,8 +121,10 @@ pub(super) fn plans(file: File) -> Result<Parsed, ImportError> {
     for (number, one) in file.objects.parameters.into_iter().enumerate() {
         plans.parameter(number, one)?;
     }
-    for (number, one) in file.objects.ingest_rules.into_iter().enumerate() {
-        plans.of(one.vhost.clone(), Place("ingest_rules", number), one.name())?;
+    for (number, one) in rules.into_iter().enumerate() {
+        let (place, rule) = (Place("ingest_rules", number), &one.rule);
+        let plan = plans.of(rule.vhost.clone(), place, rule.name())?;
+        plan.rules.push((place, rule.clone()));
         plans.access.ingest_rules.push(one);
     }
     for (number, one) in file.objects.exchanges.into_iter().enumerate() {

@@ -4,18 +4,17 @@
 //! layered policy that makes the exchange the alternate. The policy is set last and cleared first,
 //! so no message is sent to a capture that is incomplete.
 
-use base64ct::{Base64UrlUnpadded, Encoding as _};
-use menzil_core::{
-    CAPTURE_PREFIX, ExchangeDeclare, QueueBind, QueueDeclare, Request, Right, Shard, Subject,
-};
+use menzil_core::{CAPTURE_PREFIX, ExchangeDeclare, QueueBind, QueueDeclare, Request, Shard};
 use menzil_model::{Name, Table, TableBuilder, Value as Field};
-use menzil_node::access::Ask;
+use menzil_node::access::Owner;
+use menzil_node::catalog::link::CAPTURE;
 use menzil_node::client::Client;
 use menzil_node::driver::shard_driver::ShardDriver;
+pub(super) use menzil_node::owners::capture_name;
+use menzil_node::owners::check_capture;
 use serde::Serialize;
-use sha2::{Digest as _, Sha256};
 
-use super::caller::allowed;
+use super::catalog::{self, creator};
 use super::change::Change;
 use super::exchanges;
 use super::fields::Short;
@@ -78,30 +77,26 @@ impl Capture {
     }
 }
 
-/// The prefix and the exchange's name; a digest of it, if that would be too long.
-pub(super) fn capture_name(exchange: &Name) -> Name {
-    Name::new(&[CAPTURE_PREFIX.as_bytes(), exchange.as_bytes()].concat()).unwrap_or_else(|| {
-        let digest = Base64UrlUnpadded::encode_string(&Sha256::digest(exchange.as_bytes()));
-        Name::cut(format!("{CAPTURE_PREFIX}{digest}").as_bytes())
-    })
-}
-
 /// Starts to capture the exchange's unroutable messages.
 ///
 /// They go to the durable queue `menzil.unroutable.NAME`, which keeps them for 24 hours and drops
 /// the oldest beyond 100,000 messages or 1 GiB. The exchange keeps the settings of its policy.
-/// Mandatory messages are captured instead of returned. This needs the `policymaker` tag, read
-/// permission on the exchange, and all permissions on the capture's name.
+/// Mandatory messages are captured instead of returned. This needs the `policymaker` tag, the
+/// permissions to bind to the exchange with `#`, and all permissions on the capture's name. The
+/// capture stops when the caller loses any of these.
 #[utoipa::path(put, path = "/api/exchanges/{vhost}/{name}/capture", tag = "exchanges", responses(
     (status = 200, description = "The capture is active", body = Capture),
 ))]
 async fn start(_: Policymaker, change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
     let exchange = exchanges::find(&change.shard, &name)?.definition.name;
     let (node, shard) = (Arc::clone(&change.node), Arc::clone(&change.shard));
-    check_permissions(&change, &exchange).await?;
+    let (vhost, asked) = (shard.name.clone(), exchange.clone());
+    let check = move |_: &Node, owner: &Owner| check_capture(owner, &vhost, &asked);
+    let creator = creator(&node, &change.caller, check).await?;
     if let Some(obstacle) = shard.look(|shard| Capture::of(shard, &exchange)).obstacle {
         return Err(ApiError::bad_request(obstacle));
     }
+    set_creator(&change, &exchange, creator).await?;
     ask_all(change, declarations(&capture_name(&exchange)).into()).await?;
     blocking(move || {
         let state = || shard.look(|shard| Capture::of(shard, &exchange));
@@ -128,10 +123,17 @@ async fn stop(_: Policymaker, change: Change, Path((_, name)): Path<(String, Sho
     // The exchange may have been deleted since the capture began.
     let exchange = name.exchange();
     let (node, shard) = (Arc::clone(&change.node), Arc::clone(&change.shard));
-    check_permissions(&change, &exchange).await?;
-    let name = capture_name(&exchange);
-    let (driver, policy) = (Arc::clone(&shard), text(&name));
-    blocking(move || Ok(policies::clear(&node, &driver, (&policy, false))?)).await?;
+    let (name, owner) = (
+        capture_name(&exchange),
+        Owner::present(&node.users, &change.caller.identity),
+    );
+    let (driver, policy, asked) = (Arc::clone(&shard), text(&name), exchange.clone());
+    blocking(move || {
+        check_capture(&owner, &driver.name, &asked)?;
+        Ok(policies::clear(&node, &driver, (&policy, false))?)
+    })
+    .await?;
+    set_creator(&change, &exchange, None).await?;
     let state = || shard.look(|shard| Capture::of(shard, &exchange));
     if state().messages.unwrap_or(0) == 0 {
         let (if_unused, nowait) = (false, false);
@@ -153,32 +155,25 @@ async fn stop(_: Policymaker, change: Change, Path((_, name)): Path<(String, Sho
     ok(&state())
 }
 
-/// Checks everything first, so that a refusal leaves nothing behind.
-async fn check_permissions(change: &Change, exchange: &Name) -> Result<(), ApiError> {
-    let name = capture_name(exchange);
-    let own = [Right::Configure, Right::Write, Right::Read]
-        .into_iter()
-        .flat_map(|right| {
-            [
-                (Subject::Queue(name.as_bytes(), right), right, &name),
-                (Subject::exchange(name.as_bytes(), right), right, &name),
-            ]
-        });
-    let source = (
-        Subject::exchange(exchange.as_bytes(), Right::Read),
-        Right::Read,
-        exchange,
-    );
-    let needed: Vec<_> = own.chain([source]).collect();
-    for (subject, right, name) in needed {
-        let ask = Ask {
-            subject,
-            ..Ask::virtual_host(change.shard.name.as_bytes())
-        };
-        let reason = format!("a capture needs {} permission on '{name}'", right.name());
-        allowed(change.caller.identity.may(ask).await == Some(true), &reason)?;
-    }
-    Ok(())
+async fn set_creator(
+    change: &Change,
+    exchange: &Name,
+    creator: Option<String>,
+) -> Result<(), ApiError> {
+    let key = [
+        change.shard.name.clone(),
+        Name::from(CAPTURE),
+        exchange.clone(),
+    ];
+    catalog::change(
+        Arc::clone(&change.node),
+        change.caller.clone(),
+        move |draft| {
+            draft.set_creator(key, creator);
+            Ok(())
+        },
+    )
+    .await
 }
 
 async fn ask_all(change: Change, requests: Vec<Request>) -> Result<(), ApiError> {

@@ -1,5 +1,7 @@
 //! Helpers for handlers that change the catalog: users, virtual hosts, permissions and parameters.
 
+use menzil_base::login::LoginRefused;
+use menzil_node::access::{Denial, Owner};
 use menzil_node::changes::{self, ChangeError, Draft};
 
 use super::change::missing;
@@ -12,6 +14,22 @@ pub(super) async fn change<T: Send + 'static>(
     work: impl FnOnce(&mut Draft<'_>) -> Result<T, ChangeError> + Send + 'static,
 ) -> Result<T, ApiError> {
     blocking(move || Ok(changes::change(&node, &caller.identity.name, work)?)).await
+}
+
+/// Checks that the caller may have a link, an ingest rule or a capture, and returns the creator to
+/// store with it.
+pub(super) async fn creator(
+    node: &Arc<Node>,
+    caller: &Caller,
+    check: impl FnOnce(&Node, &Owner) -> Result<(), Denial> + Send + 'static,
+) -> Result<Option<String>, ApiError> {
+    let (node, owner) = (
+        Arc::clone(node),
+        Owner::present(&node.users, &caller.identity),
+    );
+    let creator = owner.creator()?;
+    blocking(move || Ok(check(&node, &owner)?)).await?;
+    Ok(creator)
 }
 
 /// Of a removal: 404 unless it was there.
@@ -38,6 +56,15 @@ impl From<ChangeError> for ApiError {
             ChangeError::NoRoom | ChangeError::Stopping | ChangeError::Unavailable(_) => {
                 Self::unavailable(error)
             }
+        }
+    }
+}
+
+impl From<Denial> for ApiError {
+    fn from(denial: Denial) -> Self {
+        match denial {
+            Denial::Refused(why) => Self::not_authorised(why),
+            Denial::Unreachable => LoginRefused::Unreachable.into(),
         }
     }
 }

@@ -1,14 +1,14 @@
 //! `/api/ingest-rules`: which messages are stored in which collections.
 
 use menzil_base::config::IngestRule;
-use menzil_core::{Right, Shard, Subject, Translation};
+use menzil_core::{Right, Subject};
 use menzil_model::text_of;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::ingest_rules;
-use menzil_node::users::Tag;
+use menzil_node::owners::rule_checker;
 
 use super::caller::allowed;
-use super::catalog::change;
+use super::catalog::{change, creator};
 use super::change::Change;
 use super::prelude::*;
 
@@ -59,12 +59,17 @@ async fn show(
 fn find(node: &Node, shard: &ShardDriver) -> Vec<Value> {
     let configured = ingest_rules::configured(&node.settings, &shard.name);
     let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
+    let suspended = rule_checker(node).suspended(&shard.name);
     let shown = rules.into_iter().map(|rule| {
+        let denial = suspended
+            .iter()
+            .find(|(name, _)| name.as_bytes() == rule.name().as_bytes());
         let from_settings = configured.contains(&rule);
         let vhost = Some(text_of(shard.name.as_bytes()));
         let mut fields = json!(IngestRule { vhost, ..rule });
         if let Some(fields) = fields.as_object_mut() {
             fields.insert(FROM_SETTINGS.to_owned(), from_settings.into());
+            fields.extend(denial.map(|(_, why)| (SUSPENDED.to_owned(), why.to_string().into())));
         }
         fields
     });
@@ -72,11 +77,13 @@ fn find(node: &Node, shard: &ShardDriver) -> Vec<Value> {
 }
 
 const FROM_SETTINGS: &str = "from_settings";
+const SUSPENDED: &str = "suspended";
 
 /// Sets an ingest rule, which applies to messages published from now on.
 ///
 /// It needs the `policymaker` tag, configure permission on the collection's name, and the
-/// permissions to bind a queue to the same messages.
+/// permissions to bind a queue to the same messages. The caller becomes its creator, and the rule
+/// is suspended while that user lacks any of these.
 #[utoipa::path(put, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents",
     request_body = schemas::IngestRule)]
 async fn put(
@@ -88,6 +95,7 @@ async fn put(
     let invalid = |why: String| ApiError::bad_request(format_args!("ingest rule {name:?}: {why}"));
     // What GET returns can be sent back.
     fields.remove(FROM_SETTINGS);
+    fields.remove(SUSPENDED);
     let rule: IngestRule = serde_path_to_error::deserialize(Value::Object(fields))
         .map_err(|error| invalid(error.to_string()))?;
     let rule = IngestRule {
@@ -96,13 +104,20 @@ async fn put(
         ..rule
     };
     rule.check().map_err(invalid)?;
-    check_source(&at, &rule).await?;
-    check_collection(&at, &rule).await?;
+    let (asked, host) = (rule.clone(), at.shard.name.clone());
+    let creator = creator(&at.node, &at.caller, move |node, owner| {
+        rule_checker(node).check(owner, &host, &asked)
+    })
+    .await?;
     check_current(&at, &name).await?;
-    check_case(&at.shard, &rule.collection).map_err(invalid)?;
+    let collection = [rule.collection.as_str()];
+    if let Some((_, why)) = (at.shard).look(|shard| ingest_rules::case_conflict(shard, collection))
+    {
+        return Err(invalid(why));
+    }
     let is_new = change(at.node, at.caller, move |draft| {
-        let is_new = draft.set_ingest_rule(rule)?;
-        draft.check_ingest_rules(&vhost)?;
+        let is_new = draft.set_ingest_rule(rule, creator)?;
+        draft.check_ingest_rule(&vhost, &name)?;
         Ok(is_new)
     });
     created(is_new.await?)
@@ -117,20 +132,6 @@ async fn delete(_: Policymaker, at: Change, Path((vhost, name)): Path<(String, S
     })
     .await?;
     no_content()
-}
-
-/// SQLite's table names ignore case, and a collection outlives its rules.
-fn check_case(shard: &ShardDriver, name: &str) -> Result<(), String> {
-    let mut all = shard
-        .look(Shard::backlogs)
-        .into_iter()
-        .map(|one| one.collection);
-    match all.find(|other| other.as_str() != name && other.as_str().eq_ignore_ascii_case(name)) {
-        Some(other) => Err(format!(
-            "collections {name} and {other} differ only in case: use another name"
-        )),
-        None => Ok(()),
-    }
 }
 
 /// Checks that the caller may replace or delete the rule of that name, if there is one.
@@ -150,33 +151,4 @@ async fn check_collection(at: &Change, rule: &IngestRule) -> Result<(), ApiError
     let may = at.may(Subject::Queue(name.as_bytes(), Right::Configure));
     let reason = format!("the user has no configure permission on collection '{name}'");
     allowed(may.await?, &reason)
-}
-
-/// A rule must not store messages that its author could not consume.
-async fn check_source(at: &Change, rule: &IngestRule) -> Result<(), ApiError> {
-    let settings = &at.node.settings;
-    let has_acl = at.node.topic_rules.lock().is_some();
-    allowed(
-        rule.topic.is_none() || !has_acl || at.caller.has(Tag::Administrator),
-        "MQTT topic access rules are in effect, so only an administrator can set a topic rule",
-    )?;
-    let name = rule.exchange.as_ref().unwrap_or(&settings.mqtt_exchange);
-    let (exchange, right, mut key) = (name.as_bytes(), Right::Read, Vec::new());
-    match &rule.topic {
-        Some(topic) => {
-            Translation::from(settings.mqtt_translation).write_key(topic.as_bytes(), &mut key);
-        }
-        None => key.extend(rule.binding_key().as_bytes()),
-    }
-    let key = key.as_slice();
-    let may = at.may(Subject::exchange(exchange, right)).await?
-        && (at
-            .may(Subject::Topic {
-                exchange,
-                key,
-                right,
-            })
-            .await)?;
-    let reason = format!("the user may not read these messages of exchange '{name}'");
-    allowed(may, &reason)
 }

@@ -4,10 +4,8 @@ use menzil_base::{host, log};
 use menzil_links::{Family, Link, State as LinkState, Status};
 use menzil_model::text_of;
 use menzil_node::catalog::link::{BRIDGE, SHOVEL, STATIC_SHOVEL, is_link};
-use menzil_node::users::Tag;
 
-use super::caller::allowed;
-use super::catalog::{change, removed, vhost_not_found};
+use super::catalog::{change, creator, removed, vhost_not_found};
 use super::prelude::*;
 
 pub(super) fn routes() -> Routes {
@@ -387,7 +385,7 @@ async fn set_paused(
     if !is_link(&component) && component != BRIDGE {
         return Err(ApiError::bad_request("component: only links can be paused"));
     }
-    let by = creator(&caller)?;
+    let by = creator(&admin.node, &caller, |_, _| Ok(())).await?;
     change(admin.node, caller, move |draft| {
         draft.pause_link([&vhost, &component, &name], by, is_paused)
     })
@@ -407,30 +405,17 @@ pub(super) async fn put(
     key: [String; 3],
     value: Value,
 ) -> Result<bool, ApiError> {
-    let vhosts = menzil_links::check(key.each_ref().map(String::as_str), &value);
-    for vhost in
-        vhosts.map_err(|why| ApiError::bad_request(format_args!("Validation failed\n\n{why}\n")))?
-    {
-        allowed(
-            caller.enters(&vhost),
-            &format!("the user has no access to vhost '{vhost}'"),
-        )?;
-    }
-    let creator = creator(&caller)?;
+    menzil_links::check(key.each_ref().map(String::as_str), &value)
+        .map_err(|why| ApiError::bad_request(format_args!("Validation failed\n\n{why}\n")))?;
+    let ([vhost, component, _], asked) = (key.clone(), value.clone());
+    let creator = creator(&node, &caller, move |node, owner| {
+        menzil_links::permit(node, owner, [&vhost, &component], &asked)
+    })
+    .await?;
     change(node, caller, move |draft| {
         let is_new = draft.set_link(key.each_ref().map(String::as_str), &value, creator, None)?;
         draft.catalog.parameters.check_size()?;
         Ok(is_new)
     })
     .await
-}
-
-/// The user whose permissions a link gets. Those of a backend's users cannot be checked later.
-fn creator(caller: &Caller) -> Result<Option<String>, ApiError> {
-    if caller.identity.stamp.is_some() {
-        return Ok(Some(caller.name()));
-    }
-    let reason =
-        "a link outlives the login: use an administrator, or a user that is stored in Menzil";
-    allowed(caller.has(Tag::Administrator), reason).map(|()| None)
 }

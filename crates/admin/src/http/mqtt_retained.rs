@@ -7,7 +7,6 @@ use menzil_model::{Name, text_of};
 use menzil_mqtt::codec::{TextPolicy, TopicFilter};
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
-use tokio::runtime::Handle;
 
 use super::change::Change;
 use super::mqtt_sessions::DeletedCount;
@@ -54,9 +53,8 @@ async fn list_after(
     request: ReadRequest,
     Body(Cursor { after }): Body<Cursor>,
 ) -> Reply {
-    let runtime = Handle::current();
     request
-        .answer(move |request, _| page(request, &runtime, after.as_bytes()))
+        .answer(move |request, _| page(request, after.as_bytes()))
         .await
 }
 
@@ -101,7 +99,7 @@ async fn delete(_: Administrator, change: Change, query: Query) -> Reply {
     .await
 }
 
-fn page(request: &ReadRequest, runtime: &Handle, after: &[u8]) -> Reply {
+fn page(request: &ReadRequest, after: &[u8]) -> Reply {
     let query = &request.query;
     let filter = checked(query.text("filter").unwrap_or("#"))?;
     let size @ 1..=PAGE_SIZE_MAX = query.number("page_size")?.unwrap_or(PAGE_SIZE) else {
@@ -126,7 +124,7 @@ fn page(request: &ReadRequest, runtime: &Handle, after: &[u8]) -> Reply {
         items.push(one);
     }
     let mut payloads = match truncate {
-        Some(bytes) => retained_payloads::read(request, runtime, &items, bytes)?,
+        Some(bytes) => retained_payloads::read(request, &items, bytes)?,
         None => Vec::new(),
     }
     .into_iter();

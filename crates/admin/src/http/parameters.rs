@@ -208,7 +208,7 @@ async fn show_global(
     query.one(json!(export::GlobalParameter { name, value }))
 }
 
-/// Sets a global parameter. Only `cluster_name` affects the broker.
+/// Sets a global parameter. Only `cluster_name` affects the broker, and needs an administrator.
 #[utoipa::path(
     put,
     path = "/api/global-parameters/{name}",
@@ -219,8 +219,10 @@ async fn put_global(
     State(node): State<Arc<Node>>,
     Policymaker(caller): Policymaker,
     Path(name): Path<String>,
-    Body(body): Body<ParameterBody>,
+    body: Result<Body<ParameterBody>, ApiError>,
 ) -> Reply {
+    check_global(&caller, &name)?;
+    let Body(body) = body?;
     created(
         change(node, caller, move |draft| {
             let is_new = draft.set_global_parameter(&name, body.value)?;
@@ -238,11 +240,20 @@ async fn delete_global(
     Policymaker(caller): Policymaker,
     Path(name): Path<String>,
 ) -> Reply {
+    check_global(&caller, &name)?;
     change(node, caller, move |draft| {
         removed(draft.catalog.global_parameters.remove([name]))
     })
     .await?;
     no_content()
+}
+
+/// The federation links of all virtual hosts name their queues after the cluster.
+fn check_global(caller: &Caller, name: &str) -> Result<(), ApiError> {
+    if name == CLUSTER_NAME {
+        return caller.administrator();
+    }
+    Ok(())
 }
 
 /// Returns the cluster name that is reported to clients and tools.

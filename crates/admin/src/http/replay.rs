@@ -1,10 +1,11 @@
 //! Replays captured messages and dead letters.
 
-use menzil_core::ReplayTarget;
+use menzil_core::{ReplayTarget, Right, Subject};
 use menzil_model::Sequence;
 use menzil_node::client::{Client, DeadLetterReplay, Replayed, Resume};
 use serde::Serialize;
 
+use super::caller::allowed;
 use super::cause::DeadLetterCause;
 use super::change::Change;
 use super::fields::{Count, Short};
@@ -93,6 +94,11 @@ async fn replay(
     if asked.to.is_some() || asked.cause.is_some() || asked.ids.is_some() || asked.after.is_some() {
         return replay_dead_letters(change, &name, asked).await;
     }
+    let may_read = change.may(Subject::Queue(name.as_bytes(), Right::Read));
+    allowed(
+        may_read.await?,
+        "a replay needs read permission on the queue",
+    )?;
     let ready = queues::find(&change.shard, &name)?.ready;
     let count = asked.count.map_or(ready, |count| count.min(ready));
     let work = move |mut client: Client| async move { client.replay(&name.name(), count).await };

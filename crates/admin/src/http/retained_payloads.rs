@@ -1,12 +1,10 @@
 //! Reads the payloads of retained messages for a caller that may read their topics.
 
 use base64ct::{Base64, Encoding as _};
-use menzil_base::login::LoginRefused;
-use menzil_core::{RetainedView, Right, Subject, Translation};
+use menzil_core::{RetainedView, Subject, TopicRights, Translation};
 use menzil_model::Message;
-use menzil_node::access::Ask;
+use menzil_node::access::{Denial, Owner};
 use menzil_node::peek;
-use tokio::runtime::Handle;
 
 use super::payload::{PayloadEncoding, body_start};
 use super::prelude::*;
@@ -22,45 +20,66 @@ pub(super) struct RetainedContent {
     payload_encoding: PayloadEncoding,
 }
 
-/// The results in the order of the messages; none at all without permission on the exchange.
+/// Tells which MQTT messages of a virtual host a caller may read. Its checks block.
+pub(super) struct TopicReader<'a> {
+    node: &'a Node,
+    vhost: &'a [u8],
+    pub(super) owner: Owner,
+    rights: Option<TopicRights>,
+}
+
+impl<'a> TopicReader<'a> {
+    pub(super) fn new(node: &'a Node, caller: &Caller, vhost: &'a [u8]) -> Self {
+        let identity = &caller.identity;
+        let rules = node
+            .topic_rules
+            .lock()
+            .clone()
+            .filter(|_| !identity.is_owner);
+        Self {
+            node,
+            vhost,
+            owner: Owner::present(&node.users, identity),
+            rights: rules
+                .map(|rules| rules.rights_of(NO_CLIENT_ID, identity.name.as_bytes(), false)),
+        }
+    }
+
+    pub(super) fn may_read(&self, topic: &[u8]) -> Result<bool, Denial> {
+        let (settings, mut key) = (&self.node.settings, Vec::new());
+        Translation::from(settings.mqtt_translation).write_key(topic, &mut key);
+        let exchange = settings.mqtt_exchange.as_bytes();
+        Ok(self
+            .rights
+            .as_ref()
+            .is_none_or(|rights| rights.may_read(topic))
+            && is_allowed(self.owner.check_binds(self.vhost, exchange, &key))?)
+    }
+}
+
+/// Fails only if the answer is unknown.
+fn is_allowed(checked: Result<(), Denial>) -> Result<bool, Denial> {
+    match checked {
+        Err(Denial::Refused(_)) => Ok(false),
+        known => known.map(|()| true),
+    }
+}
+
+/// The results in the order of the messages; none at all without access to the virtual host.
 /// `None` is a message that is forbidden or was deleted meanwhile. It blocks.
 pub(super) fn read(
     request: &ReadRequest,
-    runtime: &Handle,
     messages: &[RetainedView],
     bytes: u64,
 ) -> Result<Vec<Option<RetainedContent>>, ApiError> {
     let (node, shard) = (&request.node, request.shard()?);
-    let identity = &request.caller.identity;
-    let may = |subject: Subject<'_>| {
-        let ask = Ask {
-            subject,
-            ..Ask::virtual_host(shard.name.as_bytes())
-        };
-        runtime
-            .block_on(identity.may(ask))
-            .ok_or(LoginRefused::Unreachable)
-    };
-    let (exchange, right) = (node.settings.mqtt_exchange.as_bytes(), Right::Read);
-    if !(may(Subject::VirtualHost)? && may(Subject::exchange(exchange, right))?) {
+    let reader = TopicReader::new(node, &request.caller, shard.name.as_bytes());
+    if !is_allowed(reader.owner.check(reader.vhost, Subject::VirtualHost))? {
         return Ok(Vec::new());
     }
-    let rules = node
-        .topic_rules
-        .lock()
-        .clone()
-        .filter(|_| !identity.is_owner);
-    let rights = rules.map(|rules| rules.rights_of(NO_CLIENT_ID, identity.name.as_bytes(), false));
     let mut entries = Vec::new();
     for RetainedView { topic, .. } in messages {
-        let mut key = Vec::new();
-        Translation::from(node.settings.mqtt_translation).write_key(topic, &mut key);
-        let is_allowed = rights.as_ref().is_none_or(|rights| rights.may_read(topic))
-            && may(Subject::Topic {
-                exchange,
-                key: &key,
-                right,
-            })?;
+        let is_allowed = reader.may_read(topic)?;
         entries.push(
             is_allowed
                 .then(|| shard.look(|shard| shard.peek_retained(topic)))

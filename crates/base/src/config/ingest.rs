@@ -101,17 +101,23 @@ impl IngestRule {
     /// rules must not contradict each other.
     pub fn check_together<'a>(rules: impl IntoIterator<Item = &'a Self>) -> Result<(), String> {
         let rules: Vec<_> = rules.into_iter().collect();
-        if rules.len() > RULES_MAX {
-            return Err(format!(
-                "a virtual host can have at most {RULES_MAX} ingest rules"
-            ));
-        }
-        for (number, rule) in rules.iter().enumerate() {
-            for earlier in rules.iter().take(number) {
-                if let Some(conflict) = earlier.conflict_with(rule) {
-                    let (first, second) = (earlier.name(), rule.name());
-                    return Err(format!("ingest rules {first:?} and {second:?} {conflict}"));
-                }
+        let mut numbered = rules.iter().enumerate();
+        numbered
+            .try_for_each(|(number, rule)| rule.check_beside(rules.iter().take(number).copied()))
+    }
+
+    /// Checks one rule against the others of its virtual host.
+    #[doc(hidden)]
+    pub fn check_beside<'a>(&self, others: impl Iterator<Item = &'a Self>) -> Result<(), String> {
+        for (count, other) in (2..).zip(others) {
+            if count > RULES_MAX {
+                return Err(format!(
+                    "a virtual host can have at most {RULES_MAX} ingest rules"
+                ));
+            }
+            if let Some(conflict) = other.conflict_with(self) {
+                let (first, second) = (other.name(), self.name());
+                return Err(format!("ingest rules {first:?} and {second:?} {conflict}"));
             }
         }
         Ok(())

@@ -242,6 +242,7 @@ const RULES: &[(&str, Rule)] = &[
     ("ingest_rules", Rule::Rules("ingest_rules")),
     ("shovels", Rule::Rules("shovels")),
     ("mqtt_bridges", Rule::Rules("mqtt_bridges")),
+    ("link_file_directories", Rule::Names),
     ("users", Rule::Users),
 ];
 

@@ -1,15 +1,19 @@
 //! Connects, starts TLS, logs in and opens the virtual host.
 
+use std::io;
+use std::net::SocketAddr;
+
 use menzil_amqp_codec::frame::{FRAME_BYTES_MIN, HEARTBEAT_FRAME};
 use menzil_amqp_codec::methods::{ConnectionOpen, ConnectionStartOk, ConnectionTuneOk, Method};
 use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tokio_rustls::TlsConnector;
 
 use super::socket::{Socket, Stream};
 use super::{Connection, Incoming, within};
 use crate::address::Address;
 use crate::error::from_socket;
+use crate::raw::Restrictions;
 use crate::{ConnectOptions, Error, ErrorKind, Table};
 
 /// RabbitMQ's default, which is used if the broker sets no limit.
@@ -110,7 +114,10 @@ impl Connection {
 pub(crate) async fn connect(address: &Address, options: &ConnectOptions) -> Result<Socket, Error> {
     let tls = match &address.tls {
         Some(files) => {
-            let config = options.tls.clone().map_or_else(|| files.load(), Ok)?;
+            let config = match &options.tls {
+                Some(config) => config.clone(),
+                None => files.load(options.restrictions.clone()).await?,
+            };
             let name = files.server_name.as_ref().unwrap_or(&address.host);
             let name = ServerName::try_from(name.clone()).map_err(Error::invalid)?;
             Some((TlsConnector::from(config), name))
@@ -118,7 +125,11 @@ pub(crate) async fn connect(address: &Address, options: &ConnectOptions) -> Resu
         None => None,
     };
     let connect = async {
-        let stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
+        let broker = (address.host.as_str(), address.port);
+        let stream = match &options.restrictions {
+            Some(restrictions) => connect_restricted(broker, &**restrictions).await?,
+            None => TcpStream::connect(broker).await?,
+        };
         stream.set_nodelay(true)?;
         Ok::<Box<dyn Stream>, _>(match tls {
             Some((connector, name)) => Box::new(connector.connect(name, stream).await?),
@@ -127,6 +138,39 @@ pub(crate) async fn connect(address: &Address, options: &ConnectOptions) -> Resu
     };
     let stream = connect.await.map_err(|error| from_socket(&error))?;
     Ok(Socket::new(stream))
+}
+
+/// Each resolved address is checked, so a host name cannot evade the restrictions.
+async fn connect_restricted(
+    broker: (&str, u16),
+    restrictions: &dyn Restrictions,
+) -> io::Result<TcpStream> {
+    let (mut failure, mut refusal) = (None, None);
+    for mut peer in lookup_host(broker).await? {
+        peer.set_ip(peer.ip().to_canonical());
+        let connected = match restrictions.source_for(peer.ip()) {
+            Ok(None) => TcpStream::connect(peer).await,
+            Ok(Some(source)) => {
+                let socket = TcpSocket::new_v4()?;
+                socket.bind(SocketAddr::new(source, 0)).map_err(|error| {
+                    io::Error::other(format!(
+                        "cannot connect from {source}: {error}; add that address to the loopback interface"
+                    ))
+                })?;
+                socket.connect(peer).await
+            }
+            Err(why) => {
+                refusal = Some(why);
+                continue;
+            }
+        };
+        match connected {
+            Ok(stream) => return Ok(stream),
+            Err(error) => failure = Some(error),
+        }
+    }
+    let refusal = refusal.unwrap_or_else(|| "the host has no address".to_owned());
+    Err(failure.unwrap_or_else(|| io::Error::other(refusal)))
 }
 
 fn with_port_advice(mut error: Error) -> Error {

@@ -164,6 +164,39 @@ impl Shard {
         }
     }
 
+    /// Adds one rule to those of a started shard, without rebuilding them. `backlog_max` is the
+    /// limit that the rule itself sets.
+    #[doc(hidden)]
+    pub fn add_ingest_rule(
+        &mut self,
+        now: u64,
+        (rule, backlog_max): (CollectionRules, Option<u64>),
+        log: &mut dyn Log,
+    ) {
+        let effects = &mut Vec::new();
+        let id = self.ingest.id_of(&rule.collection);
+        let id = id.unwrap_or_else(|| {
+            self.declare_backlog(&mut Context { now, log, effects }, &rule.collection)
+        });
+        for filter in &rule.topics {
+            self.ingest.topics.share(filter, (id, Place::default()));
+        }
+        self.topology.add_taps(&rule.bindings, id);
+        let Some(backlog) = self.ingest.backlogs.get_mut(&id) else {
+            return;
+        };
+        let place = *backlog.rules.get_or_insert(self.ingest.rules.len());
+        match self.ingest.rules.get_mut(place) {
+            Some(own) => {
+                own.topics.extend(rule.topics);
+                own.bindings.extend(rule.bindings);
+                own.backlog_max = backlog_max.unwrap_or(own.backlog_max);
+                own.drops |= rule.drops;
+            }
+            None => self.ingest.rules.push(rule),
+        }
+    }
+
     pub(super) fn start_ingest(&mut self, cx: &mut Context<'_>) {
         self.ingest.is_started = true;
         for (id, backlog) in &mut self.ingest.backlogs {
@@ -175,12 +208,15 @@ impl Shard {
 
     fn apply_ingest_rules(&mut self, cx: &mut Context<'_>) {
         let (mut taps, mut topics) = (Taps::default(), Tree::default());
-        for backlog in self.ingest.backlogs.values_mut() {
+        let mut ids = BTreeMap::new();
+        for (id, backlog) in &mut self.ingest.backlogs {
             backlog.rules = None;
+            ids.entry(backlog.collection.as_str().to_owned())
+                .or_insert(*id);
         }
         let all = std::mem::take(&mut self.ingest.rules);
         for (place, rules) in all.iter().enumerate() {
-            let id = self.ingest.id_of(&rules.collection);
+            let id = ids.get(rules.collection.as_str()).copied();
             let id = id.unwrap_or_else(|| self.declare_backlog(cx, &rules.collection));
             if let Some(backlog) = self.ingest.backlogs.get_mut(&id) {
                 backlog.rules = Some(place);

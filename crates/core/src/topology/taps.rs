@@ -57,6 +57,14 @@ impl Taps {
 }
 
 impl Topology {
+    /// Adds rules on exchanges. Cached routes are dropped even without any, for a rule on topics.
+    pub(crate) fn add_taps(&mut self, bindings: &[(Name, Name)], backlog: QueueId) {
+        for (exchange, binding_key) in bindings {
+            self.taps.add(exchange, binding_key, backlog);
+        }
+        self.forget_ways();
+    }
+
     /// Replaces all rules on exchanges.
     pub(crate) fn set_taps(&mut self, taps: Taps) {
         self.taps = taps;

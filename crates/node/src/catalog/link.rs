@@ -1,6 +1,11 @@
-//! The state of the parameters that define shovels and federation upstreams.
+//! The state of links, and the creators of ingest rules and captures.
 
+use std::collections::BTreeSet;
+
+use menzil_model::Name;
 use serde::{Deserialize, Serialize};
+
+use super::Catalog;
 
 pub const SHOVEL: &str = "shovel";
 pub const UPSTREAM: &str = "federation-upstream";
@@ -9,6 +14,9 @@ pub const UPSTREAM_SET: &str = "federation-upstream-set";
 /// shovel first starts, or a bridge is first paused.
 pub const STATIC_SHOVEL: &str = "static-shovel";
 pub const BRIDGE: &str = "mqtt-bridge";
+/// A state of these components has only a creator. A capture's is named after its exchange.
+pub const INGEST_RULE: &str = "ingest-rule";
+pub const CAPTURE: &str = "capture";
 
 /// Whether the parameters of a component define links.
 pub fn is_link(component: &str) -> bool {
@@ -27,9 +35,46 @@ pub fn is_paused(component: &str, state: Option<&LinkState>) -> bool {
 pub struct LinkState {
     /// Random. It distinguishes this link's queues on a remote broker from those of other sites.
     pub id: u32,
-    /// The user whose permissions the local ends have. Without one they are unrestricted.
+    /// The user on whose behalf it acts. Without one, it belongs to the administrators.
     pub creator: Option<String>,
     pub is_paused: bool,
     /// False while it has always been paused: its queues may then belong to another broker.
     pub has_run: bool,
+}
+
+impl Catalog {
+    /// The creator of the definition with that virtual host, component and name.
+    pub fn creator(&self, key: [impl AsRef<[u8]>; 3]) -> Option<&str> {
+        self.links.get(key)?.creator.as_deref()
+    }
+
+    /// The names of a component's definitions that have a creator, with that user, in order.
+    pub(crate) fn creators<'a>(
+        &'a self,
+        vhost: &'a Name,
+        component: &'a str,
+    ) -> impl Iterator<Item = (&'a Name, &'a str)> {
+        let all = self.links.under(vhost.as_bytes());
+        all.filter(move |([_, own, _], _)| own.as_bytes() == component.as_bytes())
+            .filter_map(|([.., name], state)| Some((name, state.creator.as_deref()?)))
+    }
+
+    /// The users whose tags or permissions its changes may affect.
+    pub(crate) fn users_with_changed_rights(&self) -> BTreeSet<&Name> {
+        let topics = self.topic_permissions.changes();
+        (self.users.changes().map(|([user], _)| user))
+            .chain(self.retired.changes().map(|([user], _)| user))
+            .chain(self.permissions.changes().map(|([user, _], _)| user))
+            .chain(topics.map(|([user, ..], _)| user))
+            .collect()
+    }
+
+    /// Whether no change between the two has affected the rights of a user.
+    pub fn has_same_rights(&self, other: &Self) -> bool {
+        self.users.is_same(&other.users)
+            && self.retired.is_same(&other.retired)
+            && self.vhosts.is_same(&other.vhosts)
+            && self.permissions.is_same(&other.permissions)
+            && self.topic_permissions.is_same(&other.topic_permissions)
+    }
 }

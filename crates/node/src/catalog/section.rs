@@ -12,6 +12,8 @@ use serde::de::DeserializeOwned;
 pub struct Section<const N: usize, T> {
     entries: Arc<BTreeMap<[Name; N], Arc<T>>>,
     changed: BTreeSet<[Name; N]>,
+    /// Whether a change has replaced or removed an entry.
+    has_replaced: bool,
 }
 
 impl<const N: usize, T> Default for Section<N, T> {
@@ -19,6 +21,7 @@ impl<const N: usize, T> Default for Section<N, T> {
         Self {
             entries: Arc::default(),
             changed: BTreeSet::new(),
+            has_replaced: false,
         }
     }
 }
@@ -46,15 +49,41 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
         from.take_while(move |(key, _)| key.first().map(Name::as_bytes) == Some(first))
     }
 
+    /// Whether neither has changed since one was cloned from the other.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.entries, &other.entries)
+    }
+
+    /// The keys [`Section::under`] that name which were set or removed since `earlier`.
+    pub fn changed_since<'a>(&'a self, earlier: &'a Self, first: &'a [u8]) -> Vec<&'a [Name; N]> {
+        let mut keys = Vec::new();
+        if self.is_same(earlier) {
+            return keys;
+        }
+        let mut old = earlier.under(first).peekable();
+        for (key, value) in self.under(first) {
+            let is_kept = |(_, other): &(_, &T)| std::ptr::eq(*other, value);
+            while let Some((gone, _)) = old.next_if(|one| !is_kept(one) && one.0 < key) {
+                keys.push(gone);
+            }
+            if old.next_if(is_kept).is_none() {
+                old.next_if(|(other, _)| *other == key);
+                keys.push(key);
+            }
+        }
+        keys.extend(old.map(|(key, _)| key));
+        keys
+    }
+
     /// True where there was none of that key.
     pub fn set(&mut self, key: [Name; N], value: T) -> bool {
         if self.entries.get(&key).is_some_and(|old| **old == value) {
             return false;
         }
         self.changed.insert(key.clone());
-        Arc::make_mut(&mut self.entries)
-            .insert(key, Arc::new(value))
-            .is_none()
+        let old = Arc::make_mut(&mut self.entries).insert(key, Arc::new(value));
+        self.has_replaced |= old.is_some();
+        old.is_none()
     }
 
     /// False where there was none.
@@ -64,6 +93,7 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
         };
         Arc::make_mut(&mut self.entries).remove(&key);
         self.changed.insert(key);
+        self.has_replaced = true;
         true
     }
 
@@ -85,6 +115,12 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
         for key in keys {
             self.remove(key);
         }
+    }
+
+    /// The new entry, if adding it is the only change.
+    pub(crate) fn only_addition(&self) -> Option<(&[Name; N], &T)> {
+        let (key, value) = self.changes().next()?;
+        (self.changed.len() == 1 && !self.has_replaced).then_some((key, value?))
     }
 
     /// What was set or removed in a draft, and what it is now.
@@ -121,13 +157,14 @@ impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> Stored for Sec
         let key = <&[Name; N]>::try_from(key).map_err(|_| "a catalog key has the wrong length")?;
         self.changed.insert(key.clone());
         let entries = Arc::make_mut(&mut self.entries);
-        match value.map(serde_json::from_slice).transpose() {
+        let old = match value.map(serde_json::from_slice).transpose() {
             Ok(Some(value)) => entries.insert(key.clone(), Arc::new(value)),
             Ok(None) => entries.remove(key),
             Err(error) => {
                 return Err(format!("cannot decode catalog entry {key:?}: {error}"));
             }
         };
+        self.has_replaced |= old.is_some();
         Ok(())
     }
 
@@ -137,6 +174,7 @@ impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> Stored for Sec
 
     fn forget_changes(&mut self) {
         self.changed.clear();
+        self.has_replaced = false;
     }
 
     fn change_count(&self) -> usize {
@@ -151,7 +189,7 @@ impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> Stored for Sec
             value: value.map(|value| serde_json::to_vec(value).unwrap_or_default().into()),
         });
         let facts = facts.collect();
-        self.changed.clear();
+        self.forget_changes();
         facts
     }
 }

@@ -2,7 +2,6 @@
 //!
 //! Invariant: changes run one at a time, and each returns only once it is committed and in effect.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -15,7 +14,6 @@ use std::cell::RefCell;
 use super::{ChangeError, Draft};
 use crate::catalog::Catalog;
 use crate::driver::Node;
-use crate::ingest_rules;
 
 /// The right to change the catalog, and to add and delete virtual hosts.
 pub struct Turn<'a> {
@@ -155,7 +153,7 @@ impl<'a> Turn<'a> {
 pub(crate) fn take_effect(node: &Node, changed: &Catalog) {
     end_sessions_of_deleted(node, changed);
     publish(node, changed);
-    publish_ingest_rules(node, changed);
+    crate::owners::after_change(node, changed);
     crate::sessions::review::after_change(node, changed);
     node.catalog_changed.notify_one();
 }
@@ -179,21 +177,6 @@ fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
     }
 }
 
-fn publish_ingest_rules(node: &Node, changed: &Catalog) {
-    let keys = changed.ingest_rules.changes();
-    let vhosts: BTreeSet<&Name> = keys.map(|([vhost, _], _)| vhost).collect();
-    for shard in vhosts
-        .iter()
-        .filter_map(|name| node.shards.get(name.as_bytes()))
-    {
-        let rules = ingest_rules::all(&node.settings, changed, &shard.name);
-        shard.set_ingest_rules(node, ingest_rules::by_collection(&rules));
-    }
-    if !vhosts.is_empty() || changed.deleted_collections.changes().next().is_some() {
-        node.ingest_changed.notify_one();
-    }
-}
-
 /// Tells shards and connections of what has changed for them.
 fn publish(node: &Node, changed: &Catalog) {
     for ([name], vhost) in changed.vhosts.changes() {
@@ -203,16 +186,7 @@ fn publish(node: &Node, changed: &Catalog) {
             _ => {}
         }
     }
-    let users: BTreeSet<&Name> = (changed.users.changes().map(|([user], _)| user))
-        .chain(changed.retired.changes().map(|([user], _)| user))
-        .chain(changed.permissions.changes().map(|([user, _], _)| user))
-        .chain(
-            changed
-                .topic_permissions
-                .changes()
-                .map(|([user, ..], _)| user),
-        )
-        .collect();
+    let users = changed.users_with_changed_rights();
     if users.is_empty() {
         return;
     }

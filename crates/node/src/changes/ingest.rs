@@ -4,11 +4,16 @@ use menzil_base::config::IngestRule;
 use menzil_model::Name;
 
 use super::{ChangeError, Draft};
+use crate::catalog::link::INGEST_RULE;
 use crate::ingest_rules;
 
 impl Draft<'_> {
     /// Sets a rule, and returns whether it is new. Call [`Draft::check_ingest_rules`] after the last.
-    pub fn set_ingest_rule(&mut self, mut rule: IngestRule) -> Result<bool, ChangeError> {
+    pub fn set_ingest_rule(
+        &mut self,
+        mut rule: IngestRule,
+        creator: Option<String>,
+    ) -> Result<bool, ChangeError> {
         let vhost = self.vhost(&rule.vhost.take().unwrap_or_default())?;
         rule.check()?;
         // An export has the rules of the settings too.
@@ -16,19 +21,43 @@ impl Draft<'_> {
             return Ok(false);
         }
         self.check_not_configured(&vhost, rule.name())?;
+        self.set_creator(
+            [
+                vhost.as_bytes(),
+                INGEST_RULE.as_bytes(),
+                rule.name().as_bytes(),
+            ],
+            creator,
+        );
         let key = [vhost, Name::cut(rule.name().as_bytes())];
         Ok(self.catalog.ingest_rules.set(key, rule))
     }
 
     /// Checks the rules of a virtual host together.
     pub fn check_ingest_rules(&self, vhost: &str) -> Result<(), ChangeError> {
-        let all = ingest_rules::all(self.settings, &self.catalog, &self.vhost(vhost)?);
-        Ok(IngestRule::check_together(&all)?)
+        let vhost = self.vhost(vhost)?;
+        let configured = ingest_rules::configured(self.settings, &vhost);
+        let stored = ingest_rules::stored(&self.catalog, &vhost, &configured);
+        Ok(IngestRule::check_together(configured.iter().chain(stored))?)
+    }
+
+    /// As [`Draft::check_ingest_rules`], if only the rule of that name was set.
+    pub fn check_ingest_rule(&self, vhost: &str, name: &str) -> Result<(), ChangeError> {
+        let Some(rule) = self.catalog.ingest_rules.get([vhost, name]) else {
+            return Ok(());
+        };
+        let vhost = self.vhost(vhost)?;
+        let configured = ingest_rules::configured(self.settings, &vhost);
+        let all = configured
+            .iter()
+            .chain(ingest_rules::stored(&self.catalog, &vhost, &configured));
+        Ok(rule.check_beside(all.filter(|other| other.name() != name))?)
     }
 
     /// The collection and its documents stay.
     pub fn delete_ingest_rule(&mut self, vhost: &str, name: &str) -> Result<(), ChangeError> {
         self.check_not_configured(&self.vhost(vhost)?, name)?;
+        self.set_creator([vhost, INGEST_RULE, name], None);
         let was_there = self.catalog.ingest_rules.remove([vhost, name]);
         was_there.then_some(()).ok_or(ChangeError::Absent)
     }

@@ -67,10 +67,28 @@ impl Draft<'_> {
         Ok(())
     }
 
+    /// Sets or removes the creator of an ingest rule or a capture.
+    pub fn set_creator(&mut self, key: [impl AsRef<[u8]>; 3], creator: Option<String>) {
+        if creator.is_none() {
+            self.catalog.links.remove(key);
+            return;
+        }
+        let state = LinkState {
+            id: 0,
+            creator,
+            is_paused: false,
+            has_run: true,
+        };
+        self.catalog
+            .links
+            .set(key.map(|part| Name::cut(part.as_ref())), state);
+    }
+
     /// Returns whether the parameter existed.
     pub fn remove_parameter(&mut self, key: [&str; 3]) -> bool {
         let existed = self.catalog.parameters.remove(key);
-        if existed {
+        let [_, component, _] = key;
+        if existed && link::is_link(component) {
             self.catalog.links.remove(key);
         }
         existed

@@ -21,7 +21,7 @@ use crate::cluster::Cluster;
 use crate::commit_log::CommitMarks;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
-use crate::{changes, ingest_rules, sessions};
+use crate::{changes, owners, sessions};
 
 pub(super) enum Change {
     Promoted(Arc<Leadership>, Option<Box<Shard>>),
@@ -87,7 +87,7 @@ fn promote(
 ) {
     let marks = CommitMarks::Leader(Arc::clone(&leadership));
     let now_ms = leadership.time_ms(node.clock.now_ms());
-    let rules = ingest_rules::by_collection(&ingest_rules::all(&node.settings, catalog, name));
+    let rules = owners::rule_checker(node).in_effect(name);
     shard.set_replicated();
     shard.set_clock_lead(leadership.clock_lead_ms);
     let mut log = node.log.of(leadership.shard, &marks);

@@ -56,12 +56,13 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
     }
 }
 
-/// Reviews all offline sessions, at startup and after a reload.
+/// Reviews all offline sessions, ingest rules and captures, at startup and after a reload.
 /// It does not wait for the disk: the thread that reloads must
 /// notice SIGTERM, and the next start would repeat the review.
 pub fn after_reload(node: &Node, rules: Option<&TopicRules>) {
     for shard in node.shards.all() {
         review_offline(node, &shard, rules);
+        crate::owners::review(node, &shard);
     }
 }
 
@@ -71,6 +72,7 @@ pub(crate) fn after_promotion(node: &Node, shard: &ShardDriver) {
     end_sessions_of_deleted(node, shard, &node.catalog.read());
     let rules = node.topic_rules.lock().clone();
     review_offline(node, shard, rules.as_deref());
+    crate::owners::review(node, shard);
 }
 
 /// In a cluster, applies the deletions of users that are new to the shard. True if sessions ended.

@@ -20,13 +20,13 @@ use crate::{events, ingest_rules};
 
 /// Completes the recovered shards and says what was recovered.
 pub(super) fn start_shards(
-    settings: &Settings,
+    rule_checker: &ingest_rules::Checker<'_>,
     clock: &Clock,
     (journal, commit_log): (&Journal<OsDisk>, &CommitLog),
     mut recovery: Recovery,
     check: impl FnOnce(&[Recovered]) -> Result<(), String>,
 ) -> Result<Shards, String> {
-    let mut configured = Vec::new();
+    let (settings, mut configured) = (rule_checker.settings, Vec::new());
     for name in &settings.virtual_hosts {
         let name = Name::new(name.as_bytes())
             .ok_or_else(|| format!("virtual host name {name:?} is too long"))?;
@@ -44,6 +44,10 @@ pub(super) fn start_shards(
         let rules = ingest_rules::all(settings, &recovery.catalog, &one.name);
         IngestRule::check_together(&rules)
             .map_err(|why| format!("the settings conflict with a stored ingest rule: {why}"))?;
+        let collections = rules.iter().map(|rule| rule.collection.as_str());
+        if let Some((_, why)) = ingest_rules::case_conflict(&one.shard, collections) {
+            return Err(format!("ingest_rules: {why}"));
+        }
     }
     check(&recovered)?;
     let took_ms = clock.uptime_ms();
@@ -71,8 +75,7 @@ pub(super) fn start_shards(
     }
     journal.needs_known();
     for mut one in recovered {
-        let rules = ingest_rules::all(settings, &recovery.catalog, &one.name);
-        let rules = ingest_rules::by_collection(&rules);
+        let rules = rule_checker.in_effect(&one.name);
         (one.shard).set_ingest_rules(clock.now_ms(), rules, &mut commit_log.shard(one.id));
         one.shard
             .start(clock.now_ms(), &one.name, &mut commit_log.shard(one.id));

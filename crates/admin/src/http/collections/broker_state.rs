@@ -1,13 +1,15 @@
 //! The collections `_mqtt` and `_amqp`: the durable state of a virtual host as documents.
 //!
 //! Nothing is stored or changed. The documents are generated while a query runs, from copies that
-//! are made in slices, so two of them may reflect different moments.
+//! are made in slices, so two of them may reflect different moments. A message is among them only
+//! if the caller could also read it through the route for its queue or for retained messages.
 
 use std::ops::ControlFlow::{self, Continue};
 
 use base64ct::{Base64, Encoding as _};
-use menzil_core::{BindingView, Bindings, Object, Options, Shard, TopicNotes};
+use menzil_core::{BindingView, Bindings, Object, Options, Right, Shard, Subject, TopicNotes};
 use menzil_model::{Message, Name, QueueId, text_of};
+use menzil_node::driver::connection_view::connection;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::{peek, views};
 
@@ -16,6 +18,7 @@ use crate::http::change::Change;
 use crate::http::payload::body_start;
 use crate::http::prelude::*;
 use crate::http::read_request::{extend, text};
+use crate::http::retained_payloads::TopicReader;
 
 /// A longer payload is truncated.
 const PAYLOAD_BYTES_MAX: u64 = 1 << 20;
@@ -48,6 +51,8 @@ impl BrokerState {
         let mut generator = Generator {
             node: &change.node,
             shard: &change.shard,
+            caller: &change.caller,
+            reader: TopicReader::new(&change.node, &change.caller, change.shard.name.as_bytes()),
             filter,
             emit,
         };
@@ -61,6 +66,8 @@ impl BrokerState {
 struct Generator<'a> {
     node: &'a Node,
     shard: &'a ShardDriver,
+    caller: &'a Caller,
+    reader: TopicReader<'a>,
     filter: &'a Value,
     emit: &'a mut dyn FnMut(Value) -> ControlFlow<()>,
 }
@@ -70,6 +77,14 @@ impl Generator<'_> {
     fn wants(&self, field: &str, value: &str) -> bool {
         let required = self.filter.get(field).and_then(Value::as_str);
         required.is_none_or(|required| required == value)
+    }
+
+    fn may_read_queue(&self, name: &[u8]) -> bool {
+        let subject = Subject::Queue(name, Right::Read);
+        self.reader
+            .owner
+            .check(self.shard.name.as_bytes(), subject)
+            .is_ok()
     }
 
     fn mqtt(&mut self) -> ControlFlow<()> {
@@ -100,6 +115,7 @@ impl Generator<'_> {
             }
             for (view, entry) in some.iter().zip(entries) {
                 if let Some(entry) = entry.filter(|entry| !entry.has_expired(shard.now_ms(node)))
+                    && self.reader.may_read(&view.topic) == Ok(true)
                     && let Some(found) =
                         peek::read(node, shard, vec![entry], PAYLOAD_BYTES_MAX).pop()
                     && let Some(message) = found.message
@@ -131,12 +147,19 @@ impl Generator<'_> {
             return Continue(());
         };
         let mut all = peek::durable_messages(self.node, self.shard, queue, PAYLOAD_BYTES_MAX);
+        let names = [b"qos1", b"qos0"].map(|qos| [b"mqtt-subscription-", client, qos].concat());
         all.try_for_each(|(entry, message)| {
+            let topic = TopicNotes::read(message.notes()).unwrap_or_default().topic;
+            if !names.iter().any(|name| self.may_read_queue(name))
+                || self.reader.may_read(topic) != Ok(true)
+            {
+                return Continue(());
+            }
             let head = json!({
                 "_kind": "msg",
                 "client": text_of(client),
                 "seq": entry.arrival(),
-                "topic": text_of(TopicNotes::read(message.notes()).unwrap_or_default().topic),
+                "topic": text_of(topic),
                 "qos": entry.qos(),
             });
             (self.emit)(with_payload(head, &message, entry.body_bytes()))
@@ -150,12 +173,19 @@ impl Generator<'_> {
         if self.wants("_kind", "bind") {
             self.bindings()?;
         }
-        let queues = views::queues(self.shard).map(|queue| queue.definition);
-        for queue in queues.filter(|queue| queue.durable) {
+        for view in views::queues(self.shard).filter(|view| view.definition.durable) {
+            let queue = &view.definition;
+            let is_own = |id| connection(self.node, id).is_some_and(|one| self.caller.owns(&one));
+            let is_readable =
+                view.owner.is_none_or(is_own) && self.may_read_queue(queue.name.as_bytes());
             let (name, arguments) = (text(&queue.name), json_of(&queue.arguments));
-            (self.emit)(json!({"_kind": "queue", "name": name, "arguments": arguments}))?;
-            if self.wants("_kind", "qmsg") && self.wants("queue", &name) {
-                self.queue_messages(queue.id, &name)?;
+            let mut document = json!({"_kind": "queue", "name": name, "arguments": arguments});
+            if !is_readable {
+                extend(&mut document, json!({"readable": false}));
+            }
+            (self.emit)(document)?;
+            if is_readable && self.wants("_kind", "qmsg") && self.wants("queue", &name) {
+                self.queue_messages(queue.id, &queue.name)?;
             }
         }
         Continue(())
@@ -196,12 +226,17 @@ impl Generator<'_> {
         Continue(())
     }
 
-    fn queue_messages(&mut self, queue: QueueId, name: &str) -> ControlFlow<()> {
+    fn queue_messages(&mut self, queue: QueueId, name: &Name) -> ControlFlow<()> {
+        // A backend is asked once for each queue, and other permissions apply at once.
+        let is_at_hand = self.caller.identity.authority.is_at_hand();
         let mut all = peek::durable_messages(self.node, self.shard, queue, PAYLOAD_BYTES_MAX);
         all.try_for_each(|(entry, message)| {
+            if is_at_hand && !self.may_read_queue(name.as_bytes()) {
+                return Continue(());
+            }
             let document = json!({
                 "_kind": "qmsg",
-                "queue": name,
+                "queue": text(name),
                 "seq": entry.arrival(),
                 "exchange": text_of(message.exchange()),
                 "rkey": text_of(message.routing_key()),

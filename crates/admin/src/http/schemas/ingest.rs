@@ -12,6 +12,9 @@ pub(crate) struct IngestRule {
     /// Whether the rule comes from the settings, and so cannot be changed here.
     #[schema(read_only)]
     from_settings: bool,
+    /// Why it stores no messages. Present only while its creator lacks a right that it needs.
+    #[schema(read_only)]
+    suspended: Option<String>,
     collection: String,
     /// An MQTT topic filter.
     topic: Option<String>,

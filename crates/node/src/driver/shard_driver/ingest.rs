@@ -15,6 +15,14 @@ impl ShardDriver {
         });
     }
 
+    /// See [`menzil_core::Shard::add_ingest_rule`].
+    pub(crate) fn add_ingest_rule(&self, node: &Node, rule: (CollectionRules, Option<u64>)) {
+        self.in_one_turn(node, |batch, touched| {
+            let (shard, outlet, log) = batch.parts(touched);
+            shard.add_ingest_rule(outlet.now_ms, rule, log);
+        });
+    }
+
     /// See [`menzil_core::Shard::settle_backlog`].
     pub fn settle_backlog(&self, node: &Node, stored: (QueueId, Sequence), damaged: &[Sequence]) {
         self.in_one_turn(node, |batch, touched| {

@@ -1,0 +1,165 @@
+//! What the creator of a link must be allowed, when the link is defined and while it runs. Its
+//! local ends also check each request, as any client does.
+
+use menzil_base::config::Settings;
+use menzil_core::{Right, Subject};
+use menzil_model::Name;
+use menzil_node::access::{Denial, Owner};
+use menzil_node::catalog::link::{SHOVEL, UPSTREAM};
+use menzil_node::driver::Node;
+use menzil_node::users::Tag;
+use serde_json::{Map, Value};
+
+use crate::restrictions::Restrictions;
+use crate::shovel;
+use crate::spec::{Source, Spec};
+use crate::upstream::{Upstream, read_set};
+use crate::uri::{Protocol, Uri};
+
+/// The keys that a set may replace with the rights of the upstream's creator: they change neither
+/// which messages are taken nor whether they are kept.
+const TUNING_KEYS: [&str; 6] = [
+    "prefetch-count",
+    "reconnect-delay",
+    "rate-limit",
+    "consumer-tag",
+    "bind-nowait",
+    "channel-use-mode",
+];
+
+/// Checks that a user may set a definition that [`crate::check`] has accepted.
+pub fn permit(
+    node: &Node,
+    owner: &Owner,
+    [vhost, component]: [&str; 2],
+    value: &Value,
+) -> Result<(), Denial> {
+    let settings = &node.settings;
+    if component == SHOVEL {
+        let spec = shovel::read(value, &shovel::Origin::default()).map_err(Denial::Refused)?;
+        check_uris(owner, &spec.source_uris, settings)?;
+        return check_uris(owner, &spec.destination_uris, settings);
+    }
+    if component == UPSTREAM {
+        let upstream = Upstream::read(value, vhost).map_err(Denial::Refused)?;
+        return check_uris(owner, upstream.uris(), settings);
+    }
+    let catalog = node.catalog.read();
+    for (name, overrides) in read_set(value).map_err(Denial::Refused)? {
+        let upstream = catalog.parameters.get([vhost, UPSTREAM, &name]);
+        if let Some(Ok(upstream)) = upstream.map(|value| Upstream::read(value, vhost))
+            && needs_own_rights(owner, &overrides)
+        {
+            check_overrides(owner, upstream.uris(), &overrides, settings)?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks a link against the current rights of its creator, and restricts its ends to them.
+pub(crate) fn admit(
+    owner: &Owner,
+    vhost: &Name,
+    spec: &mut Spec,
+    settings: &Settings,
+) -> Result<(), Denial> {
+    owner.check_defines(vhost.as_bytes())?;
+    if owner.is_administrator() {
+        return Ok(());
+    }
+    let restrictions = Restrictions::of_user(settings);
+    for uris in [&mut spec.source_uris, &mut spec.destination_uris] {
+        check_uris(owner, uris, settings)?;
+        for uri in uris {
+            uri.restrictions = restrictions.clone();
+        }
+    }
+    Ok(())
+}
+
+/// As [`admit`], for the creator of a set that replaces keys of the link's upstream.
+pub(crate) fn admit_member(
+    owner: &Owner,
+    (vhost, overrides): (&Name, &Map<String, Value>),
+    spec: &mut Spec,
+    settings: &Settings,
+) -> Result<(), Denial> {
+    if !needs_own_rights(owner, overrides) {
+        return Ok(());
+    }
+    admit(owner, vhost, spec, settings)?;
+    check_overrides(owner, &spec.source_uris, overrides, settings)?;
+    for vhost in local_vhosts(&spec.source_uris) {
+        match &mut spec.source {
+            Source::Queue(queue) => {
+                let name = queue.name.as_bytes();
+                owner.check(vhost, Subject::Queue(name, Right::Read))?;
+                let declares = owner.check(vhost, Subject::Queue(name, Right::Configure));
+                queue.is_predeclared |= declares.is_err();
+            }
+            Source::Upstream(upstream) => {
+                owner.check_binds(vhost, upstream.exchange.name.as_bytes(), b"#")?;
+            }
+            Source::Exchange { exchange, key, .. } => {
+                owner.check_binds(vhost, exchange.as_bytes(), key.as_bytes())?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn needs_own_rights(owner: &Owner, overrides: &Map<String, Value>) -> bool {
+    !owner.is_administrator()
+        && overrides
+            .keys()
+            .any(|key| !TUNING_KEYS.contains(&key.as_str()))
+}
+
+fn check_overrides(
+    owner: &Owner,
+    uris: &[Uri],
+    overrides: &Map<String, Value>,
+    settings: &Settings,
+) -> Result<(), Denial> {
+    check_uris(owner, uris, settings)?;
+    if overrides.get("trust-user-id") == Some(&Value::Bool(true)) {
+        owner.check_tag(Tag::Impersonator)?;
+    }
+    let named = |key: &str| overrides.get(key)?.as_str().filter(|name| !name.is_empty());
+    for vhost in local_vhosts(uris) {
+        if let Some(queue) = named("queue") {
+            owner.check(vhost, Subject::Queue(queue.as_bytes(), Right::Read))?;
+        }
+        if let Some(exchange) = named("exchange") {
+            // The link declares a missing exchange, and binds to it with any key.
+            owner.check(
+                vhost,
+                Subject::exchange(exchange.as_bytes(), Right::Configure),
+            )?;
+            owner.check_binds(vhost, exchange.as_bytes(), b"#")?;
+        }
+    }
+    Ok(())
+}
+
+fn check_uris(owner: &Owner, uris: &[Uri], settings: &Settings) -> Result<(), Denial> {
+    if owner.is_administrator() {
+        return Ok(());
+    }
+    local_vhosts(uris).try_for_each(|vhost| owner.check_enters(vhost))?;
+    let restrictions = Restrictions::of_user(settings);
+    let mut files = uris.iter().flat_map(Uri::files);
+    files
+        .find(|file| !restrictions.permits_name(file))
+        .map_or(Ok(()), |file| {
+            Err(owner.refuse(format_args!(
+            "is not an administrator, and so may not use the file {file:?}: put it in a directory \
+             that the setting link_file_directories lists"
+        )))
+        })
+}
+
+fn local_vhosts(uris: &[Uri]) -> impl Iterator<Item = &[u8]> {
+    let local = uris.iter().filter(|uri| uri.protocol == Protocol::Local);
+    local.map(|uri| uri.vhost.as_bytes())
+}

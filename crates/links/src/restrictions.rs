@@ -1,0 +1,103 @@
+//! The files that a link may read, and how it connects to this machine.
+//!
+//! Invariant: an error of a restricted link tells nothing about a path outside the permitted
+//! directories.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+
+use menzil_base::config::Settings;
+use menzil_base::host::REMOTE_LOOPBACK;
+use menzil_node::users::GUEST;
+
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The default is that of an administrator's link, for which only the limits on files apply.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Restrictions {
+    /// `link_file_directories`, if the link is restricted.
+    directories: Option<Arc<[PathBuf]>>,
+    /// Brokers other than Menzil count every address of 127.0.0.0/8 as loopback.
+    pub(crate) refuses_local_guest: bool,
+}
+
+impl Restrictions {
+    /// Those of a link that a user other than an administrator has defined.
+    pub(crate) fn of_user(settings: &Settings) -> Self {
+        Self {
+            directories: Some(settings.link_file_directories.as_slice().into()),
+            refuses_local_guest: settings.loopback_users.iter().any(|user| user == GUEST),
+        }
+    }
+
+    /// Checks the name only, without a look at the disk.
+    pub(crate) fn permits_name(&self, file: &str) -> bool {
+        let path = Path::new(file);
+        self.directories.as_ref().is_none_or(|directories| {
+            path.components().all(|part| part != Component::ParentDir)
+                && directories.iter().any(|one| path.starts_with(one))
+        })
+    }
+}
+
+impl menzil_client::raw::Restrictions for Restrictions {
+    fn read(&self, file: &str) -> Result<Vec<u8>, String> {
+        let Some(directories) = &self.directories else {
+            return read_regular(Path::new(file)).map_err(|error| error.to_string());
+        };
+        let is_inside = |path: &PathBuf| {
+            let mut real = directories.iter().filter_map(|one| one.canonicalize().ok());
+            real.any(|one| path.starts_with(one))
+        };
+        let path = Some(file).filter(|file| self.permits_name(file));
+        let path = path
+            .and_then(|file| fs::canonicalize(file).ok())
+            .filter(is_inside);
+        path.and_then(|path| read_regular(&path).ok()).ok_or_else(|| {
+            "it must be a readable regular file of at most 1 MiB, in a directory that the setting \
+             link_file_directories lists"
+                .to_owned()
+        })
+    }
+
+    fn source_for(&self, peer: IpAddr) -> Result<Option<IpAddr>, String> {
+        // A connection to the unspecified address reaches this machine too.
+        if self.directories.is_none() || !(peer.is_loopback() || peer.is_unspecified()) {
+            return Ok(None);
+        }
+        if self.refuses_local_guest {
+            return Err(
+                "only an administrator's link may log in as guest over loopback: put \
+                        another user and its password in the URI"
+                    .to_owned(),
+            );
+        }
+        if peer.is_ipv6() {
+            return Err(format!(
+                "only an administrator's link may use the IPv6 loopback address: use {}",
+                Ipv4Addr::LOCALHOST
+            ));
+        }
+        Ok(Some(REMOTE_LOOPBACK))
+    }
+}
+
+/// The type is checked before the file is opened, because opening a FIFO waits for a writer.
+fn read_regular(path: &Path) -> io::Result<Vec<u8>> {
+    if !fs::metadata(path)?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let mut bytes = Vec::new();
+    File::open(path)?
+        .take(FILE_BYTES_MAX + 1)
+        .read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other(
+            "it exceeds the limit of 1 MiB: use a smaller file",
+        ));
+    }
+    Ok(bytes)
+}

@@ -1,0 +1,190 @@
+//! The user on whose behalf a link, an ingest rule, a capture or a query acts (ADR 0019).
+//!
+//! Invariant: the same checks decide whether a definition is accepted and whether it keeps running,
+//! and they ask the authority that the user's client would.
+
+use std::fmt;
+use std::sync::Arc;
+
+use menzil_model::{Escaped, Name};
+use tokio::runtime::Handle;
+
+use super::{Ask, Identity, Right, Subject, absent};
+use crate::users::{Tag, Users};
+
+/// A user with the current tags and permissions.
+pub struct Owner {
+    identity: Identity,
+    users: Arc<Users>,
+    /// What a [`Denial`] calls the user.
+    role: &'static str,
+}
+
+/// Why an [`Owner`] may not do something.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Denial {
+    /// It names the missing permission.
+    Refused(String),
+    /// The user's authorization backend does not answer.
+    Unreachable,
+}
+
+impl Owner {
+    /// The creator of a stored definition. Without one, it belongs to the administrators.
+    pub fn stored(users: &Arc<Users>, creator: Option<&str>) -> Self {
+        let user = creator.map(|user| Name::cut(user.as_bytes()));
+        let identity = user.map_or_else(Identity::owner, |user| absent(users, &user));
+        Self {
+            role: "its creator",
+            ..Self::present(users, &identity)
+        }
+    }
+
+    /// A user who has logged in. Checks may wait for a backend, so async tasks must not make them.
+    pub fn present(users: &Arc<Users>, identity: &Identity) -> Self {
+        Self {
+            identity: Identity {
+                tags: identity.tags_now(),
+                ..identity.clone()
+            },
+            users: Arc::clone(users),
+            role: "user",
+        }
+    }
+
+    /// The creator to store with a definition of this user. Only the permissions of users that
+    /// Menzil stores can be checked after a login has ended.
+    pub fn creator(&self) -> Result<Option<String>, Denial> {
+        let identity = &self.identity;
+        if identity.stamp.is_some() && identity.authority.tags().is_some() {
+            return Ok(Some(menzil_model::text_of(identity.name.as_bytes())));
+        }
+        self.check_tag(Tag::Administrator)
+            .map(|()| None)
+            .map_err(|_| {
+                self.refuse(
+                    "comes from an authentication backend, and this definition outlives the login: \
+                 use an administrator, or a user that is stored in Menzil",
+                )
+            })
+    }
+
+    pub fn is_administrator(&self) -> bool {
+        self.identity.tags.has(Tag::Administrator)
+    }
+
+    /// Whether every permission check in a virtual host passes.
+    pub(crate) fn may_do_everything(&self, vhost: &[u8]) -> bool {
+        self.identity.authority.allows_everything(vhost)
+    }
+
+    /// Whether the user may read every queue of a virtual host, including future ones.
+    pub(crate) fn reads_everything(&self, vhost: &[u8]) -> bool {
+        self.may_do_everything(vhost)
+            || self.users.look(|all| {
+                let permission = all.permission(self.identity.name.as_bytes(), vhost);
+                permission.is_some_and(|permission| permission.read.is_everything())
+            })
+    }
+
+    /// The right to have definitions in a virtual host.
+    pub fn check_defines(&self, vhost: &[u8]) -> Result<(), Denial> {
+        self.check_enters(vhost)?;
+        self.check_tag(Tag::Policymaker)
+    }
+
+    /// An administrator passes, as in the HTTP API.
+    pub fn check_enters(&self, vhost: &[u8]) -> Result<(), Denial> {
+        if self.is_administrator() {
+            return Ok(());
+        }
+        self.check(vhost, Subject::VirtualHost)
+    }
+
+    pub fn check_tag(&self, tag: Tag) -> Result<(), Denial> {
+        if self.identity.tags.has(tag) {
+            return Ok(());
+        }
+        let tag = format!("{tag:?}").to_lowercase();
+        Err(self.refuse(format_args!(
+            "lacks the tag {tag}: add it with `menzil ctl set_user_tags`"
+        )))
+    }
+
+    /// The permissions that binding to an exchange with that key needs.
+    pub fn check_binds(&self, vhost: &[u8], exchange: &[u8], key: &[u8]) -> Result<(), Denial> {
+        let right = Right::Read;
+        self.check(vhost, Subject::exchange(exchange, right))?;
+        self.check(
+            vhost,
+            Subject::Topic {
+                exchange,
+                key,
+                right,
+            },
+        )
+    }
+
+    pub fn check(&self, vhost: &[u8], subject: Subject<'_>) -> Result<(), Denial> {
+        let ask = Ask {
+            subject,
+            ..Ask::virtual_host(vhost)
+        };
+        let look_up = || Handle::try_current().ok()?.block_on(self.identity.may(ask));
+        match self.identity.authority.answer(ask).or_else(look_up) {
+            Some(true) => Ok(()),
+            Some(false) => Err(self.lacks(vhost, subject)),
+            None => Err(Denial::Unreachable),
+        }
+    }
+
+    /// A denial that says this of the user.
+    pub fn refuse(&self, what: impl fmt::Display) -> Denial {
+        Denial::Refused(format!("{} '{}' {what}", self.role, self.identity.name))
+    }
+
+    fn lacks(&self, vhost: &[u8], subject: Subject<'_>) -> Denial {
+        let permission =
+            |right: Right, name| format!("{} permission on '{}'", right.name(), Escaped(name));
+        let (what, command) = match subject {
+            Subject::VirtualHost => ("access to".to_owned(), "set_permissions"),
+            Subject::Queue(name, right) | Subject::Exchange(name, right) => {
+                (format!("{} in", permission(right, name)), "set_permissions")
+            }
+            Subject::Topic {
+                exchange,
+                key,
+                right,
+            } => (
+                format!(
+                    "topic {} of exchange '{}' in",
+                    permission(right, key),
+                    Escaped(exchange)
+                ),
+                "set_topic_permissions",
+            ),
+        };
+        let vhost = Escaped(vhost);
+        let is_known = self
+            .users
+            .look(|all| all.account(self.identity.name.as_bytes()).is_some());
+        if is_known {
+            self.refuse(format_args!(
+                "has no {what} vhost '{vhost}': grant it with `menzil ctl {command}`"
+            ))
+        } else {
+            self.refuse(format_args!(
+                "has no {what} vhost '{vhost}', and is not a user that Menzil stores"
+            ))
+        }
+    }
+}
+
+impl fmt::Display for Denial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Refused(why) => why,
+            Self::Unreachable => "the authorization backend is unreachable",
+        })
+    }
+}
