@@ -158,6 +158,7 @@ impl Examination<'_> {
         state.cluster.examine(node, &mut report);
         state.discards.examine(node, now, &mut report);
         state.limits.examine(node, &mut report);
+        collections::examine_files(node, ingest, &mut report);
         links::examine(links, &mut report);
         *self.doctor.consumers.write() = consumers;
         *self.doctor.report.write() = Arc::new(report);

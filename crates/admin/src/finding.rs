@@ -46,6 +46,7 @@ pub(crate) enum Kind {
     MessagesDiscarded,
     PartialRouting,
     QueueFull,
+    CollectionDamage,
     CollectionBacklog,
     LinkFailing,
     LinkPaused,

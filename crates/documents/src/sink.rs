@@ -24,12 +24,17 @@ use sea_query::{SelectStatement, SimpleExpr};
 use crate::Error;
 use crate::document::Row;
 
+#[doc(hidden)]
+pub use errors::is_foreign;
 pub use shared::Fence;
 pub use sqlite::copies::{Copies, CopyState, Generation, Page};
+#[doc(hidden)]
+pub use sqlite::damage::CollectionFile;
 
 /// The collections of all virtual hosts.
 pub struct Store {
     database: Database,
+    inventory: Arc<sqlite::Inventory>,
     /// A virtual host has one sink, and so one writer, however often it is asked for.
     sinks: Mutex<HashMap<String, Arc<dyn Removable>>>,
 }
@@ -37,6 +42,16 @@ pub struct Store {
 enum Database {
     Sqlite(PathBuf),
     Postgres(Arc<postgres::Server>),
+}
+
+/// Tells a broker from the others that may reach its PostgreSQL database.
+#[doc(hidden)]
+#[derive(Clone)]
+pub struct Identity {
+    /// No other data directory has it.
+    pub id: String,
+    /// A restored broker must take over even a schema that records no owner.
+    pub is_restored: bool,
 }
 
 /// The version of the tables' layout. A database with a higher one is refused.
@@ -158,6 +173,20 @@ pub trait Sink: Send + Sync {
         query: &str,
         may_read: &dyn Fn(&CollectionName) -> bool,
     ) -> Result<SqlResult, Error>;
+
+    /// The PostgreSQL schema of the tables.
+    #[doc(hidden)]
+    fn schema(&self) -> Option<&str> {
+        None
+    }
+
+    /// Makes this broker the owner of the PostgreSQL schema.
+    #[doc(hidden)]
+    fn take_over(&self) -> Result<(), Error> {
+        Err(Error::Invalid(
+            "the collections are in SQLite files, which belong to their data directory".to_owned(),
+        ))
+    }
 }
 
 trait Removable: Sink {
@@ -182,6 +211,14 @@ impl Store {
         Ok(Self::new(Database::Postgres(server)))
     }
 
+    /// The same for a broker, which uses only the schemas that it owns.
+    #[doc(hidden)]
+    pub fn postgres_as(url: &str, identity: Identity) -> Result<Self, Error> {
+        let mut server = postgres::Server::from_url(url)?;
+        server.identity = Some(identity);
+        Ok(Self::new(Database::Postgres(Arc::new(server))))
+    }
+
     /// The sink of a virtual host. It does no I/O.
     pub fn sink(&self, vhost: &str) -> Arc<dyn Sink> {
         self.removable(vhost)
@@ -203,8 +240,11 @@ impl Store {
     }
 
     fn new(database: Database) -> Self {
-        let sinks = Mutex::default();
-        Self { database, sinks }
+        Self {
+            database,
+            inventory: Arc::default(),
+            sinks: Mutex::default(),
+        }
     }
 
     fn removable(&self, vhost: &str) -> Arc<dyn Removable> {
@@ -218,7 +258,9 @@ impl Store {
                     None,
                 )),
                 Database::Sqlite(directory) => Arc::new(sqlite::Sqlite::new(
-                    directory.join(Self::sqlite_file_name(vhost)),
+                    directory,
+                    &Self::sqlite_file_name(vhost),
+                    &self.inventory,
                 )),
             });
         Arc::clone(sink)

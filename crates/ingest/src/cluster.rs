@@ -76,6 +76,22 @@ impl Leader {
         self.copies.is_some()
     }
 
+    /// Whether this node's file replaces a lost one, and may still lack rows.
+    pub(crate) fn is_fetching(&self) -> bool {
+        self.copies.as_ref().is_some_and(Copies::is_fetching)
+    }
+
+    /// See [`Copies::fetch_attempt`].
+    pub(crate) fn fetch_attempt(&self) -> Option<u64> {
+        self.copies.as_ref()?.fetch_attempt()
+    }
+
+    /// Ends the fetch if all collections have been brought up to date, and returns whether it did.
+    pub(crate) fn finish_fetch(&self) -> bool {
+        self.has_opened_all()
+            && (self.copies.as_ref()).is_some_and(|all| all.finish_fetch().is_ok())
+    }
+
     /// Fails until the sink may be read.
     pub(crate) fn check_prepared(&self) -> Result<(), Error> {
         self.prepared.lock().clone()

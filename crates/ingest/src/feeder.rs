@@ -106,7 +106,16 @@ impl Feeder {
     /// [`Feeder::run`] in a cluster, where the next leader stores what is left.
     fn lead(&self, ingest: &Ingest, leader: &Arc<Leader>) {
         let shard = &leader.shard;
+        let mut last_attempt = None;
         while !leader.is_over() && ingest.has_collections(shard) {
+            let attempt = leader.fetch_attempt();
+            if attempt.is_some() && attempt != last_attempt {
+                self.writers.lock().values_mut().for_each(Writer::reopen);
+                leader.forget_opened();
+            } else if attempt.is_some() && leader.finish_fetch() {
+                ingest.progress.notify_waiters();
+            }
+            last_attempt = attempt;
             let may_write = !ingest.is_being_deleted(&shard.name) && leader.prepare(ingest);
             if !(may_write && self.round(ingest, shard)) {
                 self.pause();

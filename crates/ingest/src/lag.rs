@@ -95,6 +95,11 @@ impl Ingest {
                 lag.error = lag.error.take().or_else(|| status?.err());
             }
         }
+        let leader = feeder.as_ref().and_then(|feeder| feeder.leader.as_ref());
+        if leader.is_some_and(|leader| leader.is_fetching()) {
+            let why = || "the leader is fetching its documents from other nodes".to_owned();
+            lag.get_or_insert_with(blank).error.get_or_insert_with(why);
+        }
         lag
     }
 }

@@ -12,7 +12,11 @@ pub mod backup;
 mod batch;
 mod cluster;
 mod feeder;
+#[doc(hidden)]
+pub mod files;
+mod identity;
 mod lag;
+mod monitor;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -97,6 +101,10 @@ impl Ingest {
     /// Starts a feeder for each virtual host that needs one, until the server stops.
     pub async fn run(self: Arc<Self>) {
         tokio::spawn(cluster::sweep::run(Arc::clone(&self)));
+        if self.store.is_sqlite() {
+            tokio::spawn(monitor::run(Arc::clone(&self)));
+            tokio::spawn(monitor::check(Arc::clone(&self)));
+        }
         loop {
             let ingest = Arc::clone(&self);
             // A task that panics has stopped the node.
@@ -225,9 +233,11 @@ impl Ingest {
     /// The backlogs of a virtual host's collections.
     pub fn backlogs(&self, shard: &ShardDriver) -> Vec<Backlog> {
         let feeder = self.feeder(shard);
+        let damage = self.file(&shard.name).and_then(|file| file.damage());
         let views = shard.look(Shard::backlogs).into_iter();
         let backlogs = views.map(|view| Backlog {
-            error: feeder.as_ref().and_then(|one| one.status(view.id)?.err()),
+            error: (feeder.as_ref().and_then(|one| one.status(view.id)?.err()))
+                .or_else(|| damage.clone()),
             collection: view.collection,
             messages: view.messages,
             messages_max: view.messages_max,
@@ -256,7 +266,9 @@ impl Ingest {
         // go last, because every leader deletes those without a backlog.
         let sink = self.sink(shard)?;
         let leader = self.leader(shard)?.filter(|leader| leader.has_copies());
-        if leader.is_none() {
+        if writers.is_some() && self.is_last_in_file(shard, sink.as_ref(), name) {
+            self.store.drop_vhost(&text_of(shard.name.as_bytes()))?;
+        } else if leader.is_none() {
             sink.drop_collection(name)?;
         }
         if let (Some(writers), Some(backlog)) = (&mut writers, backlog) {
@@ -271,6 +283,22 @@ impl Ingest {
             leader.deleted(name);
             sink.drop_collection(name)
         })
+    }
+
+    /// Whether a single node can delete a collection by deleting its file, which needs no free
+    /// space and works if the file is damaged.
+    fn is_last_in_file(&self, shard: &ShardDriver, sink: &dyn Sink, name: &CollectionName) -> bool {
+        let Some(file) = self
+            .file(&shard.name)
+            .filter(|_| self.node.cluster.is_none())
+        else {
+            return false;
+        };
+        (shard.look(Shard::backlogs).iter()).all(|one| one.collection == *name)
+            && match sink.collections() {
+                Ok(tables) => tables.iter().all(|one| one.name == *name),
+                Err(_) => file.damage().is_some(),
+            }
     }
 }
 

@@ -55,10 +55,11 @@ impl Writer {
             Some(cursor) => cursor,
             None => self.open(target)?,
         };
-        let (mut next, mut has_more) = (target.read(Sequence(0), cursor)?, false);
-        if next.is_none() && self.trimmed_at.is_none_or(|at| at.elapsed() >= TRIM_EVERY) {
+        // First, because on a full disk nothing can be stored until something is deleted.
+        if self.trimmed_at.is_none_or(|at| at.elapsed() >= TRIM_EVERY) {
             self.trim(target)?;
         }
+        let (mut next, mut has_more) = (target.read(Sequence(0), cursor)?, false);
         for left in (0..BATCHES_MAX).rev() {
             let Some(batch) = next.take() else { break };
             // The next batch is read and converted while the sink writes this one.
@@ -76,6 +77,11 @@ impl Writer {
         }
         self.cursor = Some(cursor);
         Ok(has_more || self.trimmed_at.is_none())
+    }
+
+    /// Makes the next turn read the sink's cursor again.
+    pub(crate) fn reopen(&mut self) {
+        self.cursor = None;
     }
 
     fn open(&mut self, target: &Target<'_>) -> Result<Cursor, Error> {

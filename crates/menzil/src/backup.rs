@@ -116,6 +116,11 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
     if !follow {
         return journal::check(folder);
     }
+    for damage in documents.damage() {
+        print(&format!(
+            "warning: the backup may lack documents, because on the server {damage}\n"
+        ));
+    }
     print("following new writes; it is safe to stop this command at any time\n");
     while !receiver.is_finished() {
         round(&mut stream, &mut documents, &mut receiver).map_err(|error| {

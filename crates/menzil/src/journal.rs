@@ -1,5 +1,6 @@
 //! `menzil journal`: inspects and repairs the data directory of a stopped server.
 
+mod collections;
 mod fact_line;
 mod findings;
 mod lost;
@@ -10,7 +11,6 @@ mod stats;
 use std::path::Path;
 
 use menzil_cluster::{Logs, is_replica_record};
-use menzil_ingest::backup::Saved;
 use menzil_journal::{Dumped, OpenError, OsDisk, Report};
 use menzil_model::Position;
 use menzil_model::wire::Reader;
@@ -53,8 +53,9 @@ pub(crate) fn check(dir: &Path) -> Result<(), Failure> {
     } else {
         print(&describe(&report, &missing, &needed.virtual_hosts(), &lost));
     }
-    Saved::open(dir).map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
+    let documents = collections::verify(dir, &needed);
     if report.is_sound() && missing.is_empty() {
+        documents?;
         print("no damage was found\n");
     } else if needed.is_member && !member::is_repairable(&report, &missing) {
         return Err(member::damaged(dir));
@@ -86,7 +87,9 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
         }
         if before.is_sound() {
             print(&describe(&before, &missing, &needed.virtual_hosts(), &lost));
-            print("nothing to repair; nothing was changed\n");
+            if !collections::repair(dir, &needed)? {
+                print("nothing to repair; nothing was changed\n");
+            }
             return sound(dir, &before, missing.len());
         }
         lost = needed.names().lost(disk, &before);
@@ -108,6 +111,9 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
     print(&describe(&report, &missing, &needed.virtual_hosts(), &lost));
     for summary in &summaries {
         print(&format!("effect: {summary}\n"));
+    }
+    if after.refusals.is_empty() {
+        collections::repair(dir, &needed)?;
     }
     if !report.refusals.is_empty() && after.refusals.is_empty() {
         print(

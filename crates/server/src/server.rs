@@ -75,7 +75,8 @@ impl Server {
         let mut startup = Startup::new(settings).map_err(StartError)?;
         let settings = &startup.settings;
         let mut definitions = at_start::read(settings, &startup.users).map_err(StartError)?;
-        let store = menzil_ingest::store_of(settings).map_err(StartError)?;
+        // A wrong `ingest_url` must leave no data directory.
+        menzil_ingest::store_of(settings).map_err(StartError)?;
         let configured = menzil_links::static_links(settings).map_err(StartError)?;
         raise_file_limit(settings.connections_max);
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -107,13 +108,20 @@ impl Server {
         });
         let (node, threads) = opened.map_err(StartError)?;
         let complete = || {
-            menzil_ingest::backup::finish_restore(&node)?;
-            at_start::carry_out(&node, definitions)
+            let store = menzil_ingest::files::open_store(&node)?;
+            if node.cluster.is_none() {
+                menzil_ingest::backup::finish_restore(&node)?;
+                at_start::carry_out(&node, definitions)?;
+            }
+            Ok(store)
         };
-        if let Some(Err(error)) = node.cluster.is_none().then(complete) {
-            threads.stop(&node);
-            return Err(StartError(error));
-        }
+        let store = match complete() {
+            Ok(store) => store,
+            Err(error) => {
+                threads.stop(&node);
+                return Err(StartError(error));
+            }
+        };
         startup::finish(&node, listeners.rules());
         warn_about_users(&node);
         Ok(Self {

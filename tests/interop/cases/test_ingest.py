@@ -315,6 +315,7 @@ def test_after_a_restore_the_sink_skips_nothing_and_reuses_no_id(node, postgres,
         own.start()
     own.mqtt().publish_all([("t", b"3"), ("t", b"4")])
     postgres.start()
+    own.api().put("collections/%2F/_owner")
     assert values(own, "c") == [1, 2, 3, 4]
     own.crash()
     own.mqtt().publish("t", b"5", 1)
@@ -333,6 +334,7 @@ def test_a_sink_that_lost_documents_is_reported(node, sink, request):
     else:
         own.stop()
         shutil.rmtree(own.data / "collections")
+        subprocess.run([os.environ["INTEROP_BINARY"], "journal", "repair", own.data], check=True)
         own.start()
     own.mqtt().publish("t", b"2", 1)
     assert (values(own, "c"), listed(own, "c")["count"]) == ([2], 1)

@@ -1,14 +1,17 @@
-//! Collections whose sink fails or does not keep up.
+//! Collections whose sink is damaged, fails or does not keep up.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use menzil_documents::sink::is_foreign;
 use menzil_ingest::{Backlog, Ingest};
+use menzil_model::{Name, text_of};
+use menzil_node::driver::Node;
 
 use super::Host;
 use super::finding::{Finding, Kind};
-use super::report::Report;
-use super::words::{count, number, quoted};
+use super::report::{Audience, Report};
+use super::words::{count, number, quoted, vhost_option};
 
 pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
     let (mut backlogs, mut errors) = (ingest.backlogs(host.shard), BTreeSet::new());
@@ -20,14 +23,59 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
         let is_behind =
             is_half_full && (backlog.error.is_some() || backlog.messages >= MESSAGES_MIN);
         if is_new_error || is_behind {
-            report.add(host.audience(), describe(&backlog).serious_if(is_half_full));
+            report.add(
+                host.audience(),
+                describe(&backlog, &host.shard.name).serious_if(is_half_full),
+            );
         }
+    }
+}
+
+/// The SQLite files of this node, whether or not it leads their virtual hosts.
+pub(super) fn examine_files(node: &Node, ingest: &Ingest, report: &mut Report) {
+    let repair = "`menzil journal repair` on its data directory";
+    for (vhost, file) in ingest.files() {
+        let (name, damage) = (quoted(&vhost), file.damage());
+        let (text, fix) = match &damage {
+            Some(damage) if node.cluster.is_none() => (
+                format!(
+                    "The documents of virtual host {name} cannot be queried, and new ones wait in \
+                     the journal: {damage}."
+                ),
+                format!(
+                    "Stop the server and run {repair}. That keeps the intact documents, and gives \
+                     up the damaged or missing ones. To get those back, restore a backup instead."
+                ),
+            ),
+            None if !file.is_fetching() => continue,
+            Some(_) | None => (
+                format!(
+                    "This node has lost its copy of the documents of virtual host {name}, and is \
+                     fetching them from the other nodes."
+                ),
+                format!(
+                    "Start all nodes, and wait. Only if queries then say that a majority has lost \
+                     its file, stop this node and run {repair}, which gives up the documents that \
+                     no node has."
+                ),
+            ),
+        };
+        let finding = Finding::new(
+            Kind::CollectionDamage,
+            &text_of(vhost.as_bytes()),
+            text,
+            fix,
+        );
+        report.add(
+            Audience::VirtualHost(vhost),
+            finding.serious_if(damage.is_some()),
+        );
     }
 }
 
 const MESSAGES_MIN: u64 = 1000;
 
-fn describe(backlog: &Backlog) -> Finding {
+fn describe(backlog: &Backlog, vhost: &Name) -> Finding {
     let limit = (backlog.messages_max).map(|max| format!(" of at most {}", number(max)));
     let state = format!(
         "Collection {} has a backlog of {}{}",
@@ -36,15 +84,23 @@ fn describe(backlog: &Backlog) -> Finding {
         limit.unwrap_or_default()
     );
     let (text, fix) = match &backlog.error {
+        Some(error) if is_foreign(error) => (
+            format!("{state}, and its PostgreSQL schema belongs to another broker."),
+            format!(
+                "If that broker is still in use, give this one its own database in `ingest_url`. \
+                 Otherwise run `menzil documents take-over{}`.",
+                vhost_option(vhost)
+            ),
+        ),
         Some(error) => (
             format!("{state}, and cannot be written: {error}."),
-            "Repair the database. The backlog is stored as soon as it accepts writes.",
+            "Repair the database. The backlog is stored as soon as it accepts writes.".to_owned(),
         ),
         None => (
             format!("{state}, because its sink is slower than its publishers."),
-            "Delete unused indexes, publish less, or raise the rule's `backlog_max`.",
+            "Delete unused indexes, publish less, or raise the rule's `backlog_max`.".to_owned(),
         ),
     };
     let name = backlog.collection.as_str();
-    Finding::new(Kind::CollectionBacklog, name, text, fix.to_owned())
+    Finding::new(Kind::CollectionBacklog, name, text, fix)
 }

@@ -27,6 +27,7 @@ pub(super) fn routes() -> Routes {
     Routes::default()
         .routes(routes!(list))
         .routes(routes!(delete))
+        .routes(routes!(take_over))
         .routes(routes!(create_index, delete_index))
         .merge(queries::routes())
         .merge(sql::routes())
@@ -78,6 +79,25 @@ async fn delete(collections: Collections, Path((_, name)): Path<(String, String)
         collections.sink_of(&name)?;
         (collections.ingest).drop_collection(&collections.change.shard, &name)?;
         log_change("collection deleted", &collections, &name, &[]);
+        no_content()
+    })
+    .await
+}
+
+/// Makes this broker the owner of the virtual host's PostgreSQL schema.
+///
+/// The previous owner can no longer use it. Needs the administrator tag.
+#[utoipa::path(put, path = "/api/collections/{vhost}/_owner", tag = "documents")]
+async fn take_over(Administrator(caller): Administrator, collections: Collections) -> Reply {
+    blocking(move || {
+        collections.sink()?.take_over()?;
+        log::info(
+            "PostgreSQL schema taken over",
+            &[
+                ("vhost", &collections.change.shard.name),
+                ("by", &caller.name()),
+            ],
+        );
         no_content()
     })
     .await

@@ -94,6 +94,10 @@ enum Action {
     /// incomplete.
     #[command(verbatim_doc_comment)]
     Export(export::Arguments),
+    /// Become the owner of the virtual host's PostgreSQL schema
+    ///
+    /// Run it on a restored or moved broker, after the original one has stopped.
+    TakeOver,
 }
 
 impl Arguments {
@@ -128,6 +132,9 @@ impl Arguments {
                 show::rows(&result.map_err(|error| server.explain(error))?, json);
             }
             Action::Export(arguments) => arguments.run(&server)?,
+            Action::TakeOver => {
+                (server.client).put(&["collections", &server.vhost, "_owner"], &json!({}))?;
+            }
         }
         Ok(())
     }

@@ -36,7 +36,11 @@ impl Table<'_> {
 
     /// A statement without columns.
     pub(super) fn statement(self) -> SelectStatement {
-        Query::select().from(self.name.to_string()).take()
+        let table = self.name.to_string();
+        match self.sink.schema() {
+            Some(schema) => Query::select().from((schema.to_owned(), table)).take(),
+            None => Query::select().from(table).take(),
+        }
     }
 
     pub(super) fn select(

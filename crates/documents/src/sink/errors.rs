@@ -24,6 +24,65 @@ pub(super) fn foreign_table(name: &CollectionName, place: &str) -> Error {
     ))
 }
 
+pub(super) fn foreign_schema(schema: &str) -> Error {
+    Error::Unavailable(format!(
+        "PostgreSQL schema {schema} {FOREIGN}: give this one its own database in ingest_url or, if \
+         it replaces that broker, run `menzil documents take-over`"
+    ))
+}
+
+/// Whether the error says that another broker owns the PostgreSQL schema.
+#[doc(hidden)]
+pub fn is_foreign(error: &str) -> bool {
+    error.contains(FOREIGN)
+}
+
+const FOREIGN: &str = "belongs to another broker";
+
+pub(super) fn locked() -> Error {
+    Error::Unavailable(
+        "another PostgreSQL session has locked the collection's table: find it in pg_locks, and \
+         end its transaction"
+            .to_owned(),
+    )
+}
+
+pub(super) fn full() -> Error {
+    Error::Unavailable(
+        "the disk is full: free some space, lower a rule's retention or delete a collection"
+            .to_owned(),
+    )
+}
+
+/// Damage that was just found. `why` follows the file's name in a sentence.
+pub(super) fn damage(why: &str) -> Error {
+    Error::Unavailable(format!("{DAMAGE}{why}"))
+}
+
+pub(super) fn as_damage(error: &Error) -> Option<&str> {
+    match error {
+        Error::Unavailable(text) => text.strip_prefix(DAMAGE),
+        Error::Invalid(_) | Error::NotFound(_) | Error::Denied(_) => None,
+    }
+}
+
+const DAMAGE: &str = "the SQLite file ";
+
+/// Damage that has been recorded.
+pub(super) fn damaged_file(description: &str) -> Error {
+    Error::Unavailable(format!(
+        "{description}; `menzil doctor` says how to recover"
+    ))
+}
+
+pub(super) fn fetching() -> Error {
+    Error::Unavailable(
+        "this node has lost its SQLite file, and is fetching the documents from other nodes: try \
+         again later"
+            .to_owned(),
+    )
+}
+
 pub(super) fn cursor_moved(name: &CollectionName) -> Error {
     Error::Unavailable(format!(
         "collection {name} was written or deleted since it was opened"

@@ -3,9 +3,11 @@
 mod cancel;
 mod connection;
 mod index;
+mod owner;
 mod read;
 mod schema;
 mod server;
+mod session;
 mod tls;
 mod write;
 
@@ -15,14 +17,15 @@ use std::time::{Duration, Instant};
 use menzil_model::CollectionName;
 use parking_lot::Mutex;
 use sea_query::{SelectStatement, SimpleExpr};
-use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
 
 use self::connection::Connection;
-use self::schema::Role;
+use self::owner::{Begun, Intent, Owner};
 pub(super) use self::server::Server;
+use self::session::Session;
 use super::pool::{Pool, READ_TIMEOUT};
 use super::{
-    CollectionInfo, Cursor, Dialect, EachRow, Fence, Removable, Retention, Sink, SqlResult,
+    CollectionInfo, Cursor, Dialect, EachRow, Fence, Removable, Retention, Sink, SqlResult, errors,
 };
 use crate::Error;
 use crate::document::Row;
@@ -36,79 +39,125 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Postgres {
     server: Arc<Server>,
     schema: String,
-    /// `None` on a single node.
-    fence: Option<Fence>,
+    owner: Owner,
     readers: Pool<Connection>,
     writer: Mutex<Option<Connection>>,
     /// Held while an index is created or deleted.
     indexing: Mutex<()>,
 }
 
+/// What a connection is opened for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Reader,
+    Writer(Intent),
+    Indexer,
+}
+
 impl Postgres {
     pub(super) fn new(server: Arc<Server>, schema: String, fence: Option<Fence>) -> Self {
         Self {
+            owner: Owner::new(server.identity.clone(), fence),
             server,
             schema,
-            fence,
             readers: Pool::new(),
             writer: Mutex::new(None),
             indexing: Mutex::new(()),
         }
     }
 
+    /// Runs one transaction of the writer.
     fn write<T>(
         &self,
+        intent: Intent,
         timeout: Duration,
-        write: impl AsyncFnOnce(&mut Client) -> Result<T, Error>,
+        write: impl AsyncFnOnce(&Session) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        self.run(&mut self.writer.lock(), Role::Writer, timeout, write)
+        let (owner, slot) = (&self.owner, &mut *self.writer.lock());
+        let role = Role::Writer(intent);
+        Self::with_connection(
+            slot,
+            || self.connect(role),
+            |connection| {
+                let begun =
+                    connection.run(WRITE_TIMEOUT, async |db| owner.begin(db, intent).await)?;
+                if !matches!(begun, Begun::Claimed) {
+                    owner.check_leadership()?;
+                }
+                connection.run(timeout, async |db| {
+                    owner.claim(db, begun, intent).await?;
+                    let result = write(db).await?;
+                    db.batch_execute("COMMIT").await?;
+                    Ok(result)
+                })
+            },
+        )
     }
 
     /// Changes an index on a connection of its own, so that appends continue.
     fn index<T>(
         &self,
-        change: impl AsyncFnOnce(&mut Client) -> Result<T, Error>,
+        change: impl AsyncFnOnce(&mut Session) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let _indexing = self.indexing.lock();
-        self.run(&mut None, Role::Indexer, schema::INDEX_TIMEOUT, change)
+        self.run(&mut None, Role::Indexer, index::TIMEOUT, change)
     }
 
-    /// Uses the connection in `slot` or opens one. It closes the connection after a failure.
     fn run<T>(
         &self,
         slot: &mut Option<Connection>,
         role: Role,
         timeout: Duration,
-        work: impl AsyncFnOnce(&mut Client) -> Result<T, Error>,
+        work: impl AsyncFnOnce(&mut Session) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let mut connection = match slot.take().filter(Connection::is_open) {
-            Some(connection) => connection,
-            None => self.connect(role)?,
-        };
-        let result = connection.run(timeout, work);
+        Self::with_connection(
+            slot,
+            || self.connect(role),
+            |connection| connection.run(timeout, work),
+        )
+    }
+
+    /// Uses the connection in `slot` or opens one. It closes the connection after a failure.
+    fn with_connection<T>(
+        slot: &mut Option<Connection>,
+        connect: impl FnOnce() -> Result<Connection, Error>,
+        work: impl FnOnce(&mut Connection) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let mut connection = slot
+            .take()
+            .filter(Connection::is_open)
+            .map_or_else(connect, Ok)?;
+        let result = work(&mut connection);
         let is_usable = match &result {
             Ok(_) => true,
-            Err(Error::Unavailable(_)) => false,
-            // This also sends the rollback of a transaction that was dropped.
-            Err(_) => connection.becomes_idle(CANCEL_TIMEOUT),
+            Err(error @ Error::Unavailable(_)) if *error != errors::locked() => false,
+            Err(_) => connection.roll_back(CANCEL_TIMEOUT),
         };
         *slot = is_usable.then_some(connection);
         result
     }
 
     fn connect(&self, role: Role) -> Result<Connection, Error> {
-        let mut connection = Connection::open(&self.server)?;
-        let fence = self.fence.as_ref().filter(|_| role != Role::Reader);
-        if let (Some(fence), Role::Writer) = (fence, role) {
-            (fence.check)()?;
-            connection.run(WRITE_TIMEOUT, async |client: &mut Client| {
-                schema::evict(client, &self.schema, &fence.cluster).await
-            })?;
+        let (owner, mut connection) = (&self.owner, Connection::open(&self.server, &self.schema)?);
+        connection.run(WRITE_TIMEOUT, async |db| {
+            db.prepare().await?;
+            if role == Role::Writer(Intent::TakeOver) {
+                return Ok(());
+            }
+            owner.check(db).await
+        })?;
+        match role {
+            Role::Reader => return Ok(connection),
+            Role::Indexer => connection.run(WRITE_TIMEOUT, async |db| index::prepare(db).await)?,
+            Role::Writer(_) => {
+                owner.check_leadership()?;
+                connection.run(WRITE_TIMEOUT, async |db| {
+                    owner.evict(db).await?;
+                    Owner::keep_lock(db).await
+                })?;
+            }
         }
-        let prepare = async |client: &mut Client| schema::prepare(client, &self.schema, role).await;
-        connection.run(WRITE_TIMEOUT, prepare)?;
-        fence.map_or(Ok(()), |fence| (fence.check)())?;
-        Ok(connection)
+        owner.check_leadership().map(|()| connection)
     }
 }
 
@@ -118,9 +167,8 @@ impl Sink for Postgres {
     }
 
     fn open_collection(&self, name: &CollectionName) -> Result<Cursor, Error> {
-        self.write(WRITE_TIMEOUT, async |client| {
-            schema::create(client, &self.schema).await?;
-            write::open_collection(client, &self.schema, name).await
+        self.write(Intent::Create, WRITE_TIMEOUT, async |client| {
+            write::open_collection(client, name).await
         })
     }
 
@@ -133,13 +181,14 @@ impl Sink for Postgres {
     ) -> Result<(), Error> {
         let bytes: u64 = rows.iter().map(|row| row.doc.len() as u64).sum();
         self.write(
+            Intent::Use,
             WRITE_TIMEOUT + Duration::from_secs(bytes >> 20),
             async |client| write::append(client, name, rows, from, to).await,
         )
     }
 
     fn trim(&self, name: &CollectionName, retention: Retention) -> Result<u64, Error> {
-        self.write(WRITE_TIMEOUT, async |client| {
+        self.write(Intent::Use, WRITE_TIMEOUT, async |client| {
             write::trim(client, name, retention).await
         })
     }
@@ -155,7 +204,7 @@ impl Sink for Postgres {
     }
 
     fn drop_collection(&self, name: &CollectionName) -> Result<(), Error> {
-        self.write(WRITE_TIMEOUT, async |client| {
+        self.write(Intent::Use, WRITE_TIMEOUT, async |client| {
             write::drop_collection(client, name).await
         })
     }
@@ -203,15 +252,27 @@ impl Sink for Postgres {
             self.schema
         )))
     }
+
+    fn schema(&self) -> Option<&str> {
+        Some(&self.schema)
+    }
+
+    fn take_over(&self) -> Result<(), Error> {
+        self.write(Intent::TakeOver, WRITE_TIMEOUT, async |_| Ok(()))
+    }
 }
 
 impl Removable for Postgres {
+    /// A schema of another broker has nothing to delete.
     fn remove(&self) -> Result<(), Error> {
-        let mut writer = self.writer.lock();
-        self.run(&mut writer, Role::Writer, WRITE_TIMEOUT, async |client| {
-            schema::remove(client, &self.schema).await
-        })?;
-        *writer = None;
+        loop {
+            match self.write(Intent::Use, WRITE_TIMEOUT, schema::remove_some) {
+                Ok(false) => {}
+                Err(error) if !errors::is_foreign(&error.to_string()) => return Err(error),
+                Ok(true) | Err(_) => break,
+            }
+        }
+        *self.writer.lock() = None;
         self.readers.close_idle();
         Ok(())
     }
@@ -219,6 +280,9 @@ impl Removable for Postgres {
 
 impl From<tokio_postgres::Error> for Error {
     fn from(error: tokio_postgres::Error) -> Self {
+        if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) {
+            return errors::locked();
+        }
         Self::Unavailable(format!("PostgreSQL failed: {}", message(&error)))
     }
 }

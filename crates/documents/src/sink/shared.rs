@@ -1,5 +1,6 @@
 //! What the nodes of a cluster need of a store, besides [`super::Copies`].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::{fs, io};
 
@@ -49,7 +50,7 @@ impl Store {
             if directory.join(Self::sqlite_file_name(vhost)).exists())
     }
 
-    /// The names of the SQLite files of all virtual hosts.
+    /// The names of the SQLite files of all virtual hosts, including those that are missing.
     pub fn files(&self) -> Result<Vec<String>, Error> {
         let Database::Sqlite(directory) = &self.database else {
             return Ok(Vec::new());
@@ -70,7 +71,11 @@ impl Store {
         };
         let names = names.into_iter().filter_map(|name| name.into_string().ok());
         let is_ours = |name: &String| name.starts_with("menzil") && name.ends_with(".sqlite");
-        Ok(names.filter(is_ours).collect())
+        let all: BTreeSet<_> = names
+            .filter(is_ours)
+            .chain(self.inventory.names())
+            .collect();
+        Ok(all.into_iter().collect())
     }
 
     /// Deletes one of [`Store::files`] if `is_unwanted`, which is asked while nothing can write to it.
@@ -89,6 +94,6 @@ impl Store {
             }
             sinks.remove(&vhost);
         }
-        sqlite::Sqlite::new(directory.join(file)).remove_if(is_unwanted)
+        sqlite::Sqlite::new(directory, file, &self.inventory).remove_if(is_unwanted)
     }
 }

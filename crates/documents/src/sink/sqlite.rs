@@ -1,21 +1,31 @@
 //! The SQLite sink: one file, one writer and a pool of readers.
 
+mod checksums;
 pub(super) mod copies;
+pub(super) mod damage;
 mod export;
 mod file;
+mod inventory;
 mod read;
+mod reserve;
+mod salvage;
+mod space;
 mod sql;
 mod write;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Instant;
 
 use menzil_model::CollectionName;
 use parking_lot::{Mutex, RwLock};
-use rusqlite::{Connection, Transaction};
+use rusqlite::{Connection, ErrorCode, Transaction};
 use sea_query::{SelectStatement, SimpleExpr};
 
 use self::file::Writer;
+use self::inventory::Entry;
+pub(super) use self::inventory::Inventory;
 use super::pool::{Pool, READ_TIMEOUT};
 use super::{
     CollectionInfo, Cursor, Dialect, EachRow, Removable, Retention, Sink, SqlResult, errors,
@@ -26,6 +36,13 @@ use crate::document::Row;
 
 pub(super) struct Sqlite {
     path: PathBuf,
+    /// The last part of `path`.
+    name: String,
+    inventory: Arc<Inventory>,
+    /// Whether all unused space is to be returned.
+    is_shrinking: AtomicBool,
+    /// A check of the file ends when this changes.
+    interruptions: Arc<AtomicU64>,
     /// Shared while a reader is in use, and exclusive while the files are deleted.
     files: RwLock<()>,
     /// Declared before the writer, which must close last to remove the write-ahead log.
@@ -34,9 +51,13 @@ pub(super) struct Sqlite {
 }
 
 impl Sqlite {
-    pub(super) fn new(path: PathBuf) -> Self {
+    pub(super) fn new(directory: &Path, name: &str, inventory: &Arc<Inventory>) -> Self {
         Self {
-            path,
+            path: directory.join(name),
+            name: name.to_owned(),
+            inventory: Arc::clone(inventory),
+            is_shrinking: AtomicBool::new(false),
+            interruptions: Arc::default(),
             files: RwLock::new(()),
             readers: Pool::new(),
             writer: Mutex::new(None),
@@ -45,6 +66,20 @@ impl Sqlite {
 
     /// Deletes the files if the condition holds once nothing uses them.
     pub(super) fn remove_if(&self, condition: &dyn Fn() -> bool) -> Result<(), Error> {
+        self.while_closed(condition, || {
+            self.inventory.reset(&self.name, Entry::default())?;
+            file::remove(&self.path)?;
+            file::remove_quarantined(&self.path)
+        })
+    }
+
+    /// Closes the files and changes them, if the condition holds once nothing uses them.
+    fn while_closed(
+        &self,
+        condition: &dyn Fn() -> bool,
+        change: impl FnOnce() -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.interrupt_check();
         let _files = self.files.write();
         let mut writer = self.writer.lock();
         if !condition() {
@@ -52,7 +87,14 @@ impl Sqlite {
         }
         self.readers.close_idle();
         *writer = None;
-        file::remove(&self.path)
+        change()
+    }
+
+    /// Whether there is a file. It fails if there should be one.
+    fn exists(&self) -> Result<bool, Error> {
+        let _writer = self.writer.lock();
+        self.check_writable()?;
+        file::exists(&self.path)
     }
 
     /// Runs one transaction, and creates the file if necessary.
@@ -61,11 +103,30 @@ impl Sqlite {
         change: impl FnOnce(&Transaction<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let mut slot = self.writer.lock();
-        let writer = match &mut *slot {
-            Some(writer) => writer,
-            None => slot.insert(Writer::open(&self.path)?),
+        self.check_writable()?;
+        self.noting_damage(|| {
+            let writer = match &mut *slot {
+                Some(writer) => writer,
+                None => slot.insert(self.open_writer()?),
+            };
+            let result = writer.transaction(change)?;
+            match (self.inventory).update(&self.name, |entry| entry.commits = writer.commits) {
+                // The first entry needs space, which only a deletion can make.
+                Err(error) if error == errors::full() => Ok(result),
+                listed => listed.map(|()| result),
+            }
+        })
+    }
+
+    fn open_writer(&self) -> Result<Writer, Error> {
+        let writer = match Writer::open(&self.path) {
+            Err(error) if error == errors::full() => {
+                self.inventory.reserve.release();
+                Writer::open(&self.path)?
+            }
+            writer => writer?,
         };
-        writer.transaction(change)
+        self.check_commits(writer.commits).map(|()| writer)
     }
 
     /// Runs one transaction on a collection that must exist.
@@ -74,7 +135,7 @@ impl Sqlite {
         name: &CollectionName,
         change: impl FnOnce(&Transaction<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        if !file::exists(&self.path)? {
+        if !self.exists()? {
             return Err(errors::no_collection(name));
         }
         self.write(change)
@@ -87,9 +148,10 @@ impl Sqlite {
         read: impl FnOnce(&mut Connection) -> Result<T, Error>,
     ) -> Result<Option<T>, Error> {
         let _files = self.files.read();
+        self.check_complete()?;
         let mut lease = self.readers.lease(deadline)?;
         if lease.connection.is_none() {
-            lease.connection = file::open_reader(&self.path)?;
+            lease.connection = self.noting_damage(|| file::open_reader(&self.path))?;
         }
         let Some(connection) = &mut lease.connection else {
             return Ok(None);
@@ -97,7 +159,7 @@ impl Sqlite {
         let control = Control::current();
         let interrupts = move || control.is_stopped() || Instant::now() >= deadline;
         connection.progress_handler(1000, Some(interrupts))?;
-        read(connection).map(Some)
+        self.noting_damage(|| read(connection)).map(Some)
     }
 }
 
@@ -118,14 +180,18 @@ impl Sink for Sqlite {
         to: Cursor,
     ) -> Result<(), Error> {
         self.change(name, |transaction| {
+            if !rows.is_empty() {
+                self.inventory.reserve.keep()?;
+            }
             write::append(transaction, name, rows, from, to)
         })
     }
 
     fn trim(&self, name: &CollectionName, retention: Retention) -> Result<u64, Error> {
-        self.change(name, |transaction| {
-            write::trim(transaction, name, retention)
-        })
+        if !self.exists()? {
+            return Err(errors::no_collection(name));
+        }
+        self.free(|transaction, rows_max| write::trim(transaction, name, retention, rows_max))
     }
 
     fn collections(&self) -> Result<Vec<CollectionInfo>, Error> {
@@ -135,10 +201,10 @@ impl Sink for Sqlite {
     }
 
     fn drop_collection(&self, name: &CollectionName) -> Result<(), Error> {
-        if !file::exists(&self.path)? {
+        if !self.exists()? {
             return Ok(());
         }
-        self.write(|transaction| write::drop_collection(transaction, name))
+        self.drop_if(name, |_| Ok(true))
     }
 
     fn create_index(
@@ -148,14 +214,16 @@ impl Sink for Sqlite {
         key: &SimpleExpr,
     ) -> Result<bool, Error> {
         self.change(name, |transaction| {
+            self.inventory.reserve.keep()?;
             write::create_index(transaction, name, path, key)
         })
     }
 
     fn drop_index(&self, name: &CollectionName, path: &str) -> Result<(), Error> {
-        self.change(name, |transaction| {
-            write::drop_index(transaction, name, path)
-        })
+        if !self.exists()? {
+            return Err(errors::no_collection(name));
+        }
+        self.free(|transaction, _| write::drop_index(transaction, name, path))
     }
 
     fn select(
@@ -164,6 +232,7 @@ impl Sink for Sqlite {
         deadline: Instant,
         each: &mut EachRow<'_>,
     ) -> Result<(), Error> {
+        self.check_undamaged()?;
         self.read(deadline, |connection| read::select(connection, query, each))?
             .ok_or_else(errors::no_table)
     }
@@ -175,6 +244,8 @@ impl Sink for Sqlite {
     ) -> Result<SqlResult, Error> {
         let deadline = Instant::now() + sql::TIMEOUT;
         let _files = self.files.read();
+        self.check_undamaged()?;
+        self.check_complete()?;
         // The statement takes a reader's slot, but has a new connection with limits of its own.
         let _lease = self.readers.lease(deadline)?;
         sql::run(file::open_reader(&self.path)?, query, may_read, deadline)
@@ -193,8 +264,26 @@ impl Removable for Sqlite {
 
 impl From<rusqlite::Error> for Error {
     fn from(error: rusqlite::Error) -> Self {
-        Self::Unavailable(format!("SQLite failed: {}", message(&error)))
+        let is_full = |failure: &rusqlite::ffi::Error| {
+            failure.code == ErrorCode::DiskFull
+                || failure.extended_code.get() == rusqlite::ffi::SQLITE_IOERR_SHMSIZE
+        };
+        if is_corrupt(&error) {
+            errors::damage(&format!("is damaged: {}", message(&error)))
+        } else if error.sqlite_error().is_some_and(is_full) {
+            errors::full()
+        } else {
+            Self::Unavailable(format!("SQLite failed: {}", message(&error)))
+        }
     }
+}
+
+fn is_corrupt(error: &rusqlite::Error) -> bool {
+    let code = error.sqlite_error_code();
+    matches!(
+        code,
+        Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase)
+    )
 }
 
 /// The text of an error without the statement.

@@ -2,10 +2,10 @@
 
 use std::ops::ControlFlow;
 
-use super::Retention;
+use super::{Retention, State};
 
 /// What one call deletes at most, so that it delays the next append only briefly.
-const DOCUMENTS_MAX: u64 = 5000;
+pub(super) const DOCUMENTS_MAX: u64 = 5000;
 const BYTES_MAX: u64 = 16 << 20;
 
 pub(super) struct Trim {
@@ -20,13 +20,14 @@ pub(super) struct Trim {
 }
 
 impl Trim {
-    /// `None` if a collection with this count and size cannot exceed `retention`.
-    pub(super) fn new(retention: Retention, count: u64, bytes: u64) -> Option<Self> {
+    /// `None` if a collection in this state cannot exceed `retention`.
+    pub(super) fn new(retention: Retention, state: &State, documents_max: u64) -> Option<Self> {
+        let State { count, bytes, .. } = *state;
         let excess = |value: u64, max: Option<u64>| max.map_or(0, |max| value.saturating_sub(max));
         let mut documents_wanted = excess(count, retention.documents_max);
         let bytes_wanted = excess(bytes, retention.bytes_max);
         let average_bytes = bytes.checked_div(count)?.max(1);
-        let batch = (BYTES_MAX / average_bytes).clamp(1, DOCUMENTS_MAX);
+        let batch = (BYTES_MAX / average_bytes).clamp(1, documents_max);
         let estimate = documents_wanted.max(bytes_wanted.div_ceil(average_bytes));
         let candidates = if estimate > 0 {
             format!("ORDER BY id LIMIT {}", estimate.min(batch))

@@ -26,6 +26,9 @@ pub(super) enum Frame {
     End {
         is_sqlite: bool,
         snapshots: usize,
+        /// The server's files that are missing or damaged, so that the backup may lack documents.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        damage: Vec<String>,
     },
     /// All changes of indexes since the backup began, oldest first.
     Indexes(Vec<Indexes>),

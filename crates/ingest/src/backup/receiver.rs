@@ -15,6 +15,7 @@ pub struct Receiver {
     documents: Option<File>,
     bytes: u64,
     is_postgres: bool,
+    damage: Vec<String>,
 }
 
 impl Receiver {
@@ -25,6 +26,7 @@ impl Receiver {
             documents: None,
             bytes: 0,
             is_postgres: false,
+            damage: Vec::new(),
         }
     }
 
@@ -50,6 +52,12 @@ impl Receiver {
         self.is_postgres
     }
 
+    /// See [`super::Saved::damage`].
+    #[doc(hidden)]
+    pub fn damage(&self) -> &[String] {
+        &self.damage
+    }
+
     fn write(&mut self, frame: &Frame) -> io::Result<()> {
         let documents = if let Some(file) = &mut self.documents {
             file
@@ -68,7 +76,11 @@ impl Receiver {
         }
         documents.write_all(&bytes)?;
         self.bytes += bytes.len() as u64;
-        if let Frame::End { is_sqlite, .. } = frame {
+        if let Frame::End {
+            is_sqlite, damage, ..
+        } = frame
+        {
+            self.damage.clone_from(damage);
             self.is_postgres = !is_sqlite;
             documents.sync_data()?;
             sync_directory(&self.directory)?;

@@ -18,7 +18,7 @@ use super::receiver::{create, create_directory, sync_directory};
 use super::saved::Saved;
 use super::staging::Staging;
 use crate::batch::row_of;
-use crate::sqlite_directory;
+use crate::{identity, sqlite_directory};
 
 /// Exists from a restore until the first start.
 const RESTORED: &str = "restored";
@@ -31,13 +31,20 @@ const BATCH_BYTES: usize = 8 << 20;
 /// warnings about documents that are not restored.
 pub fn restore(backup: &OsDisk, saved: Option<&Saved>, target: &OsDisk) -> io::Result<Vec<String>> {
     let mut backlogs = Backlogs::read(target)?;
+    if saved.is_some_and(|saved| !saved.is_sqlite) {
+        identity::create(target.path(), true)?;
+    }
     if backlogs.all.is_empty() {
         return Ok(Vec::new());
     }
+    let directory = sqlite_directory(target.path());
+    let store = Store::sqlite_with_inventory(&directory).map_err(io::Error::other)?;
+    store.store_inventory().map_err(io::Error::other)?;
     let Some(saved) = saved.filter(|saved| saved.is_sqlite) else {
         let warning = if saved.is_some() {
             "the collections are in PostgreSQL and are not part of this backup; restore the \
-             database, if necessary, before you start the server"
+             database, if necessary, before you start the server. Once it replaces the original \
+             one, run `menzil documents take-over` for each virtual host"
         } else {
             "the documents of collections are not restored: the backup has no directory \
              collections, because it was taken with release 0.1.0 or copied incompletely"
@@ -45,9 +52,14 @@ pub fn restore(backup: &OsDisk, saved: Option<&Saved>, target: &OsDisk) -> io::R
         return Ok(vec![warning.to_owned()]);
     };
     backlogs.read_later(backup, saved)?;
-    let directory = sqlite_directory(target.path());
     create_directory(&directory)?;
-    let warnings = restore_all(&directory, target, &backlogs, saved)?;
+    let mut warnings = restore_all(&directory, target, &backlogs, saved)?;
+    for name in store.files().map_err(io::Error::other)? {
+        let listed = store.closed_file(&name).map_or(Ok(()), |file| file.list());
+        listed.map_err(io::Error::other)?;
+    }
+    let lack = |damage| format!("documents may be missing, because on the server {damage}");
+    warnings.extend(saved.damage().iter().map(lack));
     fs::remove_file(directory.join(STAGING))?;
     create(&directory.join(RESTORED))?;
     sync_directory(&directory)?;

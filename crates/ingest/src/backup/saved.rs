@@ -15,6 +15,7 @@ use crate::sqlite_directory;
 /// The verified collections of a backup.
 pub struct Saved {
     pub(super) is_sqlite: bool,
+    damage: Vec<String>,
     documents: File,
     /// Each with the offset of its rows.
     snapshots: BTreeMap<Key, (Snapshot, u64)>,
@@ -45,6 +46,12 @@ impl Saved {
         Ok(Some(Self { indexes, ..saved }))
     }
 
+    /// The server's files that were missing or damaged, so that the backup may lack documents.
+    #[doc(hidden)]
+    pub fn damage(&self) -> &[String] {
+        &self.damage
+    }
+
     fn scan(directory: &Path) -> io::Result<Self> {
         let mut documents = File::open(directory.join(DOCUMENTS))?;
         let (mut found, mut start, mut count) = (BTreeMap::new(), 0, 0);
@@ -58,9 +65,11 @@ impl Saved {
                 Frame::End {
                     is_sqlite,
                     snapshots,
+                    damage,
                 } if snapshots == found.len() && count == 0 => {
                     return Ok(Self {
                         is_sqlite,
+                        damage,
                         documents,
                         snapshots: found,
                         indexes: Vec::new(),

@@ -42,19 +42,21 @@ impl<'a> Sender<'a> {
             changes: Vec::new(),
             paths: BTreeMap::new(),
         };
-        let mut snapshots = 0;
+        let (mut snapshots, mut damage) = (0, Vec::new());
         for shard in sender.shards() {
             let collections = sender.collections(&shard)?;
             let noted = sender.note_indexes(&shard, FIRST_LIST_TIMEOUT);
-            noted.map_err(io::Error::other)?;
+            sender.unless_damaged(&shard, noted)?;
             for collection in &collections {
                 snapshots += usize::from(sender.snapshot(&shard, collection, post)?);
             }
+            damage.extend(sender.damage(&shard));
         }
         post(Frame::Indexes(sender.changes.clone()).encode()?)?;
         let end = Frame::End {
             is_sqlite: ingest.store.is_sqlite(),
             snapshots,
+            damage,
         };
         post(end.encode()?)?;
         Ok(sender)
@@ -108,6 +110,21 @@ impl<'a> Sender<'a> {
         Ok(backlogs.into_iter().map(|one| one.collection).collect())
     }
 
+    fn damage(&self, source: &Source) -> Option<String> {
+        self.ingest.file(&source.name)?.damage()
+    }
+
+    /// Damage on a single node must not prevent the backup of everything else, so its error counts
+    /// as nothing more to read. In a cluster, another node has the documents.
+    fn unless_damaged<T: Default>(&self, source: &Source, read: Result<T, Error>) -> io::Result<T> {
+        match read {
+            Err(_) if self.ingest.node.cluster.is_none() && self.damage(source).is_some() => {
+                Ok(T::default())
+            }
+            read => read.map_err(io::Error::other),
+        }
+    }
+
     fn note_indexes(&mut self, shard: &Source, timeout: Duration) -> Result<(), Error> {
         if self.ingest.is_being_deleted(&shard.name) {
             return Ok(());
@@ -130,7 +147,7 @@ impl<'a> Sender<'a> {
     fn snapshot(&self, shard: &Source, name: &CollectionName, post: &Post<'_>) -> io::Result<bool> {
         let Ingest { node, store, .. } = self.ingest;
         let key = Key::new(shard.id, &shard.name, name);
-        let page = |after| (store.export(&key.vhost, name, after)).map_err(io::Error::other);
+        let page = |after| self.unless_damaged(shard, store.export(&key.vhost, name, after));
         let began = node.journal.appended(shard.id);
         if self.ingest.is_being_deleted(&shard.name) {
             return Ok(false);

@@ -53,7 +53,7 @@ impl Leader {
                 impossible.push(generation);
             }
         })?;
-        let others = self.other_copies(&own, settled)?;
+        let others = self.other_copies(backlog, &own, settled)?;
         let best = others.iter().max_by_key(|(_, copy)| copy.rank());
         if let Some((from, best)) = best {
             own = self.pull(copies, own, *from, best)?;
@@ -68,26 +68,43 @@ impl Leader {
 
     fn other_copies(
         &self,
+        backlog: &BacklogView,
         own: &CopyState,
         settled: u64,
     ) -> Result<Vec<(NodeId, CopyState)>, Error> {
+        let (me, is_fetching) = (self.cluster()?.me(), self.is_fetching());
         let followers = self.wait_for_majority(&|_| true, PATIENCE)?;
-        let (mut others, mut answered) = (Vec::new(), vec![self.cluster()?.me()]);
+        let (mut others, mut answered) = (Vec::new(), vec![me]);
         for (id, report) in &followers.reports {
             let Ok(copies) = report else { continue };
             let same = copies.iter().find(|one| one.generation == own.generation);
             others.extend(same.map(|copy| (*id, copy.clone())));
             answered.push(*id);
         }
-        let lacks = |copy: &CopyState| copy.cursor.sequence < settled;
-        let is_lacking = lacks(own) && others.iter().all(|(_, copy)| lacks(copy));
-        let voters = self.members().ok_or_else(not_leader)?.voters;
-        // Only a file that was deleted or replaced leaves a majority without a settled row.
-        match voters.iter().find(|id| !answered.contains(id)) {
-            Some(absent) if is_lacking => Err(Error::Unavailable(format!(
+        let copies = others.iter().map(|(_, copy)| copy).chain([own]);
+        let best = copies.map(|copy| copy.cursor.sequence).max().unwrap_or(0);
+        // While entries of an earlier leader wait, it is unknown which one was settled last.
+        let earlier = backlog
+            .head
+            .filter(|head| settled == 0 && *head <= backlog.recovered);
+        let is_complete = best >= earlier.map_or(settled, |head| head.0);
+        let members = self.members().ok_or_else(not_leader)?;
+        let is_unknown = |id: NodeId| {
+            !answered.contains(&id) || followers.fetching.contains(&id) || id == me && is_fetching
+        };
+        // Every settled row was on a majority, so a row can be missed only if those nodes are all
+        // absent or have lost their file.
+        let may_lack = !is_complete && members.has_quorum(is_unknown);
+        match members.voters.iter().find(|id| !answered.contains(id)) {
+            Some(absent) if may_lack || best < settled => Err(Error::Unavailable(format!(
                 "the reachable nodes lack documents of this collection: start node {}",
                 node_name(self.cluster()?, *absent)
             ))),
+            None if may_lack => Err(Error::Unavailable(
+                "no node is known to have all documents of this collection, because a majority has \
+                 lost its file; `menzil doctor` says how to recover"
+                    .to_owned(),
+            )),
             Some(_) | None => Ok(others),
         }
     }

@@ -30,16 +30,28 @@ impl<'a> Connection<'a> {
         match self.call(&Request::Read(own.name.clone(), own.position))? {
             Reply::Page(page) => Ok(page),
             Reply::Refused(why) => Err(Error::Unavailable(why)),
-            Reply::States(_) => Err(malformed()),
+            Reply::States(_) | Reply::IsFetching(_) => Err(malformed()),
         }
     }
 
-    /// Makes any request but [`Request::Read`].
+    /// Whether the member's file replaces a lost one.
+    pub(super) fn is_fetching(&mut self) -> Result<bool, Error> {
+        if !self.leader.has_copies() || !self.leader.node.has_feature_level(2) {
+            return Ok(false);
+        }
+        match self.call(&Request::IsFetching)? {
+            Reply::IsFetching(is_fetching) => Ok(is_fetching),
+            Reply::Refused(why) => Err(Error::Unavailable(why)),
+            Reply::States(_) | Reply::Page(_) => Err(malformed()),
+        }
+    }
+
+    /// Makes any other request.
     pub(super) fn states(&mut self, request: &Request) -> Result<Vec<CopyState>, Error> {
         match self.call(request)? {
             Reply::States(states) => Ok(states),
             Reply::Refused(why) => Err(Error::Unavailable(why)),
-            Reply::Page(_) => Err(malformed()),
+            Reply::Page(_) | Reply::IsFetching(_) => Err(malformed()),
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant: once new voters are approved, a majority of them also has everything that is settled.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use menzil_cluster::{Members, NodeId};
@@ -24,6 +24,8 @@ const RECHECK: Duration = Duration::from_millis(100);
 pub(super) struct Followers {
     /// For each member with a link: its copies, or why they are unknown.
     pub(super) reports: BTreeMap<NodeId, Result<Vec<CopyState>, String>>,
+    /// The members whose file replaces a lost one, so that they may lack rows that they once had.
+    pub(super) fetching: BTreeSet<NodeId>,
     /// The collections that this leader has brought up to date, which are the ones it sends.
     pub(super) opened: BTreeMap<CollectionName, Opened>,
     /// Collections that SQLite cannot create, and which therefore have no documents.
@@ -89,6 +91,20 @@ impl Leader {
         self.followers.lock().opened.insert(name.clone(), opened);
         self.send(name);
         Ok(())
+    }
+
+    /// Call it when this node's file has been replaced.
+    pub(crate) fn forget_opened(&self) {
+        self.followers.lock().opened.clear();
+    }
+
+    /// Whether this node's file has all settled rows of every collection.
+    pub(super) fn has_opened_all(&self) -> bool {
+        let (generations, followers) = (self.generations(), self.followers.lock());
+        generations.iter().all(|(name, generation)| {
+            (followers.opened.get(name)).is_some_and(|opened| opened.generation == *generation)
+                || followers.impossible.contains(generation)
+        })
     }
 
     /// Makes the links send the changes of a collection.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use menzil_base::log;
 use menzil_cluster::NodeId;
@@ -16,7 +16,7 @@ use super::message::Request;
 use super::{Leader, node_name};
 use crate::feeder::spawn;
 
-/// How often an idle link asks for the member's copies, in case that restarted without them.
+/// How often a link asks for the member's copies, in case that has lost them.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
 
 /// The pause after a failure doubles from the first to the second.
@@ -86,21 +86,30 @@ impl<'a> Link<'a> {
         self.leader.needs_link(self.to) && !self.leader.followers.lock().is_closed
     }
 
-    /// Asks for the member's copies, and sends changes until there are none for a while.
+    /// Asks for the member's copies, and sends changes for a while.
     fn serve(&mut self) -> Result<(), Error> {
         let (leader, listed) = (self.leader, self.connection.states(&Request::List)?);
         if listed != self.theirs {
             self.sent.clear();
         }
         self.theirs = listed;
+        let mut is_fetching = self.connection.is_fetching()?;
+        self.report_fetching(is_fetching);
         self.report(Ok(self.theirs.clone()));
-        while self.is_needed() {
+        let began = Instant::now();
+        while self.is_needed() && began.elapsed() < CHECK_EVERY {
             let revision = leader.followers.lock().revision;
+            let can_finish = is_fetching && leader.has_opened_all();
             if let Some(copies) = &leader.copies {
                 self.remove_deleted()?;
                 if self.send_pages(copies)? {
                     continue;
                 }
+            }
+            if can_finish {
+                self.connection.states(&Request::FinishFetch)?;
+                is_fetching = false;
+                self.report_fetching(false);
             }
             let is_idle = |all: &mut Followers| all.revision == revision && !all.is_closed;
             let mut followers = leader.followers.lock();
@@ -155,6 +164,15 @@ impl<'a> Link<'a> {
             }
         }
         Ok(has_more)
+    }
+
+    fn report_fetching(&self, is_fetching: bool) {
+        let fetching = &mut self.leader.followers.lock().fetching;
+        if is_fetching {
+            fetching.insert(self.to);
+        } else {
+            fetching.remove(&self.to);
+        }
     }
 
     fn report(&self, report: Result<Vec<CopyState>, String>) {

@@ -24,12 +24,17 @@ pub(super) enum Request {
     Read(CollectionName, u64),
     Write(Page),
     Remove(CollectionName, Generation),
+    /// Whether the member's file replaces a lost one. It needs feature level 2, like the next.
+    IsFetching,
+    /// The member has been sent the rows of all collections.
+    FinishFetch,
 }
 
 pub(super) enum Reply {
     States(Vec<CopyState>),
     Page(Page),
     Refused(String),
+    IsFetching(bool),
 }
 
 impl Request {
@@ -54,6 +59,8 @@ impl Request {
                 out.put_long_string(name.as_str().as_bytes());
                 put_numbers(&mut out, &[generation.group, generation.backlog]);
             }
+            Self::IsFetching => out.put_u8(4),
+            Self::FinishFetch => out.put_u8(5),
         }
         out
     }
@@ -70,6 +77,8 @@ impl Request {
             1 => Self::Read(input.name()?, input.number()?),
             2 => Self::Write(input.page()?),
             3 => Self::Remove(input.name()?, input.generation()?),
+            4 => Self::IsFetching,
+            5 => Self::FinishFetch,
             _ => return None,
         };
         Some((address, request))
@@ -94,6 +103,7 @@ impl Reply {
                 out.put_u8(2);
                 out.put_long_string(why.as_bytes());
             }
+            Self::IsFetching(is_fetching) => put_numbers(&mut out, &[3, u64::from(*is_fetching)]),
         }
         out
     }
@@ -104,6 +114,7 @@ impl Reply {
             0 => input.list(Input::state).map(Self::States),
             1 => input.page().map(Self::Page),
             2 => input.text().map(Self::Refused),
+            3 => input.number().map(|flag| Self::IsFetching(flag != 0)),
             _ => None,
         }
     }

@@ -57,6 +57,11 @@ fn answer(
         Request::List => Reply::States(copies.list()?),
         Request::Read(name, after) => Reply::Page(copies.read(&name, after)?),
         Request::Write(page) => Reply::States(vec![copies.write(&page)?]),
+        Request::IsFetching => Reply::IsFetching(copies.is_fetching()),
+        Request::FinishFetch => {
+            copies.finish_fetch()?;
+            Reply::States(Vec::new())
+        }
         Request::Remove(name, generation) => {
             copies.remove(&name, generation)?;
             Reply::States(Vec::new())

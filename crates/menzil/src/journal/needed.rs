@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_cluster::{Offline, Offsets, Recovery, is_replica_record};
-use menzil_core::{Shard, ShardSettings};
+use menzil_core::{BacklogView, Shard, ShardSettings};
 use menzil_journal::{Damage, OpenError, Quarantined, Replay, Report};
 use menzil_model::fact::Content;
 use menzil_model::wire::Reader;
@@ -89,6 +89,11 @@ impl Needed {
         named
             .map(|(id, shard)| (*id, shard.name().clone()))
             .collect()
+    }
+
+    /// The backlogs of the collections of each virtual host.
+    pub(crate) fn backlogs(&self) -> impl Iterator<Item = (Name, Vec<BacklogView>)> {
+        (self.shards.values()).map(|shard| (shard.name().clone(), shard.backlogs()))
     }
 
     /// The names that sound records give to numbers.

@@ -162,7 +162,8 @@ pub fn delete_vhost(node: &Node, by: &Name, name: &str) -> Result<(), ChangeErro
         return turn.commit(draft);
     }
     let shard = node.shards.get(key.as_bytes()).ok_or(ChangeError::Absent)?;
-    if !shard.look(Shard::backlogs).is_empty() {
+    // A schema outlives its last collection, while a SQLite file does not.
+    if !shard.look(Shard::backlogs).is_empty() || !node.settings.ingest_url.is_empty() {
         // The sink may be down, and a later virtual host of this name must not inherit documents.
         (draft.catalog.deleted_collections).set([shard.name.clone()], ());
         turn.commit(draft)?;

@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
-use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Client, Config};
 
+use super::session::Session;
 use super::{Server, message};
 use crate::Error;
 
 pub(super) struct Connection {
-    client: Client,
+    client: Session,
     driver: Driver,
 }
 
@@ -18,7 +20,7 @@ pub(super) struct Connection {
 struct Driver(Option<Runtime>);
 
 impl Connection {
-    pub(super) fn open(server: &Server) -> Result<Self, Error> {
+    pub(super) fn open(server: &Server, schema: &str) -> Result<Self, Error> {
         let failed = |reason: String| {
             let address = server.address();
             Error::Unavailable(format!(
@@ -27,21 +29,18 @@ impl Connection {
         };
         let runtime = Builder::new_current_thread().enable_all().build();
         let driver = Driver(Some(runtime.map_err(|error| failed(error.to_string()))?));
-        let client = driver.run(server.connect_timeout(), async {
-            let (client, connection) = server.config.connect(server.tls.clone()).await?;
-            tokio::spawn(connection);
-            Ok(client)
-        });
+        let client = driver.run(server.connect_timeout(), connect(server));
         let client = client
             .ok_or_else(|| failed(no_answer(server.connect_timeout())))?
-            .map_err(|error| failed(message(&error)))?;
+            .map_err(failed)?;
+        let client = Session::new(client, schema);
         Ok(Self { client, driver })
     }
 
     pub(super) fn run<T>(
         &mut self,
         limit: Duration,
-        work: impl AsyncFnOnce(&mut Client) -> Result<T, Error>,
+        work: impl AsyncFnOnce(&mut Session) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let result = self.driver.run(limit, work(&mut self.client));
         result
@@ -59,11 +58,54 @@ impl Connection {
         !self.client.is_closed()
     }
 
+    /// Ends a transaction that has failed. Returns whether the connection can be used again.
+    pub(super) fn roll_back(&self, limit: Duration) -> bool {
+        let answer = self
+            .driver
+            .run(limit, self.client.batch_execute("ROLLBACK"));
+        matches!(answer, Some(Ok(())))
+    }
+
     /// Waits until the server has answered all earlier requests.
     pub(super) fn becomes_idle(&self, limit: Duration) -> bool {
         let answer = self.driver.run(limit, self.client.check_connection());
         matches!(answer, Some(Ok(())))
     }
+}
+
+/// Logs in. As in libpq, `allow` and `prefer` try the other choice of encryption if `pg_hba.conf`
+/// rejects the first.
+async fn connect(server: &Server) -> Result<Client, String> {
+    let attempt = async |config: &Config| {
+        let (client, connection) = config.connect(server.tls.clone()).await?;
+        tokio::spawn(connection);
+        Ok::<_, tokio_postgres::Error>(client)
+    };
+    let first = match attempt(&server.config).await {
+        Ok(client) => return Ok(client),
+        Err(error) => error,
+    };
+    let (why, rejected) = (
+        login_failure(&first),
+        SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
+    );
+    let Some(fallback) = (server.fallback.as_ref()).filter(|_| first.code() == Some(&rejected))
+    else {
+        return Err(why);
+    };
+    let second = attempt(fallback).await;
+    second.map_err(|error| match login_failure(&error) {
+        second if second == why => second,
+        second => format!("{why}; then {second}"),
+    })
+}
+
+fn login_failure(error: &tokio_postgres::Error) -> String {
+    let text = message(error);
+    if text.ends_with("password missing") {
+        return "the server needs a password: put it in the URL or in PGPASSWORD".to_owned();
+    }
+    text
 }
 
 impl Driver {

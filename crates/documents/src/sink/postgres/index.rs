@@ -3,27 +3,47 @@
 //! That cannot be done in a transaction. Invariant: an index that `_indexes` lists is complete.
 //! An interruption can leave an unlisted index, which the next change of its path removes.
 
+use std::time::Duration;
+
 use menzil_model::CollectionName;
 use sea_query::{PostgresQueryBuilder, SimpleExpr};
-use tokio_postgres::Client;
 use tokio_postgres::types::Type;
 
 use super::read;
+use super::session::Session;
 use crate::Error;
 use crate::sink::{errors, names};
 
+/// How long creating or deleting an index may take.
+pub(super) const TIMEOUT: Duration = Duration::from_hours(1);
+
+/// Lifts the server's time limits. Behind a pooler, that would affect its other clients.
+pub(super) async fn prepare(client: &Session) -> Result<(), Error> {
+    if client.is_direct {
+        let settings = format!(
+            "SET statement_timeout = {}; SET lock_timeout = 0;
+             SELECT set_config('synchronous_commit', 'on', false)
+                 WHERE current_setting('synchronous_commit') <> 'remote_apply'",
+            TIMEOUT.as_millis()
+        );
+        client.batch_execute(&settings).await?;
+    }
+    Ok(())
+}
+
 pub(super) async fn create(
-    client: &Client,
+    client: &Session,
     name: &CollectionName,
     path: &str,
     key: &SimpleExpr,
 ) -> Result<bool, Error> {
     read::state(client, name).await?;
-    let select = "SELECT FROM _indexes WHERE collection = $1 AND path = $2";
-    if touches_row(client, select, name, path).await? {
+    let schema = &client.schema;
+    let select = format!("SELECT FROM {schema}._indexes WHERE collection = $1 AND path = $2");
+    if touches_row(client, &select, name, path).await? {
         return Ok(false);
     }
-    let (table, index) = (names::table(name), names::path_index(name, path));
+    let (table, index) = (client.table(name), names::path_index(name, path));
     let key = names::key(key, PostgresQueryBuilder);
     drop_index(client, &index).await?;
     // With `id`, the documents of one key are in arrival order, as they are in SQLite.
@@ -33,35 +53,39 @@ pub(super) async fn create(
         let _ = drop_index(client, &index).await;
         return Err(error.into());
     }
-    touches_row(client, "INSERT INTO _indexes VALUES ($1, $2)", name, path).await?;
+    let insert = format!("INSERT INTO {schema}._indexes VALUES ($1, $2)");
+    touches_row(client, &insert, name, path).await?;
     // The planner has no statistics of the key until then.
     client.batch_execute(&format!("ANALYZE {table}")).await?;
     Ok(true)
 }
 
 pub(super) async fn remove(
-    client: &Client,
+    client: &Session,
     name: &CollectionName,
     path: &str,
 ) -> Result<(), Error> {
     read::state(client, name).await?;
-    let delete = "DELETE FROM _indexes WHERE collection = $1 AND path = $2";
-    let was_listed = !path.contains('\0') && touches_row(client, delete, name, path).await?;
+    let schema = &client.schema;
+    let delete = format!("DELETE FROM {schema}._indexes WHERE collection = $1 AND path = $2");
+    let was_listed = !path.contains('\0') && touches_row(client, &delete, name, path).await?;
     drop_index(client, &names::path_index(name, path)).await?;
     was_listed
         .then_some(())
         .ok_or_else(|| errors::no_index(name, path))
 }
 
-async fn drop_index(client: &Client, index: &str) -> Result<(), Error> {
-    Ok(client
-        .batch_execute(&format!("DROP INDEX CONCURRENTLY IF EXISTS {index}"))
-        .await?)
+async fn drop_index(client: &Session, index: &str) -> Result<(), Error> {
+    let drop = format!(
+        "DROP INDEX CONCURRENTLY IF EXISTS {}.{index}",
+        client.schema
+    );
+    Ok(client.batch_execute(&drop).await?)
 }
 
 /// Runs a statement on the row of `_indexes`, and returns whether there is one.
 async fn touches_row(
-    client: &Client,
+    client: &Session,
     sql: &str,
     name: &CollectionName,
     path: &str,

@@ -4,22 +4,26 @@ use std::ops::ControlFlow;
 use std::pin::pin;
 use std::time::Instant;
 
-use futures_util::TryStreamExt;
+use futures_util::{FutureExt as _, TryStreamExt};
 use menzil_model::CollectionName;
 use sea_query::{PostgresQueryBuilder, SelectStatement, Value};
+use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Row};
 
 use super::message;
+use super::session::Session;
 use crate::Error;
 use crate::sink::pool::READ_TIMEOUT;
 use crate::sink::{CollectionInfo, Cursor, EachRow, State, errors};
 
-pub(super) async fn state(client: &Client, name: &CollectionName) -> Result<State, Error> {
-    let select = "SELECT sequence, last_id, count, bytes FROM _collections WHERE name = $1";
+pub(super) async fn state(client: &Session, name: &CollectionName) -> Result<State, Error> {
+    let select = format!(
+        "SELECT sequence, last_id, count, bytes FROM {}._collections WHERE name = $1",
+        client.schema
+    );
     let row = client
-        .query_typed_opt(select, &[(&name.as_str(), Type::TEXT)])
+        .query_typed_opt(&select, &[(&name.as_str(), Type::TEXT)])
         .await;
     let row = row.map_err(|error| collection_error(name, error))?;
     let row = row.ok_or_else(|| errors::no_collection(name))?;
@@ -31,13 +35,23 @@ pub(super) async fn state(client: &Client, name: &CollectionName) -> Result<Stat
     })
 }
 
-pub(super) async fn collections(client: &Client) -> Result<Vec<CollectionInfo>, Error> {
-    set_deadline(client, Instant::now() + READ_TIMEOUT).await?;
-    let select = r#"SELECT name, count, bytes,
-        ARRAY(SELECT path FROM _indexes WHERE collection = name ORDER BY path COLLATE "C")
-        FROM _collections ORDER BY name COLLATE "C""#;
-    let rows = match client.query_typed(select, &[]).await {
-        Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Vec::new(),
+pub(super) async fn collections(client: &Session) -> Result<Vec<CollectionInfo>, Error> {
+    client.begin_read(Instant::now() + READ_TIMEOUT).await?;
+    let collections = list(client).await?;
+    client.batch_execute("ROLLBACK").await?;
+    Ok(collections)
+}
+
+/// The same inside a transaction.
+pub(super) async fn list(client: &Session) -> Result<Vec<CollectionInfo>, Error> {
+    let select = format!(
+        r#"SELECT name, count, bytes, ARRAY(SELECT path FROM {schema}._indexes
+            WHERE collection = name ORDER BY path COLLATE "C")
+        FROM {schema}._collections ORDER BY name COLLATE "C""#,
+        schema = client.schema
+    );
+    let rows = match client.query_typed(&select, &[]).await {
+        Err(error) if is_missing(&error) => Vec::new(),
         rows => rows?,
     };
     let info = |row: &Row| {
@@ -56,7 +70,7 @@ pub(super) async fn collections(client: &Client) -> Result<Vec<CollectionInfo>, 
 
 /// Breaks if `each` did. The socket is read only as fast as `each` takes the rows.
 pub(super) async fn select(
-    client: &Client,
+    client: &Session,
     query: &SelectStatement,
     deadline: Instant,
     each: &mut EachRow<'_>,
@@ -64,33 +78,35 @@ pub(super) async fn select(
     let (sql, values) = query.build(PostgresQueryBuilder);
     let parameters = values.into_iter().map(parameter);
     let parameters = parameters.collect::<Result<Vec<_>, _>>()?;
-    set_deadline(client, deadline).await?;
+    client.begin_read(deadline).await.map_err(query_error)?;
     let rows = client.query_typed_raw(&sql, parameters).await;
     let mut rows = pin!(rows.map_err(query_error)?);
+    // It is sent now, so that the transaction does not wait for `each`.
+    let mut end = pin!(client.batch_execute("ROLLBACK"));
+    let ended = (&mut end).now_or_never();
     while let Some(row) = rows.try_next().await.map_err(query_error)? {
         if each(unsigned(&row, 0)?, row.try_get(1)?).is_break() {
             return Ok(ControlFlow::Break(()));
         }
+    }
+    match ended {
+        Some(ended) => ended?,
+        None => end.await?,
     }
     Ok(ControlFlow::Continue(()))
 }
 
 /// The error of a statement on `_collections`, which is missing before the first collection.
 pub(super) fn collection_error(name: &CollectionName, error: tokio_postgres::Error) -> Error {
-    if error.code() == Some(&SqlState::UNDEFINED_TABLE) {
+    if is_missing(&error) {
         return errors::no_collection(name);
     }
     error.into()
 }
 
-async fn set_deadline(client: &Client, deadline: Instant) -> Result<(), Error> {
-    let milliseconds = deadline
-        .saturating_duration_since(Instant::now())
-        .as_millis();
-    // 0 would mean no limit.
-    let milliseconds = i32::try_from(milliseconds).unwrap_or(i32::MAX).max(1);
-    let set = format!("SET statement_timeout = {milliseconds}");
-    client.batch_execute(&set).await.map_err(query_error)
+fn is_missing(error: &tokio_postgres::Error) -> bool {
+    let missing = [SqlState::UNDEFINED_TABLE, SqlState::INVALID_SCHEMA_NAME];
+    error.code().is_some_and(|code| missing.contains(code))
 }
 
 fn unsigned(row: &Row, column: usize) -> Result<u64, Error> {
@@ -121,7 +137,7 @@ fn query_error(error: tokio_postgres::Error) -> Error {
     // The classes "data exception" and "program limit exceeded".
     let is_query_fault = |code: &SqlState| matches!(code.code().get(..2), Some("22" | "54"));
     match error.code() {
-        Some(code) if *code == SqlState::UNDEFINED_TABLE => errors::no_table(),
+        Some(_) if is_missing(&error) => errors::no_table(),
         Some(code) if *code == SqlState::QUERY_CANCELED => errors::timeout(),
         Some(code) if is_query_fault(code) => Error::Invalid(format!(
             "PostgreSQL cannot run the query: {}",

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
 use tokio_postgres::Config;
-use tokio_postgres::config::{Host, SslMode};
+use tokio_postgres::config::{ChannelBinding, Host, SslMode, SslNegotiation};
 
 use super::tls::{Tls, Verification};
 use crate::Error;
+use crate::sink::Identity;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -19,7 +20,11 @@ const KEEPALIVE_RETRIES: u32 = 2;
 /// Where and how to connect.
 pub(in crate::sink) struct Server {
     pub(super) config: Config,
+    /// The second attempt, if `pg_hba.conf` rejects the first one's choice of encryption.
+    pub(super) fallback: Option<Config>,
     pub(super) tls: Tls,
+    /// `None` outside a broker.
+    pub(in crate::sink) identity: Option<Identity>,
 }
 
 impl Server {
@@ -44,11 +49,29 @@ impl Server {
                 _ => others.push(parameter),
             }
         }
-        let (mode, verification) = tls_mode(mode, roots.as_deref())?;
+        let (first, verification) = tls_mode(mode, roots.as_deref())?;
         let mut config = parse(&format!("{base}?{}", others.join("&")))?;
-        config.ssl_mode(mode);
+        // As in libpq, a Unix socket is never encrypted.
+        let is_unix = |host: &Host| matches!(host, Host::Unix(_));
+        let is_local = config.get_hosts().iter().all(is_unix) && config.get_hostaddrs().is_empty();
+        config.ssl_mode(if is_local { SslMode::Disable } else { first });
+        check_usable(&config)?;
+        let second = match mode {
+            Some("allow") => Some(SslMode::Require),
+            _ => (first == SslMode::Prefer).then_some(SslMode::Disable),
+        };
+        let fallback = second.filter(|_| !is_local).map(|second| {
+            let mut config = config.clone();
+            config.ssl_mode(second);
+            config
+        });
         let tls = Tls::new(verification, roots.as_deref())?;
-        Ok(Self { config, tls })
+        Ok(Self {
+            config,
+            fallback,
+            tls,
+            identity: None,
+        })
     }
 
     /// The time for a login, in which every host can be tried.
@@ -89,6 +112,11 @@ fn parse(url: &str) -> Result<Config, Error> {
     if config.get_hosts().is_empty() {
         return Err(invalid("it names no host"));
     }
+    if config.get_password().is_none()
+        && let Some(password) = std::env::var_os("PGPASSWORD")
+    {
+        config.password(password.as_encoded_bytes());
+    }
     if config.get_application_name().is_none() {
         config.application_name("menzil");
     }
@@ -104,6 +132,25 @@ fn parse(url: &str) -> Result<Config, Error> {
     Ok(config)
 }
 
+/// Refuses parameters with which no connection could succeed.
+fn check_usable(config: &Config) -> Result<(), Error> {
+    let hosts = config.get_hosts().len();
+    let (ports, addresses) = (config.get_ports().len(), config.get_hostaddrs().len());
+    if config.get_channel_binding() == ChannelBinding::Require {
+        Err(invalid(
+            "channel_binding=require is not supported: remove it, and use sslmode=verify-full",
+        ))
+    } else if config.get_ssl_negotiation() == SslNegotiation::Direct
+        && config.get_ssl_mode() == SslMode::Prefer
+    {
+        Err(invalid("sslnegotiation=direct needs sslmode=require"))
+    } else if ports > 1 && ports != hosts || addresses > 0 && addresses != hosts {
+        Err(invalid("port and hostaddr need one value for each host"))
+    } else {
+        Ok(())
+    }
+}
+
 /// libpq's meaning of `sslmode` and `sslrootcert`.
 fn tls_mode(mode: Option<&str>, roots: Option<&str>) -> Result<(SslMode, Verification), Error> {
     let if_given = roots.map_or(Verification::None, |_| Verification::Issuer);
@@ -116,9 +163,10 @@ fn tls_mode(mode: Option<&str>, roots: Option<&str>) -> Result<(SslMode, Verific
         (Some(_), Some("system")) => Err(invalid("sslrootcert=system needs sslmode=verify-full")),
         (Some("verify-ca"), None) => Err(invalid("sslmode=verify-ca needs sslrootcert=FILE")),
         (Some("require" | "verify-ca"), _) => Ok((SslMode::Require, if_given)),
+        (Some("allow"), _) => Ok((SslMode::Disable, if_given)),
         (Some("prefer") | None, _) => Ok((SslMode::Prefer, if_given)),
         (Some(_), _) => Err(invalid(
-            "sslmode must be disable, prefer, require, verify-ca or verify-full",
+            "sslmode must be disable, allow, prefer, require, verify-ca or verify-full",
         )),
     }
 }

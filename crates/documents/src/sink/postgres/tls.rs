@@ -1,6 +1,7 @@
 //! TLS for tokio-postgres on rustls, with libpq's levels of verification.
 
 use std::fmt::Display;
+use std::future::{Ready, ready};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio_postgres::Socket;
 use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream};
 use tokio_rustls::TlsConnector;
@@ -34,7 +35,10 @@ pub(super) struct Tls {
     host: String,
 }
 
-pub(super) struct Stream(tokio_rustls::client::TlsStream<Socket>);
+pub(super) struct Stream<S = tokio_rustls::client::TlsStream<Socket>>(S);
+
+/// Takes the place of TLS on a stream in memory.
+pub(super) struct Unencrypted;
 
 #[derive(Debug)]
 struct Verifier {
@@ -171,13 +175,23 @@ impl TlsConnect<Socket> for Tls {
     }
 }
 
-impl TlsStream for Stream {
+impl TlsConnect<DuplexStream> for Unencrypted {
+    type Stream = Stream<DuplexStream>;
+    type Error = io::Error;
+    type Future = Ready<io::Result<Self::Stream>>;
+
+    fn connect(self, stream: DuplexStream) -> Self::Future {
+        ready(Ok(Stream(stream)))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream for Stream<S> {
     fn channel_binding(&self) -> ChannelBinding {
         ChannelBinding::none()
     }
 }
 
-impl AsyncRead for Stream {
+impl<S: AsyncRead + Unpin> AsyncRead for Stream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -187,7 +201,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl<S: AsyncWrite + Unpin> AsyncWrite for Stream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

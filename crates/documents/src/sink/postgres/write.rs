@@ -1,4 +1,4 @@
-//! The writer's transactions in PostgreSQL.
+//! The statements that change a PostgreSQL schema. Each function runs inside one transaction.
 
 use std::pin::pin;
 
@@ -7,12 +7,12 @@ use futures_util::{SinkExt, TryStreamExt};
 use menzil_model::CollectionName;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
-use tokio_postgres::{Client, Transaction};
 
+use super::session::{LOCK_TIMEOUT, Session};
 use super::{read, schema};
 use crate::Error;
 use crate::document::Row;
-use crate::sink::trim::Trim;
+use crate::sink::trim::{DOCUMENTS_MAX, Trim};
 use crate::sink::{Cursor, Retention, errors, names};
 
 /// The signature, flags and extension length of binary `COPY`.
@@ -22,27 +22,27 @@ const COPY_HEADER: &[u8] = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0";
 const COPY_MESSAGE_BYTES: usize = 64 << 10;
 
 pub(super) async fn open_collection(
-    client: &Client,
-    schema: &str,
+    client: &Session,
     name: &CollectionName,
 ) -> Result<Cursor, Error> {
-    let table = names::table(name);
+    let (schema, table) = (&client.schema, client.table(name));
     let last_id = match read::state(client, name).await {
         Err(Error::NotFound(_)) => 0,
-        Ok(state) if !has_table(client, &table).await? => state.cursor.last_id,
+        // Somebody has dropped the table. The collection starts again, empty.
+        Ok(state) if !schema::has_table(client, name.as_str()).await? => state.cursor.last_id,
         state => return Ok(state?.cursor),
     };
     let (key, index) = (
         names::column_index(name, "id"),
         names::column_index(name, "received_at"),
     );
-    // Statements that are sent together are one transaction. A valid name contains no quotes.
+    // A valid name contains no quotes.
     let create = format!(
         "CREATE TABLE {table} (id bigint CONSTRAINT {key} PRIMARY KEY, topic text NOT NULL, \
          received_at bigint NOT NULL, doc jsonb NOT NULL);
          CREATE INDEX {index} ON {table} (received_at);
-         DELETE FROM _collections WHERE name = '{name}';
-         INSERT INTO _collections (name, last_id) VALUES ('{name}', {last_id})"
+         DELETE FROM {schema}._collections WHERE name = '{name}';
+         INSERT INTO {schema}._collections (name, last_id) VALUES ('{name}', {last_id})"
     );
     match client.batch_execute(&create).await {
         Ok(()) => Ok(Cursor {
@@ -50,21 +50,14 @@ pub(super) async fn open_collection(
             last_id,
         }),
         Err(error) if error.code() == Some(&SqlState::DUPLICATE_TABLE) => Err(
-            errors::foreign_table(name, &format!("PostgreSQL schema \"{schema}\"")),
+            errors::foreign_table(name, &format!("PostgreSQL schema {schema}")),
         ),
         Err(error) => Err(error.into()),
     }
 }
 
-/// False if somebody dropped it. The collection then starts again, empty.
-async fn has_table(client: &Client, table: &str) -> Result<bool, Error> {
-    let select = "SELECT 1 WHERE to_regclass($1) IS NOT NULL";
-    let found = client.query_typed(select, &[(&table, Type::TEXT)]).await?;
-    Ok(!found.is_empty())
-}
-
 pub(super) async fn append(
-    client: &mut Client,
+    client: &Session,
     name: &CollectionName,
     rows: &[Row],
     from: Cursor,
@@ -72,39 +65,38 @@ pub(super) async fn append(
 ) -> Result<(), Error> {
     let bytes: usize = rows.iter().map(|row| row.doc.len()).sum();
     let update = format!(
-        "UPDATE _collections SET sequence = {}, last_id = {}, count = count + {}, \
+        "UPDATE {}._collections SET sequence = {}, last_id = {}, count = count + {}, \
          bytes = bytes + {bytes} WHERE name = $1 AND sequence = {} AND last_id = {}",
+        client.schema,
         to.sequence,
         to.last_id,
         rows.len(),
         from.sequence,
         from.last_id,
     );
-    let transaction = client.transaction().await?;
-    let updated = transaction
+    let updated = client
         .execute_typed(&update, &[(&name.as_str(), Type::TEXT)])
         .await;
     if updated.map_err(|error| read::collection_error(name, error))? == 0 {
-        transaction.rollback().await?;
         read::state(client, name).await?;
         return Err(errors::cursor_moved(name));
     }
     if !rows.is_empty() {
-        copy(&transaction, name, rows).await?;
+        copy(client, name, rows).await?;
     }
-    Ok(transaction.commit().await?)
+    Ok(())
 }
 
 pub(super) async fn trim(
-    client: &Client,
+    client: &Session,
     name: &CollectionName,
     retention: Retention,
 ) -> Result<u64, Error> {
     let state = read::state(client, name).await?;
-    let Some(mut trim) = Trim::new(retention, state.count, state.bytes) else {
+    let Some(mut trim) = Trim::new(retention, &state, DOCUMENTS_MAX) else {
         return Ok(0);
     };
-    let table = names::table(name);
+    let table = client.table(name);
     let select = format!("SELECT id, doc::text FROM {table} {}", trim.candidates);
     {
         let mut rows = pin!(
@@ -122,8 +114,9 @@ pub(super) async fn trim(
         return Ok(0);
     }
     let delete = format!(
-        "WITH deleted AS (DELETE FROM {table} WHERE id = ANY ($2)) UPDATE _collections \
+        "WITH deleted AS (DELETE FROM {table} WHERE id = ANY ($2)) UPDATE {}._collections \
          SET count = greatest(count - {}, 0), bytes = greatest(bytes - {}, 0) WHERE name = $1",
+        client.schema,
         trim.count(),
         trim.bytes
     );
@@ -136,30 +129,30 @@ pub(super) async fn trim(
     Ok(trim.count())
 }
 
-pub(super) async fn drop_collection(
-    client: &mut Client,
-    name: &CollectionName,
-) -> Result<(), Error> {
-    if !schema::exists(client).await? {
+pub(super) async fn drop_collection(client: &Session, name: &CollectionName) -> Result<(), Error> {
+    if !schema::has_table(client, "_schema").await? {
         return Ok(());
     }
-    let transaction = client.transaction().await?;
-    let delete = "DELETE FROM _collections WHERE name = $1";
-    if transaction
-        .execute_typed(delete, &[(&name.as_str(), Type::TEXT)])
-        .await?
-        > 0
-    {
-        let drop = format!("DROP TABLE IF EXISTS {} CASCADE", names::table(name));
-        transaction.batch_execute(&drop).await?;
+    let delete = format!("DELETE FROM {}._collections WHERE name = $1", client.schema);
+    let deleted = client
+        .execute_typed(&delete, &[(&name.as_str(), Type::TEXT)])
+        .await?;
+    if deleted > 0 {
+        // It waits for the queries that are running.
+        let drop = format!(
+            "SET LOCAL lock_timeout = {}; DROP TABLE IF EXISTS {} CASCADE",
+            LOCK_TIMEOUT.as_millis(),
+            client.table(name)
+        );
+        client.batch_execute(&drop).await?;
     }
-    Ok(transaction.commit().await?)
+    Ok(())
 }
 
-async fn copy(db: &Transaction<'_>, name: &CollectionName, rows: &[Row]) -> Result<(), Error> {
-    let table = names::table(name);
+async fn copy(client: &Session, name: &CollectionName, rows: &[Row]) -> Result<(), Error> {
+    let table = client.table(name);
     let copy = format!("COPY {table} (id, topic, received_at, doc) FROM STDIN (FORMAT binary)");
-    let mut sink = pin!(db.copy_in::<_, Bytes>(&copy).await?);
+    let mut sink = pin!(client.copy_in::<_, Bytes>(&copy).await?);
     let mut buffer = BytesMut::from(COPY_HEADER);
     for row in rows {
         buffer.put_i16(4);

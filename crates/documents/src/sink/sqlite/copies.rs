@@ -4,11 +4,12 @@
 //! up it also has later rows, without gaps.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use menzil_model::CollectionName;
-use rusqlite::{Connection, params};
+use rusqlite::{Connection, Transaction, params};
 
-use super::{Sqlite, export, file, read, write};
+use super::{Sqlite, export, read, write};
 use crate::Error;
 use crate::document::Row;
 use crate::sink::{Cursor, Removable, Sink, Store, errors, names};
@@ -100,7 +101,7 @@ impl Store {
 impl Copies {
     /// All copies. It creates no file.
     pub fn list(&self) -> Result<Vec<CopyState>, Error> {
-        if !file::exists(&self.sqlite()?.path)? {
+        if !self.sqlite()?.exists()? {
             return Ok(Vec::new());
         }
         self.transaction(|db| {
@@ -122,10 +123,29 @@ impl Copies {
 
     /// Deletes a copy if it is of that generation.
     pub fn remove(&self, name: &CollectionName, generation: Generation) -> Result<(), Error> {
-        self.transaction(|db| match self.state(db, name)? {
-            Some(state) if state.generation == generation => write::drop_collection(db, name),
-            Some(_) | None => Ok(()),
+        self.sqlite()?.drop_if(name, |db| {
+            db.execute_batch(SCHEMA)?;
+            Ok((self.state(db, name)?).is_some_and(|state| state.generation == generation))
         })
+    }
+
+    /// Whether the file replaces a lost one, and so may lack rows that this node once had.
+    #[doc(hidden)]
+    pub fn is_fetching(&self) -> bool {
+        self.sqlite().is_ok_and(Sqlite::is_fetching)
+    }
+
+    /// While it is fetching: a number that changes if the file is replaced once more.
+    #[doc(hidden)]
+    pub fn fetch_attempt(&self) -> Option<u64> {
+        let sqlite = self.sqlite().ok().filter(|sqlite| sqlite.is_fetching())?;
+        Some(sqlite.interruptions.load(Ordering::Relaxed))
+    }
+
+    /// Records that the file has the rows of all collections again.
+    #[doc(hidden)]
+    pub fn finish_fetch(&self) -> Result<(), Error> {
+        self.sqlite()?.finish_fetch()
     }
 
     /// The rows that follow the id `after`, up to the cursor.
@@ -146,21 +166,34 @@ impl Copies {
     /// Stores a page if it continues this copy, and repeats its source's deletions and indexes.
     pub fn write(&self, page: &Page) -> Result<CopyState, Error> {
         let (source, name) = (&page.source, &page.source.name);
-        let state = self.transaction(|db| {
+        let sqlite = self.sqlite()?;
+        let stored = self.transaction(|db| {
             let own = self.open_in(db, name, source.generation)?;
             if own.position == page.after {
                 let is_complete = page.is_last && source.rank() > own.rank();
                 let to = if is_complete { source } else { &own }.cursor;
                 if !page.rows.is_empty() || is_complete {
+                    sqlite.inventory.reserve.keep()?;
                     write::append(db, name, &page.rows, own.cursor, to)?;
                 }
-                let (time, last_id) = (source.first_received_at, source.cursor.last_id);
-                delete(db, name, &format!("id < {}", source.first_id))?;
-                let is_expired = format!("received_at < {time} AND +id <= {last_id}");
-                delete(db, name, &is_expired)?;
+                delete_expired(db, source, DELETIONS_MAX)?;
             }
             self.existing(db, name)
-        })?;
+        });
+        if stored == Err(errors::full()) {
+            // The page is sent again. By then, retention may have made room for it.
+            let step = |db: &Transaction<'_>, rows_max| {
+                db.execute_batch(SCHEMA)?;
+                match self.state(db, name)? {
+                    Some(own) if own.generation == source.generation => {
+                        delete_expired(db, source, rows_max)
+                    }
+                    Some(_) | None => Ok(0),
+                }
+            };
+            while sqlite.free(step)? > 0 {}
+        }
+        let state = stored?;
         let is_same =
             (state.index_version, &state.indexes) == (source.index_version, &source.indexes);
         if is_same || !page.is_last || state.index_version > source.index_version {
@@ -176,7 +209,7 @@ impl Copies {
             if self.existing(db, &state.name)?.cursor != state.cursor {
                 return Err(errors::cursor_moved(&state.name));
             }
-            while delete(db, &state.name, &is_later)? > 0 {}
+            while delete(db, &state.name, &is_later, DELETIONS_MAX)? > 0 {}
             Ok(())
         })
     }
@@ -275,12 +308,46 @@ impl Copies {
     }
 }
 
+/// Gives a collection in a new file the generation that it has in a damaged one, if that is known.
+pub(super) fn copy_generation(
+    db: &Connection,
+    new: &Connection,
+    name: &CollectionName,
+) -> Result<(), Error> {
+    let select = "SELECT cluster, group_id, backlog FROM _copies WHERE name = ?1";
+    let found = db.query_one(select, [name.as_str()], |row| {
+        <(String, u64, u64)>::try_from(row)
+    });
+    if let Ok((cluster, group, backlog)) = found {
+        new.execute_batch(SCHEMA)?;
+        new.execute(
+            "INSERT INTO _copies VALUES (?1, ?2, ?3, ?4, 0)",
+            params![name.as_str(), cluster, group, backlog],
+        )?;
+    }
+    Ok(())
+}
+
+/// Deletes rows that retention has deleted from `source`, and returns their number.
+fn delete_expired(db: &Connection, source: &CopyState, rows_max: u64) -> Result<usize, Error> {
+    let (time, last_id) = (source.first_received_at, source.cursor.last_id);
+    let is_older = format!("id < {}", source.first_id);
+    let is_expired = format!("received_at < {time} AND +id <= {last_id}");
+    Ok(delete(db, &source.name, &is_older, rows_max)?
+        + delete(db, &source.name, &is_expired, rows_max)?)
+}
+
 /// Deletes a bounded number of the rows that meet a condition, and returns that number.
-fn delete(db: &Connection, name: &CollectionName, condition: &str) -> Result<usize, Error> {
+fn delete(
+    db: &Connection,
+    name: &CollectionName,
+    condition: &str,
+    rows_max: u64,
+) -> Result<usize, Error> {
     let table = names::table(name);
     let mut delete = db.prepare(&format!(
         "DELETE FROM {table} WHERE id IN \
-         (SELECT id FROM {table} WHERE {condition} LIMIT {DELETIONS_MAX}) \
+         (SELECT id FROM {table} WHERE {condition} LIMIT {rows_max}) \
          RETURNING octet_length(json(doc))"
     ))?;
     let sizes = delete.query_map([], |row| row.get(0))?;

@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 use menzil_model::CollectionName;
 use rusqlite::{Connection, OptionalExtension};
 
-use super::read;
+use super::checksums::Checker;
+use super::{message, read};
 use crate::Error;
 use crate::document::Row;
 use crate::sink::pool::READ_TIMEOUT;
-use crate::sink::{CollectionInfo, Cursor, Database, Store, names};
+use crate::sink::{CollectionInfo, Cursor, Database, Store, errors, names};
 
 /// A page ends with the row that reaches this size.
 const PAGE_BYTES: usize = 1 << 20;
@@ -54,7 +55,7 @@ impl Store {
     }
 }
 
-fn page(
+pub(super) fn page(
     connection: &mut Connection,
     name: &CollectionName,
     after: u64,
@@ -70,7 +71,7 @@ fn page(
 }
 
 /// The rows whose ids are above `after` and at most `last`, up to the one that reaches `page_bytes`.
-/// Also returns whether they are known to be all.
+/// Also returns whether they are known to be all. It fails at a row that is damaged.
 pub(super) fn rows(
     db: &Connection,
     name: &CollectionName,
@@ -78,22 +79,53 @@ pub(super) fn rows(
     last: u64,
     page_bytes: usize,
 ) -> Result<(Vec<Row>, bool), Error> {
-    let mut select = db.prepare(&format!(
-        "SELECT id, topic, received_at, json(doc) FROM {} WHERE id > ?1 AND id <= ?2 ORDER BY id",
-        names::table(name)
-    ))?;
-    let (mut found, mut rows, mut bytes) = (select.query([after, last])?, Vec::new(), 0);
-    while bytes < page_bytes
-        && let Some(row) = found.next()?
-    {
-        let (id, topic, received_at, doc): (u64, String, u64, String) = row.try_into()?;
-        bytes += topic.len() + doc.len();
-        rows.push(Row {
-            id,
-            topic,
-            received_at,
-            doc,
-        });
-    }
-    Ok((rows, bytes < page_bytes))
+    let read = || {
+        let mut select = db.prepare_cached(&format!(
+            "SELECT id, topic, received_at, doc, json(doc) FROM {} WHERE id > ?1 AND id <= ?2 \
+             ORDER BY id",
+            names::table(name)
+        ))?;
+        let (mut found, mut checker) = (select.query([after, last])?, Checker::new(db, name));
+        let (mut rows, mut bytes, mut previous) = (Vec::new(), 0, after);
+        while bytes < page_bytes
+            && let Some(row) = found.next()?
+        {
+            let (id, topic, doc): (u64, String, String) = (row.get(0)?, row.get(1)?, row.get(4)?);
+            if id <= previous || !checker.is_intact(row)? {
+                return Ok(Err(id));
+            }
+            (previous, bytes) = (id, bytes + topic.len() + doc.len());
+            rows.push(Row {
+                id,
+                topic,
+                received_at: row.get(2)?,
+                doc,
+            });
+        }
+        Ok::<_, rusqlite::Error>(Ok((rows, bytes < page_bytes)))
+    };
+    let why = match read() {
+        Ok(Ok(page)) => return Ok(page),
+        Ok(Err(id)) => format!("the document with _id {id} has changed"),
+        Err(error) if is_unreadable(&error) => message(&error),
+        Err(error) => return Err(error.into()),
+    };
+    Err(errors::damage(&format!(
+        "is damaged in collection {name}: {why}"
+    )))
+}
+
+/// Whether the stored bytes are at fault: a page, a value of the wrong type, or a document.
+fn is_unreadable(error: &rusqlite::Error) -> bool {
+    use rusqlite::Error::{
+        FromSqlConversionFailure, IntegralValueOutOfRange, InvalidColumnType, Utf8Error,
+    };
+    matches!(
+        error,
+        FromSqlConversionFailure(..)
+            | IntegralValueOutOfRange(..)
+            | InvalidColumnType(..)
+            | Utf8Error(..)
+    ) || super::is_corrupt(error)
+        || message(error).starts_with("malformed JSON")
 }

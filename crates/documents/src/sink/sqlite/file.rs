@@ -2,12 +2,15 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, Transaction, TransactionBehavior};
 
+use super::checksums;
+use super::reserve::allocate;
 use crate::Error;
 use crate::sink::{SCHEMA_VERSION, errors};
 
@@ -47,12 +50,30 @@ const SCHEMA: &str = "
         PRIMARY KEY (collection, path)
     ) WITHOUT ROWID;";
 
+/// Added to the files of release 0.2.0, which ignores it.
+const COMMITS_SCHEMA: &str = "
+    CREATE TABLE _commits (count INTEGER NOT NULL);
+    INSERT INTO _commits VALUES (1);";
+
 /// The only connection that writes.
 pub(super) struct Writer {
     connection: Connection,
+    /// Declared after the connection, because closing it releases this process's locks on the file.
+    file: File,
+    path: PathBuf,
     wal: PathBuf,
     /// The size of the log after the last attempt to empty it.
     wal_bytes_kept: u64,
+    /// Counts the transactions that have changed rows.
+    pub(super) commits: u64,
+}
+
+/// How much of a file is in use.
+pub(super) struct Usage {
+    pub(super) pages: u64,
+    pub(super) unused_pages: u64,
+    /// False in the files of release 0.2.0, which can only be rebuilt as a whole.
+    pub(super) is_incremental: bool,
 }
 
 impl Writer {
@@ -61,6 +82,9 @@ impl Writer {
             create(path).map_err(|error| failed("create", path, &error))?;
         }
         let (connection, version) = open(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+        if version == 0 {
+            connection.execute_batch("PRAGMA auto_vacuum = INCREMENTAL")?;
+        }
         connection.execute_batch(WRITER_SETTINGS)?;
         // A killed process can leave a commit that is visible but not synced. The cursor must be
         // durable before the broker relies on it.
@@ -69,15 +93,22 @@ impl Writer {
             file.sync_data()
                 .map_err(|error| failed("sync", &wal, &error))?;
         }
-        if version == 0 {
+        if !has_commits(&connection)? {
+            let first = if version == 0 { SCHEMA } else { "" };
             connection.execute_batch(&format!(
-                "BEGIN; {SCHEMA} PRAGMA user_version = {SCHEMA_VERSION}; COMMIT"
+                "BEGIN; {first} {COMMITS_SCHEMA} {} PRAGMA user_version = {SCHEMA_VERSION}; COMMIT",
+                checksums::SCHEMA
             ))?;
         }
+        let commits = commits(&connection)?;
+        let file = File::options().write(true).open(path);
         Ok(Self {
             connection,
+            file: file.map_err(|error| failed("open", path, &error))?,
+            path: path.to_owned(),
             wal,
             wal_bytes_kept: 0,
+            commits,
         })
     }
 
@@ -86,11 +117,75 @@ impl Writer {
         change: impl FnOnce(&Transaction<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let behavior = TransactionBehavior::Immediate;
-        let transaction = self.connection.transaction_with_behavior(behavior)?;
-        let result = change(&transaction)?;
-        transaction.commit()?;
+        let db = self.connection.transaction_with_behavior(behavior)?;
+        let (changes, pages) = (db.total_changes(), number(&db, "page_count")?);
+        let result = change(&db)?;
+        let is_change = db.total_changes() != changes;
+        if is_change {
+            (db.prepare_cached("UPDATE _commits SET count = ?1")?).execute([self.commits + 1])?;
+            let grown = number(&db, "page_count")?;
+            if grown > pages {
+                allocate(&self.file, grown * number(&db, "page_size")?)
+                    .map_err(|error| failed("extend", &self.path, &error))?;
+            }
+        }
+        db.commit()?;
+        self.commits += u64::from(is_change);
+        self.check_linked()?;
         self.limit_wal();
         Ok(result)
+    }
+
+    pub(super) fn usage(&self) -> Result<Usage, Error> {
+        self.check_linked()?;
+        Ok(Usage {
+            pages: number(&self.connection, "page_count")?,
+            unused_pages: number(&self.connection, "freelist_count")?,
+            is_incremental: number(&self.connection, "auto_vacuum")? != 0,
+        })
+    }
+
+    /// Moves the log's pages to the database and truncates both, unless a read lasts too long.
+    pub(super) fn empty_wal(&self) -> Result<(), Error> {
+        Ok((self.connection).execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?)
+    }
+
+    /// Tries to make the next transaction begin at the start of a log of at least that size.
+    pub(super) fn restart_wal(&self, bytes: u64) {
+        // The next transaction reports what is wrong.
+        let _ = (File::options().write(true).open(&self.wal)).and_then(|wal| allocate(&wal, bytes));
+        let _ = (self.connection).execute_batch("PRAGMA wal_checkpoint(RESTART)");
+    }
+
+    /// Rewrites the file without unused pages, if the disk has room for the others.
+    pub(super) fn rebuild(&self, usage: &Usage) -> Result<(), Error> {
+        let page_bytes = number(&self.connection, "page_size")?;
+        let used = usage.pages.saturating_sub(usage.unused_pages) * page_bytes;
+        let disk = rustix::fs::fstatvfs(&self.file);
+        // One copy is in a temporary file, and one in the log.
+        if disk.is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) / 2 > used) {
+            (self.connection).execute_batch("PRAGMA auto_vacuum = INCREMENTAL; VACUUM")?;
+            self.empty_wal()?;
+        }
+        Ok(())
+    }
+
+    /// SQLite would continue to write to files that were deleted.
+    fn check_linked(&self) -> Result<(), Error> {
+        let inode = |metadata: io::Result<fs::Metadata>| match metadata {
+            Ok(metadata) => Ok(Some(metadata.ino())),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(failed("read", &self.path, &error)),
+        };
+        if inode(fs::metadata(&self.path))? != inode(self.file.metadata())? {
+            Err(errors::damage(
+                "was deleted or replaced while it was in use",
+            ))
+        } else if !exists(&self.wal)? {
+            Err(errors::damage("has lost its -wal file while it was in use"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Automatic checkpoints never restart the log while reads overlap. This one waits for them.
@@ -100,9 +195,7 @@ impl Writer {
         self.wal_bytes_kept = self.wal_bytes_kept.min(bytes);
         if bytes > self.wal_bytes_kept + WAL_BYTES_MAX {
             // The transaction has committed, so a failure here is not its failure.
-            let _ = self
-                .connection
-                .execute_batch("PRAGMA wal_checkpoint(TRUNCATE)");
+            let _ = self.empty_wal();
             self.wal_bytes_kept = size();
         }
     }
@@ -115,6 +208,99 @@ pub(super) fn open_reader(path: &Path) -> Result<Option<Connection>, Error> {
     }
     let (connection, version) = open(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
     Ok((version > 0).then_some(connection))
+}
+
+/// Opens a file that nothing else has open, and changes neither it nor its log. Returns `None` if
+/// the file or its tables do not exist.
+pub(super) fn open_closed(path: &Path) -> Result<Option<Connection>, Error> {
+    let Some(db) = open_unlocked(path)? else {
+        return Ok(None);
+    };
+    db.execute_batch(SETTINGS)?;
+    let version = db.query_one("PRAGMA user_version", [], |row| row.get(0))?;
+    errors::check_version(version, &path.display().to_string())?;
+    Ok((version > 0).then_some(db))
+}
+
+/// The same for a file that may be truncated.
+pub(super) fn open_damaged(path: &Path) -> Result<Option<Connection>, Error> {
+    let db = open_unlocked(path)?;
+    if let Some(db) = &db {
+        db.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, true)?;
+    }
+    Ok(db)
+}
+
+fn open_unlocked(path: &Path) -> Result<Option<Connection>, Error> {
+    let read = |error| failed("read", path, &error);
+    // SQLite would delete the log of an empty file.
+    if !exists(path)? || fs::metadata(path).map_err(read)?.len() == 0 {
+        return Ok(None);
+    }
+    // An immutable file gets no log. In exclusive mode, the index of a log is in memory.
+    let has_wal = exists(&with_suffix(path, "-wal"))?;
+    let mode = if has_wal {
+        "vfs=unix-none"
+    } else {
+        "immutable=1"
+    };
+    let absolute = std::path::absolute(path).map_err(read)?;
+    let encoded = percent_encoding::percent_encode(
+        absolute.as_os_str().as_encoded_bytes(),
+        percent_encoding::NON_ALPHANUMERIC,
+    );
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
+    let db = Connection::open_with_flags(format!("file:{encoded}?{mode}"), flags)
+        .map_err(|error| open_error(path, error))?;
+    db.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+    db.execute_batch("PRAGMA locking_mode = EXCLUSIVE")?;
+    Ok(Some(db))
+}
+
+/// The number that [`Writer::commits`] has reached in a file.
+pub(super) fn commits(db: &Connection) -> Result<u64, Error> {
+    if !has_commits(db)? {
+        return Ok(1);
+    }
+    Ok(db.query_one("SELECT count FROM _commits", [], |row| row.get(0))?)
+}
+
+/// The name of a damaged file that is set aside.
+pub(super) fn quarantined(path: &Path, number: u32) -> PathBuf {
+    with_suffix(path, &format!(".damaged-{number}"))
+}
+
+/// Renames a closed database with its log, if they exist.
+pub(super) fn rename(from: &Path, to: &Path) -> Result<(), Error> {
+    for suffix in ["", "-wal"] {
+        let (from, to) = (with_suffix(from, suffix), with_suffix(to, suffix));
+        if let Err(error) = fs::rename(&from, &to).and_then(|()| sync_parent(&to))
+            && error.kind() != ErrorKind::NotFound
+        {
+            return Err(failed("rename", &from, &error));
+        }
+    }
+    remove(from)
+}
+
+/// Deletes the files that were set aside under a name.
+pub(super) fn remove_quarantined(path: &Path) -> Result<(), Error> {
+    let prefix = with_suffix(path, ".damaged-");
+    let entries = path
+        .parent()
+        .and_then(|directory| fs::read_dir(directory).ok());
+    for file in entries
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+    {
+        if (file.as_os_str().as_encoded_bytes()).starts_with(prefix.as_os_str().as_encoded_bytes())
+        {
+            remove(&file)?;
+        }
+    }
+    Ok(())
 }
 
 /// A database without collections.
@@ -153,9 +339,26 @@ fn open(path: &Path, flags: OpenFlags) -> Result<(Connection, i32), Error> {
         let version = connection.query_one("PRAGMA user_version", [], |row| row.get(0))?;
         Ok::<_, rusqlite::Error>((connection, version))
     };
-    let (connection, version) = connect().map_err(|error| failed("open", path, &error))?;
+    let (connection, version) = connect().map_err(|error| open_error(path, error))?;
     errors::check_version(version, &path.display().to_string())?;
     Ok((connection, version))
+}
+
+fn open_error(path: &Path, error: rusqlite::Error) -> Error {
+    if error.sqlite_error_code() == Some(rusqlite::ErrorCode::CannotOpen) {
+        return failed("open", path, &io::Error::other(error));
+    }
+    error.into()
+}
+
+fn has_commits(db: &Connection) -> Result<bool, Error> {
+    let select = "SELECT count(*) FROM sqlite_schema WHERE name = '_commits'";
+    Ok(db.query_one(select, [], |row| row.get(0))?)
+}
+
+fn number(db: &Connection, pragma: &str) -> Result<u64, Error> {
+    let mut select = db.prepare_cached(&format!("PRAGMA {pragma}"))?;
+    Ok(select.query_one([], |row| row.get(0))?)
 }
 
 /// SQLite gives the log and its index the mode of the database file.
@@ -175,7 +378,7 @@ fn create(path: &Path) -> io::Result<()> {
     sync_parent(path)
 }
 
-fn sync_parent(path: &Path) -> io::Result<()> {
+pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     File::open(path.parent().unwrap_or(&path))?.sync_all()
 }
@@ -186,6 +389,12 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-fn failed(action: &str, path: &Path, error: &dyn std::error::Error) -> Error {
+pub(super) fn failed(action: &str, path: &Path, error: &io::Error) -> Error {
+    if matches!(
+        error.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+    ) {
+        return errors::full();
+    }
     Error::Unavailable(format!("cannot {action} {}: {error}", path.display()))
 }

@@ -4,6 +4,7 @@ use menzil_model::CollectionName;
 use rusqlite::{Connection, OptionalExtension, params};
 use sea_query::{SimpleExpr, SqliteQueryBuilder};
 
+use super::checksums;
 use crate::Error;
 use crate::document::Row;
 use crate::sink::trim::Trim;
@@ -45,6 +46,9 @@ pub(super) fn append(
     for row in rows {
         insert.execute(params![row.id, row.topic, row.received_at, row.doc])?;
     }
+    if let Some(first_id) = rows.iter().map(|row| row.id).min() {
+        checksums::record(db, name, first_id)?;
+    }
     let sizes = rows.iter().map(|row| row.doc.len());
     let (bytes, largest) = (sizes.clone().sum::<usize>(), sizes.max().unwrap_or(0));
     let mut update = db.prepare_cached(
@@ -66,9 +70,10 @@ pub(super) fn trim(
     db: &Connection,
     name: &CollectionName,
     retention: Retention,
+    documents_max: u64,
 ) -> Result<u64, Error> {
     let state = existing(db, name)?;
-    let Some(mut trim) = Trim::new(retention, state.count, state.bytes) else {
+    let Some(mut trim) = Trim::new(retention, &state, documents_max) else {
         return Ok(0);
     };
     let table = names::table(name);
@@ -108,7 +113,7 @@ pub(super) fn subtract(
          WHERE name = ?1",
         params![name.as_str(), count, bytes],
     )?;
-    Ok(())
+    checksums::prune(db, name)
 }
 
 pub(super) fn drop_collection(db: &Connection, name: &CollectionName) -> Result<(), Error> {

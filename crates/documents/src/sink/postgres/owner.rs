@@ -1,0 +1,179 @@
+//! Decides who may use a schema.
+//!
+//! Invariant: every transaction that writes holds the schema's advisory lock, and has found this
+//! broker as the schema's owner and this writer's epoch. So a new writer sees every commit of the
+//! previous one, which then writes nothing more.
+
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use tokio_postgres::error::SqlState;
+
+use super::schema::{self, Claim};
+use super::session::Session;
+use crate::Error;
+use crate::sink::{Fence, Identity, errors, names};
+
+/// One process or leadership that uses a schema.
+pub(super) struct Owner {
+    /// `None` outside a broker.
+    identity: Option<Identity>,
+    /// `None` on a single node.
+    fence: Option<Fence>,
+    /// 0 before the first write.
+    epoch: AtomicI64,
+}
+
+/// What a transaction may do with a schema that is not this broker's yet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Intent {
+    Use,
+    Create,
+    TakeOver,
+}
+
+impl Owner {
+    pub(super) fn new(identity: Option<Identity>, fence: Option<Fence>) -> Self {
+        let epoch = AtomicI64::new(0);
+        Self {
+            identity,
+            fence,
+            epoch,
+        }
+    }
+
+    /// Fails if the schema is another broker's. A program without an identity may use any.
+    pub(super) async fn check(&self, db: &Session) -> Result<(), Error> {
+        match schema::claim(db).await? {
+            Some(claim) if self.identity.is_some() && !self.owns(&claim) => {
+                Err(errors::foreign_schema(&db.schema))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Fails unless this node is a single one or still the leader.
+    pub(super) fn check_leadership(&self) -> Result<(), Error> {
+        self.fence.as_ref().map_or(Ok(()), |fence| (fence.check)())
+    }
+
+    /// Names the session after its cluster, and ends the session of that cluster that has the
+    /// schema's lock. A former leader that is suspended would keep it.
+    pub(super) async fn evict(&self, db: &Session) -> Result<(), Error> {
+        let Some(fence) = &self.fence else {
+            return Ok(());
+        };
+        let name = format!("menzil {:032x}", names::hash(&fence.cluster));
+        // Poolers keep `application_name` for each client.
+        let evict = format!(
+            "SET application_name = '{name}';
+             SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid)
+             WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND classid::bigint = {}
+             AND objid::bigint = {} AND datname = current_database()
+             AND application_name = '{name}'",
+            db.lock_key() >> 32,
+            db.lock_key() & 0xffff_ffff
+        );
+        Ok(db.batch_execute(&evict).await?)
+    }
+
+    /// Keeps the schema's lock between transactions, so that a broker that is running cannot be
+    /// displaced. A pooler would keep the lock after the broker has gone.
+    pub(super) async fn keep_lock(db: &Session) -> Result<(), Error> {
+        if !db.is_direct {
+            return Ok(());
+        }
+        // It waits, because this broker's previous session may still be ending.
+        let lock = format!(
+            "SET LOCAL lock_timeout = '3s'; SELECT pg_advisory_lock({})",
+            db.lock_key()
+        );
+        (db.batch_execute(&lock).await).map_err(|error| lock_error(db, error))
+    }
+
+    /// Begins a transaction that may write once [`Owner::claim`] has succeeded.
+    pub(super) async fn begin(&self, db: &Session, intent: Intent) -> Result<Begun, Error> {
+        (db.begin_write().await).map_err(|error| lock_error(db, error))?;
+        let Some(found) = schema::claim(db).await? else {
+            return Ok(Begun::Absent);
+        };
+        let epoch = self.epoch.load(Ordering::Relaxed);
+        if intent != Intent::TakeOver {
+            if !self.owns(&found) {
+                return Err(errors::foreign_schema(&db.schema));
+            }
+            if found.epoch == Some(epoch) {
+                return Ok(Begun::Claimed);
+            }
+            // A clone of this node's disk has the same identity.
+            if self.fence.is_none() && epoch > 0 && found.epoch > Some(epoch) {
+                return Err(errors::foreign_schema(&db.schema));
+            }
+        }
+        Ok(Begun::Unclaimed(found))
+    }
+
+    /// Records this writer in the transaction. Call [`Owner::check_leadership`] first.
+    pub(super) async fn claim(
+        &self,
+        db: &Session,
+        begun: Begun,
+        intent: Intent,
+    ) -> Result<(), Error> {
+        let before = match begun {
+            Begun::Unclaimed(found) => found,
+            Begun::Absent if intent == Intent::Create => {
+                schema::create(db).await?;
+                Claim {
+                    owner: None,
+                    epoch: Some(0),
+                }
+            }
+            Begun::Absent | Begun::Claimed => return Ok(()),
+        };
+        // With the time, an epoch that was rolled back is not given to another writer.
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let now = i64::try_from(now.unwrap_or_default().as_micros()).unwrap_or(0);
+        let epoch = now.max(before.epoch.unwrap_or(0).saturating_add(1));
+        let claim = Claim {
+            owner: self.ids().next().cloned(),
+            epoch: Some(epoch),
+        };
+        schema::record(db, &before, &claim).await?;
+        self.epoch.store(epoch, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// The ID to record, and then that which a cluster's first node had before it was converted.
+    fn ids(&self) -> impl Iterator<Item = &String> {
+        let cluster = self.fence.iter().map(|fence| &fence.cluster);
+        cluster.chain(self.identity.iter().map(|identity| &identity.id))
+    }
+
+    fn owns(&self, claim: &Claim) -> bool {
+        match &claim.owner {
+            Some(owner) => self.ids().any(|id| id == owner),
+            None => !self.identity.as_ref().is_some_and(|own| own.is_restored),
+        }
+    }
+}
+
+/// What a new transaction has found in the schema.
+pub(super) enum Begun {
+    /// The broker's tables do not exist.
+    Absent,
+    /// The claim of an earlier writer.
+    Unclaimed(Claim),
+    Claimed,
+}
+
+fn lock_error(db: &Session, error: tokio_postgres::Error) -> Error {
+    if error.code() != Some(&SqlState::LOCK_NOT_AVAILABLE) {
+        return error.into();
+    }
+    Error::Unavailable(format!(
+        "another broker, or an earlier connection of this one, is writing to PostgreSQL schema {}: \
+         stop that broker, or give each broker its own database",
+        db.schema
+    ))
+}

@@ -1,0 +1,125 @@
+//! A checksum for each row of a collection. SQLite itself notices only damage to its structure.
+//!
+//! They are in a table of their own, so a collection keeps its four columns. Rows that release
+//! 0.2.0 stored have none.
+//!
+//! ```text
+//! _checksums.entries := (id 8 │ checksum 4)*     from first_id up to the next row's first_id
+//! ```
+
+use crc_fast::crc32_iscsi;
+use menzil_model::CollectionName;
+use rusqlite::{Connection, Row, params};
+
+use crate::Error;
+use crate::sink::names;
+
+pub(super) const SCHEMA: &str = "
+    CREATE TABLE IF NOT EXISTS _checksums (
+        collection TEXT NOT NULL,
+        first_id INTEGER NOT NULL,
+        entries BLOB NOT NULL,
+        PRIMARY KEY (collection, first_id)
+    ) WITHOUT ROWID;
+    CREATE TRIGGER IF NOT EXISTS _checksums_drop AFTER DELETE ON _collections
+    BEGIN DELETE FROM _checksums WHERE collection = old.name; END;";
+
+const ENTRY_BYTES: usize = 12;
+
+/// More would need an overflow page.
+const CHUNK_BYTES: usize = 64 * ENTRY_BYTES;
+
+/// Checks the rows of one collection within one transaction.
+pub(super) struct Checker<'a> {
+    db: &'a Connection,
+    name: &'a CollectionName,
+    /// The entries that were read last.
+    chunk: Vec<u8>,
+}
+
+impl<'a> Checker<'a> {
+    pub(super) fn new(db: &'a Connection, name: &'a CollectionName) -> Self {
+        let chunk = Vec::new();
+        Self { db, name, chunk }
+    }
+
+    /// Takes a row that begins with a collection's four columns. True if it has no checksum.
+    pub(super) fn is_intact(&mut self, row: &Row<'_>) -> rusqlite::Result<bool> {
+        let entry = entry(row)?;
+        if self.entries().contains(&entry) {
+            return Ok(true);
+        }
+        let select = "SELECT entries FROM _checksums WHERE collection = ?1 AND first_id <= ?2 \
+                      ORDER BY first_id DESC LIMIT 1";
+        let key = params![self.name.as_str(), row.get::<_, i64>(0)?];
+        let chunk = (self.db.prepare_cached(select))
+            .and_then(|mut select| select.query_one(key, |row| row.get(0)));
+        // Damage to this table is no reason to give up a document.
+        self.chunk = chunk.unwrap_or_default();
+        let mut entries = self.entries().iter();
+        let stored = entries.find(|one| one.first_chunk::<8>() == entry.first_chunk());
+        Ok(stored.is_none_or(|stored| *stored == entry))
+    }
+
+    fn entries(&self) -> &[[u8; ENTRY_BYTES]] {
+        self.chunk.as_chunks().0
+    }
+}
+
+/// Records the checksums of the rows from an id on, which were just inserted.
+pub(super) fn record(db: &Connection, name: &CollectionName, first_id: u64) -> Result<(), Error> {
+    db.prepare_cached("DELETE FROM _checksums WHERE collection = ?1 AND first_id >= ?2")?
+        .execute(params![name.as_str(), first_id])?;
+    let mut insert = db.prepare_cached("INSERT OR FAIL INTO _checksums VALUES (?1, ?2, ?3)")?;
+    let mut select = db.prepare_cached(&format!(
+        "SELECT id, topic, received_at, doc FROM {} WHERE id >= ?1 ORDER BY id",
+        names::table(name)
+    ))?;
+    let entries = select.query_map([first_id], entry)?;
+    let entries = entries.collect::<Result<Vec<_>, _>>()?;
+    for chunk in entries.as_flattened().chunks(CHUNK_BYTES) {
+        let first = chunk.first_chunk().copied().map(i64::from_le_bytes);
+        insert.execute(params![name.as_str(), first, chunk])?;
+    }
+    Ok(())
+}
+
+/// Deletes the checksums that precede a collection's first row.
+pub(super) fn prune(db: &Connection, name: &CollectionName) -> Result<(), Error> {
+    let mut delete = db.prepare_cached(&format!(
+        "DELETE FROM _checksums WHERE collection = ?1 AND first_id < \
+         (SELECT max(first_id) FROM _checksums WHERE collection = ?1 AND first_id <= \
+         coalesce((SELECT min(id) FROM {}), {}))",
+        names::table(name),
+        i64::MAX
+    ))?;
+    delete.execute([name.as_str()])?;
+    Ok(())
+}
+
+/// Calls `each` with the ids that have a checksum, until the table cannot be read any further.
+pub(super) fn each_id(
+    db: &Connection,
+    name: &CollectionName,
+    each: &mut dyn FnMut(u64),
+) -> rusqlite::Result<()> {
+    let mut select = db.prepare("SELECT entries FROM _checksums WHERE collection = ?1")?;
+    for chunk in select.query_map([name.as_str()], |row| row.get::<_, Vec<u8>>(0))? {
+        let chunk = chunk?;
+        let ids = chunk.chunks(ENTRY_BYTES).filter_map(<[u8]>::first_chunk);
+        ids.for_each(|id| each(u64::from_le_bytes(*id)));
+    }
+    Ok(())
+}
+
+fn entry(row: &Row<'_>) -> rusqlite::Result<[u8; ENTRY_BYTES]> {
+    let (id, received_at): (i64, i64) = (row.get(0)?, row.get(2)?);
+    let checksum = crc32_iscsi(row.get_ref(3)?.as_bytes()?)
+        ^ crc32_iscsi(row.get_ref(1)?.as_bytes()?).rotate_left(11)
+        ^ crc32_iscsi(&received_at.to_le_bytes()).rotate_left(22);
+    let mut entry = [0; ENTRY_BYTES];
+    let (first, second) = entry.split_at_mut(8);
+    first.copy_from_slice(&id.to_le_bytes());
+    second.copy_from_slice(&checksum.to_le_bytes());
+    Ok(entry)
+}

@@ -1,0 +1,327 @@
+//! Finds out whether a file is missing, outdated or damaged, and replaces it.
+//!
+//! Invariant: once damage is known, the file answers no query and takes no document, so new
+//! messages stay in the journal.
+
+use std::fs;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use rusqlite::Connection;
+
+use super::inventory::{Entry, Inventory};
+use super::{Sqlite, export, file, read, salvage};
+use crate::Error;
+use crate::sink::{Database, Removable, Store, errors};
+
+/// Checking the structure is one read transaction, during which the write-ahead log grows. A running
+/// broker does it only up to this size.
+const STRUCTURE_BYTES_MAX: u64 = 1 << 30;
+
+const MISSING: &str = "is missing";
+
+/// The SQLite file of a virtual host.
+#[doc(hidden)]
+pub struct CollectionFile(Arc<dyn Removable>);
+
+#[doc(hidden)]
+impl Store {
+    /// The files in `directory`, with the inventory and the reserve in its parent.
+    pub fn sqlite_with_inventory(directory: &std::path::Path) -> Result<Self, Error> {
+        let inventory = Inventory::read(directory.parent().unwrap_or(directory))?;
+        Ok(Self {
+            inventory: Arc::new(inventory),
+            ..Self::sqlite(directory)
+        })
+    }
+
+    /// Whether the inventory exists and is undamaged.
+    pub fn has_inventory(&self) -> bool {
+        self.inventory.is_intact()
+    }
+
+    /// Writes the inventory if it is missing or damaged.
+    pub fn store_inventory(&self) -> Result<(), Error> {
+        self.inventory.store()
+    }
+
+    /// Whether the inventory lists a file.
+    pub fn has_listed_files(&self) -> bool {
+        !self.inventory.names().is_empty()
+    }
+
+    /// `None` unless the inventory lists a file for the virtual host. It does no I/O.
+    pub fn listed_file(&self, vhost: &str) -> Option<CollectionFile> {
+        let is_listed = self.inventory.entry(&Self::sqlite_file_name(vhost)) != Entry::default();
+        is_listed.then(|| CollectionFile(self.removable(vhost)))
+    }
+
+    /// A file that nothing in this process has opened. `None` with PostgreSQL.
+    pub fn closed_file(&self, name: &str) -> Option<CollectionFile> {
+        let Database::Sqlite(directory) = &self.database else {
+            return None;
+        };
+        let sqlite = Sqlite::new(directory, name, &self.inventory);
+        Some(CollectionFile(Arc::new(sqlite)))
+    }
+}
+
+impl CollectionFile {
+    /// What is known to be wrong with it, as a clause that begins with its name. It does no I/O.
+    pub fn damage(&self) -> Option<String> {
+        self.0.as_sqlite()?.damage()
+    }
+
+    /// Whether it replaces a lost file, and has yet to get its documents from other nodes.
+    pub fn is_fetching(&self) -> bool {
+        self.0.as_sqlite().is_some_and(Sqlite::is_fetching)
+    }
+
+    /// 0 if it is missing.
+    pub fn bytes(&self) -> u64 {
+        self.0.as_sqlite().map_or(0, Sqlite::bytes)
+    }
+
+    /// Returns some unused space to the file system, and whether more can be returned at once. It
+    /// also notices that the file was deleted.
+    pub fn shrink(&self, is_disk_low: bool) -> Result<bool, Error> {
+        let sqlite = self.sqlite()?;
+        if let Some(_files) = sqlite.files.try_read() {
+            sqlite.check_writable()?;
+        }
+        sqlite.shrink(is_disk_low)
+    }
+
+    /// Reads all of it while it is in use. [`CollectionFile::damage`] then has the result.
+    pub fn check(&self) -> Result<(), Error> {
+        let sqlite = self.sqlite()?;
+        let _files = sqlite.files.read();
+        sqlite.check_writable()?;
+        sqlite.noting_damage(|| {
+            let Some(mut db) = file::open_reader(&sqlite.path)? else {
+                return Ok(());
+            };
+            let interruptions = Arc::clone(&sqlite.interruptions);
+            let before = interruptions.load(Ordering::Relaxed);
+            let is_interrupted = move || interruptions.load(Ordering::Relaxed) != before;
+            db.progress_handler(1000, Some(is_interrupted))?;
+            check(&mut db, sqlite.bytes() <= STRUCTURE_BYTES_MAX)
+        })
+    }
+
+    /// What is wrong with a closed file. Unless `is_thorough` or damage was found earlier, it reads
+    /// only the list of collections. It changes nothing.
+    pub fn inspect(&self, is_thorough: bool) -> Result<Option<String>, Error> {
+        let sqlite = self.sqlite()?;
+        match sqlite.inspect(is_thorough) {
+            Ok(()) => Ok(None),
+            Err(error) => match offline_damage(&error) {
+                Some(why) => Ok(Some(sqlite.describe(&why))),
+                None => Err(error),
+            },
+        }
+    }
+
+    /// Lists a closed file as it is now.
+    pub fn list(&self) -> Result<(), Error> {
+        let sqlite = self.sqlite()?;
+        let db = file::open_closed(&sqlite.path)?;
+        let entry = Entry {
+            commits: db.map_or(Ok(0), |db| file::commits(&db))?,
+            is_suspect: false,
+            is_fetching: sqlite.is_fetching(),
+        };
+        sqlite.inventory.reset(&sqlite.name, entry)
+    }
+
+    /// Deletes a closed file if it has no collections.
+    pub fn remove_if_empty(&self) -> Result<(), Error> {
+        let sqlite = self.sqlite()?;
+        let db = file::open_closed(&sqlite.path)?;
+        if db
+            .map_or(Ok(Vec::new()), |db| read::collections(&db))?
+            .is_empty()
+        {
+            sqlite.remove()?;
+        }
+        Ok(())
+    }
+
+    /// Sets the file of a cluster member aside, so that it gets a new copy.
+    pub fn fetch_again(&self) -> Result<(), Error> {
+        let sqlite = self.sqlite()?;
+        sqlite.while_closed(&|| true, || {
+            let aside = file::quarantined(&sqlite.path, 0);
+            // The file that was lost first has more documents than its unfinished replacement.
+            if !(sqlite.is_fetching() && file::exists(&aside)?) {
+                file::remove(&aside)?;
+                file::rename(&sqlite.path, &aside)?;
+            }
+            file::remove(&sqlite.path)?;
+            let fetching = Entry {
+                is_fetching: true,
+                ..Entry::default()
+            };
+            sqlite.inventory.reset(&sqlite.name, fetching)
+        })
+    }
+
+    /// Keeps the intact documents of a closed file, and gives up the others. Returns a report.
+    pub fn repair(&self) -> Result<Vec<String>, Error> {
+        let sqlite = self.sqlite()?;
+        let (path, aside) = (&sqlite.path, file::quarantined(&sqlite.path, 0));
+        let documents = || {
+            let Some(mut db) = file::open_closed(path)? else {
+                return Ok(0);
+            };
+            check(&mut db, true)?;
+            Ok::<u64, Error>(read::collections(&db)?.iter().map(|one| one.count).sum())
+        };
+        let report = match documents() {
+            Ok(0) if sqlite.is_fetching() && file::exists(&aside)? => salvage::run(&aside, path)?,
+            Ok(count) => vec![format!("{count} documents were kept")],
+            Err(error) if offline_damage(&error).is_some() => salvage::run(path, path)?,
+            Err(error) => return Err(error),
+        };
+        sqlite.inventory.reset(&sqlite.name, Entry::default())?;
+        self.list()?;
+        sqlite.inventory.store()?;
+        Ok(report)
+    }
+
+    fn sqlite(&self) -> Result<&Sqlite, Error> {
+        self.0.as_sqlite().ok_or_else(errors::no_table)
+    }
+}
+
+impl Sqlite {
+    /// Records the damage that `work` finds.
+    pub(super) fn noting_damage<T>(
+        &self,
+        work: impl FnOnce() -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        work().map_err(|error| match errors::as_damage(&error) {
+            Some(why) => {
+                self.inventory.note_damage(&self.name, why);
+                errors::damaged_file(&self.describe(why))
+            }
+            None => error,
+        })
+    }
+
+    /// Fails if the file is missing. The caller keeps it from being removed meanwhile.
+    pub(super) fn check_present(&self) -> Result<(), Error> {
+        self.noting_damage(|| {
+            if self.inventory.entry(&self.name).commits > 0 && !file::exists(&self.path)? {
+                return Err(errors::damage(MISSING));
+            }
+            Ok(())
+        })
+    }
+
+    /// The same, and fails if it is known to be damaged.
+    pub(super) fn check_writable(&self) -> Result<(), Error> {
+        self.check_undamaged().and_then(|()| self.check_present())
+    }
+
+    pub(super) fn check_undamaged(&self) -> Result<(), Error> {
+        (self.damage()).map_or(Ok(()), |damage| Err(errors::damaged_file(&damage)))
+    }
+
+    /// Fails if a read could miss documents.
+    pub(super) fn check_complete(&self) -> Result<(), Error> {
+        if self.is_fetching() {
+            return Err(errors::fetching());
+        }
+        self.check_present()
+    }
+
+    pub(super) fn is_fetching(&self) -> bool {
+        self.inventory.entry(&self.name).is_fetching
+    }
+
+    pub(super) fn finish_fetch(&self) -> Result<(), Error> {
+        let _writer = self.writer.lock();
+        self.check_writable()?;
+        if self.is_fetching() {
+            (self.inventory).update(&self.name, |entry| entry.is_fetching = false)?;
+            file::remove(&file::quarantined(&self.path, 0))?;
+        }
+        Ok(())
+    }
+
+    /// Ends a running [`CollectionFile::check`], which would delay a deletion or a checkpoint.
+    pub(super) fn interrupt_check(&self) {
+        self.interruptions.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Fails if a file has fewer commits than it had.
+    pub(super) fn check_commits(&self, commits: u64) -> Result<(), Error> {
+        if commits < self.inventory.entry(&self.name).commits {
+            return Err(errors::damage(
+                "lacks its latest writes: its -wal file was deleted or damaged, or it is an older \
+                 copy",
+            ));
+        }
+        Ok(())
+    }
+
+    fn inspect(&self, is_thorough: bool) -> Result<(), Error> {
+        let entry = self.inventory.entry(&self.name);
+        if entry.commits > 0 && !file::exists(&self.path)? {
+            return Err(errors::damage(MISSING));
+        }
+        let Some(mut db) = file::open_closed(&self.path)? else {
+            return self.check_commits(0);
+        };
+        self.check_commits(file::commits(&db)?)?;
+        read::collections(&db)?;
+        if is_thorough || entry.is_suspect {
+            check(&mut db, true)?;
+        }
+        Ok(())
+    }
+
+    fn damage(&self) -> Option<String> {
+        Some(self.describe(&self.inventory.damage(&self.name)?))
+    }
+
+    fn describe(&self, why: &str) -> String {
+        format!("collections/{} {why}", self.name)
+    }
+
+    fn bytes(&self) -> u64 {
+        fs::metadata(&self.path).map_or(0, |metadata| metadata.len())
+    }
+}
+
+/// In a closed file, a table or column of the broker can be missing only through damage.
+fn offline_damage(error: &Error) -> Option<String> {
+    let text = error.to_string();
+    let why = text.strip_prefix("SQLite failed: ");
+    match why.filter(|why| why.starts_with("no such ") || why.starts_with("unsupported file")) {
+        Some(why) => Some(format!("is damaged: {why}")),
+        None => errors::as_damage(error).map(str::to_owned),
+    }
+}
+
+/// Reads every document, each page in a transaction of its own, and then the structure.
+fn check(db: &mut Connection, includes_structure: bool) -> Result<(), Error> {
+    for collection in read::collections(db)? {
+        let mut after = 0;
+        while let Some((_, rows)) = export::page(db, &collection.name, after)?
+            && let Some(last) = rows.last()
+        {
+            after = last.id;
+        }
+    }
+    if includes_structure {
+        let verdict = db.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0));
+        let verdict: String = verdict?;
+        if verdict != "ok" {
+            let problem = verdict.lines().last().unwrap_or_default();
+            return Err(errors::damage(&format!("is damaged: {problem}")));
+        }
+    }
+    Ok(())
+}

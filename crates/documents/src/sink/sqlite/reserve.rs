@@ -1,0 +1,79 @@
+//! Disk space that is set aside so that documents can be deleted on a full disk (ADR 0003).
+//!
+//! Invariant: nothing is added to a collection while the reserve is in use.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::PathBuf;
+
+use parking_lot::Mutex;
+
+use super::file::failed;
+use crate::Error;
+
+pub(super) const RESERVE_BYTES: u64 = 2 << 20;
+
+#[derive(Default)]
+pub(super) struct Reserve {
+    /// `None` if no space is set aside.
+    path: Option<PathBuf>,
+    is_kept: Mutex<bool>,
+}
+
+impl Reserve {
+    pub(super) fn new(path: PathBuf) -> Self {
+        Self {
+            path: Some(path),
+            is_kept: Mutex::new(false),
+        }
+    }
+
+    /// Sets the space aside, unless that has been done.
+    pub(super) fn keep(&self) -> Result<(), Error> {
+        let mut is_kept = self.is_kept.lock();
+        if let (Some(path), false) = (&self.path, *is_kept) {
+            let file = File::options()
+                .append(true)
+                .create(true)
+                .mode(0o600)
+                .open(path);
+            if let Err(error) = file.and_then(|file| allocate(&file, RESERVE_BYTES)) {
+                let _ = fs::remove_file(path);
+                return Err(failed("create", path, &error));
+            }
+        }
+        *is_kept = true;
+        Ok(())
+    }
+
+    pub(super) fn release(&self) {
+        let mut is_kept = self.is_kept.lock();
+        if let Some(path) = &self.path {
+            // If it cannot be deleted, the write that needs its space reports a full disk.
+            let _ = fs::remove_file(path);
+        }
+        *is_kept = false;
+    }
+}
+
+/// Extends a file to a length with zeros that take space, if the file system can do that.
+#[cfg(target_os = "linux")]
+pub(super) fn allocate(file: &File, length: u64) -> io::Result<()> {
+    use rustix::fs::{FallocateFlags, fallocate};
+    use rustix::io::{Errno, retry_on_intr};
+
+    let present = file.metadata()?.len();
+    if present >= length {
+        return Ok(());
+    }
+    match retry_on_intr(|| fallocate(file, FallocateFlags::empty(), present, length - present)) {
+        Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn allocate(_: &File, _: u64) -> io::Result<()> {
+    Ok(())
+}

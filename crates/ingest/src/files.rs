@@ -1,0 +1,222 @@
+//! Checks and repairs the SQLite files of a data directory while no server writes to them.
+//!
+//! Invariant: a file that is missing or damaged is never replaced by an empty one silently. A member
+//! fetches it again, and a single node does not start until a repair has accepted the loss.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use menzil_base::log;
+use menzil_core::{BacklogView, Shard};
+use menzil_documents::Error;
+use menzil_documents::sink::{CollectionFile, Store};
+use menzil_model::{Name, text_of};
+use menzil_node::driver::Node;
+use menzil_node::startup::lock_directory;
+
+use crate::{identity, sqlite_directory};
+
+/// A start reads at most this much of the files completely. The rest is checked in the background.
+const START_BYTES_MAX: u64 = 64 << 20;
+
+/// The SQLite files of a data directory.
+pub struct Files {
+    data_dir: PathBuf,
+    store: Store,
+    is_member: bool,
+    /// The files of the virtual hosts that have collections, by name.
+    needed: BTreeMap<String, Need>,
+}
+
+struct Need {
+    vhost: String,
+    /// Whether the journal shows that documents were stored.
+    has_documents: bool,
+}
+
+/// A file that is missing, damaged or incomplete.
+pub struct Problem {
+    /// A sentence without its full stop.
+    pub text: String,
+    /// False if the documents may be in PostgreSQL, which a directory of release 0.2.0 does not show.
+    pub is_certain: bool,
+    file: CollectionFile,
+}
+
+impl Files {
+    /// `vhosts` has the backlogs of each virtual host in the journal. It changes nothing.
+    pub fn open(
+        data_dir: &Path,
+        is_member: bool,
+        vhosts: impl IntoIterator<Item = (Name, Vec<BacklogView>)>,
+    ) -> Result<Self, Error> {
+        let vhosts = vhosts.into_iter().filter(|(_, all)| !all.is_empty());
+        let needed = vhosts.map(|(name, backlogs)| {
+            let need = Need {
+                vhost: text_of(name.as_bytes()),
+                has_documents: (backlogs.iter()).any(|one| one.last.0 > 0 && one.head.is_none()),
+            };
+            (Store::sqlite_file_name(&need.vhost), need)
+        });
+        Ok(Self {
+            data_dir: data_dir.to_owned(),
+            store: Store::sqlite_with_inventory(&sqlite_directory(data_dir))?,
+            is_member,
+            needed: needed.collect(),
+        })
+    }
+
+    /// Reads everything.
+    pub fn verify(&self) -> Result<Vec<Problem>, Error> {
+        let mut problems = self.unlisted()?;
+        for (name, file) in self.wanted()? {
+            let fetching = || format!("collections/{name} has not been fetched completely");
+            let found = (file.inspect(true)?).or_else(|| file.is_fetching().then(fetching));
+            problems.extend(found.map(|text| self.problem(&name, file, &text)));
+        }
+        Ok(problems)
+    }
+
+    /// Gives up what is lost, and returns a report. A member first tries to fetch it.
+    pub fn repair(&self) -> Result<Vec<String>, Error> {
+        let _lock = lock_directory(&self.data_dir).map_err(Error::Unavailable)?;
+        let mut report = Vec::new();
+        for Problem { text, file, .. } in self.verify()? {
+            report.push(text);
+            if self.is_member && !file.is_fetching() {
+                report.push("effect: none; at its start, the node fetches a new copy".to_owned());
+            } else {
+                report.extend(file.repair()?.iter().map(|line| format!("effect: {line}")));
+            }
+        }
+        Ok(report)
+    }
+
+    /// Lists the sound files, and returns the problems that prevent a start.
+    fn prepare(&self) -> Result<Vec<Problem>, Error> {
+        let mut problems = self.unlisted()?;
+        let (mut files, mut bytes) = (self.wanted()?, 0);
+        files.sort_by_key(|(_, file)| file.bytes());
+        let mut sound = Vec::new();
+        for (name, file) in files {
+            bytes += file.bytes();
+            match file.inspect(bytes <= START_BYTES_MAX) {
+                Ok(None) => sound.push(file),
+                Ok(Some(text)) => problems.push(self.problem(&name, file, &text)),
+                // Its messages wait in the journal.
+                Err(error) => warn(&error),
+            }
+        }
+        if self.is_member {
+            for problem in problems.drain(..) {
+                fetch_again(&problem.file, &problem.text)?;
+            }
+        }
+        // A full disk must not prevent the start.
+        if problems.is_empty() {
+            self.tidy(&sound).unwrap_or_else(|error| warn(&error));
+        }
+        Ok(problems)
+    }
+
+    fn tidy(&self, sound: &[CollectionFile]) -> Result<(), Error> {
+        sound.iter().try_for_each(CollectionFile::list)?;
+        if !self.needed.is_empty() {
+            self.store.store_inventory()?;
+        }
+        let mut others = self.store.files()?;
+        others.retain(|name| !self.is_wanted(name));
+        let mut others = others
+            .iter()
+            .filter_map(|name| self.store.closed_file(name));
+        others.try_for_each(|file| file.remove_if_empty())
+    }
+
+    fn wanted(&self) -> Result<Vec<(String, CollectionFile)>, Error> {
+        let names = self.store.files()?.into_iter();
+        let files = names
+            .filter(|name| self.is_wanted(name))
+            .filter_map(|name| {
+                let file = self.store.closed_file(&name)?;
+                Some((name, file))
+            });
+        Ok(files.collect())
+    }
+
+    /// A member's file can be ahead of its journal.
+    fn is_wanted(&self, name: &str) -> bool {
+        self.is_member || self.needed.contains_key(name)
+    }
+
+    /// Without an inventory, only the journal shows that a file is missing.
+    fn unlisted(&self) -> Result<Vec<Problem>, Error> {
+        if self.is_member || self.store.has_inventory() || identity::path(&self.data_dir).exists() {
+            return Ok(Vec::new());
+        }
+        let (known, is_certain) = (
+            self.store.files()?,
+            sqlite_directory(&self.data_dir).exists(),
+        );
+        let missing = self.needed.iter().filter_map(|(name, need)| {
+            (need.has_documents && !known.contains(name)).then_some(())?;
+            let text = format!("collections/{name} is missing");
+            let problem = self.problem(name, self.store.closed_file(name)?, &text);
+            Some(Problem {
+                is_certain,
+                ..problem
+            })
+        });
+        Ok(missing.collect())
+    }
+
+    fn problem(&self, name: &str, file: CollectionFile, text: &str) -> Problem {
+        let text = match self.needed.get(name) {
+            Some(Need { vhost, .. }) => format!("{text} (documents of virtual host {vhost:?})"),
+            None => text.to_owned(),
+        };
+        Problem {
+            text,
+            is_certain: true,
+            file,
+        }
+    }
+}
+
+/// The store of a node that has opened its journal. It fails if documents have been lost.
+pub fn open_store(node: &Node) -> Result<Store, String> {
+    let (data_dir, url) = (&node.settings.data_dir, &node.settings.ingest_url);
+    if !url.is_empty() {
+        let store = Store::postgres_as(url, identity::load(data_dir)?);
+        return store.map_err(|error| format!("ingest_url: {error}"));
+    }
+    let dir = data_dir.display();
+    let failed = |error: Error| format!("data directory {dir}: {error}");
+    let vhosts = (node.shards.all()).map(|one| (one.name.clone(), one.look(Shard::backlogs)));
+    let files = Files::open(data_dir, node.cluster.is_some(), vhosts).map_err(failed)?;
+    let problems = files.prepare().map_err(failed)?;
+    if problems.is_empty() {
+        return Ok(files.store);
+    }
+    let texts: Vec<_> = problems.into_iter().map(|problem| problem.text).collect();
+    Err(format!(
+        "data directory {dir}: {}. Put the files back or restore a backup; or keep a copy and run \
+         `menzil journal repair {dir}` to continue without the lost documents",
+        texts.join("; ")
+    ))
+}
+
+/// Replaces a member's file.
+pub(crate) fn fetch_again(file: &CollectionFile, why: &str) -> Result<(), Error> {
+    log::warn(
+        "a file of collections is lost; fetching its documents from other nodes",
+        &[("why", &why)],
+    );
+    file.fetch_again()
+}
+
+fn warn(error: &Error) {
+    log::warn(
+        "cannot check or list a file of collections",
+        &[("why", &error.to_string())],
+    );
+}

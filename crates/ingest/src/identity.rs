@@ -1,0 +1,72 @@
+//! The ID with which a data directory owns PostgreSQL schemas (ADR 0027).
+//!
+//! It is a random number in a file, followed by the time at which that file was created. So a copy
+//! of the directory has another ID.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use menzil_base::entropy::entropy;
+use menzil_base::log;
+use menzil_documents::sink::Identity;
+
+const RESTORED: &str = "restored";
+
+/// It exists once the directory has been used with PostgreSQL.
+pub(crate) fn path(data_dir: &Path) -> PathBuf {
+    data_dir.join("collections-owner")
+}
+
+/// Creates the ID if there is none.
+pub(crate) fn load(data_dir: &Path) -> Result<Identity, String> {
+    let path = path(data_dir);
+    let created = if path.exists() {
+        Ok(())
+    } else {
+        create(data_dir, false)
+    };
+    match created.and_then(|()| read(&path)) {
+        // The node must start, so that consumers can drain the disk.
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+            log::warn(
+                "the disk is too full to store this broker's ID: after the next start, run \
+                 `menzil documents take-over`",
+                &[],
+            );
+            Ok(Identity {
+                id: format!("{:032x}", entropy()),
+                is_restored: false,
+            })
+        }
+        identity => identity.map_err(|error| format!("{}: {error}", path.display())),
+    }
+}
+
+pub(crate) fn create(data_dir: &Path, is_restored: bool) -> io::Result<()> {
+    let (path, origin) = (path(data_dir), if is_restored { RESTORED } else { "new" });
+    let (temporary, mut options) = (path.with_extension("tmp"), File::options());
+    options.write(true).create(true).truncate(true).mode(0o600);
+    let mut file = options.open(&temporary)?;
+    writeln!(file, "{:032x} {origin}", entropy())?;
+    file.sync_all()?;
+    fs::rename(temporary, path)?;
+    File::open(data_dir)?.sync_all()
+}
+
+fn read(path: &Path) -> io::Result<Identity> {
+    let (bytes, metadata) = (fs::read(path)?, fs::metadata(path)?);
+    let text = String::from_utf8_lossy(&bytes);
+    let number: String = text.chars().take_while(char::is_ascii_hexdigit).collect();
+    // Not every file system records the time.
+    let created = (metadata.created().ok())
+        .and_then(|time| time.duration_since(UNIX_EPOCH).ok())
+        .filter(|time| !time.is_zero());
+    let stamp = created.map_or_else(|| metadata.ino().into(), |time| time.as_nanos());
+    Ok(Identity {
+        id: format!("{number}-{stamp}"),
+        is_restored: text.contains(RESTORED),
+    })
+}

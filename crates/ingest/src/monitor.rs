@@ -1,0 +1,119 @@
+//! Looks after the SQLite files of a running node: returns unused space, reads them in the
+//! background to find damage, and replaces the damaged files of a member.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use menzil_base::log;
+use menzil_documents::sink::CollectionFile;
+use menzil_model::{Name, text_of};
+use tokio::task::spawn_blocking;
+
+use crate::{Ingest, files};
+
+const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+
+/// The pause after a check of all files is this many times as long as the check, within limits.
+const CHECK_PAUSE_FACTOR: u32 = 1000;
+const CHECK_PAUSE_MIN: Duration = Duration::from_mins(1);
+const CHECK_PAUSE_MAX: Duration = Duration::from_hours(7 * 24);
+const FIRST_CHECK_AFTER: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+struct Monitor {
+    /// When the last attempt failed, for each virtual host.
+    failures: BTreeMap<Name, Instant>,
+    /// The virtual hosts whose damage is in the log.
+    reported: BTreeSet<Name>,
+}
+
+/// Runs until the server stops.
+pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
+    let (node, mut monitor) = (&ingest.node, Monitor::default());
+    while node.sleep(PAUSE).await {
+        let mut has_more = ingest.store.has_listed_files();
+        while has_more {
+            let own = Arc::clone(&ingest);
+            let round = spawn_blocking(move || (monitor.round(&own), monitor));
+            (has_more, monitor) = node.until_stopped(round).await?.ok()?;
+        }
+    }
+    None
+}
+
+/// Reads all files from time to time, until the server stops.
+pub(crate) async fn check(ingest: Arc<Ingest>) -> Option<()> {
+    let (node, mut pause) = (&ingest.node, FIRST_CHECK_AFTER);
+    while node.sleep(pause).await {
+        let began = Instant::now();
+        for vhost in node.vhost_names() {
+            if let Some(file) = ingest.file(&vhost) {
+                // The file records damage, and the next check repeats one that was interrupted.
+                let _ = node
+                    .until_stopped(spawn_blocking(move || file.check()))
+                    .await?;
+            }
+        }
+        pause = (began.elapsed().saturating_mul(CHECK_PAUSE_FACTOR))
+            .clamp(CHECK_PAUSE_MIN, CHECK_PAUSE_MAX);
+    }
+    None
+}
+
+impl Monitor {
+    /// Returns whether more is to be done at once.
+    fn round(&mut self, ingest: &Ingest) -> bool {
+        let (mut has_more, is_disk_low) = (false, ingest.node.alarms.is_disk_raised());
+        self.failures.retain(|_, at| at.elapsed() < RETRY_AFTER);
+        for (vhost, file) in ingest.files() {
+            if self.failures.contains_key(&vhost) {
+                continue;
+            }
+            let shrunk = file.shrink(is_disk_low);
+            let outcome = match file.damage() {
+                Some(damage) if ingest.node.cluster.is_some() => files::fetch_again(&file, &damage),
+                Some(damage) => {
+                    self.report(vhost, &damage);
+                    continue;
+                }
+                None => shrunk.map(|more| has_more |= more),
+            };
+            self.reported.remove(&vhost);
+            if let Err(error) = outcome {
+                log::warn(
+                    "cannot shrink or replace a file of collections; retrying",
+                    &[("virtual_host", &vhost), ("why", &error.to_string())],
+                );
+                self.failures.insert(vhost, Instant::now());
+            }
+        }
+        has_more
+    }
+
+    fn report(&mut self, vhost: Name, damage: &str) {
+        if !self.reported.contains(&vhost) {
+            log::error(
+                "a file of collections is missing or damaged: run `menzil doctor`",
+                &[("virtual_host", &vhost), ("why", &damage)],
+            );
+            self.reported.insert(vhost);
+        }
+    }
+}
+
+impl Ingest {
+    /// This node's SQLite file of a virtual host, if it has one.
+    pub(crate) fn file(&self, vhost: &Name) -> Option<CollectionFile> {
+        self.store.listed_file(&text_of(vhost.as_bytes()))
+    }
+
+    /// This node's SQLite files, with their virtual hosts.
+    #[doc(hidden)]
+    pub fn files(&self) -> Vec<(Name, CollectionFile)> {
+        let vhosts = self.node.vhost_names().into_iter();
+        let files = vhosts.filter_map(|vhost| self.file(&vhost).map(|file| (vhost, file)));
+        files.collect()
+    }
+}

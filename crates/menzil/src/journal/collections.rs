@@ -1,0 +1,79 @@
+//! Verifies and repairs the collections of a data directory or a backup.
+
+use std::fmt::Display;
+use std::path::Path;
+
+use menzil_ingest::backup::Saved;
+use menzil_ingest::files::Files;
+use menzil_journal::backup::MANIFEST;
+
+use super::needed::Needed;
+use crate::{Failure, print};
+
+/// Prints what is damaged or missing, and fails if there is something.
+pub(super) fn verify(dir: &Path, needed: &Needed) -> Result<(), Failure> {
+    if dir.join(MANIFEST).exists() {
+        return verify_backup(dir);
+    }
+    let problems = files(dir, needed)?.verify();
+    let problems = problems.map_err(|error| failed(dir, error))?;
+    for problem in &problems {
+        let doubt = if problem.is_certain {
+            ""
+        } else {
+            ", unless they are in PostgreSQL"
+        };
+        print(&format!("{}{doubt}\n", problem.text));
+    }
+    if !problems.iter().any(|problem| problem.is_certain) {
+        return Ok(());
+    }
+    let advice = if needed.is_member {
+        "Start the node, and it fetches them from the other nodes".to_owned()
+    } else {
+        format!(
+            "Put the files back or restore a backup; or keep a copy and run `menzil journal repair \
+             {}` to continue without them",
+            dir.display()
+        )
+    };
+    Err(failed(
+        dir,
+        format!("documents are damaged or missing (see above). {advice}"),
+    ))
+}
+
+/// Returns whether anything was damaged or missing.
+pub(super) fn repair(dir: &Path, needed: &Needed) -> Result<bool, Failure> {
+    if dir.join(MANIFEST).exists() {
+        return Ok(false);
+    }
+    let report = files(dir, needed)?.repair();
+    let report = report.map_err(|error| failed(dir, error))?;
+    for line in &report {
+        print(&format!("{line}\n"));
+    }
+    Ok(!report.is_empty())
+}
+
+fn verify_backup(dir: &Path) -> Result<(), Failure> {
+    let saved = Saved::open(dir).map_err(|error| failed(dir, error))?;
+    let damage = saved.as_ref().map_or(&[][..], Saved::damage);
+    if damage.is_empty() {
+        return Ok(());
+    }
+    let why = format!(
+        "the backup may lack documents, because on the server {}. Everything else can be \
+         restored. Keep your earlier backups, and run `menzil doctor`",
+        damage.join(", and ")
+    );
+    Err(failed(dir, why))
+}
+
+fn files(dir: &Path, needed: &Needed) -> Result<Files, Failure> {
+    Files::open(dir, needed.is_member, needed.backlogs()).map_err(|error| failed(dir, error))
+}
+
+fn failed(dir: &Path, why: impl Display) -> Failure {
+    Failure::new(format!("{}: {why}", dir.display()))
+}
