@@ -1,5 +1,6 @@
 //! All replicas of a node.
 
+mod forced;
 mod groups;
 mod resources;
 mod start;
@@ -22,6 +23,7 @@ use crate::record::Tombstone;
 use crate::replica::{Replica, Shared};
 use status::Start;
 
+pub use forced::LogEnd;
 pub use resources::Resources;
 pub use status::{Counters, FollowerStatus, ReplicaStatus};
 pub use storage::VacantShard;

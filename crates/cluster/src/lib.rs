@@ -42,7 +42,7 @@ mod state;
 
 pub use checkpoint::{Checkpoint, Cut, write_checkpoint_fact};
 pub use engine::{
-    Counters, Engine, Event, FollowerStatus, Options, ReplicaStatus, Resources, TICK_MS,
+    Counters, Engine, Event, FollowerStatus, LogEnd, Options, ReplicaStatus, Resources, TICK_MS,
     VacantShard, Warning,
 };
 pub use group::{Claim, GroupId, Members, NodeId, Placement};

@@ -27,6 +27,7 @@ pub(crate) enum ClusterCommand {
     /// this node had not received are lost. Stop all remaining nodes, and keep a
     /// copy of the directory. Without --accept-data-loss, it only reports what
     /// would be lost. The other nodes must then join with empty data directories.
+    /// If most nodes are running, use `menzil ctl recover_vhost` instead.
     #[command(verbatim_doc_comment)]
     Recover(crate::recover::Arguments),
 }

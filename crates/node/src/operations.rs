@@ -1,4 +1,5 @@
-//! What operators do to a running cluster: remove nodes, rebalance, upgrade and back up.
+//! What operators do to a running cluster: remove nodes, rebalance, upgrade, back up, and recover a
+//! virtual host.
 //!
 //! Invariant: an operation changes the catalog's intent or asks a leader, and can be repeated from
 //! any node after an interruption.
@@ -7,6 +8,7 @@ pub mod catch_up;
 mod feature_level;
 pub mod quorum;
 pub mod rebalance;
+pub mod recovery;
 pub mod removal;
 
 use std::sync::Arc;
@@ -29,6 +31,7 @@ const NAMED_MAX: usize = 10;
 pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
     catch_up::serve(node, cluster);
     rebalance::serve(node, cluster);
+    recovery::serve(node, cluster);
     let node = Arc::clone(node);
     cluster.runtime.spawn(async move {
         while node.sleep(UPKEEP_EVERY).await {

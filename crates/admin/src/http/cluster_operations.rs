@@ -1,9 +1,11 @@
-//! Removes nodes from a cluster, and rebalances it.
+//! Removes nodes from a cluster, rebalances it, and recovers virtual hosts.
 
 use std::time::Duration;
 
+use menzil_base::log;
 use menzil_node::cluster::Cluster;
 use menzil_node::operations::rebalance::{self, Step};
+use menzil_node::operations::recovery;
 use menzil_node::operations::removal::{self, Progress};
 
 use super::prelude::*;
@@ -11,11 +13,14 @@ use super::prelude::*;
 /// The pause between the steps of a rebalance in the background, and their number.
 const STEP_PAUSE: Duration = Duration::from_secs(1);
 const STEPS_MAX: usize = 3600;
+/// How long a recovery waits for the virtual host's election.
+const ELECTION_PATIENCE: Duration = Duration::from_secs(20);
 
 pub(super) fn routes() -> Routes {
     Routes::default()
         .routes(routes!(begin_removal))
         .routes(routes!(show_removal))
+        .routes(routes!(recover_vhost))
         .routes(routes!(rebalance_step))
         .routes(routes!(rebalance_queues))
 }
@@ -59,6 +64,61 @@ async fn show_removal(State(node): State<Arc<Node>>, _: Monitor, Path(id): Path<
         Progress::Leaving(groups) => json!({"removed": false, "waiting_for": groups}),
         Progress::Removed => json!({"removed": true}),
     })
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct VhostRecovery {
+    /// A virtual host without a leader.
+    vhost: String,
+    /// Whether to proceed. Default: false, which only reports what would be lost.
+    accept_data_loss: Option<bool>,
+}
+
+/// Forces a virtual host that has lost most of its replicas to continue from the most recent one.
+/// Returns whether it was `recovered`, the replica's `node` and `last_change`, the `lost_nodes`
+/// that are removed from the cluster, and `warnings` that name the possible loss.
+#[utoipa::path(post, path = "/api/cluster/recoveries", tag = "service", request_body = VhostRecovery)]
+async fn recover_vhost(
+    State(node): State<Arc<Node>>,
+    Administrator(caller): Administrator,
+    Body(asked): Body<VhostRecovery>,
+) -> Reply {
+    let (cluster, vhost) = (cluster_of(&node)?, &asked.vhost);
+    let plan = recovery::plan(&node, cluster, vhost).await?;
+    let is_accepted = asked.accept_data_loss.unwrap_or_default();
+    if is_accepted {
+        recovery::carry_out(&node, cluster, &caller.identity.name, &plan).await?;
+        // The election continues if it takes longer.
+        let _ = (cluster.wait_for(ELECTION_PATIENCE, || cluster.leader_of(vhost.as_bytes()))).await;
+    }
+    ok(&json!({
+        "recovered": is_accepted,
+        "node": plan.node,
+        "last_change": log::timestamp(plan.last_change_ms),
+        "lost_nodes": plan.lost_nodes,
+        "warnings": losses(vhost, &plan),
+    }))
+}
+
+fn losses(vhost: &str, plan: &recovery::Plan) -> Vec<String> {
+    let mut all = vec![format!(
+        "vhost '{vhost}' continues from its replica on {}, whose last change is from {}. Messages, \
+         documents and declarations that were confirmed and had not reached it are lost, and \
+         acknowledged messages can be delivered again",
+        plan.node,
+        log::timestamp(plan.last_change_ms)
+    )];
+    if !plan.lost_nodes.is_empty() {
+        all.push(format!(
+            "these nodes are removed from the cluster, and their data can no longer be used: {}",
+            plan.lost_nodes.join(", ")
+        ));
+    }
+    all.extend(plan.other_groups.iter().map(|groups| {
+        format!("these have no leader either, and need a recovery of their own: {groups}")
+    }));
+    all
 }
 
 /// Takes one step towards evenly spread replicas and leaders. Repeat it until `balanced` is true.

@@ -1,4 +1,4 @@
-//! The commands that change a cluster: removing a node, and rebalancing.
+//! The commands that change a cluster: removing a node, rebalancing, and recovering a virtual host.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{Context, poll};
 use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, text};
+use crate::output::{field, items, text, warning};
 
 /// Lets the transfers of one step finish before the next is planned.
 const STEP_PAUSE: Duration = Duration::from_millis(200);
@@ -28,6 +28,19 @@ pub(crate) enum Verb {
         #[arg(long)]
         force: bool,
     },
+    /// Recover a virtual host from its last replica
+    ///
+    /// Use it only if most of its replicas are lost for good: confirmed messages that the last
+    /// one had not received are lost. Without --accept-data-loss, it only reports what would be
+    /// lost. Other virtual hosts keep running.
+    RecoverVhost {
+        /// A virtual host without a leader
+        #[arg(value_name = "VHOST")]
+        name: String,
+        /// Proceed, although confirmed messages can be lost
+        #[arg(long = "accept-data-loss")]
+        accept_data_loss: bool,
+    },
     /// Spread leaders and replicas over the nodes
     ///
     /// Closes the connections of each virtual host whose leader moves.
@@ -43,6 +56,10 @@ impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         match self {
             Self::ForgetClusterNode { name, force } => forget(context, &name, force),
+            Self::RecoverVhost {
+                name,
+                accept_data_loss,
+            } => recover(context, &name, accept_data_loss),
             Self::Rebalance { .. } => rebalance(context),
         }
     }
@@ -83,6 +100,25 @@ fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {
     } else {
         "The node is removed."
     });
+    Ok(())
+}
+
+fn recover(context: &Context, vhost: &str, is_accepted: bool) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    let request = json!({"vhost": vhost, "accept_data_loss": is_accepted});
+    let answer = client.post(&["cluster", "recoveries"], &request)?;
+    for loss in items(field(&answer, "warnings")) {
+        warning(&format!("warning: {}", text(loss)));
+    }
+    if !is_accepted {
+        return Err(Exit::Unavailable.because(
+            "nothing was changed; if the lost nodes cannot be started again, repeat the command \
+             with --accept-data-loss",
+        ));
+    }
+    let done = "The virtual host is recovered. It has one copy until `cluster_status` shows more \
+                replicas online.";
+    output.result(&answer, &[done.to_owned()]);
     Ok(())
 }
 

@@ -1,7 +1,8 @@
 //! Removes a node in two steps: it is marked as leaving, which moves its replicas, and the catalog's
 //! leader retires its ID once no group has it.
 //!
-//! Invariant: a node is refused by the others only after no quorum counts on it.
+//! Invariant: a node is refused by the others only after no quorum counts on it, unless
+//! [`super::recovery`] gives that quorum up.
 
 use menzil_base::log;
 use menzil_cluster::{GroupId, NodeId};
@@ -112,8 +113,14 @@ pub(super) fn removable(catalog: &Catalog, view: &View) -> Vec<Member> {
 
 /// Returns the names of the nodes that it has removed.
 pub(super) fn complete(catalog: &mut Catalog, view: &View) -> Vec<String> {
+    let members = removable(catalog, view);
+    retire(catalog, members)
+}
+
+/// From now on the cluster refuses these nodes. Returns their names.
+pub(super) fn retire(catalog: &mut Catalog, members: Vec<Member>) -> Vec<String> {
     let mut names = Vec::new();
-    for Member { peer, .. } in removable(catalog, view) {
+    for Member { peer, .. } in members {
         catalog.members.remove(node_key(peer.id));
         catalog.removed.set(node_key(peer.id), peer.name.clone());
         names.push(peer.name);
