@@ -79,7 +79,11 @@ async fn delete_away(change: Change, query: Query) -> Reply {
         .now_ms(&change.node)
         .saturating_sub(seconds.saturating_mul(1000));
     blocking(move || {
-        let is_away = |one: &SessionSummary| one.left_at.is_some_and(|at| at <= until);
+        // A bridge's session is offline while the bridge is paused or its broker is down.
+        let is_away = |one: &SessionSummary| {
+            one.left_at.is_some_and(|at| at <= until)
+                && SessionOwner::decode(&one.user) != SessionOwner::bridge()
+        };
         let clients = views::sessions(&change.shard)
             .filter(is_away)
             .map(|one| one.client_id);

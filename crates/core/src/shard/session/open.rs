@@ -6,7 +6,7 @@ use menzil_model::{ConnectionId, Fact, QueueId};
 use super::super::{DiscardReason, Shard};
 use crate::api::Context;
 use crate::memory::Place;
-use crate::mqtt::{EndReason, SessionLink, SessionOpen, SessionOutput};
+use crate::mqtt::{EndReason, SessionLink, SessionOpen, SessionOutput, SessionOwner};
 
 /// A session that is there for ever.
 pub(super) const NEVER: u32 = u32::MAX;
@@ -24,6 +24,11 @@ impl Shard {
     ) {
         if !self.has_room_to_open(cx, open) {
             cx.send_session(connection, 0, SessionOutput::Ended(EndReason::NoRoom));
+            return;
+        }
+        if self.would_replace_bridge(open) {
+            let ended = SessionOutput::Ended(EndReason::Administrative);
+            cx.send_session(connection, 0, ended);
             return;
         }
         self.open_connection(connection, open.user.clone(), false);
@@ -71,6 +76,15 @@ impl Shard {
         self.session_came(at.0);
         self.touch(at.0);
         self.reset_timer(at.0);
+    }
+
+    /// The driver refuses such a client with a reason, unless the bridge started in between.
+    fn would_replace_bridge(&mut self, open: &SessionOpen) -> bool {
+        let known = self.sessions.clients.get(&open.client_id).copied();
+        let session = known.and_then(|id| self.session_by_id(id));
+        session.is_some_and(|session| {
+            session.user != open.user && session.user == SessionOwner::bridge().encode()
+        })
     }
 
     /// On a full disk a client gets back to its session, to drain it or to end it. What would

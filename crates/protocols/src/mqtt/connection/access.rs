@@ -1,7 +1,7 @@
 //! Opens a virtual host for an MQTT client, and applies its permissions to its session.
 
 use menzil_amqp::OpenError;
-use menzil_core::{SessionClient, Shard};
+use menzil_core::{SessionClient, SessionOwner, Shard};
 use menzil_model::Name;
 use menzil_mqtt::Login;
 use menzil_mqtt::codec::ReasonCode;
@@ -53,6 +53,13 @@ impl Connection {
         };
         self.state.slot =
             Some(ConnectionSlot::take(&self.state.node, &self.state.link, &identity, ask).await?);
+        if self.has_id_of_bridge() {
+            return Err(Refused {
+                reason: ReasonCode::ClientIdNotValid,
+                advice: "the client identifier is that of a bridge's local session: use another, or \
+                         remove the bridge and run `menzil ctl delete_mqtt_session`",
+            });
+        }
         self.state.link.set_identity(identity.clone());
         self.authorize(identity);
         if let Some((permissions, topic)) = self
@@ -80,6 +87,14 @@ impl Connection {
             self.prepare_session().await;
         }
         Ok(())
+    }
+
+    /// Whether its CONNECT would replace the session in which messages wait for a bridge.
+    fn has_id_of_bridge(&self) -> bool {
+        let client = self.state.link.shard().and_then(|shard| {
+            shard.look(|shard| shard.session_client(shard.session_id(self.inbound.client_id())?))
+        });
+        client.is_some_and(|client| client.owner == SessionOwner::bridge())
     }
 
     /// Whether a client with limited permissions resumes a session with messages or subscriptions.
