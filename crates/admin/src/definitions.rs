@@ -14,6 +14,7 @@ mod ignored;
 mod import;
 mod json;
 mod leaders;
+mod link_objects;
 pub mod member;
 mod plan;
 mod preview;

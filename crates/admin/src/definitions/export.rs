@@ -25,7 +25,7 @@ use super::file::{
 use super::import::finish_last;
 use super::json::json_of;
 use super::plan::{OPERATOR_POLICY, QUEUE_TYPE, is_passed_over};
-use super::{ImportError, exact, leaders};
+use super::{ImportError, exact, leaders, link_objects};
 
 /// A whole file.
 #[derive(Serialize)]
@@ -147,6 +147,7 @@ impl Export {
             }
         }));
         let mut outline = shard.outline();
+        link_objects::omit(&mut outline, catalog);
         outline
             .exchanges
             .sort_unstable_by(|a, b| a.name.cmp(&b.name));

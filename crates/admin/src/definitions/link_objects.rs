@@ -1,0 +1,37 @@
+//! The queues and exchanges that this broker's links declare for themselves. An export omits them:
+//! an imported link gets other names, and nobody would consume from the old queue.
+
+use std::collections::BTreeSet;
+
+use menzil_core::Outline;
+use menzil_model::{Name, text_of};
+use menzil_node::catalog::{CLUSTER_NAME, Catalog};
+
+/// Removes them, and so their bindings. Those of other brokers' links stay.
+pub(super) fn omit(outline: &mut Outline, catalog: &Catalog) {
+    let states = catalog.links.iter();
+    let ids: BTreeSet<_> = states.map(|(_, one)| format!("{:08x}", one.id)).collect();
+    let site = format!(" -> {}", catalog.cluster_name());
+    let is_named = catalog.global_parameters.get([CLUSTER_NAME]).is_some();
+    // What follows `shovel`, or the default cluster name.
+    let has_own_id = |rest: &str| {
+        let id = rest.strip_prefix('-').and_then(|rest| rest.get(..8));
+        id.is_some_and(|id| ids.contains(id))
+    };
+    let is_own = |name: &Name| {
+        let name = text_of(name.as_bytes());
+        if let Some(rest) = name.strip_prefix("shovel") {
+            return has_own_id(rest);
+        }
+        let parts = name.strip_prefix("federation: ");
+        match parts.and_then(|rest| rest.rsplit_once(&site)) {
+            Some((_, rest)) if is_named => {
+                matches!(rest, "" | " A" | " B") || rest.starts_with(':')
+            }
+            Some((_, rest)) => has_own_id(rest),
+            None => false,
+        }
+    };
+    outline.queues.retain(|one| !is_own(&one.name));
+    outline.exchanges.retain(|one| !is_own(&one.name));
+}
