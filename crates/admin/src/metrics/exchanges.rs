@@ -44,6 +44,14 @@ pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>], total: &Tr
     if page.scope.has_objects() {
         write_routing(page.group(&["menzil_exchanges"]), &exchanges);
     }
+    page.group(&["vhost_status"]).family(
+        "menzil_vhost_lock_hold_max_seconds",
+        "The longest time for which the virtual host was locked, in the last one to two minutes.",
+    );
+    for shard in shards {
+        let labels = Labels::of("vhost", shard.name.as_bytes());
+        page.sample(&labels, shard.longest_hold().as_secs_f64());
+    }
     if page.scope.detail().is_some() {
         page.group(&["vhost_status"])
             .family("rabbitmq_cluster_vhost_status", "1 for each virtual host.");

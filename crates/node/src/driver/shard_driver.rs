@@ -3,6 +3,7 @@
 
 mod access;
 mod ingest;
+mod lock;
 mod mqtt;
 mod observe;
 mod stream;
@@ -20,9 +21,10 @@ use menzil_journal::Freeze;
 use menzil_model::fact::PolicyDefinition;
 use menzil_model::{ConnectionId, DeliveryTag, Map, Message, Name, Sequence, ShardId};
 use menzil_mqtt::Traffic;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
+use self::lock::{TimedGuard, TimedMutex};
 use super::Node;
 use super::dispatch::{Open, Outlet, stop_if_panicking};
 use super::link::{Link, OutboundGuard};
@@ -36,7 +38,7 @@ pub struct ShardDriver {
     pub name: Name,
     /// How far the journal is with it.
     pub marks: CommitMarks,
-    state: Mutex<State>,
+    state: TimedMutex<State>,
     is_deleted: AtomicBool,
     /// Tells it from earlier and later drivers of the same shard.
     serial: u64,
@@ -79,7 +81,7 @@ impl ShardDriver {
             name,
             serial: NEXT_SERIAL.fetch_add(1, Ordering::Relaxed),
             marks,
-            state: Mutex::new(State {
+            state: TimedMutex::new(State {
                 shard,
                 links: Map::default(),
                 parked: Vec::new(),
@@ -148,14 +150,14 @@ impl ShardDriver {
     /// It is taken with nothing else in hand: who gets it may need the journal, which a batch
     /// holds until it ends.
     pub fn give_way(&self) {
-        MutexGuard::unlock_fair(self.state.lock());
+        self.state.lock().unlock_fair();
     }
 
     /// Holds the shard for a look, which is to be short, and lets whoever waits have it next.
     pub fn look<T>(&self, at: impl FnOnce(&Shard) -> T) -> T {
         let state = self.state.lock();
         let seen = at(&state.shard);
-        MutexGuard::unlock_fair(state);
+        state.unlock_fair();
         seen
     }
 
@@ -171,7 +173,7 @@ impl ShardDriver {
         loop {
             let state = self.state.lock();
             let is_worth_more = (state.shard).summarize_queues(from, &mut summary, &mut queues);
-            MutexGuard::unlock_fair(state);
+            state.unlock_fair();
             if !is_worth_more {
                 break;
             }
@@ -191,7 +193,7 @@ impl ShardDriver {
             if !state.shard.count_sessions(from, &mut census) {
                 return (census, state.shard.counters(), state.shard.retained_count());
             }
-            MutexGuard::unlock_fair(state);
+            state.unlock_fair();
             from += QUEUES_COUNTED;
         }
     }
@@ -256,7 +258,7 @@ impl ShardDriver {
         loop {
             let mut state = self.state.lock();
             let is_worth_more = state.shard.copy_queues(&mut draft);
-            MutexGuard::unlock_fair(state);
+            state.unlock_fair();
             if !is_worth_more {
                 break;
             }
@@ -300,7 +302,7 @@ pub struct Batch<'a> {
     visit: Option<observe::Visit<'a>>,
     /// The connection that left in it.
     left: Option<Arc<Link>>,
-    state: MutexGuard<'a, State>,
+    state: TimedGuard<'a, State>,
 }
 
 /// Links that were handed something and are to be flushed.

@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 
 use menzil_core::{ChannelKey, Log as _, Outline, Refusal, Request, Shard, Subject};
 use menzil_model::{ConnectionId, Fact, ShardId};
-use parking_lot::MutexGuard;
 
 use super::{Batch, ShardDriver, Touched};
 use crate::catalog::VirtualHost;
@@ -47,7 +46,7 @@ impl ShardDriver {
         let mut state = self.state.lock();
         let mut outline = state.shard.outline();
         while state.shard.outline_queues(&mut outline) {
-            MutexGuard::bump(&mut state);
+            state.bump();
         }
         outline
     }

@@ -1,6 +1,6 @@
 //! What a batch records for monitoring: measurements, flow control, events and traces.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use menzil_base::config::Protocol;
 use menzil_core::{Command, LinkRequest, Notice, Request};
@@ -38,6 +38,11 @@ impl ShardDriver {
             binds: 0,
         });
         batch
+    }
+
+    /// The longest time for which the shard was locked, in the last one to two minutes.
+    pub fn longest_hold(&self) -> Duration {
+        self.state.longest_hold()
     }
 
     /// Turns the firehose on or off.

@@ -1,0 +1,117 @@
+//! A mutex that measures how long it is held. It reads the clock twice for each hold.
+
+use std::ops::{Deref, DerefMut};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
+
+/// A record has its minute above this many bits of microseconds, so a later minute replaces it.
+const MICROSECOND_BITS: u32 = 36;
+const MICROSECONDS_MAX: u64 = (1 << MICROSECOND_BITS) - 1;
+
+pub(super) struct TimedMutex<T> {
+    mutex: Mutex<T>,
+    records: Records,
+}
+
+/// The longest holds that ended in the last even and the last odd minute.
+struct Records {
+    created: Instant,
+    by_minute: [AtomicU64; 2],
+}
+
+pub(super) struct TimedGuard<'a, T> {
+    /// Dropped first, so that it is recorded under the lock.
+    hold: Hold<'a>,
+    guard: MutexGuard<'a, T>,
+}
+
+struct Hold<'a> {
+    records: &'a Records,
+    since: Instant,
+}
+
+impl<T> TimedMutex<T> {
+    pub(super) fn new(value: T) -> Self {
+        Self {
+            mutex: Mutex::new(value),
+            records: Records {
+                created: Instant::now(),
+                by_minute: Default::default(),
+            },
+        }
+    }
+
+    pub(super) fn lock(&self) -> TimedGuard<'_, T> {
+        let guard = self.mutex.lock();
+        let (records, since) = (&self.records, Instant::now());
+        let hold = Hold { records, since };
+        TimedGuard { hold, guard }
+    }
+
+    /// The longest hold that ended in this minute or the one before.
+    pub(super) fn longest_hold(&self) -> Duration {
+        let minute = self.records.minute(Instant::now());
+        let all = self.records.by_minute.iter().map(|one| one.load(Relaxed));
+        let recent = all.filter(|record| (record >> MICROSECOND_BITS) + 1 >= minute);
+        let longest = recent.map(|record| record & MICROSECONDS_MAX).max();
+        Duration::from_micros(longest.unwrap_or(0))
+    }
+}
+
+impl<T> TimedGuard<'_, T> {
+    /// Unlocks, and lets whoever waits have the lock next.
+    pub(super) fn unlock_fair(self) {
+        drop(self.hold);
+        MutexGuard::unlock_fair(self.guard);
+    }
+
+    /// Lets whoever waits have the lock, and takes it again.
+    pub(super) fn bump(&mut self) {
+        self.hold.record();
+        MutexGuard::bump(&mut self.guard);
+        self.hold.since = Instant::now();
+    }
+}
+
+impl Records {
+    fn minute(&self, at: Instant) -> u64 {
+        at.duration_since(self.created).as_secs() / 60
+    }
+}
+
+impl Hold<'_> {
+    fn record(&self) {
+        let now = Instant::now();
+        let microseconds = u64::try_from(now.duration_since(self.since).as_micros());
+        let microseconds = microseconds.unwrap_or(u64::MAX).min(MICROSECONDS_MAX);
+        let (minute, [even, odd]) = (self.records.minute(now), &self.records.by_minute);
+        let slot = if minute.is_multiple_of(2) { even } else { odd };
+        let record = minute << MICROSECOND_BITS | microseconds;
+        if record > slot.load(Relaxed) {
+            slot.store(record, Relaxed);
+        }
+    }
+}
+
+impl Drop for Hold<'_> {
+    fn drop(&mut self) {
+        self.record();
+    }
+}
+
+impl<T> Deref for TimedGuard<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.guard
+    }
+}
+
+impl<T> DerefMut for TimedGuard<'_, T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.guard
+    }
+}
