@@ -89,6 +89,7 @@ impl Selector {
             priority: properties.priority,
             now_ms,
             work: 0,
+            index: None,
         };
         let matches = self
             .0

@@ -28,6 +28,9 @@ const DEFAULT_PRIORITY: u8 = 4;
 /// Once a message has taken this many steps, `LIKE` is unknown for it.
 const WORK_MAX: u64 = 1 << 20;
 
+/// After this many steps, application properties are found through an index.
+const UNINDEXED_WORK_MAX: u64 = 1 << 14;
+
 /// Its depth is limited by the number of tokens.
 #[derive(Clone, Debug)]
 pub(super) enum Expression {
@@ -152,11 +155,24 @@ pub(super) struct Subject<'a> {
     pub(super) now_ms: u64,
     /// Steps so far.
     pub(super) work: u64,
+    /// The application properties, sorted by name.
+    pub(super) index: Option<Vec<(&'a [u8], Value<'a>)>>,
 }
 
 impl<'a> Subject<'a> {
     fn application(&mut self, name: &[u8]) -> Option<Value<'a>> {
         let pairs = self.sections.application_properties.pairs();
+        if self.work > UNINDEXED_WORK_MAX {
+            let index = self.index.get_or_insert_with(|| {
+                let named = pairs.filter_map(|(key, value)| Some((key.text()?, value)));
+                let mut index: Vec<_> = named.collect();
+                index.sort_by_key(|(key, _)| *key);
+                self.work += 8 * index.len() as u64;
+                index
+            });
+            let first = index.get(index.partition_point(|(key, _)| *key < name));
+            return first.filter(|(key, _)| *key == name).map(|(_, it)| *it);
+        }
         let found = pairs
             .inspect(|_| self.work += 8)
             .find(|(key, _)| key.text() == Some(name));
