@@ -97,12 +97,13 @@ def understated_zstd_batch() -> bytes:
     return struct.pack(">BHI", 0xC0, 1, len(record)) + rawstream.sized(frame)
 
 
-def start_consumers(conn: Any, stream: str, count: int, prefetch: int = 1) -> int:
+def start_consumers(conn: Any, stream: str, count: int, prefetch: int = 1, is_stream: bool = True) -> int:
     """Starts them at the first offset, in one write and without waiting for replies. Returns their channel."""
     channel: int = conn.channel()
     conn.call(channel, "basic.qos", prefetch_count=prefetch)
     methods = (rawamqp.encode_method("basic.consume", queue=stream, consumer_tag=str(number), nowait=True,
-                                     arguments={"x-stream-offset": "first"}) for number in range(count))
+                                     arguments={"x-stream-offset": "first"} if is_stream else {})
+               for number in range(count))
     conn.send_bytes(b"".join(rawamqp.encode_frame(rawamqp.FRAME_METHOD, channel, one) for one in methods))
     return channel
 

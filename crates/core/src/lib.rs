@@ -6,6 +6,7 @@
 
 mod api;
 mod arguments;
+mod budget;
 mod delivery;
 mod headers;
 mod memory;

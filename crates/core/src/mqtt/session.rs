@@ -213,13 +213,19 @@ impl Session {
             || (self.rights.as_deref()).is_some_and(|rights| rights.refusal(filter).is_some())
     }
 
-    /// Whether its topic rules and patterns admit a topic that one of its filters matches.
-    pub(crate) fn admits(&self, topic: &[u8]) -> bool {
-        (self.rights.as_deref()).is_none_or(|rights| rights.may_read(topic))
-            && self.patterns.as_deref().is_none_or(|patterns| {
-                self.subscriptions.get(topic).is_some()
-                    || patterns.iter().any(|glob| glob.matches(topic))
-            })
+    /// Whether its patterns admit a topic that one of its filters matches.
+    pub(crate) fn patterns_admit(&self, topic: &[u8]) -> bool {
+        self.patterns.as_deref().is_none_or(|patterns| {
+            self.subscriptions.get(topic).is_some()
+                || patterns.iter().any(|glob| glob.matches(topic))
+        })
+    }
+
+    /// The work of matching a topic against all of its patterns, in the steps of [`crate::budget`].
+    pub(crate) fn pattern_steps(&self, topic: &[u8]) -> u64 {
+        let patterns = self.patterns.as_deref().unwrap_or_default().iter();
+        let scanned = patterns.filter(|glob| topic.starts_with(glob.prefix()));
+        (scanned.count() * topic.len()) as u64
     }
 
     /// The filters of its subscriptions that are shared.

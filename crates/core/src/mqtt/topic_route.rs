@@ -42,8 +42,10 @@ pub(crate) struct TopicRoute {
     pub(crate) groups: Vec<(QueueId, Place)>,
     /// One of the sessions, or a member of one of the groups, survives a restart.
     pub(crate) has_durable: bool,
-    /// Chance had a part in it.
+    /// Chance, or the budget of the turn, had a part in it.
     pub(crate) holds_once: bool,
+    /// The work of the Redis clients' patterns for each message.
+    pub(crate) pattern_steps: u64,
 }
 
 impl TopicRoute {
@@ -80,6 +82,7 @@ impl TopicRoute {
         self.queues.clear();
         self.groups.clear();
         self.has_durable = false;
+        self.pattern_steps = 0;
     }
 
     /// One more gets it.

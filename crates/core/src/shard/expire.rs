@@ -87,7 +87,7 @@ impl Shard {
                 self.reset_timer(queue);
             }
         }
-        for stream in std::mem::take(&mut self.streams.unfinished) {
+        for stream in self.streams.take_unfinished() {
             self.touch(stream);
         }
         self.time_out_consumers(&mut cx);

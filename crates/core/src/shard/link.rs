@@ -324,11 +324,8 @@ impl Shard {
         let id = *self.channels.get(&key)?.consumers.values().next()?;
         let consumer = self.consumers.get(&id)?;
         let queue = self.queues.get(&consumer.queue)?;
-        if let Some((_, reader)) = self
-            .streams
-            .of(consumer.queue)
-            .find(|(number, _)| **number == id)
-        {
+        let readers = self.streams.readers.get(&consumer.queue);
+        if let Some(reader) = readers.and_then(|readers| readers.get(&id)) {
             let available = queue.end_offset().saturating_sub(reader.cursor.next);
             return Some(Supply {
                 available,

@@ -66,6 +66,7 @@ use crate::api::{
     ChannelKey, Command, Context, Effects, LinkOutput, Log, Output, PublishRef, Refusal, Reply,
     Request,
 };
+use crate::budget::Budget;
 use crate::delivery::{Channel, Consumer, ConsumerId, Mode, SettleBatch};
 use crate::memory::{ContentMemory, MessagePool, Place, Releases, Scratch, Shelf, Slots};
 use crate::policy::Policies;
@@ -247,6 +248,8 @@ pub struct Shard {
     sessions: session::Sessions,
     ingest: ingest::Ingest,
     streams: Streams,
+    /// Of the current turn.
+    budget: Budget,
     links: link::Links,
     forwarded: forwarded::Forwarded,
     /// See [`Shard::set_replicated`].
@@ -306,6 +309,7 @@ impl Shard {
             sessions: session::Sessions::default(),
             ingest: ingest::Ingest::default(),
             streams: Streams::default(),
+            budget: Budget::default(),
             links: link::Links::default(),
             forwarded: forwarded::Forwarded::default(),
             is_replicated: false,
@@ -455,6 +459,15 @@ impl Shard {
         self.limit_qos0(log);
         self.settle_batch.write(log);
         self.releases.write(log, &self.shelf);
+        self.streams.decompressed.end_turn();
+        self.budget = Budget::default();
+    }
+
+    /// Whether the batch has done so much work that it should end before its next command.
+    #[doc(hidden)]
+    #[inline]
+    pub fn is_overdrawn(&self) -> bool {
+        self.budget.is_overdrawn()
     }
 
     fn request(&mut self, cx: &mut Context<'_>, key: ChannelKey, request: Request) {

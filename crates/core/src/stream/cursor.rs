@@ -152,6 +152,11 @@ impl Cursor {
         })
     }
 
+    /// The size of the entries that are in memory or being read.
+    pub(crate) fn window_bytes(&self) -> u64 {
+        self.window_bytes
+    }
+
     /// Frees the memory of a reader that has nothing at hand.
     pub(crate) fn shrink(&mut self) {
         if self.window.is_empty() {

@@ -1,14 +1,19 @@
 //! The messages of an entry one at a time, in the form of AMQP 0-9-1.
 
-use std::io::Read;
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
 use menzil_model::table::write_value;
 use menzil_model::wire::{Reader, Writer as _};
-use menzil_model::{Message, Name, Properties, Value};
+use menzil_model::{Message, Name, Properties, QueueId, Value};
 
 use super::batch::{Batch, StreamEntry, body_of};
+use super::decompress::Compressed;
+use super::decompressed::{Claim, Decompressed};
+use crate::budget::Budget;
+
+/// What it costs to pass over an entry or a record, in the steps of [`crate::budget`].
+const SKIP_STEPS: u64 = 16;
 
 /// Yields each offset with its message. If a sub-entry batch cannot be decoded, its last offset comes
 /// with `None`, and stands for all that are left of it.
@@ -19,13 +24,17 @@ pub struct StreamMessages {
     /// An entry that is not a batch.
     single: Option<Arc<Message>>,
     entries: Bytes,
-    /// What is left of the current sub-entry batch, and how many messages that is.
-    records: Bytes,
+    /// The current sub-entry batch, if it is compressed.
+    compressed: Option<(Compressed, Claim)>,
+    /// Its records; `None` while they are not decompressed.
+    records: Option<Bytes>,
+    /// Where its next record begins, and how many are left.
+    record_at: usize,
     records_left: u16,
     offset: u64,
     from: u64,
-    /// Bytes that were decompressed since this was last reset.
-    pub(crate) decompressed: u64,
+    /// Work since this was last reset, without decompression.
+    pub(crate) steps: u64,
 }
 
 impl StreamMessages {
@@ -36,42 +45,69 @@ impl StreamMessages {
             stream: stream.clone(),
             single: batch.is_none().then(|| Arc::clone(entry)),
             entries: batch.map(|_| body_of(entry)).unwrap_or_default(),
-            records: Bytes::new(),
+            compressed: None,
+            records: None,
+            record_at: 0,
             records_left: 0,
             offset: end.saturating_sub(batch.map_or(1, |batch| batch.messages)),
             from,
-            decompressed: 0,
+            steps: 0,
         }
     }
 
-    /// Moves to the next entry. One that lies before `from` is not decompressed.
-    fn open_entry(&mut self) -> Option<()> {
-        let entry = StreamEntry::read(&mut Reader::new(&self.entries)).ok()?;
-        if self.offset + u64::from(entry.messages) <= self.from {
-            self.offset += u64::from(entry.messages);
-        } else {
-            self.records_left = entry.messages;
-            self.records = match entry.sub_batch {
-                None => self.entries.slice_ref(entry.bytes),
-                Some((0, _)) => self.entries.slice_ref(entry.data),
-                Some((kind, size)) => {
-                    self.decompressed += u64::from(size);
-                    decompress(kind, entry.data, size)
-                        .unwrap_or_default()
-                        .into()
-                }
-            };
+    /// Takes the records for the next message from those that the shard's readers share, so that
+    /// `next` need not decompress them. Returns false if they are not there yet.
+    #[inline]
+    pub(crate) fn prepare(
+        &mut self,
+        stream: QueueId,
+        shared: &mut Decompressed,
+        budget: &mut Budget,
+    ) -> bool {
+        if self.open().is_some()
+            && let (None, Some((batch, claim))) = (&self.records, &mut self.compressed)
+        {
+            self.records = shared.get((stream, batch), claim, budget);
+            return self.records.is_some();
         }
-        let length = entry.bytes.len();
-        self.entries.advance(length);
+        true
+    }
+
+    /// Lets go of shared records until the next [`StreamMessages::prepare`].
+    pub(crate) fn pause(&mut self) {
+        if let Some((_, claim)) = &mut self.compressed {
+            claim.unpin();
+            self.records = None;
+        }
+    }
+
+    /// Moves to the entry with the next message. `None` if there is none.
+    fn open(&mut self) -> Option<()> {
+        while self.records_left == 0 {
+            let entry = StreamEntry::read(&mut Reader::new(&self.entries)).ok()?;
+            if self.offset + u64::from(entry.messages) <= self.from {
+                self.offset += u64::from(entry.messages);
+                self.steps += SKIP_STEPS;
+            } else {
+                (self.records_left, self.record_at) = (entry.messages, 0);
+                (self.records, self.compressed) = match entry.sub_batch {
+                    None => (Some(self.entries.slice_ref(entry.bytes)), None),
+                    Some((0, _)) => (Some(self.entries.slice_ref(entry.data)), None),
+                    Some((kind, size)) => {
+                        let batch = Compressed {
+                            offset: self.offset,
+                            kind,
+                            size,
+                            data: self.entries.slice_ref(entry.data),
+                        };
+                        (None, Some((batch, Claim::default())))
+                    }
+                };
+            }
+            let length = entry.bytes.len();
+            self.entries.advance(length);
+        }
         Some(())
-    }
-
-    fn take_record(&mut self) -> Option<Bytes> {
-        let record = Reader::new(&self.records).long_string().ok()?;
-        let record = self.records.slice_ref(record);
-        self.records.advance(size_of::<u32>() + record.len());
-        Some(record)
     }
 }
 
@@ -83,38 +119,27 @@ impl Iterator for StreamMessages {
             return Some((self.offset, Some(message)));
         }
         loop {
-            while self.records_left == 0 {
-                self.open_entry()?;
-            }
-            let record = self.take_record();
-            let count = if record.is_some() {
-                1
-            } else {
-                self.records_left
-            };
+            self.open()?;
+            let decompress = || self.compressed.as_ref().map(|(it, _)| it.decompress());
+            let records = self
+                .records
+                .get_or_insert_with(|| decompress().unwrap_or_default());
+            let rest = records.get(self.record_at..).unwrap_or_default();
+            let record = Reader::new(rest).long_string().ok();
+            self.record_at += record.map_or(0, |record| size_of::<u32>() + record.len());
+            let count = record.map_or(self.records_left, |_| 1);
             (self.offset, self.records_left) =
                 (self.offset + u64::from(count), self.records_left - count);
             let offset = self.offset - 1;
             if offset >= self.from {
                 let key = self.stream.as_bytes();
+                let record = record.map(|record| records.slice_ref(record));
                 let message = record.map(|record| menzil_amqp1_codec::from_stream(&record, key));
                 return Some((offset, message.map(Arc::new)));
             }
+            self.steps += SKIP_STEPS;
         }
     }
-}
-
-/// Yields at most `size` bytes, which was checked when the entry was published.
-fn decompress(kind: u8, data: &[u8], size: u32) -> Option<Vec<u8>> {
-    let decoder: Box<dyn Read + '_> = match kind {
-        1 => Box::new(flate2::bufread::GzDecoder::new(data)),
-        2 => Box::new(snap::read::FrameDecoder::new(data)),
-        3 => Box::new(lz4_flex::frame::FrameDecoder::new(data)),
-        _ => Box::new(ruzstd::decoding::StreamingDecoder::new(data).ok()?),
-    };
-    let mut records = Vec::new();
-    decoder.take(size.into()).read_to_end(&mut records).ok()?;
-    Some(records)
 }
 
 /// The properties of a message with the header `x-stream-offset`.

@@ -1,9 +1,10 @@
 //! The readers of a shard's streams. None of this state is durable.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use menzil_model::{ConnectionId, Map, Message, Name, Properties, QueueId, Table, Value};
 
+use super::decompressed::Decompressed;
 use super::{BEFORE_FIRST, Batch, Client, Cursor, StartOffset, StreamMessages, Tails};
 use crate::delivery::{ConsumerId, Taker};
 use crate::memory::RUN_BYTES_MAX;
@@ -11,27 +12,79 @@ use crate::memory::RUN_BYTES_MAX;
 /// A run is no shorter than this, however many readers there are.
 const RUN_BYTES_LEAST: u64 = 4 << 10;
 
+/// The entries that readers without room for a message may keep in memory, all together.
+const IDLE_BYTES_MAX: u64 = 256 << 20;
+
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Streams {
     /// By stream, in the order of their arrival. No inner map is empty.
     pub(crate) readers: Map<QueueId, BTreeMap<ConsumerId, Reader>>,
     reader_count: u64,
-    /// Streams whose readers have had their share of this turn, and could take more.
+    /// Of the same streams.
+    pub(crate) lines: Map<QueueId, Line>,
+    /// Streams whose readers could take more in the next turn.
     pub(crate) unfinished: BTreeSet<QueueId>,
+    /// The stream that last used up the budget of a turn. It comes last in the next.
+    pub(crate) last_busy: Option<QueueId>,
+    pub(crate) decompressed: Decompressed,
     /// The connections of the stream protocol.
     pub(crate) clients: BTreeMap<ConnectionId, Client>,
     pub(crate) tails: Tails,
+}
+
+/// The readers of one stream that may have something to do, in the order of their turns. A reader at
+/// the end of the stream is not in the line until the stream grows.
+#[derive(Debug, Default)]
+pub(crate) struct Line {
+    pub(crate) waiting: VecDeque<ConsumerId>,
+    /// Named consumers whose offset may have to be stored. That does not wait for their turn.
+    pub(crate) changed: Vec<ConsumerId>,
+    /// The end of the stream when all readers last joined.
+    pub(crate) end: u64,
+}
+
+impl Line {
+    pub(crate) fn join(&mut self, id: ConsumerId, reader: &mut Reader) {
+        if !std::mem::replace(&mut reader.is_in_line, true) {
+            self.waiting.push_back(id);
+        }
+    }
 }
 
 impl Streams {
     pub(crate) fn add(&mut self, stream: QueueId, id: ConsumerId, reader: Reader) {
         self.reader_count += 1;
         self.readers.entry(stream).or_default().insert(id, reader);
+        self.get_mut(stream, id);
     }
 
+    /// The reader is served when its stream is next touched, since it may have changed.
     pub(crate) fn get_mut(&mut self, stream: QueueId, id: ConsumerId) -> Option<&mut Reader> {
-        self.readers.get_mut(&stream)?.get_mut(&id)
+        let reader = self.readers.get_mut(&stream)?.get_mut(&id)?;
+        let is_named =
+            matches!(&reader.role, Role::Consumer { progress, .. } if progress.is_some());
+        if is_named || !reader.is_in_line {
+            let line = self.lines.entry(stream).or_default();
+            line.join(id, reader);
+            if is_named && line.changed.last() != Some(&id) {
+                line.changed.push(id);
+            }
+        }
+        Some(reader)
+    }
+
+    /// The unfinished streams in the order of their turns.
+    pub(crate) fn take_unfinished(&mut self) -> Vec<QueueId> {
+        let mut all = Vec::from_iter(std::mem::take(&mut self.unfinished));
+        let served = all.partition_point(|stream| Some(*stream) <= self.last_busy);
+        all.rotate_left(served);
+        all
+    }
+
+    /// What a reader may keep in memory while it has no room for a message.
+    pub(crate) fn idle_bytes_max(&self) -> u64 {
+        IDLE_BYTES_MAX / self.reader_count.max(1)
     }
 
     pub(crate) fn of(&self, stream: QueueId) -> impl Iterator<Item = (&ConsumerId, &Reader)> {
@@ -43,6 +96,7 @@ impl Streams {
         let reader = readers.remove(&id)?;
         if readers.is_empty() {
             self.readers.remove(&stream);
+            self.lines.remove(&stream);
         }
         self.reader_count -= 1;
         Some(reader)
@@ -50,6 +104,7 @@ impl Streams {
 
     pub(crate) fn remove_all(&mut self, stream: QueueId) {
         self.tails.forget(stream);
+        self.lines.remove(&stream);
         let readers = self.readers.remove(&stream).unwrap_or_default();
         self.reader_count -= readers.len() as u64;
     }
@@ -67,6 +122,7 @@ pub(crate) struct Reader {
     pub(crate) filter: Option<Filter>,
     pub(crate) delivered: u64,
     pub(crate) role: Role,
+    pub(crate) is_in_line: bool,
 }
 
 /// How a reader receives messages.
@@ -94,6 +150,14 @@ impl Reader {
             if let Role::Consumer { messages, .. } = &mut self.role {
                 *messages = None;
             }
+        }
+    }
+
+    /// Frees the entries that it has read ahead. It reads them again when it needs them.
+    pub(crate) fn forget_entries(&mut self, end: u64) {
+        self.cursor = Cursor::new(self.cursor.next, end);
+        if let Role::Consumer { messages, .. } = &mut self.role {
+            *messages = None;
         }
     }
 

@@ -1,7 +1,7 @@
 //! Access to the shard while one read is processed.
 //!
 //! The shard is locked at the first command and stays locked until the batch ends, so all commands
-//! of one read share one lock.
+//! of one read share one lock. Only after unusually costly commands is it unlocked in between.
 
 use std::sync::Arc;
 
@@ -36,6 +36,31 @@ impl<'a> LazyBatch<'a> {
     /// Locks the shard, if the link has one yet, and returns the link's delivery credit to it.
     #[inline]
     pub(crate) fn lock(&mut self) -> Option<(&mut Batch<'a>, &mut Touched)> {
+        if self.is_overdrawn() {
+            self.give_way();
+        }
+        self.keep_locked()
+    }
+
+    /// Whether the commands so far have used up the work of one turn.
+    #[inline]
+    pub(crate) fn is_overdrawn(&self) -> bool {
+        (self.locked.as_ref()).is_some_and(|batch| batch.shard().is_overdrawn())
+    }
+
+    /// Unlocks the shard, lets whoever waits for it go first, and sends the output so far.
+    #[cold]
+    pub(crate) fn give_way(&mut self) {
+        self.locked = None;
+        if let Some(shard) = self.link.shard() {
+            shard.give_way();
+        }
+        self.node.flush(self.touched);
+    }
+
+    /// Like [`Self::lock`], but no other client's command comes between this one and the last.
+    #[inline]
+    pub(crate) fn keep_locked(&mut self) -> Option<(&mut Batch<'a>, &mut Touched)> {
         let touched = &mut *self.touched;
         if self.locked.is_none() {
             let mut batch = self.link.shard()?.batch_of(self.node, self.link);

@@ -66,6 +66,8 @@ pub(super) enum Wait {
     Leader,
     Permissions,
     Alarm,
+    /// Its commands have used up a turn of the shard, so other tasks run first.
+    Turn,
 }
 
 impl Handler for Connection {
@@ -99,7 +101,7 @@ impl Handler for Connection {
     /// The loop has looked up all open permissions before it calls this.
     fn resume(&mut self) -> bool {
         let may_continue = match self.wait {
-            Some(Wait::Permissions) => true,
+            Some(Wait::Permissions | Wait::Turn) => true,
             Some(Wait::Alarm) => self.state.has_room(),
             Some(Wait::Login(_) | Wait::LateLogin | Wait::Leader) | None => false,
         };

@@ -72,6 +72,10 @@ impl<'a> Executor<'a> {
             }
             if self.wait.is_none() {
                 used += bytes;
+                if self.batch.is_overdrawn() {
+                    self.batch.give_way();
+                    self.wait = Some(Wait::Turn);
+                }
             }
         }
         self.client.verdict = None;
@@ -250,7 +254,7 @@ impl<'a> Executor<'a> {
             expiry: None,
             payload: Body::Whole(payload),
         };
-        if let Some((batch, touched)) = self.batch.lock() {
+        if let Some((batch, touched)) = self.batch.keep_locked() {
             batch.publish_counted(link, &publish, touched);
         }
     }

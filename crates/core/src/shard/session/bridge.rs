@@ -42,6 +42,8 @@ pub(in super::super) struct Subscribers {
     /// What they see of it; empty where no topic is written so, or nobody wants it.
     pub(in super::super) notes: Vec<u8>,
     pub(in super::super) retains: bool,
+    /// The work of the Redis clients' patterns.
+    pattern_steps: u64,
 }
 
 impl Subscribers {
@@ -205,6 +207,10 @@ impl Shard {
         route.merge();
         if let Some(topic) = &first {
             self.retain_permitted(topic, &mut route.sessions, &mut found.groups);
+            if self.sessions.has_patterns {
+                // A routing key is too short for one session to exceed the budget.
+                found.pattern_steps = self.match_patterns(topic, &mut route);
+            }
         }
         found.sessions = route.sessions;
         found.groups.sort_unstable_by_key(|(queue, _)| *queue);
@@ -239,6 +245,7 @@ impl Shard {
         let mut scratch = std::mem::take(&mut self.sessions.scratch);
         let found = self.subscribers(targets, way, &mut scratch);
         self.sessions.scratch = scratch;
+        self.budget.spend(found.pattern_steps);
         for backlog in found.backlogs {
             if !route.queues().any(|queue| queue == backlog) {
                 // Stores come last.

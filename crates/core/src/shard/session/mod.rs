@@ -134,7 +134,9 @@ pub(super) struct Sessions {
     groups: Groups,
     /// The exchange that MQTT meets AMQP at, as of a generation of the topology.
     bridge: bridge::Bridge,
-    /// A session has had topic rules or patterns since the start.
+    /// A session has had patterns since the start.
+    has_patterns: bool,
+    /// A session has had topic rules since the start.
     has_rules: bool,
     pub(super) qos0: qos0::Qos0Backlogs,
 }

@@ -7,8 +7,14 @@ use std::sync::Arc;
 
 use menzil_model::ConnectionId;
 
-use super::super::Shard;
-use crate::mqtt::{Glob, TopicPublish};
+use super::super::{DiscardReason, Shard};
+use crate::mqtt::{Glob, SessionTarget, TopicPublish, TopicRoute};
+
+/// A session may always use this much work, which is about that of a delivery.
+const GUARANTEED_STEPS: u64 = 1024;
+
+/// What it costs to compare a topic with the prefix of a pattern.
+const PREFIX_STEPS: u64 = 8;
 
 impl Shard {
     /// Limits the wildcard subscriptions of that connection's session to topics that match one of
@@ -17,9 +23,53 @@ impl Shard {
         let at = self.session_of(connection);
         if let Some(session) = at.and_then(|at| self.session_mut(at)) {
             session.patterns = (!patterns.is_empty()).then_some(patterns);
-            self.sessions.has_rules = true;
+            self.sessions.has_patterns = true;
             self.topology.forget_ways();
         }
+    }
+
+    /// [`Shard::match_patterns`] within the budget. If that is too small for all sessions, those
+    /// that need more than an equal share of it miss the message.
+    #[inline(never)]
+    pub(super) fn match_patterns_in_budget(&mut self, topic: &[u8], route: &mut TopicRoute) {
+        let steps_of = |this: &Self, target: &SessionTarget| {
+            let session = this.session((target.session, target.place));
+            session.map_or(0, |session| session.pattern_steps(topic))
+        };
+        let all = route.sessions.iter().map(|target| steps_of(self, target));
+        let costly = all.filter(|steps| *steps > GUARANTEED_STEPS);
+        let (count, steps) = costly.fold((0, 0), |(count, sum), steps| (count + 1, sum + steps));
+        if steps > self.budget.reserve() {
+            let share = (self.budget.reserve() / count).max(GUARANTEED_STEPS);
+            route.holds_once = true;
+            route.sessions.retain(|target| {
+                let fits = steps_of(self, target) <= share;
+                if !fits {
+                    self.note_discard(target.session, DiscardReason::PatternWork, 1);
+                }
+                fits
+            });
+        }
+        let steps = self.match_patterns(topic, route);
+        self.budget.spend(steps);
+    }
+
+    /// Removes from a route the sessions whose patterns exclude the topic. Returns the work done.
+    pub(super) fn match_patterns(&self, topic: &[u8], route: &mut TopicRoute) -> u64 {
+        let mut all_steps = 0;
+        route.sessions.retain(|target| {
+            let Some(session) = self.session((target.session, target.place)) else {
+                return true;
+            };
+            let patterns = session.patterns.as_deref().map_or(0, <[_]>::len) as u64;
+            let steps = session.pattern_steps(topic) + patterns * PREFIX_STEPS;
+            let is_admitted = session.patterns_admit(topic);
+            all_steps += steps;
+            // Its connection matches every message again, to name the patterns.
+            route.pattern_steps += if is_admitted { steps } else { 0 };
+            is_admitted
+        });
+        all_steps
     }
 
     /// The sessions and shared subscriptions that a publish will be routed to. The route is kept

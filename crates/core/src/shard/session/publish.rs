@@ -70,6 +70,7 @@ impl Shard {
         }
         self.counters.published += 1;
         let route = self.topic_route(at, publish);
+        self.budget.spend(route.pattern_steps);
         if let Some(exchange) = route.exchange {
             let copies = route.sessions.len() + route.queues.len() + route.groups.len();
             // What is retained is not dropped.
@@ -189,6 +190,9 @@ impl Shard {
             });
         route.merge();
         self.retain_permitted(publish.topic, &mut route.sessions, &mut route.groups);
+        if self.sessions.has_patterns {
+            self.match_patterns_in_budget(publish.topic, route);
+        }
         route.has_durable = self.outlive_a_restart(&route.sessions, &route.groups);
     }
 

@@ -260,7 +260,7 @@ impl Shard {
         }
     }
 
-    /// Removes from a route the sessions whose rules or patterns exclude the topic, and the groups
+    /// Removes from a route the sessions whose rules exclude the topic, and the groups
     /// without a permitted member.
     #[inline]
     pub(super) fn retain_permitted(
@@ -272,7 +272,8 @@ impl Shard {
         if self.sessions.has_rules {
             sessions.retain(|target| {
                 let session = self.session((target.session, target.place));
-                session.is_none_or(|session| session.admits(topic))
+                let rights = session.and_then(|session| session.rights.as_deref());
+                rights.is_none_or(|rights| rights.may_read(topic))
             });
         }
         if !groups.is_empty() {

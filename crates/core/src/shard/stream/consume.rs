@@ -65,6 +65,7 @@ impl Shard {
             cursor: Cursor::new(next, queue.end_offset()),
             filter: arguments.filter,
             delivered: 0,
+            is_in_line: false,
             role: Role::Consumer {
                 taker: Some(taker),
                 messages: None,

@@ -1,8 +1,10 @@
-//! Delivery to the readers of a stream. Each has its own cursor, so none waits for another.
+//! Delivery to the readers of a stream. Each has its own cursor, so none waits for another to
+//! read. They take turns at the shard's budget: a reader that uses it up goes to the end of the line.
 //!
 //! Invariant: a delivery waits for the commit of its entry, so no reader sees an offset that a
 //! crash could give to another message.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use menzil_model::{Message, Name, QueueId, Sequence};
@@ -10,24 +12,40 @@ use menzil_model::{Message, Name, QueueId, Sequence};
 use super::Shard;
 use crate::api::forwarding::{SYNC_PERIOD, repeated_max};
 use crate::api::{Carried, Context, DELIVERY_OVERHEAD_BYTES, Delivering};
-use crate::delivery::{Delivery, Taker};
+use crate::budget::Budget;
+use crate::delivery::{ConsumerId, Delivery, Taker};
 use crate::shard::DiscardReason;
 use crate::stream::{
-    Batch, Chunk, Cursor, Filter, Loaded, Reader, Role, StreamMessages, StreamOutput, Subscription,
-    with_offset,
+    Batch, Chunk, Cursor, Filter, Line, Loaded, Reader, Role, StreamMessages, StreamOutput,
+    Subscription, with_offset,
 };
 
 /// The protocol counts the entries of a chunk in 16 bits.
 const CHUNK_ENTRIES_MAX: u64 = 65_535;
 
-/// A consumer's turn ends after this many decompressed bytes, or steps of its filter expressions.
-const WORK_PER_TURN: u64 = 256 << 10;
+/// What it costs to look at a reader or an entry in vain, in the steps of [`crate::budget`].
+const VISIT_STEPS: u64 = 32;
+
+/// What it costs to convert a message that a filter expression then rejects, besides its bytes.
+const CONVERSION_STEPS: u64 = 256;
+
+/// Why a reader gets no more for now.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Halt {
+    /// It has room, but its next entry is not in memory.
+    Starved,
+    /// It has no room.
+    Full,
+    /// It continues in a later turn.
+    Postponed,
+}
 
 /// What the readers need to know of their stream during one turn.
 struct Source {
     id: QueueId,
     name: Name,
     first: u64,
+    end: u64,
     copied_index: u64,
     last_entry: (u64, u64),
 }
@@ -50,20 +68,68 @@ impl Shard {
         let Some(mut readers) = self.streams.readers.get_mut(&id).map(std::mem::take) else {
             return;
         };
-        let mut ended = Vec::new();
-        if let Some(source) = self.source(id) {
-            for (number, reader) in &mut readers {
-                if self.store_progress(cx.log, id, reader) {
-                    ended.push(*number);
-                } else if reader.is_active() {
-                    self.serve_reader(cx, &source, reader);
-                    self.store_progress(cx.log, id, reader);
-                }
+        let line = self.streams.lines.get_mut(&id).map(std::mem::take);
+        let (mut line, mut ended) = (line.unwrap_or_default(), Vec::new());
+        for number in line.changed.drain(..) {
+            if let Some(reader) = readers.get_mut(&number)
+                && self.store_progress(cx.log, id, reader)
+            {
+                ended.push(number);
             }
         }
+        if self.budget.is_spent() {
+            self.streams.unfinished.insert(id);
+        } else if let Some(source) = self.source(id) {
+            self.serve_line(cx, &source, &mut line, &mut readers);
+        }
+        self.streams.lines.insert(id, line);
         self.streams.readers.insert(id, readers);
         for number in ended {
             self.streams.remove(id, number);
+        }
+    }
+
+    /// Gives each reader in the line one turn, as far as the budget lasts.
+    fn serve_line(
+        &mut self,
+        cx: &mut Context<'_>,
+        source: &Source,
+        line: &mut Line,
+        readers: &mut BTreeMap<ConsumerId, Reader>,
+    ) {
+        if std::mem::replace(&mut line.end, source.end) != source.end {
+            for (number, reader) in readers.iter_mut() {
+                line.join(*number, reader);
+            }
+        }
+        self.streams.decompressed.resume(&mut self.budget);
+        let mut in_vain = 0;
+        for _ in 0..line.waiting.len() {
+            let Some(number) = line.waiting.pop_front() else {
+                break;
+            };
+            let Some(reader) = readers.get_mut(&number) else {
+                continue;
+            };
+            reader.is_in_line = false;
+            if reader.is_active() {
+                let delivered = reader.delivered;
+                self.serve_reader(cx, source, reader);
+                in_vain += u64::from(reader.delivered == delivered);
+                self.store_progress(cx.log, source.id, reader);
+                if reader.cursor.next < source.end {
+                    line.join(number, reader);
+                }
+            }
+            if self.budget.is_spent() {
+                self.streams.unfinished.insert(source.id);
+                break;
+            }
+        }
+        // Counted last, because a long line of readers without room would otherwise never finish.
+        self.budget.spend(in_vain * VISIT_STEPS);
+        if self.budget.is_spent() {
+            self.streams.last_busy = Some(source.id);
         }
     }
 
@@ -73,25 +139,37 @@ impl Shard {
             id,
             name: queue.definition.name.clone(),
             first: stream.first,
+            end: queue.end_offset(),
             copied_index: stream.copied_index,
             last_entry: (stream.last_entry, stream.index),
         })
     }
 
     fn serve_reader(&mut self, cx: &mut Context<'_>, source: &Source, reader: &mut Reader) {
-        let wants_more = match reader.role {
+        let halt = match reader.role {
             Role::Consumer {
                 taker: Some(taker), ..
             } => self.serve_consumer(cx, source, reader, taker),
-            Role::Consumer { taker: None, .. } => false,
+            Role::Consumer { taker: None, .. } => Halt::Full,
             Role::Subscription(_) => self.serve_subscription(cx, source, reader),
         };
+        if halt == Halt::Postponed {
+            self.streams.unfinished.insert(source.id);
+        } else if halt == Halt::Full && reader.cursor.next >= source.end {
+            // It leaves the line, so this frees the entries that it is done with.
+            reader.cursor.peek(source.first);
+        }
         let missed = std::mem::take(&mut reader.cursor.missed);
         if missed > 0 {
             self.note_discard(source.id, DiscardReason::StreamRetention, missed);
         }
+        let idle_bytes_max = self.streams.idle_bytes_max();
+        if halt == Halt::Full && reader.cursor.window_bytes() > idle_bytes_max {
+            reader.forget_entries(source.end);
+        }
         // A reader that has just been served will soon want more, so its next run is read ahead.
-        if (wants_more || reader.delivered > 0)
+        let may_read_ahead = reader.delivered > 0 && reader.cursor.window_bytes() > 0;
+        if (halt == Halt::Starved || may_read_ahead)
             && let Some(queue) = self.queues.get(&source.id)
         {
             let wanted =
@@ -104,14 +182,13 @@ impl Shard {
         reader.cursor.shrink();
     }
 
-    /// Returns whether the consumer has room for more.
     fn serve_consumer(
         &mut self,
         cx: &mut Context<'_>,
         source: &Source,
         reader: &mut Reader,
         taker: Taker,
-    ) -> bool {
+    ) -> Halt {
         let Reader {
             cursor,
             filter,
@@ -123,9 +200,10 @@ impl Shard {
                     progress,
                     ..
                 },
+            ..
         } = reader
         else {
-            return false;
+            return Halt::Full;
         };
         let has_room = |this: &Self| {
             let consumer = this.consumers.at(taker.place, taker.consumer);
@@ -135,24 +213,28 @@ impl Shard {
             .consumers
             .at(taker.place, taker.consumer)
             .is_some_and(|one| one.no_ack);
-        let mut work = 0;
-        while has_room(self) {
-            if work >= WORK_PER_TURN {
-                self.streams.unfinished.insert(source.id);
-                break;
+        let halt = loop {
+            if !has_room(self) {
+                break Halt::Full;
+            }
+            if self.budget.is_spent() {
+                break Halt::Postponed;
             }
             if messages.is_none() {
-                skip_filtered(cursor, filter.as_ref(), source.first);
+                skip_filtered(cursor, filter.as_ref(), source.first, &mut self.budget);
             }
             let from = cursor.next;
             let Some(entry) = cursor.peek(source.first) else {
-                return true;
+                break Halt::Starved;
             };
             let (index, end) = (entry.index, entry.end);
             let open = || StreamMessages::new(&source.name, entry.message, from, end);
             let rest = messages.get_or_insert_with(open);
+            if !rest.prepare(source.id, &mut self.streams.decompressed, &mut self.budget) {
+                return Halt::Postponed;
+            }
             let (offset, message) = rest.next().unwrap_or((end - 1, None));
-            work += std::mem::take(&mut rest.decompressed);
+            self.budget.spend(std::mem::take(&mut rest.steps));
             let count = (offset + 1).saturating_sub(cursor.next);
             cursor.next = offset + 1;
             if cursor.next >= end {
@@ -160,13 +242,17 @@ impl Shard {
             }
             let Some(message) = message else {
                 self.note_discard(source.id, DiscardReason::StreamUndecodable, count);
+                self.budget.spend(CONVERSION_STEPS);
                 continue;
             };
-            let subject = (message.exchange(), message.properties());
-            if !selector.is_empty()
-                && !selector.matches(subject, self.by_calendar(cx.now), &mut work)
-            {
-                continue;
+            if !selector.is_empty() {
+                let (subject, mut steps) = ((message.exchange(), message.properties()), 0);
+                let matches = selector.matches(subject, self.by_calendar(cx.now), &mut steps);
+                self.budget.spend(steps);
+                if !matches {
+                    (self.budget).spend(CONVERSION_STEPS + message.body_bytes() / 8);
+                    continue;
+                }
             }
             match progress {
                 Some(progress) if no_ack => progress.has_changed = true,
@@ -182,8 +268,11 @@ impl Shard {
             };
             *delivered += 1;
             self.deliver_from_stream(cx, (source.id, taker), position, &message);
+        };
+        if let Some(messages) = messages {
+            messages.pause();
         }
-        false
+        halt
     }
 
     fn deliver_from_stream(
@@ -249,30 +338,30 @@ impl Shard {
         Some(())
     }
 
-    /// Returns whether the subscription has credit left.
     fn serve_subscription(
         &mut self,
         cx: &mut Context<'_>,
         source: &Source,
         reader: &mut Reader,
-    ) -> bool {
+    ) -> Halt {
         let Reader {
             cursor,
             filter,
             delivered,
             role: Role::Subscription(subscription),
+            ..
         } = reader
         else {
-            return false;
+            return Halt::Full;
         };
         let to = subscription.connection;
         while subscription.credit > 0 && self.connections.get(&to).is_some_and(|one| one.credit > 0)
         {
-            skip_filtered(cursor, filter.as_ref(), source.first);
+            skip_filtered(cursor, filter.as_ref(), source.first, &mut self.budget);
             let Some((chunk, after)) =
                 self.next_chunk(source, subscription, cursor, filter.as_ref())
             else {
-                return true;
+                return Halt::Starved;
             };
             let count = cursor.next - chunk.from;
             subscription.credit -= 1;
@@ -283,7 +372,7 @@ impl Shard {
             }
             cx.send_stream(to, after, StreamOutput::Chunk(chunk));
         }
-        false
+        Halt::Full
     }
 
     /// Takes consecutive entries from the cursor. Also returns the index that commits them.
@@ -369,12 +458,14 @@ impl Shard {
 }
 
 /// Moves the cursor to the next entry that the filter matches, as far as entries are at hand.
-fn skip_filtered(cursor: &mut Cursor, filter: Option<&Filter>, first: u64) {
+fn skip_filtered(cursor: &mut Cursor, filter: Option<&Filter>, first: u64, budget: &mut Budget) {
     while let Some(filter) = filter
         && let Some(entry) = cursor
             .peek(first)
             .filter(|entry| !filter.matches(entry.message))
     {
+        let filtered_bytes = entry.message.notes().len() + entry.message.properties().len();
+        budget.spend(VISIT_STEPS + filtered_bytes as u64);
         cursor.next = entry.end;
     }
 }

@@ -60,6 +60,7 @@ impl Shard {
             cursor: self.cursor_at(stream, start),
             filter: Filter::new(values, find(b"match-unfiltered") == Some(b"true")),
             delivered: 0,
+            is_in_line: false,
             role: Role::Subscription(subscription),
         };
         let id = ConsumerId(self.next_consumer);

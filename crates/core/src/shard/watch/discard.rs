@@ -82,6 +82,8 @@ pub enum DiscardReason {
     StreamRetention,
     /// A consumer of a stream skipped a sub-entry batch that cannot be decoded.
     StreamUndecodable,
+    /// A Redis client's patterns needed more than their share of the work for one message.
+    PatternWork,
 }
 
 impl DiscardReason {
@@ -152,6 +154,12 @@ impl DiscardReason {
             ),
             Self::StreamUndecodable => (
                 "an AMQP consumer skipped them, because their sub-entry batch is corrupt",
+                None,
+            ),
+            Self::PatternWork => (
+                "they were not matched against a Redis client's patterns, which would exceed 8 \
+                 million steps for all clients; use shorter channels, or fewer patterns that begin \
+                 with a wildcard",
                 None,
             ),
         }

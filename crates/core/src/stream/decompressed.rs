@@ -1,0 +1,128 @@
+//! The decompressed sub-entry batches of a shard, which all of its readers share.
+//!
+//! One batch is decompressed at a time, over as many turns as it takes. A batch stays while a reader
+//! is inside it, unless its memory is needed for another; it is then decompressed again on demand.
+//!
+//! Invariant: a batch is not evicted before the readers that wait for it have had a turn, so every
+//! reader makes progress.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use menzil_model::QueueId;
+
+use super::decompress::{Compressed, Decompression};
+use crate::budget::Budget;
+
+/// By their declared sizes. It holds four of the largest batches.
+const BYTES_MAX: u64 = 64 << 20;
+const BATCHES_MAX: usize = 256;
+
+type Records = Arc<OnceLock<Bytes>>;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Decompressed {
+    /// The least recently used first.
+    batches: VecDeque<Cached>,
+    running: Option<(Records, Decompression)>,
+}
+
+#[derive(Debug)]
+struct Cached {
+    /// The stream, and the offset of the first message.
+    key: (QueueId, u64),
+    bytes: u64,
+    records: Records,
+    /// Shared with the readers that are inside the batch.
+    interest: Arc<()>,
+}
+
+/// A reader's use of a batch.
+#[derive(Debug, Default)]
+pub(crate) struct Claim {
+    interest: Option<Arc<()>>,
+    /// Prevents the eviction of a batch that the reader waits for.
+    pin: Option<Records>,
+}
+
+impl Claim {
+    pub(crate) fn unpin(&mut self) {
+        self.pin = None;
+    }
+}
+
+impl Decompressed {
+    /// The records of a batch, or `None` if the reader must ask again in a later turn.
+    pub(crate) fn get(
+        &mut self,
+        (stream, batch): (QueueId, &Compressed),
+        claim: &mut Claim,
+        budget: &mut Budget,
+    ) -> Option<Bytes> {
+        let key = (stream, batch.offset);
+        let found = self.batches.iter().rposition(|cached| cached.key == key);
+        let cached = match found {
+            Some(at) => self.batches.remove(at)?,
+            None => self.start(key, batch)?,
+        };
+        if found.is_none() {
+            self.work(budget, Budget::is_spent);
+        }
+        let records = cached.records.get().cloned();
+        claim.interest = Some(Arc::clone(&cached.interest));
+        claim.pin = records.is_none().then(|| Arc::clone(&cached.records));
+        self.batches.push_back(cached);
+        records
+    }
+
+    /// Continues the decompression of an earlier turn, and leaves half of the budget to the readers.
+    #[inline]
+    pub(crate) fn resume(&mut self, budget: &mut Budget) {
+        if self.running.is_some() {
+            self.work(budget, Budget::is_half_spent);
+        }
+    }
+
+    /// Frees the batches that no reader is inside.
+    #[inline]
+    pub(crate) fn end_turn(&mut self) {
+        if !self.batches.is_empty() {
+            (self.batches).retain(|cached| Arc::strong_count(&cached.interest) > 1);
+            (self.running).take_if(|(records, _)| Arc::strong_count(records) == 1);
+        }
+    }
+
+    fn start(&mut self, key: (QueueId, u64), batch: &Compressed) -> Option<Cached> {
+        self.running.is_none().then_some(())?;
+        let bytes = u64::from(batch.size);
+        let mut total_bytes = bytes + self.batches.iter().map(|it| it.bytes).sum::<u64>();
+        while total_bytes > BYTES_MAX || self.batches.len() >= BATCHES_MAX {
+            let is_unpinned = |cached: &Cached| Arc::strong_count(&cached.records) == 1;
+            let at = self.batches.iter().position(is_unpinned)?;
+            total_bytes -= self.batches.remove(at)?.bytes;
+        }
+        let records = Records::default();
+        self.running = Some((Arc::clone(&records), Decompression::new(batch)));
+        Some(Cached {
+            key,
+            bytes,
+            records,
+            interest: Arc::default(),
+        })
+    }
+
+    fn work(&mut self, budget: &mut Budget, must_pause: fn(&Budget) -> bool) {
+        while let Some((records, decompression)) = &mut self.running
+            && !must_pause(budget)
+        {
+            let (steps, result) = decompression.step();
+            budget.spend(steps);
+            if let Some(result) = result {
+                records.get_or_init(|| result);
+                self.running = None;
+            }
+        }
+    }
+}
