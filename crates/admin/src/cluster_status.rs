@@ -60,7 +60,7 @@ pub(crate) struct NodeStatus {
     pub(crate) id: u64,
     /// Where the other nodes connect.
     pub(crate) address: String,
-    /// Whether the answering node has heard from it in the last second.
+    /// Whether the answering node has heard from it within `cluster_node_timeout_ms`.
     pub(crate) running: bool,
     /// `member`, or `leaving` while it is being removed.
     pub(crate) state: &'static str,
@@ -80,6 +80,8 @@ pub(crate) struct NodeStatus {
     pub(crate) replicas: usize,
     /// The most committed entries that one of its replicas lacks.
     pub(crate) lag_entries: u64,
+    /// The least disk space that must be added before its replicas can catch up.
+    pub(crate) disk_bytes_needed: u64,
 }
 
 impl ClusterStatus {
@@ -106,6 +108,7 @@ impl ClusterStatus {
             let version = cluster.peers.version_of(id).map(|version| version.release);
             let (is_draining, clock_offset_ms) = last_ping(cluster, id);
             let lags = status.groups().filter_map(|one| one.lag_entries.get(name));
+            let needs = reports.values().filter_map(|one| one.space_needed.get(&id));
             let vhosts = status.vhosts.iter();
             let node = NodeStatus {
                 name: name.clone(),
@@ -120,11 +123,12 @@ impl ClusterStatus {
                 being_drained: running && is_draining || report.is_some_and(|one| one.is_drained),
                 version,
                 clock_offset_ms: clock_offset_ms.filter(|_| running),
-                alarms: report.map(|one| one.alarms.clone()).unwrap_or_default(),
+                alarms: report.map_or_else(|| pinged_alarms(cluster, id), |one| one.alarms.clone()),
                 listeners: report.map(|one| one.listeners.clone()).unwrap_or_default(),
                 leaders: vhosts.clone().filter(|one| one.is_led_by(name)).count(),
                 replicas: vhosts.filter(|one| one.has_replica_on(name)).count(),
                 lag_entries: lags.max().copied().unwrap_or(0),
+                disk_bytes_needed: needs.max().copied().unwrap_or(0),
             };
             status.nodes.push(node);
         }
@@ -156,6 +160,17 @@ pub(crate) fn vhost_status(node: &Node, vhost: &[u8]) -> Option<(GroupId, GroupS
     let groups = Groups::new(node, node.cluster.as_ref()?, &reports);
     let group = groups.catalog.groups.get([vhost])?;
     Some((GroupId(group.id), groups.vhost(text_of(vhost), group)))
+}
+
+/// The alarms of a node's last ping, for when there is no report.
+fn pinged_alarms(cluster: &Cluster, id: NodeId) -> Vec<String> {
+    let engine = cluster.engine();
+    let alarms = [
+        ("memory", engine.has_memory_alarm(id)),
+        ("disk", !engine.has_room(id)),
+    ];
+    let raised = alarms.into_iter().filter(|(_, is_raised)| *is_raised);
+    raised.map(|(resource, _)| resource.to_owned()).collect()
 }
 
 /// Whether a node was draining, and its clock offset.

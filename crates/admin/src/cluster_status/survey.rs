@@ -42,6 +42,8 @@ pub(crate) struct Report {
     pub(super) stalled: BTreeSet<u64>,
     /// For the groups that it leads, the followers that lack entries.
     pub(super) lags: BTreeMap<u64, Vec<Lag>>,
+    /// The bytes of disk space that its followers need to catch up.
+    pub(super) space_needed: BTreeMap<NodeId, u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -64,6 +66,9 @@ impl Report {
             ..Self::default()
         };
         report.alarms.dedup();
+        if let Some(cluster) = &node.cluster {
+            report.space_needed = cluster.engine().space_needed();
+        }
         if let Some(cluster) = &node.cluster {
             report.is_available = !report.is_drained && availability(node, cluster).is_ok();
             let outages = cluster.outages.lock();

@@ -32,7 +32,9 @@ impl Seen {
         let before = std::mem::take(&mut self.0);
         for finding in findings(&ClusterStatus::of(node, cluster, &reports)) {
             let key = (finding.kind, finding.object.clone());
-            if before.contains(&key) {
+            // The doctor says more about this node's own alarms.
+            let is_own_alarm = key.0 == Kind::Alarm && key.1 == menzil_base::host::node_name();
+            if before.contains(&key) && !is_own_alarm {
                 if finding.kind == Kind::NoQuorum {
                     report.add(Audience::Others, finding.clone());
                 }
@@ -51,6 +53,8 @@ pub(crate) fn findings(status: &ClusterStatus) -> Vec<Finding> {
     let mut all = Vec::from_iter(no_quorum(status).or_else(|| no_leader(status)));
     all.extend(status.nodes.iter().filter_map(|one| stalled(status, one)));
     all.extend(status.nodes.iter().filter_map(node_down));
+    all.extend(status.nodes.iter().filter_map(node_alarm));
+    all.extend(status.nodes.iter().filter_map(needs_space));
     all.extend(quorum_critical(status));
     all.extend(under_replicated(status));
     all.extend(status.nodes.iter().filter_map(|one| lagging(status, one)));
@@ -123,6 +127,37 @@ fn node_down(node: &NodeStatus) -> Option<Finding> {
     })
 }
 
+fn node_alarm(node: &NodeStatus) -> Option<Finding> {
+    let (name, resources) = (&node.name, node.alarms.join(" and a "));
+    (!resources.is_empty()).then(|| {
+        let effect = match node.leaders {
+            0 => "so it leads no virtual host".to_owned(),
+            led => format!(
+                "and blocks the publishers of {} that it still leads",
+                count(led as u64, "virtual host")
+            ),
+        };
+        let text = format!("Node {name} has a {resources} alarm, {effect}.");
+        let fix = "Give it more of what it lacks, or correct its limit. `menzil doctor` on that \
+                   node shows the figures. Leaders do not move back until you run \
+                   `menzil ctl rebalance`.";
+        finding(Kind::Alarm, name, text, fix)
+    })
+}
+
+fn needs_space(node: &NodeStatus) -> Option<Finding> {
+    let (name, megabytes) = (&node.name, node.disk_bytes_needed.div_ceil(1_000_000));
+    (megabytes > 0).then(|| {
+        let text =
+            format!("Node {name} cannot catch up, because its disk is too small for the backlog.");
+        let fix = format!(
+            "Add at least {megabytes} MB to its disk, or let consumers reduce the backlog. It then \
+             catches up by itself, once the other replicas are online."
+        );
+        finding(Kind::LaggingFollower, name, text, &fix)
+    })
+}
+
 fn quorum_critical(status: &ClusterStatus) -> Option<Finding> {
     let names = names_in_state(status, GroupState::QuorumCritical)?;
     let text = format!("A replica is offline, and one more failure would stop {names}.");
@@ -141,7 +176,7 @@ fn under_replicated(status: &ClusterStatus) -> Option<Finding> {
 fn lagging(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     let behind = status.groups().filter(|one| one.is_behind_on(&node.name));
     let behind: Vec<_> = behind.collect();
-    (node.running && !behind.is_empty()).then(|| {
+    (node.running && node.disk_bytes_needed == 0 && !behind.is_empty()).then(|| {
         let (name, groups) = (&node.name, group_names(&behind));
         let text = format!("Node {name} is running, but is behind the leader of {groups}.");
         let fix = "After a restart, wait for it to catch up. Otherwise check its disk, its alarms, \
