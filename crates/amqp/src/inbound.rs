@@ -16,7 +16,7 @@ mod assembly;
 mod channel;
 mod connection;
 mod quick;
-mod request;
+pub(crate) mod request;
 
 use std::sync::Arc;
 

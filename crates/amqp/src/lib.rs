@@ -31,6 +31,8 @@ mod violation;
 pub use action::{Action, AuthError, CloseReason, OpenError, Outgoing, Sink};
 pub use config::SessionConfig;
 pub use handshake::{PROTOCOL_HEADER, PROTOCOL_HEADER_0_9};
+#[doc(hidden)]
+pub use inbound::request::request;
 pub use inbound::{Inbound, Negotiated};
 pub use menzil_amqp_codec::{frame, method, methods};
 pub use outbound::Outbound;

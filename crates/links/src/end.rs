@@ -1,9 +1,10 @@
-//! One end of a link: a channel on this node or on another broker. All speak in the requests of
-//! AMQP 0-9-1.
+//! One end of a link: a channel on this node, on another node of its cluster or on another broker.
+//! All speak in the requests of AMQP 0-9-1.
 
 mod amqp091;
 mod amqp10;
 mod local;
+mod tunnel;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +17,15 @@ use menzil_node::driver::Node;
 use crate::spec::Queue;
 use crate::uri::{Protocol, Uri};
 
+pub(crate) use tunnel::serve as serve_tunnels;
+
 /// The limit for connecting, and for closing.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) enum End {
     Local(Box<local::Local>),
+    Tunnel(Box<tunnel::Tunnel>),
     Amqp091(Box<amqp091::Remote>),
     Amqp10(Box<amqp10::Remote>),
 }
@@ -95,7 +99,10 @@ impl End {
     pub(crate) async fn open(uri: &Uri, opener: &Opener) -> Result<Self, Fault> {
         let open = Box::pin(async {
             Ok::<_, Fault>(match uri.protocol {
-                Protocol::Local => Self::Local(Box::new(local::Local::open(uri, opener).await?)),
+                Protocol::Local => match tunnel::Tunnel::open(&uri.vhost, opener).await? {
+                    Some(tunnel) => Self::Tunnel(Box::new(tunnel)),
+                    None => Self::Local(Box::new(local::Local::open(&uri.vhost, opener).await?)),
+                },
                 Protocol::Amqp091 => {
                     Self::Amqp091(Box::new(amqp091::Remote::open(uri, opener).await?))
                 }
@@ -121,6 +128,7 @@ impl End {
     pub(crate) fn cluster_name(&self) -> Option<Name> {
         match self {
             Self::Local(end) => Some(end.cluster_name()),
+            Self::Tunnel(end) => Some(end.cluster_name.clone()),
             Self::Amqp091(end) => end.channel.cluster_name().map(Name::cut),
             Self::Amqp10(_) => None,
         }
@@ -129,7 +137,7 @@ impl End {
     /// Whether it sends and accepts message identifiers.
     pub(crate) fn has_ids(&self) -> bool {
         match self {
-            Self::Local(_) => true,
+            Self::Local(_) | Self::Tunnel(_) => true,
             Self::Amqp091(end) => end.channel.has_capability(CAPABILITY),
             Self::Amqp10(end) => end.has_ids,
         }
@@ -139,6 +147,7 @@ impl End {
     pub(crate) fn is_stream(&self, queue: &Name) -> Option<bool> {
         match self {
             Self::Local(end) => Some(end.is_stream(queue)),
+            Self::Tunnel(end) => Some(end.is_stream(queue)),
             Self::Amqp091(_) | Self::Amqp10(_) => None,
         }
     }
@@ -147,6 +156,7 @@ impl End {
     pub(crate) async fn call(&mut self, request: Request) -> Result<u32, Fault> {
         match self {
             Self::Local(end) => end.call(request).await,
+            Self::Tunnel(end) => end.call(request).await,
             Self::Amqp091(end) => end.call(&request).await,
             Self::Amqp10(end) => {
                 end.send(&request);
@@ -167,6 +177,7 @@ impl End {
         }
         match self {
             Self::Local(end) => end.reopen().await?,
+            Self::Tunnel(end) => end.reopen().await?,
             Self::Amqp091(end) => end.channel.reopen().await?,
             Self::Amqp10(_) => {}
         }
@@ -186,6 +197,7 @@ impl End {
     pub(crate) async fn send(&mut self, request: Request) -> Result<(), Fault> {
         match self {
             Self::Local(end) => end.client.send(request).await?,
+            Self::Tunnel(end) => end.send(request)?,
             Self::Amqp091(end) => end.send(&request)?,
             Self::Amqp10(end) => end.send(&request),
         }
@@ -195,7 +207,7 @@ impl End {
     /// Prepares for publishing with confirms. Only AMQP 1.0 needs the address.
     pub(crate) async fn start_publishing(&mut self, address: Option<&Name>) -> Result<(), Fault> {
         match self {
-            Self::Local(_) => Ok(()),
+            Self::Local(_) | Self::Tunnel(_) => Ok(()),
             Self::Amqp091(end) => end
                 .call(&Request::ConfirmSelect { nowait: false })
                 .await
@@ -208,6 +220,7 @@ impl End {
     pub(crate) fn room(&self) -> Result<usize, &str> {
         match self {
             Self::Local(end) => Ok(end.client.room()?.try_into().unwrap_or(usize::MAX)),
+            Self::Tunnel(end) => end.room(),
             Self::Amqp091(end) => match end.channel.blocked() {
                 Some(why) => Err(why),
                 None => Ok(if end.channel.is_full() { 0 } else { usize::MAX }),
@@ -219,6 +232,7 @@ impl End {
     pub(crate) async fn publish(&mut self, messages: Vec<&Publish>) -> Result<(), Fault> {
         match self {
             Self::Local(end) => end.publish(messages.into_iter().cloned().collect()).await,
+            Self::Tunnel(end) => messages.iter().try_for_each(|one| end.publish(one)),
             Self::Amqp091(end) => messages.iter().try_for_each(|one| end.publish(one)),
             Self::Amqp10(end) => messages.iter().try_for_each(|one| end.publish(one)),
         }
@@ -234,6 +248,7 @@ impl End {
         match self {
             Self::Local(end) if reads => end.events(events).await,
             Self::Local(_) => std::future::pending().await,
+            Self::Tunnel(end) => end.events(events, reads).await,
             Self::Amqp091(end) if reads => end.events(events).await,
             Self::Amqp091(end) => Err(end.channel.hold().await.into()),
             Self::Amqp10(end) if reads => end.events(events).await,
@@ -246,6 +261,7 @@ impl End {
         let close = Box::pin(async {
             match self {
                 Self::Local(_) => Ok(()),
+                Self::Tunnel(end) => end.close().await,
                 Self::Amqp091(end) => end.close().await,
                 Self::Amqp10(end) => end.close().await,
             }

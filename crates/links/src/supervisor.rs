@@ -79,6 +79,7 @@ impl Links {
 
     /// Starts and stops links until the server stops.
     pub async fn run(self: Arc<Self>) {
+        crate::end::serve_tunnels(&self.node);
         loop {
             let (started, is_used) = (Instant::now(), self.is_used());
             if is_used {

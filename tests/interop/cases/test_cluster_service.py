@@ -79,9 +79,63 @@ def test_k13_user_limits_count_over_the_whole_cluster(cluster):
         until(lambda: not refusal(lambda: connect("/").close()), "the closed connection to be free")
 
 
+def shovel(api, name, source, destination):
+    """Defines it in `/`. An end is a virtual host and a queue."""
+    value = {}
+    for side, (vhost, queue) in ("src", source), ("dest", destination):
+        value |= {f"{side}-uri": "amqp://" if vhost == "/" else f"amqp:///{vhost}", f"{side}-queue": queue}
+    api.put(f"parameters/shovel/%2F/{name}", {"value": value})
+
+
 def length(cluster, queue, vhost):
     answer = cluster.running()[0].api().request("GET", path("queues", vhost, queue))
     return answer.json.get("messages") if answer.status == 200 else None
+
+
+def link(cluster, name):
+    return next((one for one in cluster.running()[0].api().get("shovels") if one["name"] == name), {})
+
+
+def test_k12_a_local_link_works_whichever_nodes_lead_its_ends(cluster):
+    api = add_user(cluster, "mover", "policymaker")
+    shovel(api, "out", ("/", "first"), ("v", "second"))
+    shovel(api, "back", ("v", "second"), ("/", "third"))
+    bodies = [b"", b"large" * 600_000, *(b"%d" % number for number in range(50))]
+    publish(cluster, "first", bodies)
+    until(lambda: length(cluster, "third", "/") == len(bodies), "the messages")
+    assert stored(cluster, "third", remove=True) == set(bodies)
+
+    # An alarm on the destination's leader holds a burst back, and the failure of that node loses none of it.
+    other = cluster.leader("v")
+    for node in cluster.followers():
+        node.api().put("watermarks", {"memory_high_watermark": 0})
+    bodies = [b"%d" % number for number in range(3000)]
+    with rawamqp.Conn.open(cluster.leader().target()) as conn:
+        number = conn.channel()
+        for body in bodies:
+            conn.publish(number, "", "first", body, {"delivery_mode": 2})
+        conn.call(number, "queue.declare", queue="first", passive=True, timeout=WAIT_SECONDS)
+    until(lambda: "low on memory" in str(link(cluster, "out")) or cluster.leader("v") is not other, "the alarm")
+    for node in cluster:
+        node.api().put("watermarks", {"memory_high_watermark": 0.6})
+    until(lambda: length(cluster, "third", "/"), "the first messages")
+    other.kill()
+    until(lambda: length(cluster, "third", "/") == len(bodies), "the rest")
+    until(lambda: length(cluster, "first", "/") == length(cluster, "second", "v") == 0, "the acknowledgements")
+    assert stored(cluster, "third", remove=True) == set(bodies)
+    for name in "out", "back":
+        cluster.running()[0].api().delete(f"parameters/shovel/%2F/{name}")
+
+
+def test_k12_an_end_on_another_node_has_the_permissions_of_its_creator(cluster):
+    api = add_user(cluster, "writer", "policymaker")
+    cluster[0].api().put("topic-permissions/v/writer", {"exchange": "amq.topic", "write": "^own", "read": ""})
+    api.put("parameters/shovel/%2F/topics", {"value": {
+        "src-uri": "amqp://", "src-queue": "foreign", "dest-uri": "amqp:///v", "dest-exchange": "amq.topic"}})
+    publish(cluster, "foreign", [b"refused"])
+    until(lambda: "access to topic 'foreign'" in str(link(cluster, "topics")), "the refusal")
+    api.delete("parameters/shovel/%2F/topics")
+    until(lambda: stored(cluster, "foreign") == {b"refused"}, "the message to return")
 
 
 def test_k18_a_shovel_that_only_a_follower_has_is_a_finding(cluster, tmp_path):

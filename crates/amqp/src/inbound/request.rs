@@ -11,7 +11,8 @@ use crate::methods::Method;
 
 /// The request that a method makes of the shard, `None` for methods that the session answers
 /// itself or that no client may send. `entropy` is drawn only for names that may be generated.
-pub(super) fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<Request> {
+#[doc(hidden)]
+pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<Request> {
     Some(match method {
         Method::ExchangeDeclare(m) => Request::ExchangeDeclare(ExchangeDeclare {
             exchange: declared(m.exchange),

@@ -152,7 +152,7 @@ fn message(method: &[u8], properties: Bytes, body: Bytes) -> Result<Event, Fault
 }
 
 /// The requests that links make. All expect a reply.
-fn method(request: &Request) -> Result<Method<'_>, Fault> {
+pub(super) fn method(request: &Request) -> Result<Method<'_>, Fault> {
     let (ticket, nowait) = (0, false);
     macro_rules! binding {
         ($method:ident, $bind:ident) => {

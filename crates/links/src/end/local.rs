@@ -10,14 +10,14 @@ use menzil_node::access::{self, Ask, Identity};
 use menzil_node::client::{Client, Failure};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::slot::lost_leader_text;
 
 use super::{CANCELLED, Event, Fault, Opener};
-use crate::uri::Uri;
 
 pub(crate) struct Local {
     pub(super) client: Client,
     node: Arc<Node>,
-    shard: Arc<ShardDriver>,
+    pub(super) shard: Arc<ShardDriver>,
     identity: Identity,
 }
 
@@ -38,8 +38,8 @@ impl From<Failure> for Fault {
 }
 
 impl Local {
-    pub(super) async fn open(uri: &Uri, opener: &Opener) -> Result<Self, Fault> {
-        let (node, vhost) = (Arc::clone(&opener.node), &uri.vhost);
+    pub(super) async fn open(vhost: &Name, opener: &Opener) -> Result<Self, Fault> {
+        let node = Arc::clone(&opener.node);
         let mut identity = (opener.creator.as_ref())
             .map_or_else(Identity::owner, |user| access::absent(&node.users, user));
         identity.tags = identity.tags_now();
@@ -51,7 +51,7 @@ impl Local {
         }
         let shard = node.shards.get(vhost.as_bytes()).ok_or_else(|| {
             if node.has_vhost(vhost.as_bytes()) {
-                format!("another node leads vhost '{vhost}': use a URI with a host and a login")
+                lost_leader_text(vhost)
             } else {
                 format!("there is no vhost '{vhost}'")
             }

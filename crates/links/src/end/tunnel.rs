@@ -1,0 +1,158 @@
+//! A local end whose virtual host another node of the cluster leads. That node runs the end, with
+//! the permissions of the link's creator, and this one sends it the requests.
+
+mod leader;
+mod pipe;
+mod wire;
+
+use std::time::Duration;
+
+use menzil_core::{Publish, Request};
+use menzil_model::Name;
+use menzil_node::client::UNCONFIRMED_MAX;
+use menzil_node::cluster::Unavailable;
+
+use super::{Event, Fault, Opener};
+pub(crate) use leader::serve;
+use pipe::Pipe;
+use wire::{Answer, Order};
+
+/// The name of the service between nodes.
+const SERVICE: &str = "link-end";
+const ELECTION_PATIENCE: Duration = Duration::from_secs(5);
+
+pub(crate) struct Tunnel {
+    pipe: Pipe,
+    pub(super) cluster_name: Name,
+    /// The queue that was last declared, if it is a stream.
+    stream: Option<Name>,
+    unconfirmed: u64,
+    /// Why the leader blocks publishers.
+    blocked: Option<String>,
+}
+
+impl Tunnel {
+    /// `None` unless another node leads the virtual host.
+    pub(super) async fn open(vhost: &Name, opener: &Opener) -> Result<Option<Self>, Fault> {
+        let node = &opener.node;
+        let Some(cluster) = &node.cluster else {
+            return Ok(None);
+        };
+        let found = cluster.wait_for(ELECTION_PATIENCE, || cluster.leader_of(vhost.as_bytes()));
+        let leader = match found.await {
+            Ok(leader) if leader != cluster.me() => leader,
+            Ok(_) | Err(Unavailable::NoVirtualHost) => return Ok(None),
+            Err(why) => return Err(why.to_string().into()),
+        };
+        if !node.has_feature_level(2) {
+            return Err(format!(
+                "another node leads vhost '{vhost}': finish the upgrade of all nodes, or use a URI \
+                 with a host and a login"
+            )
+            .into());
+        }
+        let stream = cluster.peers.open(leader, SERVICE).await;
+        let stream =
+            stream.map_err(|why| format!("cannot reach the leader of vhost '{vhost}': {why}"))?;
+        let mut tunnel = Self {
+            pipe: Pipe::new(cluster, leader, stream),
+            cluster_name: Name::cut(node.catalog.read().cluster_name().as_bytes()),
+            stream: None,
+            unconfirmed: 0,
+            blocked: None,
+        };
+        let (vhost, creator) = (vhost.clone(), opener.creator.clone());
+        tunnel.ask(&Order::Open { vhost, creator }).await?;
+        Ok(Some(tunnel))
+    }
+
+    pub(super) async fn reopen(&mut self) -> Result<(), Fault> {
+        self.ask(&Order::Reopen).await.map(drop)
+    }
+
+    pub(super) fn is_stream(&self, queue: &Name) -> bool {
+        self.stream.as_ref() == Some(queue)
+    }
+
+    pub(super) async fn call(&mut self, request: Request) -> Result<u32, Fault> {
+        let declared = declared_queue(&request);
+        let (count, is_stream) = self.ask(&Order::Call(request)).await?;
+        if declared.is_some() {
+            self.stream = declared.filter(|_| is_stream);
+        }
+        Ok(count)
+    }
+
+    pub(super) fn send(&mut self, request: Request) -> Result<(), Fault> {
+        self.pipe.push(|out| Order::Send(request).encode(out))
+    }
+
+    pub(super) fn room(&self) -> Result<usize, &str> {
+        let room = UNCONFIRMED_MAX.saturating_sub(self.unconfirmed);
+        match &self.blocked {
+            Some(why) => Err(why),
+            None if self.pipe.is_full() => Ok(0),
+            None => Ok(room.try_into().unwrap_or(usize::MAX)),
+        }
+    }
+
+    pub(super) fn publish(&mut self, message: &Publish) -> Result<(), Fault> {
+        self.unconfirmed += 1;
+        self.pipe
+            .push(|out| Order::Publish(message.clone()).encode(out))
+    }
+
+    /// See [`super::End::events`].
+    pub(super) async fn events(
+        &mut self,
+        events: &mut Vec<Event>,
+        reads: bool,
+    ) -> Result<(), Fault> {
+        if !reads {
+            loop {
+                self.pipe.transfer(false).await?;
+            }
+        }
+        if !self.pipe.has_frame() {
+            self.pipe.transfer(true).await?;
+        }
+        while let Some(answer) = self.pipe.take(Answer::decode)? {
+            match answer {
+                Answer::Event(event) => {
+                    let is_confirm = matches!(event, Event::Confirm { .. });
+                    self.unconfirmed = self.unconfirmed.saturating_sub(is_confirm.into());
+                    events.push(event);
+                }
+                Answer::Blocked(why) => self.blocked = why,
+                Answer::Failed(fault) => return Err(fault),
+                Answer::Done { .. } => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// `Ok` means that the leader has committed all that was sent.
+    pub(super) async fn close(mut self) -> Result<(), Fault> {
+        self.ask(&Order::Close).await.map(drop)
+    }
+
+    /// Returns the fields of [`Answer::Done`].
+    async fn ask(&mut self, order: &Order) -> Result<(u32, bool), Fault> {
+        self.pipe.push(|out| order.encode(out))?;
+        loop {
+            match self.pipe.take(Answer::decode)? {
+                Some(Answer::Done { count, is_stream }) => return Ok((count, is_stream)),
+                Some(Answer::Failed(fault)) => return Err(fault),
+                Some(Answer::Event(_) | Answer::Blocked(_)) => {}
+                None => self.pipe.transfer(true).await?,
+            }
+        }
+    }
+}
+
+fn declared_queue(request: &Request) -> Option<Name> {
+    let Request::QueueDeclare(declare) = request else {
+        return None;
+    };
+    Some(declare.queue.clone())
+}

@@ -1,0 +1,186 @@
+//! Runs a local end for a link on another node.
+//!
+//! Invariant: orders are carried out in sequence, and deliveries and confirms keep flowing while a
+//! publish waits for room.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_core::Publish;
+use menzil_node::driver::Node;
+use menzil_node::slot::lost_leader_text;
+use tokio::time::{sleep, timeout};
+
+use super::pipe::Pipe;
+use super::wire::{Answer, Order};
+use super::{SERVICE, declared_queue};
+use crate::end::local::Local;
+use crate::end::{Fault, OPEN_TIMEOUT, Opener};
+
+const ROOM_POLL: Duration = Duration::from_millis(10);
+/// How long the link may take to read the last answer.
+const LINGER: Duration = Duration::from_secs(5);
+
+struct Served<'a> {
+    node: &'a Node,
+    pipe: &'a mut Pipe,
+    end: Local,
+    /// Publishes that wait for room, and the order that follows them.
+    batch: Vec<Publish>,
+    next: Option<Order>,
+    /// As the link was last told.
+    blocked: Option<&'static str>,
+}
+
+/// Accepts the ends of other nodes' links. Does nothing on a single node.
+pub(crate) fn serve(node: &Arc<Node>) {
+    let Some(cluster) = &node.cluster else { return };
+    let node = Arc::clone(node);
+    cluster.peers.serve(SERVICE, move |from, stream| {
+        let node = Arc::clone(&node);
+        async move {
+            let Some(cluster) = &node.cluster else { return };
+            let mut pipe = Pipe::new(cluster, from, stream);
+            let last = match Box::pin(run(&node, &mut pipe)).await {
+                Ok(()) => DONE,
+                Err(fault) => Answer::Failed(fault),
+            };
+            answer(&mut pipe, &last);
+            let _ = timeout(LINGER, linger(&mut pipe)).await;
+        }
+    });
+}
+
+/// Ends when the link closes the end, or at a fault.
+async fn run(node: &Arc<Node>, pipe: &mut Pipe) -> Result<(), Fault> {
+    let Ok(Ok(Order::Open { vhost, creator })) = timeout(OPEN_TIMEOUT, receive(pipe)).await else {
+        return Err("the end was not opened".into());
+    };
+    let opener = Opener {
+        node: Arc::clone(node),
+        creator,
+        title: String::new(),
+    };
+    let mut served = Served {
+        end: Local::open(&vhost, &opener).await?,
+        node,
+        pipe,
+        batch: Vec::new(),
+        next: None,
+        blocked: None,
+    };
+    answer(served.pipe, &DONE);
+    let result = served.run().await;
+    if result.is_err() && served.end.shard.marks.is_over() {
+        return Err(lost_leader_text(&vhost).into());
+    }
+    result
+}
+
+impl Served<'_> {
+    async fn run(&mut self) -> Result<(), Fault> {
+        let mut events = Vec::new();
+        while self.execute().await? {
+            let is_waiting = !self.batch.is_empty();
+            let (reads, has_room) = (
+                !is_waiting || !self.pipe.has_backlog(),
+                !self.pipe.is_full(),
+            );
+            tokio::select! {
+                result = self.pipe.transfer(reads) => result?,
+                result = self.end.events(&mut events), if has_room => {
+                    for event in events.drain(..) {
+                        answer(self.pipe, &Answer::Event(event));
+                    }
+                    result?;
+                }
+                () = sleep(ROOM_POLL), if is_waiting => {}
+            }
+        }
+        let synced = self.node.log.sync(&self.end.shard.marks).await;
+        synced.map_err(|why| why.to_string().into())
+    }
+
+    /// Carries out the orders that have arrived, until a publish must wait. False after `Close`.
+    async fn execute(&mut self) -> Result<bool, Fault> {
+        loop {
+            // A batch that waits takes no more, so that the link feels the back-pressure.
+            if self.batch.is_empty() && self.next.is_none() {
+                self.next = self.pipe.take(Order::decode)?;
+            }
+            while let Some(Order::Publish(message)) = self
+                .next
+                .take_if(|order| matches!(order, Order::Publish(_)))
+            {
+                self.batch.push(message);
+                self.next = self.pipe.take(Order::decode)?;
+            }
+            if !self.publish().await? {
+                return Ok(true);
+            }
+            match self.next.take() {
+                None if self.pipe.has_frame() => {}
+                None => return Ok(true),
+                Some(Order::Close) => return Ok(false),
+                Some(Order::Send(request)) => self.end.client.send(request).await?,
+                Some(Order::Call(request)) => {
+                    let declared = declared_queue(&request);
+                    let result = self.end.call(request).await;
+                    let is_stream = declared.is_some_and(|queue| self.end.is_stream(&queue));
+                    let done = |count| Answer::Done { count, is_stream };
+                    answer(self.pipe, &result.map_or_else(Answer::Failed, done));
+                }
+                Some(Order::Reopen) => {
+                    self.end.reopen().await?;
+                    answer(self.pipe, &DONE);
+                }
+                Some(Order::Open { .. } | Order::Publish(_)) => {
+                    return Err("the end is already open".into());
+                }
+            }
+        }
+    }
+
+    /// Returns whether no publish waits any more.
+    async fn publish(&mut self) -> Result<bool, Fault> {
+        if self.batch.is_empty() {
+            return Ok(true);
+        }
+        let room = self.end.client.room();
+        if std::mem::replace(&mut self.blocked, room.err()) != room.err() {
+            answer(self.pipe, &Answer::Blocked(room.err().map(str::to_owned)));
+        }
+        if room.unwrap_or(0) < self.batch.len() as u64 {
+            return Ok(false);
+        }
+        self.end.publish(std::mem::take(&mut self.batch)).await?;
+        Ok(true)
+    }
+}
+
+async fn receive(pipe: &mut Pipe) -> Result<Order, Fault> {
+    loop {
+        match pipe.take(Order::decode)? {
+            Some(order) => return Ok(order),
+            None => pipe.transfer(true).await?,
+        }
+    }
+}
+
+/// Reads until the link closes, because closing with unread input could destroy the last answer.
+async fn linger(pipe: &mut Pipe) {
+    while receive(pipe).await.is_ok() {}
+}
+
+fn answer(pipe: &mut Pipe, answer: &Answer) {
+    // No message is too large for a frame.
+    let _ = pipe.push(|out| {
+        answer.encode(out);
+        Ok(())
+    });
+}
+
+const DONE: Answer = Answer::Done {
+    count: 0,
+    is_stream: false,
+};

@@ -1,0 +1,131 @@
+//! Frames in both directions between two nodes, each after its length as a big-endian `u32`.
+//!
+//! Invariant: reading never waits for writing, so two ends that both write cannot block each other.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::{Buf as _, BytesMut};
+use menzil_node::cluster::{Cluster, View};
+use menzil_peers::PeerStream;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
+use tokio::sync::watch;
+
+use crate::end::Fault;
+
+const LENGTH_BYTES: usize = 4;
+const READ_BYTES: usize = 64 << 10;
+/// The size at which a buffer counts as full. It can exceed that by one batch of messages.
+const BUFFER_BYTES: usize = 1 << 20;
+
+pub(super) struct Pipe {
+    peer: u64,
+    view: watch::Receiver<Arc<View>>,
+    reader: ReadHalf<PeerStream>,
+    writer: WriteHalf<PeerStream>,
+    input: BytesMut,
+    /// Empty once all of it is written and flushed.
+    output: Vec<u8>,
+    written: usize,
+}
+
+impl Pipe {
+    pub(super) fn new(cluster: &Cluster, peer: u64, stream: PeerStream) -> Self {
+        let (reader, writer) = tokio::io::split(stream);
+        Self {
+            peer,
+            view: cluster.view.subscribe(),
+            reader,
+            writer,
+            input: BytesMut::new(),
+            output: Vec::new(),
+            written: 0,
+        }
+    }
+
+    /// Queues the frame that `encode` writes.
+    pub(super) fn push(
+        &mut self,
+        encode: impl FnOnce(&mut Vec<u8>) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        let start = self.output.len();
+        self.output.extend([0; LENGTH_BYTES]);
+        let length = encode(&mut self.output).and_then(|()| {
+            let length = u32::try_from(self.output.len() - start - LENGTH_BYTES);
+            length.map_err(|_| "a message is too large".into())
+        });
+        match (&length, self.output.get_mut(start..start + LENGTH_BYTES)) {
+            (Ok(length), Some(place)) => place.copy_from_slice(&length.to_be_bytes()),
+            _ => self.output.truncate(start),
+        }
+        length.map(drop)
+    }
+
+    /// Whether enough output is queued.
+    pub(super) fn is_full(&self) -> bool {
+        self.output.len() >= BUFFER_BYTES
+    }
+
+    /// Whether much input has not been taken.
+    pub(super) fn has_backlog(&self) -> bool {
+        self.input.len() >= BUFFER_BYTES
+    }
+
+    pub(super) fn has_frame(&self) -> bool {
+        self.frame().is_some()
+    }
+
+    /// Decodes the next frame, if it has arrived.
+    pub(super) fn take<T>(&mut self, decode: fn(&[u8]) -> Option<T>) -> Result<Option<T>, Fault> {
+        let Some(frame) = self.frame() else {
+            return Ok(None);
+        };
+        let (item, length) = (decode(frame), frame.len());
+        self.input.advance(LENGTH_BYTES + length);
+        if length > BUFFER_BYTES {
+            self.input = BytesMut::from(&*self.input);
+        }
+        item.map(Some)
+            .ok_or_else(|| "another node has sent a malformed frame".into())
+    }
+
+    fn frame(&self) -> Option<&[u8]> {
+        let (length, rest) = self.input.split_first_chunk()?;
+        rest.get(..u32::from_be_bytes(*length) as usize)
+    }
+
+    /// Completes when all output is written, or with `reads`, when something was read. It is cancel
+    /// safe.
+    pub(super) async fn transfer(&mut self, reads: bool) -> Result<(), Fault> {
+        let (peer, writes) = (self.peer, !self.output.is_empty());
+        let write = async {
+            while let Some(rest @ [_, ..]) = self.output.get(self.written..) {
+                match self.writer.write(rest).await? {
+                    0 => return Err(io::ErrorKind::WriteZero.into()),
+                    count => self.written += count,
+                }
+            }
+            self.writer.flush().await?;
+            self.output.clear();
+            self.output.shrink_to(2 * BUFFER_BYTES);
+            self.written = 0;
+            Ok(())
+        };
+        let read = async {
+            self.input.reserve(READ_BYTES);
+            match self.reader.read_buf(&mut self.input).await? {
+                0 => Err(io::ErrorKind::UnexpectedEof.into()),
+                _ => Ok(()),
+            }
+        };
+        let lost = async { drop(self.view.wait_for(|view| !view.alive.contains(&peer)).await) };
+        let result: io::Result<()> = tokio::select! {
+            result = write, if writes => result,
+            result = read, if reads => result,
+            () = lost => Err(io::ErrorKind::HostUnreachable.into()),
+        };
+        result.map_err(|why| {
+            format!("the connection to the virtual host's leader failed: {why}").into()
+        })
+    }
+}

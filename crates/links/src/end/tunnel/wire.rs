@@ -1,0 +1,246 @@
+//! What a link and the leader of its end's virtual host send each other.
+//!
+//! ```text
+//! order  := Open vhost [creator] | Reopen | Call method | Send method | Identify ids
+//!         | Publish message | Close
+//! answer := Done count is_stream | Failed code text | Blocked text | Delivery tag flags [id] message
+//!         | Confirm sequence is_accepted | Returned message | Consuming | Length count
+//! ```
+//! `Open`, `Reopen`, `Call` and `Close` are answered with `Done` or `Failed`. A method is encoded as
+//! in AMQP 0-9-1.
+
+use bytes::Bytes;
+use menzil_client::raw;
+use menzil_core::forwarding::{Identify, MessageId};
+use menzil_core::{Publish, Request};
+use menzil_model::wire::{Reader, Writer as _};
+use menzil_model::{Name, text_of};
+
+use crate::end::{Event, Fault, amqp091};
+
+pub(super) enum Order {
+    Open { vhost: Name, creator: Option<Name> },
+    Reopen,
+    Call(Request),
+    Send(Request),
+    Publish(Publish),
+    Close,
+}
+
+pub(super) enum Answer {
+    /// The fields describe the queue of a declaration.
+    Done {
+        count: u32,
+        is_stream: bool,
+    },
+    Failed(Fault),
+    Blocked(Option<String>),
+    Event(Event),
+}
+
+impl Order {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Result<(), Fault> {
+        match self {
+            Self::Open { vhost, creator } => {
+                out.put_u8(OPEN);
+                for name in std::iter::once(vhost).chain(creator) {
+                    out.put_short_string(name.as_bytes());
+                }
+            }
+            Self::Reopen => out.put_u8(REOPEN),
+            Self::Send(Request::Identify(identify)) => {
+                out.put_u8(IDENTIFY);
+                out.put(&identify.encode());
+            }
+            Self::Call(request) | Self::Send(request) => {
+                out.put_u8(if matches!(self, Self::Call(_)) {
+                    CALL
+                } else {
+                    SEND
+                });
+                amqp091::method(request)?.write(out);
+            }
+            Self::Publish(message) => {
+                out.put_u8(PUBLISH);
+                put_message(message, out);
+            }
+            Self::Close => out.put_u8(CLOSE),
+        }
+        Ok(())
+    }
+
+    pub(super) fn decode(frame: &[u8]) -> Option<Self> {
+        let (tag, rest) = frame.split_first()?;
+        let reader = &mut Reader::new(rest);
+        let request = || menzil_amqp::request(raw::decode(rest).ok()?, &mut || fastrand::u128(..));
+        Some(match *tag {
+            OPEN => Self::Open {
+                vhost: name(reader)?,
+                creator: if reader.is_empty() {
+                    None
+                } else {
+                    Some(name(reader)?)
+                },
+            },
+            REOPEN => Self::Reopen,
+            CALL => Self::Call(request()?),
+            SEND => Self::Send(request()?),
+            IDENTIFY => Self::Send(Request::Identify(Identify::decode(rest)?)),
+            PUBLISH => Self::Publish(message(reader)?),
+            CLOSE => Self::Close,
+            _ => return None,
+        })
+    }
+}
+
+impl Answer {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Done { count, is_stream } => {
+                out.put(&[DONE, (*is_stream).into()]);
+                out.put_u32(*count);
+            }
+            Self::Failed(fault) => {
+                out.put_u8(FAILED);
+                out.put_u16(fault.code.unwrap_or(0));
+                out.put(fault.text.as_bytes());
+            }
+            Self::Blocked(why) => {
+                out.put_u8(BLOCKED);
+                out.put(why.as_deref().unwrap_or_default().as_bytes());
+            }
+            Self::Event(event) => put_event(event, out),
+        }
+    }
+
+    pub(super) fn decode(frame: &[u8]) -> Option<Self> {
+        let (tag, rest) = frame.split_first()?;
+        let reader = &mut Reader::new(rest);
+        Some(match *tag {
+            DONE => Self::Done {
+                is_stream: flag(reader)?,
+                count: reader.u32().ok()?,
+            },
+            FAILED => Self::Failed(Fault {
+                code: Some(reader.u16().ok()?).filter(|code| *code != 0),
+                text: text_of(reader.rest()),
+            }),
+            BLOCKED => Self::Blocked((!rest.is_empty()).then(|| text_of(rest))),
+            tag => Self::Event(event(tag, reader)?),
+        })
+    }
+}
+
+fn put_event(event: &Event, out: &mut Vec<u8>) {
+    match event {
+        Event::Delivery {
+            tag,
+            is_redelivered,
+            id,
+            is_transient,
+            message,
+        } => {
+            out.put(&[
+                DELIVERY,
+                (*is_redelivered).into(),
+                (*is_transient).into(),
+                id.is_some().into(),
+            ]);
+            if let Some(id) = id {
+                out.put_u64(id.source);
+                out.put_u64(id.number);
+            }
+            out.put_u64(*tag);
+            put_message(message, out);
+        }
+        Event::Confirm {
+            sequence,
+            multiple,
+            is_accepted,
+        } => {
+            out.put(&[CONFIRM, (*multiple).into(), (*is_accepted).into()]);
+            out.put_u64(*sequence);
+        }
+        Event::Returned(message) => {
+            out.put_u8(RETURNED);
+            put_message(message, out);
+        }
+        Event::Consuming => out.put_u8(CONSUMING),
+        Event::Length(count) => {
+            out.put_u8(LENGTH);
+            out.put_u32(*count);
+        }
+    }
+}
+
+fn event(tag: u8, reader: &mut Reader<'_>) -> Option<Event> {
+    Some(match tag {
+        DELIVERY => Event::Delivery {
+            is_redelivered: flag(reader)?,
+            is_transient: flag(reader)?,
+            id: if flag(reader)? {
+                let (source, number) = (reader.u64().ok()?, reader.u64().ok()?);
+                Some(MessageId { source, number })
+            } else {
+                None
+            },
+            tag: reader.u64().ok()?,
+            message: message(reader)?,
+        },
+        CONFIRM => Event::Confirm {
+            multiple: flag(reader)?,
+            is_accepted: flag(reader)?,
+            sequence: reader.u64().ok()?,
+        },
+        RETURNED => Event::Returned(message(reader)?),
+        CONSUMING => Event::Consuming,
+        LENGTH => Event::Length(reader.u32().ok()?),
+        _ => return None,
+    })
+}
+
+fn put_message(message: &Publish, out: &mut Vec<u8>) {
+    out.put_short_string(message.exchange.as_bytes());
+    out.put_short_string(message.routing_key.as_bytes());
+    out.put_u8(message.mandatory.into());
+    out.put_long_string(&message.properties);
+    for part in &message.body {
+        out.put(part);
+    }
+}
+
+/// The body is the rest of the frame.
+fn message(reader: &mut Reader<'_>) -> Option<Publish> {
+    Some(Publish {
+        exchange: name(reader)?,
+        routing_key: name(reader)?,
+        mandatory: flag(reader)?,
+        properties: Bytes::copy_from_slice(reader.long_string().ok()?),
+        body: Vec::from_iter((!reader.is_empty()).then(|| Bytes::copy_from_slice(reader.rest()))),
+    })
+}
+
+fn name(reader: &mut Reader<'_>) -> Option<Name> {
+    Name::new(reader.short_string().ok()?)
+}
+
+fn flag(reader: &mut Reader<'_>) -> Option<bool> {
+    Some(reader.u8().ok()? != 0)
+}
+
+const OPEN: u8 = 1;
+const REOPEN: u8 = 2;
+const CALL: u8 = 3;
+const SEND: u8 = 4;
+const IDENTIFY: u8 = 5;
+const PUBLISH: u8 = 6;
+const CLOSE: u8 = 7;
+
+const DONE: u8 = 1;
+const FAILED: u8 = 2;
+const BLOCKED: u8 = 3;
+const DELIVERY: u8 = 4;
+const CONFIRM: u8 = 5;
+const RETURNED: u8 = 6;
+const CONSUMING: u8 = 7;
+const LENGTH: u8 = 8;
