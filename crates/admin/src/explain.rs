@@ -45,15 +45,16 @@ pub struct Answer {
 /// Answers from a file of definitions. The error says what is wrong with the file.
 pub fn of_definitions(file: &[u8], question: &Question) -> Result<Answer, String> {
     let parsed = definitions::parse(file, Some(&question.vhost));
-    let mut plans = parsed
-        .map_err(|error| error.located(file).to_string())?
-        .plans;
+    let parsed = parsed.map_err(|error| error.located(file).to_string())?;
+    let rules = parsed.collection_rules(&question.vhost);
+    let mut plans = parsed.plans;
     let plan = plans.remove(&question.vhost);
     if plan.is_none() && !plans.is_empty() {
         let names: Vec<&str> = plans.keys().map(String::as_str).collect();
         return Err(no_virtual_host(&question.vhost, &names));
     }
-    let (shard, notes) = declared(&plan.unwrap_or_default(), &question.vhost);
+    let (mut shard, notes) = declared(&plan.unwrap_or_default(), &question.vhost);
+    shard.set_ingest_rules(0, rules, &mut NullLog::default());
     let mut answer = answer(&shard, question)?;
     answer.notes = notes;
     Ok(answer)

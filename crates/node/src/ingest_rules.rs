@@ -162,7 +162,8 @@ fn exchange_of(rule: &IngestRule) -> Option<&str> {
     })
 }
 
-pub(crate) fn by_collection(rules: &[impl Borrow<IngestRule>]) -> Vec<CollectionRules> {
+/// Rules as a shard needs them.
+pub fn by_collection(rules: &[impl Borrow<IngestRule>]) -> Vec<CollectionRules> {
     let mut collections = BTreeMap::new();
     for rule in rules {
         let rule: &IngestRule = rule.borrow();

@@ -39,6 +39,15 @@ pub(crate) struct Plan {
     rules: Vec<(Place, IngestRule)>,
 }
 
+impl Parsed {
+    /// The ingest rules of a virtual host, as its shard needs them.
+    pub(crate) fn collection_rules(&self, vhost: &str) -> Vec<menzil_core::CollectionRules> {
+        let rules = self.access.ingest_rules.iter().map(|one| &one.rule);
+        let own: Vec<_> = (rules.filter(|rule| rule.vhost.as_deref() == Some(vhost))).collect();
+        ingest_rules::by_collection(&own)
+    }
+}
+
 impl Plan {
     /// Where the definition of that number stands.
     pub(crate) fn place(&self, number: usize) -> String {
