@@ -461,8 +461,16 @@ def one_queue_replaces_a_queue_for_each_request(run: Repair) -> None:
 
 @clears("connection_churn")
 def one_connection_replaces_many(run: Repair) -> None:
-    run.traffic = lambda: [rawmqtt.Client.connect(run.broker.host, run.broker.mqtt_port).disconnect()
-                           for _ in range(50)]
+    def reconnect() -> None:
+        """Logs in together, so that a slow machine reaches the rate too."""
+        clients = [rawmqtt.Client(run.broker.host, run.broker.mqtt_port) for _ in range(100)]
+        for client in clients:
+            client.send_connect()
+        for client in clients:
+            client.connack()
+            client.sock.close()
+
+    run.traffic = reconnect
     finding = run.finding("connection_churn")
     run.queue("jobs")
     run.work("jobs")

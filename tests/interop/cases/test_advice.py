@@ -42,6 +42,7 @@ def test_a3_top_does_not_show_unknown_totals_as_zero(until):
         shown = until(lambda: "orders" not in (text := top()) and text, limit=120)
         assert shown.startswith("Unknown: no answer from the virtual hosts /"), shown
         assert "? queues" in shown and "Queues unknown" in shown and "Findings  none" not in shown
+        survivor.run("doctor", "--data-dir", survivor.data, code=1)
 
 
 def test_a5_explain_names_the_collections_that_store_a_message(node, tmp_path):
@@ -49,7 +50,7 @@ def test_a5_explain_names_the_collections_that_store_a_message(node, tmp_path):
     put_rule(own, "orders", exchange="amq.topic", binding_key="order.*")
     put_rule(own, "readings", topic="sensors/#")
     Ctl(own)("export_definitions", tmp_path / "all.json")
-    for source in [["--data-dir", own.data]]:
+    for source in ["--data-dir", own.data], ["--definitions", tmp_path / "all.json"]:
         explain = ["explain", "route", *source, "--exchange", "amq.topic"]
         assert "is stored in collection 'orders'" in menzil(*explain, "--key", "order.created")
         assert menzil(*explain, "--keys", "-", input="order.paid\nsensors.1\n").splitlines() == [

@@ -30,8 +30,8 @@ pub struct Arguments {
 impl Arguments {
     pub(super) fn run(self) -> Result<(), Error> {
         let client = self.server.client(TIMEOUT)?;
-        let route = format!("doctor?vhost={}", path(self.vhost.as_deref().as_slice()));
-        let answer = client.send(client.request("GET", &route), &[]);
+        let vhost = path(self.vhost.as_deref().as_slice());
+        let answer = client.send(client.request("GET", &format!("doctor?vhost={vhost}")), &[]);
         let answer = answer.map_err(|error| match (error.status, &self.vhost) {
             (Some(404), Some(name)) => {
                 Exit::Data.because(format!("there is no virtual host '{name}'"))
@@ -43,6 +43,14 @@ impl Arguments {
         if self.json {
             line(&answer.to_string());
         } else if findings.is_empty() {
+            // Nobody examines a virtual host that has no leader.
+            let (_, missing) = client.get_partial(&format!("overview?vhost={vhost}"))?;
+            if let Some(missing) = missing {
+                return Err(Exit::Unavailable.because(format!(
+                    "the state is unknown: no answer from the {}; see `menzil ctl cluster_status`",
+                    safe(&missing)
+                )));
+            }
             line("No problems found.");
         } else {
             let is_terminal = std::io::stdout().is_terminal();
