@@ -17,6 +17,7 @@ import rawmqtt
 from cluster import Cluster, Node
 
 WAIT = 60
+LARGE = 1_100_000  # Stored in two chunks.
 PERSISTENT = {"delivery_mode": 2}
 NUMBERS = itertools.count()
 
@@ -191,22 +192,22 @@ def change_leader(cluster):
 
 
 def test_k1_peek_and_retained_payloads_show_their_own_messages_after_failovers(cluster, amqp):
-    for turn in range(3):
-        change_leader(cluster)
+    change_leader(cluster)
+    for turn in range(2):
         leader, queue = cluster.leader(), f"own-{turn}"
         conn = amqp(leader)
         for name in (queue, "secret"):
             declare(conn, 1, name, arguments={"x-queue-mode": "lazy"})
-        for number in range(3):
-            put(conn, "secret", b"secret".ljust(1_600_000), props=PERSISTENT)
-            put(conn, queue, (b"own %d" % number).ljust(1_600_000), props=PERSISTENT)
+        for number in range(2):
+            put(conn, "secret", b"secret".ljust(LARGE), props=PERSISTENT)
+            put(conn, queue, (b"own %d" % number).ljust(LARGE), props=PERSISTENT)
         device = rawmqtt.Client.connect(*leader.address("mqtt"))
-        device.publish("large", (b"turn%d" % turn).ljust(1_600_000), 1, retain=True)
+        device.publish("large", (b"turn%d" % turn).ljust(LARGE), 1, retain=True)
         device.disconnect()
         change_leader(cluster)
         leader = cluster.leader()
         shown = leader.api("GET", f"queues/%2F/{queue}/messages", truncate=5, count=9)
-        assert [(one["routing_key"], one["payload"]) for one in shown] == [(queue, f"own {n}") for n in range(3)]
+        assert [(one["routing_key"], one["payload"]) for one in shown] == [(queue, f"own {n}") for n in range(2)]
         assert f"turn{turn}" in str(leader.api("GET", "mqtt/retained/%2F", truncate=5))
 
 

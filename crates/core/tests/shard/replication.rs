@@ -136,8 +136,10 @@ fn a_replayed_message_waits_for_the_record_of_the_replay() {
         let keeps = arguments(&[("x-retain-messages", Value::I32(5))]);
         world.declare_exchange("kept", "fanout", keeps);
         world.declare("q");
-        // The first delivery writes the mark of deliveries, which later ones do not wait for.
-        world.publish("", "q", "first");
+        // These deliveries move the mark of deliveries ahead, so the next one writes none.
+        for body in ["1", "2", "3", "4", "5"] {
+            world.publish("", "q", body);
+        }
         world.drain("q");
         world.publish("kept", "", "old");
         replay(&mut world, "q");
