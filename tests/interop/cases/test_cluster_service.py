@@ -9,7 +9,7 @@ import broker
 import pytest
 import rawamqp
 from cluster import WAIT_SECONDS, Cluster
-from cluster_traffic import SMALL_FILES, add_vhost, publish, stored, until
+from cluster_traffic import SMALL_FILES, add_vhost, channel, publish, stored, until
 from management import Api, path
 
 EVERYTHING = {"configure": ".*", "write": ".*", "read": ".*"}
@@ -122,7 +122,9 @@ def test_k12_a_local_link_works_whichever_nodes_lead_its_ends(cluster):
     other.kill()
     until(lambda: length(cluster, "third", "/") == len(bodies), "the rest")
     until(lambda: length(cluster, "first", "/") == length(cluster, "second", "v") == 0, "the acknowledgements")
-    assert stored(cluster, "third", remove=True) == set(bodies)
+    with channel(cluster.leader()) as opened:
+        deliveries = opened.consume("third", auto_ack=True, inactivity_timeout=WAIT_SECONDS)
+        assert {next(deliveries)[2] for _ in bodies} == set(bodies)
     for name in "out", "back":
         cluster.running()[0].api().delete(f"parameters/shovel/%2F/{name}")
 
