@@ -14,6 +14,7 @@ mod episode;
 mod exchanges;
 mod limits;
 mod links;
+mod owners;
 mod paths;
 mod progress;
 mod queues;
@@ -149,6 +150,7 @@ impl Examination<'_> {
             own.churn.examine(&host, &mut report);
             collections::examine(&host, ingest, &mut report);
             links::examine_names(&host, &mut report);
+            owners::examine(&host, &mut report);
             consumers.insert(shard.id, tracks);
             hosts.insert(shard.id, own);
         }

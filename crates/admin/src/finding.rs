@@ -48,6 +48,7 @@ pub(crate) enum Kind {
     QueueFull,
     CollectionDamage,
     CollectionBacklog,
+    Suspended,
     LinkFailing,
     LinkPaused,
     DeadLetterBacklog,

@@ -1,6 +1,6 @@
 //! Links that move no messages.
 
-use menzil_links::{Family, Links, State};
+use menzil_links::{Family, Links, SUSPENDED, State};
 use menzil_model::{Name, Value, text_of};
 use menzil_node::catalog::link::{UPSTREAM, UPSTREAM_SET};
 
@@ -48,6 +48,11 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
                 format!("{subject} is paused."),
                 format!("Start it with `menzil ctl {command}`, or delete it."),
             ),
+            (State::Failed, Some((why, _)), _) if why.starts_with(SUSPENDED) => (
+                Kind::Suspended,
+                format!("{subject} moves no messages, because {why}."),
+                "Restore the creator's rights, or adopt the definition: as an administrator, set it again with `menzil ctl set_parameter`. Its messages wait at the source.".to_owned(),
+            ),
             (State::Failed, Some((why, _)), _) | (State::Running, _, Some(why)) => (
                 Kind::LinkFailing,
                 format!("{subject} moves no messages: {}.", why.trim_end_matches('.')),
@@ -57,7 +62,7 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
         };
         report.add(
             Audience::VirtualHost(key.vhost.clone()),
-            Finding::new(kind, &name, text, fix),
+            Finding::new(kind, &name, text, fix).serious_if(kind == Kind::Suspended),
         );
     }
 }
