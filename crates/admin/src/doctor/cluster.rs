@@ -94,7 +94,8 @@ fn no_leader(status: &ClusterStatus) -> Option<Finding> {
     let names = names_in_state(status, GroupState::NoLeader)?;
     let text = format!("There is no leader for {names}, so clients are refused there.");
     let fix = "A leader needs more than half of the replicas. Start the nodes that \
-               `menzil ctl cluster_status` lists as offline.";
+               `menzil ctl cluster_status` lists as offline. If they are lost for good, \
+               `menzil ctl recover_vhost VHOST` shows what a forced recovery would lose.";
     Some(finding(Kind::NoLeader, "cluster", text, fix).serious_if(true))
 }
 
