@@ -229,7 +229,8 @@ def process_one(*words, prepare="true"):
     install.debian(("ip", "iproute2"), ("unshare", "util-linux"))
     if subprocess.run([*unshare, "true"], capture_output=True).returncode:
         pytest.skip("needs namespaces")
-    command = [*unshare, "sh", "-ec", f'ip link set lo up; {prepare}; exec "$@"', "sh", binary(), "server", *map(str, words)]
+    script = f'ip link set lo up; {prepare}; exec "$@"'
+    command = [*unshare, "sh", "-ec", script, "sh", binary(), "server", *map(str, words)]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL) as parent:
         try:
             children = Path(f"/proc/{parent.pid}/task/{parent.pid}/children")
