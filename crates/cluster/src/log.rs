@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use menzil_journal::{Disk, Journal};
 use menzil_model::wire::Reader;
-use menzil_model::{Class, ShardId};
+use menzil_model::{Class, RecordIndex, ShardId};
 use raft::eraftpb::{Entry, EntryType, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
@@ -270,8 +270,9 @@ pub(crate) fn read<D: Disk>(
     let records = slots
         .iter()
         .flat_map(|slot| slot.first_record()..slot.record);
-    let records: Vec<u64> = records.collect();
-    let mut read = journal.read_many(shard, &records).into_iter();
+    let mut read = journal
+        .payloads(shard, records.map(RecordIndex))
+        .into_iter();
     let data_of = |slot: &&Slot| {
         let mut data = Vec::with_capacity(usize::try_from(slot.bytes).unwrap_or_default());
         for (_, fact) in (0..slot.summary.count).zip(&mut read) {

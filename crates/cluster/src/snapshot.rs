@@ -13,8 +13,8 @@ use std::collections::VecDeque;
 
 use menzil_core::ShardSettings;
 use menzil_journal::{Disk, Journal};
-use menzil_model::ShardId;
 use menzil_model::wire::{Reader, Truncated, Writer};
+use menzil_model::{FactIndex, ShardId};
 
 use crate::checkpoint::{header, split};
 use crate::entry::Point;
@@ -127,13 +127,12 @@ impl Outgoing {
     ) -> Result<Vec<u8>, String> {
         let facts = self.runs.iter().cloned().flatten();
         let facts: Vec<u64> = facts.take(self.records_at_once).collect();
-        let records: Vec<u64> = facts
+        let records = facts
             .iter()
-            .map(|fact| self.offsets.record_of(*fact))
-            .collect();
+            .map(|fact| self.offsets.locate(FactIndex(*fact)));
         // Sizes are unknown before the read. What exceeds the piece is read again for the next.
         let (mut read, mut bytes) = (vec![None; facts.len()], 0);
-        journal.read_each(self.shard, &records, &mut |at, record| {
+        journal.visit_payloads(self.shard, records, &mut |at, record| {
             if let Some(place) = read
                 .get_mut(at)
                 .filter(|_| at == 0 || bytes < 4 * PIECE_BYTES)

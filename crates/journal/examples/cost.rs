@@ -63,8 +63,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let start = Instant::now();
     let (mut read, mut index) = (0, 51);
     while index + 256 < last {
-        let indexes: Vec<u64> = (index..index + 256).collect();
-        read += journal.read_many(shard, &indexes).iter().flatten().count();
+        let records = (index..index + 256).map(menzil_model::RecordIndex);
+        read += journal.payloads(shard, records).iter().flatten().count();
         index += 256;
     }
     println!("{read} read in {:?}", start.elapsed());

@@ -29,16 +29,24 @@ type Read = Result<Record, ReadError>;
 pub(crate) type Each<'a> = dyn FnMut(usize, Result<(RecordHeader, &[u8]), ReadError>) + 'a;
 
 impl<D: Disk> Journal<D> {
-    /// The payload of a record, wherever it is on its way: pending, in flight or on disk.
-    pub fn read(&self, position: Position) -> Result<Vec<u8>, ReadError> {
-        let mut read = self.read_many(position.shard, &[position.index]);
-        read.pop().unwrap_or(Err(ReadError::Gone(position)))
+    /// The payload of a record, whether it is pending, being written or on disk.
+    #[doc(hidden)]
+    pub fn payload(&self, shard: ShardId, record: RecordIndex) -> Result<Vec<u8>, ReadError> {
+        let (mut read, index) = (self.payloads(shard, [record]), record.0);
+        read.pop()
+            .unwrap_or(Err(ReadError::Gone(Position { shard, index })))
     }
 
-    /// The payloads of records, which come ascending; neighbours are read at once.
-    pub fn read_many(&self, shard: ShardId, indexes: &[u64]) -> Vec<Result<Vec<u8>, ReadError>> {
-        let mut read: Vec<_> = gone(shard, indexes).collect();
-        self.read_each(shard, indexes, &mut |at, payload| {
+    /// The payloads of records, which must ascend. Neighbours are read at once.
+    #[doc(hidden)]
+    pub fn payloads(
+        &self,
+        shard: ShardId,
+        records: impl IntoIterator<Item = RecordIndex>,
+    ) -> Vec<Result<Vec<u8>, ReadError>> {
+        let indexes: Vec<u64> = records.into_iter().map(|record| record.0).collect();
+        let mut read: Vec<_> = gone(shard, &indexes).collect();
+        self.visit(shard, &indexes, &mut |at, payload| {
             if let Some(read) = read.get_mut(at) {
                 *read = payload.map(<[u8]>::to_vec);
             }
@@ -46,9 +54,66 @@ impl<D: Disk> Journal<D> {
         read
     }
 
-    /// As [`read_many`](Self::read_many), without a copy: `each` sees every payload where it was
-    /// read, once, with its place among the indexes. Those that fail may come last.
+    /// As [`payloads`](Self::payloads), without a copy: calls `each` once for every record, with
+    /// its place among `records`. Those that fail may come last.
+    #[doc(hidden)]
+    pub fn visit_payloads(
+        &self,
+        shard: ShardId,
+        records: impl IntoIterator<Item = RecordIndex>,
+        each: &mut impl FnMut(usize, Result<&[u8], ReadError>),
+    ) {
+        let indexes: Vec<u64> = records.into_iter().map(|record| record.0).collect();
+        self.visit(shard, &indexes, each);
+    }
+
+    /// Asks the system to load what follows a record, on the calling thread.
+    #[doc(hidden)]
+    pub fn prefetch_after(&self, shard: ShardId, RecordIndex(index): RecordIndex) {
+        let place = reading(&self.directory).find(Position { shard, index });
+        if let Some(place) = place {
+            place.segment.file.read_ahead(place.stretch.end);
+        }
+    }
+
+    /// The payload of a record.
+    #[deprecated(
+        note = "use `payload`: a plain index is easily that of a fact, which differs in a cluster"
+    )]
+    pub fn read(&self, position: Position) -> Result<Vec<u8>, ReadError> {
+        self.payload(position.shard, RecordIndex(position.index))
+    }
+
+    /// The payloads of records, which must ascend.
+    #[deprecated(
+        note = "use `payloads`: a plain index is easily that of a fact, which differs in a cluster"
+    )]
+    pub fn read_many(&self, shard: ShardId, indexes: &[u64]) -> Vec<Result<Vec<u8>, ReadError>> {
+        self.payloads(shard, indexes.iter().copied().map(RecordIndex))
+    }
+
+    /// Calls `each` once for every record, with its place among `indexes`, which must ascend.
+    #[deprecated(
+        note = "use `visit_payloads`: a plain index is easily that of a fact, which differs in a cluster"
+    )]
     pub fn read_each(
+        &self,
+        shard: ShardId,
+        indexes: &[u64],
+        each: &mut impl FnMut(usize, Result<&[u8], ReadError>),
+    ) {
+        self.visit(shard, indexes, each);
+    }
+
+    /// Asks the system to load what follows a record.
+    #[deprecated(
+        note = "use `prefetch_after`: a plain index is easily that of a fact, which differs in a cluster"
+    )]
+    pub fn read_ahead(&self, shard: ShardId, index: u64) {
+        self.prefetch_after(shard, RecordIndex(index));
+    }
+
+    fn visit(
         &self,
         shard: ShardId,
         indexes: &[u64],
@@ -71,41 +136,6 @@ impl<D: Disk> Journal<D> {
                 each(at, record.map(|(_, payload)| payload));
             });
         }
-    }
-
-    /// Who has just read that record is going to read on: what follows is made ready, on the
-    /// calling thread.
-    pub fn read_ahead(&self, shard: ShardId, index: u64) {
-        let place = reading(&self.directory).find(Position { shard, index });
-        if let Some(place) = place {
-            place.segment.file.read_ahead(place.stretch.end);
-        }
-    }
-
-    /// The payload of a record, whether it is pending, being written or on disk.
-    #[doc(hidden)]
-    pub fn payload(&self, shard: ShardId, record: RecordIndex) -> Result<Vec<u8>, ReadError> {
-        let index = record.0;
-        self.read(Position { shard, index })
-    }
-
-    /// Calls `each` once for every record, with its place among `records` and its payload. The
-    /// records must ascend. Those that fail may come last.
-    #[doc(hidden)]
-    pub fn visit_payloads(
-        &self,
-        shard: ShardId,
-        records: impl IntoIterator<Item = RecordIndex>,
-        each: &mut impl FnMut(usize, Result<&[u8], ReadError>),
-    ) {
-        let indexes: Vec<u64> = records.into_iter().map(|record| record.0).collect();
-        self.read_each(shard, &indexes, each);
-    }
-
-    /// Asks the system to load what follows a record, on the calling thread.
-    #[doc(hidden)]
-    pub fn prefetch_after(&self, shard: ShardId, record: RecordIndex) {
-        self.read_ahead(shard, record.0);
     }
 
     /// Records that are on disk, with their headers.

@@ -1,4 +1,5 @@
 //! Backups of a journal that recycles and evacuates between any two pieces.
+#![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(clippy::unwrap_used, reason = "a test may")]
 
 mod common;

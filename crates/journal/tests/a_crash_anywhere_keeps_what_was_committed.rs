@@ -1,5 +1,6 @@
 //! The journal against a `Vec`: random appends, commits, checkpoints and reads, with the power
 //! going, the process dying or a clean stop at any moment.
+#![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(
     clippy::unwrap_used,
     clippy::cast_possible_truncation,

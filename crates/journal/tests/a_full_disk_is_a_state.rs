@@ -1,5 +1,6 @@
 //! Running out of space while preparing: publishes are refused, settles and checkpoints go on,
 //! and once there is space again nothing needs a restart.
+#![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(clippy::unwrap_used, reason = "a test may")]
 
 mod common;

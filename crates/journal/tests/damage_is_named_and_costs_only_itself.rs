@@ -1,4 +1,5 @@
 //! Every byte of a small log damaged, one at a time; torn tails told apart from damage; repair.
+#![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(
     clippy::unwrap_used,
     clippy::cast_possible_truncation,

@@ -1,4 +1,5 @@
 //! What a few records hold back: they move to cold files, and nothing of them is lost on the way.
+#![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(
     clippy::unwrap_used,
     clippy::cast_possible_truncation,

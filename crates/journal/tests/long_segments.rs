@@ -1,4 +1,5 @@
 //! Segments of several MiB in real files: what is written to them, and what a start reads.
+#![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(clippy::unwrap_used, reason = "a test helper may panic")]
 
 mod common;

@@ -1,5 +1,6 @@
 //! One life of a journal with rolls, checkpoints and recycling, ended after each of its
 //! operations in turn, with what was not synced kept, forgotten or mixed.
+#![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(
     clippy::cast_possible_truncation,
     clippy::indexing_slicing,

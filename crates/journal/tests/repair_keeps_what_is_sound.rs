@@ -1,5 +1,6 @@
 //! Random lives with damage and repairs: what was sound before a repair is read after it, and
 //! what is committed after it is read after the next ones.
+#![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(
     clippy::unwrap_used,
     clippy::cast_possible_truncation,

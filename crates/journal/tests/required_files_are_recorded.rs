@@ -1,5 +1,6 @@
 //! The inventory: crashes never make it name a file that is rightly gone, and never leave out one
 //! that is needed.
+#![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(clippy::unwrap_used, reason = "a test may")]
 
 mod common;

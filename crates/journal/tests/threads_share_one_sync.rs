@@ -1,4 +1,5 @@
 //! The writer thread on a folder of the operating system, with many threads appending.
+#![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(clippy::cast_possible_truncation, reason = "a test may")]
 
 mod common;

@@ -1,4 +1,5 @@
 //! The plain life of a journal: append, commit, read, close, open.
+#![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(clippy::cast_possible_truncation, reason = "a test may")]
 
 mod common;

@@ -6,7 +6,7 @@ use menzil_core::{ChannelKey, Command, Effect, Rejection, Request, Shard, ShardS
 use menzil_journal::testing::{MemoryDisk, freeze_at};
 use menzil_journal::{CheckpointError, Freeze, Journal, Options, Space, StorageError};
 use menzil_model::fact::{Content, Origin, Published};
-use menzil_model::{DeliveryTag, Fact, Message, Name, Position, Properties, QueueId};
+use menzil_model::{DeliveryTag, Fact, Message, Name, Position, Properties, QueueId, RecordIndex};
 
 use crate::catalogue::Level;
 use crate::disk::SimDisk;
@@ -406,7 +406,9 @@ fn read_record(journal: &Journal<SimDisk>, index: u64) -> Result<Fact, String> {
         shard: SHARD,
         index,
     };
-    let bytes = journal.read(position).map_err(|error| error.to_string())?;
+    let bytes = journal
+        .payload(position.shard, RecordIndex(position.index))
+        .map_err(|error| error.to_string())?;
     Fact::decode(&bytes, Content::Keep).map_err(|error| error.to_string())
 }
 

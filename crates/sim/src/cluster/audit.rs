@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use menzil_cluster::{GroupId, NodeId};
 use menzil_core::Shard;
 use menzil_model::fact::{SessionChange, SessionState, StoredEntry};
-use menzil_model::{Fact, QueueId};
+use menzil_model::{Fact, QueueId, RecordIndex};
 
 use super::host::Host;
 use super::world::World;
@@ -130,11 +130,8 @@ impl Host {
             .iter()
             .map(|(fact, count)| (locate(*fact).index, *count))
             .collect();
-        let (shard, records) = (
-            locate(0).shard,
-            needed.iter().map(|one| one.0).collect::<Vec<_>>(),
-        );
-        for (fact, read) in facts.keys().zip(self.journal.read_many(shard, &records)) {
+        let (shard, records) = (locate(0).shard, needed.iter().map(|one| RecordIndex(one.0)));
+        for (fact, read) in facts.keys().zip(self.journal.payloads(shard, records)) {
             read.map_err(|why| {
                 format!("fact {fact} of {group:?} cannot be read on node {id}: {why}")
             })?;

@@ -8,7 +8,7 @@ use menzil_cluster::{
     TICK_MS, Warning,
 };
 use menzil_journal::{Damage, Journal, Replay, Space};
-use menzil_model::{Class, Position, ShardId};
+use menzil_model::{Class, Position, RecordIndex, ShardId};
 
 use super::disk::NodeDisk;
 use super::driver::{Driver, Input};
@@ -245,7 +245,8 @@ impl Host {
     /// Its answer to a replica that cannot read that record.
     pub(super) fn copy_of(&self, group: GroupId, fact: u64) -> RecordCopy {
         match self.engine.locate(group, fact) {
-            Some(at) => (self.journal.read(at)).map_or(RecordCopy::Damaged, RecordCopy::Found),
+            Some(at) => (self.journal.payload(at.shard, RecordIndex(at.index)))
+                .map_or(RecordCopy::Damaged, RecordCopy::Found),
             None => RecordCopy::Unknown,
         }
     }

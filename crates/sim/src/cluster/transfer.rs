@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use menzil_cluster::{GroupId, Incoming, NodeId, Outgoing, RecordCopy, Staged};
 use menzil_core::{Command, Wanted};
-use menzil_model::Position;
+use menzil_model::FactIndex;
 use menzil_model::fact::{read_chunk, read_message};
 
 use super::driver::Input;
@@ -195,8 +195,8 @@ impl World {
         let host = &self.hosts[&id];
         let (leadership, mut records) = (&host.drivers[&group].leadership, Vec::new());
         for fact in wanted.chunks.indexes().chain([wanted.origin.index]) {
-            let (shard, index) = (leadership.shard, leadership.offsets.record_of(fact));
-            let copy = match host.journal.read(Position { shard, index }) {
+            let record = leadership.offsets.locate(FactIndex(fact));
+            let copy = match host.journal.payload(leadership.shard, record) {
                 Ok(record) => RecordCopy::Found(record),
                 Err(_) if self.env.bug == Some(Bug::DropDamaged) => RecordCopy::Damaged,
                 Err(_) => {
