@@ -245,7 +245,8 @@ fn unbalanced(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
         let all = count(node.leaders as u64, "virtual host");
         let text = format!("Node {} leads all {all}.", node.name);
         let fix = "Run `menzil ctl rebalance` at a quiet time. The clients of a virtual host whose \
-                   leader moves have to reconnect.";
+                   leader moves have to reconnect, and its exclusive and transient queues and \
+                   transient messages are lost.";
         finding(Kind::UnbalancedLeaders, &node.name, text, fix)
     })
 }

@@ -46,7 +46,10 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
             (State::Paused, ..) => (
                 Kind::LinkPaused,
                 format!("{subject} is paused."),
-                format!("Start it with `menzil ctl {command}`, or delete it."),
+                format!(
+                    "Start it with `menzil ctl {command}`, or delete it. Deleting a link also \
+                     deletes the messages in its own queue, if it has one."
+                ),
             ),
             (State::Failed, Some((why, _)), _) if why.starts_with(SUSPENDED) => (
                 Kind::Suspended,
