@@ -133,7 +133,7 @@ impl World {
                 host.memory_alarm_until = until + 300;
                 "memory alarms"
             }
-            Fault::Rebuild => self.rebuild(id, other),
+            Fault::Rebuild => self.rebuild(),
             Fault::ClockChange => {
                 host.epoch_ms += prng.below(SKEW_MS);
                 machine.epoch_ms = EPOCH_MS + prng.below(SKEW_MS);
@@ -163,11 +163,18 @@ impl World {
         self.damage_one(id);
     }
 
-    /// Makes a follower drop the replicas of the groups that `id` leads, however current they are.
-    fn rebuild(&mut self, id: NodeId, follower: NodeId) -> &'static str {
-        let engine = &mut self.hosts.get_mut(&id).expect("it runs").engine;
-        let begun = (engine.groups().into_iter()).filter(|group| engine.rebuild(*group, follower));
-        (self.env.report).note("replicas rebuilt", begun.count() as u64);
+    /// Makes one follower of each group drop its replica, however current that is.
+    fn rebuild(&mut self) -> &'static str {
+        for engine in self.hosts.values_mut().map(|host| &mut host.engine) {
+            for group in engine.groups() {
+                let followers = engine.status(group).expect("a replica").followers;
+                if !followers.is_empty() {
+                    let node = followers[self.env.prng.index(followers.len())].node;
+                    let is_begun = engine.rebuild(group, node);
+                    self.env.report.note("replicas rebuilt", is_begun.into());
+                }
+            }
+        }
         "requests to rebuild replicas"
     }
 
