@@ -139,6 +139,19 @@ def test_n13_a_link_of_a_policymaker_does_not_count_as_loopback(node, protocol):
     assert here.bodies("ada.out", 1) == [b"m"]
 
 
+def test_a_policymaker_reads_only_the_passwords_of_its_own_links(node):
+    here = Site(node())
+    ada, uri = user(here.api), "amqp://admin:{}@127.0.0.1:" + str(here.server.port)
+    for api, name in (here.api, "other"), (ada, "own"):
+        api.put(f"parameters/federation-upstream/%2F/{name}", {"value": {"uri": [uri.format("se:cret")]}})
+
+    def shown(api):
+        return {one["name"]: one["value"]["uri"] for one in api.get("parameters")}
+
+    assert shown(ada) == {"other": [uri.format("***")], "own": [uri.format("se:cret")]}
+    assert shown(here.api) == {"other": [uri.format("se:cret")], "own": [uri.format("se:cret")]}
+
+
 def test_a_link_stops_with_its_creator_until_it_is_adopted(node):
     here = Site(node())
     api, ada = here.api, user(here.api)

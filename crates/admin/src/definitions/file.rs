@@ -171,13 +171,13 @@ pub(crate) struct Parameter {
     pub(super) vhost: Option<String>,
     pub(crate) component: String,
     pub(crate) name: String,
-    pub(super) value: serde_json::Value,
+    pub(crate) value: serde_json::Value,
     /// Of a shovel or a federation upstream. An export has it only if it is true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) paused: Option<bool>,
     /// The user whose permissions its local ends have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) created_by: Option<String>,
+    pub(crate) created_by: Option<String>,
 }
 
 #[derive(Debug, serde::Deserialize, serde::Serialize)]
