@@ -203,7 +203,7 @@ def needs_of(case_file):
 # Started first when suites run in parallel, so that the run does not end on one of them alone.
 LONGEST = {"aio-pika", "aiormq", "kombu", "celery_smoke", "cases-replay", "cases-bad_input", "cases-full_disk",
            "cases-mqtt_kill9_rounds", "cases-kill9_rounds", "cases-ingest", "cases-ingest_kill9_rounds",
-           "cases-cluster_faults", "cases-cluster_documents", "cases-cluster_operations"}
+           "cases-cluster_faults", "cases-cluster_documents", "cases-cluster_operations", "cases-product"}
 
 
 def all_suites(with_rust=False, whole=False):

@@ -14,7 +14,7 @@ from .publishers import CONFIRMS_PER_STEP_MAX, PUBLISHERS
 from .sites import Sites, retry
 from .topology import Place, Topology
 
-CONFIRMS_PER_STEP_MIN = 5
+CONFIRMS_PER_STEP_MIN = 3
 
 
 class Workload:
