@@ -124,16 +124,17 @@ class Inspection:
         self._finish()
 
     def _session(self) -> None:
-        def count() -> int:
+        """A message counts as in flight while its body is read from disk, and the answer to a ping can overtake it."""
+        def count(connected: bool = False) -> int:
             session = self._listed("mqtt/sessions", "client_id")
-            assert not session["connected"], "a consumer has not left yet"
+            assert session["connected"] == connected, "a consumer has not left yet, or this one was disconnected"
             return int(session["queued"] + session["in_flight"])
 
         with rawamqp.Conn.open(self.node.target()) as witness:
             self._look(count, None)
             client = open_session(self.node, self.place)
             with client.sock:
-                self._take_publishes(client, lambda: self._listed("mqtt/sessions", "client_id")["queued"] > 0)
+                self._take_publishes(client, lambda: count(connected=True) > 0)
                 client.disconnect()
             witness.close()
         self._finish()
