@@ -239,8 +239,13 @@ impl<D: Disk> Log<D> {
     /// none, it asks for a [`crate::LogRead`].
     pub(crate) fn data_of(&self, first: u64, slots: &[&Slot]) -> Vec<Bytes> {
         let mut reads = self.reads.borrow_mut();
-        let present =
-            |slot: &&Slot| (slot.data.as_ref().or(reads.loaded.get(&slot.record))).cloned();
+        let present = |slot: &&Slot| {
+            (slot
+                .data
+                .as_ref()
+                .or_else(|| reads.loaded.get(&slot.record)))
+            .cloned()
+        };
         let data: Vec<Bytes> = slots.iter().map_while(present).collect();
         if data.is_empty() && !slots.is_empty() && !reads.is_running {
             let absent = slots.iter().copied().take_while(|slot| slot.data.is_none());

@@ -102,7 +102,7 @@ impl<D: Disk> Engine<D> {
             None => now < since + CLAIMS_PATIENCE_TICKS,
         };
         let own = (self.placements.iter()).filter(|(_, one)| one.members.contains(me));
-        let behind = Vec::from_iter(own.map(|(group, _)| *group).filter(is_behind));
+        let behind: Vec<_> = own.map(|(group, _)| *group).filter(is_behind).collect();
         self.start = if behind.is_empty() && has_catalog {
             Start::CaughtUp
         } else {

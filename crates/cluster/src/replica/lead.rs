@@ -227,7 +227,11 @@ impl<D: Disk> Replica<D> {
         if !shared.has_lasting_alarm() || !self.members.has_quorum(has_room) {
             return false;
         }
-        let fit = Vec::from_iter(self.members.all().filter(|id| !nodes.has_alarm(*id)));
+        let fit: Vec<_> = self
+            .members
+            .all()
+            .filter(|id| !nodes.has_alarm(*id))
+            .collect();
         self.transfer_to_best(|id, _| fit.contains(&id), shared)
     }
 

@@ -108,7 +108,7 @@ impl<D: Disk> Replica<D> {
     pub(super) fn commit(&mut self, last: u64, shared: &mut Shared<D>) -> Result<(), String> {
         let slots = (self.committed..last).zip(self.slots().from(self.committed + 1));
         let changes = slots.filter_map(|(_, slot)| slot.summary.members.as_deref().cloned());
-        let changes = Vec::from_iter(changes);
+        let changes: Vec<_> = changes.collect();
         shared.has_new_claims |= self.before_removal.take().is_some() && self.lead.is_some();
         for next in changes {
             if self.members.all().any(|node| !next.contains(node)) {

@@ -47,7 +47,8 @@ impl<D: Disk> Replica<D> {
             return Err(format!("cannot read the log: {}", failure.why));
         }
         let followers = self.followers().filter(|_| self.is_raft_leader());
-        for (node, next) in Vec::from_iter(followers.map(|(id, one)| (id, one.next_idx))) {
+        let followers: Vec<_> = followers.map(|(id, one)| (id, one.next_idx)).collect();
+        for (node, next) in followers {
             let Some(failure) = failure_at(next) else {
                 self.send_entries(node);
                 continue;

@@ -56,7 +56,7 @@ impl<D: Disk> Replica<D> {
         let behind = self.followers().map(|(id, _)| id);
         let behind =
             behind.filter(|id| shared.nodes.is_alive(*id) && !self.has_caught_up(*id, shared));
-        let mut behind = Vec::from_iter(behind);
+        let mut behind: Vec<_> = behind.collect();
         let (group, rebuilds) = (self.group, &mut self.rebuilds);
         (rebuilds.dropping).take_if(|(_, until)| *until <= shared.ticks);
         rebuilds.space_needed.retain(|id, _| behind.contains(id));

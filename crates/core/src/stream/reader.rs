@@ -127,6 +127,10 @@ pub(crate) struct Reader {
 
 /// How a reader receives messages.
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost an allocation for each entry"
+)]
 pub(crate) enum Role {
     /// One at a time, on a channel.
     Consumer {

@@ -171,8 +171,8 @@ async fn survey(
     let answers = cluster.ask::<Option<Replica>>(&view.alive, INSPECT, &group.0, ANSWER_PATIENCE);
     let mut answers = answers.await;
     answers.insert(cluster.me(), inspect(cluster, group));
-    let silent = view.alive.iter().filter(|id| !answers.contains_key(id));
-    if let Some(member) = silent.filter_map(|id| catalog.member(*id)).next() {
+    let mut silent = view.alive.iter().filter(|id| !answers.contains_key(id));
+    if let Some(member) = silent.find_map(|id| catalog.member(*id)) {
         return Err(ChangeError::Unavailable(format!(
             "{} does not report its replica: upgrade it if it runs release 0.2, and try again",
             member.peer.name

@@ -177,7 +177,7 @@ impl Inventory {
             self.state.lock().is_stored = false;
             failed(
                 "write",
-                self.path.as_deref().unwrap_or(Path::new("")),
+                self.path.as_deref().unwrap_or_else(|| Path::new("")),
                 &error,
             )
         })
