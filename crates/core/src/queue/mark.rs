@@ -11,7 +11,7 @@ use menzil_model::Sequence;
 use super::order::{Order, class_start};
 
 /// The most entries that a `Delivering` fact reserves. The first reserves one entry and each
-/// further one twice as many, so a crash flags few entries of a queue that delivered few.
+/// further one twice as many, so a crash flags little of a backlog that was hardly touched.
 const DELIVERING_AHEAD: u64 = 4096;
 
 /// The last two `Delivering` facts, and how far deliveries really went.
@@ -121,6 +121,11 @@ impl Marks {
                 Some(mark) => mark.due(sequence),
             },
         }
+    }
+
+    /// Makes the next fact for that entry's class reserve the most.
+    pub(crate) fn reserve_most(&mut self, sequence: Sequence) {
+        self.mark_of(sequence).ahead = DELIVERING_AHEAD;
     }
 
     /// Marks an entry as delivered while the fact at `index` is applied. The result does not

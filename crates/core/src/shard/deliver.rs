@@ -434,11 +434,14 @@ impl Shard {
         id: QueueId,
         sequence: Sequence,
     ) {
-        if let Some(below) = self
-            .queues
-            .get(&id)
-            .and_then(|queue| queue.mark.due(sequence))
-        {
+        let Some(queue) = self.queues.get_mut(&id) else {
+            return;
+        };
+        // Consumers that keep up must not wait for a sync before each of their first messages.
+        if !queue.line.is_unused() && queue.index.ready_count() <= 1 {
+            queue.mark.reserve_most(sequence);
+        }
+        if let Some(below) = queue.mark.due(sequence) {
             self.record(cx, Fact::Delivering { queue: id, below }, true);
         }
     }
