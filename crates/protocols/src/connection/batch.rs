@@ -4,6 +4,7 @@
 //! of one read share one lock. Only after unusually costly commands is it unlocked in between.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use menzil_core::{ChannelKey, Refusal, Request, Shard, Subject};
 use menzil_node::access::Guard;
@@ -11,6 +12,7 @@ use menzil_node::driver::Node;
 use menzil_node::driver::link::Link;
 use menzil_node::driver::outbound::Outbound;
 use menzil_node::driver::shard_driver::{Batch, Touched};
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// A connection's batch, which locks the shard when it is first needed.
 pub(crate) struct LazyBatch<'a> {
@@ -38,6 +40,7 @@ impl<'a> LazyBatch<'a> {
     pub(crate) fn lock(&mut self) -> Option<(&mut Batch<'a>, &mut Touched)> {
         if self.is_overdrawn() {
             self.give_way();
+            release_worker();
         }
         self.keep_locked()
     }
@@ -121,5 +124,15 @@ impl<'a> LazyBatch<'a> {
         if self.has_output && self.link.touch() {
             self.touched.push(Arc::clone(self.link));
         }
+    }
+}
+
+/// Lets another thread take over this worker's tasks and sockets while a costly read continues. The
+/// pause gives that thread time to start; if it is late, the next turn tries again.
+#[cold]
+fn release_worker() {
+    let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
+    if flavor.is_ok_and(|flavor| flavor == RuntimeFlavor::MultiThread) {
+        tokio::task::block_in_place(|| std::thread::sleep(Duration::from_micros(200)));
     }
 }
