@@ -67,14 +67,7 @@ def test_a_delayed_message_that_was_delivered_comes_redelivered(connect, name, r
         settled_publish(conn, channel, later, "", b"m", properties)
         assert not conn.expect(channel, "basic.deliver").redelivered
         restart()
-        if mode == 1:
-            # It was durable until it was due: now it is gone for good.
-            conn = connect()
-            channel = conn.channel()
-            conn.call(channel, "basic.consume", queue=queue, consumer_tag="again", no_ack=True)
-            conn.quiet(channel, 0.5)
-            conn.call(channel, "queue.delete", queue=queue)
-        else:
-            assert again(connect, queue, lambda conn, channel: None).redelivered, f"round {number}"
+        # A durable delay had it on disk whatever its mode, so its queue has too.
+        assert again(connect, queue, lambda conn, channel: None).redelivered, f"round {number}"
         conn = connect()
         conn.call(conn.channel(), "exchange.delete", exchange=later)
