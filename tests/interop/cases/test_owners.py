@@ -149,7 +149,26 @@ def test_a_policymaker_reads_only_the_passwords_of_its_own_links(node):
         return {one["name"]: one["value"]["uri"] for one in api.get("parameters")}
 
     assert shown(ada) == {"other": [uri.format("***")], "own": [uri.format("se:cret")]}
+    route = "parameters/federation-upstream/%2F/"
+    assert "enter the password again" in ada.request("PUT", route + "other", ada.get(route + "other")).json["reason"]
+    here.api.put(route + "own", here.api.get(route + "own"))
     assert shown(here.api) == {"other": [uri.format("se:cret")], "own": [uri.format("se:cret")]}
+
+
+def test_the_doctor_names_the_permission_that_a_link_has_lost(node):
+    here = Site(node())
+    user(here.api).put(SHOVEL, shovel(src_queue="a"))
+    here.reaches(state="running")
+
+    def fixes():
+        return [one["fix"] for one in here.api.get("doctor")["findings"] if one["kind"] == "link_failing"]
+
+    user(here.api, read="^$")
+    until(lambda: any("set_permissions" in fix for fix in fixes()))
+    here.publish("a", [b"m"])
+    user(here.api)
+    assert here.bodies("ada.out", 1) == [b"m"]
+    until(lambda: not fixes())
 
 
 def test_a_link_stops_with_its_creator_until_it_is_adopted(node):

@@ -43,8 +43,9 @@ pub(super) fn examine_files(node: &Node, ingest: &Ingest, report: &mut Report) {
                      the journal: {damage}."
                 ),
                 format!(
-                    "Stop the server and run {repair}. That keeps the intact documents, and gives \
-                     up the damaged or missing ones. To get those back, restore a backup instead."
+                    "Stop the server. If the file was moved, put it back. Otherwise run {repair}, \
+                     which keeps the intact documents, and gives up the damaged or missing ones. \
+                     Restoring a backup instead gets those back, but rolls back all queues too."
                 ),
             ),
             None if !file.is_fetching() => continue,

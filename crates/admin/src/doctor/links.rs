@@ -56,6 +56,12 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
                 format!("{subject} moves no messages, because {why}."),
                 "Restore the creator's rights, or adopt the definition: as an administrator, set it again with `menzil ctl set_parameter`. Its messages wait at the source.".to_owned(),
             ),
+            (State::Failed, Some((why, _)), _)
+                if why.contains("refused for user") || why.contains("has no access to vhost") => (
+                Kind::LinkFailing,
+                format!("{subject} moves no messages: {}.", why.trim_end_matches('.')),
+                "Grant that user the permission with `menzil ctl set_permissions` or `set_topic_permissions`, on the broker that refuses it. Its messages wait at the source.".to_owned(),
+            ),
             (State::Failed, Some((why, _)), _) | (State::Running, _, Some(why)) => (
                 Kind::LinkFailing,
                 format!("{subject} moves no messages: {}.", why.trim_end_matches('.')),

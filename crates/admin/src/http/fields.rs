@@ -127,8 +127,9 @@ const FIGURES: [&str; 5] = [
     "send_",
 ];
 
-const OBSERVED: [&str; 16] = [
+const OBSERVED: [&str; 17] = [
     "cluster_state",
+    "created_by",
     "consumer_capacity",
     "consumer_utilisation",
     "consumers",

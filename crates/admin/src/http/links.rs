@@ -407,6 +407,12 @@ pub(super) async fn put(
 ) -> Result<bool, ApiError> {
     menzil_links::check(key.each_ref().map(String::as_str), &value)
         .map_err(|why| ApiError::bad_request(format_args!("Validation failed\n\n{why}\n")))?;
+    if value.to_string().contains(":***@") {
+        return Err(ApiError::bad_request(
+            "a URI has the placeholder *** as its password: enter the password again, or write \
+             %2A%2A%2A if that is the password",
+        ));
+    }
     let ([vhost, component, _], asked) = (key.clone(), value.clone());
     let creator = creator(&node, &caller, move |node, owner| {
         menzil_links::permit(node, owner, [&vhost, &component], &asked)

@@ -42,17 +42,7 @@ impl Arguments {
         let findings = items(field(&answer, "findings"));
         if self.json {
             line(&answer.to_string());
-        } else if findings.is_empty() {
-            // Nobody examines a virtual host that has no leader.
-            let (_, missing) = client.get_partial(&format!("overview?vhost={vhost}"))?;
-            if let Some(missing) = missing {
-                return Err(Exit::Unavailable.because(format!(
-                    "the state is unknown: no answer from the {}; see `menzil ctl cluster_status`",
-                    safe(&missing)
-                )));
-            }
-            line("No problems found.");
-        } else {
+        } else if !findings.is_empty() {
             let is_terminal = std::io::stdout().is_terminal();
             let width = if is_terminal { WIDTH } else { usize::MAX };
             let all: Vec<_> = findings.iter().map(|one| paragraph(one, width)).collect();
@@ -60,7 +50,20 @@ impl Arguments {
         }
         let is_serious = |one: &&Value| field(one, "severity") == "serious";
         match findings.iter().filter(is_serious).count() {
-            0 => Ok(()),
+            0 => {
+                // No node examines a virtual host that has no leader.
+                let (_, missing) = client.get_partial(&format!("overview?vhost={vhost}"))?;
+                if let Some(missing) = missing {
+                    return Err(Exit::Unavailable.because(format!(
+                        "the state is unknown: no answer from the {}; see `menzil ctl cluster_status`",
+                        safe(&missing)
+                    )));
+                }
+                if findings.is_empty() && !self.json {
+                    line("No problems found.");
+                }
+                Ok(())
+            }
             1 => Err(Exit::Unavailable.because("1 serious finding")),
             count => Err(Exit::Unavailable.because(format!("{count} serious findings"))),
         }

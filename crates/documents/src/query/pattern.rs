@@ -43,8 +43,10 @@ impl Pattern {
             .dot_matches_new_line(options.contains('s'))
             .ignore_whitespace(options.contains('x'));
         let unusable = |reason: String| {
+            let start: String = pattern.chars().take(100).collect();
+            let rest = if start == pattern { "" } else { "..." };
             invalid(format!(
-                "$regex cannot use the pattern {pattern:?}: {reason}"
+                "$regex cannot use the pattern {start:?}{rest}: {reason}"
             ))
         };
         // The library reports a pattern's size only by refusing it.
@@ -53,6 +55,12 @@ impl Pattern {
             match builder.size_limit(states * STATE_BYTES).build() {
                 Ok(regex) => break regex,
                 Err(_) if states < STATES_MAX => states *= 2,
+                Err(error) if error.to_string().contains("size limit") => {
+                    return Err(unusable(format!(
+                        "{error} of {} KiB; use smaller repetition counts",
+                        (STATES_MAX * STATE_BYTES) >> 10
+                    )));
+                }
                 Err(error) => return Err(unusable(error.to_string())),
             }
         };

@@ -112,7 +112,11 @@ fn results_and_values_are_limited() {
     assert_eq!(sql(&numbers("i", 10_000)).unwrap().rows.len(), 10_000);
     assert!(invalid(&numbers("i", 10_001)).contains("LIMIT"));
     assert!(invalid(&numbers("hex(zeroblob(500000))", 40)).contains("32 MiB"));
-    assert!(invalid("SELECT length(randomblob(2000000))").contains("too big"));
+    assert!(
+        invalid("SELECT length(randomblob(2000000))").contains("too big: a value may be 1 MiB")
+    );
+    assert!(invalid(&format!("SELECT 1{}", ", 1".repeat(200))).ends_with("at most 200"));
+    assert!(invalid(&["SELECT 1"; 501].join(" UNION ")).ends_with("at most 500"));
 }
 
 #[test]

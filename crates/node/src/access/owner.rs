@@ -174,7 +174,7 @@ impl Owner {
             ))
         } else {
             self.refuse(format_args!(
-                "has no {what} vhost '{vhost}', and is not a user that Menzil stores"
+                "has no {what} vhost '{vhost}', and was deleted or is not stored in Menzil"
             ))
         }
     }

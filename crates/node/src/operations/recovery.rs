@@ -64,7 +64,8 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
 pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, ChangeError> {
     let (catalog, view) = (node.catalog.read(), cluster.view());
     let group = cluster.group_of(vhost.as_bytes());
-    let group = group.ok_or_else(|| ChangeError::NoVirtualHost(vhost.to_owned()))?;
+    let group = group
+        .ok_or_else(|| format!("there is no vhost {vhost:?}: see `menzil ctl list_vhosts`"))?;
     let vhost = Name::cut(vhost.as_bytes());
     if view.claims.contains_key(&group) {
         return Err(format!("vhost '{vhost}' has a leader, and needs no recovery").into());

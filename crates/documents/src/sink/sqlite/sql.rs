@@ -47,6 +47,21 @@ const LIMITS: [(Limit, i32); 5] = [
     (Limit::SQLITE_LIMIT_ATTACHED, 0),
 ];
 
+/// What to add to SQLite's errors that name no limit.
+const ADVICE: [(&str, &str); 5] = [
+    ("statement too long", ": shorten it to 100,000 bytes"),
+    ("too many columns", ": use at most 200"),
+    (
+        "LIKE or GLOB pattern too complex",
+        ": shorten it to 1,000 bytes",
+    ),
+    ("too many terms in compound SELECT", ": combine at most 500"),
+    (
+        "string or blob too big",
+        ": a value may be 1 MiB longer than the largest readable document; shorten it with substr",
+    ),
+];
+
 pub(super) fn run(
     db: Option<Connection>,
     query: &str,
@@ -218,7 +233,10 @@ fn statement_error(error: rusqlite::Error) -> Error {
     ) {
         access::not_a_select()
     } else if read::is_query_fault(&error) {
-        Error::Invalid(format!("SQL error: {}", message(&error)))
+        let text = message(&error);
+        let advice = ADVICE.iter().find(|(start, _)| text.starts_with(start));
+        let advice = advice.map_or("", |(_, advice)| advice);
+        Error::Invalid(format!("SQL error: {text}{advice}"))
     } else {
         error.into()
     }
