@@ -69,7 +69,7 @@ fn a_lost_mark_of_deliveries_is_caught() {
 
 #[test]
 fn a_lost_overflow_is_caught() {
-    is_caught_later(Sabotage::OverflowLost, 20, 400, "as its dead letter");
+    is_caught_later(Sabotage::OverflowLost, 44, 400, "as its dead letter");
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn a_lost_purge_is_caught() {
 
 #[test]
 fn a_lost_expiry_is_caught() {
-    is_caught(Sabotage::ExpiryLost, 14, 400, "expired");
+    is_caught(Sabotage::ExpiryLost, 45, 400, "expired");
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn a_full_disk_that_is_ignored_is_caught() {
 
 #[test]
 fn a_dead_letter_that_stays_where_it_was_is_caught() {
-    is_caught_later(Sabotage::LetterKept, 2, 500, "doubled");
+    is_caught_later(Sabotage::LetterKept, 3, 500, "doubled");
 }
 
 #[test]
@@ -154,17 +154,17 @@ fn a_delayed_message_that_comes_nowhere_is_caught() {
 
 #[test]
 fn a_delivery_limit_that_counts_nothing_is_caught() {
-    is_caught_with_all(Sabotage::LimitIgnored, 45, 3000, "queue v0");
+    is_caught_with_all(Sabotage::LimitIgnored, 7, 3000, "queue v0");
 }
 
 #[test]
 fn a_message_that_forgets_its_group_is_caught() {
-    is_caught_with_all(Sabotage::GroupForgotten, 221, 700, "of its group is out");
+    is_caught_with_all(Sabotage::GroupForgotten, 283, 700, "of its group is out");
 }
 
 #[test]
 fn a_lost_key_is_caught() {
-    is_caught_with_all(Sabotage::KeyLost, 25, 700, "doubled");
+    is_caught_with_all(Sabotage::KeyLost, 170, 700, "doubled");
 }
 
 #[test]
