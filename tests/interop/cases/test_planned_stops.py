@@ -5,6 +5,7 @@ import itertools
 import os
 import signal
 import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -256,11 +257,23 @@ def test_n38_process_one_exits_on_sigterm_before_it_is_ready(tmp_path):
         assert parent.wait(30) == 0
 
 
+SILENT_NAME_SERVER = """
+import pathlib, socket, sys
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.bind(("127.0.0.1", 53))
+while server.recv(512):
+    pathlib.Path(sys.argv[1]).touch()
+"""
+
+
 def test_n38_the_exit_does_not_wait_for_a_name_lookup(tmp_path):
-    os.mkfifo(hosts := tmp_path / "hosts")
-    words = ["--cluster", "127.0.0.1:25672", "--set", "cluster_peers=127.0.0.1:25672,peer.invalid:25672",
+    (resolver := tmp_path / "resolv.conf").write_text("nameserver 127.0.0.1\noptions timeout:30 attempts:5\n")
+    (script := tmp_path / "name_server.py").write_text(SILENT_NAME_SERVER)
+    asked = tmp_path / "asked"
+    words = ["--cluster", "127.0.0.1:25672", "--set", "cluster_peers=127.0.0.1:25672,peer.example:25672",
              "--set", f"cluster_secret={'s' * 40}"]
-    prepare = f"mount --bind {hosts} /etc/hosts"
-    with process_one("--data-dir", tmp_path / "data", *words, prepare=prepare) as (parent, server), hang_reader(hosts):
+    prepare = f"mount --bind {resolver} /etc/resolv.conf; ({sys.executable} {script} {asked} &)"
+    with process_one("--data-dir", tmp_path / "data", *words, prepare=prepare) as (parent, server):
+        until(asked.exists, "a name lookup")
         os.kill(server, signal.SIGTERM)
         assert parent.wait(30) == 0
