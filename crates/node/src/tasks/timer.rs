@@ -3,6 +3,7 @@
 //! Long work runs in slices, with the shard released between them.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use menzil_base::log;
 
@@ -15,12 +16,21 @@ const TOLD_EVERY: u64 = 1000;
 /// Messages that are told of each time.
 const TOLD_AT_ONCE: usize = 8;
 
+/// A slice that takes this long is followed by a pause, in which the shard and the thread are free.
+const LONG_SLICE: Duration = Duration::from_millis(2);
+const PAUSE: Duration = Duration::from_millis(1);
+
 /// Runs until the server stops.
 pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
     let mut stopping = node.stopping.subscribe();
     let mut told_ms = 0;
     loop {
+        let began = Instant::now();
         let due_ms = do_what_is_due(&node, &shard, &mut told_ms);
+        if began.elapsed() >= LONG_SLICE {
+            // A yield alone can leave a client waiting through many such slices.
+            tokio::time::sleep(PAUSE).await;
+        }
         // Where there is much to do the next slice follows at once: others on this thread first.
         tokio::task::yield_now().await;
         let sleep = async {
