@@ -280,7 +280,7 @@ impl Asker<'_> {
         Ok(())
     }
 
-    /// Whoever reads a stream under the name of another user's link moves that link's offset.
+    /// A client that reads a stream under the name of another user's link moves that link's offset.
     fn consume(&mut self, queue: &Name, arguments: &Table) -> Result<(), Refusal> {
         self.change_queue(queue, Read)?;
         if let Some(Value::LongString(link)) = arguments.find(ARGUMENT.as_bytes())

@@ -12,7 +12,7 @@ use super::decompress::Compressed;
 use super::decompressed::{Claim, Decompressed};
 use crate::budget::Budget;
 
-/// What it costs to pass over an entry or a record, in the steps of [`crate::budget`].
+/// What it costs to skip an entry or a record, in the steps of [`crate::budget`].
 const SKIP_STEPS: u64 = 16;
 
 /// Yields each offset with its message. If a sub-entry batch cannot be decoded, its last offset comes

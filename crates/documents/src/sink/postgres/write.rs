@@ -28,7 +28,7 @@ pub(super) async fn open_collection(
     let (schema, table) = (&client.schema, client.table(name));
     let last_id = match read::state(client, name).await {
         Err(Error::NotFound(_)) => 0,
-        // Somebody has dropped the table. The collection starts again, empty.
+        // The table was dropped outside Menzil. The collection starts again, empty.
         Ok(state) if !schema::has_table(client, name.as_str()).await? => state.cursor.last_id,
         state => return Ok(state?.cursor),
     };

@@ -62,13 +62,13 @@ impl<T> TimedMutex<T> {
 }
 
 impl<T> TimedGuard<'_, T> {
-    /// Unlocks, and lets whoever waits have the lock next.
+    /// Unlocks, and gives the lock to a waiting thread.
     pub(super) fn unlock_fair(self) {
         drop(self.hold);
         MutexGuard::unlock_fair(self.guard);
     }
 
-    /// Lets whoever waits have the lock, and takes it again.
+    /// Gives the lock to a waiting thread, and takes it again.
     pub(super) fn bump(&mut self) {
         self.hold.record();
         MutexGuard::bump(&mut self.guard);
