@@ -221,10 +221,7 @@ impl<D: Disk> Engine<D> {
             }
         }
         if self.shared.ticks.is_multiple_of(PING_EVERY_TICKS) {
-            let others: Vec<NodeId> = self.shared.nodes.others().collect();
-            for node in others {
-                self.ping(node);
-            }
+            self.ping_all();
         }
         if self.shared.ticks.is_multiple_of(CLAIMS_EVERY_TICKS) {
             self.behind_since_start();
@@ -330,6 +327,12 @@ impl<D: Disk> Engine<D> {
                 replica.wake();
                 self.awake.insert(*group);
             }
+        }
+    }
+
+    fn ping_all(&mut self) {
+        for node in self.shared.nodes.others().collect::<Vec<_>>() {
+            self.ping(node);
         }
     }
 

@@ -95,7 +95,9 @@ impl<D: Disk> Engine<D> {
 
     pub(super) fn add(&mut self, stored: Stored, is_candidate: bool) -> Result<(), String> {
         let mut replica = Replica::new(stored, &self.shared)?;
-        if is_candidate || replica.members.voters == [self.shared.nodes.me] {
+        let nodes = &self.shared.nodes;
+        // The node that placed the group may not have known of the alarm yet.
+        if (is_candidate && !nodes.has_alarm(nodes.me)) || replica.members.voters == [nodes.me] {
             replica.hurry(0);
         }
         let group = replica.group;

@@ -20,20 +20,27 @@ pub struct Resources {
 impl<D: Disk> Engine<D> {
     /// Call it before each tick.
     pub fn set_resources(&mut self, resources: Resources) {
+        self.set_alarms(resources.has_room, resources.has_memory_alarm);
         let shared = &mut self.shared;
-        let before = std::mem::replace(&mut shared.nodes.resources, resources);
+        shared.nodes.resources = resources;
         let has_alarm = shared.nodes.has_alarm(shared.nodes.me);
         let had_lasted = shared.has_lasting_alarm();
         shared.alarm_ticks = if has_alarm { shared.alarm_ticks + 1 } else { 0 };
-        if (before.has_room, before.has_memory_alarm, had_lasted)
-            != (
-                resources.has_room,
-                resources.has_memory_alarm,
-                shared.has_lasting_alarm(),
-            )
-        {
+        if had_lasted != shared.has_lasting_alarm() {
             self.wake_leaders();
             self.has_view_changed = true;
+        }
+    }
+
+    /// Applies a change of the alarms between ticks. The other nodes learn of it before any later
+    /// message of this node, so that they do not choose it as a leader.
+    pub fn set_alarms(&mut self, has_room: bool, has_memory_alarm: bool) {
+        let own = &mut self.shared.nodes.resources;
+        if (own.has_room, own.has_memory_alarm) != (has_room, has_memory_alarm) {
+            (own.has_room, own.has_memory_alarm) = (has_room, has_memory_alarm);
+            self.wake_leaders();
+            self.has_view_changed = true;
+            self.ping_all();
         }
     }
 

@@ -37,6 +37,8 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, workers: Workers) {
     while let Some(inputs) = cluster.inbox.take(until) {
         let (now, now_ms) = (Instant::now(), node.clock.now_ms());
         let mut engine = cluster.engine();
+        let alarms = &node.alarms;
+        engine.set_alarms(alarms.has_disk_room(), alarms.is_raised(Alarm::Memory));
         let received = inputs
             .into_iter()
             .try_for_each(|one| receive(&mut engine, one, now_ms));
