@@ -23,12 +23,33 @@ fn folder_bytes(dir: &Path) -> u64 {
     files.filter_map(length).map(|found| found.len()).sum()
 }
 
-fn cold_files(dir: &Path) -> usize {
+fn files_named(dir: &Path, prefix: &str) -> usize {
     let names = std::fs::read_dir(dir).unwrap();
     let names = names.map(|name| name.unwrap().file_name());
     names
-        .filter(|name| name.to_string_lossy().starts_with("cold-"))
+        .filter(|name| name.to_string_lossy().starts_with(prefix))
         .count()
+}
+
+fn cold_files(dir: &Path) -> usize {
+    files_named(dir, "cold-")
+}
+
+/// The journal prepares a third segment once half of the active one is used. Where the traffic ends
+/// depends on timing, so this adds a little until it ends in the first half of a segment.
+fn await_two_segments(server: &Server, dir: &Path) {
+    let until = Instant::now() + PATIENCE;
+    for round in 1.. {
+        if files_named(dir, "segment-") <= 2 {
+            return;
+        }
+        assert!(Instant::now() < until, "a sealed segment stays");
+        thread::sleep(Duration::from_millis(50));
+        // Less often than sealed segments are reclaimed.
+        if round % 80 == 0 {
+            pass_through(server, &["passes"], &[], 12, &[9; 1000]);
+        }
+    }
 }
 
 /// Waits until the folder has come down to that.
@@ -107,6 +128,7 @@ fn one_unacknowledged_message_keeps_no_segments_and_outlives_a_kill() {
     pass_through(&server, &["passes"], &[], 6500, &[9; 1000]);
     // Its commit covers the acknowledgements, which nobody waits for.
     client.declare("witness");
+    await_two_segments(&server, dir.path());
     await_folder_below(dir.path(), 3 * 1000 + 4 * SEGMENT);
     // The segment that holds it may be among the four for a while.
     let until = Instant::now() + PATIENCE;
@@ -114,6 +136,7 @@ fn one_unacknowledged_message_keeps_no_segments_and_outlives_a_kill() {
         assert!(Instant::now() < until, "it is not evacuated");
         thread::sleep(Duration::from_millis(50));
     }
+    client.declare("last witness");
     server.kill();
     let server = Server::start(dir.path(), &SETTINGS);
     let mut client = Client::open(server.port);
