@@ -256,8 +256,7 @@ pub(super) fn declare(
             .iter()
             .map(|one| batch.define(*one, &mut touched))
             .collect();
-        drop(batch);
-        shard.give_way();
+        batch.give_way();
         node.flush(&mut touched);
         for one in done {
             match one {

@@ -24,7 +24,7 @@ use menzil_mqtt::Traffic;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
-use self::lock::{TimedGuard, TimedMutex};
+use self::lock::{TimedMutex, YieldingGuard};
 use super::Node;
 use super::dispatch::{Open, Outlet, stop_if_panicking};
 use super::link::{Link, OutboundGuard};
@@ -131,7 +131,7 @@ impl ShardDriver {
     /// Takes the shard for some commands. Nothing may be awaited while the batch lives.
     pub fn batch<'a>(&'a self, node: &'a Node) -> Batch<'a> {
         node.pause.keep(&node.journal);
-        let state = self.state.lock();
+        let state = self.state.lock().into_yielding();
         Batch {
             node,
             driver: self,
@@ -143,14 +143,6 @@ impl ShardDriver {
             visit: None,
             left: None,
         }
-    }
-
-    /// Lets whoever waits for the shard have it, before this thread asks for it again.
-    ///
-    /// It is taken with nothing else in hand: who gets it may need the journal, which a batch
-    /// holds until it ends.
-    pub fn give_way(&self) {
-        self.state.lock().unlock_fair();
     }
 
     /// Holds the shard for a look, which is to be short, and lets whoever waits have it next.
@@ -302,13 +294,19 @@ pub struct Batch<'a> {
     visit: Option<observe::Visit<'a>>,
     /// The connection that left in it.
     left: Option<Arc<Link>>,
-    state: TimedGuard<'a, State>,
+    /// Dropped last: the thread that gets the shard may need the journal, which `log` holds.
+    state: YieldingGuard<'a, State>,
 }
 
 /// Links that were handed something and are to be flushed.
 pub type Touched = Vec<Arc<Link>>;
 
 impl Batch<'_> {
+    /// Ends a slice of long work. A thread that waits for the shard gets it before the next slice.
+    pub fn give_way(mut self) {
+        self.state.yields = true;
+    }
+
     pub fn enter(&mut self, link: &Arc<Link>) {
         self.state.links.insert(link.id, Arc::clone(link));
     }

@@ -3,7 +3,6 @@
 //! Long work runs in slices, with the shard released between them.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use menzil_base::log;
 
@@ -16,21 +15,12 @@ const TOLD_EVERY: u64 = 1000;
 /// Messages that are told of each time.
 const TOLD_AT_ONCE: usize = 8;
 
-/// A slice that takes this long is followed by a pause, in which the shard and the thread are free.
-const LONG_SLICE: Duration = Duration::from_millis(2);
-const PAUSE: Duration = Duration::from_millis(1);
-
 /// Runs until the server stops.
 pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
     let mut stopping = node.stopping.subscribe();
     let mut told_ms = 0;
     loop {
-        let began = Instant::now();
         let due_ms = do_what_is_due(&node, &shard, &mut told_ms);
-        if began.elapsed() >= LONG_SLICE {
-            // A yield alone can leave a client waiting through many such slices.
-            tokio::time::sleep(PAUSE).await;
-        }
         // Where there is much to do the next slice follows at once: others on this thread first.
         tokio::task::yield_now().await;
         let sleep = async {
@@ -61,10 +51,10 @@ fn do_what_is_due(node: &Node, shard: &ShardDriver, told_ms: &mut u64) -> u64 {
     } else {
         Vec::new()
     };
-    drop(batch);
     if due_ms <= now_ms {
-        // More is left: it would be asked for again before others who wait were awake.
-        shard.give_way();
+        batch.give_way();
+    } else {
+        drop(batch);
     }
     node.flush(&mut touched);
     if !strays.is_empty() {

@@ -54,9 +54,8 @@ impl<'a> LazyBatch<'a> {
     /// Unlocks the shard, lets whoever waits for it go first, and sends the output so far.
     #[cold]
     pub(crate) fn give_way(&mut self) {
-        self.locked = None;
-        if let Some(shard) = self.link.shard() {
-            shard.give_way();
+        if let Some(batch) = self.locked.take() {
+            batch.give_way();
         }
         self.node.flush(self.touched);
     }

@@ -28,6 +28,14 @@ pub(super) struct TimedGuard<'a, T> {
     guard: MutexGuard<'a, T>,
 }
 
+/// A guard that can let a waiting thread have the lock before it is dropped. That must happen before
+/// an ordinary unlock, which only wakes the thread: a holder that locks again at once would win
+/// every time.
+pub(super) struct YieldingGuard<'a, T> {
+    guard: TimedGuard<'a, T>,
+    pub(super) yields: bool,
+}
+
 struct Hold<'a> {
     records: &'a Records,
     since: Instant,
@@ -61,7 +69,14 @@ impl<T> TimedMutex<T> {
     }
 }
 
-impl<T> TimedGuard<'_, T> {
+impl<'a, T> TimedGuard<'a, T> {
+    pub(super) fn into_yielding(self) -> YieldingGuard<'a, T> {
+        YieldingGuard {
+            guard: self,
+            yields: false,
+        }
+    }
+
     /// Unlocks, and gives the lock to a waiting thread.
     pub(super) fn unlock_fair(self) {
         drop(self.hold);
@@ -111,6 +126,28 @@ impl<T> Deref for TimedGuard<'_, T> {
 }
 
 impl<T> DerefMut for TimedGuard<'_, T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.guard
+    }
+}
+
+impl<T> Drop for YieldingGuard<'_, T> {
+    fn drop(&mut self) {
+        if self.yields {
+            self.guard.bump();
+        }
+    }
+}
+
+impl<T> Deref for YieldingGuard<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.guard
+    }
+}
+
+impl<T> DerefMut for YieldingGuard<'_, T> {
     fn deref_mut(&mut self) -> &mut T {
         &mut self.guard
     }

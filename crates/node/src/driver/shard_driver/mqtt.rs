@@ -132,9 +132,10 @@ impl ShardDriver {
         work: impl FnOnce(&mut Batch<'_>, &mut Touched) -> T,
     ) -> T {
         let mut touched = Touched::new();
-        let done = work(&mut self.batch(node), &mut touched);
+        let mut batch = self.batch(node);
+        let done = work(&mut batch, &mut touched);
+        batch.give_way();
         node.flush(&mut touched);
-        self.give_way();
         done
     }
 }
