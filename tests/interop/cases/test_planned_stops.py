@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 import pytest
+from cluster_traffic import add_vhost
 from conftest import declare, get_all, put
 
 import install
@@ -51,8 +52,8 @@ def single():
 @pytest.fixture
 def amqp():
     with contextlib.ExitStack() as cleanup:
-        def connect(node):
-            conn = rawamqp.Conn.open(node.target(), timeout=WAIT)
+        def connect(node, **options):
+            conn = rawamqp.Conn.open(node.target(), **options, timeout=WAIT)
             cleanup.callback(conn.abort)
             conn.channel(1)
             return conn
@@ -168,6 +169,30 @@ def test_k17_only_what_may_have_been_delivered_is_flagged(cluster, amqp, end, ta
     end(leader)
     until(lambda: cluster.leader() is not leader, "another leader")
     assert redelivered_count(amqp(cluster.leader()), queue, 300) == taken
+
+
+def test_k17_a_rebalance_flags_only_what_was_delivered(amqp):
+    with Cluster(3) as cluster:
+        first, vhosts = cluster.leader(), ["a", "b", "c"]
+        for vhost in vhosts:
+            add_vhost(first, vhost)
+        cluster.wait_until_replicated()
+        others = [node for node in cluster if node is not first]
+        for node in others:
+            node.ctl("drain", "--force")
+        until(lambda: all(cluster.leader(vhost) is first for vhost in vhosts), "one leader of all")
+        for node in others:
+            node.ctl("revive")
+        for vhost in vhosts:
+            conn = amqp(first, vhost=vhost)
+            declare(conn, 1, "q")
+            put(conn, "q", *[b"m"] * 300, props=PERSISTENT)
+            for _ in range(20):
+                conn.call(1, "basic.get", queue="q")
+        moved = until(lambda: first.ctl("rebalance") and [one for one in vhosts if cluster.leader(one) is not first],
+                      "a move")
+        for vhost in moved:
+            assert redelivered_count(amqp(cluster.leader(vhost), vhost=vhost), "q", 300) == 20
 
 
 def test_k18_a_crash_deletes_an_auto_delete_exchange_that_lost_its_last_binding(single, amqp):

@@ -48,6 +48,13 @@ impl Shard {
         for connection in self.connections.keys().copied().collect::<Vec<_>>() {
             self.interrupt(connection);
         }
+        self.record_undelivered(log);
+    }
+
+    /// Before a change of leader: records which entries were not delivered, so that the next leader
+    /// does not flag them as redelivered.
+    #[doc(hidden)]
+    pub fn record_undelivered(&mut self, log: &mut dyn Log) {
         for queue in self.durable_queues() {
             if log.has_room(0) {
                 self.write_exact_marks(queue, log);

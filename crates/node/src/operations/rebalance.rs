@@ -30,7 +30,7 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let node = Arc::clone(node);
     (cluster.peers).answer(TRANSFER, move |_, transfers: Vec<(u64, NodeId)>| {
         if let Some(cluster) = &node.cluster {
-            transfer_here(cluster, &transfers);
+            transfer_here(&node, cluster, &transfers);
         }
         std::future::ready(())
     });
@@ -59,7 +59,7 @@ pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeErr
             .filter_map(|one| leave_alarm(one, &view, &nodes)),
     );
     if let Some(groups) = name_groups(&catalog, |group| moves.contains_key(&group)) {
-        transfer(cluster, &view, &moves);
+        transfer(node, cluster, &view, &moves);
         return Ok(Step::Waiting(groups));
     }
     let counts = catalog.members.iter().map(|(_, member)| {
@@ -110,7 +110,7 @@ fn unsettled(catalog: &Catalog, view: &View) -> Option<String> {
 }
 
 /// A transfer that fails is planned again by the next step.
-fn transfer(cluster: &Cluster, view: &View, moves: &BTreeMap<GroupId, NodeId>) {
+fn transfer(node: &Node, cluster: &Cluster, view: &View, moves: &BTreeMap<GroupId, NodeId>) {
     let mut by_leader: BTreeMap<NodeId, Vec<(u64, NodeId)>> = BTreeMap::new();
     for (group, to) in moves {
         if let Some(claim) = view.claims.get(group) {
@@ -119,7 +119,7 @@ fn transfer(cluster: &Cluster, view: &View, moves: &BTreeMap<GroupId, NodeId>) {
     }
     for (leader, transfers) in by_leader {
         if leader == cluster.me() {
-            transfer_here(cluster, &transfers);
+            transfer_here(node, cluster, &transfers);
         } else {
             let peers = Arc::clone(&cluster.peers);
             cluster
@@ -128,8 +128,11 @@ fn transfer(cluster: &Cluster, view: &View, moves: &BTreeMap<GroupId, NodeId>) {
     }
 }
 
-fn transfer_here(cluster: &Cluster, transfers: &[(u64, NodeId)]) {
+fn transfer_here(node: &Node, cluster: &Cluster, transfers: &[(u64, NodeId)]) {
     for (group, to) in transfers {
+        if let Some(shard) = node.shards.of_group(GroupId(*group)) {
+            shard.in_one_turn(node, |batch, _| batch.record_undelivered());
+        }
         cluster.engine().transfer(GroupId(*group), *to);
     }
 }

@@ -65,6 +65,13 @@ impl Batch<'_> {
         shard.interrupt_all(log);
     }
 
+    /// See [`Shard::record_undelivered`].
+    pub(crate) fn record_undelivered(&mut self) {
+        let mut touched = Touched::new();
+        let (shard, _, log) = self.parts(&mut touched);
+        shard.record_undelivered(log);
+    }
+
     /// To be asked, not changed.
     pub fn shard(&self) -> &Shard {
         &self.state.shard
