@@ -249,3 +249,12 @@ test('a user is offered only what its permissions allow', async ({ page, broker,
   await page.goto(`${broker.url}#/collections/%2F/secret`);
   await expect(page.getByRole('alert')).toContainText('no read permission');
 });
+
+test('a suspended rule shows the permission that its creator has lost', async ({ broker, page, open }) => {
+  await broker.addUser('ada', 'policymaker', { configure: '.*', read: '.*' });
+  const rule = { vhost: '/', name: 'own', collection: 'own', topic: 'own', created_by: 'ada' };
+  await broker.api('POST', 'definitions', { ingest_rules: [rule] });
+  await broker.api('PUT', 'permissions/%2F/ada', { configure: '', write: '', read: '.*' });
+  await open('#/collections');
+  await expect(page.getByRole('table', { name: 'ingest rules' })).toContainText("no configure permission on 'own'");
+});

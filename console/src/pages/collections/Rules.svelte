@@ -53,6 +53,12 @@
     { title: 'Keeps at most', value: retentionOf },
     { title: 'Backlog limit', as: count, value: (r) => r.backlog_max ?? shared(r, 'backlog_max') ?? 1_000_000 },
     { title: 'Overflow', value: (r) => r.overflow ?? shared(r, 'overflow') ?? 'refuse' },
+    {
+      title: 'Suspended because',
+      value: (r) => r.suspended,
+      tone: () => 'warn',
+      hidden: rules.every((r) => !r.suspended),
+    },
     { title: '', cell: buttons },
   ]);
 </script>
