@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use menzil_base::config::{IngestOverflow, IngestRule, Settings};
 use menzil_core::{CollectionRules, Right, Shard, Subject, Translation};
-use menzil_model::{Name, text_of};
+use menzil_model::{CollectionName, Name, text_of};
 
 use crate::access::{Denial, Owner};
 use crate::catalog::Catalog;
@@ -46,11 +46,8 @@ pub fn case_conflict<'a>(
     shard: &Shard,
     names: impl IntoIterator<Item = &'a str>,
 ) -> Option<(usize, String)> {
-    let mut names = names.into_iter().enumerate().peekable();
-    names.peek()?;
-    let backlogs = shard.backlogs();
-    let existing = || backlogs.iter().map(|one| one.collection.as_str());
-    names.find_map(|(number, name)| {
+    let existing = || shard.collections().map(CollectionName::as_str);
+    names.into_iter().enumerate().find_map(|(number, name)| {
         let other = existing().find(|other| *other != name && other.eq_ignore_ascii_case(name))?;
         let why = format!("collections {name} and {other} differ only in case: use another name");
         existing().all(|own| own != name).then_some((number, why))

@@ -334,6 +334,12 @@ impl Shard {
         views.collect()
     }
 
+    /// The collections that have a backlog.
+    #[doc(hidden)]
+    pub fn collections(&self) -> impl Iterator<Item = &CollectionName> {
+        (self.ingest.backlogs.values()).map(|backlog| &backlog.collection)
+    }
+
     /// Removes the entries up to `last` from a backlog, once its sink has them. Those in `damaged`
     /// could not be read, and count as dropped.
     pub fn settle_backlog(

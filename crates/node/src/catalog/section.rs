@@ -1,16 +1,16 @@
 //! A copy-on-write map of catalog entries of one kind, keyed by `N` names, that tracks its changes.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
 use menzil_model::{Fact, Name};
+use rpds::RedBlackTreeMapSync;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Clones share the entries until one of them changes something.
+/// Clones share their entries, so a change costs little however many there are.
 #[derive(Clone)]
 pub struct Section<const N: usize, T> {
-    entries: Arc<BTreeMap<[Name; N], Arc<T>>>,
+    entries: RedBlackTreeMapSync<[Name; N], T>,
     changed: BTreeSet<[Name; N]>,
     /// Whether a change has replaced or removed an entry.
     has_replaced: bool,
@@ -19,7 +19,7 @@ pub struct Section<const N: usize, T> {
 impl<const N: usize, T> Default for Section<N, T> {
     fn default() -> Self {
         Self {
-            entries: Arc::default(),
+            entries: RedBlackTreeMapSync::new_sync(),
             changed: BTreeSet::new(),
             has_replaced: false,
         }
@@ -28,30 +28,25 @@ impl<const N: usize, T> Default for Section<N, T> {
 
 impl<const N: usize, T: PartialEq> Section<N, T> {
     pub fn get(&self, key: [impl AsRef<[u8]>; N]) -> Option<&T> {
-        self.entries.get(&key_of(key)?).map(Arc::as_ref)
+        self.entries.get(&key_of(key)?)
     }
 
     /// In the order of their keys.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&[Name; N], &T)> {
-        self.entries
-            .iter()
-            .map(|(key, value)| (key, value.as_ref()))
+        self.entries.iter()
     }
 
     /// Those whose keys begin with that name.
     pub fn under<'a>(&'a self, first: &'a [u8]) -> impl Iterator<Item = (&'a [Name; N], &'a T)> {
         let least: [Name; N] =
             std::array::from_fn(|place| Name::cut(if place == 0 { first } else { &[] }));
-        let from = self
-            .entries
-            .range(least..)
-            .map(|(key, value)| (key, value.as_ref()));
+        let from = self.entries.range(least..);
         from.take_while(move |(key, _)| key.first().map(Name::as_bytes) == Some(first))
     }
 
     /// Whether neither has changed since one was cloned from the other.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.entries, &other.entries)
+        self.entries.ptr_eq(&other.entries)
     }
 
     /// The keys [`Section::under`] that name which were set or removed since `earlier`.
@@ -77,13 +72,15 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
 
     /// True where there was none of that key.
     pub fn set(&mut self, key: [Name; N], value: T) -> bool {
-        if self.entries.get(&key).is_some_and(|old| **old == value) {
+        let old = self.entries.get(&key);
+        if old == Some(&value) {
             return false;
         }
+        let is_new = old.is_none();
         self.changed.insert(key.clone());
-        let old = Arc::make_mut(&mut self.entries).insert(key, Arc::new(value));
-        self.has_replaced |= old.is_some();
-        old.is_none()
+        self.entries.insert_mut(key, value);
+        self.has_replaced |= !is_new;
+        is_new
     }
 
     /// False where there was none.
@@ -91,7 +88,7 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
         let Some(key) = key_of(key).filter(|key| self.entries.contains_key(key)) else {
             return false;
         };
-        Arc::make_mut(&mut self.entries).remove(&key);
+        self.entries.remove_mut(&key);
         self.changed.insert(key);
         self.has_replaced = true;
         true
@@ -125,9 +122,7 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
 
     /// What was set or removed in a draft, and what it is now.
     pub(crate) fn changes(&self) -> impl Iterator<Item = (&[Name; N], Option<&T>)> {
-        self.changed
-            .iter()
-            .map(|key| (key, self.entries.get(key).map(Arc::as_ref)))
+        self.changed.iter().map(|key| (key, self.entries.get(key)))
     }
 }
 
@@ -156,15 +151,13 @@ impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> Stored for Sec
     fn apply(&mut self, key: &[Name], value: Option<&[u8]>) -> Result<(), String> {
         let key = <&[Name; N]>::try_from(key).map_err(|_| "a catalog key has the wrong length")?;
         self.changed.insert(key.clone());
-        let entries = Arc::make_mut(&mut self.entries);
-        let old = match value.map(serde_json::from_slice).transpose() {
-            Ok(Some(value)) => entries.insert(key.clone(), Arc::new(value)),
-            Ok(None) => entries.remove(key),
-            Err(error) => {
-                return Err(format!("cannot decode catalog entry {key:?}: {error}"));
-            }
-        };
-        self.has_replaced |= old.is_some();
+        let value = value.map(serde_json::from_slice).transpose();
+        let value = value.map_err(|why| format!("cannot decode catalog entry {key:?}: {why}"))?;
+        self.has_replaced |= self.entries.contains_key(key);
+        match value {
+            Some(value) => self.entries.insert_mut(key.clone(), value),
+            None => drop(self.entries.remove_mut(key)),
+        }
         Ok(())
     }
 
