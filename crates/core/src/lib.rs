@@ -36,6 +36,8 @@ pub use mqtt::{
     SessionOwner, SessionRequest, TopicNotes, TopicPublish, TopicRights, Translation, Verdict,
     is_plain_character, matches, overlaps, plain_filter,
 };
+#[doc(hidden)]
+pub use policy::Inclusion;
 pub use policy::{
     Applied, Pattern, PoliciesView, PolicyMistake, PolicyOutcome, PolicyRequest, PolicyTrial,
     Reach as PolicyReach,

@@ -171,11 +171,23 @@ def test_changes_and_large_bodies_reach_the_leader_of_a_new_virtual_host(cluster
     assert ask(first, "GET", "queues/new").status == 404
 
 
-def test_sessions_and_tokens_keep_their_permissions_on_every_node(cluster):
-    claims = {"sub": "olga", "aud": "mq", "exp": int(time.time()) + 3600,
-              "scope": "mq.tag:management mq.configure:d/olga*"}
+def token_with(scope):
+    claims = {"sub": "olga", "aud": "mq", "exp": int(time.time()) + 3600, "scope": scope}
     signed = ".".join(encoded(json.dumps(part).encode()) for part in ({"alg": "HS256", "kid": "k"}, claims))
-    token = f"{signed}.{encoded(hmac.digest(SECRET, signed.encode(), 'sha256'))}"
+    return f"{signed}.{encoded(hmac.digest(SECRET, signed.encode(), 'sha256'))}"
+
+
+def test_a_token_needs_all_permissions_to_redirect_by_policy_on_every_node(cluster):
+    policy = {"pattern": "^olga", "definition": {"dead-letter-exchange": "olga"}}
+    for node in cluster:
+        for names, statuses in ("olga*", [401]), ("*", [201, 204]):
+            token = token_with(f"mq.tag:policymaker mq.configure:d/{names} mq.write:d/{names} mq.read:d/{names}")
+            assert ask(node.api().as_user(None), "PUT", "policies/d/olga", policy, bearer(token)).status in statuses
+    ask(node.api(), "DELETE", "policies/d/olga")
+
+
+def test_sessions_and_tokens_keep_their_permissions_on_every_node(cluster):
+    token = token_with("mq.tag:management mq.configure:d/olga*")
     issuer, other = (node.api().as_user(None) for node in cluster.followers("d")[:2])
 
     def check(headers, name, vhosts):

@@ -296,19 +296,27 @@ def test_n29_a_capture_needs_and_follows_topic_permissions(node):
 def test_n29_a_policy_redirects_only_messages_that_its_user_may_read(node):
     api = node().api()
     ada = user(api, **dict.fromkeys(ALL, r"^(ada\.|amq\.topic$)"))
-    api.put("topic-permissions/%2F/ada", {"exchange": "amq.topic", "write": ".*", "read": r"^pub\."})
-    for queue in "billing", "ada.q":
-        api.put(f"queues/%2F/{queue}")
+    api.put("exchanges/%2F/ada.topics", {"type": "topic"})
+    for exchange in "amq.topic", "ada.topics":
+        api.put("topic-permissions/%2F/ada", {"exchange": exchange, "write": ".*", "read": r"^pub\."})
+    # No queue exists yet: a policy also applies to those that others declare later.
     for pattern, definition, lacking in [
         (r"^amq\.topic$", {"alternate-exchange": "ada.x"}, "topic read permission"),
-        (r"^amq\.direct$", {"alternate-exchange": "ada.x"}, "read permission on 'amq.direct'"),
-        (".*", {"dead-letter-exchange": "ada.x", "message-ttl": 0}, "read permission on 'billing'"),
-        (".*", {"dead-letter-routing-key": "ada.q"}, "read permission on 'billing'"),
+        (r"^amq\.direct$", {"alternate-exchange": "ada.x"}, "names such as 'amq.direct'"),
+        (".*", {"dead-letter-exchange": "ada.x", "message-ttl": 0}, "names such as 'a'"),
+        ("^billing$", {"dead-letter-routing-key": "ada.q"}, "names such as 'billing'"),
+        (r"^(ada\.|later)", {"dead-letter-exchange": "ada.x"}, "names such as 'later'"),
+        (r"^ada\.t", {"alternate-exchange": "ada.x"}, "topic read permission"),
+        (r"^(?!amq)", {"dead-letter-exchange": "ada.x"}, "too complex to compare"),
         (r"^ada\.", {"dead-letter-exchange": "theirs"}, "write permission on 'theirs'"),
     ]:
         assert lacking in refusal(ada, "PUT", "policies/%2F/p", {"pattern": pattern, "definition": definition})
     assert api.get("policies") == []
     ada.put("policies/%2F/p", {"pattern": r"^ada\.", "definition": {"dead-letter-exchange": "ada.x"}})
+    ada.put("policies/%2F/p", {"pattern": r"^ada\.(?!dlq)", "definition": {"dead-letter-exchange": "ada.x"}})
+    writer = user(api, "writer", **dict.fromkeys(ALL, r"^ada\.") | {"read": ""})
+    wide = {"pattern": ".*", "definition": {"dead-letter-exchange": "ada.x"}}
+    assert "names such as 'a'" in refusal(writer, "PUT", "policies/%2F/p", wide)
     operator = user(api, "operator", **dict.fromkeys(ALL, ""))
     operator.put("policies/%2F/p", {"pattern": ".*", "definition": {"dead-letter-exchange": "dlx"}})
 

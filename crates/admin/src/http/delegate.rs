@@ -34,6 +34,9 @@ pub(super) struct Delegate {
     /// Of a backend's user: the key under which the sender answers permission checks, and the
     /// virtual hosts that the user may enter.
     backend: Option<(String, Vec<Vec<u8>>)>,
+    /// Of a backend's user: the virtual hosts in which every permission check passes.
+    #[serde(default)]
+    unrestricted: Vec<Vec<u8>>,
 }
 
 /// The identities of forwarded requests, by their keys.
@@ -61,13 +64,12 @@ impl Delegate {
         let identity = &caller.identity;
         // Only the catalog's authority has tags of its own.
         let is_of_backend = !identity.is_owner && identity.authority.tags().is_none();
-        let entered = || {
-            let all = node
-                .vhost_names()
-                .into_iter()
-                .filter(|name| caller.enters(name));
-            all.map(|name| name.as_bytes().to_vec()).collect()
+        let vhosts = |is_wanted: &dyn Fn(&[u8]) -> bool| -> Vec<Vec<u8>> {
+            let all = is_of_backend.then(|| node.vhost_names());
+            let all = all.iter().flatten().map(Name::as_bytes);
+            all.filter(|name| is_wanted(name)).map(Vec::from).collect()
         };
+        let entered = vhosts(&|name| caller.enters(name));
         Self {
             name: identity.name.as_bytes().to_vec(),
             tags: identity.tags.names().to_vec(),
@@ -75,7 +77,8 @@ impl Delegate {
                 .map(|at| at.saturating_sub(node.clock.now_ms())),
             has_account: identity.stamp.is_some(),
             is_owner: identity.is_owner,
-            backend: is_of_backend.then(|| (key.to_owned(), entered())),
+            backend: is_of_backend.then(|| (key.to_owned(), entered)),
+            unrestricted: vhosts(&|name| identity.authority.allows_everything(name)),
         }
     }
 
@@ -100,7 +103,12 @@ impl Delegate {
         let mut granted = Vec::new();
         if let Some((key, entered)) = self.backend {
             let peers = Arc::clone(&cluster.peers);
-            identity.authority = Arc::new(Remote { peers, from, key });
+            identity.authority = Arc::new(Remote {
+                peers,
+                from,
+                key,
+                unrestricted: self.unrestricted,
+            });
             granted.extend(entered.iter().map(|name| Name::cut(name)));
         }
         Ok(Caller::new(node, identity, granted))
@@ -212,9 +220,14 @@ struct Remote {
     peers: Arc<menzil_peers::Peers>,
     from: NodeId,
     key: String,
+    unrestricted: Vec<Vec<u8>>,
 }
 
 impl Authority for Remote {
+    fn allows_everything(&self, vhost: &[u8]) -> bool {
+        self.unrestricted.iter().any(|name| name == vhost)
+    }
+
     fn answer(&self, _: Ask<'_>) -> Option<bool> {
         None
     }

@@ -1,10 +1,9 @@
 //! `/api/policies` and `/api/operator-policies`.
 
-use menzil_core::{PolicyMistake, PolicyReach, Right, Shard, Subject};
+use menzil_core::{PolicyMistake, PolicyReach, Right, Subject};
 use menzil_model::fact::PolicyDefinition;
 use menzil_node::access::{Denial, Owner};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
 
 use super::change::Change;
 use super::fields::Rest;
@@ -163,7 +162,7 @@ fn find(shard: &ShardDriver, name: &str, is_operator: bool) -> Result<Value, Api
 fn set(change: &Change, name: &str, is_operator: bool, query: &Query, body: NewPolicy) -> Reply {
     let parts = body.into();
     if let Ok(policy) = policy_of(name, is_operator, &parts) {
-        check_redirection(change, policy)?;
+        check_redirection(change, &policy)?;
     }
     let is_new = find(&change.shard, name, is_operator).is_err();
     let set = policies::set(&change.node, &change.shard, (name, is_operator), &parts)?;
@@ -175,38 +174,39 @@ fn set(change: &Change, name: &str, is_operator: bool, query: &Query, body: NewP
 }
 
 /// A policy that redirects messages needs the permissions that the same arguments need in a
-/// declaration. A user who can read nothing gains nothing by it, and may manage policies for others.
-fn check_redirection(change: &Change, policy: PolicyDefinition) -> Result<(), Denial> {
+/// declaration, for every name that it can match. A policymaker without any permission has the tag
+/// only to manage policies for others.
+fn check_redirection(change: &Change, policy: &PolicyDefinition) -> Result<(), Denial> {
     let (shard, identity) = (&change.shard, &change.caller.identity);
     let (owner, vhost) = (
         Owner::present(&change.node.users, identity),
         shard.name.as_bytes(),
     );
-    if owner.is_administrator() || !identity.authority.allows_some_name(vhost, Right::Read) {
+    let has_right = |right| identity.authority.allows_some_name(vhost, right);
+    if owner.is_administrator()
+        || ![Right::Configure, Right::Write, Right::Read]
+            .into_iter()
+            .any(has_right)
+    {
         return Ok(());
     }
-    let keys = policy.definition.clone();
-    let check_target = |key: &[u8]| {
-        let Some(menzil_model::Value::LongString(target)) = keys.find(key) else {
-            return Ok(());
+    let keys = &policy.definition;
+    for key in [
+        "alternate-exchange",
+        "dead-letter-exchange",
+        "dead-letter-routing-key",
+    ] {
+        let Some(value) = keys.find(key.as_bytes()) else {
+            continue;
         };
-        owner.check(vhost, Subject::exchange(target, Right::Write))
-    };
-    let trial = shard.look(Shard::view_policies).trial(policy);
-    if keys.find(b"alternate-exchange").is_some() {
-        check_target(b"alternate-exchange")?;
-        let names = views::exchanges(shard).map(|one| one.definition.name);
-        for name in names.filter(|name| trial.of_exchange(name).matches) {
-            owner.check_binds(vhost, name.as_bytes(), b"#")?;
+        if let menzil_model::Value::LongString(target) = value
+            && key.ends_with("exchange")
+        {
+            owner.check(vhost, Subject::exchange(target, Right::Write))?;
         }
-    }
-    if keys.find(b"dead-letter-exchange").is_some()
-        || keys.find(b"dead-letter-routing-key").is_some()
-    {
-        check_target(b"dead-letter-exchange")?;
-        let queues = views::queues(shard).map(|one| one.definition);
-        for queue in queues.filter(|queue| trial.of_queue(queue).matches) {
-            owner.check(vhost, Subject::Queue(queue.name.as_bytes(), Right::Read))?;
+        owner.check_reads_all(vhost, &policy.pattern)?;
+        if key == "alternate-exchange" {
+            owner.check_reads_all_topics(vhost, &policy.pattern)?;
         }
     }
     Ok(())

@@ -22,7 +22,7 @@ use menzil_model::fact::{ApplyTo, PolicyDefinition};
 use menzil_model::{Name, Value};
 
 use self::keys::LAYERED;
-pub use self::pattern::Pattern;
+pub use self::pattern::{Inclusion, Pattern};
 use crate::api::{Warning, Warnings};
 
 pub use check::PolicyRequest;

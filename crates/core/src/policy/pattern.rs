@@ -12,6 +12,7 @@ mod class;
 mod engine;
 mod escape;
 mod group;
+mod inclusion;
 mod legacy;
 mod set;
 #[cfg(test)]
@@ -23,6 +24,7 @@ use std::sync::Arc;
 use regex_lite::Regex;
 
 use self::engine::{Engine, latin1};
+pub use self::inclusion::Inclusion;
 
 /// A compiled pattern.
 #[derive(Clone, Debug)]

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use menzil_core::{Inclusion, Pattern};
 use menzil_model::{Escaped, Name};
 use tokio::runtime::Handle;
 
@@ -85,6 +86,52 @@ impl Owner {
                 let permission = all.permission(self.identity.name.as_bytes(), vhost);
                 permission.is_some_and(|permission| permission.read.is_everything())
             })
+    }
+
+    /// Read permission on every name that a pattern matches, including those of future objects.
+    pub fn check_reads_all(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
+        if self.may_do_everything(vhost) {
+            return Ok(());
+        }
+        self.creator()?;
+        let read = self.users.look(|all| {
+            let permission = all.permission(self.identity.name.as_bytes(), vhost);
+            permission.map(|permission| permission.read.clone())
+        });
+        let read = read.ok_or_else(|| self.lacks(vhost, Subject::VirtualHost))?;
+        if read.is_everything() {
+            return Ok(());
+        }
+        let own = if read.is_nothing() { "^$" } else { read.text() };
+        let why = match Inclusion::of(pattern, own.as_bytes()) {
+            Inclusion::Complete => return Ok(()),
+            Inclusion::Lacks(name) => format!(
+                "also matches names such as '{}': narrow it (with ^ and \\.), or extend the \
+                 permission with `menzil ctl set_permissions`",
+                Escaped(&name)
+            ),
+            Inclusion::Unknown => "is too complex to compare with it: use the permission's own \
+                                   pattern, remove the look-around, or ask an administrator"
+                .to_owned(),
+        };
+        Err(self.refuse(format_args!(
+            "has the read permission '{own}' in vhost '{}', and the pattern {why}",
+            Escaped(vhost)
+        )))
+    }
+
+    /// The topic permission to bind with `#` to every exchange whose name a pattern matches.
+    pub fn check_reads_all_topics(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
+        let restricted: Vec<Name> = self.users.look(|all| {
+            let own = (all.catalog.topic_permissions).under(self.identity.name.as_bytes());
+            own.filter(|([_, other, _], _)| other.as_bytes() == vhost)
+                .map(|([.., exchange], _)| exchange.clone())
+                .collect()
+        });
+        let pattern = Pattern::stored(pattern);
+        (restricted.iter().map(Name::as_bytes))
+            .filter(|exchange| pattern.is_match(exchange))
+            .try_for_each(|exchange| self.check_binds(vhost, exchange, b"#"))
     }
 
     /// The right to have definitions in a virtual host.

@@ -1,0 +1,196 @@
+//! Decides whether one pattern matches every name that another matches.
+//!
+//! Both become deterministic automata, and a breadth-first search visits their pairs of states.
+//! Names that are empty or contain a newline are left out: with them, `^a.*$` would not include `^a`.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use regex_automata::hybrid::LazyStateID;
+use regex_automata::hybrid::dfa::{Cache, DFA};
+use regex_automata::nfa::thompson;
+use regex_automata::util::start;
+use regex_automata::{Anchored, MatchKind};
+
+use super::translate::translate;
+
+/// Pairs of states that one comparison may visit.
+const PAIRS_MAX: usize = 4096;
+
+/// Bytes of each automaton.
+const AUTOMATON_BYTES_MAX: usize = 4 << 20;
+
+/// The result of [`Inclusion::of`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Inclusion {
+    /// The outer pattern matches every name that the inner one matches.
+    Complete,
+    /// One of the shortest names that only the inner pattern matches.
+    Lacks(Vec<u8>),
+    /// The answer depends on a construct that needs backtracking, or the patterns are too large.
+    Unknown,
+}
+
+impl Inclusion {
+    /// Compares two patterns.
+    pub fn of(inner: &[u8], outer: &[u8]) -> Self {
+        if inner == outer {
+            return Self::Complete;
+        }
+        search(inner, outer).unwrap_or(Self::Unknown)
+    }
+}
+
+fn search(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
+    let (inner, outer) = (translate(inner, false).ok()?, translate(outer, false).ok()?);
+    if outer.backtracks || inner.has_backreference {
+        return None;
+    }
+    let is_exact = !inner.backtracks;
+    let mut inner = Automaton::new(&without_assertions(&inner.text))?;
+    let mut outer = Automaton::new(&outer.text)?;
+    // Letters come first, so that the name is readable.
+    let others = (0..=u8::MAX).filter(|byte| *byte != b'\n' && !byte.is_ascii_lowercase());
+    let bytes: Vec<u8> = (b'a'..=b'z').chain(others).collect();
+    let mut seen = BTreeSet::new();
+    let mut open = VecDeque::from([((inner.start()?, outer.start()?), Vec::new())]);
+    while let Some((states, name)) = open.pop_front() {
+        for &byte in &bytes {
+            let next = (inner.next(states.0, byte)?, outer.next(states.1, byte)?);
+            if next.0.is_dead() || !seen.insert(next) {
+                continue;
+            }
+            let name = [&name[..], &[byte]].concat();
+            if inner.accepts(next.0)? && !outer.accepts(next.1)? {
+                return is_exact.then_some(Inclusion::Lacks(name));
+            }
+            open.push_back((next, name));
+        }
+        if seen.len() > PAIRS_MAX {
+            return None;
+        }
+    }
+    Some(Inclusion::Complete)
+}
+
+/// A translated pattern without look-around and atomic grouping, which only rule matches out. In
+/// such a text, every parenthesis belongs to a group.
+fn without_assertions(text: &str) -> String {
+    let text = text.replace("(?>", "(?:");
+    let (mut kept, mut depth) = (String::new(), 0_usize);
+    for (at, character) in text.char_indices() {
+        let starts = |opening| text.get(at..).is_some_and(|rest| rest.starts_with(opening));
+        match character {
+            '(' if depth > 0 || ["(?=", "(?!", "(?<"].into_iter().any(starts) => depth += 1,
+            ')' if depth > 0 => depth -= 1,
+            _ if depth == 0 => kept.push(character),
+            _ => {}
+        }
+    }
+    kept
+}
+
+/// Accepts the names in which a pattern is found. Its methods return `None` once its cache is full,
+/// because clearing the cache would invalidate the states.
+struct Automaton {
+    dfa: DFA,
+    cache: Cache,
+}
+
+impl Automaton {
+    fn new(text: &str) -> Option<Self> {
+        let config = DFA::config()
+            .match_kind(MatchKind::All)
+            .cache_capacity(AUTOMATON_BYTES_MAX)
+            .minimum_cache_clear_count(Some(0));
+        let dfa = DFA::builder()
+            .configure(config)
+            .thompson(thompson::Config::new().nfa_size_limit(Some(AUTOMATON_BYTES_MAX)))
+            .build(&format!(r"(?s:.*)(?:{text})(?s:.*)\z"))
+            .ok()?;
+        let cache = dfa.create_cache();
+        Some(Self { dfa, cache })
+    }
+
+    fn start(&mut self) -> Option<LazyStateID> {
+        let config = start::Config::new().anchored(Anchored::Yes);
+        self.dfa.start_state(&mut self.cache, &config).ok()
+    }
+
+    /// A byte of a name is the character with that number, as in the matching engines.
+    fn next(&mut self, state: LazyStateID, byte: u8) -> Option<LazyStateID> {
+        let mut encoded = [0; 4];
+        let mut bytes = char::from(byte).encode_utf8(&mut encoded).bytes();
+        bytes.try_fold(state, |state, byte| {
+            self.dfa.next_state(&mut self.cache, state, byte).ok()
+        })
+    }
+
+    fn accepts(&mut self, state: LazyStateID) -> Option<bool> {
+        let last = self.dfa.next_eoi_state(&mut self.cache, state).ok()?;
+        Some(last.is_match())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::super::Pattern;
+    use super::Inclusion;
+
+    fn of(inner: &str, outer: &str) -> Inclusion {
+        Inclusion::of(inner.as_bytes(), outer.as_bytes())
+    }
+
+    #[test]
+    fn usual_patterns_are_decided() {
+        for (inner, outer) in [
+            (r"^ada\.", r"^ada\..*$"),
+            (r"^ada\.(in|out)\d+$", r"^(ada\.|amq\.topic$)"),
+            (r"^(?!x)a", r"^(?!x)a"),
+            (r"^ada\.(?!dlq|x(y))", r"^ada\."),
+            (r"^ada\..*+\b(?<!\.dlq)$", r"^ada\."),
+        ] {
+            assert_eq!(of(inner, outer), Inclusion::Complete, "{inner} in {outer}");
+        }
+        assert_eq!(of("^a", "^(?!x)"), Inclusion::Unknown);
+        assert_eq!(of(r"^(?!bob\.)", r"^ada\."), Inclusion::Unknown);
+        let lacks = |name: &[u8]| Inclusion::Lacks(name.to_vec());
+        assert_eq!(of(r"ada\.", r"^ada\."), lacks(b"aada."));
+        assert_eq!(of("^ada.", r"^ada\."), lacks(b"adaa"));
+        assert_eq!(of(r"^a[\x00-\xff]", r"^a[^\xe9]"), lacks(b"a\xe9"));
+        assert_eq!(of("a.{30}$", "^[a-z]*a.{30}$|a.{30}$"), Inclusion::Unknown);
+    }
+
+    const PATTERN: &str = r"\^?((a|b|\.|\[ab\]|\(a\|bb\))[*+?]?){1,3}\$?";
+
+    const ASSERTING: &str = r"\^?(a|b|\.\*\+|\\b|\|b|\(\?<?[=!][ab]\)){1,5}";
+
+    proptest! {
+        #[test]
+        fn dropping_assertions_never_hides_a_name(
+            inner in ASSERTING,
+            outer in PATTERN,
+            names in prop::collection::vec("[ab.]{1,5}", 50),
+        ) {
+            let [first, second] = [&inner, &outer].map(|one| Pattern::new(one.as_bytes()).unwrap());
+            let is_outside = |name: &String| first.is_match(name.as_bytes()) && !second.is_match(name.as_bytes());
+            prop_assert!(of(&inner, &outer) != Inclusion::Complete || !names.iter().any(is_outside));
+        }
+
+        #[test]
+        fn the_result_agrees_with_the_matching_engine(
+            inner in PATTERN,
+            outer in PATTERN,
+            names in prop::collection::vec("[abc]{1,5}", 50),
+        ) {
+            let [first, second] = [&inner, &outer].map(|one| Pattern::new(one.as_bytes()).unwrap());
+            let is_outside = |name: &[u8]| first.is_match(name) && !second.is_match(name);
+            match of(&inner, &outer) {
+                Inclusion::Complete => prop_assert!(!names.iter().any(|name| is_outside(name.as_bytes()))),
+                Inclusion::Lacks(name) => prop_assert!(is_outside(&name)),
+                Inclusion::Unknown => prop_assert!(false, "undecided"),
+            }
+        }
+    }
+}
