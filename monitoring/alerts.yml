@@ -1,4 +1,4 @@
-# Alert rules for Prometheus; docs/guides/monitoring.md explains them. Adjust the thresholds to your load.
+# Alert rules for Prometheus; docs/guides/monitoring.md says how to install them. Adjust the thresholds to your load.
 # Rules about single queues, exchanges, collections and links need the menzil-objects job in prometheus.yml.
 groups:
   - name: menzil-availability

@@ -44,7 +44,7 @@ impl Arguments {
 
 fn table(what: &str, settings: &[Value]) -> String {
     if settings.is_empty() {
-        return format!("{what}: no argument and no policy says anything of it\n");
+        return format!("{what}: it has no arguments, and no policy applies\n");
     }
     let mut rows = vec![["setting", "value", "from"].map(str::to_owned).to_vec()];
     rows.extend(settings.iter().map(row));
@@ -91,7 +91,7 @@ queue 'q' in virtual host '/'
     fn where_nothing_is_set_there_is_a_line_that_says_so() {
         assert_eq!(
             table("queue 'q' in virtual host '/'", &[]),
-            "queue 'q' in virtual host '/': no argument and no policy says anything of it\n"
+            "queue 'q' in virtual host '/': it has no arguments, and no policy applies\n"
         );
     }
 }

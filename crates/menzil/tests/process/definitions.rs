@@ -592,7 +592,7 @@ fn policies_are_set_cleared_and_listed_on_a_running_server() {
     let nothing = policy(&["effective", "amq.topic", "--exchange"]);
     assert_eq!(
         text(&nothing.stdout),
-        "exchange 'amq.topic' in virtual host '/': no argument and no policy says anything of it\n"
+        "exchange 'amq.topic' in virtual host '/': it has no arguments, and no policy applies\n"
     );
     // As in RabbitMQ: a name may be empty, and an empty pattern matches every name.
     let empty = ["set", "", "", r#"{"alternate-exchange": "a"}"#];
