@@ -1,7 +1,7 @@
 //! A whole conversation of one side, at once and in pieces; what reads is written and reads again.
 #![no_main]
 
-#[path = "../../tests/walk/mod.rs"]
+#[path = "../../tests/mqtt/walk.rs"]
 mod walk;
 
 use libfuzzer_sys::fuzz_target;

@@ -2,11 +2,11 @@
 #![no_main]
 #![allow(dead_code, reason = "the tests need more of their modules")]
 
-#[path = "../../tests/session/client.rs"]
+#[path = "../../tests/mqtt/client.rs"]
 mod client;
-#[path = "../../tests/session/operations.rs"]
+#[path = "../../tests/mqtt/operations.rs"]
 mod operations;
-#[path = "../../tests/session/world.rs"]
+#[path = "../../tests/mqtt/world.rs"]
 mod world;
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {

@@ -1,11 +1,9 @@
 //! Every file of `corpus/` is survived, however it is split. Fuzzing starts from these files
 //! and leaves its finds there.
-#![cfg(test)]
-
-mod peer;
 
 use menzil_amqp::SessionConfig;
-use peer::*;
+
+use crate::peer::*;
 
 fn log(input: &[u8], size: usize) -> Vec<String> {
     let mut broker = Broker::new(SessionConfig::default());

@@ -1,5 +1,4 @@
 //! What is written reads the same, and says no more and no less when it comes in pieces.
-#![cfg(test)]
 
 use menzil_mqtt::codec::{
     Ack, Auth, ConnAck, Connect, Decoded, Delivery, Disconnect, Filters, Packet, PacketId,

@@ -1,7 +1,4 @@
 //! What leaves: in the decided order, never before its commit, in frames of the agreed size.
-#![cfg(test)]
-
-mod peer;
 
 use std::sync::Arc;
 
@@ -12,8 +9,9 @@ use menzil_amqp::methods::*;
 use menzil_amqp::{AmqpSession, Outgoing, SessionConfig};
 use menzil_core::{Effect, Output, Refusal, Reply, credit_bytes};
 use menzil_model::{DeliveryTag, Message, Name};
-use peer::*;
 use proptest::prelude::*;
+
+use crate::peer::*;
 
 fn session(frame_bytes_max: u32) -> AmqpSession {
     let mut session = AmqpSession::new(Arc::new(SessionConfig::default()), CONNECTION, 0);

@@ -1,5 +1,4 @@
 //! A delivery that is encoded at once leaves as the same bytes as one that is kept as an output.
-#![cfg(test)]
 
 use std::io::IoSlice;
 use std::sync::Arc;

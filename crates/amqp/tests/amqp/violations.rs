@@ -1,14 +1,12 @@
 //! What ends a channel or the connection, in RabbitMQ's words.
-#![cfg(test)]
-
-mod peer;
 
 use menzil_amqp::frame::{BODY, FRAME_OVERHEAD_BYTES, HEADER, HEARTBEAT, METHOD};
 use menzil_amqp::methods::*;
 use menzil_amqp::{CloseReason, SessionConfig};
 use menzil_core::{Command, Output, Refusal};
 use menzil_model::{Name, TableBuilder, Value};
-use peer::*;
+
+use crate::peer::*;
 
 /// What an open channel 1 and these bytes lead to.
 fn answer(bytes: &[u8]) -> Vec<(u16, String)> {

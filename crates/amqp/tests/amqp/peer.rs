@@ -1,10 +1,5 @@
 //! A protocol session with a driver and a core around it that always say yes, and a client's
 //! words for it.
-#![allow(
-    dead_code,
-    clippy::allow_attributes,
-    reason = "each test file uses a part of it, and not all leave one unused"
-)]
 #![expect(
     clippy::wildcard_enum_match_arm,
     reason = "most of it says yes to anything else"

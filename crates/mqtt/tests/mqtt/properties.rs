@@ -1,5 +1,4 @@
 //! Properties against a reader that is as plain as can be.
-#![cfg(test)]
 
 use menzil_mqtt::codec::{Decoded, Packet, Rules, Version, decode};
 use proptest::prelude::*;

@@ -5,13 +5,11 @@
 //! A sequence whose connection stays open has only packets that read. Of one that is closed the
 //! codec refuses a packet with the reason that the DISCONNECT has, or what closed it takes memory
 //! and is the protocol session's: those are named below.
-#![cfg(test)]
-
-#[path = "session/sequence_files.rs"]
-mod sequence_files;
 
 use menzil_mqtt::codec::{Decoded, ReasonCode, Rules, Version, Violation, decode, decode_connect};
 use serde_json::Value;
+
+use crate::sequence_files;
 
 /// What happened to what a client sends in one sequence.
 #[derive(Debug, PartialEq)]
@@ -154,7 +152,6 @@ const OF_THE_SESSION: &[&str] = &[
 ];
 
 #[test]
-#[expect(clippy::disallowed_methods, reason = "a test may read data")]
 fn every_sequence_reads_or_is_refused_as_its_answer_says() {
     let (mut count, mut refused, mut rest, mut wrong) = (0, 0, Vec::new(), Vec::new());
     for file in sequence_files::all() {

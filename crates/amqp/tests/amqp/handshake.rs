@@ -1,13 +1,11 @@
 //! From the first byte to `connection.open-ok`, and all the ways in which that fails.
-#![cfg(test)]
-
-mod peer;
 
 use menzil_amqp::methods::*;
 use menzil_amqp::{AuthError, CloseReason, OpenError, PROTOCOL_HEADER, SessionConfig};
 use menzil_core::Command;
 use menzil_model::{Name, TableBuilder, Value};
-use peer::*;
+
+use crate::peer::*;
 
 fn broker() -> Broker {
     Broker::new(SessionConfig::default())

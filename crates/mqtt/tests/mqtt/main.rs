@@ -1,4 +1,4 @@
-//! The protocol session in front of a real shard, in memory.
+//! Tests of the MQTT codec, and of the protocol session with a real shard in memory.
 #![cfg(test)]
 #![expect(
     clippy::cast_possible_truncation,
@@ -9,9 +9,15 @@
 mod anywhere;
 mod authenticating;
 mod client;
+mod codec_sequences;
 mod connecting;
+mod corpus;
 mod operations;
+mod properties;
 mod publishing;
+mod round_trips;
 mod sequence_files;
-mod sequences;
+mod session_sequences;
+mod violations;
+mod walk;
 mod world;

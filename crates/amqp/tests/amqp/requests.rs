@@ -1,13 +1,11 @@
 //! What each method asks of the shard.
-#![cfg(test)]
-
-mod peer;
 
 use menzil_amqp::methods::*;
 use menzil_amqp::{Action, SessionConfig, Sink};
 use menzil_core::{ChannelKey, Command, Publish, PublishRef, Request};
 use menzil_model::{TableBuilder, Value};
-use peer::*;
+
+use crate::peer::*;
 
 /// The one request that the method leads to, as text.
 fn request(asked: Method<'_>) -> String {

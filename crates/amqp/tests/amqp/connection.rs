@@ -1,14 +1,12 @@
 //! The open connection: close from either side, heartbeats, new secrets, blocking.
-#![cfg(test)]
-
-mod peer;
 
 use menzil_amqp::frame::HEARTBEAT;
 use menzil_amqp::methods::*;
 use menzil_amqp::{AuthError, CloseReason, Outgoing, SessionConfig};
 use menzil_core::{Command, ConnectionOutput, Effect};
 use menzil_model::Name;
-use peer::*;
+
+use crate::peer::*;
 
 fn running() -> Broker {
     Broker::running(SessionConfig::default())

@@ -1,6 +1,5 @@
 //! Each thing that one packet can break: the rule, the reason code that is due, its clause, and
 //! whether it is told.
-#![cfg(test)]
 
 use menzil_mqtt::codec::{
     Decoded, Packet, Peer, PropertyId, Rule, Rules, TextPolicy, Version, Violation, decode,

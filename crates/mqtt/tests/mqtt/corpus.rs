@@ -1,12 +1,8 @@
 //! Every file of `corpus/` is survived, however it is split, and so is what comes of changing them
 //! at random. Fuzzing starts from these files and leaves its finds there.
-#![cfg(test)]
 
-mod walk;
+use crate::walk::walk;
 
-use walk::walk;
-
-#[expect(clippy::disallowed_methods, reason = "a test may read its own data")]
 fn files() -> Vec<(String, Vec<u8>)> {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/corpus");
     let mut files: Vec<_> = std::fs::read_dir(folder)

@@ -1,8 +1,5 @@
 //! Any input, split anywhere, in any order with everything else that happens: the same actions,
 //! no panic, bounded memory.
-#![cfg(test)]
-
-mod peer;
 
 use std::sync::Arc;
 
@@ -10,9 +7,10 @@ use bytes::Bytes;
 use menzil_amqp::{AuthError, OpenError, SessionConfig};
 use menzil_core::{Effect, Output, Refusal, Reply};
 use menzil_model::{ChannelId, DeliveryTag, Message, Name};
-use peer::script::{piece, script};
-use peer::*;
 use proptest::prelude::*;
+
+use crate::peer::script::{piece, script};
+use crate::peer::*;
 
 fn config() -> SessionConfig {
     SessionConfig {
