@@ -1,32 +1,31 @@
-//! Topics as routing keys and back.
+//! Translation between topics and routing keys.
 //!
-//! A level of a topic may hold `.` and `*`, a word of a routing key `/`, `+` and `#`: what would
-//! mean something on the other side is written as `%` and two hexadecimal digits there. Each side
-//! has its own set of such characters. A text that looks like an escape, `%2E` in a topic, gets a
-//! `25` behind its `%`, and one more where it has some: so each side's texts go there and come
-//! back as they were.
+//! A topic level may contain `.` and `*`, and a word of a routing key `/`, `+` and `#`. A character
+//! that is special on the other side is escaped there as `%` and two hexadecimal digits. Text that
+//! already looks like an escape, such as `%2E` in a topic, gets one more `25` after its `%`, so the
+//! translation is reversible in both directions.
 
 use std::borrow::Cow;
 
 use menzil_model::Name;
 
-/// How topics and routing keys stand for each other.
+/// How topics are translated to routing keys and back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Translation {
-    /// As the module says.
+    /// Separators are translated, and special characters are percent-escaped.
     #[default]
     Reversible,
-    /// As RabbitMQ: `/` and `.` are exchanged, and `+` and `*`.
+    /// As in RabbitMQ: `/` is swapped with `.`, and `+` with `*`.
     Plain,
 }
 
-/// A character of one side that stands as an escape on the other, and its digits.
+/// A character that must be escaped, and its hexadecimal digits.
 type Escape = (u8, [u8; 2]);
 
-/// What a level holds and a word may not.
+/// Characters of a topic level that are escaped in a routing key.
 const IN_KEYS: [Escape; 2] = [(b'.', *b"2E"), (b'*', *b"2A")];
 
-/// What a word holds and a level may not.
+/// Characters of a routing key's word that are escaped in a topic.
 const IN_TOPICS: [Escape; 3] = [(b'/', *b"2F"), (b'+', *b"2B"), (b'#', *b"23")];
 
 impl Translation {
@@ -46,7 +45,7 @@ impl Translation {
         out.pop();
     }
 
-    /// The routing key of a topic; `None` where it is longer than 255 bytes.
+    /// Returns the routing key of a topic; `None` if it would exceed 255 bytes.
     pub fn key_of(self, topic: &[u8]) -> Option<Cow<'_, [u8]>> {
         let is_plain = |byte: &u8| !matches!(byte, b'/' | b'.' | b'*' | b'+' | b'%');
         let key = match self {
@@ -57,8 +56,8 @@ impl Translation {
         (key.len() <= Name::BYTES_MAX).then_some(key)
     }
 
-    /// The topic of a routing key; `None` where no topic can be written so (MQTT-1.5.4-1,
-    /// MQTT-1.5.4-2, MQTT-4.7.3-1).
+    /// Returns the topic of a routing key; `None` if the result is not a valid topic name
+    /// (MQTT-1.5.4-1, MQTT-1.5.4-2, MQTT-4.7.3-1).
     pub fn topic_of(self, key: &[u8]) -> Option<Cow<'_, [u8]>> {
         let is_plain = |byte: &u8| !matches!(byte, b'/' | b'.' | b'*' | b'+' | b'#' | b'%' | 0);
         let topic = match self {
@@ -83,7 +82,7 @@ fn swapped(byte: u8) -> u8 {
     }
 }
 
-/// From texts with one separator and escapes of its own to those of the other side.
+/// Translates text from one separator and set of escapes to another.
 fn translate(text: &[u8], from: (u8, &[Escape]), to: (u8, &[Escape])) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len() + 8);
     for (number, part) in text.split(|byte| *byte == from.0).enumerate() {
@@ -95,7 +94,7 @@ fn translate(text: &[u8], from: (u8, &[Escape]), to: (u8, &[Escape])) -> Vec<u8>
     out
 }
 
-/// Takes escapes for what they stand for.
+/// Replaces escape sequences with their characters.
 fn unescape<'a>(part: &'a [u8], escapes: &[Escape]) -> Cow<'a, [u8]> {
     if !part.contains(&b'%') {
         return Cow::Borrowed(part);
@@ -113,7 +112,7 @@ fn unescape<'a>(part: &'a [u8], escapes: &[Escape]) -> Cow<'a, [u8]> {
             Some((_, _)) => {
                 out.push(b'%');
                 rest = behind.get(2..).unwrap_or_default();
-                // What follows is a text, not an escape: it is taken whole.
+                // The rest is literal text that only looks like an escape, so copy it.
                 while let Some(after) = rest.strip_prefix(b"25") {
                     out.extend_from_slice(b"25");
                     rest = after;
@@ -127,7 +126,7 @@ fn unescape<'a>(part: &'a [u8], escapes: &[Escape]) -> Cow<'a, [u8]> {
     Cow::Owned(out)
 }
 
-/// Writes as escapes what the side has them for, and lengthens what looks like one.
+/// Escapes the characters in `escapes`, and inserts `25` into text that looks like an escape.
 fn escape(part: &[u8], escapes: &[Escape], out: &mut Vec<u8>) {
     let mut rest = part;
     while let Some((&byte, behind)) = rest.split_first() {
@@ -144,7 +143,7 @@ fn escape(part: &[u8], escapes: &[Escape], out: &mut Vec<u8>) {
     }
 }
 
-/// Whether an escape begins with this byte: how many `25` it has, and what it stands for.
+/// If an escape begins at this byte, returns its number of `25` pairs and its character.
 fn escape_behind(byte: u8, behind: &[u8], escapes: &[Escape]) -> Option<(usize, u8)> {
     if byte != b'%' {
         return None;
@@ -175,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_become_words_and_what_means_something_there_an_escape() {
+    fn levels_become_words_with_special_characters_escaped() {
         for (topic, key) in [
             ("sensor", "sensor"),
             ("a/b//c/", "a.b..c."),
@@ -196,10 +195,14 @@ mod tests {
     }
 
     #[test]
-    fn what_the_other_side_cannot_have_is_refused() {
+    fn untranslatable_names_are_refused() {
         assert_eq!(key_of(&"x".repeat(255)).map(|key| key.len()), Some(255));
         assert_eq!(key_of(&"x".repeat(256)), None);
-        assert_eq!(key_of(&".".repeat(100)), None, "it grows");
+        assert_eq!(
+            key_of(&".".repeat(100)),
+            None,
+            "escaping makes the key too long"
+        );
         assert_eq!(topic_of(""), None);
         assert_eq!(topic_of("a\0b"), None);
         assert_eq!(Translation::Reversible.topic_of(b"\xff"), None);
@@ -207,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_is_as_rabbitmq_does() {
+    fn plain_translation_matches_rabbitmq() {
         let plain = Translation::Plain;
         assert_eq!(plain.key_of(b"a/b.c").as_deref(), Some(&b"a.b/c"[..]));
         assert_eq!(plain.topic_of(b"a.b/c").as_deref(), Some(&b"a/b.c"[..]));
@@ -220,14 +223,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_topic_comes_back(topic in text(&["a", "/", ".", "*", "%", "2", "5", "25", "2E", "F", "23", "%2E"])) {
+        fn topics_round_trip(topic in text(&["a", "/", ".", "*", "%", "2", "5", "25", "2E", "F", "23", "%2E"])) {
             if let Some(key) = key_of(&topic) {
                 prop_assert_eq!(topic_of(&key), Some(topic));
             }
         }
 
         #[test]
-        fn a_key_without_a_wildcard_comes_back(key in text(&["a", "/", ".", "#", "+", "%", "2", "5", "25", "2E", "F", "23", "%2F"])) {
+        fn keys_without_wildcards_round_trip(key in text(&["a", "/", ".", "#", "+", "%", "2", "5", "25", "2E", "F", "23", "%2F"])) {
             let topic = topic_of(&key).unwrap();
             let back = Translation::Reversible.key_of(topic.as_bytes());
             if let Some(back) = back {

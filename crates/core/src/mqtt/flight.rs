@@ -1,9 +1,11 @@
-//! The entries of a session that are out with its client, and their packet identifiers.
+//! A session's unacknowledged deliveries and their packet identifiers.
 //!
-//! An identifier is a function of the entry's place, so that it is the same after a restart
-//! (MQTT-4.4.0-1) and needs no record. Where the next one is still in use (MQTT-2.2.1-4) all later
-//! ones are shifted, which takes a record: one for 65,535 messages and each that the client leaves
-//! unanswered meanwhile. Invariant: entries are in order, and no two have the same identifier.
+//! An identifier is computed from the entry's sequence, so it is the same after a restart
+//! (MQTT-4.4.0-1) and needs no record. If the next identifier is still in use (MQTT-2.2.1-4), all
+//! later ones are shifted. That takes one record per 65,535 messages for each message that the
+//! client leaves unacknowledged that long.
+//!
+//! Invariant: entries are sorted by sequence, and their identifiers are unique.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -13,24 +15,24 @@ use menzil_model::fact::Shift;
 
 use crate::queue::SESSION_FLAG_BITS;
 
-/// See the module.
+/// The in-flight entries of a session.
 #[derive(Debug, Default)]
 pub(crate) struct Flight {
     out: VecDeque<InFlight>,
-    /// Of their messages.
+    /// The total size of the in-flight messages.
     bytes: u64,
     shifts: Vec<Shift>,
-    /// The record that has them.
+    /// The journal index of the record that holds `shifts`.
     shifts_index: u64,
 }
 
-/// An entry of QoS 1 or 2 that is out.
+/// An unacknowledged QoS 1 or 2 delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct InFlight {
     pub(crate) sequence: Sequence,
     bytes: u32,
     packet_id: u16,
-    /// Its PUBREC came, and its PUBREL is out.
+    /// Whether PUBREC was received and PUBREL sent.
     pub(crate) is_released: bool,
 }
 
@@ -43,7 +45,7 @@ impl Flight {
         self.bytes
     }
 
-    /// An entry of so many bytes goes out. Returns its packet identifier.
+    /// Adds a delivered entry of `bytes` bytes. Returns its packet identifier.
     #[inline]
     pub(crate) fn send(&mut self, sequence: Sequence, bytes: u64, is_released: bool) -> u16 {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
@@ -69,43 +71,43 @@ impl Flight {
         self.out.insert(at, one);
     }
 
-    /// Whether a later entry is out: one of a shared subscription that was sent ahead. No shift may
-    /// begin before it.
+    /// Whether a later entry is in flight, sent out of order for a shared subscription. No shift
+    /// may begin before such an entry.
     #[inline]
     pub(crate) fn has_after(&self, sequence: Sequence) -> bool {
         self.out.back().is_some_and(|last| last.sequence > sequence)
     }
 
-    /// The index that what goes out waits for, or its identifier would be another after a crash.
+    /// Returns the journal index that deliveries wait for, so their identifiers survive a crash.
     pub(crate) fn waits_for(&self) -> u64 {
         self.shifts_index
     }
 
-    /// The entry with that packet identifier, and where it stands.
+    /// Returns the position and the entry with this packet identifier.
     #[inline]
     pub(crate) fn find(&mut self, packet_id: u16) -> Option<(usize, &mut InFlight)> {
         let mut out = self.out.iter_mut().enumerate();
         out.find(|(_, one)| one.packet_id == packet_id)
     }
 
-    /// The one that stands there is answered.
+    /// Removes the acknowledged entry at this position.
     #[inline]
     pub(crate) fn land(&mut self, at: usize) {
-        let landed = if at == 0 {
+        let removed = if at == 0 {
             self.out.pop_front()
         } else {
             self.out.remove(at)
         };
-        self.bytes -= landed.map_or(0, |one| u64::from(one.bytes));
+        self.bytes -= removed.map_or(0, |one| u64::from(one.bytes));
     }
 
-    /// The client is gone: all come back.
+    /// Removes and returns all entries, when the client disconnects.
     pub(crate) fn take(&mut self) -> VecDeque<InFlight> {
         self.bytes = 0;
         std::mem::take(&mut self.out)
     }
 
-    /// Whether one of these places is out.
+    /// Whether any entry in this range of sequences is in flight.
     pub(crate) fn has_any(&self, places: &Range<Sequence>) -> bool {
         let at = self.out.partition_point(|one| one.sequence < places.start);
         self.out
@@ -113,7 +115,7 @@ impl Flight {
             .is_some_and(|one| one.sequence < places.end)
     }
 
-    /// Whether another entry is out with the identifier of this one, which is to go next.
+    /// Whether the packet identifier of the next entry to be sent is in use.
     #[inline]
     pub(crate) fn is_busy(&self, sequence: Sequence) -> bool {
         let Some(first) = self.out.front().map(|first| first.sequence) else {
@@ -128,7 +130,7 @@ impl Flight {
         }
     }
 
-    /// The shifts with which that entry has a free identifier, and all that are out keep theirs.
+    /// Returns shifts that give the entry `from` a free identifier and keep those in flight.
     pub(crate) fn shifts_for(&self, from: Sequence) -> Vec<Shift> {
         let busy: BTreeSet<u16> = self.out.iter().map(|one| one.packet_id).collect();
         let now = self.shift_at(from);
@@ -146,7 +148,7 @@ impl Flight {
         &self.shifts
     }
 
-    /// Takes in what the record with that index says.
+    /// Applies the shifts from the record with this journal index.
     pub(crate) fn renumber(&mut self, shifts: Vec<Shift>, index: u64) {
         (self.shifts, self.shifts_index) = (shifts, index);
     }
@@ -157,7 +159,7 @@ impl Flight {
         shift.map_or(0, |shift| shift.by)
     }
 
-    /// For tests; `is_out` is what the queue says.
+    /// Asserts the invariants. `is_out` says whether the queue has an entry as unacknowledged.
     pub(crate) fn check_invariants(&self, is_out: impl Fn(Sequence) -> bool) {
         let bytes = self.out.iter().map(|one| u64::from(one.bytes));
         assert_eq!(self.bytes, bytes.sum::<u64>());
@@ -199,15 +201,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn identifiers_are_never_out_twice_and_never_change(
+        fn in_flight_identifiers_are_unique_and_stable(
             steps in prop::collection::vec(
                 (prop_oneof![1..3_u64, 65_528..65_537_u64], prop::option::weighted(0.4, 0..8_usize)),
                 0..80,
             ),
         ) {
             let (mut flight, mut counter) = (Flight::default(), 0);
-            for (leap, answered) in steps {
-                counter += leap;
+            for (gap, answered) in steps {
+                counter += gap;
                 let sequence = place_in_session(counter, 1);
                 if flight.is_busy(sequence) {
                     flight.renumber(flight.shifts_for(sequence), 0);

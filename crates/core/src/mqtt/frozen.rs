@@ -1,4 +1,4 @@
-//! What a checkpoint has of a session, beside its queue.
+//! The checkpoint of a session, apart from its queue.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use menzil_model::{Fact, Name, QueueId, Sequence};
 
 use super::session::{Sending, Session};
 
-/// See the module.
+/// A snapshot of a session for a checkpoint.
 #[derive(Debug)]
 pub(crate) struct FrozenSession {
     client_id: Bytes,
@@ -20,12 +20,12 @@ pub(crate) struct FrozenSession {
     released: Vec<Sequence>,
     shifts: Vec<Shift>,
     sending: Vec<(Bytes, Sending)>,
-    /// By group.
+    /// The entries assigned by shared subscriptions, by group queue.
     lent: BTreeMap<QueueId, Vec<Lent>>,
 }
 
 impl FrozenSession {
-    /// Of one that ends with its connection only the will is durable.
+    /// Takes a snapshot. If the session ends with its connection, only its will is durable.
     pub(crate) fn of(session: &Session, durable: bool) -> Self {
         let subscriptions = session.subscriptions.iter();
         let subscriptions = subscriptions.map(|(filter, subscribed)| Subscription {
@@ -41,7 +41,7 @@ impl FrozenSession {
                 .or_default()
                 .push(Lent { here, there });
         }
-        // The release of an identifier that no record has is not recorded either.
+        // Omit unrecorded packet identifiers, because their release is not recorded either.
         let received = session.received.iter().filter(|(_, index)| **index > 0);
         let sending = session.sending.iter();
         let sending = sending.map(|(filter, sending)| (filter.clone(), sending.clone()));
@@ -93,7 +93,7 @@ impl FrozenSession {
         }
     }
 
-    /// What it has from groups, once their entries are there.
+    /// Returns the facts of the assigned entries, which must follow those of the groups' queues.
     pub(crate) fn take_lent(&mut self, session: QueueId) -> Vec<Fact> {
         let lent = std::mem::take(&mut self.lent).into_iter();
         let fact = |(group, entries)| Fact::Session {
@@ -104,7 +104,7 @@ impl FrozenSession {
     }
 }
 
-/// About how many bytes that takes.
+/// Estimates the size of a session in a checkpoint.
 pub(crate) fn session_bytes(session: &Session) -> u64 {
     let filters: usize = session
         .subscriptions

@@ -149,7 +149,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_agrees_with_backtracking_and_its_filter_covers_it(
+        fn glob_matches_reference_model_and_filter_covers_it(
             pattern in "[ab/*?]{1,7}",
             topic in "[ab/]{1,7}",
         ) {

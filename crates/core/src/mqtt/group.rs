@@ -1,12 +1,12 @@
 //! Groups of sessions that share a subscription (MQTT 5.0 §4.8.2).
 //!
-//! What comes for a group waits in a queue of its own, which can be consumed from as any other.
-//! From there an entry is lent to a member's session: it is in both queues, out in the group's,
-//! and leaves both at once, or it is given back. So a message that nobody has yet is where all
-//! members can have it, and one that a member has keeps its packet identifier.
+//! A group's messages wait in its own queue, which can be consumed like any other. From there an
+//! entry is assigned to a member's session. It is then in both queues, unacknowledged in the
+//! group's, until it is removed from both or returned. So an unassigned message is available to all
+//! members, and an assigned one keeps its packet identifier.
 //!
-//! Invariants: those in the line are members that have a client and are not suspended; an entry
-//! that is lent is out.
+//! Invariants: the rotation holds only connected members that are not suspended; an assigned entry
+//! is unacknowledged in the group's queue.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,21 +18,21 @@ use twox_hash::XxHash3_64;
 use super::tree::Options;
 use crate::memory::Place;
 
-/// Names of groups' queues begin so, and of no others.
+/// The name prefix that is reserved for the queues of groups.
 pub(crate) const GROUP_PREFIX: &[u8] = b"mqtt.share/";
 
-/// The argument of a group's queue that has its filter, with `$share/` and the name.
+/// The argument of a group's queue that holds its filter, including `$share/` and the group name.
 pub(crate) const GROUP_ARGUMENT: &[u8] = b"x-mqtt-filter";
 
-/// Bytes of a hash at the end of a name that would be too long.
+/// The length of the hash suffix of a truncated queue name.
 const HASH_BYTES: usize = 17;
 
-/// Where an entry of a session is in its group's queue.
+/// The location of a session's assigned entry in its group's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Link {
     pub(crate) group: QueueId,
     pub(crate) there: Sequence,
-    /// The journal says so: it knows of both by one fact.
+    /// Whether the assignment is recorded, so that one fact settles both entries.
     pub(crate) durable: bool,
 }
 
@@ -46,18 +46,18 @@ pub(crate) struct Member {
     pub(crate) is_suspended: bool,
 }
 
-/// One group.
+/// A shared subscription and its members.
 #[derive(Debug, Default)]
 pub(crate) struct Group {
     pub(crate) queue: Option<QueueId>,
     members: BTreeMap<QueueId, Member>,
-    /// Those with a client, in the order of their turns.
+    /// The connected members, in round-robin order.
     line: VecDeque<QueueId>,
     durable: usize,
     suspended: usize,
     /// Members that subscribed with QoS 1 or 2.
     acknowledging: usize,
-    /// The last member that left did not give up the backlog, which therefore outlives it.
+    /// Whether the backlog outlives the last member, as it does if that member was suspended.
     keeps_backlog: bool,
 }
 
@@ -82,7 +82,7 @@ impl Group {
         self.acknowledging == 0 && self.is_attended()
     }
 
-    /// Whether somebody is there who could take something.
+    /// Whether a connected member can receive messages.
     pub(crate) fn is_attended(&self) -> bool {
         !self.line.is_empty()
     }
@@ -92,18 +92,18 @@ impl Group {
         self.durable > 0
     }
 
-    /// Those with a client, in the order of their turns.
+    /// Returns the connected members, in round-robin order.
     pub(crate) fn line(&self) -> impl Iterator<Item = (QueueId, Member)> + '_ {
         let members = self.line.iter();
         members.filter_map(|id| Some((*id, *self.members.get(id)?)))
     }
 
-    /// All, with a client or without.
+    /// Returns all members, connected or offline.
     pub(crate) fn members(&self) -> impl Iterator<Item = QueueId> + '_ {
         self.members.keys().copied()
     }
 
-    /// Whoever stands there has had its turn.
+    /// Advances the rotation past the member at this position.
     pub(crate) fn has_turn(&mut self, at: usize) {
         if at < self.line.len() {
             self.line.rotate_left(at + 1);
@@ -136,22 +136,22 @@ impl Groups {
         self.by_filter.get(filter)
     }
 
-    /// The same, to change.
+    /// The group with that filter, mutably.
     pub(crate) fn get_mut(&mut self, filter: &[u8]) -> Option<&mut Group> {
         self.by_filter.get_mut(filter)
     }
 
-    /// The queue of that name.
+    /// Looks up a group's queue by name.
     pub(crate) fn queue(&self, name: &[u8]) -> Option<QueueId> {
         self.by_name.get(name).copied()
     }
 
-    /// Groups that have a queue.
+    /// Returns the number of groups that have a queue.
     pub(crate) fn count(&self) -> usize {
         self.by_name.len()
     }
 
-    /// All of them.
+    /// Iterates over all groups with their filters.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Bytes, &Group)> {
         self.by_filter.iter()
     }
@@ -170,19 +170,19 @@ impl Groups {
         }
     }
 
-    /// A group's queue is there.
+    /// Registers a group's queue.
     pub(crate) fn set_queue(&mut self, filter: &Bytes, name: Name, id: QueueId) {
         self.by_filter.entry(filter.clone()).or_default().queue = Some(id);
         self.by_name.insert(name, id);
     }
 
-    /// A group's queue is gone.
+    /// Unregisters a group's deleted queue.
     pub(crate) fn forget_queue(&mut self, filter: &[u8], name: &Name) {
         self.by_name.remove(name);
         self.change(filter, |group| group.queue = None);
     }
 
-    /// A session is a member, in the place of what it was before.
+    /// Adds a session as a member, replacing its previous membership.
     pub(crate) fn join(&mut self, filter: &Bytes, id: QueueId, member: Member, has_client: bool) {
         let group = self.by_filter.entry(filter.clone()).or_default();
         group.remove(id);
@@ -197,7 +197,7 @@ impl Groups {
         }
     }
 
-    /// A session is no member any more.
+    /// Removes a session from a group.
     pub(crate) fn leave(&mut self, filter: &[u8], id: QueueId) {
         self.change(filter, |group| {
             if let Some(member) = group.remove(id) {
@@ -207,7 +207,7 @@ impl Groups {
         });
     }
 
-    /// A member's client is there.
+    /// Adds a connected member to the rotation.
     pub(crate) fn came(&mut self, filter: &[u8], id: QueueId) {
         self.change(filter, |group| {
             if !group.is_suspended(id) && !group.line.contains(&id) {
@@ -216,7 +216,7 @@ impl Groups {
         });
     }
 
-    /// A member's client is gone.
+    /// Removes a member from the rotation.
     pub(crate) fn left(&mut self, filter: &[u8], id: QueueId) {
         self.change(filter, |group| group.line.retain(|other| *other != id));
     }
@@ -246,8 +246,8 @@ impl Groups {
     }
 }
 
-/// The name of the queue of the group with that filter: `mqtt.share/GROUP/FILTER`, cut where it is
-/// too long, with a hash of all.
+/// Returns the name of a group's queue, `mqtt.share/GROUP/FILTER`. A name that is too long is
+/// truncated and ends with a hash of the whole filter.
 pub(crate) fn name_of_group(filter: &[u8]) -> Name {
     let rest = filter.strip_prefix(b"$share/").unwrap_or(filter);
     let whole = [GROUP_PREFIX, rest].concat();
@@ -264,7 +264,7 @@ pub(crate) fn name_of_group(filter: &[u8]) -> Name {
     Name::cut(format!("{kept}~{hash:016x}").as_bytes())
 }
 
-/// The filter of the group whose queue that is.
+/// Returns the filter of the group that owns the queue, if any.
 pub(crate) fn group_filter(queue: &QueueDefinition) -> Option<Bytes> {
     if !queue.name.as_bytes().starts_with(GROUP_PREFIX) {
         return None;
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_says_group_and_filter_and_is_never_too_long() {
+    fn queue_name_has_group_and_filter_and_is_truncated() {
         assert_eq!(
             name_of_group(b"$share/g/a/+/#").as_bytes(),
             b"mqtt.share/g/a/+/#"

@@ -1,8 +1,8 @@
-//! What MQTT sessions are, and what they ask of a shard and get from it.
+//! The state of MQTT sessions, and their requests to and outputs from a shard.
 //!
-//! A session is a queue without a name and with one taker: its client, while that is connected.
-//! So order, limits, expiry, paging, checkpoints and recovery are those of queues; what only
-//! sessions have is here, and what is decided of them in `shard/session/`. See ADR 0017.
+//! A session is an unnamed queue whose only consumer is its client. So ordering, limits, expiry,
+//! paging, checkpoints and recovery are those of queues. The state specific to sessions is here,
+//! and the logic is in `shard/session/`. See ADR 0017.
 
 mod bridge;
 mod flight;

@@ -1,27 +1,26 @@
-//! What a message is to MQTT, in its notes.
+//! The MQTT metadata of a message, stored in its notes.
 //!
 //! ```text
 //! notes := 0x80 | 0x40 if others | qos   topic length:varint topic   others length:varint others
 //!          properties
 //! ```
 //!
-//! The properties are those that go to subscribers as they came, in the order in which they came
-//! (MQTT-3.3.2-17, -18): all of PUBLISH but the message expiry interval, the topic alias and the
-//! subscription identifier. `others` are what is noted for AMQP, which begin with an octet below
-//! 0x80 where they stand alone.
+//! `properties` are forwarded to subscribers unchanged and in order (MQTT-3.3.2-17, -18): all those
+//! of PUBLISH except the message expiry interval, the topic alias and the subscription identifier.
+//! `others` are the notes for AMQP, which begin with a byte below 0x80 when stored on their own.
 
 use menzil_model::wire::{Reader, Writer};
 
-/// What notes say.
+/// The MQTT metadata in a message's notes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TopicNotes<'a> {
-    /// The quality of service that it was published with.
+    /// The QoS that the message was published with.
     pub qos: u8,
-    /// Its topic.
+    /// The topic name.
     pub topic: &'a [u8],
-    /// What else is noted of it.
+    /// The message's notes for AMQP.
     pub others: &'a [u8],
-    /// Its properties as on the wire, without their length.
+    /// The MQTT properties as on the wire, without their length.
     pub properties: &'a [u8],
 }
 
@@ -47,7 +46,7 @@ impl<'a> TopicNotes<'a> {
         out.put(self.properties);
     }
 
-    /// Reads notes; `None` where a message has none of a topic.
+    /// Parses a message's notes; `None` if they contain no MQTT metadata.
     pub fn read(notes: &'a [u8]) -> Option<Self> {
         let mut reader = Reader::new(notes);
         let first = reader.u8().ok().filter(|first| first & OF_TOPIC != 0)?;
@@ -75,7 +74,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(
+        fn notes_round_trip(
             qos in 0..3_u8,
             topic in prop::collection::vec(any::<u8>(), 1..300),
             others in prop::collection::vec(any::<u8>(), 0..9),
@@ -88,13 +87,13 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_notes_or_none(bytes in prop::collection::vec(any::<u8>(), 0..50)) {
+        fn parsing_arbitrary_bytes_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..50)) {
             let _ = TopicNotes::read(&bytes);
         }
     }
 
     #[test]
-    fn notes_of_dead_letters_are_none_of_a_topic() {
+    fn dead_letter_notes_are_not_topic_notes() {
         for first in 0..0x80 {
             assert_eq!(TopicNotes::read(&[first, 1, b't']), None);
         }

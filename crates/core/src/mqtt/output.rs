@@ -1,4 +1,4 @@
-//! What a session's client gets.
+//! The packets that a shard sends to a session's client.
 
 use std::sync::Arc;
 
@@ -8,126 +8,126 @@ use super::notes::TopicNotes;
 use super::request::TopicPublish;
 use crate::api::DELIVERY_OVERHEAD_BYTES;
 
-/// Something to send to a session's client.
+/// A packet or notification for a session's client.
 #[derive(Clone, Debug)]
 pub enum SessionOutput {
     /// CONNACK with success.
     Opened {
-        /// The session was there.
+        /// Whether an existing session was resumed.
         session_present: bool,
     },
     /// PUBLISH
     Copy(OwnedCopy),
-    /// PUBACK or PUBREC, as its quality of service wants.
+    /// PUBACK or PUBREC, depending on the QoS.
     Published {
-        /// Of which PUBLISH.
+        /// The packet identifier of the PUBLISH.
         packet_id: u16,
-        /// 1 or 2.
+        /// The QoS of the PUBLISH: 1 or 2.
         qos: u8,
-        /// What became of it.
+        /// The result of the PUBLISH.
         verdict: Verdict,
     },
     /// PUBREL
     Release {
-        /// Of which PUBLISH.
+        /// The packet identifier of the PUBLISH.
         packet_id: u16,
-        /// False where nothing is known of it.
+        /// False if the packet identifier was not found.
         is_known: bool,
     },
     /// PUBCOMP
     Completed {
-        /// Of which PUBLISH.
+        /// The packet identifier of the PUBLISH.
         packet_id: u16,
-        /// False where nothing is known of it.
+        /// False if the packet identifier was not found.
         is_known: bool,
     },
     /// SUBACK
     Subscribed {
-        /// Of which SUBSCRIBE.
+        /// The packet identifier of the SUBSCRIBE.
         packet_id: u16,
         /// The codes in the order of the filters.
         codes: Vec<u8>,
     },
     /// UNSUBACK
     Unsubscribed {
-        /// Of which UNSUBSCRIBE.
+        /// The packet identifier of the UNSUBSCRIBE.
         packet_id: u16,
         /// For each filter whether there was such a subscription.
         were_there: Vec<bool>,
     },
-    /// The connection is to end; what the client still sends goes nowhere.
+    /// The connection must be closed; further requests from it are ignored.
     Ended(EndReason),
 }
 
-/// What became of a PUBLISH.
+/// The result of a PUBLISH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Somebody has it, or will.
+    /// The message was accepted.
     Accepted,
-    /// It is taken, and nobody wants it.
+    /// The message was accepted, but has no recipient.
     NoMatch,
-    /// A queue, or the disk, refused it for want of room.
+    /// The message was refused because a queue or the disk is full.
     Full,
 }
 
 /// Why the server ends a session's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EndReason {
-    /// The client connected once more.
+    /// Another connection took over the client identifier.
     TakenOver,
-    /// More messages of QoS 1 and 2 at once than the server takes.
+    /// The client exceeded the server's Receive Maximum.
     TooManyAtOnce,
-    /// The client acknowledged a message in another way than its quality of service asks for.
+    /// The client sent an acknowledgement that does not match the message's QoS.
     WrongAck,
-    /// The session's limit is passed, and its rule is to disconnect.
+    /// The session exceeded a limit whose policy is to disconnect.
     LimitReached,
-    /// Somebody ended the session.
+    /// An administrative action ended the session.
     Administrative,
-    /// Its user is deleted.
+    /// The session's user was deleted.
     UserDeleted,
     /// Instead of [`SessionOutput::Opened`]: the disk has no room for its session or its will.
     NoRoom,
 }
 
-/// A PUBLISH to a client, on its way.
+/// An outgoing PUBLISH that borrows its message.
 #[derive(Clone, Copy, Debug)]
 pub struct Copy<'a> {
-    /// To whom.
+    /// The receiving connection.
     pub to: ConnectionId,
     /// As in [`crate::Effect::Channel`].
     pub after: u64,
-    /// 0 where the quality of service is.
+    /// The packet identifier; 0 for QoS 0.
     pub packet_id: u16,
     /// Quality of service.
     pub qos: u8,
-    /// It may have been sent before.
+    /// The DUP flag: the message may have been sent before.
     pub dup: bool,
     /// The retain flag.
     pub retain: bool,
     /// Subscription identifiers, one for each subscription that has one.
     pub ids: &'a [u32],
-    /// Seconds that it still lives.
+    /// The remaining message expiry interval, in seconds.
     pub expiry: Option<u32>,
     /// The message.
     pub content: CopyContent<'a>,
 }
 
-/// The message of a copy.
+/// The message of an outgoing PUBLISH.
 #[derive(Clone, Copy, Debug)]
 pub enum CopyContent<'a> {
-    /// The session had it.
+    /// A message from the session's queue.
     Stored(&'a Arc<Message>),
-    /// It goes from the publisher to the subscriber as it came.
+    /// A message forwarded directly from the publisher's input buffer.
     Passing {
         /// The publish.
         publish: &'a TopicPublish<'a>,
-        /// A number that stands for its topic and properties.
+        /// A cache key that identifies the topic and properties.
         envelope: u64,
     },
 }
 
 impl Copy<'_> {
-    /// The same, owned.
+    /// Converts to an outgoing PUBLISH that owns its message.
     pub fn to_owned(&self) -> OwnedCopy {
         OwnedCopy {
             packet_id: self.packet_id,
@@ -143,7 +143,7 @@ impl Copy<'_> {
         }
     }
 
-    /// Topic and properties.
+    /// Returns the topic and properties.
     pub fn notes(&self) -> TopicNotes<'_> {
         match self.content {
             CopyContent::Stored(message) => TopicNotes::read(message.notes()).unwrap_or_default(),
@@ -181,7 +181,7 @@ pub struct OwnedCopy {
 }
 
 impl OwnedCopy {
-    /// The same, borrowed.
+    /// Borrows this as an outgoing PUBLISH for the connection `to`.
     pub fn borrowed(&self, to: ConnectionId, after: u64) -> Copy<'_> {
         Copy {
             to,

@@ -1,4 +1,4 @@
-//! Properties of MQTT 5.0 as those of AMQP 0-9-1, and back.
+//! Conversion between MQTT 5.0 and AMQP 0-9-1 properties.
 //!
 //! | MQTT | AMQP |
 //! |---|---|
@@ -9,14 +9,14 @@
 //! | Message Expiry Interval, in seconds | `expiration`, in milliseconds |
 //! | User Property | a header; several of one name are an array, in their order |
 //!
-//! Where it is asked for, `x-mqtt-client-id`, `x-mqtt-user`, `x-mqtt-topic` and `x-mqtt-qos` say who
-//! published what. No user property becomes a header that begins so: a client could pass for another.
+//! If enabled, `x-mqtt-client-id`, `x-mqtt-user`, `x-mqtt-topic` and `x-mqtt-qos` identify the
+//! publisher. User properties with the prefix `x-mqtt-` are dropped, to prevent impersonation.
 //!
-//! A content header has to fit into one frame, or no consumer could take the message. Headers that
-//! do not fit are left out, and `x-mqtt-headers-cut` says so.
+//! A content header must fit in one frame, or no consumer could receive the message. Headers that
+//! do not fit are omitted, and `x-mqtt-headers-cut` is set.
 //!
-//! The other way headers that hold a text, a number or a truth become user properties; tables and
-//! arrays of anything but texts do not, nor do headers that begin with `x-mqtt-`.
+//! From AMQP to MQTT, string, number and boolean headers become user properties. Tables, arrays of
+//! anything but strings, and headers that begin with `x-mqtt-` do not.
 
 use menzil_amqp1_codec::{Address, ENCODED_BODY_TYPE};
 use menzil_model::table::write_value;
@@ -32,18 +32,18 @@ const RESPONSE_TOPIC: u8 = 0x08;
 const CORRELATION_DATA: u8 = 0x09;
 const USER_PROPERTY: u8 = 0x26;
 
-/// Headers of AMQP that stand for properties that it has not.
+/// AMQP headers for MQTT properties that have no AMQP equivalent.
 const CORRELATION_HEADER: &[u8] = b"x-correlation-id";
 const RESPONSE_HEADER: &[u8] = b"x-reply-to-topic";
 
 /// RabbitMQ's content type for a body of AMQP 1.0 sections.
 const ENCODED_CONTENT_TYPE: &[u8] = b"message/vnd.rabbitmq.amqp";
 
-/// Sets the message as a retained one.
+/// The header that makes an AMQP message a retained message.
 pub(crate) const RETAIN_HEADER: &[u8] = b"x-mqtt-retain";
 const OWN_PREFIX: &[u8] = b"x-mqtt-";
 
-/// What is read of forwarded properties, in the order in which they stand.
+/// The parsed MQTT properties of a message. User properties keep their order.
 #[derive(Debug, Default)]
 struct Forwarded<'a> {
     content_type: Option<&'a [u8]>,
@@ -53,7 +53,7 @@ struct Forwarded<'a> {
 }
 
 impl<'a> Forwarded<'a> {
-    /// They were checked when they came in: what does not read ends the list.
+    /// Parses properties that were validated on receipt, and stops at the first unknown one.
     fn read(properties: &'a [u8]) -> Self {
         let mut read = Self::default();
         let mut reader = Reader::new(properties);
@@ -79,13 +79,13 @@ impl<'a> Forwarded<'a> {
     }
 }
 
-/// Two octets of length, then as many.
+/// Reads a string with a two-byte length prefix.
 fn text<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
     let length = reader.u16().ok()?;
     reader.bytes(usize::from(length)).ok()
 }
 
-/// Who published, and to which topic.
+/// The publisher and topic of a message, for the `x-mqtt-` headers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sender<'a> {
     pub(crate) client_id: &'a [u8],
@@ -102,7 +102,7 @@ impl Sender<'_> {
     }
 }
 
-/// What queues of AMQP see of the properties of a PUBLISH.
+/// Converts the properties of a PUBLISH to encoded AMQP properties.
 pub(crate) fn to_amqp(
     (qos, expiry): (u8, Option<u32>),
     properties: &[u8],
@@ -118,7 +118,7 @@ pub(crate) fn to_amqp(
     let mut headers = Vec::new();
     let user = forwarded.user.get(..HEADERS_MAX).unwrap_or(&forwarded.user);
     let mut is_whole = user.len() == forwarded.user.len();
-    // Who published comes first: a client is not to crowd it out.
+    // The publisher's headers come first, so that user properties cannot displace them.
     if let Some(sender) = sender {
         is_whole &= put_if_it_fits(&mut headers, |out| sender.put_headers(qos, out));
     }
@@ -166,12 +166,12 @@ fn put_header(name: &[u8], value: Value<'_>, out: &mut Vec<u8>) {
     write_value(out, value);
 }
 
-/// Headers that say who published or where a message goes, which no rights of topics would cover.
+/// Whether a header identifies the publisher or affects routing, bypassing topic permissions.
 fn is_reserved(name: &[u8]) -> bool {
     name.starts_with(OWN_PREFIX) || matches!(name, b"CC" | b"BCC" | b"x-death")
 }
 
-/// One header for each name, in the order of their first.
+/// Writes one header per property name, in order of first occurrence.
 fn put_user_properties(user: &[(&[u8], &[u8])], out: &mut Vec<u8>) {
     let mut seen: Vec<&[u8]> = Vec::new();
     for (name, value) in user {
@@ -195,8 +195,8 @@ fn put_user_properties(user: &[(&[u8], &[u8])], out: &mut Vec<u8>) {
     }
 }
 
-/// What subscribers see of the properties of a message of AMQP.
-/// A reply address of AMQP 1.0 becomes the response topic if it is one of `exchange`.
+/// Converts AMQP properties to encoded MQTT properties. An AMQP 1.0 reply address becomes the
+/// response topic if it refers to `exchange`.
 pub(crate) fn from_amqp(
     properties: &Properties<'_>,
     translation: Translation,
@@ -238,7 +238,7 @@ pub(crate) fn from_amqp(
     out
 }
 
-/// The bytes of a text or a binary.
+/// Returns the bytes of a string or binary value.
 fn long_string<'a>(value: &Value<'a>) -> Option<&'a [u8]> {
     if let Value::LongString(text) | Value::Binary(text) = value {
         return Some(text);
@@ -267,14 +267,14 @@ fn put_user_property(name: &[u8], value: &Value<'_>, out: &mut Vec<u8>) {
     }
 }
 
-/// A value as text, where it is one, a number, a truth or a time.
+/// Formats a string, number, boolean or timestamp as text.
 fn text_of(value: &Value<'_>) -> Option<String> {
     if let Some(number) = value.as_integer() {
         return Some(number.to_string());
     }
     match value {
         Value::LongString(text) => String::from_utf8(text.to_vec()).ok(),
-        Value::Bool(truth) => Some(truth.to_string()),
+        Value::Bool(flag) => Some(flag.to_string()),
         Value::F32(number) => Some(number.to_string()),
         Value::F64(number) => Some(number.to_string()),
         Value::Timestamp(seconds) => Some(seconds.to_string()),
@@ -301,7 +301,7 @@ pub fn is_plain_character(character: char) -> bool {
     !(character.is_control() || code & 0xFFFE == 0xFFFE || (0xFDD0..=0xFDEF).contains(&code))
 }
 
-/// The bytes, where they are a text that every client takes.
+/// Returns the bytes if they are a string that every MQTT client accepts.
 pub(crate) fn plain_text(bytes: &[u8]) -> Option<&[u8]> {
     let text = std::str::from_utf8(bytes).ok()?;
     (text.chars().all(is_plain_character) && u16::try_from(bytes.len()).is_ok()).then_some(bytes)
@@ -319,11 +319,11 @@ fn put_text(text: &[u8], out: &mut Vec<u8>) {
     out.put(text);
 }
 
-/// Headers and user properties that are carried over.
+/// The most headers or user properties that are converted.
 const HEADERS_MAX: usize = 1000;
-/// The usual `frame_max`, less room for the other properties and a history of deaths.
+/// The default `frame_max`, less room for the other properties and the `x-death` header.
 const HEADER_BYTES_MAX: usize = 120 << 10;
-/// An array repeats its name with each item.
+/// Limits converted properties, which can grow because an array repeats its name for each item.
 const PROPERTY_BYTES_MAX: usize = 1 << 20;
 
 #[cfg(test)]
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn each_property_has_its_place_on_the_other_side() {
+    fn properties_convert_to_amqp_and_back() {
         let mut mqtt = vec![PAYLOAD_FORMAT, 1];
         mqtt.extend(of_mqtt(&[
             (CONTENT_TYPE, b"text/plain"),
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_goes_as_a_header_or_not_at_all() {
+    fn non_text_values_become_headers_or_are_dropped() {
         let mqtt = of_mqtt(&[
             (CORRELATION_DATA, &[0xff, 0]),
             (CONTENT_TYPE, "\u{fc}".as_bytes()),
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_of_other_kinds_are_texts_where_they_can_be() {
+    fn non_string_headers_are_formatted_as_text() {
         let headers = TableBuilder::new()
             .field("n", Value::I32(-5))
             .field("b", Value::Bool(true))
@@ -406,7 +406,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_give_properties_that_read(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_convert_to_valid_properties(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let amqp = to_amqp((1, None), &bytes, Translation::Reversible, None);
             let read = Properties::parse(&amqp).unwrap();
             prop_assert!(check_table(read.headers.unwrap_or_default(), 0).is_ok());

@@ -1,4 +1,4 @@
-//! What a session's client asks for.
+//! The requests that a session's client makes to a shard.
 
 use std::sync::Arc;
 
@@ -11,56 +11,56 @@ use super::rights::TopicRights;
 use super::tree::Options;
 use crate::api::Body;
 
-/// What a client asks for. Names are those of the packets.
+/// A request from an MQTT client, other than PUBLISH.
 #[derive(Clone, Debug)]
 pub enum SessionRequest {
-    /// CONNECT, once the client is let in. First of a connection.
+    /// CONNECT, after authentication. The first request of a connection.
     Open(Box<SessionOpen>),
-    /// These are the client's rights from now on.
+    /// Replaces the client's topic permissions.
     Restrict(Arc<TopicRights>),
     /// The connection ended.
     Leave {
-        /// The will is published: there was no DISCONNECT, or one that asks for it.
+        /// Whether to publish the will: there was no DISCONNECT, or one that requests the will.
         with_will: bool,
-        /// Another session expiry interval, in seconds.
+        /// A new session expiry interval, in seconds.
         expiry: Option<u32>,
     },
     /// SUBSCRIBE; its filters are well-formed.
     Subscribe {
-        /// To be answered with.
+        /// The packet identifier, which SUBACK repeats.
         packet_id: u16,
         /// The subscription identifier; 0 is none.
         id: u32,
-        /// The filters in order, those that are not allowed with the code that says so.
+        /// The filters in order. A refused filter carries its reason code.
         filters: Vec<Filter>,
     },
     /// UNSUBSCRIBE.
     Unsubscribe {
-        /// To be answered with.
+        /// The packet identifier, which UNSUBACK repeats.
         packet_id: u16,
         /// The filters in order.
         filters: Vec<Bytes>,
     },
     /// PUBACK.
     Acknowledge {
-        /// Of which PUBLISH.
+        /// The packet identifier of the PUBLISH.
         packet_id: u16,
     },
     /// PUBREC.
     Received {
-        /// Of which PUBLISH.
+        /// The packet identifier of the PUBLISH.
         packet_id: u16,
-        /// Its reason code says that the client does not want it.
+        /// Whether the reason code refuses the message.
         is_refused: bool,
     },
     /// PUBREL.
     Release {
-        /// Of which PUBLISH.
+        /// The packet identifier of the PUBLISH.
         packet_id: u16,
     },
     /// PUBCOMP.
     Complete {
-        /// Of which PUBLISH.
+        /// The packet identifier of the PUBLISH.
         packet_id: u16,
     },
 }
@@ -68,45 +68,45 @@ pub enum SessionRequest {
 /// CONNECT.
 #[derive(Clone, Debug)]
 pub struct SessionOpen {
-    /// Its client sends a refused publish again, as bridges and clients before MQTT 5.0 do.
+    /// Whether the client resends a refused publish, as bridges and clients before MQTT 5.0 do.
     pub repeats_refused: bool,
-    /// Who it is; not empty.
+    /// The client identifier; not empty.
     pub client_id: Bytes,
-    /// The user it logged in as.
+    /// The user that the client logged in as.
     pub user: Name,
-    /// A session that is there ends.
+    /// Whether an existing session is discarded.
     pub clean_start: bool,
-    /// Seconds that the session outlives the connection; `u32::MAX` is for ever.
+    /// The session expiry interval in seconds; `u32::MAX` means never.
     pub expiry: u32,
-    /// How many messages of QoS 1 and 2 it takes at once; not 0.
+    /// The client's Receive Maximum for QoS 1 and 2 messages; not 0.
     pub receive_max: u16,
-    /// What is to be published when it is gone.
+    /// The will message.
     pub will: Option<Box<Will>>,
-    /// One of [`crate::SessionSettings::other_exchanges`], where it meets AMQP there.
+    /// One of [`crate::SessionSettings::other_exchanges`], to use instead of the default.
     pub exchange: Option<Name>,
-    /// What it may do, where that is not everything.
+    /// The client's topic permissions; `None` allows everything.
     pub rights: Option<Arc<TopicRights>>,
 }
 
 /// A filter of SUBSCRIBE.
 #[derive(Clone, Debug)]
 pub struct Filter {
-    /// The topic filter, with `$share/` and the group where it is shared.
+    /// The topic filter, including `$share/` and the group name if it is shared.
     pub filter: Bytes,
-    /// Its options.
+    /// The subscription options.
     pub options: Options,
-    /// The reason code where it is not allowed.
+    /// The reason code, if the subscription is refused.
     pub refused: Option<u8>,
 }
 
-/// PUBLISH, where it lies. The topic is well-formed.
+/// An incoming PUBLISH, borrowed from the input buffer. The topic is well-formed.
 #[derive(Clone, Copy, Debug)]
 pub struct TopicPublish<'a> {
-    /// 0 where the quality of service is.
+    /// The packet identifier; 0 for QoS 0.
     pub packet_id: u16,
     /// Quality of service.
     pub qos: u8,
-    /// Retain it.
+    /// The retain flag.
     pub retain: bool,
     /// Topic name.
     pub topic: &'a [u8],
@@ -124,7 +124,7 @@ impl TopicPublish<'_> {
         self.payload.bytes()
     }
 
-    /// What its notes are.
+    /// Returns the QoS, topic and properties as message notes.
     pub fn notes(&self) -> TopicNotes<'_> {
         TopicNotes {
             qos: self.qos,
@@ -134,12 +134,12 @@ impl TopicPublish<'_> {
         }
     }
 
-    /// The message as sessions hold it, for which no queue of AMQP waits.
+    /// Builds the message for sessions only, without AMQP fields.
     pub fn message(&self, inline_bytes_max: usize) -> Message {
         self.message_as((b"", b"", b""), inline_bytes_max)
     }
 
-    /// The same with an exchange, a routing key and properties.
+    /// Builds the message with an AMQP exchange, routing key and properties.
     pub fn message_as(
         &self,
         (exchange, routing_key, properties): (&[u8], &[u8], &[u8]),
@@ -171,14 +171,14 @@ impl TopicPublish<'_> {
         }
     }
 
-    /// Bytes of its message: a copy takes the same credit whether it passes or has to wait.
+    /// The size of the stored message, so that a delivery uses the same credit on either path.
     pub fn total_bytes(&self) -> u64 {
         let length_bytes =
             1 + usize::from(self.topic.len() >= 1 << 7) + usize::from(self.topic.len() >= 1 << 14);
         (1 + length_bytes + self.topic.len() + self.properties.len()) as u64 + self.body_bytes()
     }
 
-    /// How long it lives, in milliseconds.
+    /// The message expiry interval, in milliseconds.
     pub fn ttl(&self) -> Option<u64> {
         self.expiry.map(|seconds| u64::from(seconds) * 1000)
     }

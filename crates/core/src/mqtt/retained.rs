@@ -1,11 +1,10 @@
 //! The topics that have a retained message.
 //!
-//! They lie in one order, level by level: `/` is the least of all bytes there, for no topic has
-//! U+0000. So what a filter matches is found by leaps: a name leaps to it, `+` from one name of
-//! the level to the next, `#` takes all that follow. What lies between costs nothing.
+//! Topics are sorted level by level: `/` is stored as U+0000, which no topic contains. A filter is
+//! matched by seeking: to the name for a literal level, from one name to the next for `+`, and
+//! through the whole subtree for `#`. Skipped topics cost nothing.
 //!
-//! Topics lie in pieces that are shared with who looks at them later (a checkpoint); a piece that
-//! changes meanwhile is copied.
+//! Topics are stored in pages that are shared with checkpoints and copied on write.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -13,37 +12,37 @@ use std::sync::Arc;
 
 use menzil_model::fact::Kept;
 
-/// Topics of one piece, and half of that when it is cut.
+/// The most topics in one page. A larger page is split in half.
 const PIECE_TOPICS: usize = 256;
 
-/// A topic with its levels apart by U+0000.
+/// A topic with its levels separated by U+0000.
 type Key = Box<[u8]>;
 
-/// Some topics, in order.
+/// A page of sorted topics.
 pub(crate) type Piece = Arc<Vec<(Key, Kept)>>;
 
-/// See the module.
+/// A sorted map from topics to their retained messages.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RetainedTopics {
-    /// By their first topic; none is empty.
+    /// The pages, by their first topic; none is empty.
     pieces: BTreeMap<Key, Piece>,
     count: usize,
     bytes: u64,
 }
 
-/// What a search may still spend. It gets on by one topic at least.
+/// The remaining budget of a search. A search always advances by at least one topic.
 pub(crate) struct Allowance {
     pub(crate) topics: usize,
-    /// Of their messages.
+    /// The total size of the messages found.
     pub(crate) bytes: u64,
-    /// Topics that are looked at in vain: behind a `+` that may be all.
+    /// Seeks past topics that do not match. After a `+`, every topic may need one.
     pub(crate) leaps: usize,
 }
 
-/// What a search came to.
+/// The result of a search.
 pub(crate) struct Search {
     pub(crate) found: Vec<(Vec<u8>, Kept)>,
-    /// The topic to go on behind; `None` at the end.
+    /// The topic after which the search continues; `None` at the end.
     pub(crate) behind: Option<Vec<u8>>,
 }
 
@@ -61,12 +60,12 @@ fn topic_of(key: &[u8]) -> Vec<u8> {
 }
 
 impl RetainedTopics {
-    /// How many there are.
+    /// Returns the number of topics.
     pub(crate) fn len(&self) -> usize {
         self.count
     }
 
-    /// Bytes of all topics.
+    /// Returns the total length of the topic names.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -79,13 +78,13 @@ impl RetainedTopics {
         piece.get(at).map(|(_, kept)| *kept)
     }
 
-    /// The piece in which a key would lie.
+    /// Returns the page that would contain a key.
     fn piece_of(&self, key: &[u8]) -> Option<(&Key, &Piece)> {
         let until = (Bound::Unbounded, Bound::Included(key));
         self.pieces.range::<[u8], _>(until).next_back()
     }
 
-    /// Gives a topic its message. Returns the one that it had.
+    /// Sets a topic's retained message. Returns the previous one.
     pub(crate) fn set(&mut self, topic: &[u8], kept: Kept) -> Option<Kept> {
         let key = key_of(topic);
         let first = self
@@ -123,7 +122,7 @@ impl RetainedTopics {
         self.bytes += key.len() as u64;
     }
 
-    /// Takes a topic's message away. Returns it.
+    /// Removes and returns a topic's retained message.
     pub(crate) fn clear(&mut self, topic: &[u8]) -> Option<Kept> {
         let key = key_of(topic);
         let first = self.piece_of(&key)?.0.clone();
@@ -139,8 +138,8 @@ impl RetainedTopics {
         Some(kept)
     }
 
-    /// Finds topics that a filter matches, in order, behind one.
-    /// Topics that begin with `$` are found by name only.
+    /// Finds the topics after `behind` that match a filter, in order. A wildcard in the first level
+    /// does not match topics that begin with `$`.
     pub(crate) fn find(
         &self,
         filter: &[u8],
@@ -180,7 +179,7 @@ impl RetainedTopics {
         Search { found, behind }
     }
 
-    /// The first topic at or behind a key.
+    /// Returns the first topic within a lower bound.
     fn first_from(&self, from: &Bound<Vec<u8>>) -> Option<(&[u8], Kept)> {
         let (key, is_in) = match from {
             Bound::Included(key) => (key.as_slice(), true),
@@ -200,12 +199,12 @@ impl RetainedTopics {
         found.map(|(key, kept)| (key.as_ref(), *kept))
     }
 
-    /// All of them at this moment, in pieces.
+    /// Returns a snapshot of all pages.
     pub(crate) fn share(&self) -> Vec<Piece> {
         self.pieces.values().map(Arc::clone).collect()
     }
 
-    /// The topics of a piece.
+    /// Iterates over the topics of a page.
     pub(crate) fn topics_of(piece: &Piece) -> impl Iterator<Item = (Vec<u8>, Kept)> + '_ {
         piece.iter().map(|(key, kept)| (topic_of(key), *kept))
     }
@@ -229,21 +228,21 @@ impl RetainedTopics {
     }
 }
 
-/// What to do at a topic.
+/// The next action of a search at a topic.
 enum Step {
-    /// It matches.
+    /// The topic matches.
     Match,
-    /// Nothing before this one does.
+    /// Seek to this key; no topic before it matches.
     Leap(Vec<u8>),
-    /// Nothing here or behind does.
+    /// Neither this topic nor any later one matches.
     End,
 }
 
-/// Where the next match of a filter is, from a topic on.
+/// Compares a topic with a filter, and says where the next match can be.
 fn next_step(filter: &[&[u8]], key: &[u8]) -> Step {
     let is_hidden = key.first() == Some(&b'$') && matches!(filter.first(), Some(&b"+" | &b"#"));
     if is_hidden {
-        // Past all that begin so.
+        // Skip all topics that begin with `$`.
         return Step::Leap(vec![b'$' + 1]);
     }
     let levels: Vec<&[u8]> = key.split(|byte| *byte == 0).collect();
@@ -253,7 +252,7 @@ fn next_step(filter: &[&[u8]], key: &[u8]) -> Step {
             return Step::Match;
         }
         let Some(level) = levels.get(number) else {
-            // It is too short: what follows it directly is longer.
+            // The topic has too few levels; its descendants follow it directly.
             return deeper(filter, key, number);
         };
         if *wanted == b"+" || wanted == level {
@@ -272,13 +271,13 @@ fn next_step(filter: &[&[u8]], key: &[u8]) -> Step {
     if levels.len() == filter.len() {
         return Step::Match;
     }
-    // It is too long, and so is all that begins like the filter's levels of it.
+    // The topic has too many levels, as do all others below the matched prefix.
     let mut to = path(filter.len());
     to.push(1);
     Step::Leap(to)
 }
 
-/// Below a topic that ends where the filter goes on.
+/// Seeks to the descendants of a topic that has fewer levels than the filter.
 fn deeper(filter: &[&[u8]], key: &[u8], number: usize) -> Step {
     let mut to = key.to_vec();
     to.push(0);
@@ -291,15 +290,15 @@ fn deeper(filter: &[&[u8]], key: &[u8], number: usize) -> Step {
     Step::Leap(to)
 }
 
-/// The level of that number is past what is wanted: on to the next name of the last level above it
-/// for which any will do.
+/// Seeks on when level `number` sorts after the filter's level: to the next name at the nearest `+`
+/// level above it.
 fn past(filter: &[&[u8]], levels: &[&[u8]], number: usize) -> Step {
     let above = filter.get(..number).unwrap_or_default();
     let Some(any) = above.iter().rposition(|wanted| *wanted == b"+") else {
         return Step::End;
     };
     let mut to = levels.get(..=any).unwrap_or_default().join(&0);
-    // Behind everything of this name, before every other that is greater.
+    // This key sorts after the name's whole subtree and before the next name.
     to.push(1);
     Step::Leap(to)
 }
@@ -337,24 +336,24 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_found_is_what_matches(
+        fn search_agrees_with_reference_model(
             steps in prop::collection::vec((topics(), any::<bool>()), 0..400),
             filter in filters(),
             most in 1..9_usize,
             leaps in 0..9_usize,
         ) {
             let mut retained = RetainedTopics::default();
-            let mut twin = BTreeMap::new();
+            let mut model = BTreeMap::new();
             for (number, (topic, is_set)) in (1..).zip(&steps) {
                 let topic = topic.as_bytes();
-                let before = twin.remove(topic);
+                let before = model.remove(topic);
                 if *is_set {
                     prop_assert_eq!(retained.set(topic, kept(number)), before);
-                    twin.insert(topic.to_vec(), kept(number));
+                    model.insert(topic.to_vec(), kept(number));
                 } else {
                     prop_assert_eq!(retained.clear(topic), before);
                 }
-                prop_assert_eq!(retained.get(topic), twin.get(topic).copied());
+                prop_assert_eq!(retained.get(topic), model.get(topic).copied());
             }
             retained.check_invariants();
             let (mut all, mut last) = (Vec::new(), None);
@@ -371,13 +370,13 @@ mod tests {
             }
             prop_assert!(all.is_sorted_by(|a, b| key_of(&a.0) < key_of(&b.0)));
             all.sort_by(|a, b| a.0.cmp(&b.0));
-            let wanted = twin.into_iter().filter(|(topic, _)| matches(filter.as_bytes(), topic));
+            let wanted = model.into_iter().filter(|(topic, _)| matches(filter.as_bytes(), topic));
             prop_assert_eq!(all, wanted.collect::<Vec<_>>(), "{}", filter);
         }
     }
 
     #[test]
-    fn many_topics_lie_in_pieces_and_those_that_are_shared_do_not_change() {
+    fn snapshot_pages_are_unaffected_by_later_changes() {
         let mut retained = RetainedTopics::default();
         for number in 0..5000_u64 {
             retained.set(

@@ -1,21 +1,21 @@
 //! Which topics a client may read and write.
 //!
-//! Nothing is allowed but what a filter allows, and a denial wins over all of them. Filters match
-//! as those of subscriptions do: one that begins with a wildcard says nothing of `$` topics.
+//! A topic is allowed only if a filter allows it, and a denial takes precedence. Filters match as
+//! in subscriptions: one that begins with a wildcard does not match `$` topics.
 
 use bytes::Bytes;
 
 use super::subscriptions::{plain_filter, shared_filter};
 use super::tree::matches;
 
-/// The rights of one client. Who may do everything has none of these, and pays for none.
+/// The topic permissions of one client. An unrestricted client has none, and skips the checks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicRights {
-    /// Filters of the topics that it may get.
+    /// Filters of the topics that the client may receive.
     pub read: Vec<Bytes>,
-    /// Filters of those that it may publish to.
+    /// Filters of the topics that the client may publish to.
     pub write: Vec<Bytes>,
-    /// Filters of those that it may do neither with, and the code that SUBACK has for each.
+    /// Filters of the topics denied for both reading and writing, each with its SUBACK reason code.
     pub denied: Vec<(Bytes, u8)>,
 }
 
@@ -40,10 +40,10 @@ impl TopicRights {
         filters.iter().any(|filter| matches(filter, topic)) && self.denying(topic).is_none()
     }
 
-    /// The code with which a subscription is refused (MQTT 5.0 §3.9.3), if it is.
+    /// Returns the reason code if a subscription is refused (MQTT 5.0 §3.9.3).
     ///
-    /// One of the client's own may be wider than its rights: the rest is withheld. A shared one may
-    /// not, for what is withheld from a member would be lost to the others.
+    /// An ordinary subscription may be wider than the permissions; other messages are withheld. A
+    /// shared one may not, because a message withheld from one member would be lost to the others.
     pub fn refusal(&self, filter: &[u8]) -> Option<u8> {
         let (is_shared, wanted) = (shared_filter(filter).is_some(), plain_filter(filter));
         let denies = if is_shared { overlaps } else { covers };
@@ -56,7 +56,7 @@ impl TopicRights {
     }
 }
 
-/// Whether, level by level, every topic of `narrow` is one of `wide`.
+/// Whether every topic that matches `narrow` also matches `wide`, compared level by level.
 fn covers(wide: &[u8], narrow: &[u8]) -> bool {
     if is_hidden(narrow, wide) {
         return false;
@@ -86,7 +86,7 @@ pub fn overlaps(left: &[u8], right: &[u8]) -> bool {
     }
 }
 
-/// MQTT-4.7.2-1.
+/// Whether `filter` begins with `$` and `from` with a wildcard, which never match (MQTT-4.7.2-1).
 fn is_hidden(filter: &[u8], from: &[u8]) -> bool {
     filter.starts_with(b"$") && matches!(from.first(), Some(b'+' | b'#'))
 }
@@ -101,7 +101,7 @@ const NOT_AUTHORIZED: u8 = 0x87;
 mod tests {
     use super::*;
 
-    /// All texts of up to so many of these levels.
+    /// Returns all paths of up to `depth` levels made of these words.
     fn texts(words: &[&str], depth: usize) -> Vec<String> {
         let mut all: Vec<String> = words.iter().map(ToString::to_string).collect();
         if depth > 1 {
@@ -136,7 +136,7 @@ mod tests {
                     both().any(|(a, b)| *a && *b),
                     "{wide} {narrow}"
                 );
-                // These two are alike only because no topic is without a level.
+                // `+/#` and `#` are equivalent only because every topic has at least one level.
                 let is_all = both().all(|(a, b)| *a || !*b) && (left, right) != (b"+/#", b"#");
                 assert_eq!(covers(left, right), is_all, "{wide} {narrow}");
             }

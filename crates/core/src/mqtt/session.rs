@@ -1,4 +1,4 @@
-//! What a session knows beside its queue.
+//! The state of a session, apart from its queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,22 +17,22 @@ use super::topic_route::TopicRoute;
 use super::tree::Options;
 use crate::memory::Place;
 
-/// How an entry goes to its client: the lower bits of its place in the queue's order, so that
-/// everything that keeps the place keeps this too.
+/// The QoS and flags with which an entry is delivered. They are the low bits of the entry's
+/// sequence, so they are stored wherever the sequence is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Grant {
     /// Quality of service.
     pub(crate) qos: u8,
     /// The retain flag.
     pub(crate) retain: bool,
-    /// It went out as it came in: after a crash it may be known to the client.
+    /// The entry was delivered on arrival, so after a crash the client may already have it.
     pub(crate) sent: bool,
-    /// It came from the queue of a group.
+    /// The entry was assigned by a shared subscription.
     pub(crate) shared: bool,
 }
 
 impl Grant {
-    /// As in an entry's place.
+    /// Encodes the flags as the low bits of a sequence.
     pub(crate) fn bits(self) -> u8 {
         self.qos & 3
             | u8::from(self.retain) << 2
@@ -40,7 +40,7 @@ impl Grant {
             | u8::from(self.shared) << 4
     }
 
-    /// That of an entry.
+    /// Decodes the flags from an entry's sequence.
     pub(crate) fn of(sequence: Sequence) -> Self {
         let bits = sequence.0;
         Self {
@@ -57,23 +57,23 @@ impl Grant {
 pub(crate) struct SessionLink {
     pub(crate) connection: ConnectionId,
     pub(crate) place: Place,
-    /// How many entries of QoS 1 and 2 it takes at once.
+    /// The most QoS 1 and 2 messages that the client may have in flight.
     pub(crate) receive_max: u16,
-    /// With so many bytes of them out it gets no more.
+    /// Delivery pauses once this many bytes are in flight.
     pub(crate) bytes_max: u32,
-    /// It sends a refused publish again.
+    /// Whether the client resends a refused publish.
     pub(crate) repeats_refused: bool,
 }
 
-/// Retained messages that are on their way to a subscription.
+/// The progress of sending retained messages to a new subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sending {
     pub(crate) options: Options,
-    /// The last topic that came; empty where none did.
+    /// The last topic that was searched; empty at the start.
     pub(crate) behind: Bytes,
 }
 
-/// See the module.
+/// The state of an MQTT session.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) client_id: Bytes,
@@ -83,37 +83,37 @@ pub(crate) struct Session {
     pub(crate) rights: Option<Arc<TopicRights>>,
     /// The patterns of a Redis client, which narrow its wildcard subscriptions.
     pub(crate) patterns: Option<Arc<[Arc<Glob>]>>,
-    /// Entries before this place may have been queued for a subscription that is suspended now.
+    /// Entries before this sequence may have been queued for a subscription that is now suspended.
     pub(crate) revoked_below: Sequence,
     pub(crate) state: SessionState,
-    /// So the journal knows of it, durable or not, and has to hear of its end.
+    /// Whether a will was ever recorded. If so, the end of even a transient session is recorded.
     pub(crate) had_will: bool,
     pub(crate) link: Option<SessionLink>,
     pub(crate) subscriptions: Subscriptions,
-    /// Entries that came from groups.
+    /// The entries that shared subscriptions have assigned to the session.
     pub(crate) lent: BTreeMap<Sequence, Link>,
-    /// The queue of the group that lent last.
+    /// The queue of the group that assigned an entry last.
     pub(crate) last_group: QueueId,
-    /// By the filter of the subscription.
+    /// Retained messages still to be sent, by subscription filter.
     pub(crate) sending: BTreeMap<Bytes, Sending>,
-    /// The places of retained messages in its queue, with the identifier of the subscription that
-    /// they came for. A restart forgets them.
+    /// The sequences of queued retained messages, with the identifier of the subscription that
+    /// requested them. They are lost at a restart.
     retained_ids: Vec<(std::ops::Range<Sequence>, u32)>,
-    /// What is out, in order.
+    /// The unacknowledged deliveries, in order.
     pub(crate) in_flight: Flight,
-    /// Packet identifiers of messages of QoS 2 that came in and are not released, and the index
-    /// that each one's PUBREC waits for.
+    /// Packet identifiers of incoming QoS 2 messages that await PUBREL, each with the journal index
+    /// that its PUBREC waits for.
     pub(crate) received: BTreeMap<u16, u64>,
-    /// Entries whose PUBREC came: the client has the message.
+    /// Entries for which the client has sent PUBREC.
     pub(crate) released: BTreeSet<Sequence>,
-    /// The last entry that one of QoS 0 may not overtake: another of QoS 0 (MQTT-4.6.0-6), or a
-    /// retained one, which would else come behind a newer message of its topic.
+    /// The last entry that a QoS 0 message may not overtake: another QoS 0 message (MQTT-4.6.0-6),
+    /// or a retained one, which would otherwise arrive after a newer message of its topic.
     pub(crate) ordered_until: Sequence,
-    /// The way that the last publish took.
+    /// The cached route of the last publish.
     pub(crate) route: Option<Box<TopicRoute>>,
-    /// When it is to be looked at.
+    /// When the session expires or its will is due, whichever is earlier.
     pub(crate) due_at: Option<u64>,
-    /// Messages of QoS 0 that came while its client was away.
+    /// QoS 0 messages that were dropped while the client was offline.
     pub(crate) dropped_offline: u64,
 }
 
@@ -143,20 +143,20 @@ impl Session {
         }
     }
 
-    /// Whether its client may have one more of QoS 1 or 2, this one.
+    /// Whether the QoS 1 or 2 entry with this sequence can be sent now.
     #[inline]
     pub(crate) fn has_room_for(&self, link: &SessionLink, sequence: Sequence) -> bool {
         !self.is_window_full(link) && !self.in_flight.is_busy(sequence)
     }
 
-    /// Whether its client has as many of QoS 1 and 2 as it takes at once.
+    /// Whether the client has reached its limit of in-flight messages or bytes.
     #[inline]
     pub(crate) fn is_window_full(&self, link: &SessionLink) -> bool {
         self.in_flight.len() >= usize::from(link.receive_max)
             || self.in_flight.bytes() >= u64::from(link.bytes_max)
     }
 
-    /// An entry took that place in its queue.
+    /// Updates `ordered_until` for a newly queued entry.
     #[inline]
     pub(crate) fn note_waiting(&mut self, sequence: Sequence) {
         if Grant::of(sequence).qos == 0 {
@@ -164,8 +164,8 @@ impl Session {
         }
     }
 
-    /// The subscription identifiers of an entry: of a retained message that of the subscription
-    /// which asked for it, else of all that match (MQTT-3.3.4-3).
+    /// Returns an entry's subscription identifiers: for a retained message that of the subscription
+    /// that requested it, otherwise those of all matching subscriptions (MQTT-3.3.4-3).
     pub(crate) fn ids_of(&self, sequence: Sequence, topic: &[u8]) -> Ids {
         let mut retained = self.retained_ids.iter();
         match retained.find(|(places, _)| places.contains(&sequence)) {
@@ -175,7 +175,8 @@ impl Session {
         }
     }
 
-    /// Retained messages get these places for that subscription. No entry before `head` is ready.
+    /// Records the sequences of a subscription's retained messages. No entry before `head` is
+    /// ready.
     pub(crate) fn note_retained(
         &mut self,
         places: std::ops::Range<Sequence>,
@@ -191,13 +192,13 @@ impl Session {
         }
     }
 
-    /// Forgets a subscription. False where there is none.
+    /// Removes a subscription. Returns false if it does not exist.
     pub(crate) fn unsubscribe(&mut self, filter: &[u8]) -> bool {
         self.stop_sending(filter);
         self.subscriptions.remove(filter)
     }
 
-    /// No more retained messages are on their way to that subscription.
+    /// Stops sending retained messages to a subscription.
     pub(crate) fn stop_sending(&mut self, filter: &[u8]) {
         self.sending.remove(filter);
         if self.sending.is_empty() {
@@ -233,7 +234,7 @@ impl Session {
         self.subscriptions.shared().cloned().collect()
     }
 
-    /// Entries are gone. Returns those of them that came from groups.
+    /// Drops the state of removed entries. Returns those that groups had assigned.
     pub(crate) fn forget(&mut self, ranges: &[Range]) -> Vec<(Sequence, Link)> {
         let mut gone = Vec::new();
         for range in ranges {

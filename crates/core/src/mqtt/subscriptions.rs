@@ -5,17 +5,17 @@ use smallvec::{SmallVec, smallvec};
 
 use super::tree::{Options, matches};
 
-/// See the module.
+/// A session's subscriptions, sorted by filter.
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
     by_filter: Vec<(Bytes, Subscribed)>,
-    /// How many have an identifier.
+    /// The number of subscriptions that have an identifier.
     ids: usize,
-    /// How many are shared.
+    /// The number of shared subscriptions.
     shares: usize,
 }
 
-/// A subscription.
+/// The options and identifier of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Subscribed {
     pub(crate) options: Options,
@@ -23,7 +23,7 @@ pub(crate) struct Subscribed {
     pub(crate) id: u32,
 }
 
-/// Subscription identifiers of one copy.
+/// The subscription identifiers of one delivery.
 pub(crate) type Ids = SmallVec<[u32; 4]>;
 
 impl Subscriptions {
@@ -39,7 +39,7 @@ impl Subscriptions {
         self.iter().map(|(filter, _)| filter)
     }
 
-    /// The filters of those that are shared.
+    /// Returns the filters of the shared subscriptions.
     pub(crate) fn shared(&self) -> impl Iterator<Item = &Bytes> {
         let filters = going_on(&self.by_filter, 0, SHARE)
             .iter()
@@ -52,7 +52,7 @@ impl Subscriptions {
         Some(*subscribed)
     }
 
-    /// Adds one, in the place of the one that had its filter.
+    /// Adds a subscription, replacing any with the same filter.
     pub(crate) fn insert(&mut self, filter: Bytes, subscribed: Subscribed) {
         self.remove(&filter);
         if self.by_filter.is_empty() {
@@ -64,7 +64,7 @@ impl Subscriptions {
         self.ids += usize::from(subscribed.id != 0);
     }
 
-    /// False where there is none.
+    /// Removes a subscription. Returns false if it does not exist.
     pub(crate) fn remove(&mut self, filter: &[u8]) -> bool {
         let Ok(at) = self.find(filter) else {
             return false;
@@ -75,7 +75,7 @@ impl Subscriptions {
         true
     }
 
-    /// Whether one of them is suspended.
+    /// Whether any subscription is suspended.
     pub(crate) fn has_suspended(&self) -> bool {
         self.iter().any(|(_, one)| one.options.is_suspended())
     }
@@ -90,21 +90,20 @@ impl Subscriptions {
         any_matches(true) && !any_matches(false)
     }
 
-    /// Whether one of them is shared.
+    /// Whether any subscription is shared.
     #[inline]
     pub(crate) fn has_shared(&self) -> bool {
         self.shares > 0
     }
 
-    /// Whether one of them has an identifier.
+    /// Whether any subscription has an identifier.
     #[inline]
     pub(crate) fn has_ids(&self) -> bool {
         self.ids > 0
     }
 
-    /// The identifiers of those that match (§3.3.4); that of a shared one goes with what comes
-    /// from its group alone. The list is narrowed level by level: filters that do not match cost
-    /// next to nothing.
+    /// Returns the identifiers of the non-shared subscriptions that match a topic (§3.3.4). The
+    /// list is narrowed level by level, so filters that do not match cost almost nothing.
     pub(crate) fn ids_of(&self, topic: &[u8]) -> Ids {
         let mut ids = Ids::new();
         let mut note = |some: &[(Bytes, Subscribed)], length: usize| {
@@ -117,7 +116,7 @@ impl Subscriptions {
                 ids.push(subscribed.id);
             }
         };
-        // Filters whose first so many bytes match, and the levels of the topic that are left.
+        // Each item: candidate filters, the length of their matched prefix, and the topic's rest.
         let mut open: SmallVec<[_; 4]> = smallvec![(self.by_filter.as_slice(), 0, Some(topic))];
         while let Some((some, at, left)) = open.pop() {
             let takes_wildcards = at > 0 || !topic.starts_with(b"$");
@@ -151,7 +150,7 @@ impl Subscriptions {
     }
 }
 
-/// Of filters that have their first `at` bytes in common, those that go on with `text`.
+/// Narrows filters that share their first `at` bytes to those that continue with `text`.
 fn going_on<'a, T>(some: &'a [(Bytes, T)], at: usize, text: &[u8]) -> &'a [(Bytes, T)] {
     let order = |filter: &Bytes| filter.iter().skip(at).take(text.len()).cmp(text);
     let first = some.partition_point(|(filter, _)| order(filter).is_lt());
@@ -161,7 +160,7 @@ fn going_on<'a, T>(some: &'a [(Bytes, T)], at: usize, text: &[u8]) -> &'a [(Byte
 
 const SHARE: &[u8] = b"$share/";
 
-/// The group and the filter of a shared subscription (MQTT 5.0 §4.8.2); `None` of another.
+/// Splits a shared subscription into group and filter (MQTT 5.0 §4.8.2); `None` if not shared.
 pub(crate) fn shared_filter(filter: &[u8]) -> Option<(&[u8], &[u8])> {
     let rest = filter.strip_prefix(SHARE)?;
     let at = rest.iter().position(|byte| *byte == b'/')?;
@@ -169,7 +168,7 @@ pub(crate) fn shared_filter(filter: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((group, filter.get(1..)?))
 }
 
-/// The filter without its group.
+/// Returns the filter without its `$share/GROUP/` prefix.
 pub fn plain_filter(filter: &[u8]) -> &[u8] {
     shared_filter(filter).map_or(filter, |(_, filter)| filter)
 }

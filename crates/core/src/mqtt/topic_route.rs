@@ -1,4 +1,4 @@
-//! Where a PUBLISH goes.
+//! The route of a PUBLISH.
 
 use menzil_model::QueueId;
 use menzil_model::wire::is_same;
@@ -8,48 +8,47 @@ use super::tree::{Found, Options};
 use crate::memory::Place;
 use crate::topology::ExchangePlace;
 
-/// A session that gets it.
+/// A session that receives a PUBLISH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SessionTarget {
     pub(crate) session: QueueId,
     pub(crate) place: Place,
-    /// The highest quality of service of its subscriptions that match, and whether one of them
-    /// keeps the retain flag.
+    /// The highest QoS of the matching subscriptions, and whether any has Retain As Published.
     pub(crate) options: Options,
 }
 
-/// The way of a topic, kept for the next publish to it.
+/// The recipients of a topic, cached for the next publish to it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TopicRoute {
-    /// Stands for topic and properties, for who keeps what it made of them.
+    /// Identifies the topic and properties, so that connections can cache their encoding.
     pub(crate) number: u64,
-    /// The topology's, when it was found.
+    /// The topology's generation when the route was computed.
     pub(crate) generation: u64,
-    /// Where it is counted.
+    /// The exchange whose counters include the publish.
     pub(crate) exchange: Option<ExchangePlace>,
     /// The notes of its messages, which end with topic and properties.
     pub(crate) notes: Vec<u8>,
     qos: u8,
     topic_at: usize,
     properties_at: usize,
-    /// By number, each once.
+    /// The receiving sessions, sorted by id, without duplicates.
     pub(crate) sessions: Vec<SessionTarget>,
     /// Queues of AMQP and backlogs of collections, each once.
     pub(crate) queues: Vec<QueueId>,
-    /// One of them is reached through the exchange.
+    /// Whether any of `queues` is reached through the exchange.
     pub(crate) is_bridged: bool,
     /// Queues of groups, each once.
     pub(crate) groups: Vec<(QueueId, Place)>,
-    /// One of the sessions, or a member of one of the groups, survives a restart.
+    /// Whether any receiving session or group member is durable.
     pub(crate) has_durable: bool,
-    /// Chance, or the budget of the turn, had a part in it.
+    /// The route depended on a random choice or on the work budget, so it must not be cached.
     pub(crate) holds_once: bool,
     /// The work of the Redis clients' patterns for each message.
     pub(crate) pattern_steps: u64,
 }
 
 impl TopicRoute {
-    /// Whether it is that of this topic, and nothing changed.
+    /// Whether the route is still valid, and is for this topic, QoS and properties.
     #[inline]
     pub(crate) fn is_for(&self, generation: u64, notes: &TopicNotes<'_>) -> bool {
         let properties = self.notes.get(self.properties_at..).unwrap_or_default();
@@ -65,12 +64,12 @@ impl TopicRoute {
         !self.holds_once && self.notes.len() <= KEPT_BYTES_MAX
     }
 
-    /// Whether nobody gets it.
+    /// Whether the route has no recipients.
     pub(crate) fn is_nowhere(&self) -> bool {
         self.sessions.is_empty() && self.queues.is_empty() && self.groups.is_empty()
     }
 
-    /// Starts anew, with the memory that it has.
+    /// Resets the route for another topic, keeping its allocations.
     pub(crate) fn restart(&mut self, generation: u64, notes: &TopicNotes<'_>) {
         self.generation = generation;
         self.qos = notes.qos;
@@ -85,7 +84,7 @@ impl TopicRoute {
         self.pattern_steps = 0;
     }
 
-    /// One more gets it.
+    /// Adds a recipient.
     pub(crate) fn add(&mut self, found: Found) {
         match found {
             Found::Session(subscriber) => self.sessions.push(SessionTarget {
@@ -97,7 +96,7 @@ impl TopicRoute {
         }
     }
 
-    /// Makes of several subscriptions of a session one target.
+    /// Merges the matching subscriptions of each session into one target.
     pub(crate) fn merge(&mut self) {
         if self.sessions.is_sorted_by(|a, b| a.session < b.session) {
             return;

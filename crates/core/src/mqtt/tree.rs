@@ -1,7 +1,7 @@
-//! Who has subscribed to what.
+//! The subscription tree, which finds the subscribers of a topic.
 //!
-//! Filters lie in the trie that topic exchanges use, by level (MQTT 5.0 §4.7). Sessions that
-//! share one filter lie beside each other by number.
+//! Filters are stored by level (MQTT 5.0 §4.7) in the trie that topic exchanges use. The sessions
+//! with the same filter are sorted by id.
 
 use menzil_model::QueueId;
 use smallvec::SmallVec;
@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use crate::memory::Place;
 use crate::topology::{Syntax, Trie, TrieScratch};
 
-/// A subscription of a session, as its filter has it.
+/// A session's subscription, as stored under its filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Subscriber {
     pub(crate) session: QueueId,
@@ -23,7 +23,7 @@ pub(crate) struct Subscriber {
 pub struct Options(pub u8);
 
 impl Options {
-    /// QoS 0, and the retain flag stays.
+    /// QoS 0 with Retain As Published.
     pub(crate) const RETAIN_AS_PUBLISHED: Self = Self(8);
 
     /// No Local and Retain As Published, which the subscriptions of a bridge have.
@@ -48,49 +48,49 @@ impl Options {
         Self(self.0 & !Self::SUSPENDED | if is_suspended { Self::SUSPENDED } else { 0 })
     }
 
-    /// The highest quality of service that it takes.
+    /// The maximum QoS of the subscription.
     pub fn qos(self) -> u8 {
         (self.0 & 3).min(2)
     }
 
-    /// What the session itself publishes does not come to it.
+    /// No Local: the session does not receive its own publishes.
     pub fn no_local(self) -> bool {
         self.0 & 4 != 0
     }
 
-    /// The same without No Local.
+    /// Returns these options without No Local.
     #[must_use]
     pub fn without_no_local(self) -> Self {
         Self(self.0 & !4)
     }
 
-    /// The retain flag stays as it was published.
+    /// Retain As Published: deliveries keep the publisher's retain flag.
     pub fn retain_as_published(self) -> bool {
         self.0 & 8 != 0
     }
 
-    /// Whether and when retained messages are sent at the subscription.
+    /// Retain Handling: whether retained messages are sent when subscribing.
     pub fn retain_handling(self) -> u8 {
         self.0 >> 4 & 3
     }
 
-    /// The same with another quality of service.
+    /// Returns these options with another QoS.
     #[must_use]
     pub fn with_qos(self, qos: u8) -> Self {
         Self(self.0 & !3 | qos & 3)
     }
 }
 
-/// Those of one filter.
+/// The subscribers of one filter.
 #[derive(Clone, Debug, Default)]
 struct Subscribers {
-    /// By session.
+    /// Sorted by session id.
     sessions: SmallVec<[Subscriber; 1]>,
-    /// Queues of groups that share the filter, by number.
+    /// The queues of the groups with this filter, sorted by id.
     groups: Vec<(QueueId, Place)>,
 }
 
-/// Who gets a message.
+/// A subscriber that matches a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Found {
     /// A session.
@@ -99,11 +99,11 @@ pub(crate) enum Found {
     Group(QueueId, Place),
 }
 
-/// See the module.
+/// All subscriptions of a shard, by topic filter.
 #[derive(Debug)]
 pub(crate) struct Tree {
     filters: Trie<Subscribers>,
-    /// Subscriptions, and groups.
+    /// The number of subscriptions and groups.
     count: usize,
 }
 
@@ -123,17 +123,17 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// Whether nobody has subscribed to anything.
+    /// Whether there are no subscriptions.
     pub(crate) fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Subscriptions, and groups.
+    /// Returns the number of subscriptions and groups.
     pub(crate) fn len(&self) -> usize {
         self.count
     }
 
-    /// Adds a subscription, in the place of the session's other one with that filter.
+    /// Adds a subscription, replacing the session's previous one with this filter.
     pub(crate) fn subscribe(&mut self, filter: &[u8], subscriber: Subscriber) {
         let Some(of_filter) = self.filters.entry(filter) else {
             return;
@@ -152,7 +152,7 @@ impl Tree {
         }
     }
 
-    /// Removes a subscription. False where there is none.
+    /// Removes a subscription. Returns false if it does not exist.
     pub(crate) fn unsubscribe(&mut self, filter: &[u8], session: QueueId) -> bool {
         let Some(of_filter) = self.filters.find_mut(filter) else {
             return false;
@@ -199,8 +199,8 @@ impl Tree {
         }
     }
 
-    /// Finds all who get a message of that topic, a session once for each filter that matches.
-    /// Wildcards for the first level do not match a topic that begins with `$` (MQTT-4.7.2-1).
+    /// Finds all subscribers of a topic; a session is reported once per matching filter. Wildcards
+    /// in the first level do not match a topic that begins with `$` (MQTT-4.7.2-1).
     pub(crate) fn find(
         &self,
         topic: &[u8],
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn examples_of_the_standard_match_as_it_says() {
+    fn matches_the_examples_of_the_specification() {
         for (filter, topic, expected) in [
             ("sport/tennis/player1/#", "sport/tennis/player1", true),
             (
@@ -306,25 +306,25 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_tree_finds_what_the_definition_finds(
+        fn tree_agrees_with_reference_model(
             filters in prop::collection::vec((filter(), 0..6_u64), 0..40),
             gone in prop::collection::vec(any::<prop::sample::Index>(), 0..20),
             topics in prop::collection::vec(path(&["a", "b", "", "$x"]), 1..8),
         ) {
             let mut tree = Tree::default();
-            let mut twin = std::collections::BTreeSet::new();
+            let mut model = std::collections::BTreeSet::new();
             for (filter, session) in &filters {
                 tree.subscribe(filter.as_bytes(), subscriber(*session));
-                twin.insert((filter.clone(), *session));
+                model.insert((filter.clone(), *session));
             }
             for index in gone {
                 if let Some((filter, session)) = (!filters.is_empty()).then(|| index.get(&filters)) {
-                    let was = twin.remove(&(filter.clone(), *session));
+                    let was = model.remove(&(filter.clone(), *session));
                     prop_assert_eq!(tree.unsubscribe(filter.as_bytes(), QueueId(*session)), was);
                 }
             }
             tree.check_invariants();
-            prop_assert_eq!(tree.len(), twin.len());
+            prop_assert_eq!(tree.len(), model.len());
             for topic in topics {
                 let mut found = Vec::new();
                 tree.find(topic.as_bytes(), &mut TrieScratch::default(), |one| found.push(one));
@@ -333,7 +333,7 @@ mod tests {
                     Found::Group(id, _) => id.0,
                 }).collect();
                 found.sort_unstable();
-                let wanted = twin.iter().filter(|(filter, _)| matches(filter.as_bytes(), topic.as_bytes()));
+                let wanted = model.iter().filter(|(filter, _)| matches(filter.as_bytes(), topic.as_bytes()));
                 let mut wanted: Vec<_> = wanted.map(|(_, session)| *session).collect();
                 wanted.sort_unstable();
                 prop_assert_eq!(found, wanted, "{}", topic);

@@ -1,4 +1,4 @@
-//! What clients of the stream protocol ask of a shard, and what they are sent.
+//! Requests and outputs of the stream protocol.
 
 use bytes::Bytes;
 use menzil_model::Name;
@@ -141,7 +141,7 @@ impl From<Refusal> for StreamError {
 /// The result of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamReply {
-    /// It has no value.
+    /// Success without a value.
     Done,
     /// An offset or a publishing identifier.
     Number(u64),
@@ -153,7 +153,7 @@ pub enum StreamReply {
     Stats(Option<[u64; 3]>),
 }
 
-/// Something to send to a client.
+/// A frame to send to a stream protocol client.
 #[derive(Clone, Debug)]
 pub enum StreamOutput {
     /// The answer to a request.
@@ -176,7 +176,7 @@ pub enum StreamOutput {
     Chunk(Chunk),
     /// A subscription becomes the single active consumer, or ceases to be.
     Update {
-        /// Which.
+        /// The subscription's number.
         subscription: u8,
         /// The number that the client's answer must have.
         correlation: u32,

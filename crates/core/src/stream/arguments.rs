@@ -17,7 +17,7 @@ pub(crate) struct ReadArguments {
 }
 
 impl ReadArguments {
-    /// `now` is the calendar's time, from which an interval counts back.
+    /// Parses the arguments. `now` is the wall-clock time, from which an interval counts back.
     pub(crate) fn parse(stream: &Name, table: &Table, now: u64) -> Result<Self, Refusal> {
         let read = Arguments { stream, table };
         let start = read.get("x-stream-offset", OFFSET_FORMS, |value| start(value, now))?;
@@ -124,7 +124,7 @@ pub(crate) fn queue_arguments(arguments: &Pairs<'_>) -> Result<Table, StreamErro
     Ok(table.build())
 }
 
-/// Each with whether it is a number.
+/// The supported arguments of `Create`, each with whether its value is a number.
 const CREATE_ARGUMENTS: [(&str, bool); 6] = [
     ("x-max-length-bytes", true),
     ("x-max-age", false),

@@ -28,9 +28,9 @@ const COMPRESSION_MAX: u8 = 4;
 /// One message, or a sub-entry batch of several, in the encoding of the stream protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StreamEntry<'a> {
-    /// With its header.
+    /// The encoded entry, with its header.
     pub(crate) bytes: &'a [u8],
-    /// Without it.
+    /// The entry without its header.
     pub(crate) data: &'a [u8],
     pub(crate) messages: u16,
     /// The compression and the uncompressed size of a sub-entry batch.
@@ -61,7 +61,7 @@ impl<'a> StreamEntry<'a> {
         })
     }
 
-    /// Why it cannot be stored, if so.
+    /// Validates the entry, and returns the reason if it cannot be stored.
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         match self.sub_batch {
             Some(_) if self.messages == 0 => Err("a sub-entry batch has no messages"),
@@ -87,7 +87,7 @@ pub struct StreamPublish<'a> {
     pub entry: StreamEntry<'a>,
 }
 
-/// What the notes of a batch say.
+/// The metadata of a batch, parsed from its notes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Batch<'a> {
     pub(crate) messages: u64,
@@ -133,7 +133,7 @@ pub(super) fn body_of(message: &Message) -> Bytes {
 pub(crate) struct BatchBuilder<'a> {
     pub(crate) messages: u64,
     entries: Vec<&'a [u8]>,
-    /// Of the entries and the filter values.
+    /// The total size of the entries and the filter values.
     bytes: usize,
     has_unfiltered: bool,
     filter_values: BTreeSet<&'a [u8]>,

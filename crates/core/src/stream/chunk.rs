@@ -11,7 +11,7 @@ use super::batch::{Batch, StreamEntry, body_of};
 /// The content of one `Deliver` frame.
 #[derive(Clone, Debug)]
 pub struct Chunk {
-    /// Its receiver.
+    /// The number of the receiving subscription.
     pub subscription: u8,
     /// When its first message was appended, in milliseconds since 1970.
     pub time_ms: u64,

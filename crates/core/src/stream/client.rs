@@ -6,12 +6,12 @@ use menzil_model::{Name, QueueId};
 
 use crate::delivery::ConsumerId;
 
-/// See the module. Their numbers are octets, which limits them.
+/// A connection's publishers and subscriptions. Their one-byte numbers limit each to 256.
 #[derive(Debug, Default)]
 pub(crate) struct Client {
     pub(crate) publishers: BTreeMap<u8, Publisher>,
     pub(crate) subscriptions: BTreeMap<u8, (QueueId, ConsumerId)>,
-    /// The streams of both, whose names outlive their deletion.
+    /// The names of the streams in use, kept so that a deletion can be reported.
     pub(crate) streams: BTreeMap<QueueId, Name>,
     /// The size at which a chunk ends.
     pub(crate) chunk_bytes: u64,
@@ -23,7 +23,7 @@ pub(crate) struct Client {
 #[derive(Debug)]
 pub(crate) struct Publisher {
     pub(crate) stream: QueueId,
-    /// Empty without deduplication.
+    /// The publisher's name; empty without deduplication.
     pub(crate) name: Name,
     /// The identifier of a named publisher's message that a full disk refused. Later ones are
     /// refused until it is sent again, or it would then count as a duplicate.

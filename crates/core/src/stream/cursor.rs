@@ -12,7 +12,7 @@ use super::Batch;
 use crate::api::Wanted;
 use crate::queue::{Index, Item};
 
-/// See the module.
+/// A reader's position and read-ahead window.
 #[derive(Debug, Default)]
 pub(crate) struct Cursor {
     /// The next offset to deliver.
@@ -50,7 +50,7 @@ pub(crate) struct Loaded<'a> {
 }
 
 impl Cursor {
-    /// At an offset of a stream that ends before `end`. A later offset is waited for.
+    /// Creates a cursor at `next` in a stream that ends before `end`. A later offset is waited for.
     pub(crate) fn new(next: u64, end: u64) -> Self {
         Self {
             next,
@@ -72,7 +72,7 @@ impl Cursor {
         }
     }
 
-    /// The entries to read next: none during a read, or while a whole run is at hand.
+    /// Returns the entries to read next: none during a read, or while a whole run is in memory.
     pub(crate) fn ask(&mut self, index: &Index, end: u64, run_bytes: u64) -> Vec<Wanted> {
         let mut wanted = Vec::new();
         if self.asked > 0 || self.loaded >= end || self.window_bytes >= run_bytes {
@@ -103,7 +103,7 @@ impl Cursor {
         });
     }
 
-    /// Takes what it waits for from the result of any reader's read, which ascends.
+    /// Fills waiting slots from the result of any reader's read, which is sorted by sequence.
     pub(crate) fn provide(&mut self, messages: &[(Sequence, Option<Arc<Message>>)]) {
         let Some((first, _)) = messages.first().filter(|_| self.asked > 0) else {
             return;
@@ -157,7 +157,7 @@ impl Cursor {
         self.window_bytes
     }
 
-    /// Frees the memory of a reader that has nothing at hand.
+    /// Frees the window's memory if it is empty.
     pub(crate) fn shrink(&mut self) {
         if self.window.is_empty() {
             self.window.shrink_to(4);

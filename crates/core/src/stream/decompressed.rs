@@ -15,13 +15,13 @@ use menzil_model::QueueId;
 use super::decompress::{Compressed, Decompression};
 use crate::budget::Budget;
 
-/// By their declared sizes. It holds four of the largest batches.
+/// The cache limit, by declared sizes. It holds four of the largest batches.
 const BYTES_MAX: u64 = 64 << 20;
 const BATCHES_MAX: usize = 256;
 
 type Records = Arc<OnceLock<Bytes>>;
 
-/// See the module.
+/// A cache of decompressed sub-entry batches.
 #[derive(Debug, Default)]
 pub(crate) struct Decompressed {
     /// The least recently used first.
@@ -54,7 +54,7 @@ impl Claim {
 }
 
 impl Decompressed {
-    /// The records of a batch, or `None` if the reader must ask again in a later turn.
+    /// Returns the records of a batch, or `None` if the reader must retry in a later call.
     pub(crate) fn get(
         &mut self,
         (stream, batch): (QueueId, &Compressed),
@@ -77,7 +77,7 @@ impl Decompressed {
         records
     }
 
-    /// Continues the decompression of an earlier turn, and leaves half of the budget to the readers.
+    /// Continues an unfinished decompression, and leaves half of the budget to the readers.
     #[inline]
     pub(crate) fn resume(&mut self, budget: &mut Budget) {
         if self.running.is_some() {
@@ -85,7 +85,7 @@ impl Decompressed {
         }
     }
 
-    /// Frees the batches that no reader is inside.
+    /// Frees the batches that no reader is using.
     #[inline]
     pub(crate) fn end_turn(&mut self) {
         if !self.batches.is_empty() {

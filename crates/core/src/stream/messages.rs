@@ -73,7 +73,7 @@ impl StreamMessages {
         true
     }
 
-    /// Lets go of shared records until the next [`StreamMessages::prepare`].
+    /// Releases the shared records until the next [`StreamMessages::prepare`].
     pub(crate) fn pause(&mut self) {
         if let Some((_, claim)) = &mut self.compressed {
             claim.unpin();

@@ -9,23 +9,23 @@ use super::{BEFORE_FIRST, Batch, Client, Cursor, StartOffset, StreamMessages, Ta
 use crate::delivery::{ConsumerId, Taker};
 use crate::memory::RUN_BYTES_MAX;
 
-/// A run is no shorter than this, however many readers there are.
+/// The minimum size of one read, however many readers there are.
 const RUN_BYTES_LEAST: u64 = 4 << 10;
 
 /// The entries that readers without room for a message may keep in memory, all together.
 const IDLE_BYTES_MAX: u64 = 256 << 20;
 
-/// See the module.
+/// The readers and stream protocol clients of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct Streams {
-    /// By stream, in the order of their arrival. No inner map is empty.
+    /// The readers of each stream, in order of arrival. No inner map is empty.
     pub(crate) readers: Map<QueueId, BTreeMap<ConsumerId, Reader>>,
     reader_count: u64,
-    /// Of the same streams.
+    /// The waiting readers of each stream in `readers`.
     pub(crate) lines: Map<QueueId, Line>,
-    /// Streams whose readers could take more in the next turn.
+    /// Streams whose readers can accept more in the next call.
     pub(crate) unfinished: BTreeSet<QueueId>,
-    /// The stream that last used up the budget of a turn. It comes last in the next.
+    /// The stream that last used up the budget of a call. It is served last in the next.
     pub(crate) last_busy: Option<QueueId>,
     pub(crate) decompressed: Decompressed,
     /// The connections of the stream protocol.
@@ -33,8 +33,8 @@ pub(crate) struct Streams {
     pub(crate) tails: Tails,
 }
 
-/// The readers of one stream that may have something to do, in the order of their turns. A reader at
-/// the end of the stream is not in the line until the stream grows.
+/// The readers of one stream that may have work, in round-robin order. A reader at the end of the
+/// stream is left out until the stream grows.
 #[derive(Debug, Default)]
 pub(crate) struct Line {
     pub(crate) waiting: VecDeque<ConsumerId>,
@@ -59,7 +59,7 @@ impl Streams {
         self.get_mut(stream, id);
     }
 
-    /// The reader is served when its stream is next touched, since it may have changed.
+    /// Returns a reader, and queues it to be served because the caller may change it.
     pub(crate) fn get_mut(&mut self, stream: QueueId, id: ConsumerId) -> Option<&mut Reader> {
         let reader = self.readers.get_mut(&stream)?.get_mut(&id)?;
         let is_named =
@@ -82,7 +82,7 @@ impl Streams {
         all
     }
 
-    /// What a reader may keep in memory while it has no room for a message.
+    /// The bytes that a reader may keep in memory while it cannot accept a message.
     pub(crate) fn idle_bytes_max(&self) -> u64 {
         IDLE_BYTES_MAX / self.reader_count.max(1)
     }
@@ -138,7 +138,7 @@ pub(crate) enum Role {
         taker: Option<Taker>,
         /// The rest of the entry at the cursor.
         messages: Option<StreamMessages>,
-        /// Only the consumer of a link has conditions.
+        /// The filter expression, which only the consumer of a link can have.
         selector: menzil_amqp1_codec::Selector,
         progress: Option<Progress>,
     },
@@ -196,9 +196,10 @@ pub(crate) struct Progress {
     pub(crate) requeued: Option<u64>,
     /// The offset at which it would resume, as far as that is stored.
     pub(crate) resumes_at: u64,
-    /// It has settled deliveries since then.
+    /// Whether it has settled deliveries since the offset was last stored.
     pub(crate) has_changed: bool,
-    /// Its name has no stored offset yet. Its start is stored, or `next` would skip on its return.
+    /// Its name has no stored offset yet. Its start is stored, or a consumer that starts at `next`
+    /// would miss messages when it reconnects.
     pub(crate) is_new: bool,
     /// It started after a stored offset.
     pub(crate) is_resumed: bool,
@@ -239,7 +240,7 @@ pub(crate) struct Subscription {
     pub(crate) group: Option<Name>,
     /// The position of its stream in its super stream.
     pub(crate) partition: usize,
-    /// Only to be shown.
+    /// The client's properties, kept only for display.
     pub(crate) properties: Table,
 }
 

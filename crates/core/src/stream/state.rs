@@ -7,7 +7,7 @@ use menzil_model::fact::{LastPublish, StreamChange};
 
 use crate::api::forwarding::{hash, is_link_name};
 
-/// Named publishers, named consumers, and links, that one stream remembers.
+/// The most named publishers, named consumers or links that one stream remembers.
 pub(crate) const NAMES_MAX: usize = 10_000;
 
 /// The stored offset of a consumer that resumes at offset 0. It is not shown to clients.
@@ -17,7 +17,7 @@ pub(crate) const BEFORE_FIRST: u64 = u64::MAX;
 /// and the link's name. So a cluster member of version 0.2.0 keeps it too.
 const OWNER_PREFIX: &[u8] = b"\xff\xff";
 
-/// See the module.
+/// A stream's offsets, named publishers and named consumers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stream {
     /// The first retained offset. It is inside the oldest entry if a truncation ended there.
@@ -31,7 +31,7 @@ pub(crate) struct Stream {
     pub(crate) owners: BTreeMap<Name, u64>,
     /// The journal index of the last change, for which replies about the stream wait.
     pub(crate) index: u64,
-    /// That of the last entries that name earlier records, for which deliveries wait.
+    /// The journal index of the last entries copied from earlier records; deliveries wait for it.
     pub(crate) copied_index: u64,
     /// No link has had a message from this offset on. Recovery sets it to the end.
     pub(crate) forwarded_below: u64,
@@ -82,7 +82,7 @@ impl Stream {
     }
 }
 
-/// Stands for a user.
+/// Returns the hash that identifies a user as the owner of an offset.
 pub(crate) fn owner_of(user: &Name) -> u64 {
     hash(0, user.as_bytes())
 }

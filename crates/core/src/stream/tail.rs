@@ -30,7 +30,7 @@ const ENTRIES_PER_MS: u64 = 8;
 /// Batches are merged within this time, so a seek by time can start that much too early.
 const MERGED_MS: u64 = 1000;
 
-/// See the module. Only a shard that leads has any.
+/// The tails of all streams. Only the leader's shard has any.
 #[derive(Debug, Default)]
 pub(crate) struct Tails {
     all: BTreeMap<QueueId, Tail>,
@@ -46,7 +46,7 @@ pub(crate) struct Tail {
 }
 
 impl Tails {
-    /// Notes an entry that starts at the offset `start`. One without a message ends the tail.
+    /// Adds an entry that starts at the offset `start`. One without a message ends the tail.
     pub(crate) fn add(
         &mut self,
         id: QueueId,
@@ -78,7 +78,7 @@ impl Tails {
         }
     }
 
-    /// Drops the next tail in a circle, so that idle streams cannot keep the memory.
+    /// Drops the next stream's tail, in rotation, so that idle streams cannot keep the memory.
     fn evict_after(&mut self, id: QueueId) {
         let mut circle = self.all.range(id..).skip(1).chain(&self.all);
         if let Some(other) = circle.next().map(|(other, _)| *other) {
@@ -93,7 +93,7 @@ impl Tails {
         self.take(id).filter(Tail::is_scattered)
     }
 
-    /// Notes that the entries up to that sequence may be being read.
+    /// Drops the tail if it overlaps a disk read of the entries up to the sequence `last`.
     pub(crate) fn note_read(&mut self, id: QueueId, last: u64) {
         if self.all.get(&id).is_some_and(|tail| last > tail.start) {
             self.take(id);

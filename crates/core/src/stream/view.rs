@@ -4,7 +4,7 @@ use menzil_model::{ConnectionId, Name, Table};
 
 use crate::api::{ChannelKey, Wanted};
 
-/// A stream in numbers.
+/// The offsets, size and lag of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StreamSummary {
@@ -24,7 +24,7 @@ pub struct StreamSummary {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct StreamView {
-    /// Its numbers.
+    /// The stream's offsets, size and lag.
     pub summary: StreamSummary,
     /// Its consumers and subscriptions.
     pub readers: Vec<ReaderView>,
@@ -68,13 +68,13 @@ pub enum ReaderKind {
     Subscription {
         /// Its connection.
         connection: ConnectionId,
-        /// Its number there.
+        /// Its number on that connection.
         number: u8,
         /// Chunks that it may be sent.
         credit: u32,
         /// Whether it is in a group with a single active consumer.
         is_grouped: bool,
-        /// As its client sent them.
+        /// The properties that its client sent.
         properties: Table,
     },
 }
@@ -87,7 +87,7 @@ pub struct PublisherView {
     pub number: u8,
     /// Its stream.
     pub stream: Name,
-    /// Empty without deduplication.
+    /// Its name; empty without deduplication.
     pub name: Name,
     /// Entries that were stored, or were duplicates.
     pub confirmed: u64,

@@ -1,4 +1,4 @@
-//! What facts do to sessions.
+//! Applies facts to MQTT sessions and retained messages.
 
 use std::sync::Arc;
 
@@ -54,7 +54,8 @@ impl Shard {
             }
             SessionChange::PacketReceived { packet_id } => {
                 if let Some(session) = self.session_by_id(id) {
-                    // Of a checkpoint it has no index, and is committed.
+                    // A fact from a checkpoint has index 0 but is committed; here 0 means "not
+                    // recorded".
                     session.received.insert(packet_id, origin.index.max(1));
                 }
             }
@@ -228,7 +229,7 @@ impl Shard {
     }
 }
 
-/// A retained message as an entry that needs its record.
+/// Represents a retained message as an entry that references its journal record.
 pub(super) fn item_of(kept: &Kept) -> Item {
     Item {
         sequence: Sequence(0),

@@ -1,10 +1,9 @@
-//! Where MQTT and AMQP meet: one exchange, which messages of topics go to and whose messages come
-//! to subscribers. A session may have another exchange for both ways; among themselves all sessions
-//! have one tree of topics all the same.
+//! Routing between MQTT and AMQP through one exchange. A session may use another exchange for both
+//! directions, but all sessions still share one topic tree.
 //!
-//! No message goes round: what a client of MQTT publishes reaches sessions by the tree of
-//! subscriptions alone, and queues by the exchange alone; what comes to the exchange from AMQP
-//! reaches sessions by its routing key, as a topic.
+//! Messages cannot loop. An MQTT publish reaches sessions only through the subscription tree, and
+//! queues only through the exchange. An AMQP publish to the exchange reaches sessions by its
+//! routing key, translated to a topic.
 
 use std::borrow::Cow;
 
@@ -19,30 +18,30 @@ use crate::mqtt::{
 use crate::routing::Route;
 use crate::topology::{Grounds, RoutingKeys, Targets, TrieScratch};
 
-/// See the module.
+/// Reusable buffers for routing MQTT publishes through the exchange.
 #[derive(Debug, Default)]
 pub(super) struct Bridge {
     targets: Targets,
 }
 
 impl Bridge {
-    /// Whether the last message that was routed might go elsewhere the next time.
+    /// Whether the last routing involved a random choice, so its route must not be cached.
     pub(super) fn went_by_chance(&self) -> bool {
         matches!(self.targets.grounds(), Grounds::Chance)
     }
 }
 
-/// Who of MQTT gets a message of AMQP.
+/// The MQTT recipients of an AMQP message.
 #[derive(Debug, Default)]
 pub(in super::super) struct Subscribers {
     pub(in super::super) sessions: Vec<SessionTarget>,
     pub(in super::super) groups: Vec<(QueueId, Place)>,
-    /// Of the collections whose topic rules match.
+    /// The backlogs of the collections whose topic rules match.
     pub(in super::super) backlogs: Vec<QueueId>,
-    /// What they see of it; empty where no topic is written so, or nobody wants it.
+    /// The message's encoded topic notes; empty if its key is no valid topic or has no recipient.
     pub(in super::super) notes: Vec<u8>,
     pub(in super::super) retains: bool,
-    /// The work of the Redis clients' patterns.
+    /// The budget steps spent on matching Redis clients' patterns.
     pattern_steps: u64,
 }
 
@@ -53,7 +52,7 @@ impl Subscribers {
 }
 
 impl Shard {
-    /// The name of the exchange at which that session meets AMQP.
+    /// Returns the name of the exchange that connects the session to AMQP.
     pub(super) fn bridge_of(&self, session: QueueId) -> &[u8] {
         let rules = &self.settings.sessions;
         let own = || {
@@ -76,18 +75,18 @@ impl Shard {
         self.topology.exchange(name).map(|exchange| exchange.id)
     }
 
-    /// Whether that holds of one of the members of the group with that queue.
+    /// Whether the predicate holds for any member of the shared subscription that owns `queue`.
     fn any_member(&self, queue: QueueId, holds: impl FnMut(QueueId) -> bool) -> bool {
         let group = self.group_of(queue);
         group.is_some_and(|group| group.members().any(holds))
     }
 
-    /// The routing key of a topic; `None` where it has none, being too long.
+    /// Returns the routing key of a topic; `None` if the key would be too long.
     pub(super) fn key_of_topic<'a>(&self, topic: &'a [u8]) -> Option<Cow<'a, [u8]>> {
         self.settings.sessions.translation.key_of(topic)
     }
 
-    /// The queues that a PUBLISH reaches through the exchange.
+    /// Returns the queues that a PUBLISH reaches through the exchange.
     pub(super) fn bridged_queues(
         &mut self,
         publisher: QueueId,
@@ -120,8 +119,8 @@ impl Shard {
         queues
     }
 
-    /// What queues of AMQP see of a PUBLISH's properties. Routing knows no publisher: a way is kept
-    /// for all messages of one topic and the same properties.
+    /// Converts a PUBLISH's properties to AMQP. Routing passes no publisher, because one cached
+    /// route serves all messages with the same topic and properties.
     pub(super) fn amqp_properties(
         &self,
         publish: &TopicPublish<'_>,
@@ -145,7 +144,7 @@ impl Shard {
         !self.sessions.tree.is_empty() || self.ingest.has_topic_rules()
     }
 
-    /// Who of MQTT gets a message of AMQP that took that way.
+    /// Returns the MQTT recipients of an AMQP message that was routed to `targets`.
     pub(in super::super) fn subscribers(
         &self,
         targets: &Targets,
@@ -232,18 +231,18 @@ impl Shard {
         found
     }
 
-    /// Notes in a route who of MQTT gets its message.
+    /// Adds the MQTT recipients of an AMQP message to its route.
     pub(in super::super) fn find_subscribers(
         &mut self,
         targets: &Targets,
-        way: (&RoutingKeys<'_>, &Properties<'_>),
+        routed_by: (&RoutingKeys<'_>, &Properties<'_>),
         route: &mut Route,
     ) {
         if !self.has_topic_readers() && route.is_plain {
             return;
         }
         let mut scratch = std::mem::take(&mut self.sessions.scratch);
-        let found = self.subscribers(targets, way, &mut scratch);
+        let found = self.subscribers(targets, routed_by, &mut scratch);
         self.sessions.scratch = scratch;
         self.budget.spend(found.pattern_steps);
         for backlog in found.backlogs {
@@ -259,7 +258,7 @@ impl Shard {
     }
 }
 
-/// The message with what MQTT sees of it; what was noted before stays.
+/// Adds the topic notes to a message and keeps its other notes.
 pub(in super::super) fn with_topic(message: Message, notes: &[u8]) -> Message {
     let Some(of_topic) = TopicNotes::read(notes) else {
         return message;
@@ -274,7 +273,7 @@ pub(in super::super) fn with_topic(message: Message, notes: &[u8]) -> Message {
     message.with_notes(&written)
 }
 
-/// `$SYS` is the broker's alone.
+/// Whether AMQP clients may publish to the topic. `$SYS` is reserved for the broker.
 fn is_open_to_amqp(topic: &[u8]) -> bool {
     plain_text(topic).is_some() && topic != b"$SYS" && !topic.starts_with(b"$SYS/")
 }

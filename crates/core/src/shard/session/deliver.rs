@@ -1,4 +1,4 @@
-//! What waits in a session's queue goes to its client.
+//! Delivery from a session's queue to its client.
 
 use std::sync::Arc;
 
@@ -12,24 +12,24 @@ use crate::memory::Place;
 use crate::mqtt::{Copy, CopyContent, Grant, Ids, SessionLink, SessionOutput, TopicNotes};
 use crate::queue::{Body, Item, Queue, Settled};
 
-/// What is to be done before a session gets more.
+/// Why the head of a session's queue cannot be delivered right away.
 pub(super) enum Halt {
-    /// Nothing: it has no more that is here, or its client cannot take more.
+    /// No message is available, or the client cannot accept more.
     End,
-    /// Its head is to expire.
+    /// The head has expired.
     Expired,
-    /// Its head was queued for a subscription that is suspended.
+    /// The head was queued for a subscription that is now suspended.
     Revoked,
-    /// It is to be recorded that entries below this place go out.
+    /// The journal must first record that entries below this sequence are being delivered.
     Mark(Sequence),
-    /// The packet identifier of its head, in that place, is in use and to be skipped.
+    /// The packet identifier of the head, which has this sequence, is in use and must be skipped.
     Renumber(Sequence),
-    /// The next messages are to be read; where it `waits`, the head is one of them.
+    /// The next messages must be read from disk; `waits` means that the head is one of them.
     Ask { waits: bool },
 }
 
 impl Shard {
-    /// Delivers until the queue is empty, the client can take no more, or the head is not here.
+    /// Delivers until the queue is empty, the client is full, or the head is not in memory.
     pub(in super::super) fn pump_session(
         &mut self,
         cx: &mut Context<'_>,
@@ -87,7 +87,7 @@ impl Shard {
         }
         let grant = Grant::of(head.sequence);
         if grant.qos > 0 && !session.has_room_for(link, head.sequence) {
-            // What the client may have seen keeps its identifier.
+            // A message that the client may have seen keeps its packet identifier.
             let waits = session.is_window_full(link)
                 || queue.index.stays(head)
                 || session.in_flight.has_after(head.sequence);
@@ -98,7 +98,7 @@ impl Shard {
             });
         }
         if session.released.contains(&head.sequence) {
-            // Its message is not wanted any more.
+            // Only a PUBREL is sent, so the message is not needed.
             return None;
         }
         if queue.index.expiry_of(head).is_some_and(|at| at < now) {
@@ -141,7 +141,7 @@ impl Shard {
         self.record(cx, fact, self.is_session_recorded(at));
     }
 
-    /// Delivers the head, or the entry that goes `ahead` of it. Its message is here.
+    /// Delivers the head, or else the entry `ahead` out of order. The message must be in memory.
     pub(super) fn deliver_entry(
         &mut self,
         cx: &mut Context<'_>,
@@ -177,8 +177,8 @@ impl Shard {
         } else {
             queue.moved.waits_for(&item)
         };
-        // After a crash that loses its record another message would have its packet identifier,
-        // and be taken for this one.
+        // Wait for the commit: if a crash lost the record, another message would get the same
+        // packet identifier and the client would treat it as a duplicate.
         let recorded = Some(item.origin.index).filter(|_| grant.qos == 2 && item.durable);
         let after = after.max(owned).max(recorded.unwrap_or_default());
         let (packet_id, after) = match queue.session.as_deref_mut() {
@@ -213,7 +213,7 @@ impl Shard {
         }
     }
 
-    /// What is sent with QoS 0 is done with.
+    /// Settles an entry that needs no acknowledgement, such as one sent with QoS 0.
     fn settle_sent(&mut self, (id, place): (QueueId, Place), item: &Item) {
         if is_droppable(item, false) {
             self.sessions.qos0.remove(id, item);
@@ -248,7 +248,7 @@ fn is_head_revoked(queue: &Queue) -> bool {
         .is_some_and(|(session, notes)| session.subscriptions.is_revoked(notes.topic))
 }
 
-/// Sends an entry's message. Returns what it takes of the connection's credit.
+/// Sends an entry's message. Returns the connection credit that it uses, in bytes.
 fn send_copy(
     cx: &mut Context<'_>,
     queue: &Queue,
@@ -280,14 +280,14 @@ fn send_copy(
     copy.credit_bytes()
 }
 
-/// Whole seconds that waiting did not take (MQTT-3.3.2-6).
+/// Returns the remaining message expiry interval, rounded up to seconds (MQTT-3.3.2-6).
 pub(super) fn seconds_left(expires_at: u64, now: u64) -> u32 {
     let left = expires_at.saturating_sub(now).div_ceil(1000);
     u32::try_from(left).unwrap_or(u32::MAX)
 }
 
-/// One past the last entry that goes out now: so many do with one record, and none is marked that
-/// stays.
+/// Returns the sequence after the last entry that can be delivered now, so that one record marks
+/// all those entries as delivered and no others.
 fn mark_below(queue: &Queue, link: &SessionLink, mut credit: i64) -> Sequence {
     let session = queue.session.as_deref();
     let out = session.map_or(0, |session| session.in_flight.len());
@@ -306,11 +306,11 @@ fn mark_below(queue: &Queue, link: &SessionLink, mut credit: i64) -> Sequence {
         }
         let bytes = item.extent.total_bytes + DELIVERY_OVERHEAD_BYTES;
         credit = credit.saturating_sub(i64::try_from(bytes).unwrap_or(i64::MAX));
-        // After a crash, a new entry can take the place of one that was not recorded.
+        // After a crash, a new entry can reuse the sequence of one that was not recorded.
         last = last.max(item.durable.then_some(item.sequence));
     }
     last.map_or(Sequence(0), |last| Sequence(last.0 + 1))
 }
 
-/// Entries that are looked at for a mark.
+/// The most entries that one delivery mark covers.
 const MARKED_AT_ONCE: usize = 256;

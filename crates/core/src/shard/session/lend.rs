@@ -1,7 +1,7 @@
-//! What waits in the queue of a group goes to its members.
+//! Assigns the messages of a shared subscription (a group) to its members.
 //!
-//! A member is lent what its client can take at once, and a few entries more while their messages
-//! are being read: who is slow holds up nothing that others could take.
+//! A member is assigned what its client can accept now, plus a few entries whose messages are being
+//! read. A slow member therefore holds back nothing that others could receive.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,28 +19,28 @@ use crate::memory::Place;
 use crate::mqtt::{Grant, Group, Link, Member, TopicNotes};
 use crate::queue::{Item, needs_of, place_in_session};
 
-/// Entries that wait in a member's queue, at most, when it is lent more.
+/// A member is assigned no more entries while this many are ready in its queue.
 pub(super) const AHEAD: u64 = 32;
 
-/// Entries that are lent with one record.
+/// The most entries that one record assigns.
 const LENT_AT_ONCE: usize = 256;
 
-/// Members whose loads are compared for one message: the next in turn.
+/// The most members whose loads are compared for one message, in round-robin order.
 const COMPARED_MAX: usize = 32;
 
 /// Which connected member of a shared subscription gets a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SharedStrategy {
-    /// The next in turn that has room.
+    /// The next member in rotation that can accept a message.
     #[default]
     RoundRobin,
-    /// The one with the fewest that it has not acknowledged; equal ones take turns.
+    /// The member with the fewest unacknowledged messages; ties rotate.
     LeastInFlight,
-    /// The one that has been there longest, with room or when it has some.
+    /// The member that has been connected longest. Messages wait while it is full.
     Sticky,
 }
 
-/// An entry on its way to a member.
+/// An entry that is being assigned to a member.
 #[derive(Debug)]
 pub(super) struct Loan {
     entry: StoredEntry,
@@ -48,11 +48,11 @@ pub(super) struct Loan {
     content: Option<Arc<Message>>,
 }
 
-/// What is to be recorded, by session.
+/// The assignments to record, by session.
 type Loans = BTreeMap<QueueId, Vec<Loan>>;
 
 impl Shard {
-    /// Lends until the queue is empty or no member can take more.
+    /// Assigns entries until the group's queue is empty or no member can accept more.
     pub(in super::super) fn lend(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) {
         let filter = self
             .queues
@@ -64,7 +64,7 @@ impl Shard {
         while !self.over.has(id) && self.lend_some(cx, (id, place), &filter) {}
     }
 
-    /// True where there may be more to lend.
+    /// Assigns one record's worth of entries. Returns true if there may be more to assign.
     fn lend_some(
         &mut self,
         cx: &mut Context<'_>,
@@ -102,7 +102,7 @@ impl Shard {
         count == LENT_AT_ONCE
     }
 
-    /// Whether a member could have the head.
+    /// Whether the head of the group's queue could be assigned to a member now.
     pub(super) fn can_lend(&self, now: u64, (id, place): (QueueId, Place), filter: &Bytes) -> bool {
         let queue = self.queues.at(place, id);
         let head = queue.and_then(|queue| queue.index.head());
@@ -111,7 +111,7 @@ impl Shard {
             && living.is_some_and(|head| self.next_taker(filter, head, &Loans::new()).is_some())
     }
 
-    /// The member that is to take that entry now, and where it stands in the group's line.
+    /// Chooses the member that receives the entry. Also returns its position in the rotation.
     fn next_taker(
         &self,
         filter: &Bytes,
@@ -138,7 +138,7 @@ impl Shard {
         found.map(|(at, (id, member))| (at, id, member))
     }
 
-    /// Whether a session's client would take one more at once, or soon.
+    /// Whether a session's client can accept one more message now or soon.
     fn has_room_to_lend(
         &self,
         (id, place): (QueueId, Place),
@@ -164,15 +164,16 @@ impl Shard {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let waiting = queue.index.ready_count() + pending.len() as u64;
         let out = session.in_flight.len() as u64;
-        // What is of QoS 0 needs no room, but waits behind what does.
+        // QoS 0 does not count against Receive Maximum, but waits behind messages that do.
         let passes = Grant::of(head.sequence).qos == 0 && waiting == 0;
         connection.is_some_and(|connection| connection.credit > bytes)
             && waiting < AHEAD
             && (passes || fits && out + waiting < u64::from(link.receive_max))
     }
 
-    /// The head goes to a member, and takes the returned place there. What the journal has to know
-    /// is added to `loans`; without them the entry is to be sent at once, ahead of its place.
+    /// Assigns the group's head to a member and returns its sequence in the member's queue. A
+    /// durable assignment is added to `loans`. Without `loans`, the caller must send the entry at
+    /// once, out of order.
     pub(super) fn lend_head(
         &mut self,
         cx: &mut Context<'_>,
@@ -219,8 +220,8 @@ impl Shard {
         Some(here)
     }
 
-    /// Lends an entry that the group's queue or the session has for itself alone. What the
-    /// journal has of it stays as it is: after a crash it is ready there again.
+    /// Assigns an entry without recording the assignment. After a crash, a durable entry is ready
+    /// in the group's queue again.
     fn lend_unrecorded(
         &mut self,
         cx: &mut Context<'_>,
@@ -231,7 +232,7 @@ impl Shard {
         let there = loan.there;
         let queue = self.queues.get(&group);
         let due = queue.and_then(|queue| queue.mark.due(there));
-        // What is of another quality leaves the group's queue before it is sent.
+        // With QoS 0 or 2, the entry leaves the group's queue before it is sent.
         let may_come_again = is_durable && Grant::of(loan.entry.sequence).qos == 1;
         let marked = match due.filter(|_| may_come_again) {
             Some(below) => self.record(
@@ -274,7 +275,7 @@ impl Shard {
         self.touch_at(session, place);
     }
 
-    /// One record for all that is lent and that the journal has to know of.
+    /// Writes all durable assignments as one record.
     fn record_loans(&mut self, cx: &mut Context<'_>, group: QueueId, loans: Loans) {
         if loans.is_empty() {
             return;
@@ -308,7 +309,7 @@ impl Shard {
         }
     }
 
-    /// One that goes out in this turn for sure is marked as such in the same record.
+    /// Returns a delivery mark for the same record, if the entry is sure to be sent in this call.
     fn mark_of_loan(&self, session: QueueId, loans: &[Loan]) -> Option<Fact> {
         let [loan] = loans else {
             return None;
@@ -323,8 +324,8 @@ impl Shard {
         })
     }
 
-    /// The session's client can take more: its groups may have some. They take turns, beginning
-    /// after the one that lent last.
+    /// Schedules delivery from a session's groups when its client can accept more. The groups
+    /// rotate, starting after the one that assigned last.
     pub(super) fn take_from_groups(&mut self, now: u64, at: (QueueId, Place)) {
         let session = self.session(at);
         let Some(member) = session.filter(|session| session.subscriptions.has_shared()) else {
@@ -342,8 +343,8 @@ impl Shard {
         }
     }
 
-    /// Asks the queue of a group, which gets an entry unless nobody waits for such messages or it
-    /// has too many.
+    /// Decides whether a group's queue accepts a message. Returns `None` if the queue is full, or
+    /// for QoS 0 if no consumer is connected and such messages are not queued.
     pub(super) fn ask_group(
         &mut self,
         now: u64,
@@ -356,9 +357,9 @@ impl Shard {
         let group = group.and_then(|filter| self.sessions.groups.get(filter));
         let is_attended = group.is_some_and(Group::is_attended);
         let is_qos0_group = group.is_some_and(Group::is_qos0);
-        let has_taker = is_attended || !queue.line.is_unused();
+        let has_consumer = is_attended || !queue.line.is_unused();
         let published = TopicNotes::read(held.message.notes()).unwrap_or_default();
-        if published.qos == 0 && !has_taker && !self.settings.sessions.queue_qos0 {
+        if published.qos == 0 && !has_consumer && !self.settings.sessions.queue_qos0 {
             self.counters.session_offline_dropped += 1;
             return None;
         }

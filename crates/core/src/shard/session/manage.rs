@@ -1,4 +1,4 @@
-//! What an operator sees of sessions and retained messages, and takes away: some at a time.
+//! Listing and deleting sessions and retained messages for operators, in bounded batches.
 
 use bytes::Bytes;
 use menzil_model::fact::Subscription;
@@ -14,36 +14,36 @@ use crate::queue::Queue;
 use crate::topology::VIEWED_AT_ONCE;
 use crate::{Effects, Log};
 
-/// A session in numbers.
+/// The state and counters of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionSummary {
     /// The client's identifier.
     pub client_id: Bytes,
-    /// Its owner; see [`crate::SessionOwner::decode`].
+    /// The session's owner; see [`crate::SessionOwner::decode`].
     pub user: Name,
-    /// Survives a restart.
+    /// Whether the session survives a restart.
     pub durable: bool,
-    /// Its client's connection.
+    /// The client's connection; `None` while it is offline.
     pub connection: Option<ConnectionId>,
-    /// Seconds that it outlives a connection; `u32::MAX` is for ever.
+    /// The session expiry interval in seconds; `u32::MAX` means never.
     pub expiry: u32,
-    /// Since when its client is away, in milliseconds since 1970.
+    /// When the client disconnected, in milliseconds since 1970.
     pub left_at: Option<u64>,
-    /// When it ends unless its client comes back, likewise.
+    /// When the session expires unless its client reconnects, in milliseconds since 1970.
     pub ends_at: Option<u64>,
-    /// A will is still to be published.
+    /// Whether the session has an unpublished will.
     pub has_will: bool,
-    /// Subscriptions.
+    /// The number of subscriptions.
     pub subscriptions: u64,
-    /// Entries that wait.
+    /// The number of ready messages.
     pub ready: u64,
-    /// Their bytes, as the limit counts them.
+    /// The size of the ready messages, as the session's limit counts it.
     pub ready_bytes: u64,
-    /// Entries that are out.
+    /// The number of unacknowledged messages.
     pub in_flight: u64,
-    /// Entries that a limit dropped or kept out.
+    /// Messages that were dropped or refused because of a limit.
     pub dropped: u64,
-    /// Messages of QoS 0 that came while its client was away.
+    /// QoS 0 messages that were dropped while the client was offline.
     pub dropped_offline: u64,
 }
 
@@ -52,55 +52,55 @@ pub struct SessionSummary {
 pub struct RetainedView {
     /// Its topic name.
     pub topic: Bytes,
-    /// The quality of service that it was published with.
+    /// The QoS that it was published with.
     pub qos: u8,
-    /// Bytes of its payload.
+    /// The size of its payload.
     pub payload_bytes: u64,
-    /// Bytes of all of it, as the limit counts them.
+    /// Its total size, as the limit on retained messages counts it.
     pub total_bytes: u64,
-    /// When it goes by itself, in milliseconds since 1970.
+    /// When it expires, in milliseconds since 1970.
     pub expires_at: Option<u64>,
 }
 
-/// Some of the retained messages that a filter matches, in the order of their levels.
+/// One page of the retained messages that a filter matches, ordered by topic level.
 #[derive(Clone, Debug)]
 pub struct RetainedSlice {
-    /// There may be none, though more follow.
+    /// The matches. May be empty even if more pages follow.
     pub found: Vec<RetainedView>,
-    /// The topic to go on behind; `None` at the end.
+    /// The topic after which the next page starts; `None` on the last page.
     pub behind: Option<Vec<u8>>,
 }
 
 impl Shard {
-    /// Every session at once, by client identifier.
+    /// Returns all sessions, sorted by client identifier.
     pub fn sessions(&self) -> Vec<SessionSummary> {
         let mut all: Vec<_> = self.queues.values().filter_map(summary_of).collect();
         all.sort_unstable_by(|a, b| a.client_id.cmp(&b.client_id));
         all
     }
 
-    /// How many there are.
+    /// Returns the number of sessions.
     pub fn session_count(&self) -> u64 {
         self.sessions.clients.len() as u64
     }
 
-    /// As [`Shard::view_queues`].
+    /// Returns one page of sessions, like [`Shard::view_queues`].
     pub fn view_sessions(&self, from: usize) -> Option<Vec<SessionSummary>> {
         let some = self.queues.some(from, VIEWED_AT_ONCE)?;
         Some(some.filter_map(summary_of).collect())
     }
 
-    /// The session of that client.
+    /// Returns the session with this client identifier.
     pub fn view_session(&self, client_id: &[u8]) -> Option<SessionSummary> {
         summary_of(self.queue_of_client(client_id)?)
     }
 
-    /// The queue of its messages, for [`Shard::peek`].
+    /// Returns the queue of a client's session, for [`Shard::peek`].
     pub fn session_queue(&self, client_id: &[u8]) -> Option<QueueId> {
         self.sessions.clients.get(client_id).copied()
     }
 
-    /// Its first `count` subscriptions, by filter.
+    /// Returns a session's first `count` subscriptions, sorted by filter.
     pub fn view_subscriptions(&self, client_id: &[u8], count: usize) -> Option<Vec<Subscription>> {
         let session = self.queue_of_client(client_id)?.session.as_deref()?;
         let all = session.subscriptions.iter();
@@ -115,8 +115,7 @@ impl Shard {
         Some(some.collect())
     }
 
-    /// Ends the session of that client, and its connection. Its will is published, as at any end
-    /// of a session (MQTT-3.1.2-8).
+    /// Ends a client's session and connection, and publishes its will (MQTT-3.1.2-8).
     pub fn delete_session(
         &mut self,
         now: u64,
@@ -138,7 +137,7 @@ impl Shard {
         self.settle_down(&mut cx);
     }
 
-    /// The next retained messages that a well-formed filter matches, behind a topic.
+    /// Returns the next retained messages that match a valid filter, after the topic `behind`.
     pub fn view_retained(&self, filter: &[u8], behind: Option<&[u8]>) -> RetainedSlice {
         let mut left = RETAINED_AT_ONCE;
         let Search { found, behind } = self.sessions.retained.find(filter, behind, &mut left);
@@ -153,13 +152,14 @@ impl Shard {
         RetainedSlice { found, behind }
     }
 
-    /// The retained message of a topic, to be read from the journal.
+    /// Returns the journal location of a topic's retained message.
     pub fn peek_retained(&self, topic: &[u8]) -> Option<PeekedEntry> {
         let kept = self.sessions.retained.get(topic)?;
         Some(PeekedEntry::of_stored(item_of(&kept)))
     }
 
-    /// Takes away what [`Shard::view_retained`] shows, with one record. No subscriber hears of it.
+    /// Deletes the page that [`Shard::view_retained`] returns, with one record. Subscribers are not
+    /// notified.
     pub fn delete_retained(
         &mut self,
         now: u64,
@@ -202,7 +202,7 @@ fn summary_of(queue: &Queue) -> Option<SessionSummary> {
     })
 }
 
-/// What one hold of the shard looks at.
+/// Limits the search for retained messages during one hold of the shard's lock.
 const RETAINED_AT_ONCE: Allowance = Allowance {
     topics: 256,
     bytes: 256 << 10,

@@ -1,8 +1,7 @@
-//! MQTT sessions: what their clients ask for, and what is done for them.
+//! MQTT sessions in a shard: handles their clients' requests.
 //!
-//! A session is a queue, and its id is that queue's; what is decided of entries is decided by the
-//! queue's rules. Here is what only sessions have: who they are, what they subscribed to, packet
-//! identifiers, and wills.
+//! A session is a queue and has that queue's id, so the rules of queues apply to its entries. This
+//! module adds client identifiers, subscriptions, packet identifiers and wills.
 
 mod apply;
 mod bridge;
@@ -42,48 +41,48 @@ pub use manage::{RetainedSlice, RetainedView, SessionSummary};
 pub use restrict::{Permitted, SessionClient};
 pub use system::Census;
 
-/// What MQTT sessions may do.
+/// Settings and limits of MQTT sessions.
 #[derive(Clone, Debug)]
 pub struct SessionSettings {
-    /// The exchange that messages of topics go to, and that gives its own to subscribers.
+    /// The exchange that receives MQTT publishes, and whose AMQP messages reach MQTT subscribers.
     pub exchange: String,
-    /// Exchanges that a session may have in its place.
+    /// Exchanges that a session may use instead of `exchange`.
     pub other_exchanges: Vec<Name>,
-    /// Queues of AMQP are told in headers who published a message, to which topic and how.
+    /// Whether AMQP headers carry the publisher, topic and QoS of an MQTT message.
     pub sender_headers: bool,
-    /// How topics and routing keys stand for each other.
+    /// How topics are translated to routing keys and back.
     pub translation: Translation,
-    /// Entries that may wait in a session's queue.
+    /// The most ready messages in a session's queue.
     pub messages_max: u64,
-    /// Bytes of their messages, with topics and properties.
+    /// The most bytes of ready messages in a session's queue, including topics and properties.
     pub bytes_max: u64,
-    /// What happens when there are more.
+    /// What happens when a session exceeds `messages_max` or `bytes_max`.
     pub limit: SessionLimit,
-    /// Messages of QoS 2 that one client may have on their way in.
+    /// The most incoming QoS 2 messages that one client may have in flight.
     pub receive_max: u16,
-    /// Subscriptions of one session.
+    /// The most subscriptions of one session.
     pub subscriptions_max: usize,
-    /// Topics that may have a retained message.
+    /// The most topics that may have a retained message.
     pub retained_max: u64,
-    /// Bytes of retained messages.
+    /// The most bytes of all retained messages.
     pub retained_bytes_max: u64,
-    /// The most seconds that a session outlives its connection.
+    /// The maximum session expiry interval, in seconds.
     pub expiry_max: u32,
-    /// Messages of QoS 0 are kept for a client that is away.
+    /// Whether QoS 0 messages are queued for offline clients.
     pub queue_qos0: bool,
-    /// Who of a group gets a message.
+    /// Which member of a shared subscription gets a message.
     pub shared_strategy: SharedStrategy,
 }
 
-/// What happens when too much waits for a session's client.
+/// What happens when a session's queue is full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SessionLimit {
-    /// The oldest goes.
+    /// The oldest message is dropped.
     #[default]
     DropOldest,
-    /// What comes does not come in.
+    /// The new message is dropped.
     DropNewest,
-    /// The same, and the client's connection ends.
+    /// The new message is dropped and the client is disconnected.
     Disconnect,
 }
 
@@ -108,41 +107,42 @@ impl Default for SessionSettings {
     }
 }
 
-/// What a shard knows of all sessions.
+/// The MQTT state of a shard that is not specific to one session.
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
-    /// By client identifier.
+    /// Sessions by client identifier.
     clients: Map<Bytes, QueueId>,
-    /// Those of every session's queue, from the first on.
+    /// The queue settings that all sessions share; created with the first session.
     queue_settings: Option<std::sync::Arc<crate::queue::Settings>>,
     tree: Tree,
     scratch: TrieScratch,
-    /// Kept between publishes for its memory.
+    /// A buffer that the fast path reuses between publishes.
     steps: Vec<pass::Step>,
     retained: RetainedTopics,
     searches: retain::Searches,
-    /// Bytes of the messages.
+    /// The total size of the retained messages.
     pub(super) retained_bytes: u64,
-    /// Those of them that end by themselves.
+    /// The expiry time and topic of each retained message that expires.
     retained_expiry: BTreeSet<(u64, Bytes)>,
-    /// What was told last of each topic under `$SYS/`.
+    /// The last value of each topic under `$SYS/`.
     system: BTreeMap<Box<str>, Box<str>>,
-    /// Connections that are to end: their sessions passed a limit.
+    /// Connections to close because their sessions exceeded a limit.
     ending: Vec<ConnectionId>,
-    /// The last record that ended one. A CONNACK waits for it: it may say that a session is gone.
+    /// The index of the last record that ended a session. A CONNACK waits for its commit, because
+    /// it may report that the session is not present.
     ended_index: u64,
     groups: Groups,
-    /// The exchange that MQTT meets AMQP at, as of a generation of the topology.
+    /// State for routing MQTT publishes through the AMQP exchange.
     bridge: bridge::Bridge,
-    /// A session has had patterns since the start.
+    /// Whether any session has had Redis patterns since startup.
     has_patterns: bool,
-    /// A session has had topic rules since the start.
+    /// Whether any session has had topic rules since startup.
     has_rules: bool,
     pub(super) qos0: qos0::Qos0Backlogs,
 }
 
 impl Shard {
-    /// Carries out what a session's client asks for.
+    /// Handles a request from a session's client.
     pub(super) fn session_request(
         &mut self,
         cx: &mut Context<'_>,
@@ -154,7 +154,7 @@ impl Shard {
             return;
         }
         let Some(at) = self.session_of(connection) else {
-            // It was told that it ended; what it sent before it knew goes nowhere.
+            // The connection is being closed; requests that were already under way are ignored.
             return;
         };
         match request {
@@ -189,7 +189,7 @@ impl Shard {
         }
     }
 
-    /// The session whose client that is.
+    /// Returns the session of a connection.
     fn session_of(&self, connection: ConnectionId) -> Option<(QueueId, Place)> {
         self.connections.get(&connection)?.session
     }
@@ -202,14 +202,14 @@ impl Shard {
         self.queues.at_mut(place, id)?.session.as_deref_mut()
     }
 
-    /// Whether what happens to it is recorded.
+    /// Whether changes to the session are written to the journal.
     fn is_session_recorded(&self, (id, place): (QueueId, Place)) -> bool {
         let queue = self.queues.at(place, id);
         queue.is_some_and(|queue| queue.definition.durable)
     }
 
-    /// What is out is known to be, no two packet identifiers are the same, and subscriptions are
-    /// in the tree.
+    /// Asserts that in-flight entries are unacknowledged in their queue, that packet identifiers
+    /// are unique, and that the tree holds all subscriptions.
     pub(super) fn check_sessions(&self) {
         self.sessions.tree.check_invariants();
         self.sessions.retained.check_invariants();
@@ -242,12 +242,12 @@ impl Shard {
         assert_eq!(self.sessions.tree.len(), subscriptions + self.group_count());
     }
 
-    /// Topics that have a retained message.
+    /// Returns the number of topics that have a retained message.
     pub fn retained_count(&self) -> u64 {
         self.sessions.retained.len() as u64
     }
 
-    /// Subscriptions of all sessions.
+    /// Returns the number of subscriptions of all sessions.
     pub fn subscription_count(&self) -> u64 {
         self.sessions.tree.len() as u64
     }

@@ -1,4 +1,4 @@
-//! Clients that come and go.
+//! Session lifecycle: connect, disconnect, takeover, expiry and recovery.
 
 use menzil_model::fact::{SessionChange, SessionState};
 use menzil_model::{ConnectionId, Fact, QueueId};
@@ -8,14 +8,14 @@ use crate::api::Context;
 use crate::memory::Place;
 use crate::mqtt::{EndReason, SessionLink, SessionOpen, SessionOutput, SessionOwner};
 
-/// A session that is there for ever.
+/// The expiry interval of a session that never expires.
 pub(super) const NEVER: u32 = u32::MAX;
 
-/// A will of this size has room in what is kept for its session's part of a checkpoint.
+/// A will up to this size fits in the checkpoint space reserved for its session.
 const SMALL_WILL_BYTES: u64 = 512;
 
 impl Shard {
-    /// CONNECT. Who was connected with that client identifier is told to go.
+    /// Handles CONNECT. An existing connection with the same client identifier is closed.
     pub(super) fn open_session(
         &mut self,
         cx: &mut Context<'_>,
@@ -33,7 +33,7 @@ impl Shard {
         }
         self.open_connection(connection, open.user.clone(), false);
         if let Some(id) = self.sessions.clients.get(&open.client_id).copied() {
-            // What waits there was let in by another user's rights.
+            // Another user must not get messages that were queued under the owner's permissions.
             let session = self.session_by_id(id);
             let is_foreign = session.is_some_and(|session| session.user != open.user);
             if is_foreign {
@@ -41,7 +41,7 @@ impl Shard {
             }
             self.take_over(cx, id, open.clean_start || is_foreign);
         }
-        // It may have ended with its connection.
+        // The session may have ended with its previous connection.
         let existing = self.sessions.clients.get(&open.client_id).copied();
         let present = existing.and_then(|id| Some((id, self.queues.place(&id)?)));
         let at = match present {
@@ -87,8 +87,8 @@ impl Shard {
         })
     }
 
-    /// On a full disk a client gets back to its session, to drain it or to end it. What would
-    /// make checkpoints grow is refused.
+    /// Whether the disk has room for this CONNECT. On a full disk a client may resume its session
+    /// to drain or end it, but anything that would enlarge checkpoints is refused.
     fn has_room_to_open(&self, cx: &Context<'_>, open: &SessionOpen) -> bool {
         let will = open.will.as_ref().map(|will| will.message.total_bytes());
         let known = self.sessions.clients.get(&open.client_id);
@@ -104,7 +104,7 @@ impl Shard {
                 .may_grow(open.client_id.len() as u64 + will.unwrap_or(0))
     }
 
-    /// Another connection comes for the session, or for its end.
+    /// Closes the session's connection in favour of a new one. With `ends`, also ends the session.
     fn take_over(&mut self, cx: &mut Context<'_>, id: QueueId, ends: bool) {
         let queue = self.queues.get(&id);
         let link = queue.and_then(|queue| queue.session.as_deref()?.link);
@@ -118,7 +118,7 @@ impl Shard {
         }
     }
 
-    /// The session with that id goes on. Returns it with the index that this waits for.
+    /// Resumes a session. Returns it with the journal index that the CONNACK waits for.
     fn resume_session(
         &mut self,
         cx: &mut Context<'_>,
@@ -127,7 +127,7 @@ impl Shard {
     ) -> ((QueueId, Place), u64) {
         let state = self.state_of(open);
         if let Some(queue) = self.queues.at_mut(at.1, at.0) {
-            // A checkpoint does not record this place.
+            // A checkpoint does not record `revoked_below`.
             let end = queue.place(0, 0, 0);
             let session = queue.session.as_deref_mut();
             if let Some(session) = session.filter(|one| one.subscriptions.has_suspended()) {
@@ -159,7 +159,7 @@ impl Shard {
             user: open.user.clone(),
             durable,
         };
-        // Of one that ends with its connection only the will has to survive.
+        // If the session ends with its connection, only its will must survive a crash.
         let is_written = durable || state.will.is_some();
         let changes = [opened, SessionChange::State(state)];
         let facts = changes.map(|change| Fact::Session {
@@ -171,7 +171,8 @@ impl Shard {
         Some(((id, place), after))
     }
 
-    /// Records what came or went with a connection. Returns the index, 0 where it has none.
+    /// Records a session's expiry, will and disconnect time. Returns the journal index, or 0 if
+    /// nothing is written.
     pub(super) fn set_state(
         &mut self,
         cx: &mut Context<'_>,
@@ -189,7 +190,7 @@ impl Shard {
         self.record(cx, fact, is_written)
     }
 
-    /// The client's connection ended, with its will or without.
+    /// Handles the end of a client's connection. Without `with_will`, the will is discarded.
     pub(super) fn leave_session(
         &mut self,
         cx: &mut Context<'_>,
@@ -226,7 +227,7 @@ impl Shard {
         let will = state.will.take_if(|_| is_due || is_over);
         self.session_left(cx, at.0);
         if let Some(will) = will {
-            // Before the session knows that it has none: else a crash between would lose it.
+            // Publish before the will's removal is recorded, or a crash in between would lose it.
             self.publish_will(cx, at.0, &will, is_interrupted);
         }
         if is_over {
@@ -237,7 +238,7 @@ impl Shard {
         }
     }
 
-    /// The session is gone, with all that it has, and with its will if that is to be published.
+    /// Deletes a session with its messages and subscriptions. With `with_will`, publishes its will.
     pub(super) fn end_session(&mut self, cx: &mut Context<'_>, id: QueueId, with_will: bool) {
         let Some(place) = self.queues.place(&id) else {
             return;
@@ -264,7 +265,7 @@ impl Shard {
         }
     }
 
-    /// What is due of a session: the end, or its will.
+    /// Handles a session's timer: expires the session or publishes its delayed will.
     pub(in super::super) fn session_due(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(place) = self.queues.place(&id) else {
             return;
@@ -294,7 +295,7 @@ impl Shard {
         }
     }
 
-    /// After recovery: no client is connected.
+    /// Marks all sessions as offline after recovery.
     pub(in super::super) fn recover_sessions(&mut self, cx: &mut Context<'_>) {
         let mut ids: Vec<QueueId> = self.sessions.clients.values().copied().collect();
         ids.sort_unstable();
@@ -305,7 +306,7 @@ impl Shard {
             let state = self
                 .session((id, place))
                 .map(|session| session.state.clone());
-            // One that left later than now did so by a clock that was set back since.
+            // A disconnect time in the future means that the clock was set back.
             let leaves_now = |state: &SessionState| state.left_at.is_none_or(|at| at > cx.now);
             if let Some(state) = state.filter(leaves_now) {
                 let left_at = Some(cx.now);
@@ -314,7 +315,7 @@ impl Shard {
                     .as_ref()
                     .map_or(0, |will| will.message.total_bytes());
                 let change = SessionChange::State(SessionState { left_at, ..state });
-                // On a full disk the next checkpoint says it, or else the next start once more.
+                // On a full disk the next checkpoint records it, or the next start repeats this.
                 let is_written = cx.log.has_room(will_bytes);
                 self.record(
                     cx,
@@ -333,13 +334,13 @@ impl Shard {
     }
 }
 
-/// When a session ends whose client is gone.
+/// Returns when an offline session expires.
 pub(super) fn ends_at(state: &SessionState) -> Option<u64> {
     let expiry = Some(state.expiry).filter(|expiry| *expiry != NEVER)?;
     Some(state.left_at? + u64::from(expiry) * 1000)
 }
 
-/// When its will is to be published.
+/// Returns when an offline session's will is due.
 pub(super) fn will_at(state: &SessionState) -> Option<u64> {
     let will = state.will.as_ref()?;
     Some(state.left_at? + u64::from(will.delay) * 1000)

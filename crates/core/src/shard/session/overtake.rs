@@ -1,10 +1,10 @@
-//! A member's shared subscriptions take turns with a long backlog in its own session.
+//! Interleaves a member's shared subscriptions with a long backlog in its own session.
 //!
-//! An entry that a group lends takes the last place in the member's queue, where it would wait for
-//! the whole backlog. So on a group's turn its messages are sent at once, ahead of their places.
-//! The journal keeps them in the group's queue only, and they return there when the connection
-//! ends, which MQTT 5.0 §4.8.2 allows for QoS 1. QoS 2 must be resumed with the same client and in
-//! order, so it is never sent ahead.
+//! An entry that a group assigns goes to the end of the member's queue, where it would wait for the
+//! whole backlog. So on a group's turn its messages are sent at once, out of order. The journal
+//! keeps them in the group's queue only, and they return there when the connection ends, which MQTT
+//! 5.0 §4.8.2 allows for QoS 1. QoS 2 must be resumed with the same client and in order, so it is
+//! never sent ahead.
 
 use bytes::Bytes;
 use menzil_model::QueueId;
@@ -17,7 +17,7 @@ use crate::mqtt::{Grant, Member, SessionLink};
 use crate::queue::place_in_session;
 
 impl Shard {
-    /// Gives the client's room to the next of its groups, unless it is the session's own turn.
+    /// Sends messages from the session's next group, unless it is its own backlog's turn.
     pub(super) fn serve_next_group(
         &mut self,
         cx: &mut Context<'_>,
@@ -31,7 +31,7 @@ impl Shard {
         let Some(session) = session.filter(|session| session.subscriptions.has_shared()) else {
             return;
         };
-        // With a short backlog the groups lend in order, and what they have lent goes first.
+        // With a short backlog the groups assign in order, and assigned entries go first.
         if queue.index.ready_count() < AHEAD
             || session.is_window_full(link)
             || !self.has_credit(link)
@@ -50,7 +50,7 @@ impl Shard {
         }
     }
 
-    /// The queue of that group, if its head may be sent ahead to this member.
+    /// Returns the group's queue, if its head may be sent ahead to this member.
     fn group_ahead(
         &self,
         now: u64,
@@ -78,7 +78,7 @@ impl Shard {
             })
     }
 
-    /// Sends the head of the group's queue to the member. False where it could not.
+    /// Sends the head of the group's queue to the member. Returns false if it could not.
     fn send_ahead(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,9 +1,9 @@
-//! The usual way of a PUBLISH: to sessions alone, none of which is at its limit.
+//! The fast path of a PUBLISH, used if it reaches only sessions and none is at its limit.
 //!
-//! It is looked at where it lies. The journal and the clients that take it as it comes get it from
-//! there; a copy is made only for who has to keep one. The outcome is that of entering the
-//! sessions' queues and going out of them again, but that QoS 0 does not wait for a client's
-//! answers to other messages.
+//! The message is read in place from the input buffer, both for the journal and for clients that
+//! can accept it now. It is copied only if a session must keep it. The result is the same as
+//! enqueuing and then delivering it, except that QoS 0 does not wait for the acknowledgements of
+//! other messages.
 
 use std::sync::Arc;
 
@@ -18,32 +18,32 @@ use crate::mqtt::{
 };
 use crate::queue::{Item, Queue};
 
-/// What becomes of a PUBLISH in one session.
+/// What the fast path does with a PUBLISH for one session.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Step {
-    /// Its client gets it with QoS 0, and nothing is left of it.
+    /// Deliver it with QoS 0 and keep nothing.
     Through(SessionLink),
-    /// Its client gets it, and is to answer.
+    /// Deliver it and keep it as unacknowledged.
     Out(SessionLink, Entry),
-    /// It waits in the queue.
+    /// Enqueue it.
     Waits(Entry),
-    /// It is of QoS 0, and the client is away.
+    /// Drop it, because it has QoS 0 and the client is offline.
     Dropped,
 }
 
-/// A PUBLISH on its way to its sessions.
+/// A PUBLISH on the fast path.
 struct Passage<'a> {
     notes: &'a [u8],
     body: &'a [u8],
-    /// Where it is written; index 0 where it is not.
+    /// Its journal location; the index is 0 if it is not written.
     origin: Origin,
-    /// Made for the first who keeps it.
+    /// An owned copy, created when the first session needs one.
     message: Option<Arc<Message>>,
 }
 
 impl Shard {
-    /// Lets a PUBLISH go the usual way, and answers it. False where it has to go another, and
-    /// nothing has happened.
+    /// Publishes on the fast path and acknowledges. Returns false, having changed nothing, if the
+    /// general path is needed.
     pub(super) fn pass_topic(
         &mut self,
         cx: &mut Context<'_>,
@@ -60,7 +60,7 @@ impl Shard {
         if !is_alone || has_companions {
             return false;
         }
-        let mut passage = Passage {
+        let mut fast = Passage {
             notes: &route.notes,
             body,
             origin: Origin::default(),
@@ -71,30 +71,30 @@ impl Shard {
         steps.extend(
             (route.sessions.iter()).map_while(|target| self.step_of(cx.now, publish, target)),
         );
-        let passes = steps.len() == route.sessions.len()
+        let is_fast = steps.len() == route.sessions.len()
             && steps.iter().any(|step| !matches!(step, Step::Dropped))
-            && (!route.has_durable || self.write_passage(cx, &mut passage, &steps));
-        if passes {
+            && (!route.has_durable || self.write_passage(cx, &mut fast, &steps));
+        if is_fast {
             self.counters.routed += 1;
-            let verdict = (Verdict::Accepted, passage.origin.index);
+            let verdict = (Verdict::Accepted, fast.origin.index);
             self.answer_publish(cx, publisher, publish, verdict);
-            let after = passage.origin.index * u64::from(self.is_replicated);
+            let after = fast.origin.index * u64::from(self.is_replicated);
             for (target, step) in route.sessions.iter().zip(&steps) {
                 match step {
                     Step::Through(link) => {
                         self.hand_copy(cx, (publish, route), (target, link), (0, after));
                     }
                     Step::Out(link, entry) => {
-                        let packet_id = self.keep_out(&mut passage, target, entry);
+                        let packet_id = self.keep_out(&mut fast, target, entry);
                         self.hand_copy(cx, (publish, route), (target, link), (packet_id, after));
                     }
-                    Step::Waits(entry) => self.keep_waiting(&mut passage, target, entry),
+                    Step::Waits(entry) => self.keep_waiting(&mut fast, target, entry),
                     Step::Dropped => self.drop_offline((target.session, target.place)),
                 }
             }
         }
         self.sessions.steps = steps;
-        passes
+        is_fast
     }
 
     /// The sessions in which a PUBLISH on the general path overtakes waiting entries, and the
@@ -116,7 +116,7 @@ impl Shard {
         (overtaken, others)
     }
 
-    /// `None` where the session is at its limit.
+    /// Decides what to do with a PUBLISH for one session; `None` if the session is at its limit.
     #[inline]
     fn step_of(
         &self,
@@ -126,7 +126,7 @@ impl Shard {
     ) -> Option<Step> {
         let queue = self.queues.at(target.place, target.session)?;
         let grant = grant_of(publish, target);
-        let taker = self.taker_of(queue, queue.place(grant.bits(), now, 0));
+        let recipient = self.taker_of(queue, queue.place(grant.bits(), now, 0));
         let entry = |sent| Entry {
             queue: target.session,
             sequence: queue.place(Grant { sent, ..grant }.bits(), now, 0),
@@ -134,7 +134,7 @@ impl Shard {
             durable: grant.qos > 0 && queue.is_durable(),
         };
         let waits = || grant.qos > 0 || queue.has_taker() || self.settings.sessions.queue_qos0;
-        match taker.or_else(|| self.overtaker_of(queue, grant)) {
+        match recipient.or_else(|| self.overtaker_of(queue, grant)) {
             Some(link) if grant.qos == 0 => Some(Step::Through(link)),
             Some(link) => Some(Step::Out(link, entry(true))),
             None if !waits() => Some(Step::Dropped),
@@ -143,7 +143,8 @@ impl Shard {
         }
     }
 
-    /// The client of a session in which nothing waits, if it takes an entry in that place now.
+    /// Returns the session's connection if no entry is ready and the client can accept an entry
+    /// with this sequence now.
     #[inline]
     pub(super) fn taker_of(&self, queue: &Queue, place: Sequence) -> Option<SessionLink> {
         let session = queue.session.as_deref()?;
@@ -154,8 +155,8 @@ impl Shard {
         })
     }
 
-    /// The client of a session in which entries wait only for its answers, if it takes such a
-    /// message before them: Receive Maximum does not count QoS 0 (MQTT 5.0 §4.9).
+    /// Returns the session's connection if a QoS 0 message may overtake entries that wait only for
+    /// acknowledgements. Receive Maximum does not count QoS 0 (MQTT 5.0 §4.9).
     fn overtaker_of(&self, queue: &Queue, grant: Grant) -> Option<SessionLink> {
         let session = queue.session.as_deref().filter(|_| grant.qos == 0)?;
         let head = queue.index.head()?.sequence;
@@ -170,11 +171,11 @@ impl Shard {
         connection.is_some_and(|connection| connection.credit > 0)
     }
 
-    /// Writes it to the journal, if an entry is to survive. False where there is no room for that.
+    /// Writes the message to the journal if any entry is durable. Returns false on a full disk.
     fn write_passage(
         &mut self,
         cx: &mut Context<'_>,
-        passage: &mut Passage<'_>,
+        fast: &mut Passage<'_>,
         steps: &[Step],
     ) -> bool {
         let entry = |step: &Step| match step {
@@ -189,9 +190,9 @@ impl Shard {
             exchange: &[],
             routing_key: &[],
             properties: &[],
-            notes: passage.notes,
-            body: passage.body,
-            extent: passage.extent(),
+            notes: fast.notes,
+            body: fast.body,
+            extent: fast.extent(),
             entries: &entries,
         };
         if !cx.log.has_room(published.extent.total_bytes) {
@@ -199,23 +200,18 @@ impl Shard {
         }
         self.settle_batch.write(cx.log);
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
-        passage.origin.index = cx.log.append_published(&published, references);
+        fast.origin.index = cx.log.append_published(&published, references);
         true
     }
 
-    /// Notes an entry that goes out as it comes. Returns its packet identifier.
+    /// Adds an entry that is delivered at once as unacknowledged. Returns its packet identifier.
     #[inline]
-    fn keep_out(
-        &mut self,
-        passage: &mut Passage<'_>,
-        target: &SessionTarget,
-        entry: &Entry,
-    ) -> u16 {
+    fn keep_out(&mut self, fast: &mut Passage<'_>, target: &SessionTarget, entry: &Entry) -> u16 {
         let Some(queue) = self.queues.at_mut(target.place, target.session) else {
             return 0;
         };
-        let item = Item::of(entry, passage.origin, passage.extent());
-        let message = (!item.is_stored()).then(|| passage.message(&mut self.pool));
+        let item = Item::of(entry, fast.origin, fast.extent());
+        let message = (!item.is_stored()).then(|| fast.message(&mut self.pool));
         queue.note_place(item.sequence);
         queue.content.warm();
         queue.index.insert_out(item, message);
@@ -227,12 +223,12 @@ impl Shard {
         })
     }
 
-    /// An entry takes its place in the queue.
-    fn keep_waiting(&mut self, passage: &mut Passage<'_>, target: &SessionTarget, entry: &Entry) {
+    /// Adds a ready entry to a session's queue.
+    fn keep_waiting(&mut self, fast: &mut Passage<'_>, target: &SessionTarget, entry: &Entry) {
         let Some(queue) = self.queues.at_mut(target.place, target.session) else {
             return;
         };
-        let mut item = Item::of(entry, passage.origin, passage.extent());
+        let mut item = Item::of(entry, fast.origin, fast.extent());
         if self.is_replicated {
             queue.keep_transient(&mut item);
         }
@@ -243,7 +239,7 @@ impl Shard {
         queue.note_place(item.sequence);
         queue.counters.entered += 1;
         let reach = self.content.reach_for(queue, &item, queue.has_taker());
-        (queue.index).insert_with(item, reach, || Some(passage.message(&mut self.pool)));
+        (queue.index).insert_with(item, reach, || Some(fast.message(&mut self.pool)));
         if let Some(session) = &mut queue.session {
             session.note_waiting(item.sequence);
         }
@@ -254,7 +250,7 @@ impl Shard {
         }
     }
 
-    /// Sends it to a session's client.
+    /// Sends a PUBLISH to a session's client without enqueuing it.
     #[inline]
     pub(super) fn hand_copy(
         &mut self,
@@ -317,7 +313,7 @@ impl Passage<'_> {
     }
 }
 
-/// What a session gets of a PUBLISH.
+/// Returns the QoS and flags with which a session receives a PUBLISH.
 fn grant_of(publish: &TopicPublish<'_>, target: &SessionTarget) -> Grant {
     Grant {
         qos: publish.qos.min(target.options.qos()),

@@ -1,4 +1,4 @@
-//! PUBLISH: one record for all sessions and queues that a message reaches.
+//! The general path of a PUBLISH: one record for all sessions and queues that it reaches.
 
 use std::sync::Arc;
 
@@ -15,18 +15,18 @@ use crate::mqtt::{
     TopicPublish, TopicRoute, Verdict,
 };
 
-/// Who publishes, and what it is to be told.
+/// The publisher of a message.
 #[derive(Clone, Copy)]
 struct Publisher {
     session: QueueId,
-    /// The session's place, and its connection, where a client asks.
+    /// The session's slot and connection; `None` for a will.
     client: Option<(Place, ConnectionId)>,
     /// The message is persistent even with QoS 0.
     must_last: bool,
 }
 
 impl Shard {
-    /// PUBLISH of a session's client.
+    /// Handles a PUBLISH from a session's client.
     pub fn publish_topic(
         &mut self,
         now: u64,
@@ -54,7 +54,7 @@ impl Shard {
                 return;
             };
             if let Some(after) = session.received.get(&publish.packet_id).copied() {
-                // The same one once more (MQTT-4.3.3-10).
+                // A duplicate of a message that was already received (MQTT-4.3.3-10).
                 self.answer_publish(cx, connection, publish, (Verdict::Accepted, after));
                 return;
             }
@@ -73,7 +73,7 @@ impl Shard {
         self.budget.spend(route.pattern_steps);
         if let Some(exchange) = route.exchange {
             let copies = route.sessions.len() + route.queues.len() + route.groups.len();
-            // What is retained is not dropped.
+            // A retained message does not count as unroutable.
             self.topology
                 .count_publish(exchange, copies.max(publish.retain.into()), false);
         }
@@ -85,25 +85,25 @@ impl Shard {
             client: Some((at.1, connection)),
             must_last: false,
         };
-        let has_passed = self.pass_topic(cx, connection, publish, &route);
-        let (verdict, after) = if has_passed {
+        let took_fast_path = self.pass_topic(cx, connection, publish, &route);
+        let (verdict, after) = if took_fast_path {
             (Verdict::Accepted, 0)
         } else {
             self.place_topic(cx, publisher, publish, &route)
         };
         if let Some(session) = self.session_mut(at) {
             session.route = route.is_worth_keeping().then_some(route);
-            // Of what was refused the identifier is free at once (MQTT-4.3.3-9).
+            // The packet identifier of a refused message is free at once (MQTT-4.3.3-9).
             if publish.qos == 2 && verdict != Verdict::Full {
                 session.received.entry(publish.packet_id).or_insert(after);
             }
         }
-        if !has_passed {
+        if !took_fast_path {
             self.answer_publish(cx, connection, publish, (verdict, after));
         }
     }
 
-    /// Tells the publisher, if it wants to hear.
+    /// Sends PUBACK or PUBREC to the publisher, unless the QoS is 0.
     pub(super) fn answer_publish(
         &mut self,
         cx: &mut Context<'_>,
@@ -126,7 +126,7 @@ impl Shard {
         cx.send_session(connection, after, output);
     }
 
-    /// Publishes the will of a session, for which nobody waits.
+    /// Publishes the will of a session. No acknowledgement is sent.
     pub(super) fn publish_for(
         &mut self,
         cx: &mut Context<'_>,
@@ -144,7 +144,7 @@ impl Shard {
         self.place_topic(cx, publisher, publish, &route);
     }
 
-    /// The way of a PUBLISH, that of the client's last one if it holds.
+    /// Returns the route of a PUBLISH, reusing the client's last route if it is still valid.
     pub(super) fn topic_route(
         &mut self,
         at: (QueueId, Place),
@@ -196,8 +196,8 @@ impl Shard {
         route.has_durable = self.outlive_a_restart(&route.sessions, &route.groups);
     }
 
-    /// Hands a message to all who get it. Returns what to tell the publisher, and the index that
-    /// this waits for.
+    /// Enqueues a message for all recipients. Returns the result for the publisher, and the journal
+    /// index that the acknowledgement waits for.
     fn place_topic(
         &mut self,
         cx: &mut Context<'_>,
@@ -211,7 +211,7 @@ impl Shard {
             self.counters.wills_dropped += u64::from(is_will);
             return (Verdict::NoMatch, 0);
         }
-        // What will come again is exactly once only if nobody has it before all take it.
+        // If the client resends refused messages, exactly-once needs all recipients or none.
         let link = |(place, _)| self.session((publisher.session, place))?.link;
         let is_atomic = publish.qos == 2
             && publisher
@@ -250,7 +250,7 @@ impl Shard {
                 },
             });
         }
-        // A restart would publish a will again, to those who outlive it.
+        // Record that the will was published, or a restart would repeat it to durable recipients.
         let is_lasting_will =
             is_will && intake.is_taken() && (route.has_durable || !route.queues.is_empty());
         let gone = is_lasting_will.then(|| self.will_is_gone(publisher.session));
@@ -269,7 +269,7 @@ impl Shard {
         (verdict, after)
     }
 
-    /// The message as sessions and queues hold it.
+    /// Builds the message that sessions and queues store.
     pub(super) fn message_of_topic(
         &self,
         publisher: QueueId,
@@ -283,7 +283,7 @@ impl Shard {
         self.bridged_message(publisher, publish)
     }
 
-    /// The message with all that AMQP sees of it.
+    /// Builds the message with its AMQP exchange, routing key and properties.
     pub(in super::super) fn bridged_message(
         &self,
         publisher: QueueId,
@@ -296,8 +296,9 @@ impl Shard {
         publish.message_as((exchange, &key, &properties), chunk_bytes)
     }
 
-    /// Asks the sessions that are to get a message, after the queues. The journal has it where one
-    /// of these has it there, or one of them survives a restart and the message is to.
+    /// Decides which sessions and groups accept a message; call it after deciding for the queues.
+    /// The message is written to the journal if a queue stores it, or if it is persistent and a
+    /// session or group is durable.
     pub(in super::super) fn ask_sessions(
         &mut self,
         cx: &Context<'_>,
@@ -331,20 +332,20 @@ impl Shard {
         }
     }
 
-    /// Whether what waits for one of these is recorded.
+    /// Whether any of these sessions or groups is durable.
     fn outlive_a_restart(&self, sessions: &[SessionTarget], groups: &[(QueueId, Place)]) -> bool {
         let mut sessions = sessions.iter();
         sessions.any(|target| self.is_session_recorded((target.session, target.place)))
             || groups.iter().any(|group| self.is_group_durable(*group))
     }
 
-    /// Whether what waits for a group is recorded.
+    /// Whether a group's messages are written to the journal.
     fn is_group_durable(&self, (id, _): (QueueId, Place)) -> bool {
         self.group_of(id).is_some_and(Group::is_durable)
     }
 
-    /// Asks a session, which gets an entry unless it does not wait for such messages or has too
-    /// many.
+    /// Decides whether a session accepts a message. Returns `None` if the session is full, or for
+    /// QoS 0 if the client is offline and such messages are not queued.
     fn ask_session(
         &mut self,
         cx: &Context<'_>,
@@ -393,12 +394,12 @@ impl Shard {
             queue: target.session,
             sequence,
             expires_at: queue.expires_at(cx.now, held.ttl),
-            // What is of QoS 0 comes once or not at all: a crash forgets that it was sent.
+            // QoS 0 is at most once, and a durable entry could be sent again after a crash.
             durable: is_stored && qos > 0 && queue.definition.durable,
         })
     }
 
-    /// What came with QoS 0 while a client was away is dropped.
+    /// Counts a QoS 0 message that is dropped because the client is offline.
     pub(super) fn drop_offline(&mut self, at: (QueueId, Place)) {
         self.counters.session_offline_dropped += 1;
         if let Some(session) = self.session_mut(at) {
@@ -406,7 +407,7 @@ impl Shard {
         }
     }
 
-    /// Ends the connections of sessions that passed a limit.
+    /// Closes the connections of sessions that exceeded a limit.
     pub(in super::super) fn end_over_limit(&mut self, cx: &mut Context<'_>) {
         for connection in std::mem::take(&mut self.sessions.ending) {
             if self.session_of(connection).is_some() {

@@ -69,7 +69,7 @@ impl Backlog {
 }
 
 impl Qos0Backlogs {
-    /// A message of `total_bytes` is queued at that place.
+    /// Accounts for a message of `total_bytes` that is queued with this sequence.
     pub(super) fn add(&mut self, queue: &Queue, sequence: Sequence, total_bytes: u64) {
         let after = Sequence(whole_counter(sequence).first.0.saturating_sub(1));
         let empty = Backlog {
@@ -90,7 +90,7 @@ impl Qos0Backlogs {
         self.added_bytes += bytes;
     }
 
-    /// An entry left its queue.
+    /// Accounts for an entry that left its queue.
     pub(super) fn remove(&mut self, queue: QueueId, item: &Item) {
         if let Some(backlog) = self.by_queue.get_mut(&queue)
             && item.sequence > backlog.after
@@ -101,7 +101,7 @@ impl Qos0Backlogs {
         }
     }
 
-    /// The queue was deleted.
+    /// Removes the backlog of a deleted queue.
     pub(super) fn forget(&mut self, queue: QueueId) {
         self.bytes -= self.by_queue.remove(&queue).map_or(0, |one| one.bytes);
     }

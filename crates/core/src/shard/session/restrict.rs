@@ -23,7 +23,7 @@ use crate::mqtt::{
 };
 use crate::{Effects, Log, Right};
 
-/// What the rights of a session's client depend on.
+/// The properties of a session that determine its client's permissions.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct SessionClient {
@@ -65,7 +65,7 @@ impl Shard {
         })
     }
 
-    /// The sessions of those users, with a client or without.
+    /// Returns the sessions, connected or offline, whose owner matches the predicate.
     pub fn sessions_of(&self, is_meant: impl Fn(&Name) -> bool) -> Vec<QueueId> {
         let meant = self.queues.iter().filter(|(_, queue)| {
             let session = queue.session.as_deref();

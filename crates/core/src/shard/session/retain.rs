@@ -1,7 +1,7 @@
-//! Retained messages: which are kept, and their way to new subscriptions.
+//! Stores retained messages and delivers them to new subscriptions.
 //!
-//! They enter the session's queue by reference, some at a time, as the client takes them: a
-//! subscription to all of a million topics costs the memory of a few hundred entries.
+//! They enter the session's queue by reference, in batches, as the client consumes them. A
+//! subscription to a million topics therefore needs memory for only a few hundred entries.
 
 use std::collections::BTreeSet;
 
@@ -21,23 +21,23 @@ use crate::mqtt::{
 };
 use crate::queue::{needs_of, place_in_session};
 
-/// Bytes of a retained message in a checkpoint beside its topic.
+/// The size of a retained message in a checkpoint, without its topic.
 const KEPT_BYTES: u64 = 40;
 
-/// Entries that wait in a session's queue while more are to come.
+/// A session's queue is filled with retained messages up to this many ready entries.
 const AHEAD: u64 = 256;
 
-/// Leaps of all searches in one millisecond, or one turn of the timer.
+/// The most seeks that all searches may make in one millisecond or one timer call.
 const LEAPS_AT_ONCE: usize = 2048;
-/// Leaps to see at once that a filter matches nothing, which saves its records.
+/// Seeks allowed for a quick check that a filter matches nothing, which avoids journal records.
 const LEAPS_AT_A_GLANCE: usize = 8;
 
-/// Searches among the retained topics, which leave time for everybody else.
+/// Rate-limits searches among the retained topics, so that they do not starve other work.
 #[derive(Debug, Default)]
 pub(super) struct Searches {
-    /// Leaps that were made at that time.
+    /// A time, and the number of seeks made at that time.
     spent: (u64, usize),
-    /// Sessions whose search goes on with the timer, and the last that had its turn.
+    /// Sessions whose search the timer resumes; `last` is the one that it resumed last.
     waiting: BTreeSet<QueueId>,
     last: Option<QueueId>,
 }
@@ -60,8 +60,8 @@ impl Searches {
 }
 
 impl Shard {
-    /// Decides of a message that is to be retained, with which the journal has to take `bytes`.
-    /// One without a body takes the retained one of its topic away (MQTT-3.3.1-6).
+    /// Decides whether to retain a message, which needs `bytes` of journal space. An empty payload
+    /// deletes the topic's retained message (MQTT-3.3.1-6).
     pub(in super::super) fn ask_to_retain(
         &mut self,
         cx: &Context<'_>,
@@ -85,7 +85,7 @@ impl Shard {
             let topic = Bytes::copy_from_slice(notes.topic);
             self.note_discard_of(DiscardSource::Topic(topic), reason, 1);
         }
-        // What takes one away makes room: the reserve of a full disk is for that.
+        // A deletion frees space, so it may use the reserve of a full disk.
         let is_taken = kept.is_none()
             || limit.is_none()
                 && cx.log.has_room(bytes)
@@ -98,7 +98,7 @@ impl Shard {
         }
     }
 
-    /// Whether the PUBLISH takes away a retained message that there is.
+    /// Whether the PUBLISH deletes an existing retained message.
     pub fn clears_retained(&self, publish: &TopicPublish<'_>) -> bool {
         publish.retain
             && publish.payload_bytes() == 0
@@ -109,7 +109,7 @@ impl Shard {
     fn retained_limit(&self, before: Option<u64>, total_bytes: u64) -> Option<DiscardReason> {
         let (rules, sessions) = (&self.settings.sessions, &self.sessions);
         let bytes = sessions.retained_bytes - before.unwrap_or(0) + total_bytes;
-        // Below limits that were lowered since, what is there can still be replaced.
+        // If the limits were lowered, existing messages can still be replaced.
         if before.is_none() && sessions.retained.len() as u64 >= rules.retained_max {
             return Some(DiscardReason::RetainedTopics);
         }
@@ -117,8 +117,8 @@ impl Shard {
         is_over.then_some(DiscardReason::RetainedBytes)
     }
 
-    /// The retained messages that a new subscription is to get are on their way to it: the fact
-    /// that says so, which is to be recorded with the subscription.
+    /// Returns the fact that starts sending retained messages to a new subscription, unless none
+    /// can match. It must be recorded with the subscription.
     pub(super) fn retained_for(
         &self,
         session: QueueId,
@@ -145,7 +145,7 @@ impl Shard {
         })
     }
 
-    /// The session's queue may have room for more.
+    /// Enqueues more retained messages if the session's queue has room.
     pub(in super::super) fn refill_session(&mut self, cx: &mut Context<'_>, at: (QueueId, Place)) {
         let subscriptions = self.session(at).map_or(0, |session| session.sending.len());
         for _ in 0..subscriptions {
@@ -155,14 +155,15 @@ impl Shard {
         }
     }
 
-    /// Sends some more: one record has the entries and how far that is. `None` where enough wait.
+    /// Enqueues the next batch of retained messages, with one record for the entries and the search
+    /// position. Returns `None` if enough are ready or the search must wait.
     fn go_on_sending(
         &mut self,
         cx: &mut Context<'_>,
         (session, place): (QueueId, Place),
     ) -> Option<()> {
         let queue = self.queues.at_mut(place, session)?;
-        // They leave room for what is published meanwhile, which would push them out.
+        // Leave room for new publishes, which would otherwise displace the retained messages.
         let ahead = (self.settings.sessions.messages_max / 2).clamp(1, AHEAD);
         let ready = Some(queue.index.ready_count()).filter(|ready| *ready <= ahead / 2)?;
         let (filter, sending) = queue.session.as_deref()?.sending.first_key_value()?;
@@ -228,7 +229,7 @@ impl Shard {
         Some(())
     }
 
-    /// Searches that ran out of leaps go on, each in its turn.
+    /// Resumes, in rotation, the searches that ran out of seeks.
     pub(in super::super) fn go_on_searching(&mut self, cx: &mut Context<'_>) {
         self.sessions.searches.spent = (cx.now, 0);
         while self.sessions.searches.leaps_left(cx.now) > 0
@@ -240,12 +241,12 @@ impl Shard {
         }
     }
 
-    /// All of them at this moment.
+    /// Returns a snapshot of all retained messages.
     pub(in super::super) fn share_retained(&self) -> Vec<Piece> {
         self.sessions.retained.share()
     }
 
-    /// The records that they need.
+    /// Calls `each` for the journal records that retained messages reference.
     pub(in super::super) fn retained_needs(&self, each: &mut dyn FnMut(u64, u64)) {
         for piece in self.sessions.retained.share() {
             for (_, kept) in RetainedTopics::topics_of(&piece) {
@@ -254,13 +255,13 @@ impl Shard {
         }
     }
 
-    /// About how many bytes they take in a checkpoint.
+    /// Estimates the size of the retained messages in a checkpoint.
     pub(in super::super) fn retained_bytes_of_checkpoint(&self) -> u64 {
         let retained = &self.sessions.retained;
         KEPT_BYTES * retained.len() as u64 + retained.bytes()
     }
 
-    /// Retained messages whose time is over go.
+    /// Deletes expired retained messages.
     pub(in super::super) fn expire_retained(&mut self, cx: &mut Context<'_>) {
         for _ in 0..EXPIRED_AT_ONCE {
             let Some((at, topic)) = self.sessions.retained_expiry.first().cloned() else {
@@ -273,7 +274,7 @@ impl Shard {
         }
     }
 
-    /// When the next of them goes, or a search goes on.
+    /// Returns when the next retained message expires, or 0 if a search is waiting to resume.
     pub(in super::super) fn retained_deadline(&self) -> Option<u64> {
         if !self.sessions.searches.waiting.is_empty() {
             return Some(0);
@@ -282,5 +283,5 @@ impl Shard {
     }
 }
 
-/// Retained messages that one turn lets go; the rest follow in the next.
+/// The most retained messages that one call expires.
 const EXPIRED_AT_ONCE: usize = 1000;

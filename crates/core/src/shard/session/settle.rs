@@ -10,7 +10,7 @@ use crate::mqtt::{EndReason, Grant, InFlight, Session, SessionOutput};
 use crate::queue::Settled;
 
 impl Shard {
-    /// PUBACK: the client has a message of QoS 1. One that is not out is passed over.
+    /// Handles PUBACK for a QoS 1 message. An unknown packet identifier is ignored.
     pub(super) fn session_acknowledges(
         &mut self,
         cx: &mut Context<'_>,
@@ -21,8 +21,8 @@ impl Shard {
         self.finish_in_flight(cx, (connection, at), packet_id, is_meant);
     }
 
-    /// An entry that is out is done with, if what the client says is meant for such a one. One that
-    /// is not out is passed over.
+    /// Settles an in-flight entry if the acknowledgement is valid for it, and otherwise disconnects
+    /// the client. An unknown packet identifier is ignored.
     fn finish_in_flight(
         &mut self,
         cx: &mut Context<'_>,
@@ -44,7 +44,7 @@ impl Shard {
         }
     }
 
-    /// The client cannot have meant what it said (§4.3.2, §4.3.3).
+    /// Disconnects a client that sent the wrong type of acknowledgement (§4.3.2, §4.3.3).
     #[cold]
     fn end_for_wrong_ack(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         let output = SessionOutput::Ended(EndReason::WrongAck);
@@ -52,8 +52,8 @@ impl Shard {
         self.leave_session(cx, connection, (true, None));
     }
 
-    /// PUBREC: the client has a message of QoS 2, or does not want it. Its PUBREL waits until
-    /// that is committed: from then on it never gets the message again.
+    /// Handles PUBREC, which accepts or refuses a QoS 2 message. PUBREL waits for the commit, after
+    /// which the message is never sent again.
     pub(super) fn session_received(
         &mut self,
         cx: &mut Context<'_>,
@@ -86,7 +86,7 @@ impl Shard {
             self.settle_in_session(at, sequence);
             return;
         }
-        // What ends with its connection is known well enough by what is out.
+        // For a transient session, the in-flight state is sufficient.
         let after = if was_released || !self.is_session_recorded(at) {
             0
         } else {
@@ -109,7 +109,7 @@ impl Shard {
         queue.is_some_and(|queue| queue.index.is_durable(sequence))
     }
 
-    /// PUBCOMP: the packet identifier is free.
+    /// Handles PUBCOMP, which frees the packet identifier.
     pub(super) fn session_completes(
         &mut self,
         cx: &mut Context<'_>,
@@ -119,8 +119,8 @@ impl Shard {
         self.finish_in_flight(cx, (connection, at), packet_id, |one| one.is_released);
     }
 
-    /// PUBREL: the next message with that packet identifier is another one. PUBCOMP waits until
-    /// that is committed: after a crash it would else be taken for the old one.
+    /// Handles PUBREL, after which the packet identifier denotes a new message. PUBCOMP waits for
+    /// the commit, or after a crash the new message would be treated as a duplicate.
     pub(super) fn session_releases(
         &mut self,
         cx: &mut Context<'_>,
@@ -132,7 +132,7 @@ impl Shard {
         };
         let received = session.received.remove(&packet_id);
         let after = match received {
-            // Nothing of it is in the journal.
+            // The packet identifier was never recorded.
             None | Some(0) => 0,
             Some(_) => {
                 let fact = Fact::Session {
@@ -150,7 +150,7 @@ impl Shard {
         cx.send_session(connection, after, output);
     }
 
-    /// An entry that was out is done with.
+    /// Removes an acknowledged entry from a session's queue.
     fn settle_in_session(&mut self, (id, place): (QueueId, Place), sequence: Sequence) {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;

@@ -1,4 +1,4 @@
-//! Shared subscriptions: groups of sessions that take from one queue.
+//! Shared subscriptions: groups of sessions that consume from one queue.
 
 use bytes::Bytes;
 use menzil_model::fact::{GivenBack, Lent, Origin, QueueDefinition, SessionChange, Why};
@@ -13,8 +13,7 @@ use crate::mqtt::{
 use crate::queue::{Queue, whole_counter};
 
 impl Shard {
-    /// Makes the groups that these subscriptions name and that are not there. Returns the index
-    /// that this waits for.
+    /// Creates the missing groups of these subscriptions. Returns the journal index to wait for.
     pub(super) fn make_groups(&mut self, cx: &mut Context<'_>, facts: &[Fact]) -> u64 {
         let mut made: Vec<Fact> = Vec::new();
         let mut filters: Vec<&Bytes> = facts.iter().filter_map(shared_filter_of).collect();
@@ -33,7 +32,8 @@ impl Shard {
         }
     }
 
-    /// A group's queue has the limits that a session's has now, whatever they were when it was made.
+    /// Returns the arguments of a group's queue. It always has the current session limits, not
+    /// those from when it was created.
     pub(in super::super) fn arguments_of_group(&self, filter: &[u8]) -> Table {
         let rules = &self.settings.sessions;
         let number = |number: u64| Value::I64(i64::try_from(number).unwrap_or(i64::MAX));
@@ -55,7 +55,7 @@ impl Shard {
     fn queue_for_group(&self, id: QueueId, filter: &Bytes) -> QueueDefinition {
         let mut name = name_of_group(filter);
         if self.queue_id(name.as_bytes()).is_some() {
-            // Of a filter with the same hash.
+            // Another filter has the same hash.
             let other = [filter.as_ref(), &id.0.to_be_bytes()].concat();
             name = name_of_group(&other);
         }
@@ -93,7 +93,7 @@ impl Shard {
         self.topology.forget_ways();
     }
 
-    /// The session is a member of a group.
+    /// Adds a session to a group, or updates its membership.
     pub(super) fn apply_joined(&mut self, (id, place): (QueueId, Place), filter: &Bytes) {
         let Some(queue) = self.queues.at(place, id) else {
             return;
@@ -112,7 +112,7 @@ impl Shard {
         self.sessions.groups.join(filter, id, member, has_client);
     }
 
-    /// Entries came from a group, as a fact says: they are out there.
+    /// Applies an assignment from a group: the entries become unacknowledged in the group's queue.
     pub(super) fn apply_lent(&mut self, id: QueueId, group: QueueId, entries: &[Lent]) {
         let Some(session) = self.session_by_id(id) else {
             return;
@@ -130,14 +130,14 @@ impl Shard {
         };
         for lent in entries {
             if !queue.index.is_out(lent.there) {
-                // No fact says that a delay has ended, so after a start it may still wait.
+                // The end of a delay is not recorded, so after a restart the entry may be delayed.
                 queue.index.end_delay(lent.there);
                 queue.index.take_out(lent.there);
             }
         }
     }
 
-    /// Entries go back to their groups.
+    /// Returns assigned entries to their groups' queues.
     pub(super) fn apply_given_back(&mut self, origin: Origin, id: QueueId, entries: &[GivenBack]) {
         for given in entries {
             let Some(queue) = self.queues.get_mut(&id) else {
@@ -166,7 +166,7 @@ impl Shard {
         }
     }
 
-    /// An entry of a session is gone: it leaves its group's queue too.
+    /// Removes a session's settled entry from its group's queue too.
     pub(in super::super) fn settle_lent(&mut self, id: QueueId, sequence: Sequence, why: Why) {
         let link = (self.queues.get_mut(&id))
             .and_then(|queue| queue.session.as_deref_mut()?.lent.remove(&sequence));
@@ -175,8 +175,8 @@ impl Shard {
         }
     }
 
-    /// An entry that was lent is settled. The journal knows of it by the session's, unless it
-    /// does not have that.
+    /// Settles an assigned entry in its group's queue. This is recorded separately only if the
+    /// assignment was not durable; otherwise the session's record implies it.
     pub(in super::super) fn settle_there(&mut self, link: Link, why: Why) {
         let Some(queue) = self.queues.get_mut(&link.group) else {
             return;
@@ -201,7 +201,7 @@ impl Shard {
         }
     }
 
-    /// The subscription identifier that goes with an entry that came from a group.
+    /// Returns the subscription identifier for an entry that a group assigned.
     pub(super) fn id_of_share(&self, at: (QueueId, Place), sequence: Sequence) -> Option<u32> {
         let session = self
             .session(at)
@@ -212,8 +212,9 @@ impl Shard {
         Some(subscribed.id).filter(|id| *id != 0)
     }
 
-    /// Before a copy is sent that only the group's queue has after a crash: of QoS 0 or 2 it is
-    /// nobody else's any more (MQTT-4.8.2-5). Returns the index that it waits for.
+    /// Before a QoS 0 or 2 message with an unrecorded assignment is sent, removes it from the
+    /// group's queue, so that no other member gets it after a crash (MQTT-4.8.2-5). Returns the
+    /// journal index that the delivery waits for.
     pub(super) fn own_before_sending(
         &mut self,
         cx: &mut Context<'_>,
@@ -242,8 +243,8 @@ impl Shard {
         self.record(cx, fact, true)
     }
 
-    /// What came to the session from groups goes back there, if it is asked for: by how it was
-    /// granted, whether it was sent, and from which group.
+    /// Returns to their groups the assigned entries that `which` selects. Its arguments are the
+    /// entry's QoS and flags, whether it was sent, and its group.
     fn give_back(
         &mut self,
         cx: &mut Context<'_>,
@@ -283,7 +284,7 @@ impl Shard {
         }
     }
 
-    /// Its subscription with that filter is gone.
+    /// After an unsubscribe, returns the session's unsent entries to the group.
     pub(super) fn leave_group(
         &mut self,
         cx: &mut Context<'_>,
@@ -300,7 +301,7 @@ impl Shard {
         self.touch_group(filter);
     }
 
-    /// Its membership of that group was suspended or resumed.
+    /// Handles the suspension or resumption of a session's membership of a group.
     pub(super) fn membership_changed(
         &mut self,
         cx: &mut Context<'_>,
@@ -319,8 +320,8 @@ impl Shard {
         self.touch_group(filter);
     }
 
-    /// The session ends: what came to it from groups, and is not done with, goes back. What was
-    /// sent with QoS 2 is nobody else's (MQTT-4.8.2-5).
+    /// Returns an ending session's unacknowledged entries to their groups, except those sent with
+    /// QoS 2, which no other member may get (MQTT-4.8.2-5).
     pub(super) fn leave_groups(&mut self, cx: &mut Context<'_>, at: (QueueId, Place)) {
         self.give_back(cx, at, |grant, was_sent, _| !was_sent || grant.qos == 1);
     }
@@ -337,18 +338,18 @@ impl Shard {
         }
     }
 
-    /// The group whose queue that is.
+    /// Returns the group that owns the queue.
     pub(super) fn group_of(&self, queue: QueueId) -> Option<&Group> {
         let filter = self.queues.get(&queue)?.group.as_deref()?;
         self.sessions.groups.get(filter)
     }
 
-    /// Whether that is the queue of a group that has members.
+    /// Whether the queue belongs to a group that has members.
     pub(in super::super) fn group_has_members(&self, queue: QueueId) -> bool {
         self.group_of(queue).is_some_and(Group::has_members)
     }
 
-    /// A member's client is there.
+    /// Adds a connected session to the rotation of each of its groups.
     pub(super) fn session_came(&mut self, id: QueueId) {
         for filter in self.shared_filters(id) {
             self.sessions.groups.came(&filter, id);
@@ -356,7 +357,7 @@ impl Shard {
         }
     }
 
-    /// Its line changed, so what waits may have a taker now.
+    /// Schedules delivery from a group whose connected members changed.
     fn touch_group(&mut self, filter: &[u8]) {
         let group = self.sessions.groups.get(filter);
         if let Some(queue) = group.and_then(|group| group.queue) {
@@ -364,7 +365,8 @@ impl Shard {
         }
     }
 
-    /// A member's client is gone: what it did not get goes back, and what was sent ahead.
+    /// Handles a member's disconnect: returns its unsent entries, and those sent out of order, to
+    /// their groups.
     pub(super) fn session_left(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(place) = self.queues.place(&id) else {
             return;
@@ -384,17 +386,17 @@ impl Shard {
         session.map_or_else(Vec::new, Session::shared_filters)
     }
 
-    /// Groups whose queues are in the tree of subscriptions.
+    /// Returns the number of groups whose queues are in the subscription tree.
     pub(in super::super) fn group_count(&self) -> usize {
         self.sessions.groups.count()
     }
 
-    /// The queue of a group, by its name.
+    /// Looks up a group's queue by name.
     pub(in super::super) fn queue_of_group(&self, name: &[u8]) -> Option<QueueId> {
         self.sessions.groups.queue(name)
     }
 
-    /// Entries of groups' queues that are out with sessions.
+    /// Returns the number of entries that groups have assigned to sessions.
     pub(in super::super) fn lent_count(&self) -> u64 {
         let sessions = self.queues.values();
         let sessions = sessions.filter_map(|queue| queue.session.as_deref());
@@ -404,7 +406,8 @@ impl Shard {
             .count() as u64
     }
 
-    /// What is lent is out, and no group has something that a member could take.
+    /// Asserts that assigned entries are unacknowledged in their group's queue, and that no group
+    /// has an entry that a member could accept.
     pub(super) fn check_groups(&self) {
         self.sessions.groups.check_invariants();
         for queue in self.queues.values() {

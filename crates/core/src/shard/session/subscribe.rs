@@ -14,19 +14,19 @@ use crate::mqtt::{Filter, Options, SessionOutput, shared_filter};
 /// Quota exceeded (MQTT 5.0 §3.9.3).
 const QUOTA_EXCEEDED: u8 = 0x97;
 
-/// Groups that a session may be in: each is looked at whenever its client can take more.
+/// The most groups per session. Each is checked whenever the client can accept more.
 const GROUPS_MAX: usize = 256;
 
-/// What the filters of a SUBSCRIBE come to so far.
+/// The shared subscriptions counted so far while a SUBSCRIBE is processed.
 struct Shares {
     /// The session's groups.
     joined: BTreeSet<Bytes>,
-    /// Groups whose queues are to be made.
+    /// Groups whose queues must be created.
     made: BTreeSet<Bytes>,
 }
 
 impl Shard {
-    /// Counts a shared filter in. False where that would be too many groups, or queues.
+    /// Counts a shared filter. Returns false if it would exceed the limit on groups or queues.
     fn admit_share(&self, filter: &Bytes, shares: &mut Shares) -> bool {
         if shares.joined.len() >= GROUPS_MAX && !shares.joined.contains(filter) {
             return false;
@@ -75,7 +75,7 @@ impl Shard {
                 codes.push(code);
                 continue;
             }
-            // What a full disk has left is not for a checkpoint that grows.
+            // The reserve of a full disk must not be used to enlarge checkpoints.
             bytes += filter.len() as u64;
             let is_kept = self.is_session_recorded(at);
             let fits = || cx.log.has_room(bytes) && cx.log.may_grow(filter.len() as u64);

@@ -1,7 +1,7 @@
-//! What the broker tells of itself under `$SYS/`.
+//! The broker's status topics under `$SYS/`.
 //!
-//! These topics are retained in memory alone, go with QoS 0 to sessions alone, and count as no
-//! publish: an idle broker writes nothing for them.
+//! These topics are retained only in memory, are sent with QoS 0, bypass AMQP queues and are not
+//! counted as publishes, so an idle broker writes nothing for them.
 
 use std::sync::Arc;
 
@@ -15,25 +15,25 @@ use crate::delivery::HeldPublish;
 use crate::memory::Place;
 use crate::mqtt::{Options, SessionTarget, TopicPublish, TopicRoute, matches};
 
-/// All sessions of a shard in numbers.
+/// Statistics of all sessions of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Census {
-    /// Sessions.
+    /// The number of sessions.
     pub sessions: u64,
-    /// Those whose client is there.
+    /// Sessions whose client is connected.
     pub connected: u64,
     /// Subscriptions that are not shared.
     pub subscriptions: u64,
-    /// Those that are.
+    /// Shared subscriptions.
     pub shared_subscriptions: u64,
-    /// Entries of sessions, and those that wait in groups.
+    /// Messages in sessions, plus ready messages in shared subscriptions.
     pub messages: u64,
-    /// Bytes of the payloads of those that wait.
+    /// The payload size of the ready messages.
     pub payload_bytes: u64,
 }
 
 impl Shard {
-    /// Sets a topic under `$SYS/`. Subscribers are told where that is a change.
+    /// Sets a topic under `$SYS/`, and publishes the value if it changed.
     pub fn tell(
         &mut self,
         now: u64,
@@ -57,7 +57,7 @@ impl Shard {
         self.settle_down(&mut cx);
     }
 
-    /// A new subscription gets those that it matches, as retained messages.
+    /// Sends a new subscription the matching `$SYS/` topics, as retained messages.
     pub(super) fn tell_subscriber(
         &mut self,
         cx: &mut Context<'_>,
@@ -105,7 +105,7 @@ impl Shard {
         let held = HeldPublish::of_topic(message, &publish, sessions, &route);
         let (pending, mut intake) = (Pending::default(), Intake::default());
         self.ask_sessions(cx, &held, &pending, &mut intake);
-        // No message of a client is pushed out for one of these.
+        // A `$SYS/` message never displaces a client's message.
         intake.entries.retain(|entry| {
             let queue = self.queues.get(&entry.queue);
             queue.is_some_and(|queue| !queue.is_over(1, publish.total_bytes()))
@@ -117,7 +117,7 @@ impl Shard {
         self.enter_queues(cx, held.message, intake, &pending, (Vec::new(), false));
     }
 
-    /// Counts the sessions among [`QUEUES_COUNTED`] queues from that place on. False behind the last.
+    /// Counts the sessions in [`QUEUES_COUNTED`] queue slots from `from`. Returns false at the end.
     pub fn count_sessions(&self, from: usize, census: &mut Census) -> bool {
         let some = self.queues.some(from, QUEUES_COUNTED);
         let Some(some) = some.filter(|_| !self.sessions.clients.is_empty()) else {

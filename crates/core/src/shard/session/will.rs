@@ -1,4 +1,4 @@
-//! Wills.
+//! Publishing of MQTT will messages.
 
 use menzil_model::fact::{SessionChange, Will};
 use menzil_model::{Fact, QueueId};
@@ -39,8 +39,8 @@ impl Shard {
         self.publish_for(cx, session, &publish, must_last);
     }
 
-    /// That the session has its will no more. It is one record with the message, whose copies wait
-    /// for it as those of a dead letter do: so a crash neither loses a will nor repeats it.
+    /// Returns the fact that removes a session's will. It shares a record with the will message,
+    /// whose deliveries wait for the commit, so a crash neither loses nor repeats a will.
     pub(super) fn will_is_gone(&self, session: QueueId) -> Option<Fact> {
         let mut state = self.queues.get(&session)?.session.as_deref()?.state.clone();
         state.will = None;

@@ -95,7 +95,7 @@ impl Shard {
         }
     }
 
-    /// If the channel is a shovel's that reads this stream, the messages that it has not had yet.
+    /// If the channel is a shovel's that reads this stream, returns its undelivered message count.
     pub(in crate::shard) fn link_backlog(&self, key: ChannelKey, id: QueueId) -> Option<u64> {
         let (queue, stream) = self.stream(id)?;
         let consumer = self.channels.get(&key)?.consumers.values().next()?;
@@ -104,7 +104,8 @@ impl Shard {
         Some(queue.end_offset().saturating_sub(next.max(stream.first)))
     }
 
-    /// A verdict removes and redelivers nothing. Returns false if the queue is not a stream.
+    /// Settles a stream delivery, which removes and redelivers nothing. Returns false if the queue
+    /// is not a stream.
     #[inline]
     pub(in crate::shard) fn settle_in_stream(
         &mut self,

@@ -12,7 +12,7 @@ use crate::shard::queue::{check_new_queue, check_same_queue, new_definition};
 use crate::stream::{Pairs, StreamError, queue_arguments};
 use crate::topology::{RoutingKeys, Targets};
 
-/// As in RabbitMQ.
+/// The most partitions of a super stream, as in RabbitMQ.
 const PARTITIONS_MAX: usize = 1000;
 
 /// An upper bound of the facts of one partition, without its arguments.

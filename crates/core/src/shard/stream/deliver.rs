@@ -23,24 +23,24 @@ use crate::stream::{
 /// The protocol counts the entries of a chunk in 16 bits.
 const CHUNK_ENTRIES_MAX: u64 = 65_535;
 
-/// What it costs to look at a reader or an entry in vain, in the steps of [`crate::budget`].
+/// The cost of visiting a reader or an entry without a delivery, in steps of [`crate::budget`].
 const VISIT_STEPS: u64 = 32;
 
 /// What it costs to convert a message that a filter expression then rejects, besides its bytes.
 const CONVERSION_STEPS: u64 = 256;
 
-/// Why a reader gets no more for now.
+/// Why delivery to a reader stopped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Halt {
-    /// It has room, but its next entry is not in memory.
+    /// The reader can accept more, but its next entry is not in memory.
     Starved,
-    /// It has no room.
+    /// The reader has no credit or prefetch capacity left.
     Full,
-    /// It continues in a later turn.
+    /// The budget is used up; delivery continues in a later call.
     Postponed,
 }
 
-/// What the readers need to know of their stream during one turn.
+/// A snapshot of the stream's state, used while its readers are served.
 struct Source {
     id: QueueId,
     name: Name,
@@ -63,7 +63,7 @@ struct Position {
 }
 
 impl Shard {
-    /// Delivers what is at hand, and asks for what the readers need next.
+    /// Delivers the entries that are in memory, and requests those that the readers need next.
     pub(super) fn serve_readers(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(mut readers) = self.streams.readers.get_mut(&id).map(std::mem::take) else {
             return;
@@ -89,7 +89,7 @@ impl Shard {
         }
     }
 
-    /// Gives each reader in the line one turn, as far as the budget lasts.
+    /// Serves each waiting reader once, as long as the budget lasts.
     fn serve_line(
         &mut self,
         cx: &mut Context<'_>,
@@ -103,7 +103,7 @@ impl Shard {
             }
         }
         self.streams.decompressed.resume(&mut self.budget);
-        let mut in_vain = 0;
+        let mut idle_visits = 0;
         for _ in 0..line.waiting.len() {
             let Some(number) = line.waiting.pop_front() else {
                 break;
@@ -115,7 +115,7 @@ impl Shard {
             if reader.is_active() {
                 let delivered = reader.delivered;
                 self.serve_reader(cx, source, reader);
-                in_vain += u64::from(reader.delivered == delivered);
+                idle_visits += u64::from(reader.delivered == delivered);
                 self.store_progress(cx.log, source.id, reader);
                 if reader.cursor.next < source.end {
                     line.join(number, reader);
@@ -127,7 +127,7 @@ impl Shard {
             }
         }
         // Counted last, because a long line of readers without room would otherwise never finish.
-        self.budget.spend(in_vain * VISIT_STEPS);
+        self.budget.spend(idle_visits * VISIT_STEPS);
         if self.budget.is_spent() {
             self.streams.last_busy = Some(source.id);
         }
@@ -156,7 +156,7 @@ impl Shard {
         if halt == Halt::Postponed {
             self.streams.unfinished.insert(source.id);
         } else if halt == Halt::Full && reader.cursor.next >= source.end {
-            // It leaves the line, so this frees the entries that it is done with.
+            // The reader stops being served, so free the entries that it has consumed now.
             reader.cursor.peek(source.first);
         }
         let missed = std::mem::take(&mut reader.cursor.missed);
@@ -457,7 +457,7 @@ impl Shard {
     }
 }
 
-/// Moves the cursor to the next entry that the filter matches, as far as entries are at hand.
+/// Moves the cursor to the next entry that the filter matches, among the entries in memory.
 fn skip_filtered(cursor: &mut Cursor, filter: Option<&Filter>, first: u64, budget: &mut Budget) {
     while let Some(filter) = filter
         && let Some(entry) = cursor

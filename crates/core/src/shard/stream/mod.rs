@@ -1,4 +1,4 @@
-//! Streams in a shard: what facts do to them, seeking, retention and truncation.
+//! Streams in a shard: applying facts, seeking, retention and truncation.
 
 mod consume;
 mod declare;
@@ -22,11 +22,11 @@ use crate::stream::{StartOffset, Stream};
 
 pub use request::StreamOutcome;
 
-/// Entries over the size limit that one turn drops.
+/// The most entries over the size limit that one call drops.
 const DROPPED_AT_ONCE: usize = 4096;
 
 impl Shard {
-    /// The stream of that name.
+    /// Looks up a stream by name.
     pub fn stream_id(&self, name: &[u8]) -> Option<QueueId> {
         self.topology
             .queue(name)
@@ -52,7 +52,7 @@ impl Shard {
         };
         let start = queue.end_offset();
         if item.sequence.0 <= start {
-            // It was regrouped.
+            // The entry was rewritten by a regrouping, so it is not new.
             return queue.index.insert(item, None, 0);
         }
         if let Some(stream) = &mut queue.stream {
@@ -130,7 +130,7 @@ impl Shard {
         self.streams.run_bytes(self.settings.content_bytes_max / 2)
     }
 
-    /// The offset at which a reader starts.
+    /// Returns the offset at which a reader starts.
     fn resolve(&self, id: QueueId, start: StartOffset) -> u64 {
         let Some((queue, stream)) = self.stream(id) else {
             return 0;
@@ -148,7 +148,7 @@ impl Shard {
         offset.max(stream.first)
     }
 
-    /// At the end of a turn in which the stream was touched.
+    /// Serves readers and schedules retention, at the end of a call that changed the stream.
     pub(super) fn settle_stream(&mut self, cx: &mut Context<'_>, id: QueueId) {
         self.serve_readers(cx, id);
         self.regroup(cx, id);
@@ -207,7 +207,7 @@ impl Shard {
     }
 }
 
-/// Removes the messages before the offset `end`.
+/// Returns the fact that removes the messages before the offset `end`.
 fn dropped(queue: QueueId, end: Sequence, why: Why) -> Fact {
     let ranges = Ranges::from_slice(&[Range {
         first: Sequence(0),

@@ -207,7 +207,8 @@ impl Shard {
         Ok(self.record(cx, fact, true))
     }
 
-    /// What is recorded of a named publisher. At the limit, the one that was silent longest goes.
+    /// Returns the changes to record for a named publisher. At the limit on names, the publisher
+    /// that has been idle longest is forgotten.
     fn publisher_changes(
         &mut self,
         cx: &Context<'_>,

@@ -12,7 +12,7 @@ use crate::stream::{BEFORE_FIRST, Client, StreamAction, StreamError, StreamOutpu
 /// Says whether the user has a permission; `None` while that is being looked up.
 type May<'a> = &'a mut dyn FnMut(Subject<'_>) -> Option<bool>;
 
-/// What became of a request.
+/// The outcome of a stream protocol request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamOutcome {
     /// It was carried out.

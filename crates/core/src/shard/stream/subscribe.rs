@@ -187,7 +187,7 @@ impl Shard {
         Some(())
     }
 
-    /// A client has answered an update. An answer that nobody waits for is ignored.
+    /// Handles a client's response to a consumer update. An unexpected response is ignored.
     pub(super) fn complete_update(
         &mut self,
         cx: &mut Context<'_>,

@@ -12,7 +12,7 @@ use crate::stream::{
 };
 
 impl Shard {
-    /// The stream of that name.
+    /// Returns a view of the named stream.
     pub fn view_stream(&self, name: &[u8]) -> Option<StreamView> {
         let id = self.stream_id(name)?;
         let (queue, stream) = self.stream(id)?;
@@ -79,7 +79,7 @@ impl Shard {
         Some(StreamRun { from, entries })
     }
 
-    /// `None` if the queue is not a stream.
+    /// Returns a stream's statistics; `None` if the queue is not a stream.
     pub(in crate::shard) fn stream_summary(&self, queue: &Queue) -> Option<StreamSummary> {
         let first_offset = queue.stream.as_ref()?.first;
         let lags = self
@@ -96,7 +96,7 @@ impl Shard {
         })
     }
 
-    /// The messages that wait for a consumer.
+    /// Returns the number of messages that wait for a consumer.
     pub(in crate::shard) fn backlog_of(&self, queue: &Queue, consumer: ConsumerId) -> u64 {
         let reader = self
             .streams
@@ -106,7 +106,7 @@ impl Shard {
         reader.map_or_else(|| queue.index.ready_count(), |reader| lag(queue, reader))
     }
 
-    /// Consumers, and subscriptions of the stream protocol.
+    /// Counts a queue's consumers, including subscriptions of the stream protocol.
     pub(in crate::shard) fn consumer_count(&self, queue: &Queue) -> u64 {
         let subscriptions = queue
             .stream

@@ -1,36 +1,36 @@
-//! What routing costs, by the exchange that was published to. A publish that takes a way which
-//! is known already is no walk and costs nothing here.
+//! The cost of routing, by the exchange that was published to. A publish that uses a cached route
+//! is not counted.
 
 use menzil_model::ExchangeId;
 
 use super::Shard;
 use crate::topology::Targets;
 
-/// See the module.
+/// Counters of the work spent on routing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RoutingCost {
-    /// Walks through the topology.
+    /// Traversals of the topology.
     pub walks: u64,
-    /// Bindings and nodes of topic and headers exchanges that they looked at.
+    /// Bindings, and nodes of topic and headers exchanges, that the traversals visited.
     pub visits: u64,
-    /// How long they took, estimated from a sample.
+    /// The duration of the traversals, estimated from a sample.
     pub nanoseconds: u64,
 }
 
 crate::add_by_field!(RoutingCost: walks visits nanoseconds);
 
 impl Shard {
-    /// Of publishes to that exchange.
+    /// Returns the routing cost of publishes to an exchange.
     pub fn routing_cost_of(&self, exchange: ExchangeId) -> RoutingCost {
         self.watch.costs.get(&exchange).copied().unwrap_or_default()
     }
 
-    /// Of all publishes.
+    /// Returns the routing cost of all publishes.
     pub fn routing_cost(&self) -> RoutingCost {
         self.watch.cost_of_all
     }
 
-    /// Makes a walk that begins at that exchange, and counts it.
+    /// Runs a traversal that starts at the exchange, and counts its cost.
     #[inline]
     pub(in super::super) fn costed<T>(
         &mut self,
@@ -54,5 +54,6 @@ impl Shard {
     }
 }
 
-/// A prime, so that exchanges which are published to in turn all have theirs.
+/// One traversal in this many is timed. A prime, so that exchanges used in rotation are all
+/// sampled.
 const TIMED_EVERY: u64 = 61;

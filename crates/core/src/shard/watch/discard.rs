@@ -170,7 +170,7 @@ impl DiscardReason {
 const DISCARDS_MAX: usize = 1024;
 
 impl Shard {
-    /// What was discarded since the last call.
+    /// Returns the discards since the last call.
     pub fn take_discards(&mut self) -> Vec<Discard> {
         if self.watch.discards.is_empty() {
             return Vec::new();
@@ -184,7 +184,7 @@ impl Shard {
         .collect()
     }
 
-    /// Notes that a queue or session discarded `count` messages.
+    /// Records that a queue or session discarded `count` messages.
     #[cold]
     pub(in super::super) fn note_discard(
         &mut self,
@@ -208,8 +208,8 @@ impl Shard {
         self.note_discard(id, reason, count);
     }
 
-    /// As [`Shard::note_discard`], for a session or shared subscription at one of its limits, which
-    /// has `pending` more entries decided than it holds.
+    /// As [`Shard::note_discard`], for a session or shared subscription at one of its limits.
+    /// `pending` counts entries that it has accepted but not yet enqueued.
     pub(in super::super) fn note_session_limit(&mut self, id: QueueId, pending: u64, count: u64) {
         self.counters.session_limit_dropped += count;
         let ready = self.queues.get(&id).map(|queue| queue.index.ready_count());

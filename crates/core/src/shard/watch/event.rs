@@ -1,4 +1,4 @@
-//! What comes and goes in a virtual host, as events with RabbitMQ's keys and headers.
+//! Events for objects created and deleted in a virtual host, with RabbitMQ's keys and headers.
 
 use menzil_model::fact::{Binding, Destination};
 use menzil_model::{ExchangeId, Fact, QueueId, Value};
@@ -13,7 +13,7 @@ impl Shard {
         self.settings.event_virtual_host.is_some()
     }
 
-    /// Before the fact is applied, while what it deletes has a name.
+    /// Emits a fact's events. Call it before applying the fact, while deleted objects have names.
     pub(in super::super) fn note_fact(&mut self, fact: &Fact) {
         for part in fact.parts() {
             if let Some(mut notice) = self.event_of(part) {

@@ -1,11 +1,11 @@
-//! Who publishes to queues that grow, while memory or disk run short (ADR 0022).
+//! Measures publishes to growing queues while memory or disk is near its watermark (ADR 0022).
 
 use menzil_model::{Map, QueueId};
 
 use super::Shard;
 
 impl Shard {
-    /// Says whether memory or disk run short. Growth counts from when they began to.
+    /// Sets whether memory or disk is near its watermark. Growth is measured from that moment.
     pub fn set_tight(&mut self, is_tight: bool) {
         if self.watch.is_tight != is_tight {
             self.watch.is_tight = is_tight;
@@ -14,7 +14,7 @@ impl Shard {
         }
     }
 
-    /// What was published to growing queues since this was last asked.
+    /// Returns the bytes published to growing queues since the last call.
     pub fn take_growth_bytes(&mut self) -> u64 {
         std::mem::take(&mut self.watch.growth_bytes)
     }
@@ -36,7 +36,7 @@ impl Shard {
         }
     }
 
-    /// All retained messages are as one queue.
+    /// Counts growth of the retained messages, which are treated as one queue.
     pub(super) fn weigh_retained(&mut self, bytes: u64) {
         if grows(self.sessions.retained_bytes, &mut self.watch.retained_floor) {
             self.watch.growth_bytes += bytes;
@@ -44,14 +44,14 @@ impl Shard {
     }
 }
 
-/// Lowers the floor to what is held, and says whether that is well above it.
+/// Lowers `floor` to `held` if that is less. Returns whether `held` is well above `floor`.
 fn grows(held: u64, floor: &mut u64) -> bool {
     *floor = held.min(*floor);
     held - *floor > SLACK_BYTES
 }
 
-/// What an entry counts as beside its body.
+/// The bytes counted for an entry in addition to its body.
 const ENTRY_BYTES: u64 = 128;
 
-/// The queue of a consumer that keeps up still swings by some reads of a socket.
+/// Growth that is ignored: even if consumers keep up, a queue varies by a few socket reads.
 const SLACK_BYTES: u64 = 1 << 20;

@@ -1,5 +1,5 @@
-//! Messages that the broker itself publishes. A shard notes them; the driver adds what only it
-//! knows and brings them back, events to another shard as a rule.
+//! Event and trace messages that the broker publishes. A shard collects them; the driver adds
+//! connection details and publishes them, events usually in another shard.
 
 use std::sync::Arc;
 
@@ -15,18 +15,18 @@ use crate::topology::RoutingKeys;
 
 pub(in super::super) const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
 
-/// See the module.
+/// An event or trace message that is waiting to be published.
 #[derive(Clone, Debug)]
 pub struct Notice {
     /// Which exchange it is for.
     pub kind: NoticeKind,
-    /// Such as `queue.created` or `publish.orders`.
+    /// The routing key, such as `queue.created` or `publish.orders`.
     pub routing_key: Name,
-    /// What there is to say.
+    /// The headers, which carry the details.
     pub headers: TableBuilder,
-    /// The connection that did it or that it is about.
+    /// The connection that caused the event or is its subject.
     pub connection: Option<ConnectionId>,
-    /// That of the message which is traced.
+    /// The body of the traced message.
     pub body: Vec<Bytes>,
 }
 
@@ -40,7 +40,7 @@ pub enum NoticeKind {
 }
 
 impl Notice {
-    /// An event that says nothing yet.
+    /// Creates an event without headers.
     pub fn event(routing_key: &str) -> Self {
         Self {
             kind: NoticeKind::Event,
@@ -51,8 +51,8 @@ impl Notice {
         }
     }
 
-    /// With one more header. An event has `NAME_omitted` instead of one that could stop a listener:
-    /// clients of every virtual host choose what is in them.
+    /// Adds a header. In an event, a value that could break a consumer is replaced by the header
+    /// `NAME_omitted`, because clients of every virtual host control these values.
     #[must_use]
     pub fn with(mut self, name: &str, value: Value<'_>) -> Self {
         let flaw = match self.kind {
@@ -69,27 +69,27 @@ impl Notice {
         self
     }
 
-    /// With one more header, which is a text.
+    /// Adds a string header.
     #[must_use]
     pub fn text(self, name: &str, text: &[u8]) -> Self {
         self.with(name, Value::LongString(text))
     }
 
-    /// About how much memory it holds.
+    /// Estimates the memory that the message uses.
     pub fn bytes(&self) -> usize {
         size_of::<Self>() + self.headers.bytes() + self.body.iter().map(Bytes::len).sum::<usize>()
     }
 }
 
 impl Shard {
-    /// What was noted since the last time, and the index that is to be committed before anybody
-    /// hears of it.
+    /// Returns the messages collected since the last call, and the journal index that must be
+    /// committed before they are published.
     pub fn take_notices(&mut self) -> (Vec<Notice>, u64) {
         (std::mem::take(&mut self.watch.notices), self.topology_index)
     }
 
-    /// Publishes a notice: an event as a persistent message, a trace as a transient one. False
-    /// where a queue that was to have it has not.
+    /// Publishes an event as a persistent message, or a trace as a transient one. Returns false if
+    /// it could not be published or a target queue refused it.
     pub fn announce(
         &mut self,
         now: u64,
@@ -123,7 +123,7 @@ impl Shard {
         }
         let mut bytes = Vec::new();
         properties.write(&mut bytes);
-        // A client's tables lie deeper here than they came, and beside others.
+        // A client's tables are nested deeper here, and combined, so they may exceed the limits.
         if bytes.len() > PROPERTIES_BYTES_MAX || Properties::parse(&bytes).is_err() {
             return false;
         }
@@ -158,7 +158,7 @@ impl Shard {
     }
 }
 
-/// Why common clients might fail to read it.
+/// Returns why common clients might fail to decode the value, if so.
 #[expect(clippy::wildcard_enum_match_arm, reason = "most values are harmless")]
 fn flaw_of(value: Value<'_>, depth: usize) -> Option<&'static str> {
     match value {
@@ -177,10 +177,10 @@ fn flaw_of(value: Value<'_>, depth: usize) -> Option<&'static str> {
     }
 }
 
-/// Of one header of an event.
+/// The maximum size of one header of an event.
 const HEADER_BYTES_MAX: usize = 4 << 10;
 const HEADER_NESTING_MAX: usize = 8;
 /// In seconds since 1970: the dates of Python and .NET end there.
 const YEAR_10000: u64 = 253_402_300_800;
-/// What fits a frame of the usual size: nobody can end a listener's connection by a long table.
+/// Fits in a frame of the default size, so a large table cannot end a consumer's connection.
 const PROPERTIES_BYTES_MAX: usize = 127 << 10;

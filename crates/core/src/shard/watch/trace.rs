@@ -1,4 +1,4 @@
-//! The firehose: a notice of each publish and each delivery, with RabbitMQ's keys and headers.
+//! The firehose: traces each publish and each delivery, with RabbitMQ's keys and headers.
 
 use menzil_model::table::Fields;
 use menzil_model::{ConnectionId, Message, Name, Properties, QueueId, Table, TableBuilder, Value};
@@ -38,7 +38,7 @@ impl Watch {
         message: &Message,
         redelivered: bool,
     ) {
-        // The trace of a trace would have no end.
+        // Tracing the delivery of a trace message would loop forever.
         if is_trace(message) {
             return;
         }

@@ -204,7 +204,7 @@ impl Shard {
         table.map_or_else(Vec::new, |table| table.samples.view())
     }
 
-    /// Notes a publish that is dropped or returned.
+    /// Records an unroutable publish that is dropped or returned.
     #[cold]
     pub(in super::super) fn note_unroutable(
         &mut self,
@@ -233,7 +233,7 @@ impl Shard {
         self.note_missed(now, Some(from), &missed);
     }
 
-    /// Notes a delayed message that is unroutable in `exchange` when it is due.
+    /// Records a delayed message that is unroutable in `exchange` when it is due.
     pub(in super::super) fn note_unroutable_due(
         &mut self,
         now: u64,
@@ -245,8 +245,8 @@ impl Shard {
         self.note_missed(now, None, &missed);
     }
 
-    /// Notes the message if it reaches only a capture queue. A capture queue has a length limit, so
-    /// its messages never take a fast path.
+    /// Records the message if it reaches only a capture queue. A capture queue has a length limit,
+    /// so its messages never take a fast path.
     #[inline]
     pub(in super::super) fn note_if_captured(
         &mut self,
