@@ -1,8 +1,8 @@
-//! The deterministic heart: topology, routing and queues of one virtual host.
+//! The deterministic core of the broker: topology, routing and queues of one virtual host.
 //!
-//! [`Shard::execute`] takes a command, decides what happens (facts), hands each durable fact to
-//! the [`Log`], applies it, and says what the driver is to do (effects). Time, ids and
-//! randomness come in as arguments; nothing here waits.
+//! [`Shard::execute`] takes a command, decides its outcome (facts), passes each durable fact to the
+//! [`Log`], applies it, and emits instructions for the driver (effects). Time, IDs and randomness
+//! are passed as arguments, and nothing here blocks.
 
 mod api;
 mod arguments;

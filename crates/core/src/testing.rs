@@ -12,7 +12,7 @@ use menzil_model::fact::Packed;
 
 use crate::memory::Scratch;
 
-/// See the module.
+/// An in-memory implementation of [`Scratch`].
 #[derive(Debug, Default)]
 pub struct MemoryScratch(Mutex<Places>);
 
@@ -28,7 +28,7 @@ impl MemoryScratch {
         Arc::default()
     }
 
-    /// Pages that are kept.
+    /// Returns the number of stored pages.
     pub fn pages(&self) -> usize {
         self.0
             .lock()
@@ -49,7 +49,7 @@ impl Scratch for MemoryScratch {
     }
 
     /// # Panics
-    /// Where nothing is there, or something else.
+    /// If the page does not exist or has a different size.
     fn load(&self, place: u64, bytes: u64) -> Packed {
         let places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(page) = places.pages.get(&place) else {
@@ -64,7 +64,7 @@ impl Scratch for MemoryScratch {
     }
 
     /// # Panics
-    /// Where nothing is there.
+    /// If the page does not exist.
     fn free(&self, place: u64, _: u64) {
         let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         assert!(places.pages.remove(&place).is_some(), "freed twice");

@@ -9,29 +9,29 @@ use super::forwarding::Identify;
 use super::link::LinkRequest;
 use crate::mqtt::SessionRequest;
 
-/// A channel of a connection, the party that commands come from and effects go to.
+/// A channel of a connection: the sender of commands and the recipient of effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ChannelKey {
     /// The connection.
     pub connection: ConnectionId,
-    /// The channel on it.
+    /// The channel number.
     pub channel: ChannelId,
 }
 
-/// One thing that a shard is asked to do.
+/// An input to a shard.
 #[derive(Clone, Debug)]
 pub enum Command {
     /// A connection passed its handshake and opened this virtual host.
     ConnectionOpened {
         /// The connection.
         connection: ConnectionId,
-        /// The user it logged in as.
+        /// The authenticated user.
         user: Name,
-        /// It announced `consumer_cancel_notify`.
+        /// The client announced the `consumer_cancel_notify` capability.
         cancel_notify: bool,
     },
-    /// A connection ended or is about to: its consumers go, what it held unsettled goes back,
-    /// its exclusive queues are deleted. Answered by [`crate::ConnectionOutput::Closed`].
+    /// A connection is closed or closing. Its consumers are cancelled, its unacknowledged messages
+    /// requeued and its exclusive queues deleted. Answered by [`crate::ConnectionOutput::Closed`].
     ConnectionClosed {
         /// The connection.
         connection: ConnectionId,
@@ -40,33 +40,32 @@ pub enum Command {
     ChannelOpened(ChannelKey),
     /// `channel.close` by the client: answered by [`crate::Reply::ChannelClosed`].
     ChannelClosed(ChannelKey),
-    /// That many bytes of deliveries left the connection's outbox; gives credit back.
+    /// Deliveries were sent from the connection's outbox, which returns their flow-control credit.
     Drained {
         /// The connection.
         connection: ConnectionId,
         /// Bytes, as counted by [`crate::credit_bytes`].
         bytes: u64,
     },
-    /// What the driver read for an effect [`crate::Effect::Fetch`].
+    /// The messages that the driver read for a [`crate::Effect::Fetch`].
     Fetched {
-        /// The queue that wanted them.
+        /// The queue that requested the messages.
         queue: QueueId,
-        /// For each that was wanted its entry and the whole message, or `None` where its record
-        /// is damaged.
+        /// Each requested entry with its whole message, or with `None` if its record is damaged.
         messages: Vec<(Sequence, Option<Arc<Message>>)>,
     },
-    /// What a session's client asks for.
+    /// A request from an MQTT client.
     Session {
-        /// Its connection.
+        /// The client's connection.
         connection: ConnectionId,
-        /// What.
+        /// The request.
         request: SessionRequest,
     },
     /// A method of an open channel.
     Request {
-        /// Who asks.
+        /// The channel that sent the request.
         channel: ChannelKey,
-        /// What.
+        /// The request.
         request: Request,
     },
 }
@@ -80,7 +79,7 @@ pub enum Request {
     ExchangeDelete {
         /// Exchange name.
         exchange: Name,
-        /// Only without bindings from it.
+        /// Delete the exchange only if it is not the source of a binding.
         if_unused: bool,
         /// No reply.
         nowait: bool,
@@ -106,18 +105,18 @@ pub enum Request {
     QueueDelete {
         /// Queue name; empty means the last one declared on the channel.
         queue: Name,
-        /// Only without consumers.
+        /// Delete the queue only if it has no consumers.
         if_unused: bool,
-        /// Only without ready messages.
+        /// Delete the queue only if it has no ready messages.
         if_empty: bool,
         /// No reply.
         nowait: bool,
     },
     /// `basic.qos`
     Qos {
-        /// Octets; only 0 is implemented.
+        /// The limit in octets; only 0 is implemented.
         prefetch_size: u32,
-        /// Deliveries; 0 is without limit.
+        /// The limit in deliveries; 0 means unlimited.
         prefetch_count: u16,
         /// One limit for the whole channel, instead of one for each later consumer.
         global: bool,
@@ -137,25 +136,25 @@ pub enum Request {
     Get {
         /// Queue name; empty means the last one declared on the channel.
         queue: Name,
-        /// Settled by being sent.
+        /// The message is acknowledged automatically when it is sent.
         no_ack: bool,
     },
     /// `basic.ack`
     Ack {
-        /// Which delivery; 0 with `multiple` is all outstanding.
+        /// The delivery; 0 with `multiple` means all outstanding deliveries.
         delivery_tag: DeliveryTag,
-        /// All up to it.
+        /// Also acknowledge all earlier deliveries.
         multiple: bool,
     },
     /// `basic.reject` and `basic.nack`
     Reject {
-        /// Which delivery; 0 with `multiple` is all outstanding.
+        /// The delivery; 0 with `multiple` means all outstanding deliveries.
         delivery_tag: DeliveryTag,
-        /// All up to it; never on `basic.reject`.
+        /// Also reject all earlier deliveries. Never set for `basic.reject`.
         multiple: bool,
-        /// Back to its place, instead of dropped.
+        /// Requeue the messages instead of discarding them.
         requeue: bool,
-        /// Which of the two methods it was.
+        /// The method that the client used.
         method: Rejection,
     },
     /// `basic.recover`, and `basic.recover-async` which has no reply
@@ -178,11 +177,11 @@ pub enum Request {
     TxRollback,
     /// A request of an AMQP 1.0 link.
     Link(LinkRequest),
-    /// `confirm.identify`, which is Menzil's own
+    /// `confirm.identify`, a Menzil extension
     Identify(Identify),
 }
 
-/// Which method rejects.
+/// The method with which a client rejects a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rejection {
     /// `basic.reject`
@@ -198,13 +197,13 @@ pub struct ExchangeDeclare {
     pub exchange: Name,
     /// Type name.
     pub kind: Name,
-    /// Only ask whether it is there.
+    /// Only check that the exchange exists.
     pub passive: bool,
     /// Survives a restart.
     pub durable: bool,
-    /// Goes when its last outgoing binding goes.
+    /// The exchange is deleted when its last outgoing binding is removed.
     pub auto_delete: bool,
-    /// Takes messages from exchanges only.
+    /// The exchange accepts messages only from other exchanges.
     pub internal: bool,
     /// No reply.
     pub nowait: bool,
@@ -215,9 +214,9 @@ pub struct ExchangeDeclare {
 /// `exchange.bind`, `exchange.unbind`
 #[derive(Clone, Debug)]
 pub struct ExchangeBind {
-    /// Where messages go.
+    /// The exchange that receives the messages.
     pub destination: Name,
-    /// Where they come from.
+    /// The exchange that routes the messages.
     pub source: Name,
     /// Binding key.
     pub routing_key: Name,
@@ -233,13 +232,13 @@ pub struct QueueDeclare {
     /// Queue name; empty asks for a generated one, or, if passive, means the last one
     /// declared on the channel.
     pub queue: Name,
-    /// Only ask whether it is there.
+    /// Only check that the queue exists.
     pub passive: bool,
     /// Survives a restart.
     pub durable: bool,
     /// Belongs to this connection.
     pub exclusive: bool,
-    /// Goes when its last consumer goes.
+    /// The queue is deleted when its last consumer is cancelled.
     pub auto_delete: bool,
     /// No reply.
     pub nowait: bool,
@@ -264,7 +263,7 @@ pub struct QueueBind {
     pub arguments: Table,
 }
 
-/// What a client consumes from to get replies without a queue.
+/// The pseudo-queue from which a client consumes to use direct reply-to.
 pub const DIRECT_REPLY_TO: &[u8] = b"amq.rabbitmq.reply-to";
 
 /// `basic.consume`
@@ -272,13 +271,13 @@ pub const DIRECT_REPLY_TO: &[u8] = b"amq.rabbitmq.reply-to";
 pub struct Consume {
     /// Queue name; empty means the last one declared on the channel.
     pub queue: Name,
-    /// Empty asks for a generated one.
+    /// The consumer tag; if it is empty, the broker generates one.
     pub consumer_tag: Name,
     /// Accepted and ignored, as RabbitMQ does.
     pub no_local: bool,
-    /// Deliveries are settled by being sent.
+    /// Deliveries are acknowledged automatically when they are sent.
     pub no_ack: bool,
-    /// No other consumer.
+    /// Request exclusive access to the queue.
     pub exclusive: bool,
     /// No reply.
     pub nowait: bool,
@@ -286,8 +285,8 @@ pub struct Consume {
     pub arguments: Table,
     /// Randomness for a generated tag.
     pub entropy: u128,
-    /// Randomness for the name that direct replies go to, which nobody may guess; wanted only
-    /// where the queue is [`DIRECT_REPLY_TO`].
+    /// Randomness for the direct reply-to address, which must be unguessable. Needed only if the
+    /// queue is [`DIRECT_REPLY_TO`].
     pub reply_entropy: u128,
 }
 
@@ -298,9 +297,9 @@ pub struct Publish {
     pub exchange: Name,
     /// Routing key.
     pub routing_key: Name,
-    /// Return it if no queue takes it.
+    /// Return the message if it is unroutable.
     pub mandatory: bool,
-    /// Property flags and list as they came; they read without error.
+    /// The property flags and list as received, already validated.
     pub properties: Bytes,
     /// The body in parts. A body over the chunk size comes in parts of exactly that size, the
     /// last one shorter; a smaller one in one part or more.
@@ -308,7 +307,7 @@ pub struct Publish {
 }
 
 impl Publish {
-    /// The same, borrowed.
+    /// Returns a borrowed view of this publish.
     pub fn borrowed(&self) -> PublishRef<'_> {
         PublishRef {
             exchange: self.exchange.as_bytes(),
@@ -324,16 +323,16 @@ impl Publish {
     }
 }
 
-/// `basic.publish` with its content, where it lies.
+/// `basic.publish` with its content, borrowed instead of copied.
 #[derive(Clone, Copy, Debug)]
 pub struct PublishRef<'a> {
     /// Exchange name; empty is the default exchange.
     pub exchange: &'a [u8],
     /// Routing key.
     pub routing_key: &'a [u8],
-    /// Return it if no queue takes it.
+    /// Return the message if it is unroutable.
     pub mandatory: bool,
-    /// Property flags and list as they came; they read without error.
+    /// The property flags and list as received, already validated.
     pub properties: &'a [u8],
     /// The body.
     pub body: Body<'a>,
@@ -359,7 +358,7 @@ impl Body<'_> {
 }
 
 impl PublishRef<'_> {
-    /// The same, owned.
+    /// Returns an owned copy of this publish.
     pub fn to_owned(&self) -> Publish {
         Publish {
             exchange: Name::cut(self.exchange),
@@ -374,7 +373,8 @@ impl PublishRef<'_> {
         }
     }
 
-    /// The message as queues hold it. A body up to `inline_bytes_max` lies beside the envelope.
+    /// Builds the message that queues store. A body of up to `inline_bytes_max` is stored inline
+    /// with the envelope.
     pub fn message(&self, inline_bytes_max: usize) -> Message {
         self.message_with(self.properties, inline_bytes_max)
     }

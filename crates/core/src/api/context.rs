@@ -1,5 +1,5 @@
-//! The context of one call into a shard (a *turn*): the current time, the log that takes its
-//! facts, and the sink for its effects.
+//! The context of one call into a shard: the current time, the log for its facts, and the sink for
+//! its effects.
 
 use menzil_model::ConnectionId;
 
@@ -10,9 +10,9 @@ use super::log::Log;
 use crate::mqtt::SessionOutput;
 use crate::stream::StreamOutput;
 
-/// See the module.
+/// The clock, log and effect sink of one call into a shard.
 pub(crate) struct Context<'a> {
-    /// Milliseconds since 1970, never going back.
+    /// Milliseconds since 1970. Never decreases.
     pub(crate) now: u64,
     pub(crate) log: &'a mut dyn Log,
     pub(crate) effects: &'a mut dyn Effects,
@@ -23,7 +23,7 @@ impl Context<'_> {
         self.effects.effect(Effect::Channel { to, after, output });
     }
 
-    /// Answers a request, unless it asked for no answer.
+    /// Replies to a request, unless `nowait` is set.
     pub(crate) fn reply(&mut self, to: ChannelKey, nowait: bool, after: u64, reply: Reply) {
         if !nowait {
             self.send(to, after, Output::Reply(reply));

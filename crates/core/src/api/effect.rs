@@ -15,65 +15,64 @@ use crate::stream::StreamOutput;
 /// An instruction to the driver. Effects are carried out in order.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Something to send on a channel.
+    /// Output to send on a channel.
     Channel {
-        /// To whom.
+        /// The recipient.
         to: ChannelKey,
-        /// Not before the journal has committed this index; 0 is at once. A waiting effect
-        /// holds back those that follow on its channel, save that confirms may be overtaken.
+        /// The journal index that must be committed first; 0 means no wait. A waiting effect blocks
+        /// later effects on its channel, except that confirms may be overtaken.
         after: u64,
-        /// What.
+        /// The output to send.
         output: Output,
     },
-    /// Something to send on a connection; see `Channel` for `after`, which here holds back
-    /// only this effect.
+    /// Output to send on a connection. Here `after` delays only this effect.
     Connection {
-        /// To whom.
+        /// The recipient.
         to: ConnectionId,
-        /// Not before the journal has committed this index; 0 is at once.
+        /// The journal index that must be committed first; 0 means no wait.
         after: u64,
-        /// What.
+        /// The output to send.
         output: ConnectionOutput,
     },
-    /// Something to send to a session's client; see `Channel` for `after`, which here holds back
-    /// what follows of the same kind: copies, or answers.
+    /// Output to send to an MQTT client. Here `after` also delays later output of the same kind:
+    /// either messages or replies.
     Session {
-        /// To whom.
+        /// The recipient.
         to: ConnectionId,
-        /// Not before the journal has committed this index; 0 is at once.
+        /// The journal index that must be committed first; 0 means no wait.
         after: u64,
-        /// What.
+        /// The output to send.
         output: SessionOutput,
     },
-    /// Something to send to a client of the stream protocol.
+    /// Output to send to a client of the stream protocol.
     Stream {
-        /// To whom.
+        /// The recipient.
         to: ConnectionId,
-        /// Not before the journal has committed this index. It holds back all that follows.
+        /// The journal index that must be committed first. All later output waits too.
         after: u64,
-        /// What.
+        /// The output to send.
         output: StreamOutput,
     },
     /// Read these messages from the journal, with their chunks, and answer with one
     /// [`crate::Command::Fetched`] for all of them.
     Fetch {
-        /// The queue that wants them.
+        /// The queue that needs the messages.
         queue: QueueId,
-        /// Which messages, in the order in which they are due.
+        /// The messages to read, in delivery order.
         wanted: Vec<Wanted>,
-        /// Messages that are gone, no more than are wanted: those that are read may take their
-        /// memory.
+        /// Unused message allocations that the driver may reuse, at most one for each requested
+        /// message.
         spare: Vec<Arc<Message>>,
     },
 }
 
-/// Where effects go as they are decided.
+/// Receives a shard's effects as they are produced.
 pub trait Effects {
-    /// Takes an effect.
+    /// Receives an effect.
     fn effect(&mut self, effect: Effect);
 
-    /// Takes a delivery whose content it may look at but not keep: who can send it at once
-    /// needs no copy of its own.
+    /// Receives a delivery with borrowed content. An implementation that encodes it immediately
+    /// avoids a copy.
     fn deliver(&mut self, delivery: &Delivering<'_>) {
         self.effect(Effect::Channel {
             to: delivery.to,
@@ -82,7 +81,7 @@ pub trait Effects {
         });
     }
 
-    /// As [`Effects::deliver`], of a message for a session's client.
+    /// Like [`Effects::deliver`], for a message to an MQTT client.
     fn deliver_copy(&mut self, copy: &Copy<'_>) {
         self.effect(Effect::Session {
             to: copy.to,
@@ -91,7 +90,7 @@ pub trait Effects {
         });
     }
 
-    /// Takes the fate of a publish; as [`Output::Confirm`].
+    /// Receives a publisher confirm; see [`Output::Confirm`].
     fn confirm(&mut self, to: ChannelKey, after: u64, sequence: u64, accepted: bool) {
         let output = Output::Confirm { sequence, accepted };
         self.effect(Effect::Channel { to, after, output });
@@ -104,18 +103,18 @@ impl Effects for Vec<Effect> {
     }
 }
 
-/// A `basic.deliver` on its way.
+/// An outgoing `basic.deliver` with borrowed content.
 #[derive(Clone, Copy, Debug)]
 pub struct Delivering<'a> {
-    /// To whom.
+    /// The recipient.
     pub to: ChannelKey,
     /// As in [`Effect::Channel`].
     pub after: u64,
     /// The consumer.
     pub consumer_tag: &'a Name,
-    /// The channel's count.
+    /// The delivery tag, which is unique on the channel.
     pub delivery_tag: DeliveryTag,
-    /// It may have been delivered before.
+    /// The message may have been delivered before.
     pub redelivered: bool,
     /// The content.
     pub content: Carried<'a>,
@@ -126,19 +125,19 @@ pub struct Delivering<'a> {
 /// The content of a delivery.
 #[derive(Clone, Copy, Debug)]
 pub enum Carried<'a> {
-    /// A queue had it.
+    /// A message that was stored in a queue.
     Stored(&'a Arc<Message>),
-    /// It goes from the publisher to the consumer as it came.
+    /// A message that goes directly from the publisher to the consumer, unchanged.
     Passing {
         /// The publish.
         publish: &'a PublishRef<'a>,
-        /// A number that stands for its exchange, routing key and properties.
+        /// A number that identifies the combination of exchange, routing key and properties.
         envelope: u64,
     },
 }
 
 impl Delivering<'_> {
-    /// The same as an output that owns its content.
+    /// Converts the delivery to an output that owns its content.
     pub fn output(&self) -> Output {
         Output::Deliver {
             consumer_tag: self.consumer_tag.clone(),
@@ -164,11 +163,11 @@ impl Delivering<'_> {
 /// A message that a queue wants read from the journal or the pager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// The entry's place in the queue.
+    /// The entry's position in the queue.
     pub sequence: Sequence,
-    /// Which message; [`menzil_model::fact::read_message`] takes it out of its record.
+    /// The message's location; [`menzil_model::fact::read_message`] extracts it from its record.
     pub origin: Origin,
-    /// The chunk records that hold its body; none where it is in the record itself.
+    /// The chunk records that hold the body; empty if the body is in the message's own record.
     pub chunks: Chunks,
 }
 
@@ -179,7 +178,7 @@ impl Wanted {
     }
 }
 
-/// Something to send on a channel.
+/// Output to send on a channel.
 #[derive(Clone, Debug)]
 pub enum Output {
     /// The answer to a request.
@@ -188,9 +187,9 @@ pub enum Output {
     Deliver {
         /// The consumer.
         consumer_tag: Name,
-        /// The channel's count.
+        /// The delivery tag, which is unique on the channel.
         delivery_tag: DeliveryTag,
-        /// It may have been delivered before.
+        /// The message may have been delivered before.
         redelivered: bool,
         /// As in [`Delivering::properties`].
         properties: Option<Bytes>,
@@ -199,9 +198,9 @@ pub enum Output {
     },
     /// `basic.get-ok`
     GetOk {
-        /// The channel's count.
+        /// The delivery tag, which is unique on the channel.
         delivery_tag: DeliveryTag,
-        /// It may have been delivered before.
+        /// The message may have been delivered before.
         redelivered: bool,
         /// Ready messages that are left.
         message_count: u32,
@@ -215,8 +214,8 @@ pub enum Output {
         /// The content as published, `BCC` included.
         message: Arc<Message>,
     },
-    /// `basic.ack` or `basic.nack` to a publisher. Those that fall due together are folded
-    /// into cumulative ones.
+    /// `basic.ack` or `basic.nack` to a publisher. Confirms that are ready together are merged into
+    /// cumulative ones.
     Confirm {
         /// The channel's count of publishes since `confirm.select`, from 1.
         sequence: u64,
@@ -225,35 +224,35 @@ pub enum Output {
     },
     /// `basic.cancel` by the broker.
     Cancelled {
-        /// The consumer that is gone.
+        /// The cancelled consumer.
         consumer_tag: Name,
     },
     /// Output for an AMQP 1.0 link.
     Link(Box<LinkOutput>),
-    /// The request failed. A soft refusal has closed the channel in the shard, a hard one the
-    /// connection; what the client still sends there is ignored until it says close-ok.
+    /// The request failed. The shard has closed the channel (soft error) or the connection (hard
+    /// error), and ignores further requests on it until the client sends close-ok.
     Refused {
-        /// Why.
+        /// The reason.
         refusal: Refusal,
         /// The method that failed, by class and method number (0, 0 where there is none).
         method: (u16, u16),
     },
 }
 
-/// Something to send on a connection.
+/// Output to send on a connection.
 #[derive(Clone, Debug)]
 pub enum ConnectionOutput {
-    /// The connection's state in the shard is gone: exclusive queues deleted, unsettled
-    /// deliveries back in their queues.
+    /// The shard has removed the connection's state: its exclusive queues are deleted and its
+    /// unacknowledged messages requeued.
     Closed,
 }
 
 /// The answer to a request, by the standard's method names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// The channel is there: `channel.open-ok`.
+    /// `channel.open-ok`
     ChannelOpened,
-    /// The channel's state in the shard is gone: `channel.close-ok`.
+    /// `channel.close-ok`; the shard has removed the channel's state.
     ChannelClosed,
     /// `exchange.declare-ok`
     ExchangeDeclareOk,
@@ -265,7 +264,7 @@ pub enum Reply {
     ExchangeUnbindOk,
     /// `queue.declare-ok`
     QueueDeclareOk {
-        /// The queue's name, generated or as asked.
+        /// The queue's name, as requested or generated.
         queue: Name,
         /// Ready messages.
         message_count: u32,
@@ -290,7 +289,7 @@ pub enum Reply {
     QosOk,
     /// `basic.consume-ok`
     ConsumeOk {
-        /// The tag, generated or as asked.
+        /// The consumer tag, as requested or generated.
         consumer_tag: Name,
     },
     /// `basic.cancel-ok`
@@ -312,8 +311,8 @@ pub enum Reply {
     TxRollbackOk,
 }
 
-/// Bytes that a delivery, of `basic.get` too, counts against its connection's credit: its content and a share of
-/// the frames around it.
+/// Returns the bytes that a delivery or `basic.get` counts against its connection's credit: the
+/// content plus a fixed framing overhead.
 pub fn credit_bytes(message: &Message) -> u64 {
     message.total_bytes() + DELIVERY_OVERHEAD_BYTES
 }

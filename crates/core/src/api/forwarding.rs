@@ -18,18 +18,19 @@ pub const IDS_MAX: usize = 500;
 /// Set in the identifier of a message that may have been sent before.
 pub const RESENT: u64 = 1;
 
-/// One of this many deliveries waits until the earlier acknowledgements are committed.
+/// One in this many deliveries waits until the earlier acknowledgements are committed.
 pub(crate) const SYNC_PERIOD: u64 = 4096;
-/// No consumer tag starts with it, because it is not valid in UTF-8.
+/// The first byte of a tag that holds an identifier. No consumer tag starts with it, because it is
+/// not valid in UTF-8.
 const MARK: u8 = 0xff;
 /// Set in the last byte of a tag if the source has the message only in memory. Version 0.2.0
 /// neither sets nor reads it.
 const TRANSIENT: u8 = 1;
 
-/// Names a message of a queue, across restarts.
+/// Identifies a message of a queue, across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MessageId {
-    /// The queue, among those of all brokers.
+    /// Identifies the queue, uniquely across brokers.
     pub source: u64,
     /// The message, without the bit [`RESENT`].
     pub number: u64,
@@ -83,7 +84,7 @@ pub struct Identify {
     pub link: u64,
     /// The link's prefetch count, which determines how many identifiers are kept.
     pub prefetch: u16,
-    /// One for each publish.
+    /// One identifier for each publish.
     pub ids: Vec<u64>,
 }
 

@@ -4,7 +4,7 @@ use menzil_model::Name;
 
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
-/// `prefix` and 128 bits of randomness in 22 characters that need no escaping in a URL.
+/// Returns `prefix` followed by 128 random bits, encoded as 22 URL-safe characters.
 pub(crate) fn generated_name(prefix: impl AsRef<[u8]>, entropy: u128) -> Name {
     let mut name = prefix.as_ref().to_vec();
     for place in 0..22 {
@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_rabbitmqs_shape_and_keep_every_bit() {
+    fn names_match_rabbitmq_format_and_use_all_entropy() {
         let name = generated_name("amq.gen-", u128::MAX);
         assert_eq!(name.to_string(), "amq.gen-_____________________D");
         assert_ne!(

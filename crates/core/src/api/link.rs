@@ -14,25 +14,25 @@ use super::refusal::{Object, Refusal};
 pub enum LinkRequest {
     /// Makes an open channel a link. Answered by [`LinkOutput::Attached`].
     Attach {
-        /// What it is attached to.
+        /// The source or target of the link.
         terminus: Box<Terminus>,
-        /// Its queue is created now, and deleted with the link.
+        /// The link's queue is created now, and deleted with the link.
         is_temporary: bool,
     },
-    /// Sets how many more messages it may be sent.
+    /// Sets the link credit.
     Credit {
-        /// That number.
+        /// The number of further messages that the broker may send.
         credit: u32,
-        /// Take back what is left once no message is available, and answer.
+        /// Once no message is available, use up the remaining credit and reply.
         drains: bool,
-        /// Answer in any case.
+        /// Always reply with the link's state.
         echoes: bool,
     },
     /// Adds headers to an unsettled message, if it is in a quorum queue.
     Annotate {
-        /// Its delivery.
+        /// The delivery of the message.
         delivery_tag: DeliveryTag,
-        /// They replace others of the same names.
+        /// The headers to add. They replace existing headers of the same names.
         headers: Table,
     },
     /// The client detaches the link, so its unsettled messages will not count as failed deliveries.
@@ -43,11 +43,11 @@ pub enum LinkRequest {
     DeclareQueue(Box<QueueDeclare>),
     /// Answered by [`LinkOutput::Bindings`].
     ListBindings {
-        /// The exchange at which they begin.
+        /// The source exchange.
         source: Name,
-        /// Where they end.
+        /// The destination queue or exchange.
         destination: Object,
-        /// Their binding key.
+        /// The binding key.
         key: Name,
     },
 }
@@ -55,7 +55,7 @@ pub enum LinkRequest {
 /// The broker's end of a link.
 #[derive(Clone, Debug)]
 pub enum Terminus {
-    /// The management node, or a target that each message names.
+    /// The management node, or an anonymous target: each message has its own address.
     Unbound,
     /// The client sends to an exchange.
     Exchange(Name),
@@ -65,30 +65,30 @@ pub enum Terminus {
     Source(Consume, Selector),
 }
 
-/// What only links are sent.
+/// Output that is sent only to AMQP 1.0 links.
 #[derive(Clone, Debug)]
 pub enum LinkOutput {
     /// The link is attached.
     Attached {
-        /// The name that direct replies go to, if it receives those.
+        /// The direct reply-to address, if the link receives direct replies.
         reply_name: Option<Name>,
-        /// Its queue is a stream.
+        /// The link's queue is a stream.
         is_stream: bool,
     },
     /// The state of a consumer.
     Flow {
-        /// Messages that wait for it.
+        /// The number of messages available to the consumer.
         available: u64,
-        /// The rest of its credit is taken back.
+        /// The consumer's remaining credit has been drained.
         is_drained: bool,
         /// Whether it is the single active consumer, if that has changed.
         is_active: Option<bool>,
     },
     /// Why the publish with that sequence is about to get a negative confirm.
     Rejected {
-        /// As in the confirm.
+        /// The publish sequence number, as in the confirm.
         sequence: u64,
-        /// The first queue that refused it; empty if that has no name.
+        /// The first queue that refused the message; empty if that queue has no name.
         queue: Name,
         /// The disk is full, rather than the queue.
         is_disk_full: bool,
@@ -97,13 +97,13 @@ pub enum LinkOutput {
     PublishRefused(Refusal),
     /// Sent once the link's earlier settlements are committed.
     Synced,
-    /// A queue.
+    /// The properties of a declared queue.
     Queue(Box<QueueInfo>),
     /// The arguments of each binding.
     Bindings(Vec<Table>),
 }
 
-/// What a management link is told of a queue.
+/// The properties of a queue, as reported to a management link.
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "the fields of the response")]
 pub struct QueueInfo {

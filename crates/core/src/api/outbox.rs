@@ -1,5 +1,5 @@
-//! Encoded bytes that wait for the socket, of any protocol: small frames in one growing buffer,
-//! large body parts shared with the message, in the order in which they leave.
+//! The send buffer of a connection, for any protocol. Small frames share one growing buffer, and
+//! large body parts are shared with the message. Both are kept in sending order.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -8,23 +8,23 @@ use bytes::Bytes;
 
 use menzil_model::wire::Writer;
 
-/// What is encoded and not yet sent.
+/// Bytes that are encoded but not yet sent.
 ///
-/// Invariant: `pending_bytes` is the length of all parts and the tail, less `sent`, which counts
-/// within the first of them.
+/// Invariant: `pending_bytes` is the length of all parts and the tail, minus `sent`, which is an
+/// offset into the first of them.
 #[derive(Debug, Default)]
 pub struct Outbox {
     parts: VecDeque<Bytes>,
     tail: Vec<u8>,
     sent: usize,
     pending_bytes: usize,
-    /// Bytes ever sent.
+    /// The total number of bytes sent.
     left_bytes: u64,
     credits: VecDeque<Credit>,
 }
 
-/// What was taken over from the transmitting half of a connection to be sent, so that it is free for
-/// others meanwhile.
+/// Bytes moved out of a connection's [`Outbox`] for sending, so that other threads can write to the
+/// outbox meanwhile.
 #[derive(Debug, Default)]
 pub struct Sending(Outbox);
 
@@ -34,12 +34,12 @@ impl Sending {
         self.0.pending_bytes
     }
 
-    /// What to send next.
+    /// Appends the next bytes to send to `slices`.
     pub fn transmit<'a>(&'a self, slices: &mut Vec<IoSlice<'a>>) {
         self.0.slices(slices);
     }
 
-    /// What to send next, if all of it is in one piece.
+    /// Returns the pending bytes if they are contiguous.
     #[inline]
     pub fn contiguous(&self) -> Option<&[u8]> {
         self.0
@@ -48,17 +48,17 @@ impl Sending {
             .filter(|_| self.0.parts.is_empty())
     }
 
-    /// That many bytes were sent. Returns the credit of the deliveries that have left.
+    /// Records that `count` bytes were sent. Returns the credit of the fully sent deliveries.
     pub fn advance(&mut self, count: usize) -> u64 {
         self.0.advance(count)
     }
 
-    /// An idle connection keeps no buffer.
+    /// Frees the buffers if nothing is pending.
     pub fn shrink(&mut self) {
         self.0.shrink();
     }
 
-    /// Takes over what waits, if everything of before is sent.
+    /// Takes the pending bytes of `outbox`, if all earlier bytes have been sent.
     pub fn take_over(&mut self, outbox: &mut Outbox) {
         if self.0.pending_bytes > 0 || outbox.pending_bytes == 0 {
             return;
@@ -69,7 +69,7 @@ impl Sending {
     }
 }
 
-/// Deliveries whose credit comes back when the stream has passed their end.
+/// Deliveries whose credit is returned once the bytes up to `end` have been sent.
 #[derive(Clone, Copy, Debug)]
 struct Credit {
     start: u64,
@@ -78,7 +78,7 @@ struct Credit {
 }
 
 impl Outbox {
-    /// Appends what `write` appends.
+    /// Appends the bytes that the closure writes.
     #[inline]
     pub fn write(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let before = self.tail.len();
@@ -86,7 +86,7 @@ impl Outbox {
         self.pending_bytes += self.tail.len() - before;
     }
 
-    /// Appends without copying, where that pays.
+    /// Appends `part`, without copying unless it is small.
     pub fn share(&mut self, part: Bytes) {
         if part.len() < SHARED_BYTES_MIN {
             self.write(|out| out.put(&part));
@@ -100,7 +100,7 @@ impl Outbox {
         self.parts.push_back(part);
     }
 
-    /// The bytes from that position of the stream on are a delivery that counts so much.
+    /// Marks the bytes from stream position `start` onward as a delivery worth `bytes` of credit.
     pub fn mark(&mut self, start: u64, bytes: u64) {
         let end = self.end();
         match self.credits.back_mut() {
@@ -122,7 +122,7 @@ impl Outbox {
         self.pending_bytes
     }
 
-    /// What to send next, as far as one vectored write takes it.
+    /// Appends the next bytes to send to `slices`, up to the limit of one vectored write.
     pub fn slices<'a>(&'a self, slices: &mut Vec<IoSlice<'a>>) {
         let parts = self.parts.iter().map(AsRef::as_ref);
         let mut sent = self.sent;
@@ -135,7 +135,7 @@ impl Outbox {
         }
     }
 
-    /// That many bytes were sent. Returns the credit of the deliveries that are gone.
+    /// Records that `count` bytes were sent. Returns the credit of the fully sent deliveries.
     pub fn advance(&mut self, count: usize) -> u64 {
         let count = count.min(self.pending_bytes);
         self.pending_bytes -= count;
@@ -175,10 +175,10 @@ impl Outbox {
         }
     }
 
-    /// For tests and the simulation.
+    /// Checks the invariants; for tests and the simulation.
     ///
     /// # Panics
-    /// Where sizes do not add up.
+    /// If the sizes are inconsistent.
     pub fn check_invariants(&self) {
         let parts: usize = self.parts.iter().map(Bytes::len).sum();
         assert_eq!(self.pending_bytes + self.sent, parts + self.tail.len());
@@ -186,7 +186,7 @@ impl Outbox {
         assert!(self.credits.iter().is_sorted_by_key(|credit| credit.end));
     }
 
-    /// An idle connection keeps no buffer.
+    /// Frees the buffers if nothing is pending.
     pub fn shrink(&mut self) {
         if self.pending_bytes == 0 {
             self.tail = Vec::new();
@@ -198,7 +198,7 @@ impl Outbox {
 
 /// A smaller part is copied: one more entry of a vectored write costs about as much.
 const SHARED_BYTES_MIN: usize = 4096;
-/// Deliveries within so many bytes give their credit back together.
+/// Deliveries within this many bytes return their credit together.
 const MARKED_BYTES_MAX: u64 = 16 << 10;
 /// Capacity that is kept for the next batch.
 const KEPT_BYTES_MAX: usize = 256 << 10;

@@ -1,18 +1,18 @@
 //! The permissions that an operation needs. The driver knows which users have them.
 
-/// What may be done with a queue, an exchange or a routing key.
+/// A permission on a queue, an exchange or a routing key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Right {
-    /// Declare and delete it.
+    /// Declare and delete the resource.
     Configure,
-    /// Let messages go into it.
+    /// Send messages to the resource.
     Write,
-    /// Take messages from it.
+    /// Receive messages from the resource.
     Read,
 }
 
 impl Right {
-    /// As refusals, scopes and the HTTP API spell it.
+    /// Returns the name used in errors, scopes and the HTTP API.
     pub fn name(self) -> &'static str {
         match self {
             Self::Configure => "configure",
@@ -22,10 +22,10 @@ impl Right {
     }
 }
 
-/// What is asked about.
+/// The resource and permission that a check is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Subject<'a> {
-    /// Coming in at all.
+    /// Access to the virtual host.
     VirtualHost,
     /// A queue by name.
     Queue(&'a [u8], Right),
@@ -33,17 +33,17 @@ pub enum Subject<'a> {
     Exchange(&'a [u8], Right),
     /// A routing key or binding key of a topic exchange.
     Topic {
-        /// Its name.
+        /// The exchange name.
         exchange: &'a [u8],
         /// The key.
         key: &'a [u8],
-        /// Writing to publish, reading to bind.
+        /// `Write` to publish, `Read` to bind.
         right: Right,
     },
 }
 
 impl<'a> Subject<'a> {
-    /// The default exchange is asked about as `amq.default`.
+    /// Returns the subject for an exchange. The default exchange is checked as `amq.default`.
     pub fn exchange(name: &'a [u8], right: Right) -> Self {
         Self::Exchange(
             if name.is_empty() {

@@ -5,7 +5,7 @@ use menzil_model::{ChannelId, DeliveryTag, Name};
 
 use super::permission::Right;
 
-/// The two kinds of named things.
+/// A queue or an exchange, by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Object {
     /// A queue by name.
@@ -14,15 +14,14 @@ pub enum Object {
     Exchange(Name),
 }
 
-/// A property or argument as it was asked for, or as it is.
+/// The requested or current value of a property or argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Given {
-    /// It is absent.
+    /// The argument is absent.
     Absent,
     /// A flag of the method.
     Flag(bool),
-    /// A text: an exchange type, or a value as RabbitMQ prints it, and the type of the field
-    /// value.
+    /// An exchange type, or a field value as RabbitMQ prints it.
     Value {
         /// The value.
         text: String,
@@ -46,21 +45,22 @@ pub enum Refusal {
     SystemExchange(Name),
     /// An internal exchange takes no publishes.
     InternalExchange(Name),
-    /// An exclusive consumer has the queue, or others have and exclusivity was asked for.
+    /// The queue has an exclusive consumer, or exclusive access was requested while it has
+    /// consumers.
     ExclusiveUse(Name),
     /// `basic.get` on a quorum queue with a single active consumer.
     SingleActiveConsumer(Name),
     /// An exclusive queue of another connection.
     Locked(Name),
-    /// Redeclared otherwise than it is.
+    /// An object was redeclared with different properties or arguments.
     Inequivalent {
-        /// What was declared.
+        /// The declared object.
         object: Object,
         /// The property or argument.
         argument: Name,
-        /// What was asked for.
+        /// The requested value.
         received: Given,
-        /// What it is.
+        /// The current value.
         current: Given,
     },
     /// `if-unused` does not hold.
@@ -71,52 +71,52 @@ pub enum Refusal {
     UnknownDeliveryTag(DeliveryTag),
     /// No such exchange type.
     UnknownExchangeType(Name),
-    /// An exchange type that exists elsewhere and is not built yet.
+    /// An exchange type that other brokers have but Menzil does not implement.
     UnsupportedExchangeType(Name),
-    /// An argument's value cannot be.
+    /// An argument has an invalid value.
     InvalidArgument {
-        /// What was declared.
+        /// The declared object.
         object: Object,
         /// The argument.
         argument: Name,
-        /// Why, as RabbitMQ's term.
+        /// The reason, in RabbitMQ's wording.
         reason: String,
     },
-    /// `x-delayed-type` is missing, or no text.
+    /// `x-delayed-type` is missing or not a string.
     DelayedType,
     /// `x-delayed-type` is `x-delayed-message`.
     DelayedTwice,
-    /// `x-recent-history-length` is no positive integer.
+    /// `x-recent-history-length` is not a positive integer.
     InvalidHistoryLength {
         /// The value, as Erlang prints it.
         value: String,
     },
-    /// An argument that exists elsewhere and is not built yet.
+    /// An argument that other brokers have but Menzil does not implement.
     UnsupportedArgument {
-        /// What was declared, bound or consumed.
+        /// The object that was declared, bound or consumed from.
         object: Object,
         /// The argument.
         argument: Name,
     },
-    /// An argument that begins as this broker's own do and is none of them.
+    /// An unknown argument that has the prefix of Menzil's own arguments.
     UnknownArgument {
-        /// What was declared, bound or consumed.
+        /// The object that was declared, bound or consumed from.
         object: Object,
         /// The argument.
         argument: Name,
-        /// Who has which, in words.
+        /// A description of the valid arguments for each kind of object.
         known: &'static str,
     },
-    /// A queue of its type cannot be that.
+    /// The queue type does not allow this property.
     InvalidProperty {
-        /// What was declared.
+        /// The declared object.
         object: Object,
-        /// The property, in RabbitMQ's word.
+        /// The property, as RabbitMQ names it.
         property: &'static str,
     },
-    /// An argument's value has a type that cannot be.
+    /// An argument's value has the wrong type.
     InvalidType {
-        /// What was declared.
+        /// The declared object.
         object: Object,
         /// The argument.
         argument: Name,
@@ -125,7 +125,7 @@ pub enum Refusal {
     },
     /// An argument that queues of this type do not have.
     ArgumentOfOtherType {
-        /// What was declared.
+        /// The declared object.
         object: Object,
         /// The argument.
         argument: Name,
@@ -137,46 +137,46 @@ pub enum Refusal {
         /// The queue's type.
         kind: &'static str,
     },
-    /// The `x-name-prefix` of a name that is to be made up takes more than 64 bytes.
+    /// The `x-name-prefix` for a server-generated name is longer than 64 bytes.
     NamePrefixTooLong(Name),
     /// The user lacks a permission.
     Access {
-        /// Which.
+        /// The missing permission.
         right: Right,
-        /// On what.
+        /// The queue or exchange.
         object: Object,
-        /// The key, where it is a topic permission.
+        /// The routing or binding key, for a topic permission.
         topic: Option<Name>,
-        /// Who is logged in.
+        /// The authenticated user.
         user: Name,
     },
-    /// The virtual host has as many queues as it may.
+    /// The virtual host has reached its queue limit.
     QueueLimit {
-        /// The one too many.
+        /// The queue that was refused.
         queue: Name,
         /// `max-queues`.
         limit: u64,
     },
-    /// The `user_id` property names somebody else.
+    /// The `user_id` property differs from the authenticated user.
     UserId {
         /// The property.
         given: Name,
-        /// Who is logged in.
+        /// The authenticated user.
         user: Name,
     },
-    /// A binding's `x-match` is none of the four.
+    /// A binding's `x-match` is not one of the four valid values.
     InvalidMatch {
         /// The value as RabbitMQ prints it.
         value: String,
     },
-    /// A binding's `x-match` is no text.
+    /// A binding's `x-match` is not a string.
     InvalidMatchType {
         /// The field type's name.
         kind: &'static str,
         /// The value as RabbitMQ prints it.
         value: String,
     },
-    /// The binding key of a consistent hash exchange is no number.
+    /// The binding key of a consistent hash exchange is not a number.
     WeightText {
         /// The key as RabbitMQ prints it.
         key: String,
@@ -192,18 +192,18 @@ pub enum Refusal {
     HashTwice,
     /// A property that cannot be hashed.
     HashProperty(Name),
-    /// A binding key where there can be none.
+    /// A binding key was given where none is allowed.
     BindingKey(Name),
     /// An exchange that only queues can be bound to.
     NoQueue,
-    /// The `expiration` property is no number of milliseconds in range.
+    /// The `expiration` property is not a number of milliseconds in the valid range.
     InvalidExpiration {
         /// The value.
         value: Name,
-        /// Why, as RabbitMQ's term.
+        /// The reason, in RabbitMQ's wording.
         reason: String,
     },
-    /// A `CC` or `BCC` header is no array.
+    /// A `CC` or `BCC` header is not an array.
     InvalidHeader {
         /// `CC` or `BCC`.
         header: &'static str,
@@ -222,58 +222,58 @@ pub enum Refusal {
     TransactionRefused,
     /// The transaction holds more than the setting allows.
     TransactionTooLarge {
-        /// Bytes it would hold.
+        /// The size that the transaction would reach.
         bytes: u64,
-        /// The setting.
+        /// The configured limit.
         bytes_max: u64,
     },
-    /// A consumer of that tag is on the channel. Hard.
+    /// The channel already has a consumer with this tag. Closes the connection.
     ConsumerTagInUse(Name),
-    /// `prefetch-size` is not implemented. Hard.
+    /// `prefetch-size` is not implemented. Closes the connection.
     PrefetchSize(u32),
-    /// `requeue=false` of recover is not implemented. Hard.
+    /// `basic.recover` with `requeue=false` is not implemented. Closes the connection.
     RecoverWithoutRequeue,
     /// The channel has a consumer of direct replies.
     ReplyConsumerExists,
-    /// A consumer of direct replies wants to acknowledge.
+    /// A direct reply-to consumer did not set `no-ack`.
     ReplyConsumerAcknowledges,
-    /// Nobody but the channel that has it may consume from the name that replies go to.
+    /// Only the owning channel may consume from a direct reply-to address.
     ReplyQueueConsumer(Name),
-    /// `basic.get` from the name that replies go to. Hard.
+    /// `basic.get` on a direct reply-to address. Closes the connection.
     ReplyQueueGet(Name),
-    /// The name that replies go to cannot be bound.
+    /// A direct reply-to address cannot be bound.
     ReplyQueueBinding,
-    /// A delivery was left unsettled for too long, by a client that does not understand a
-    /// consumer's cancellation.
+    /// A delivery exceeded the acknowledgement timeout, and the client does not support consumer
+    /// cancel notifications.
     ConsumerTimeout {
         /// The channel.
         channel: ChannelId,
-        /// Milliseconds that it had.
+        /// The timeout in milliseconds.
         timeout: u64,
     },
     /// A publish asks for direct replies, and its channel has no consumer of them.
     NoReplyConsumer,
     /// A consumer of a stream has no prefetch limit.
     StreamPrefetch(Name),
-    /// A consumer of a stream does not acknowledge. Hard.
+    /// A stream consumer set `no-ack`. Closes the connection.
     StreamNoAck(Name),
-    /// `basic.get` on a stream. Hard.
+    /// `basic.get` on a stream. Closes the connection.
     StreamGet(Name),
-    /// `queue.purge` on a stream. Hard.
+    /// `queue.purge` on a stream. Closes the connection.
     StreamPurge(Name),
     /// The disk is full: nothing durable can be declared or bound.
     NoRoom,
-    /// A bound of this broker is reached: what, and how many.
+    /// A limit of the broker was reached.
     LimitReached {
-        /// What there are too many of.
+        /// The name of the limited resource.
         what: &'static str,
-        /// The bound.
+        /// The limit.
         limit: u64,
     },
 }
 
 impl Refusal {
-    /// True where the whole connection ends, not only the channel.
+    /// Returns whether the error closes the whole connection instead of only the channel.
     pub fn is_hard(&self) -> bool {
         matches!(
             self,

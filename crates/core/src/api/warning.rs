@@ -37,7 +37,7 @@ pub enum Warning {
     },
 }
 
-/// Warnings that the driver has not taken yet. Those over the limit are dropped.
+/// Warnings that the driver has not taken yet. Warnings over the limit are dropped.
 #[derive(Debug, Default)]
 pub(crate) struct Warnings(Vec<Warning>);
 

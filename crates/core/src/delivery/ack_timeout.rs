@@ -8,19 +8,19 @@ use std::collections::VecDeque;
 
 use menzil_model::DeliveryTag;
 
-/// See the module.
+/// Tracks when the oldest unacknowledged delivery times out.
 #[derive(Clone, Debug)]
 pub(crate) struct AckTimeout {
-    /// Milliseconds.
+    /// The timeout in milliseconds.
     limit: u64,
     slices: VecDeque<Slice>,
-    /// The shard has it in its timers, or is about to.
+    /// The timeout is registered in the shard's timers, or is about to be.
     pub(crate) is_armed: bool,
-    /// Where it stands there.
+    /// The deadline under which the timeout is registered.
     pub(crate) timer: Option<u64>,
 }
 
-/// Deliveries that went out at about the same time.
+/// Deliveries that were sent at about the same time.
 #[derive(Clone, Copy, Debug)]
 struct Slice {
     first: DeliveryTag,
@@ -44,7 +44,7 @@ impl AckTimeout {
         self.limit
     }
 
-    /// A delivery goes out; tags ascend.
+    /// Records a delivery. Tags must ascend.
     pub(crate) fn start(&mut self, tag: DeliveryTag, now: u64) {
         match self.slices.back_mut() {
             Some(last) if now.saturating_sub(last.since) <= self.limit / SLICES => {
@@ -60,7 +60,7 @@ impl AckTimeout {
         }
     }
 
-    /// A delivery is settled.
+    /// Records that a delivery was settled.
     pub(crate) fn stop(&mut self, tag: DeliveryTag) {
         let after = self.slices.partition_point(|slice| slice.first <= tag);
         let slice = after.checked_sub(1).and_then(|at| self.slices.get_mut(at));
@@ -72,14 +72,14 @@ impl AckTimeout {
         }
     }
 
-    /// When the limit is reached if nothing is settled until then.
+    /// Returns when the timeout expires if nothing is settled before then.
     pub(crate) fn deadline(&self) -> Option<u64> {
         let oldest = self.slices.front()?;
         Some(oldest.until.saturating_add(self.limit))
     }
 }
 
-/// Into how many parts the limit is cut.
+/// The number of slices into which the timeout is divided.
 const SLICES: u64 = 32;
 
 #[cfg(test)]
@@ -90,33 +90,33 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_oldest_delivery_is_known_about_and_never_too_early(
+        fn deadline_is_approximate_but_never_early(
             limit in 1..500_u64,
             steps in prop::collection::vec((any::<bool>(), 0..20_u64, 0..9_usize), 0..300)
         ) {
-            let mut watch = AckTimeout::new(limit);
-            let mut out = BTreeMap::new();
+            let mut timeout = AckTimeout::new(limit);
+            let mut unacked = BTreeMap::new();
             let (mut now, mut tag) = (0, 0);
             for (is_delivery, wait, at) in steps {
                 now += wait;
-                // What reaches the limit is taken back.
-                while let Some(oldest) = out.first_entry().filter(|first| now - first.get() >= limit) {
-                    watch.stop(DeliveryTag(*oldest.key()));
+                // Deliveries that time unacked are removed.
+                while let Some(oldest) = unacked.first_entry().filter(|first| now - first.get() >= limit) {
+                    timeout.stop(DeliveryTag(*oldest.key()));
                     oldest.remove();
                 }
                 if is_delivery {
                     tag += 1;
-                    watch.start(DeliveryTag(tag), now);
-                    out.insert(tag, now);
-                } else if let Some(settled) = out.keys().nth(at).copied() {
-                    watch.stop(DeliveryTag(settled));
-                    out.remove(&settled);
+                    timeout.start(DeliveryTag(tag), now);
+                    unacked.insert(tag, now);
+                } else if let Some(settled) = unacked.keys().nth(at).copied() {
+                    timeout.stop(DeliveryTag(settled));
+                    unacked.remove(&settled);
                 }
-                let exact = out.values().min().map(|oldest| oldest + limit);
-                prop_assert_eq!(watch.deadline().is_some(), exact.is_some());
-                let late = watch.deadline().unwrap_or(0) - exact.unwrap_or(0);
+                let exact = unacked.values().min().map(|oldest| oldest + limit);
+                prop_assert_eq!(timeout.deadline().is_some(), exact.is_some());
+                let late = timeout.deadline().unwrap_or(0) - exact.unwrap_or(0);
                 prop_assert!(late <= limit / SLICES, "late by {late}");
-                prop_assert!(watch.slices.len() as u64 <= SLICES + 2);
+                prop_assert!(timeout.slices.len() as u64 <= SLICES + 2);
             }
         }
     }

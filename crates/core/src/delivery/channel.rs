@@ -1,4 +1,4 @@
-//! What a shard knows of one open channel.
+//! The state of an open channel in a shard.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,52 +15,54 @@ use crate::mqtt::SessionTarget;
 use crate::routing::Route;
 use crate::statistics::{Consumed, Manners, Publishes};
 
-/// See the module.
+/// An open channel with its consumers, unacknowledged deliveries and publishing mode.
 #[derive(Debug, Default)]
 pub(crate) struct Channel {
     pub(crate) consumers: BTreeMap<Name, ConsumerId>,
     pub(crate) deliveries: Deliveries,
-    /// The last delivery tag given out.
+    /// The last delivery tag assigned.
     pub(crate) last_tag: u64,
-    /// Prefetch of new consumers, and the least that a running one has; 0 is without limit.
+    /// The prefetch count for new consumers, and the minimum for existing ones; 0 means unlimited.
     pub(crate) prefetch_next: u64,
-    /// Prefetch of the whole channel; 0 is without limit.
+    /// The channel-wide prefetch count; 0 means unlimited.
     pub(crate) prefetch_channel: u64,
-    /// Deliveries to consumers that are out; `basic.get` does not count.
+    /// The number of unacknowledged deliveries to consumers, excluding `basic.get`.
     pub(crate) consumed_unsettled: u64,
-    /// Queues that each hold one place of the channel's prefetch while a message is read.
+    /// Queues that each reserve one unit of the channel's prefetch while a message is read from
+    /// disk.
     pub(crate) reserved: Vec<QueueId>,
     pub(crate) mode: Mode,
-    /// `Some` if it is an AMQP 1.0 link.
+    /// `Some` if the channel is an AMQP 1.0 link.
     pub(crate) link: Option<Box<Link>>,
-    /// `Some` once it has sent [`Request::Identify`].
+    /// `Some` once the client has sent [`Request::Identify`].
     pub(crate) announced: Option<Box<Announced>>,
-    /// It has had the consumer of a shovel or a federation link. Its end is no failed delivery.
+    /// The channel has had a shovel or federation consumer, so closing it does not count as a
+    /// failed delivery.
     pub(crate) forwards: bool,
-    /// It has had a consumer of a stream.
+    /// The channel has had a stream consumer.
     pub(crate) reads_streams: bool,
-    /// What an empty queue name means.
+    /// The last declared queue, to which an empty queue name refers.
     pub(crate) last_queue: Option<Name>,
-    /// The way that the last publish took; most publishers repeat it.
+    /// The route of the last publish; most publishers repeat it.
     pub(crate) route: Option<Box<Route>>,
-    /// Its consumer of direct replies.
+    /// The channel's direct reply-to consumer.
     pub(crate) replies: Option<Box<Replies>>,
-    /// How long what `basic.get` took is out, where that has a limit.
+    /// Acknowledgement timeouts for `basic.get`, for queues that have one.
     pub(crate) get_timeouts: Option<Box<GetTimeouts>>,
     /// A request that waits for the journal.
     pub(crate) parked: Option<Parked>,
     pub(crate) publishes: Publishes,
     pub(crate) manners: Manners,
-    /// Deliveries that its client acknowledged.
+    /// The number of deliveries that the client acknowledged.
     pub(crate) acknowledged: u64,
 }
 
-/// What a channel has in addition as an AMQP 1.0 link.
+/// The additional state of a channel that is an AMQP 1.0 link.
 #[derive(Debug, Default)]
 pub(crate) struct Link {
-    /// The last delivery tag that its credit covers.
+    /// The last delivery tag that the link credit covers.
     pub(crate) tag_max: u64,
-    /// The queue that it is attached to.
+    /// The queue that the link is attached to.
     pub(crate) queue: Option<(QueueId, Name)>,
     pub(crate) is_temporary: bool,
     /// See [`crate::LinkRequest::Release`].
@@ -68,7 +70,7 @@ pub(crate) struct Link {
     /// A request for credit that is not answered yet.
     pub(crate) drains: bool,
     pub(crate) echoes: bool,
-    /// Whether it was last told that it is the single active consumer.
+    /// Whether the link was last reported as the single active consumer.
     pub(crate) is_active: Option<bool>,
 }
 
@@ -76,23 +78,23 @@ pub(crate) struct Link {
 #[derive(Debug)]
 pub(crate) struct Replies {
     pub(crate) consumer_tag: Name,
-    /// What replies are published to.
+    /// The address to which replies are published.
     pub(crate) name: Name,
 }
 
 /// How publishes and acknowledgements are answered.
 #[derive(Debug, Default)]
 pub(crate) enum Mode {
-    /// Not at all.
+    /// No confirms and no transactions.
     #[default]
     Plain,
-    /// Each publish with a confirm; the last sequence given out.
+    /// Publisher confirms; `last` is the last publish sequence number assigned.
     Confirm { last: u64 },
-    /// Together, at commit.
+    /// Publishes and acknowledgements take effect together, at commit.
     Transaction(Transaction),
 }
 
-/// What a transaction holds back.
+/// The uncommitted publishes and settlements of a transaction.
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
     pub(crate) publishes: Vec<HeldPublish>,
@@ -108,20 +110,20 @@ pub(crate) struct HeldPublish {
     pub(crate) persistent: bool,
     pub(crate) ttl: Option<u64>,
     pub(crate) priority: u8,
-    /// How long it is to wait in the stores of delays that are among the targets.
+    /// The delay in milliseconds, for targets that store delayed messages.
     pub(crate) delay: u64,
     pub(crate) targets: Vec<QueueId>,
-    /// Sessions that get it, of MQTT.
+    /// The MQTT sessions that receive the message.
     pub(crate) sessions: Vec<SessionTarget>,
-    /// Queues of groups of sessions that get it.
+    /// The queues of MQTT shared subscriptions that receive the message.
     pub(crate) groups: Vec<(QueueId, Place)>,
-    /// It is retained as the last of its topic where these say so.
+    /// The message becomes the retained message of its topic.
     pub(crate) retain: bool,
-    /// Those who wait for it as a reply.
+    /// The direct reply-to addresses that receive the message.
     pub(crate) replies: Vec<Name>,
-    /// Return it at commit.
+    /// Return the message to the publisher at commit.
     pub(crate) unroutable: bool,
-    /// The broker moves it, and it is no duplicate of what it was before.
+    /// The broker is moving the message, so it must not count as a duplicate of itself.
     pub(crate) is_moved: bool,
 }
 
@@ -138,34 +140,34 @@ pub(crate) struct HeldSettle {
     pub(crate) verdict: Verdict,
 }
 
-/// What a consumer says of a delivery.
+/// How a consumer settles a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Verdict {
-    /// Done.
+    /// The message was processed.
     Acknowledge,
-    /// Dropped.
+    /// The message is rejected without requeue.
     Reject,
-    /// Back to its place.
+    /// The message is requeued.
     Requeue,
-    /// Back to its place, and a failure.
+    /// The message is requeued, and the delivery counts as failed.
     Fail,
 }
 
-/// What a parked channel waits for.
+/// The operation that a blocked channel waits for.
 #[derive(Debug)]
 pub(crate) enum Waiting {
     /// The message of a `basic.get`.
     Get { queue: QueueId, no_ack: bool },
-    /// The replay of that number.
+    /// The replay with this number.
     Replay(u64),
 }
 
-/// A request under way, and the requests of the channel that came after it.
+/// A request in progress, and the channel's later requests that wait behind it.
 #[derive(Debug)]
 pub(crate) struct Parked {
     pub(crate) waiting: Waiting,
     pub(crate) behind: VecDeque<Request>,
-    /// Bytes of the publishes among them.
+    /// The total size of the publishes in `behind`.
     pub(crate) behind_bytes: u64,
 }
 
@@ -178,7 +180,7 @@ impl Channel {
         }
     }
 
-    /// Gives out the next delivery tag (AMQP 0-9-1 §1.8.3.13: from 1, per channel).
+    /// Returns the next delivery tag (AMQP 0-9-1 §1.8.3.13: from 1, per channel).
     pub(crate) fn next_tag(&mut self) -> DeliveryTag {
         self.last_tag += 1;
         DeliveryTag(self.last_tag)

@@ -1,4 +1,4 @@
-//! A consumer: who gets a queue's entries, and how many at once.
+//! A consumer of a queue, with its prefetch limit.
 
 use menzil_model::{DeliveryTag, Name, QueueId, Table};
 
@@ -11,14 +11,14 @@ use crate::memory::Place;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ConsumerId(pub(crate) u64);
 
-/// A consumer in a queue's line, and where it lies.
+/// A queue's reference to a consumer: its ID and slot index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Taker {
     pub(crate) consumer: ConsumerId,
     pub(crate) place: Place,
 }
 
-/// See the module.
+/// The state of one consumer.
 #[derive(Clone, Debug)]
 pub(crate) struct Consumer {
     pub(crate) channel: ChannelKey,
@@ -26,51 +26,52 @@ pub(crate) struct Consumer {
     pub(crate) connection_place: Place,
     pub(crate) tag: Name,
     pub(crate) queue: QueueId,
-    /// Deliveries are settled by being sent.
+    /// Deliveries are acknowledged automatically when they are sent.
     pub(crate) no_ack: bool,
-    /// It asked to be the only one.
+    /// The consumer has exclusive access to the queue.
     pub(crate) exclusive: bool,
     /// `x-priority`.
     pub(crate) priority: i64,
-    /// Most deliveries at once; 0 is without limit.
+    /// The maximum number of unacknowledged deliveries; 0 means unlimited.
     pub(crate) prefetch: u64,
-    /// Deliveries that are out.
+    /// The number of unacknowledged deliveries.
     pub(crate) unsettled: u64,
-    /// The number of its last turn on its connection; 0 before the first.
+    /// The connection's round-robin counter when this consumer was last served; 0 if never.
     pub(crate) last_turn: u64,
-    /// Where deliveries may be out for so long only.
+    /// The acknowledgement timeout, if there is one.
     pub(crate) ack_timeout: Option<Box<AckTimeout>>,
-    /// Its deliveries have identifiers.
+    /// `Some` if deliveries carry message identifiers.
     pub(crate) ids: Option<Box<IdSource>>,
-    /// Only to be shown.
+    /// Kept only for display.
     pub(crate) arguments: Table,
 }
 
 impl Consumer {
-    /// Whether its own prefetch has room for one more.
+    /// Whether the consumer's own prefetch limit allows another delivery.
     pub(crate) fn has_room(&self) -> bool {
         self.prefetch == 0 || self.unsettled < self.prefetch
     }
 
-    /// Notes a delivery that it is to settle. True where the shard is to look at its timeout.
+    /// Records a delivery that awaits acknowledgement. Returns true if the shard must register the
+    /// consumer's timeout.
     #[inline]
     pub(crate) fn went_out(&mut self, tag: DeliveryTag, now: u64) -> bool {
         self.unsettled += 1;
         match &mut self.ack_timeout {
             None => false,
-            Some(watch) => {
-                watch.start(tag, now);
-                !std::mem::replace(&mut watch.is_armed, true)
+            Some(timeout) => {
+                timeout.start(tag, now);
+                !std::mem::replace(&mut timeout.is_armed, true)
             }
         }
     }
 
-    /// Notes that a delivery is settled.
+    /// Records that a delivery was settled.
     #[inline]
     pub(crate) fn came_back(&mut self, tag: DeliveryTag) {
         self.unsettled -= 1;
-        if let Some(watch) = &mut self.ack_timeout {
-            watch.stop(tag);
+        if let Some(timeout) = &mut self.ack_timeout {
+            timeout.stop(tag);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The unsettled deliveries of one channel, by delivery tag.
 //!
-//! Tags ascend, so the list is sorted; one settled out of turn leaves a gap that is swept
-//! when gaps outnumber deliveries. Invariant: the first slot, if any, is a live one.
+//! Tags ascend, so the list is sorted. A delivery settled out of order leaves a gap, and gaps are
+//! removed when they outnumber the deliveries. Invariant: the first slot, if any, is occupied.
 
 use std::collections::VecDeque;
 
@@ -10,19 +10,20 @@ use menzil_model::{DeliveryTag, QueueId, Sequence};
 use super::consumer::Taker;
 use crate::memory::Place;
 
-/// An entry that is out on the channel.
+/// An unacknowledged delivery on a channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Delivery {
     pub(crate) tag: DeliveryTag,
     pub(crate) queue: QueueId,
     pub(crate) queue_place: Place,
     pub(crate) sequence: Sequence,
-    /// Who got it; `None` for `basic.get`.
+    /// The recipient; `None` for `basic.get`.
     pub(crate) consumer: Option<Taker>,
 }
 
 impl Delivery {
-    /// Makes it one that is settled without effect, and gives what it was.
+    /// Replaces the delivery with a placeholder whose settlement has no effect. Returns the
+    /// original.
     pub(crate) fn make_void(&mut self) -> Self {
         let void = Self {
             tag: self.tag,
@@ -34,42 +35,41 @@ impl Delivery {
         std::mem::replace(self, void)
     }
 
-    /// Whether it is settled without effect.
+    /// Whether this is a placeholder whose settlement has no effect.
     pub(crate) fn is_void(&self) -> bool {
         self.queue == NO_QUEUE
     }
 
-    /// Whether it is of the same queue and consumer.
+    /// Whether both deliveries have the same queue and consumer.
     #[inline]
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         self.queue == other.queue && self.consumer == other.consumer
     }
 }
 
-/// See the module.
+/// A channel's unacknowledged deliveries, sorted by tag.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Deliveries {
     slots: VecDeque<(DeliveryTag, Option<Delivery>)>,
     live: usize,
 }
 
-/// No queue has that number.
+/// The queue ID of placeholders. No real queue has it.
 const NO_QUEUE: QueueId = QueueId(0);
 
-/// Gaps that are not worth a sweep.
+/// The number of gaps that are tolerated without compacting the list.
 const GAPS_MAX: usize = 64;
 
 /// Slots that a list may keep after a mass settlement: enough for the largest prefetch count.
 const CAPACITY_KEPT: usize = 1 << 16;
 
 impl Deliveries {
-    /// Deliveries that are out.
+    /// Returns the number of unacknowledged deliveries.
     pub(crate) fn len(&self) -> usize {
         self.live
     }
 
-    /// Notes a delivery. Tags of new ones ascend; one that a rollback puts back finds its
-    /// place.
+    /// Adds a delivery. New tags ascend; a delivery restored by a rollback is inserted in order.
     #[inline]
     pub(crate) fn insert(&mut self, delivery: Delivery) {
         self.live += 1;
@@ -89,7 +89,7 @@ impl Deliveries {
         }
     }
 
-    /// Takes one delivery out.
+    /// Removes and returns one delivery.
     #[inline]
     pub(crate) fn take(&mut self, tag: DeliveryTag) -> Option<Delivery> {
         if self.slots.front().is_some_and(|slot| slot.0 == tag) {
@@ -113,7 +113,7 @@ impl Deliveries {
         Some(delivery)
     }
 
-    /// Takes out every delivery up to and with `tag`, in order.
+    /// Removes and returns all deliveries up to and including `tag`, in order.
     pub(crate) fn take_up_to(&mut self, tag: DeliveryTag) -> Vec<Delivery> {
         let end = self.slots.partition_point(|(other, _)| *other <= tag);
         let taken: Vec<_> = self
@@ -129,14 +129,14 @@ impl Deliveries {
         taken
     }
 
-    /// Makes some void, and gives what they were, in order.
+    /// Replaces the matching deliveries with placeholders, and returns the originals in order.
     pub(crate) fn void(&mut self, is_wanted: impl Fn(&Delivery) -> bool) -> Vec<Delivery> {
         let live = self.slots.iter_mut().filter_map(|(_, slot)| slot.as_mut());
         let wanted = live.filter(|delivery| is_wanted(delivery));
         wanted.map(Delivery::make_void).collect()
     }
 
-    /// Takes all out, in order.
+    /// Removes and returns all deliveries, in order.
     pub(crate) fn take_all(&mut self) -> Vec<Delivery> {
         self.live = 0;
         std::mem::take(&mut self.slots)
@@ -145,7 +145,7 @@ impl Deliveries {
             .collect()
     }
 
-    /// True where that tag is out.
+    /// Whether the delivery with this tag is unacknowledged.
     pub(crate) fn contains(&self, tag: DeliveryTag) -> bool {
         self.get(tag).is_some()
     }
@@ -158,7 +158,7 @@ impl Deliveries {
             .and_then(|(_, delivery)| *delivery)
     }
 
-    /// In order of tags.
+    /// Iterates over the deliveries in tag order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Delivery> {
         self.slots
             .iter()
@@ -195,33 +195,33 @@ mod tests {
         #[test]
         fn behaves_as_a_sorted_map(steps in prop::collection::vec((0..4_u8, 1..40_u64), 0..300)) {
             let mut deliveries = Deliveries::default();
-            let mut naive = BTreeMap::new();
+            let mut model = BTreeMap::new();
             let mut next = 1;
             for (step, tag) in steps {
                 match step {
                     0 => {
                         deliveries.insert(delivery(next));
-                        naive.insert(next, delivery(next));
+                        model.insert(next, delivery(next));
                         next += 1;
                     }
-                    1 => prop_assert_eq!(deliveries.take(DeliveryTag(tag)), naive.remove(&tag)),
+                    1 => prop_assert_eq!(deliveries.take(DeliveryTag(tag)), model.remove(&tag)),
                     2 => {
-                        let rest = naive.split_off(&(tag + 1));
-                        let taken: Vec<_> = std::mem::replace(&mut naive, rest)
+                        let rest = model.split_off(&(tag + 1));
+                        let taken: Vec<_> = std::mem::replace(&mut model, rest)
                             .into_values()
                             .collect();
                         prop_assert_eq!(deliveries.take_up_to(DeliveryTag(tag)), taken);
                     }
                     _ => {
-                        if tag < next && !naive.contains_key(&tag) {
+                        if tag < next && !model.contains_key(&tag) {
                             deliveries.insert(delivery(tag));
-                            naive.insert(tag, delivery(tag));
+                            model.insert(tag, delivery(tag));
                         }
                     }
                 }
-                prop_assert_eq!(deliveries.len(), naive.len());
-                prop_assert_eq!(deliveries.contains(DeliveryTag(tag)), naive.contains_key(&tag));
-                prop_assert!(deliveries.iter().eq(naive.values()));
+                prop_assert_eq!(deliveries.len(), model.len());
+                prop_assert_eq!(deliveries.contains(DeliveryTag(tag)), model.contains_key(&tag));
+                prop_assert!(deliveries.iter().eq(model.values()));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! What consumers and channels hold of message identifiers; see [`crate::forwarding`].
+//! The state of message identifiers on consumers and channels; see [`crate::forwarding`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use crate::queue::Item;
 /// How much of a body goes into its identifier.
 const HASHED_BYTES: usize = 256;
 
-/// What the identifiers of a consumer's deliveries are made from.
+/// The inputs from which the identifiers of a consumer's deliveries are derived.
 #[derive(Clone, Debug)]
 pub(crate) struct IdSource {
     /// See [`MessageId::source`].
     pub(crate) source: u64,
     /// Changes with each start, after which the sequences of transient entries may be used again.
     pub(crate) transient_seed: u64,
-    /// The oldest first.
+    /// The shard's epochs, oldest first.
     pub(crate) epochs: Arc<[Epoch]>,
 }
 
@@ -26,7 +26,7 @@ pub(crate) struct IdSource {
 /// short uses indexes, sequences and offsets again, but in another epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Epoch {
-    /// The last index before it.
+    /// The last journal index before the epoch.
     pub(crate) after: u64,
     pub(crate) seed: u64,
 }
@@ -42,7 +42,8 @@ impl IdSource {
         (self.id((item.sequence.0, stored), seed, message)).to_tag(item.durable)
     }
 
-    /// The same for a stream. Regrouping changes the index of an entry, but not its epoch.
+    /// The consumer tag for a delivery from a stream. Regrouping changes the index of an entry, but
+    /// not its epoch.
     pub(crate) fn tag_at(&self, offset: u64, index: u64, message: &Message) -> Name {
         (self.id((offset, 0), self.seed_at(index), message)).to_tag(true)
     }

@@ -11,35 +11,35 @@ use menzil_model::{Fact, QueueId, Sequence};
 
 use crate::api::Log;
 
-/// See the module.
+/// Settlements and requeues that are not written to the journal yet.
 #[derive(Debug, Default)]
 pub(crate) struct SettleBatch {
-    /// The index of the last record that it has written.
+    /// The index of the last record that this batch wrote.
     pub(crate) written: u64,
     runs: Vec<(QueueId, Why, Ranges)>,
-    /// Entries that came back, which is written before the others.
+    /// Requeued entries, which are written first.
     returned: Vec<(QueueId, Vec<Returned>)>,
     /// Entries that wait to be dead-lettered, in order.
     dying: Vec<((QueueId, Why), Ranges)>,
-    /// A client asked for one of them.
+    /// The batch contains a change that a client requested.
     is_asked: bool,
 }
 
-/// Runs that are looked through for one to go on with: a consumer that acknowledges and rejects
-/// in turn, from some queues, still makes few facts.
+/// The number of recent runs that are searched for one to extend. A consumer that alternates
+/// between acknowledging and rejecting, on several queues, thus still produces few facts.
 const RUNS_AT_ONCE: usize = 8;
 
 /// Ranges in one fact: keeps a record small.
 const RANGES_MAX: usize = 1024;
 
 impl SettleBatch {
-    /// Notes that an entry was settled because a client said so.
+    /// Records that a client settled an entry.
     pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
         self.is_asked = true;
         self.note(queue, sequence, why);
     }
 
-    /// Notes that all that is in a range was settled because a client said so.
+    /// Records that a client settled all entries in a range.
     pub(crate) fn add_range(&mut self, queue: QueueId, range: Range, why: Why) {
         self.is_asked = true;
         if let Some((last_queue, last_why, ranges)) = self.runs.last_mut()
@@ -51,12 +51,12 @@ impl SettleBatch {
         self.runs.push((queue, why, Ranges::from_slice(&[range])));
     }
 
-    /// Notes that an entry went out to a consumer that acknowledges nothing.
+    /// Records the automatic acknowledgement of a delivery to a `no-ack` consumer.
     pub(crate) fn add_unasked(&mut self, queue: QueueId, sequence: Sequence) {
         self.note(queue, sequence, Why::Acknowledged);
     }
 
-    /// Notes that an entry came back.
+    /// Records that an entry was requeued.
     pub(crate) fn add_returned(&mut self, queue: QueueId, returned: Returned) {
         self.is_asked = true;
         match self.returned.last_mut() {
@@ -67,7 +67,7 @@ impl SettleBatch {
         }
     }
 
-    /// Notes that an entry waits to be dead-lettered, behind those that were noted before.
+    /// Records that an entry waits to be dead-lettered, after those recorded earlier.
     pub(crate) fn add_dying(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
         self.is_asked = true;
         add_in_order(&mut self.dying, (queue, why), sequence);
@@ -85,14 +85,14 @@ impl SettleBatch {
             .push((queue, why, Ranges::from_slice(&[one(sequence)])));
     }
 
-    /// Writes what gathered, if a client asked for some of it.
+    /// Writes the batch if it contains a change that a client requested.
     pub(crate) fn write_asked(&mut self, log: &mut dyn Log) {
         if self.is_asked {
             self.write(log);
         }
     }
 
-    /// Writes what gathered.
+    /// Writes the batch to the journal.
     pub(crate) fn write(&mut self, log: &mut dyn Log) {
         self.is_asked = false;
         for (queue, entries) in self.returned.drain(..) {
@@ -107,7 +107,8 @@ impl SettleBatch {
     }
 }
 
-/// Adds one to runs of what has something in common, so that all stay in the order of adding.
+/// Appends `sequence` to the last run if that has the same key, or else starts a new run. This
+/// preserves insertion order.
 pub(crate) fn add_in_order<T: PartialEq>(runs: &mut Vec<(T, Ranges)>, of: T, sequence: Sequence) {
     if let Some((last_of, ranges)) = runs.last_mut()
         && *last_of == of
@@ -118,7 +119,8 @@ pub(crate) fn add_in_order<T: PartialEq>(runs: &mut Vec<(T, Ranges)>, of: T, seq
     runs.push((of, Ranges::from_slice(&[one(sequence)])));
 }
 
-/// Adds one behind ascending ranges. False where it does not come behind them, or they are full.
+/// Appends `sequence` to ascending ranges. Returns false if it is out of order or the ranges are
+/// full.
 #[inline]
 fn is_added(ranges: &mut Ranges, sequence: Sequence) -> bool {
     is_range_added(ranges, one(sequence))

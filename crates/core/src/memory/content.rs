@@ -1,10 +1,10 @@
-//! The memory that the queued messages of a shard take, and which queue frees its messages next
-//! when the sum is too large. Entries hold their messages themselves.
+//! Accounts for the memory used by a shard's queued messages, and picks the next queue to evict
+//! messages from when the total exceeds the limit. The entries own the messages.
 //!
-//! Messages that can be neither read again nor paged out do not count: a sum that cannot be
-//! reduced would have every queue searched, in vain, for every message.
+//! Messages that can be neither read again nor paged out are not counted. Otherwise a total that
+//! cannot be reduced would cause a useless scan of all queues for every message.
 //!
-//! Invariant: every queue that adds to the sum is in the line.
+//! Invariant: every queue that contributes to the total is in the eviction list.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -12,20 +12,20 @@ use menzil_model::QueueId;
 
 use crate::queue::{Index, Item, Queue};
 
-/// What is known of one queue.
+/// The memory accounting of one queue.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Holding {
-    /// Bytes that are part of the sum.
+    /// The queue's contribution to the total.
     bytes: u64,
     /// Bytes of messages that are only in memory and were not paged out at the last attempt.
     pinned: u64,
     in_line: bool,
-    /// Entries of it went out since its last turn.
+    /// The queue delivered entries since it was last considered for eviction.
     is_warm: bool,
 }
 
 impl Holding {
-    /// Entries go out.
+    /// Marks the queue as recently used.
     pub(crate) fn warm(&mut self) {
         self.is_warm = true;
     }
@@ -42,7 +42,7 @@ impl Holding {
         index.pageable_bytes() > self.pinned
     }
 
-    /// The bytes that the queue adds to the sum.
+    /// Returns the bytes that the queue contributes to the total.
     #[inline]
     pub(crate) fn measure(&mut self, index: &Index) -> u64 {
         let pageable = index.pageable_bytes();
@@ -51,13 +51,13 @@ impl Holding {
     }
 }
 
-/// See the module.
+/// The message memory of a shard: the total, the limit and the eviction list.
 #[derive(Debug, Default)]
 pub(crate) struct ContentMemory {
     bytes: u64,
     bytes_max: u64,
     line: VecDeque<QueueId>,
-    /// Queues in the line that are gone.
+    /// The number of deleted queues that are still in the eviction list.
     gone: usize,
     /// Queues for whose messages the pager had no room, and when they try again.
     refused: BTreeSet<QueueId>,
@@ -72,23 +72,23 @@ impl ContentMemory {
         }
     }
 
-    /// Changes the limit. Returns whether it was another.
+    /// Sets the limit. Returns whether it changed.
     pub(crate) fn set_bytes_max(&mut self, bytes_max: u64) -> bool {
         std::mem::replace(&mut self.bytes_max, bytes_max) != bytes_max
     }
 
-    /// Bytes that messages take.
+    /// Returns the memory used by messages, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Whether some are to go.
+    /// Whether messages must be evicted.
     pub(crate) fn is_over(&self) -> bool {
         self.bytes > self.bytes_max
     }
 
-    /// Bytes of the messages behind the head that a queue may hold: none where nobody consumes,
-    /// or many queues that only wait would have the memory that those in use have need of.
+    /// Returns how many bytes of messages a queue may keep in memory behind its head. A queue
+    /// without consumers keeps none, so that idle queues do not take memory from active ones.
     #[inline]
     pub(crate) fn reach(&self, has_consumers: bool) -> u64 {
         if has_consumers { self.bytes_max / 2 } else { 0 }
@@ -124,13 +124,13 @@ impl ContentMemory {
         std::mem::take(&mut self.refused)
     }
 
-    /// Bytes that a queue may ask to have read at once.
+    /// Returns how many bytes a queue may read from disk at once.
     pub(crate) fn run_bytes(&self) -> u64 {
         let (half, others) = (self.bytes_max / 2, self.line.len().max(1) as u64);
         (half / others).clamp(half.min(RUN_BYTES_LEAST), RUN_BYTES_MAX)
     }
 
-    /// Takes note of what a queue holds now.
+    /// Records a queue's current memory use.
     pub(crate) fn note(&mut self, queue: QueueId, holding: &mut Holding, bytes: u64) {
         self.bytes = self.bytes - holding.bytes + bytes;
         holding.bytes = bytes;
@@ -140,8 +140,8 @@ impl ContentMemory {
         }
     }
 
-    /// A queue is gone; `is_there` knows those that are not. It may stand in the line for a
-    /// while, but no more of its kind than others.
+    /// Removes a deleted queue from the total; `is_there` tells whether a queue still exists.
+    /// Deleted queues stay in the eviction list until they outnumber the others.
     pub(crate) fn forget(&mut self, holding: Holding, is_there: impl Fn(&QueueId) -> bool) {
         self.bytes -= holding.bytes;
         self.gone += usize::from(holding.in_line);
@@ -151,22 +151,23 @@ impl ContentMemory {
         }
     }
 
-    /// The queue whose turn it was is gone.
+    /// Records that the queue taken from the eviction list no longer exists.
     pub(crate) fn was_gone(&mut self) {
         self.gone = self.gone.saturating_sub(1);
     }
 
-    /// Queues that wait for their turn.
+    /// Returns the length of the eviction list.
     pub(crate) fn line_len(&self) -> usize {
         self.line.len()
     }
 
-    /// The queue whose turn it is.
+    /// Removes and returns the next queue to evict messages from.
     pub(crate) fn next(&mut self) -> Option<QueueId> {
         self.line.pop_front()
     }
 
-    /// It goes to the end, and keeps what it has. False where it has had that grace before.
+    /// Moves a recently used queue to the end of the eviction list, so that it keeps its messages.
+    /// Returns false if the queue was not used since it was last skipped.
     pub(crate) fn spare(&mut self, queue: QueueId, holding: &mut Holding) -> bool {
         if std::mem::take(&mut holding.is_warm) {
             self.line.push_back(queue);
@@ -175,13 +176,13 @@ impl ContentMemory {
         false
     }
 
-    /// It has let go of what it could, and holds `bytes` still.
+    /// Records that a queue evicted all it could and still holds `bytes`.
     pub(crate) fn stripped(&mut self, queue: QueueId, holding: &mut Holding, bytes: u64) {
         holding.in_line = false;
         self.note(queue, holding, bytes);
     }
 
-    /// It goes to the end, for now is not its time.
+    /// Moves a queue to the end of the eviction list without evicting from it.
     pub(crate) fn put_back(&mut self, queue: QueueId) {
         self.line.push_back(queue);
     }
@@ -207,7 +208,7 @@ const RETRY_MS: u64 = 1000;
 pub(crate) const RUN_BYTES_MAX: u64 = 256 << 10;
 const RUN_BYTES_LEAST: u64 = 16 << 10;
 
-/// Queues that are gone and not worth a look through the line.
+/// The number of deleted queues that are tolerated in the eviction list.
 const GONE_MAX: usize = 64;
 
 #[cfg(test)]
@@ -215,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queues_that_are_gone_do_not_fill_the_line() {
+    fn deleted_queues_do_not_fill_the_eviction_list() {
         let mut memory = ContentMemory::new(1 << 20);
         for id in 0..10_000 {
             let mut holding = Holding::default();

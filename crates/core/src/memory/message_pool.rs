@@ -8,25 +8,26 @@ use menzil_model::Message;
 
 use crate::api::{Body, PublishRef};
 
-/// Messages kept that are one piece of memory: what consumers have out, and a backlog that comes
-/// and goes. They take two mebibytes.
+/// The maximum number of pooled single-allocation messages: enough for unacknowledged deliveries
+/// and a fluctuating backlog. They take 2 MiB.
 const SHORT_MAX: usize = 10_000;
 
-/// Others are kept while there are no more than this, what a few consumers with a usual prefetch
-/// have out.
+/// Longer messages are pooled only while the pool is smaller than this, which covers a few
+/// consumers with a typical prefetch count.
 const LONG_MAX: usize = 1024;
 
-/// Still longer ones are mostly copying anyway. What is kept of these takes a mebibyte and a half.
+/// Larger messages are not pooled, because copying dominates their cost. Pooled long messages take
+/// at most 1.5 MiB.
 const LONG_BYTES_MAX: u64 = 1300;
 
-/// See the module.
+/// Message allocations that are available for reuse.
 #[derive(Debug, Default)]
 pub(crate) struct MessagePool {
     messages: Vec<Arc<Message>>,
 }
 
 impl MessagePool {
-    /// An entry let go of its message. Others may hold it still.
+    /// Adds a message that an entry released. Other references to it may still exist.
     #[inline]
     pub(crate) fn keep(&mut self, message: Option<Arc<Message>>) {
         let Some(message) = message else { return };
@@ -42,7 +43,7 @@ impl MessagePool {
         }
     }
 
-    /// The message of a publish.
+    /// Builds the message for a publish, reusing an allocation if possible.
     #[inline]
     pub(crate) fn message(&mut self, publish: &PublishRef<'_>) -> Arc<Message> {
         match publish.body {
@@ -60,13 +61,13 @@ impl MessagePool {
         }
     }
 
-    /// A message of a topic that only sessions hold.
+    /// Builds a message that only MQTT sessions hold.
     #[inline]
     pub(crate) fn noted(&mut self, notes: &[u8], body: &[u8]) -> Arc<Message> {
         Message::noted_into(self.messages.pop(), notes, body)
     }
 
-    /// Gives some away, no more than `count`.
+    /// Removes and returns at most `count` pooled messages.
     pub(crate) fn take(&mut self, count: usize) -> Vec<Arc<Message>> {
         let kept = self.messages.len().saturating_sub(count);
         self.messages.split_off(kept)
@@ -88,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_used_again_when_nobody_else_has_it() {
+    fn reuses_an_allocation_only_when_unshared() {
         let mut pool = MessagePool::default();
         let first = pool.message(&publish(b"one"));
         let at = Arc::as_ptr(&first);
@@ -105,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_is_kept_than_a_little() {
+    fn pool_size_is_limited() {
         let mut pool = MessagePool::default();
         let long = |length| Some(Arc::new(publish(&vec![7; length]).message(9999)));
         for _ in 0..2 * LONG_MAX {

@@ -41,9 +41,9 @@ pub trait Pager: fmt::Debug + Send + Sync {
     /// there is no room.
     fn store(&self, message: &Arc<Message>) -> Option<Origin>;
 
-    /// One more entry refers to a stored message.
+    /// Adds a reference to a stored message.
     fn retain(&self, origin: Origin);
 
-    /// One entry fewer refers to each of these messages.
+    /// Releases one reference to each of these messages.
     fn release(&self, origins: &[Origin]);
 }

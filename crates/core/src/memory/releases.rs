@@ -1,6 +1,6 @@
-//! Entries that are gone and that the journal or the pager is not told of yet. Neither needs to
-//! hear at once: a record that is kept too long costs disk for a while, so what many entries at once
-//! bring (a purge, a queue's deletion) is told in slices between other work.
+//! References of removed entries that are not yet released in the journal or the pager. A late
+//! release only costs disk space for a while, so large removals (a purge or a queue deletion) are
+//! released in slices between other work.
 
 use std::collections::VecDeque;
 
@@ -11,31 +11,31 @@ use super::scratch::Shelf;
 use crate::api::Log;
 use crate::queue::{Amended, Form, Gone, Item, Page, needs_of};
 
-/// Pages that are told of at once.
+/// The maximum number of pages released in one call.
 const PAGES_AT_ONCE: usize = 512;
 
 /// Paged messages after which no further page is opened in one call.
 const PAGED_AT_ONCE: usize = 16_384;
 
-/// See the module.
+/// Pending releases of journal records and paged messages.
 #[derive(Debug, Default)]
 pub(crate) struct Releases {
-    /// The shard is in service; before, nobody is told.
+    /// The shard is in service. Before that, journal records are not released.
     active: bool,
-    /// Consecutive records, each needed by one entry less: the first, and how many.
+    /// Runs of consecutive records that each lose one reference: the first index and the count.
     runs: Vec<(u64, u64)>,
     pages: VecDeque<Amended>,
-    /// Paged messages, each needed by one entry less.
+    /// Paged messages that each lose one reference.
     paged: Vec<Origin>,
 }
 
 impl Releases {
-    /// From now on the journal counts.
+    /// Starts releasing journal records.
     pub(crate) fn start(&mut self) {
         self.active = true;
     }
 
-    /// One entry that needed these records is gone.
+    /// Schedules the release of one reference to each of these records.
     fn add(&mut self, first: u64, count: u64) {
         match self.runs.last_mut() {
             Some(last) if last.0 + last.1 == first => last.1 += count,
@@ -43,7 +43,7 @@ impl Releases {
         }
     }
 
-    /// An entry is gone.
+    /// Schedules the release of a removed entry's references.
     #[inline]
     pub(crate) fn entry(&mut self, item: &Item) {
         if !item.is_stored() {
@@ -64,25 +64,25 @@ impl Releases {
         }
     }
 
-    /// Whether more is to be told than one call did.
+    /// Whether releases remain for a later call.
     pub(crate) fn is_behind(&self) -> bool {
         !self.pages.is_empty()
     }
 
-    /// Tells the journal and the pager.
+    /// Passes the next slice of releases to the journal and the pager.
     pub(crate) fn write(&mut self, log: &mut dyn Log, shelf: &Shelf) {
-        let mut tell = |first, count| match count {
+        let mut release = |first, count| match count {
             1 => log.release(first, 1),
             _ => log.release_run(first, count),
         };
         for (first, count) in self.runs.drain(..) {
-            tell(first, count);
+            release(first, count);
         }
         for _ in 0..PAGES_AT_ONCE {
             let Some(page) = self.pages.pop_front() else {
                 break;
             };
-            if page.needs(&mut tell) {
+            if page.needs(&mut release) {
                 page.for_each(|StoredEntry { origin, .. }| {
                     self.paged.extend(is_paged(origin.index).then_some(origin));
                 });
@@ -102,7 +102,7 @@ impl Releases {
     }
 }
 
-/// Entries of one queue that are gone: counted, and noted for the journal.
+/// Counts the entries removed from one queue and schedules their release.
 pub(crate) struct Counted<'a> {
     pub(crate) count: u64,
     pub(crate) releases: &'a mut Releases,

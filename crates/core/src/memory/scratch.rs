@@ -1,5 +1,6 @@
-//! Where packed pages lie: in memory, and what is over the bound in scratch space that lasts as
-//! long as the process. Nothing durable hangs on it: the journal and its checkpoints have all.
+//! Storage for packed pages: memory up to a limit, then scratch space that lasts as long as the
+//! process. Durability does not depend on it, because the journal and its checkpoints have all
+//! data.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,23 +10,23 @@ use menzil_model::fact::Packed;
 
 use super::pager::Pager;
 
-/// Bytes below which a page is no smaller for being elsewhere.
+/// Pages smaller than this stay in memory, because moving them would save nothing.
 const AWAY_LEAST_BYTES: u64 = 128;
 
-/// Scratch space, which the driver provides. It is used while a shard is held, so none of it may
-/// wait for a disk if that can be helped: a page is announced before it is wanted.
+/// Scratch space, which the driver provides. It is used while a shard is locked, so it should avoid
+/// waiting for the disk: the shard announces a page before it loads it.
 pub trait Scratch: fmt::Debug + Send + Sync {
-    /// Keeps a copy of a page and says where; `None` where there is no room.
+    /// Stores a copy of a page and returns its location, or `None` if there is no room.
     fn store(&self, page: &[u8]) -> Option<u64>;
 
-    /// The page that was stored there. One that does not come back as it was ends the process,
-    /// which finds it all in the journal again.
+    /// Loads a stored page. If the page is damaged, the process exits and recovers from the journal
+    /// at the next start.
     fn load(&self, place: u64, bytes: u64) -> Packed;
 
-    /// The page is wanted soon.
+    /// Hints that the page will be loaded soon.
     fn announce(&self, place: u64, bytes: u64);
 
-    /// The page is not wanted any more.
+    /// Frees a stored page.
     fn free(&self, place: u64, bytes: u64);
 
     /// A pager for a new shard. Without one, messages that are not in the journal stay in memory.
@@ -34,7 +35,7 @@ pub trait Scratch: fmt::Debug + Send + Sync {
     }
 }
 
-/// Says which pages of a shard stay in memory.
+/// Decides which pages of a shard stay in memory.
 #[derive(Debug, Default)]
 pub(crate) struct Shelf {
     scratch: Option<Arc<dyn Scratch>>,
@@ -56,7 +57,7 @@ impl Shelf {
         })
     }
 
-    /// Where messages that are not in the journal are paged out to.
+    /// Returns the pager for messages that are not in the journal.
     pub(crate) fn pager(&self) -> Option<&dyn Pager> {
         self.pager.as_deref()
     }
@@ -66,8 +67,8 @@ impl Shelf {
         self.pager().is_some_and(Pager::has_room)
     }
 
-    /// Puts a page away. Where memory has its fill the new ones go: they are at the end of their
-    /// queue, and wanted last.
+    /// Stores a page. Once the memory budget is used up, new pages go to scratch space, because
+    /// they are at the end of their queue and are needed last.
     pub(crate) fn put(self: &Arc<Self>, packed: Packed) -> Shelved {
         let bytes = packed.as_bytes().len() as u64;
         let is_over = self.here.load(Ordering::Relaxed) + bytes > self.bytes_max;
@@ -92,7 +93,7 @@ impl Shelf {
         Shelved(Arc::new(Slot { shelf, at }))
     }
 
-    /// Pages that went to scratch space, and that were read from there.
+    /// Returns the number of pages written to and read from scratch space.
     pub(crate) fn pages_moved(&self) -> (u64, u64) {
         (
             self.stored.load(Ordering::Relaxed),
@@ -111,7 +112,7 @@ impl Shelf {
     }
 }
 
-/// A page that was put away. Cheap to clone; the last one frees its place.
+/// A page in memory or in scratch space. Cheap to clone; dropping the last clone frees it.
 #[derive(Clone, Debug)]
 pub(crate) struct Shelved(Arc<Slot>);
 
@@ -132,7 +133,7 @@ enum At {
 }
 
 impl Shelved {
-    /// The page.
+    /// Returns the page, loading it from scratch space if necessary.
     pub(crate) fn packed(&self) -> Packed {
         match &self.0.at {
             At::Here(packed) => packed.clone(),
@@ -147,12 +148,12 @@ impl Shelved {
         }
     }
 
-    /// Whether it is in memory.
+    /// Whether the page is in memory.
     pub(crate) fn is_here(&self) -> bool {
         matches!(self.0.at, At::Here(_))
     }
 
-    /// Bytes that it takes, wherever it is.
+    /// Returns the page's size, whether in memory or in scratch space.
     pub(crate) fn bytes(&self) -> u64 {
         match &self.0.at {
             At::Here(packed) => packed.as_bytes().len() as u64,
@@ -160,7 +161,7 @@ impl Shelved {
         }
     }
 
-    /// It is wanted soon.
+    /// Hints that the page will be loaded soon.
     pub(crate) fn announce(&self) {
         if let At::Away {
             scratch,

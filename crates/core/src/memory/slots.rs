@@ -1,18 +1,17 @@
-//! Items by key, and by the place that an item keeps for as long as it is there.
+//! A map whose items can also be found by a slot index, which is stable until the item is removed.
 //!
-//! Who meets an item once remembers its place and finds it again without hashing. Places are
-//! given again after a removal, so the key goes with the place and is compared: a stale place
-//! finds nothing.
+//! A caller that remembers the slot index finds the item again without hashing. Slots are reused
+//! after a removal, so each lookup also compares the key: a stale index finds nothing.
 
 use std::hash::Hash;
 
 use menzil_model::Map;
 
-/// Where an item lies; means something only together with its key.
+/// The index of an item's slot. Valid only together with the item's key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Place(u32);
 
-/// See the module.
+/// A map with lookup by key or by slot index.
 #[derive(Debug)]
 pub(crate) struct Slots<K, V> {
     places: Map<K, Place>,
@@ -21,12 +20,12 @@ pub(crate) struct Slots<K, V> {
     watch: Option<Box<Watch>>,
 }
 
-/// Who copies items in several steps is told which have changed since.
+/// Tracks which items changed while the map is copied incrementally.
 #[derive(Debug, Default)]
 struct Watch {
-    /// Of each place that was come to, whether its item is as it was copied.
+    /// For each slot visited so far, whether its copy is up to date.
     is_copied: Vec<bool>,
-    /// Places that were copied before what they have now.
+    /// Slots that changed after they were copied.
     changed: Vec<Place>,
 }
 
@@ -53,12 +52,12 @@ impl<K, V> Default for Slots<K, V> {
 }
 
 impl<K: Copy + Eq + Hash, V> Slots<K, V> {
-    /// Where the item of that key lies.
+    /// Returns the slot index of the item with this key.
     pub(crate) fn place(&self, key: &K) -> Option<Place> {
         self.places.get(key).copied()
     }
 
-    /// The item of that key, if it lies there.
+    /// Returns the item in this slot if it has this key.
     #[inline]
     pub(crate) fn at(&self, place: Place, key: K) -> Option<&V> {
         match self.items.get(place.0 as usize) {
@@ -88,7 +87,7 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
         self.at(*self.places.get(key)?, *key)
     }
 
-    /// The item of that key, with the index of its place.
+    /// Returns the item with this key, and its slot index.
     pub(crate) fn get_indexed(&self, key: &K) -> Option<(usize, &V)> {
         let place = self.place(key)?;
         Some((place.0 as usize, self.at(place, *key)?))
@@ -102,7 +101,7 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
         self.places.contains_key(key)
     }
 
-    /// Adds an item, in the place of the one that had the key.
+    /// Inserts an item, replacing any item with the same key.
     pub(crate) fn insert(&mut self, key: K, item: V) -> Place {
         let place = self.places.get(&key).copied().unwrap_or_else(|| {
             self.free.pop().unwrap_or_else(|| {
@@ -135,12 +134,12 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
         held.map(|(key, item)| (key, item.as_ref()))
     }
 
-    /// The items in that many places from one on; `None` past the last place.
+    /// Iterates over the items in `count` slots starting at `from`; `None` past the last slot.
     pub(crate) fn some(&self, from: usize, count: usize) -> Option<impl Iterator<Item = &V>> {
         Some(self.some_with_keys(from, count)?.map(|(_, item)| item))
     }
 
-    /// As [`Slots::some`].
+    /// Like [`Slots::some`], with the keys.
     pub(crate) fn some_with_keys(
         &self,
         from: usize,
@@ -151,7 +150,7 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
         (from < self.items.len()).then_some(held)
     }
 
-    /// Begins to watch for changes, with no item copied.
+    /// Starts tracking changes for an incremental copy. No item counts as copied yet.
     pub(crate) fn watch(&mut self) {
         self.watch = Some(Box::default());
     }
@@ -160,7 +159,7 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
         self.watch = None;
     }
 
-    /// The next place that is to be copied, with its item if it has one: it counts as copied.
+    /// Returns the next slot to copy, with its item if any, and marks the slot as copied.
     pub(crate) fn next_uncopied(&mut self) -> Option<(usize, Option<&V>)> {
         let watch = self.watch.as_mut()?;
         let at = if watch.is_copied.len() < self.items.len() {
@@ -175,14 +174,14 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
         Some((at, item.map(|(_, item)| item.as_ref())))
     }
 
-    /// How many places are to be copied.
+    /// Returns the number of slots that remain to be copied.
     pub(crate) fn uncopied_count(&self) -> usize {
         self.watch.as_ref().map_or(0, |watch| {
             self.items.len() - watch.is_copied.len() + watch.changed.len()
         })
     }
 
-    /// How many places there are, taken or not.
+    /// Returns the number of slots, occupied or free.
     pub(crate) fn place_count(&self) -> usize {
         self.items.len()
     }
@@ -202,7 +201,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_place_that_was_given_again_is_not_taken_for_the_first_item() {
+    fn stale_index_does_not_match_a_reused_slot() {
         let mut slots = Slots::default();
         let place = slots.insert(7_u64, 'a');
         assert_eq!(slots.at(place, 7), Some(&'a'));
@@ -213,7 +212,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_copied_in_steps_is_what_is_there(
+        fn incremental_copy_matches_the_map(
             steps in prop::collection::vec((0..4_u8, 0..12_u64, any::<u16>()), 0..99),
         ) {
             let (mut slots, mut copy) = (Slots::default(), Vec::new());

@@ -1,7 +1,7 @@
-//! A packed page, and entries that were put between its own since then. To open a page and pack
-//! it anew costs as much for one entry as for some, so the first few wait beside it.
+//! A packed page plus the entries inserted into its range since it was packed. Repacking a page
+//! costs as much for one entry as for several, so the first few are buffered separately.
 //!
-//! Invariants: none has the place of another, and none waits beside a page with a history.
+//! Invariants: sequences are unique, and a page with a delivery history has no buffered entries.
 
 use std::sync::Arc;
 
@@ -12,17 +12,17 @@ use super::index::needs_of;
 use super::item::Item;
 use crate::memory::{Shelf, Shelved, is_paged};
 
-/// Bytes that an entry takes in a packed page at the most, mostly.
+/// The usual upper bound on the size of an entry in a packed page.
 pub(crate) const ENTRY_PACKED_BYTES: u64 = 24;
 
-/// Bytes that a packed page takes beside its columns.
+/// The size of a packed page apart from its columns.
 const PAGE_OVERHEAD_BYTES: u64 = 16;
 
-/// See the module. Cheap to clone.
+/// A packed page with its buffered insertions and delivery history. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Amended {
     page: Shelved,
-    /// In the order in which they came. Shared with frozen states.
+    /// Buffered entries in insertion order. Shared with checkpoint snapshots.
     added: Option<Arc<Packing>>,
     history: Option<Arc<History>>,
 }
@@ -46,12 +46,12 @@ impl Amended {
         self.history.as_deref().map_or(0, History::counted)
     }
 
-    /// Puts an entry beside the page.
+    /// Buffers an entry without repacking the page.
     pub(crate) fn add(&mut self, entry: &StoredEntry) {
         Arc::make_mut(self.added.get_or_insert_default()).add(entry);
     }
 
-    /// How many entries are beside the page.
+    /// Returns the number of buffered entries.
     pub(crate) fn added_count(&self) -> usize {
         self.added.as_ref().map_or(0, |added| added.len())
     }
@@ -74,7 +74,8 @@ impl Amended {
         added.for_each(each);
     }
 
-    /// As [`Amended::for_each`], with their history. `durable` is said of the queue.
+    /// Like [`Amended::for_each`], with each entry's delivery history. `durable` is the queue's
+    /// flag.
     pub(crate) fn for_each_item(&self, durable: bool, mut each: impl FnMut(Item)) {
         let Some(history) = &self.history else {
             return self.for_each(|entry| each(Item::unpacked(entry, durable)));
@@ -110,13 +111,13 @@ impl Amended {
         has_paged
     }
 
-    /// Bytes that it takes as one page, about, wherever it is.
+    /// Returns the approximate size as one page, whether in memory or in scratch space.
     pub(crate) fn bytes(&self) -> u64 {
         let added = self.added_count() as u64;
         self.page.bytes() + PAGE_OVERHEAD_BYTES + added * ENTRY_PACKED_BYTES
     }
 
-    /// Of these, those in memory.
+    /// Returns the approximate number of bytes in memory.
     pub(crate) fn bytes_here(&self) -> u64 {
         self.bytes()
             - if self.page.is_here() {
@@ -126,7 +127,7 @@ impl Amended {
             }
     }
 
-    /// It is wanted soon.
+    /// Hints that the page will be needed soon.
     pub(crate) fn announce(&self) {
         self.page.announce();
     }

@@ -1,7 +1,7 @@
 //! Headers that consumers have added to the entries of a queue with the outcome `modified`.
 //!
-//! Those of entries that have left are removed only from time to time, so that settling an entry
-//! need not look for them.
+//! The headers of removed entries are cleaned up only periodically, so that settling an entry needs
+//! no lookup.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,13 @@ use menzil_model::{Sequence, Table};
 
 use super::Queue;
 
-/// What an entry of the map takes besides its headers.
+/// The memory overhead of a map entry, apart from its headers.
 const ENTRY_BYTES: u64 = 64;
 
 /// Smaller maps are not worth a sweep.
 const SWEEP_BYTES_LEAST: u64 = 4 << 10;
 
-/// See the module.
+/// The added headers of a queue's entries, by sequence.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Annotations {
     pub(crate) by_entry: BTreeMap<Sequence, Table>,
@@ -51,7 +51,7 @@ impl Queue {
             .map_or(0, size_of);
     }
 
-    /// Forgets the headers of entries that have left.
+    /// Removes the headers of entries that are no longer in the queue.
     pub(crate) fn sweep_annotations(&mut self) {
         if let Some(all) = &mut self.annotations {
             all.by_entry.retain(|sequence, _| {

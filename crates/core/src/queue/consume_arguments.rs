@@ -6,12 +6,12 @@ use super::settings::Arguments;
 use crate::api::{Object, Refusal};
 use crate::arguments::{Holder, check_own};
 
-/// See the module.
+/// The parsed arguments of a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) struct ConsumeArguments {
-    /// `x-priority`: higher ones get entries while they have room.
+    /// `x-priority`: consumers with a higher priority are served first while they have capacity.
     pub(crate) priority: i64,
-    /// `x-consumer-timeout` in milliseconds; 0 is none, whatever the queue says.
+    /// `x-consumer-timeout` in milliseconds; 0 disables the timeout, whatever the queue's setting.
     pub(crate) timeout: Option<u64>,
 }
 
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_for_streams_is_refused_and_what_is_unknown_is_not() {
+    fn refuses_stream_arguments_and_ignores_unknown_ones() {
         for name in OF_STREAMS {
             let Err(Refusal::ArgumentOfOtherType { argument, kind, .. }) =
                 parse(name, Value::LongString(b"first"))

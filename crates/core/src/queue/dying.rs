@@ -1,13 +1,14 @@
-//! Entries that are to go to the dead-letter exchange: no consumer gets them any more, and the
-//! journal still has them here. They wait for their message to be read, or for a queue that
-//! refused it. An entry that waits for a queue is recorded with its reason, so that it waits again
-//! after a restart. Most are moved at once, and only the move is recorded.
+//! Entries that wait to be dead-lettered. They are no longer delivered, but in the journal they
+//! still belong to this queue. They wait for their message to be read, or for a queue that refused
+//! it. An entry that waits for a queue is recorded with its reason, so that it waits again after a
+//! restart. Most are moved at once, and only the move is recorded.
 //!
-//! Refused entries wait in an [`Overdue`], in the order in which they died. A full queue blocks
-//! the later dead letters for that queue and no others.
+//! Refused entries wait in an [`Overdue`], in the order in which they were marked. A full queue
+//! blocks the later dead letters for that queue and no others.
 //!
-//! The number that wait is limited: what expires or is over a limit stays ready, and is not
-//! delivered, until there is room. What consumers reject always finds room, as it was out before.
+//! The number of waiting entries is limited. Entries that expire or exceed a length limit stay
+//! ready, but are not delivered, until there is room. Rejected entries are always accepted, because
+//! they were already held as unacknowledged.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,44 +17,45 @@ use menzil_model::{QueueId, Sequence};
 use super::Overdue;
 use crate::headers::Reason;
 
-/// See the module.
+/// The pending dead letters of one queue.
 #[derive(Debug, Default)]
 pub(crate) struct Dying {
     /// Entries that have not been tried.
     line: VecDeque<(Sequence, Reason)>,
-    /// The last of these, of which nothing is written.
+    /// The number of entries at the end of `line` that are not yet recorded in the journal.
     fresh: usize,
-    /// The number of the first in `line`. Entries are numbered in the order in which they died.
+    /// The number of the first entry in `line`. Entries are numbered in the order of insertion.
     next_number: u64,
     /// Entries that were refused, by number.
     refused: BTreeMap<Sequence, (Sequence, Reason)>,
-    /// Their numbers, by the queues that they wait for.
+    /// The numbers of refused entries, by the queues that they wait for.
     overdue: Overdue,
 }
 
-/// An entry whose turn it is.
+/// The next entry to dead-letter.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Attempt {
     pub(crate) sequence: Sequence,
     pub(crate) reason: Reason,
     number: Sequence,
-    /// The line that it is the first of, where it was refused before.
+    /// If the entry was refused before, the queue whose wait list it heads.
     line: Option<QueueId>,
 }
 
-/// The line of entries that wait for a route or for disk space. No queue has this id.
+/// The wait list of entries that need a route or disk space. No queue has this ID.
 const NO_QUEUE: QueueId = QueueId(0);
 
 impl Dying {
-    /// Entries that may wait for their first attempt, save for rejected ones.
+    /// The maximum number of entries that wait for their first attempt. Rejected entries may exceed
+    /// it.
     pub(crate) const MAX: usize = 512;
 
-    /// How many more may come.
+    /// Returns how many more entries may be added.
     pub(crate) fn room(&self) -> usize {
         (self.overdue.room().min(Self::MAX)).saturating_sub(self.line.len())
     }
 
-    /// Whether there is no room until a queue takes what it refused.
+    /// Whether there is no room until a target queue accepts an entry that it refused.
     pub(crate) fn is_stuck(&self) -> bool {
         self.overdue.is_full()
     }
@@ -69,14 +71,14 @@ impl Dying {
         self.overdue.wake(NO_QUEUE);
     }
 
-    /// One of which is written that it waits.
+    /// Adds an entry that the journal already records as waiting.
     pub(crate) fn push_noted(&mut self, sequence: Sequence, reason: Reason) {
         debug_assert_eq!(self.fresh, 0, "those that are written come first");
         self.line.push_back((sequence, reason));
     }
 
-    /// Those of which nothing is written, if earlier ones were refused; they are to be written
-    /// then.
+    /// If earlier entries were refused, returns the entries that are not yet in the journal. The
+    /// caller must record them.
     pub(crate) fn note_waiting(&mut self) -> impl Iterator<Item = (Sequence, Reason)> + '_ {
         let noted = if self.refused.is_empty() {
             self.line.len()
@@ -86,7 +88,7 @@ impl Dying {
         self.line.range(noted..).copied()
     }
 
-    /// Those of which nothing is written; they are to be written then.
+    /// Returns the entries that are not yet in the journal. The caller must record them.
     pub(crate) fn note(&mut self) -> impl Iterator<Item = (Sequence, Reason)> + '_ {
         let noted = self.note_all();
         self.line.range(noted..).copied()
@@ -98,19 +100,19 @@ impl Dying {
         noted
     }
 
-    /// After a start: the others are gone. All are noted then.
+    /// Keeps only the entries that still exist. Used after recovery, when all entries are recorded.
     pub(crate) fn retain(&mut self, is_here: impl Fn(Sequence) -> bool) {
         self.line.retain(|(sequence, _)| is_here(*sequence));
     }
 
-    /// In the order in which they died, those of which is written that they wait.
+    /// Iterates in order over the entries that the journal records as waiting.
     pub(crate) fn noted(&self) -> impl Iterator<Item = (Sequence, Reason)> + '_ {
         let noted = self.line.len().saturating_sub(self.fresh);
         let all = self.refused.values().chain(self.line.range(..noted));
         all.copied()
     }
 
-    /// The entry whose turn it is: refused ones go first.
+    /// Returns the next entry to try. Previously refused entries come first.
     pub(crate) fn next(&self, now: u64) -> Option<Attempt> {
         let (line, number, entry) = match self.overdue.next(now) {
             Some((by, number)) => (Some(by), number, self.refused.get(&number)),
@@ -125,12 +127,12 @@ impl Dying {
         })
     }
 
-    /// Those of its targets that it must wait for, if an earlier entry waits for one of them.
+    /// Returns the targets that the entry must wait for, if an earlier entry waits for any of them.
     pub(crate) fn blocked_by(&self, attempt: Attempt, targets: &[QueueId]) -> Vec<QueueId> {
         self.overdue.blocks_all(attempt.number, targets)
     }
 
-    /// The entry is gone.
+    /// Removes the entry.
     pub(crate) fn remove(&mut self, attempt: Attempt) {
         if attempt.line.is_some() {
             self.refused.remove(&attempt.number);
@@ -146,13 +148,13 @@ impl Dying {
         self.next_number += 1;
     }
 
-    /// Whether nothing is written of the entry yet.
+    /// Whether the entry is not yet recorded in the journal.
     pub(crate) fn is_fresh(&self, attempt: Attempt) -> bool {
         attempt.line.is_none() && self.fresh == self.line.len()
     }
 
-    /// The entry waits for these queues, or with none for a route or disk space. Returns the
-    /// entries whose messages need not stay in memory.
+    /// Makes the entry wait for these queues, or for a route or disk space if `by` is empty.
+    /// Returns the entries whose messages need not stay in memory.
     pub(crate) fn put_off(&mut self, attempt: Attempt, by: &[QueueId], at: u64) -> Vec<Sequence> {
         let by = if by.is_empty() { &[NO_QUEUE] } else { by };
         self.overdue.set(attempt.number, by, at);
@@ -171,7 +173,7 @@ impl Dying {
         vec![attempt.sequence]
     }
 
-    /// The entry and those after it whose messages are to be read with it.
+    /// Returns the entry and the following entries whose messages should be read with it.
     pub(crate) fn run(&self, attempt: Attempt) -> Vec<Sequence> {
         match attempt.line {
             Some(by) => self.sequences_of(&self.overdue.run(by)),
@@ -184,7 +186,8 @@ impl Dying {
         entries.map(|(sequence, _)| *sequence).collect()
     }
 
-    /// Its message is being read. True where the first of another line may be tried meanwhile.
+    /// Records that the entry's message is being read. Returns true if another wait list may be
+    /// tried meanwhile.
     pub(crate) fn await_read(&mut self, attempt: Attempt, at: u64) -> bool {
         if let Some(by) = attempt.line {
             self.overdue.await_read(by, at);
@@ -192,7 +195,7 @@ impl Dying {
         attempt.line.is_some()
     }
 
-    /// Lines whose messages were being read are due again.
+    /// Makes the wait lists whose messages were being read due again.
     pub(crate) fn read_came(&mut self) {
         self.overdue.read_came();
     }
@@ -202,7 +205,7 @@ impl Dying {
         self.overdue.try_at()
     }
 
-    /// A queue that refused has room again.
+    /// Makes the entries that wait for queue `by` due, because it has room again.
     pub(crate) fn wake(&mut self, by: QueueId) {
         self.overdue.wake(by);
     }
@@ -212,51 +215,51 @@ impl Dying {
 mod tests {
     use super::*;
 
-    /// Tries all that may be tried, and returns what was taken. Entries below 50 go to queue 1,
-    /// the others to queue 2.
-    fn try_all(dying: &mut Dying, now: u64, has_room: impl Fn(u64) -> bool) -> Vec<u64> {
+    /// Tries every due entry and returns the accepted ones. Entries below 50 go to queue 1, the
+    /// others to queue 2.
+    fn try_all(pending: &mut Dying, now: u64, has_room: impl Fn(u64) -> bool) -> Vec<u64> {
         let mut taken = Vec::new();
-        while let Some(attempt) = dying.next(now) {
+        while let Some(attempt) = pending.next(now) {
             let target = [QueueId(1 + attempt.sequence.0 / 50)];
-            if dying.blocked_by(attempt, &target).is_empty() && has_room(attempt.sequence.0) {
+            if pending.blocked_by(attempt, &target).is_empty() && has_room(attempt.sequence.0) {
                 taken.push(attempt.sequence.0);
-                dying.remove(attempt);
+                pending.remove(attempt);
             } else {
-                dying.put_off(attempt, &target, now + 10);
+                pending.put_off(attempt, &target, now + 10);
             }
         }
         taken
     }
 
     fn with(count: u64) -> Dying {
-        let mut dying = Dying::default();
+        let mut pending = Dying::default();
         for sequence in 0..count {
-            dying.push(Sequence(sequence), Reason::Expired);
+            pending.push(Sequence(sequence), Reason::Expired);
         }
-        dying
+        pending
     }
 
     #[test]
-    fn what_was_refused_goes_first_when_it_is_taken_again() {
+    fn refused_entries_are_retried_first() {
         for rounds in 0..8 {
-            let mut dying = with(100);
+            let mut pending = with(100);
             for round in 0..rounds {
-                assert!(try_all(&mut dying, round * 10, |_| false).is_empty());
+                assert!(try_all(&mut pending, round * 10, |_| false).is_empty());
             }
             let all: Vec<u64> = (0..100).collect();
-            assert_eq!(try_all(&mut dying, rounds * 10, |_| true), all);
-            assert_eq!(dying.len(), 0);
+            assert_eq!(try_all(&mut pending, rounds * 10, |_| true), all);
+            assert_eq!(pending.len(), 0);
         }
     }
 
     #[test]
-    fn a_full_queue_holds_nothing_back_that_goes_elsewhere() {
-        let mut dying = with(100);
-        let taken = try_all(&mut dying, 0, |sequence| sequence > 0);
+    fn a_full_queue_does_not_block_other_targets() {
+        let mut pending = with(100);
+        let taken = try_all(&mut pending, 0, |sequence| sequence > 0);
         assert_eq!(taken, (50..100).collect::<Vec<u64>>());
-        assert_eq!(dying.len(), 50);
+        assert_eq!(pending.len(), 50);
         assert_eq!(
-            try_all(&mut dying, 1000, |_| true),
+            try_all(&mut pending, 1000, |_| true),
             (0..50).collect::<Vec<u64>>()
         );
     }

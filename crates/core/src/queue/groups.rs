@@ -1,20 +1,20 @@
-//! Message groups: of messages with the same value in a header one consumer at a time has some,
-//! in order.
+//! Message groups: messages with the same value in a header are delivered in order, to one consumer
+//! at a time.
 //!
 //! ```text
-//! ready:   1:a 2:b 3:a 4:- 5:c | 6 7 8 …        a is out with a consumer that has no room
-//!          waiting: 1 3 (of a)  ▲ seen_below     2, 4 and 5 went out: the others go on
+//! ready:   1:a 2:b 3:a 4:- 5:c | 6 7 8 …        a is held by a consumer at its prefetch limit
+//!          waiting: 1 3 (of a)  ▲ seen_below     2, 4 and 5 were delivered
 //! ```
 //!
-//! Entries are looked at in order, and those that cannot go out are set aside here, by group,
-//! while they stay where they are in the index. The first few thousand are noted one by one. Beyond
-//! that a group keeps only ranges in which it has entries, so a long backlog of one group is one
-//! range. When the group reaches a range, each entry in it is looked at again before it goes out.
+//! Entries are scanned in order. Entries that cannot be delivered are listed here by group, and
+//! keep their position in the index. The first few thousand are listed individually. Beyond that a
+//! group keeps only the ranges in which it has entries, so a long backlog of one group is one
+//! range. When the group reaches a range, each entry in it is scanned again before delivery.
 //!
-//! A group that has nothing out is free; otherwise it is its holder's until all of it is settled.
-//! Behind one that came back and waits to be tried again the others of its group wait too; the fact
-//! of its return has its group. Nothing else of this is durable: after a restart everything is
-//! ready again, and is looked at again from the start.
+//! A group without unacknowledged messages is free; otherwise it belongs to its holder until all
+//! are settled. An entry that waits for a delayed retry blocks the later entries of its group, so
+//! the fact of its requeue includes the group. No other state is durable: after a restart all
+//! entries are ready and are scanned again from the start.
 //!
 //! Invariant: a ready entry below `seen_below` is waiting, unseen, or in a range of its group.
 
@@ -27,76 +27,76 @@ use menzil_model::{FixedHasher, Map, Message, Name, Properties, Sequence, Value}
 use crate::delivery::ConsumerId;
 use crate::topology::{Side, put_canonical};
 
-/// Entries that are set aside one by one before groups use ranges. Entries that are requeued or
-/// have a higher priority may double that.
+/// The number of skipped entries that are listed individually before groups use ranges. Entries
+/// that are requeued or have a higher priority may double that.
 const WAITING_MAX: usize = 4096;
 
 /// Ranges of all groups, 16 bytes each. Beyond this a group extends its last range over the entries
 /// of other groups, which it then has to read to find its own.
 const RANGES_MAX: usize = 1 << 19;
 
-/// The group of a message: a hash of the header's value, `None` for a message in no group. Two
-/// values with one hash are one group, which keeps what a group is to keep.
+/// The group of a message: a hash of the header's value, or `None` for a message in no group.
+/// Values with the same hash form one group, which still preserves the ordering guarantee.
 pub(crate) type Group = Option<u64>;
 
-/// See the module.
+/// The message group state of one queue.
 #[derive(Debug)]
 pub(crate) struct Groups {
     header: Name,
     hasher: FixedHasher,
-    /// Those of which something is out or waits.
+    /// The groups that have unacknowledged or waiting entries.
     states: Map<Group, State>,
     waiting: BTreeMap<Sequence, Group>,
-    /// Came in behind what was looked at.
+    /// Entries that were inserted below `seen_below` and are not scanned yet.
     unseen: BTreeSet<Sequence>,
     seen_below: u64,
-    /// Ranges of all groups.
+    /// The total number of ranges in all groups.
     range_count: usize,
     /// The entry that was put in a range last. No range ends after it.
     last_skipped: Option<(Sequence, Group)>,
-    /// Those in a group.
+    /// Unacknowledged entries that belong to a group.
     out: BTreeMap<Sequence, Group>,
-    /// Those in a group that came back and are not ready yet.
+    /// Entries that belong to a group and wait for a delayed retry.
     delayed: BTreeMap<Sequence, Group>,
-    /// The first that waits of each free group.
+    /// The first waiting entry of each free group.
     free: BTreeSet<(Sequence, Group)>,
-    /// The first that waits of each group that a consumer holds.
+    /// The first waiting entry of each group that a consumer holds.
     held: BTreeMap<ConsumerId, BTreeSet<(Sequence, Group)>>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     out: u64,
-    /// Who has what is out; `None` where it was got.
+    /// The consumer that has the unacknowledged entries; `None` for `basic.get`.
     holder: Option<ConsumerId>,
     waiting: BTreeSet<Sequence>,
     /// Ascending ranges with further entries of the group, and perhaps of others.
     skipped: VecDeque<Range>,
-    /// What comes behind one of these waits for it.
+    /// Entries that wait for a delayed retry. They block the group's later entries.
     delayed: BTreeSet<Sequence>,
-    /// Where its first one is listed.
+    /// Where the group's first entry is listed: in `free` or in `held`.
     listed: Option<Listed>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Listed {
     first: Sequence,
-    /// `None` where the group is free.
+    /// `None` if the group is free.
     holder: Option<ConsumerId>,
 }
 
-/// What may be done next.
+/// The next step in dispatching from a queue with message groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// This entry may go out: to its group's holder, or to anybody.
+    /// Deliver this entry to its group's holder, or to any consumer if there is none.
     Deliver {
         sequence: Sequence,
         group: Group,
         holder: Option<ConsumerId>,
     },
-    /// The first ready entry in this range, which was not looked at, is to be looked at.
+    /// Scan the first ready entry in this range, which has not been scanned yet.
     Look(Range),
-    /// The group may go on, and its next entry is to be looked for in this range.
+    /// The group is unblocked: search this range for its next entry.
     Resume {
         range: Range,
         group: Group,
@@ -137,7 +137,7 @@ impl Groups {
         Some(hasher.finish())
     }
 
-    /// What may be done next. `can_take` knows of a consumer whether it has room.
+    /// Returns the next step. `can_take` tells whether a consumer has capacity.
     pub(crate) fn next(&self, can_take: impl Fn(ConsumerId) -> bool) -> Next {
         let free = self
             .free
@@ -154,13 +154,14 @@ impl Groups {
         self.first_of(held.chain(free).min())
     }
 
-    /// As [`Groups::next`], for who takes messages of free groups only.
+    /// Like [`Groups::next`], but considers only free groups.
     pub(crate) fn next_free(&self) -> Next {
         let free = self.free.first();
         self.first_of(free.map(|(sequence, group)| (*sequence, *group, None)))
     }
 
-    /// What is unseen and before it may be of the same group, and goes first.
+    /// Picks the step for a candidate entry. An earlier unscanned entry may belong to the same
+    /// group, so it is scanned first.
     fn first_of(&self, ready: Option<(Sequence, Group, Option<ConsumerId>)>) -> Next {
         let unseen = self.unseen.first().copied();
         let ready = ready.filter(|(sequence, ..)| unseen.is_none_or(|unseen| *sequence <= unseen));
@@ -186,7 +187,7 @@ impl Groups {
         }
     }
 
-    /// The entries of its group that wait behind that one, a few, and it.
+    /// Returns up to `most` waiting entries of the group, starting at `sequence`.
     pub(crate) fn run_of(&self, sequence: Sequence, group: Group, most: usize) -> Vec<Sequence> {
         let waiting = self.states.get(&group).map(|state| &state.waiting);
         let run = waiting
@@ -195,7 +196,7 @@ impl Groups {
         run.take(most).copied().collect()
     }
 
-    /// An entry came in. Behind what was looked at it comes where queues have priorities.
+    /// Records a new entry. In a priority queue it may be inserted before scanned entries.
     pub(crate) fn came(&mut self, sequence: Sequence) {
         if sequence.0 < self.seen_below {
             self.unseen.insert(sequence);
@@ -203,7 +204,7 @@ impl Groups {
         }
     }
 
-    /// An entry was looked at. True where it waits for others of its group.
+    /// Records that an entry was scanned. Returns true if it must wait for others of its group.
     pub(crate) fn looked_at(&mut self, sequence: Sequence, group: Group) -> bool {
         self.unseen.remove(&sequence);
         if sequence.0 >= self.seen_below {
@@ -215,7 +216,7 @@ impl Groups {
         self.wait(sequence, group)
     }
 
-    /// Puts the entry in a range, if its group is busy and too many are set aside.
+    /// Puts the entry in a range if its group is busy and too many entries are listed individually.
     fn skip(&mut self, sequence: Sequence, group: Group) -> bool {
         let Some(state) = self.states.get_mut(&group) else {
             return false;
@@ -249,7 +250,7 @@ impl Groups {
         ranges.take(most).collect()
     }
 
-    /// The first ready entry in the group's first range was looked at, or there is none.
+    /// Records the result of scanning the group's first range: its first ready entry, if any.
     pub(crate) fn resumed(&mut self, group: Group, found: Option<(Sequence, Group)>) {
         let Some(state) = self.states.get_mut(&group) else {
             return;
@@ -286,7 +287,7 @@ impl Groups {
         group.is_some() && is_behind
     }
 
-    /// An entry that waited goes out; `holder` is to settle it, `None` where it was got.
+    /// Records the delivery of a waiting entry to `holder`, which is `None` for `basic.get`.
     pub(crate) fn went_out(
         &mut self,
         sequence: Sequence,
@@ -304,7 +305,7 @@ impl Groups {
         self.list(group);
     }
 
-    /// An entry that was out is settled.
+    /// Records that an unacknowledged entry was settled.
     pub(crate) fn settled(&mut self, sequence: Sequence) {
         if let Some(group) = self.out.remove(&sequence) {
             self.came_back(group);
@@ -318,18 +319,18 @@ impl Groups {
         self.list(group);
     }
 
-    /// The group of an entry that is out.
+    /// Returns the group of an unacknowledged entry.
     pub(crate) fn of_out(&self, sequence: Sequence) -> Group {
         self.out.get(&sequence).copied().flatten()
     }
 
-    /// The group of an entry that is not ready yet.
+    /// Returns the group of an entry that waits for a delayed retry.
     pub(crate) fn of_delayed(&self, sequence: Sequence) -> Group {
         self.delayed.get(&sequence).copied().flatten()
     }
 
-    /// An entry came back, from where it was out or after a start, and is not ready yet: what
-    /// stands behind it in its group waits for it.
+    /// Records that an entry waits for a delayed retry, after a requeue or during recovery. The
+    /// later entries of its group wait for it.
     pub(crate) fn delayed(&mut self, sequence: Sequence, group: Group) {
         if group.is_some() {
             self.delayed.insert(sequence, group);
@@ -340,7 +341,7 @@ impl Groups {
         self.settled(sequence);
     }
 
-    /// An entry is not delayed any more. Tells its group if it was.
+    /// Ends an entry's retry delay. Returns its group if it was delayed.
     fn end_delay(&mut self, sequence: Sequence) -> Option<Group> {
         let group = self.delayed.remove(&sequence)?;
         if let Some(state) = self.states.get_mut(&group) {
@@ -350,7 +351,7 @@ impl Groups {
         Some(group)
     }
 
-    /// An entry that was out is ready again.
+    /// Records that a requeued entry is ready again.
     pub(crate) fn returned(&mut self, sequence: Sequence) {
         if let Some(group) = self.end_delay(sequence) {
             if sequence.0 < self.seen_below {
@@ -371,7 +372,7 @@ impl Groups {
         }
     }
 
-    /// The entries of these ranges are no more.
+    /// Records that the entries in these ranges were removed.
     pub(crate) fn gone(&mut self, ranges: &[Range]) {
         for Range { first, last } in ranges {
             let waiting = self.waiting.range(*first..=*last);
@@ -393,7 +394,8 @@ impl Groups {
         }
     }
 
-    /// A consumer is gone. What it holds stays its groups' until it is settled.
+    /// Records that a consumer was cancelled. Its groups stay blocked until its deliveries are
+    /// settled.
     pub(crate) fn left(&mut self, consumer: ConsumerId) {
         for (_, group) in self.held.remove(&consumer).unwrap_or_default() {
             if let Some(state) = self.states.get_mut(&group) {
@@ -413,7 +415,7 @@ impl Groups {
         self.list(group);
     }
 
-    /// Lists the first of the group that waits where it belongs now.
+    /// Updates `free` and `held` with the group's first waiting entry.
     fn list(&mut self, group: Group) {
         let Some(state) = self.states.get_mut(&group) else {
             return;
@@ -466,7 +468,7 @@ impl Groups {
         }
     }
 
-    /// Forgets the last of what was looked at where it is too much: it is looked at again.
+    /// Drops the last scanned entries if too many are listed. They will be scanned again.
     fn trim(&mut self) {
         while self.waiting.len() + self.unseen.len() > 2 * WAITING_MAX {
             let waiting = self.waiting.last_key_value().map(|(last, _)| *last);
@@ -504,7 +506,7 @@ impl Groups {
         }
     }
 
-    /// Checks it against what is ready, in order, and what is out; for tests.
+    /// Checks the state against the ordered ready entries and the unacknowledged ones; for tests.
     pub(crate) fn check_invariants(
         &self,
         ready: impl Iterator<Item = Sequence>,

@@ -1,9 +1,9 @@
-//! What a packed page keeps of entries that were requeued: the redelivered flag and the delivery
-//! counts. They are equal for long runs of entries, and stored as runs.
+//! The delivery history of a packed page: the redelivered flags and delivery counts of requeued
+//! entries. They are equal for long runs of entries, so they are run-length encoded.
 
 use super::item::Item;
 
-/// See the module. Invariant: the runs cover the entries of the page, in order.
+/// Run-length encoded delivery history. Invariant: the runs cover the page's entries, in order.
 #[derive(Debug)]
 pub(crate) struct History(Vec<(u32, Deliveries)>);
 

@@ -1,18 +1,20 @@
-//! The order of one queue: which entries are ready, which are out with a consumer.
+//! The index of one queue: its ready entries in order, and its unacknowledged entries.
 //!
 //! ```text
-//! settled …  | returned (went out, came back) | head | pages | tail  | next sequence →
-//!              ▲ the next to go out is the smaller of both firsts
+//! settled …  | requeued | head | pages | tail | next sequence →
+//!              ▲ delivered next: the lower of the first requeued entry and the first of the head
 //! ```
 //!
-//! A sequence is a place in this order, mostly the end, and an entry keeps it for ever: one that
-//! comes back stands where it stood. What goes before others: `between`. Head
-//! and tail are of at most a page, almost always; the pages between are not looked into until
-//! they become the head. The head is a plain list. So is the tail, unless it only grows and all
-//! its messages are only on disk: then it is packed as it comes.
+//! A sequence is a position in this order, usually at the end. An entry never changes its sequence,
+//! so a requeued entry returns to its original position. The `between` module handles insertions in
+//! the middle. The head and the tail almost always hold at most one page each, and the pages
+//! between them are not unpacked until they become the head. The head is a plain list. So is the
+//! tail, unless it only grows and all its messages are only on disk: then entries are packed as
+//! they arrive.
 //!
-//! Invariants: an entry is in exactly one place; all of the head is before all pages, and these
-//! before the tail; the head is empty only if these are; one form of the tail is empty.
+//! Invariants: an entry is in exactly one of these parts; the head precedes all pages, which
+//! precede the tail; the head is empty only if the pages and the tail are; at least one form of the
+//! tail is empty.
 
 mod among;
 mod between;
@@ -49,33 +51,33 @@ pub(crate) use scan::Scanned;
 pub use slice::EntryState;
 pub(crate) use slice::Slice;
 
-/// How far ahead of the head a page is announced.
+/// How many pages ahead of the head a page is prefetched.
 const PAGES_AHEAD: usize = 3;
 
-/// Room for entries that an empty head or tail may keep.
+/// The capacity, in entries, that an empty head or tail may keep.
 const IDLE_CAPACITY: usize = 16;
 
-/// Room that an empty packed tail may keep.
+/// The capacity, in bytes, that an empty packed tail may keep.
 const IDLE_TAIL_BYTES: usize = 64;
 
-/// See the module. What an entry that is only put in looks at comes first.
+/// The entries of one queue. The fields that an insertion reads come first, for cache locality.
 #[derive(Debug)]
 #[repr(C, align(64))]
 pub(crate) struct Index {
     ready_count: u64,
     ready_bytes: u64,
     ready_total_bytes: u64,
-    /// Memory that messages take, wherever their entries are, that can be read again.
+    /// Memory used by messages that can be read again from disk, in all parts of the index.
     content_bytes: u64,
     page_entries: u32,
-    /// The journal has the entries of its stored messages.
+    /// The queue is durable: the journal has the entries of its stored messages.
     durable: bool,
-    /// What went out stays until it is settled, whatever its time or the limit is.
+    /// Delivered entries stay until they are settled, regardless of expiry and length limits.
     keeps_sent: bool,
-    /// The other form of the tail.
+    /// The tail in packed form.
     packed_tail: Packing,
     expiry: expiry::Bound,
-    /// Memory that messages take that are nowhere else.
+    /// Memory used by messages that exist only in memory.
     transient_bytes: u64,
     /// All ones if the shard has a pager, else 0.
     pageable_mask: u64,
@@ -84,25 +86,25 @@ pub(crate) struct Index {
     tail: VecDeque<Held>,
     returned: BTreeMap<Sequence, Held>,
     unsettled: Unsettled,
-    /// What may have been delivered before a crash.
+    /// The entries that may have been delivered before a crash.
     recovered: Recovered,
     fetching: fetch::Fetching,
     shelf: Arc<Shelf>,
     opened: Option<Box<between::Opened>>,
-    /// Entries that came back and are not ready yet.
+    /// Requeued entries that wait for a delayed retry.
     delayed: Option<Box<delayed::Delayed>>,
 }
 
 /// Entries that may have been delivered before a crash.
 #[derive(Clone, Debug, Default)]
 struct Recovered {
-    /// None is from here on.
+    /// Entries at or above this sequence were not delivered, except as `sent_bits` says.
     below: u64,
-    /// But those whose place has one of these bits, wherever it is below the end.
+    /// An entry below `end` was delivered if its sequence has one of these bits.
     sent_bits: u64,
-    /// One past the last place of then.
+    /// One past the last sequence at the time of recovery.
     end: u64,
-    /// Where they are not all that are below: the end of each class of places that has some.
+    /// For a priority queue, the value of `below` for each priority class that had deliveries.
     classes: Option<Box<[u64]>>,
 }
 
@@ -156,17 +158,17 @@ impl Index {
         self.durable
     }
 
-    /// From now on what went out stays until it is settled.
+    /// Makes delivered entries stay until they are settled, regardless of expiry and limits.
     pub(crate) fn keep_sent(&mut self) {
         self.keeps_sent = true;
     }
 
-    /// Whether it stays until it is settled, for it went out.
+    /// Whether the entry is exempt from expiry and limits because it was delivered.
     pub(crate) fn stays(&self, item: &Item) -> bool {
         self.keeps_sent && (item.redelivered || self.recovered.was_out(item.sequence))
     }
 
-    /// When an entry leaves by itself.
+    /// Returns when the entry expires.
     pub(crate) fn expiry_of(&self, item: &Item) -> Option<u64> {
         item.expires_at.filter(|_| !self.stays(item))
     }
@@ -178,17 +180,17 @@ impl Index {
         self.ready_count ^ last
     }
 
-    /// Entries that wait for a consumer.
+    /// Returns the number of ready entries.
     pub(crate) fn ready_count(&self) -> u64 {
         self.ready_count
     }
 
-    /// Bytes of their bodies.
+    /// Returns the total body size of the ready entries.
     pub(crate) fn ready_bytes(&self) -> u64 {
         self.ready_bytes
     }
 
-    /// Bytes of their whole messages.
+    /// Returns the total message size of the ready entries.
     pub(crate) fn ready_total_bytes(&self) -> u64 {
         self.ready_total_bytes
     }
@@ -198,28 +200,28 @@ impl Index {
         self.page_entries as usize
     }
 
-    /// Entries that are out with a consumer.
+    /// Returns the number of unacknowledged entries.
     pub(crate) fn unsettled_count(&self) -> u64 {
         self.unsettled.len()
     }
 
-    /// All entries.
+    /// Returns the number of ready, unacknowledged and delayed entries.
     pub(crate) fn len(&self) -> u64 {
         self.ready_count + self.unsettled_count() + self.delayed_count()
     }
 
-    /// Whether none is ready or out.
+    /// Whether no entry is ready or unacknowledged.
     #[inline]
     fn is_idle(&self) -> bool {
         self.ready_count + self.unsettled_count() == 0
     }
 
-    /// Memory that messages take that can be read again.
+    /// Returns the memory used by messages that can be read again from disk.
     pub(crate) fn content_bytes(&self) -> u64 {
         self.content_bytes
     }
 
-    /// Bytes that the whole index takes in a checkpoint, about.
+    /// Returns the approximate size of the index in a checkpoint.
     pub(crate) fn packed_bytes(&self) -> u64 {
         let pages = self.pages.iter().map(|page| match &page.form {
             Form::Packed(page) => page.bytes() + page.counted() * ENTRY_PACKED_BYTES,
@@ -232,23 +234,22 @@ impl Index {
         } else {
             self.packed_tail.bytes() + TAIL_OVERHEAD_BYTES
         };
-        // Those that came back say so once more.
+        // Requeued entries need a second item for their delivery counts.
         let returned = self.returned.len() as u64;
         pages.sum::<u64>() + tail + (plain + returned) * ENTRY_PACKED_BYTES
     }
 
-    /// Puts an entry in its place, almost always the end. Its message stays in memory if it is
-    /// the next to go out, or if the whole queue takes no more than `reach` bytes of memory with
-    /// it. Otherwise it is read again in time, and paged out now if it is not in the journal.
+    /// Inserts an entry in order, almost always at the end. Its message stays in memory if it is
+    /// the next to be delivered, or if the whole queue then uses at most `reach` bytes of memory.
+    /// Otherwise it is read back before delivery, and paged out now if it is not in the journal.
     pub(crate) fn insert(&mut self, item: Item, content: Option<Arc<Message>>, reach: u64) {
         self.insert_with(item, reach, || content);
     }
 
-    /// As [`Index::insert`], for a message that is made only where it is kept.
+    /// Like [`Index::insert`], but builds the message only if it is kept.
     ///
-    /// Inlined with all that it calls in the usual case, so that the entry is written once, where
-    /// it is to lie: one that is copied just after it was written field by field makes the
-    /// processor wait for each of them.
+    /// The common case is fully inlined, so that the entry is written once, at its final address.
+    /// Copying an entry just after writing it field by field stalls the processor on each store.
     #[inline]
     pub(crate) fn insert_with(
         &mut self,
@@ -287,7 +288,7 @@ impl Index {
         }
     }
 
-    /// Memory that the messages of all ready entries would take, with one more.
+    /// Returns the memory that the messages of all ready entries and of `item` would use.
     #[inline]
     fn content_reach(&self, item: &Item) -> u64 {
         self.ready_count * HELD_OVERHEAD_BYTES + self.ready_total_bytes + item.content_cost()
@@ -350,7 +351,7 @@ impl Index {
         self.pages.extend(Page::seal(entries.into(), &self.shelf));
     }
 
-    /// Makes the tail a plain list, for what cannot be done to a packed one.
+    /// Converts the tail to a plain list, for operations that a packed tail does not support.
     fn unpack_tail(&mut self) {
         let entries = self.packed_tail.entries();
         let entries = entries.map(|entry| Held::new(Item::unpacked(entry, self.durable), None));
@@ -358,7 +359,7 @@ impl Index {
         self.packed_tail.clear();
     }
 
-    /// Changes the entries of a page; it goes if none are left.
+    /// Edits the entries of a page, and removes the page if none are left.
     fn edit_page(&mut self, at: usize, edit: impl FnOnce(&mut Vec<Held>)) {
         let Some(page) = self.pages.get_mut(at) else {
             return;
@@ -373,7 +374,7 @@ impl Index {
         }
     }
 
-    /// Makes the next page the head, once it is empty.
+    /// Refills an empty head from the next page or the tail.
     fn refill(&mut self) {
         while self.head.is_empty() {
             if let Some(page) = self.pages.pop_front() {
@@ -397,7 +398,7 @@ impl Index {
         }
     }
 
-    /// Adds a packed tail to the head, behind which nothing else is.
+    /// Appends the packed tail to the head. There must be no pages between them.
     fn open_tail(&mut self) {
         let entries = self.packed_tail.entries();
         let entries = entries.map(|entry| Held::new(Item::unpacked(entry, self.durable), None));
@@ -405,8 +406,8 @@ impl Index {
         self.packed_tail.clear();
     }
 
-    /// An empty queue keeps next to no memory. While entries are out others come and go, and
-    /// need their lists again at once.
+    /// Frees the buffers of an empty queue. Not called while entries are unacknowledged, because
+    /// such a queue is active and would need the buffers again at once.
     fn give_room_back(&mut self) {
         for list in [&mut self.head, &mut self.tail] {
             if list.capacity() > IDLE_CAPACITY {
@@ -433,34 +434,34 @@ impl Index {
         }
     }
 
-    /// The next entry to go out.
+    /// Returns the next entry to deliver.
     pub(crate) fn head(&self) -> Option<&Item> {
         self.next_held().map(|held| &held.item)
     }
 
-    /// The message of the next entry to go out, where it is in memory.
+    /// Returns the message of the next entry to deliver, if it is in memory.
     pub(crate) fn content(&self) -> Option<&Arc<Message>> {
         self.next_held()?.content.as_ref()
     }
 
-    /// Whether that entry is there and ready.
+    /// Whether the entry exists and is ready.
     pub(crate) fn has_ready(&self, sequence: Sequence) -> bool {
         let before = Sequence(sequence.0.saturating_sub(1));
         let next = self.ready_after(before).next();
         next.is_some_and(|item| item.sequence == sequence)
     }
 
-    /// Whether it is there, ready or out.
+    /// Whether the entry is ready or unacknowledged.
     pub(crate) fn has(&self, sequence: Sequence) -> bool {
         self.is_out(sequence) || self.has_ready(sequence)
     }
 
-    /// Entries that are out, in no order.
+    /// Iterates over the unacknowledged entries, in no particular order.
     pub(crate) fn all_out(&self) -> impl Iterator<Item = &Item> {
         self.unsettled.iter().map(|held| &held.item)
     }
 
-    /// Ready entries behind a place, in order, but those that came back to it.
+    /// Iterates in order over the ready entries after a sequence, except those in the requeued map.
     pub(crate) fn ready_after(&self, place: Sequence) -> impl Iterator<Item = Item> {
         let first = self.pages.partition_point(|page| page.last <= place);
         let pages = self.pages.iter().skip(first);
@@ -504,8 +505,9 @@ impl Index {
             )
     }
 
-    /// Takes the head out to a consumer. Its message goes with it, unless it may be wanted
-    /// again and cannot be read again: then it is [`Index::content_out`].
+    /// Marks the next entry as unacknowledged and returns it with its message. A message that
+    /// cannot be read again from disk stays in the index for a possible requeue; see
+    /// [`Index::content_out`].
     pub(crate) fn take_head(&mut self) -> Option<(Item, Option<Arc<Message>>)> {
         let is_returned = match (self.head.front(), self.returned.first_key_value()) {
             (Some(front), Some((returned, _))) => *returned < front.sequence(),
@@ -536,14 +538,14 @@ impl Index {
         (item, content)
     }
 
-    /// The message of an entry that is out with a consumer, where it is held.
+    /// Returns the message of an unacknowledged entry, if it is in memory.
     #[inline]
     pub(crate) fn content_out(&self, sequence: Sequence) -> Option<&Arc<Message>> {
         self.unsettled.get(sequence)?.content.as_ref()
     }
 
-    /// Puts in an entry that goes out to a consumer at once. Its message comes with it where it
-    /// cannot be had elsewhere.
+    /// Inserts an entry that is delivered immediately. `content` is needed if the message is not on
+    /// disk.
     #[inline]
     pub(crate) fn insert_out(&mut self, item: Item, content: Option<Arc<Message>>) {
         if !item.is_stored() {
@@ -560,7 +562,7 @@ impl Index {
         self.ready_total_bytes -= held.item.extent.total_bytes;
     }
 
-    /// Puts an entry that was out back in its place.
+    /// Requeues an unacknowledged entry at its original position.
     pub(crate) fn put_back(&mut self, sequence: Sequence) -> bool {
         let Some(held) = self.unsettled.remove(sequence) else {
             return false;
@@ -569,7 +571,7 @@ impl Index {
         true
     }
 
-    /// As [`Index::put_back`], of one that went to nobody: it is as it was.
+    /// Like [`Index::put_back`], for an entry that was never sent: it is not marked as redelivered.
     pub(crate) fn put_back_unsent(&mut self, sequence: Sequence) -> bool {
         let Some(mut held) = self.unsettled.remove(sequence) else {
             return false;
@@ -581,8 +583,8 @@ impl Index {
         true
     }
 
-    /// Whether an entry went out to somebody, or may have before a crash; `None` where it is not
-    /// there.
+    /// Returns whether an entry was delivered, or may have been before a crash; `None` if it does
+    /// not exist.
     pub(crate) fn was_sent(&mut self, sequence: Sequence) -> Option<bool> {
         if self.is_out(sequence) {
             return Some(true);
@@ -591,7 +593,7 @@ impl Index {
         Some(item.redelivered || self.recovered.was_out(sequence))
     }
 
-    /// Gives a ready entry at the head its message, which is at hand.
+    /// Attaches an already available message to a ready entry in the head.
     pub(crate) fn hold(&mut self, sequence: Sequence, content: Option<Arc<Message>>) {
         let found = fetch::find(&mut self.head, sequence);
         if let Some(held) = found.filter(|held| held.content.is_none()) {
@@ -600,7 +602,7 @@ impl Index {
         }
     }
 
-    /// Ranges that cover every ready entry, and nothing that is out with a consumer or delayed.
+    /// Returns ranges that cover every ready entry and no unacknowledged or delayed entry.
     pub(crate) fn ready_ranges(&self) -> Ranges {
         let mut ranges = Ranges::new();
         let Some(head) = self.head() else {
@@ -632,9 +634,9 @@ impl Index {
         ranges
     }
 
-    /// After recovery: entries below those sequences may have been delivered before the crash,
-    /// each in its class. They ascend.
-    /// So may those with one of `sent_bits` in their place that are there: all before `end`.
+    /// Records which entries may have been delivered before a crash. `below` has one ascending
+    /// bound for each priority class. Entries before `end` also count if their sequence has one of
+    /// `sent_bits`.
     pub(crate) fn recovered(&mut self, below: Vec<u64>, sent_bits: u64, end: u64) {
         let last = below.last().copied().unwrap_or_default();
         let is_one_class = class_start(Sequence(last)) == 0;
@@ -647,19 +649,19 @@ impl Index {
         self.pack_returned();
     }
 
-    /// Whether that entry is out with a consumer.
+    /// Whether the entry is unacknowledged.
     pub(crate) fn is_out(&self, sequence: Sequence) -> bool {
         self.unsettled.get(sequence).is_some()
     }
 
-    /// Whether the journal has that entry, which is out with a consumer.
+    /// Whether the entry is unacknowledged and durable.
     pub(crate) fn is_durable(&self, unsettled: Sequence) -> bool {
         self.unsettled
             .get(unsettled)
             .is_some_and(|held| held.item.durable)
     }
 
-    /// Takes in entries of a checkpoint.
+    /// Loads a page of entries from a checkpoint.
     pub(crate) fn load(&mut self, packed: Packed, summary: PackedSummary) {
         let is_last = self
             .last_in_order()
@@ -683,7 +685,8 @@ impl Index {
         self.pages.push_back(page);
     }
 
-    /// The entries that the journal has: pages, shared, others, sorted, and a packed tail.
+    /// Returns the durable entries for a checkpoint: the shared pages, the other entries in order,
+    /// and the packed tail.
     pub(crate) fn freeze(&self) -> (Vec<Form>, Vec<Item>, Packing) {
         if !self.durable {
             return (Vec::new(), Vec::new(), Packing::default());
@@ -704,7 +707,8 @@ impl Index {
             .chain(self.delayed.iter().flat_map(|delayed| delayed.iter()))
     }
 
-    /// The records that entries need, as runs of consecutive ones, each once for each entry.
+    /// Calls `each` with the runs of consecutive records that entries reference, once for each
+    /// reference.
     pub(crate) fn needs(&self, each: &mut dyn FnMut(u64, u64)) {
         for page in &self.pages {
             match &page.form {
@@ -763,10 +767,10 @@ impl Index {
     }
 }
 
-/// Bytes that a page takes beyond those of the packed tail that it was, at the most.
+/// The most bytes that sealing a packed tail into a page adds.
 const TAIL_OVERHEAD_BYTES: u64 = 80;
 
-/// The records that one entry needs.
+/// Calls `each` with the journal records that one entry references.
 pub(crate) fn needs_of(item: &Item, each: &mut dyn FnMut(u64, u64)) {
     if !item.is_journaled() {
         return;

@@ -1,4 +1,4 @@
-//! An entry as a queue holds it, and the message it may hold with it.
+//! A queue entry in memory, optionally with its message.
 
 use std::sync::Arc;
 
@@ -8,10 +8,10 @@ use menzil_model::{Message, Sequence};
 use crate::api::Wanted;
 use crate::memory::{Shelf, is_paged};
 
-/// Memory that an entry and its message take beside the message's own bytes.
+/// The memory overhead of an entry and its message, apart from the message's own bytes.
 pub(super) const HELD_OVERHEAD_BYTES: u64 = 250;
 
-/// An entry.
+/// A queue entry, without its message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Item {
     pub(crate) sequence: Sequence,
@@ -21,17 +21,18 @@ pub(crate) struct Item {
     pub(crate) expires_at: Option<u64>,
     /// The journal has the entry, not only the message.
     pub(crate) durable: bool,
-    /// It is transient in a durable queue, and must not be packed, which would make it durable.
+    /// The entry is transient in a durable queue, and must not be packed, which would make it
+    /// durable.
     pub(crate) stays_unpacked: bool,
-    /// It went out before, or may have before a crash.
+    /// The entry was delivered before, or may have been before a crash.
     pub(crate) redelivered: bool,
-    /// Deliveries of it that failed, and how often it came back at all, where its queue counts.
+    /// The number of failed deliveries, if the queue counts them. `acquired` counts all requeues.
     pub(crate) failed: u16,
     pub(crate) acquired: u16,
 }
 
 impl Item {
-    /// A new entry of the message that lies there.
+    /// Creates an entry for the message stored at `origin`.
     #[inline]
     pub(crate) fn of(entry: &Entry, origin: Origin, extent: Extent) -> Self {
         Self {
@@ -47,7 +48,7 @@ impl Item {
         }
     }
 
-    /// An entry that was packed, in a queue that is `durable` or not.
+    /// Restores a packed entry. `durable` is the queue's flag.
     #[inline]
     pub(crate) fn unpacked(entry: StoredEntry, durable: bool) -> Self {
         Self {
@@ -63,7 +64,7 @@ impl Item {
         }
     }
 
-    /// What of it is packed.
+    /// Returns the fields that a packed page stores.
     pub(crate) fn to_stored(self) -> StoredEntry {
         StoredEntry {
             sequence: self.sequence,
@@ -73,12 +74,12 @@ impl Item {
         }
     }
 
-    /// Whether it has delivery counts that a checkpoint must keep.
+    /// Whether the entry has delivery counts that a checkpoint must keep.
     pub(crate) fn is_counted(&self) -> bool {
         self.durable && self.acquired > 0
     }
 
-    /// Its delivery counts as a checkpoint has them.
+    /// Returns the delivery counts in checkpoint form.
     pub(crate) fn to_returned(self, ready_at: Option<u64>) -> Returned {
         Returned {
             sequence: self.sequence,
@@ -89,7 +90,7 @@ impl Item {
         }
     }
 
-    /// What to ask the driver for, to have its message.
+    /// Returns the request with which the driver reads the message.
     pub(crate) fn wanted(&self) -> Wanted {
         Wanted {
             sequence: self.sequence,
@@ -121,7 +122,7 @@ impl Item {
         self.is_stored() && !self.is_paged()
     }
 
-    /// Memory that its message takes where it is nowhere else.
+    /// Returns the message's memory use if it exists only in memory, and otherwise 0.
     #[inline]
     pub(crate) fn transient_bytes(&self) -> u64 {
         if self.is_stored() {
@@ -131,19 +132,19 @@ impl Item {
         }
     }
 
-    /// Memory that its message takes.
+    /// Returns the memory that the message uses when loaded.
     pub(crate) fn content_cost(&self) -> u64 {
         self.extent.total_bytes.saturating_add(HELD_OVERHEAD_BYTES)
     }
 }
 
-/// An entry with its message, where that is in memory.
+/// An entry with its message, if that is in memory.
 #[derive(Clone, Debug)]
 pub(crate) struct Held {
     pub(crate) item: Item,
-    /// Always there if it cannot be read from disk.
+    /// Always present if the message cannot be read from disk.
     pub(crate) content: Option<Arc<Message>>,
-    /// The driver was asked for it.
+    /// A read of the message is in progress.
     pub(crate) asked: bool,
 }
 
@@ -161,8 +162,8 @@ impl Held {
         self.item.sequence
     }
 
-    /// Memory that letting its message go would give back: 0 where it is not here, or cannot be
-    /// had elsewhere.
+    /// Returns the memory that evicting the message would free: 0 if it is not loaded or not on
+    /// disk.
     #[inline]
     pub(crate) fn held_bytes(&self) -> u64 {
         match self.content {
@@ -171,7 +172,7 @@ impl Held {
         }
     }
 
-    /// Lets a message go that can be read again. Returns the memory that gives back.
+    /// Evicts the message if it can be read again. Returns the memory freed.
     pub(crate) fn strip(&mut self) -> u64 {
         match self.take_content() {
             Some(_) => self.item.content_cost(),
@@ -190,7 +191,7 @@ impl Held {
         self.strip()
     }
 
-    /// Takes a message out that can be read again.
+    /// Removes and returns the message if it can be read again.
     #[inline]
     pub(crate) fn take_content(&mut self) -> Option<Arc<Message>> {
         self.content.take_if(|_| self.item.is_stored())

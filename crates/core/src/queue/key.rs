@@ -1,13 +1,12 @@
-//! What tells a message from others in a queue that deduplicates.
+//! Deduplication keys of messages.
 
 use menzil_model::fact::MessageKey;
 use menzil_model::table::Fields;
 use menzil_model::{Name, Properties, Value};
 use twox_hash::XxHash3_128;
 
-/// The key of a message with these properties: a hash of a header's value with its type, or of
-/// the `message_id` where no header is named. `None` where the message has none, and then it is
-/// nobody's duplicate.
+/// Returns the key of a message with these properties: a hash of the header's value and type, or of
+/// the `message_id` if no header is configured. A message without a key is never a duplicate.
 pub(crate) fn key_of(header: Option<&Name>, properties: &[u8]) -> Option<MessageKey> {
     let properties = Properties::of_stored(properties);
     match header {
@@ -45,7 +44,7 @@ fn key_of_value(value: Value<'_>) -> Option<MessageKey> {
     })
 }
 
-/// The type is the seed.
+/// Hashes a value, with its field type as the seed.
 fn hashed(kind: u8, bytes: &[u8]) -> MessageKey {
     MessageKey(XxHash3_128::oneshot_with_seed(kind.into(), bytes))
 }
@@ -105,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_header_it_is_the_message_id() {
+    fn key_defaults_to_the_message_id() {
         assert_eq!(key(None, None), key(None, Some(Value::U8(1))));
         assert_eq!(
             key(None, None),
@@ -114,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_no_key() {
+    fn a_missing_value_gives_no_key() {
         assert_eq!(key(Some("id"), None), None);
         assert_eq!(key(Some("id"), Some(Value::Void)), None);
         assert_eq!(key_of(None, &[0, 0]), None);
@@ -122,9 +121,9 @@ mod tests {
         assert_eq!(key_of(None, b"bad"), None);
     }
 
-    /// Keys stand in the journal: they may never come out otherwise.
+    /// Keys are stored in the journal, so their values must never change.
     #[test]
-    fn keys_are_the_same_for_ever() {
+    fn key_values_are_stable() {
         let text = key(Some("id"), Some(Value::LongString(b"order-4711"))).unwrap();
         let number = key(Some("id"), Some(Value::I64(4711))).unwrap();
         assert_eq!(

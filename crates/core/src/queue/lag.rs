@@ -1,19 +1,19 @@
-//! For how much of the time entries waited for a queue's consumers. It changes where such a wait
-//! begins or ends, and not with every message.
+//! The fraction of time during which ready entries waited for a queue's consumers. It is updated
+//! when a wait begins or ends, not for every message.
 
 use super::{Body, Queue};
 
-/// See the module.
+/// An exponential moving average of the time spent waiting for consumers.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Lag {
     is_waiting: bool,
     since: u64,
-    /// As of then.
+    /// The average at the time `since`.
     share: f64,
 }
 
 impl Lag {
-    /// From 0 to 1; what is longer ago counts less.
+    /// Returns the average, from 0 to 1. Recent time has more weight.
     pub(crate) fn share_at(&self, now: u64) -> f64 {
         let elapsed = u32::try_from(now.saturating_sub(self.since)).unwrap_or(u32::MAX);
         if elapsed == 0 {
@@ -33,7 +33,7 @@ impl Lag {
 }
 
 impl Queue {
-    /// After it has delivered what it can. A wait for the disk is not the consumers' doing.
+    /// Updates the average after a dispatch. Waiting for the disk does not count as consumer lag.
     #[inline]
     pub(crate) fn note_lag(&mut self, now: u64) {
         let is_waiting = !self.line.is_unused()
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_the_share_of_recent_time() {
+    fn lag_is_the_fraction_of_recent_time_spent_waiting() {
         let mut lag = Lag::default();
         for now in (0..60_000).step_by(40) {
             lag.turn(now);

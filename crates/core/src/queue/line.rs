@@ -1,37 +1,37 @@
-//! The consumers of one queue, in the order of their turns: a higher priority comes first, and of
-//! equal ones who has waited longest. With `x-single-active-consumer` only one of them may take
-//! entries at a time; the others wait.
+//! The consumers of one queue in dispatch order: highest priority first, and round-robin among
+//! equal priorities. With `x-single-active-consumer`, only one receives entries and the others
+//! wait.
 //!
 //! ```text
-//! all equal                  plain list, turned round as they have their turns
-//! priorities                 [ 7: c d | 0: a b e | -1: f ]  each rank is turned round by itself
+//! equal priorities           plain list, rotated after each delivery
+//! priorities                 [ 7: c d | 0: a b e | -1: f ]  each priority rotates separately
 //! single active consumer     [ active ]   waiting: by priority, then by age
-//!   a waiting one is higher  [ ]          until the active one has settled all that it holds
+//!   a waiting one is higher  [ ]          until the active one has settled its deliveries
 //! ```
 //!
-//! Invariant: `open` has no one who may not take an entry now.
+//! Invariant: `open` contains only consumers that may receive an entry now.
 
 use std::collections::VecDeque;
 
 use crate::delivery::{ConsumerId, Taker};
 
-/// See the module.
+/// The consumers of a queue, in dispatch order.
 #[derive(Debug, Default)]
 pub(crate) struct Line {
     open: VecDeque<Taker>,
-    /// `None` where all are equal and all may take.
+    /// `None` for plain round-robin.
     special: Option<Box<Special>>,
 }
 
 #[derive(Debug, Default)]
 struct Special {
-    /// Ranks of those in the list, from the highest down; none is empty.
+    /// The priority levels in `open`, highest first. None is empty.
     ranks: Vec<Rank>,
     single: Option<Single>,
     groups: bool,
 }
 
-/// Some in the list, next to each other, who have the same priority.
+/// Adjacent consumers in the list that have the same priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Rank {
     priority: i64,
@@ -42,7 +42,7 @@ struct Rank {
 #[derive(Debug, Default)]
 struct Single {
     active: Option<Candidate>,
-    /// In the order in which they follow.
+    /// The inactive consumers, in the order in which they become active.
     waiting: Vec<Candidate>,
 }
 
@@ -53,8 +53,8 @@ struct Candidate {
 }
 
 impl Line {
-    /// An empty line; `single_active` is the queue's argument. A queue with `groups` is always
-    /// asked for what is special about it.
+    /// Creates an empty list. `single_active` is the queue's argument. With `groups`,
+    /// [`Line::is_special`] is always true.
     pub(crate) fn new(single_active: bool, groups: bool) -> Self {
         let special = (single_active || groups).then(|| {
             Box::new(Special {
@@ -69,13 +69,13 @@ impl Line {
         }
     }
 
-    /// Those who may take entries, in the order of their turns.
+    /// Returns the consumers that may receive entries, in dispatch order.
     #[inline]
     pub(crate) fn takers(&self) -> &VecDeque<Taker> {
         &self.open
     }
 
-    /// All consumers.
+    /// Returns the number of consumers, including inactive ones.
     pub(crate) fn count(&self) -> usize {
         match self.single() {
             Some(single) => single.waiting.len() + usize::from(single.active.is_some()),
@@ -98,7 +98,7 @@ impl Line {
         self.special.as_ref()?.single.as_ref()
     }
 
-    /// A consumer comes.
+    /// Adds a consumer.
     pub(crate) fn add(&mut self, taker: Taker, priority: i64) {
         if priority != 0 && self.special.is_none() {
             let ranks = Rank::of_equal(self.open.len());
@@ -116,12 +116,13 @@ impl Line {
         }
     }
 
-    /// A consumer goes.
+    /// Removes a consumer.
     pub(crate) fn remove(&mut self, consumer: ConsumerId) {
         if let Some(single) = self.special.as_mut().and_then(|s| s.single.as_mut()) {
             single.forget(consumer);
         }
-        let Some(at) = (self.open.iter()).position(|taker| taker.consumer == consumer) else {
+        let Some(at) = (self.open.iter()).position(|recipient| recipient.consumer == consumer)
+        else {
             return;
         };
         self.open.remove(at);
@@ -134,7 +135,7 @@ impl Line {
         }
     }
 
-    /// All consumers go.
+    /// Removes and returns all consumers.
     pub(crate) fn take_all(&mut self) -> Vec<Taker> {
         let all = self.everyone().collect();
         let groups = self.special.as_ref().is_some_and(|special| special.groups);
@@ -142,7 +143,7 @@ impl Line {
         all
     }
 
-    /// All consumers, those in turn first.
+    /// Iterates over all consumers, active ones first.
     pub(crate) fn everyone(&self) -> impl Iterator<Item = Taker> + '_ {
         let single = self.single();
         let open = self.open.iter().copied().filter(move |_| single.is_none());
@@ -153,8 +154,8 @@ impl Line {
         open.chain(candidates)
     }
 
-    /// Whoever stands there has had its turn: it goes to the end of its equals, with those before
-    /// it who could not take theirs.
+    /// Moves the consumer at `at`, which was just served, to the end of its priority level,
+    /// together with the skipped consumers before it.
     #[inline]
     pub(crate) fn has_turn(&mut self, at: usize) {
         if self.open.len() > 1 {
@@ -162,7 +163,7 @@ impl Line {
         }
     }
 
-    /// Whoever stands there has the next turn among its equals.
+    /// Makes the consumer at `at` the next to be served in its priority level.
     #[inline]
     pub(crate) fn is_next(&mut self, at: usize) {
         self.turn(at, 0);
@@ -176,14 +177,14 @@ impl Line {
         }
     }
 
-    /// Whether more is to be thought of than turns: [`Line::elect`], or groups.
+    /// Whether dispatch needs more than round-robin: priorities, [`Line::elect`] or message groups.
     #[inline]
     pub(crate) fn is_special(&self) -> bool {
         self.special.is_some()
     }
 
-    /// Says who may take entries, where that is one at a time. `holds` tells whether a consumer
-    /// has something to settle.
+    /// Selects the single active consumer, if the queue has one. `holds` tells whether a consumer
+    /// has unacknowledged deliveries.
     #[cold]
     pub(crate) fn elect(&mut self, holds: impl Fn(Taker) -> bool) {
         let Some(single) = self.special.as_mut().and_then(|s| s.single.as_mut()) else {
@@ -196,10 +197,10 @@ impl Line {
         }
     }
 
-    /// Checks the order; for tests. `priority` knows what each consumer asked for.
+    /// Checks the order; for tests. `priority` returns each consumer's priority.
     pub(crate) fn check_invariants(&self, priority: impl Fn(Taker) -> i64) {
         let Some(special) = &self.special else {
-            assert!(self.open.iter().all(|taker| priority(*taker) == 0));
+            assert!(self.open.iter().all(|recipient| priority(*recipient) == 0));
             return;
         };
         if let Some(single) = &special.single {
@@ -207,19 +208,19 @@ impl Line {
             assert!(single.waiting.is_sorted_by_key(key));
             assert!(self.open.len() <= 1);
             let active = single.active.map(|active| active.taker);
-            assert!(self.open.iter().all(|taker| Some(*taker) == active));
+            assert!(self.open.iter().all(|recipient| Some(*recipient) == active));
             return;
         }
         let ranks = special.ranks.iter();
         let named = ranks.flat_map(|rank| std::iter::repeat_n(rank.priority, rank.count));
-        assert!(named.eq(self.open.iter().map(|taker| priority(*taker))));
+        assert!(named.eq(self.open.iter().map(|recipient| priority(*recipient))));
         assert!((special.ranks).is_sorted_by(|a, b| a.priority > b.priority));
         assert!(special.ranks.iter().all(|rank| rank.count > 0));
     }
 }
 
 impl Rank {
-    /// Ranks of so many who asked for nothing.
+    /// Returns the levels for `count` consumers with the default priority.
     fn of_equal(count: usize) -> Vec<Self> {
         let all = Self { priority: 0, count };
         (count > 0).then_some(all).into_iter().collect()
@@ -227,7 +228,8 @@ impl Rank {
 }
 
 impl Special {
-    /// Makes room for one of that priority behind its equals, and tells where that is.
+    /// Counts a new consumer at the end of its priority level, and returns its position in the
+    /// list.
     fn rank(&mut self, priority: i64) -> usize {
         let at = (self.ranks).partition_point(|rank| rank.priority > priority);
         let before: usize = self.ranks.iter().take(at).map(|rank| rank.count).sum();
@@ -243,7 +245,7 @@ impl Special {
         }
     }
 
-    /// Who stood there is gone.
+    /// Records the removal of the consumer at `at`.
     fn leave(&mut self, at: usize) {
         let mut end = 0;
         let rank = self.ranks.iter_mut().find(|rank| {
@@ -256,7 +258,8 @@ impl Special {
         self.ranks.retain(|rank| rank.count > 0);
     }
 
-    /// Turns the equals of who stands there round, so that it is first, or just past it.
+    /// Rotates the priority level of the consumer at `at` so that it is first (`past` = 0) or last
+    /// (`past` = 1).
     fn turn(&self, open: &mut VecDeque<Taker>, at: usize, past: usize) {
         if self.ranks.len() <= 1 {
             open.rotate_left(at + past);
@@ -291,7 +294,7 @@ impl Single {
         (self.waiting).retain(|waiting| waiting.taker.consumer != consumer);
     }
 
-    /// The one who may take entries now, if any.
+    /// Returns the consumer that may receive entries now, if any.
     fn elect(&mut self, holds: impl Fn(Taker) -> bool) -> Option<Candidate> {
         let next = self.waiting.first().copied();
         match (self.active, next) {
@@ -319,7 +322,7 @@ mod tests {
     use crate::memory::Place;
     use proptest::prelude::*;
 
-    fn taker(number: u64) -> Taker {
+    fn recipient(number: u64) -> Taker {
         Taker {
             consumer: ConsumerId(number),
             place: Place::default(),
@@ -331,10 +334,10 @@ mod tests {
     }
 
     #[test]
-    fn those_with_a_priority_come_first_and_equals_take_turns() {
+    fn higher_priorities_come_first_and_equal_ones_rotate() {
         let mut line = Line::default();
         for (number, priority) in [(1, 0), (2, 0), (3, 5), (4, -1), (5, 5)] {
-            line.add(taker(number), priority);
+            line.add(recipient(number), priority);
         }
         assert_eq!(numbers(&line), [3, 5, 1, 2, 4]);
         line.has_turn(0);
@@ -350,13 +353,13 @@ mod tests {
     }
 
     #[test]
-    fn a_higher_one_takes_over_when_nothing_is_held() {
+    fn higher_priority_takes_over_once_deliveries_are_settled() {
         let mut line = Line::new(true, false);
-        line.add(taker(1), 0);
-        line.add(taker(2), 0);
+        line.add(recipient(1), 0);
+        line.add(recipient(2), 0);
         line.elect(|_| false);
         assert_eq!(numbers(&line), [1]);
-        line.add(taker(3), 9);
+        line.add(recipient(3), 9);
         line.elect(|_| true);
         assert_eq!(numbers(&line), [0; 0], "nobody gets more meanwhile");
         line.elect(|_| false);
@@ -368,11 +371,11 @@ mod tests {
     }
 
     #[test]
-    fn the_active_one_goes_on_where_the_higher_one_leaves_again() {
+    fn active_consumer_resumes_if_the_higher_priority_one_cancels() {
         let mut line = Line::new(true, false);
-        line.add(taker(1), 0);
+        line.add(recipient(1), 0);
         line.elect(|_| false);
-        line.add(taker(2), 1);
+        line.add(recipient(2), 1);
         line.elect(|_| true);
         assert_eq!(numbers(&line), [0; 0]);
         line.remove(ConsumerId(2));
@@ -381,41 +384,41 @@ mod tests {
     }
 
     proptest! {
-        /// Against a plain list that is sorted anew each time.
+        /// Compares with a plain list that is sorted after each step.
         #[test]
         fn behaves_as_a_list_sorted_by_priority_and_turn(
             steps in prop::collection::vec((0..4_u8, 0..8_usize, -1..2_i64), 0..120)
         ) {
             let mut line = Line::default();
-            let mut naive: Vec<(i64, u64, u64)> = Vec::new();
+            let mut model: Vec<(i64, u64, u64)> = Vec::new();
             let (mut next, mut turns) = (0, 0);
             for (step, at, priority) in steps {
-                let at = if naive.is_empty() { 0 } else { at % naive.len() };
+                let at = if model.is_empty() { 0 } else { at % model.len() };
                 turns += 1;
                 match step {
                     0 => {
                         next += 1;
-                        line.add(taker(next), priority);
-                        naive.push((-priority, turns * 100, next));
+                        line.add(recipient(next), priority);
+                        model.push((-priority, turns * 100, next));
                     }
-                    1 if !naive.is_empty() => {
-                        let (_, _, gone) = naive.remove(at);
+                    1 if !model.is_empty() => {
+                        let (_, _, gone) = model.remove(at);
                         line.remove(ConsumerId(gone));
                     }
-                    _ if !naive.is_empty() => {
+                    _ if !model.is_empty() => {
                         line.has_turn(at);
-                        let rank = naive[at].0;
-                        for (past, one) in (0..).zip(naive[..=at].iter_mut().filter(|o| o.0 == rank)) {
+                        let rank = model[at].0;
+                        for (past, one) in (0..).zip(model[..=at].iter_mut().filter(|o| o.0 == rank)) {
                             one.1 = turns * 100 + past;
                         }
                     }
                     _ => {}
                 }
-                naive.sort_unstable();
-                let expected: Vec<u64> = naive.iter().map(|one| one.2).collect();
+                model.sort_unstable();
+                let expected: Vec<u64> = model.iter().map(|one| one.2).collect();
                 prop_assert_eq!(numbers(&line), expected);
-                line.check_invariants(|taker| {
-                    naive.iter().find(|one| one.2 == taker.consumer.0).map_or(0, |one| -one.0)
+                line.check_invariants(|recipient| {
+                    model.iter().find(|one| one.2 == recipient.consumer.0).map_or(0, |one| -one.0)
                 });
             }
         }

@@ -1,8 +1,8 @@
 //! Which entries of a queue may have been delivered, as far as the journal knows.
 //!
-//! A `Delivering` fact says it of all places below one, and is ahead of what goes out. Where
-//! places are in classes of priority it says it of those of its class only: else one message of
-//! a high priority would make all that wait behind it count as delivered after a crash.
+//! A `Delivering` fact marks all sequences below a bound as possibly delivered, and runs ahead of
+//! the actual deliveries. In a priority queue it covers only its own priority class. Otherwise one
+//! delivery could mark the whole backlog of other priorities as redelivered after a crash.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ struct Mark {
     index: u64,
     earlier_below: u64,
     earlier_index: u64,
-    /// One past the highest durable sequence that went out.
+    /// One past the highest durable sequence that was delivered.
     delivered_below: u64,
     /// How many entries the last fact reserved; 0 if the mark is exact.
     ahead: u64,
@@ -50,7 +50,7 @@ impl Mark {
         (2 * self.ahead).clamp(1, DELIVERING_AHEAD)
     }
 
-    /// As [`Mark::due`], with no room ahead.
+    /// Like [`Mark::due`], without reserving sequences ahead.
     #[inline]
     fn due_exactly(&self, sequence: Sequence) -> Option<Sequence> {
         (sequence.0 >= self.below).then_some(Sequence(sequence.0 + 1))
@@ -79,16 +79,17 @@ impl Mark {
     }
 }
 
-/// The marks of a queue: one, or one for each class that had deliveries, by its start.
+/// The delivery marks of a queue: a single mark, or one for each priority class that had
+/// deliveries.
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
     one: Mark,
     classes: Option<Box<Classes>>,
-    /// What went out is to be known exactly: no room is reserved.
+    /// Deliveries are recorded exactly, without reserving sequences ahead.
     is_exact: bool,
 }
 
-/// By the start of the class.
+/// The marks by the first sequence of their priority class.
 #[derive(Debug, Default)]
 struct Classes(BTreeMap<u64, Mark>);
 
@@ -104,13 +105,13 @@ impl Marks {
         }
     }
 
-    /// Takes in a `Delivering` fact.
+    /// Applies a `Delivering` fact.
     pub(crate) fn advance(&mut self, below: Sequence, index: u64) {
         self.mark_of(below).advance(below.0, index);
     }
 
-    /// The new end of the reserved room, where one is due before or soon after `sequence`
-    /// goes out.
+    /// Returns the bound for a new `Delivering` fact, if the reserved range ends before or soon
+    /// after `sequence`.
     #[inline]
     pub(crate) fn due(&self, sequence: Sequence) -> Option<Sequence> {
         match &self.classes {
@@ -137,7 +138,7 @@ impl Marks {
         }
     }
 
-    /// Notes that a durable entry goes out, and tells which index it waits for.
+    /// Records the delivery of a durable entry. Returns the journal index that it must wait for.
     #[inline]
     pub(crate) fn deliver(&mut self, sequence: Sequence) -> u64 {
         self.mark_of(sequence).deliver(sequence)
@@ -158,12 +159,12 @@ impl Marks {
         }
     }
 
-    /// The first sequence that was certainly not delivered, of each class.
+    /// Returns, for each class, the first sequence that was certainly not delivered.
     pub(crate) fn below(&self) -> impl Iterator<Item = Sequence> + '_ {
         self.all().map(|mark| Sequence(mark.below))
     }
 
-    /// The exact values, where they are below what is reserved.
+    /// Returns the exact bounds of the marks that reserve more than was delivered.
     pub(crate) fn exact(&self) -> impl Iterator<Item = Sequence> + '_ {
         self.all().filter_map(Mark::exact)
     }
@@ -174,8 +175,8 @@ impl Marks {
             .chain(self.classes.iter().flat_map(|classes| classes.0.values()))
     }
 
-    /// After recovery every entry below a mark counts as delivered; `next` is the next that
-    /// arrives, and what does was not. Returns what is below, of each class, ascending.
+    /// After recovery, counts every entry below a mark as delivered, except new entries from `next`
+    /// onward. Returns the bound of each class, in ascending order.
     pub(crate) fn recovered(&mut self, next: u64) -> Vec<u64> {
         match &mut self.classes {
             None => self.one.recovered(next),

@@ -56,63 +56,64 @@ pub(crate) use settings::{
 };
 pub(crate) use window::{FrozenWindow, Seen, Windows};
 
-/// See the module.
+/// A queue with its entries, consumers and settings.
 ///
-/// What a message that is only put in looks at comes first, in two or three lines of memory with
-/// those of the index: with many queues in turn none of them is in a cache.
+/// The fields that an insertion reads come first. With those of the index they fill two or three
+/// cache lines, which matters when publishes alternate between many queues and none is cached.
 #[derive(Debug)]
 #[repr(C, align(64))]
 pub(crate) struct Queue {
-    /// The counter of what arrives: where that is the order, the next sequence to give out.
+    /// The arrival counter. In a FIFO queue it is the next sequence to assign.
     pub(crate) next_sequence: u64,
     pub(crate) line: Line,
-    /// What the shard's memory for messages knows of it.
+    /// The queue's share of the shard's message memory.
     pub(crate) content: Holding,
-    /// Where messages are in groups.
+    /// `Some` if the queue has message groups.
     pub(crate) groups: Option<Box<Groups>>,
     pub(crate) counters: QueueCounters,
     pub(crate) mark: Marks,
     pub(crate) order: Order,
     pub(crate) index: Index,
     pub(crate) manners: Manners,
-    /// Entries that it had when the process started, which `counters` does not count as entered.
+    /// The number of entries at process start, which `counters` does not count as entered.
     pub(crate) entries_at_start: u64,
-    /// The deadline that stands in the shard's timers.
+    /// The deadline registered in the shard's timers.
     pub(crate) timer: Option<u64>,
     pub(crate) definition: QueueDefinition,
-    /// All sessions share theirs.
+    /// All MQTT sessions share one instance.
     pub(crate) settings: Arc<Settings>,
     /// Owner of an exclusive queue.
     pub(crate) owner: Option<ConnectionId>,
-    /// Since when nobody used it; counts for `x-expires` while there is no consumer. Of a store of
-    /// delays: before when nothing is to be sent on.
+    /// When the queue was last used, for `x-expires` while it has no consumer. For a store of
+    /// delayed messages: the time before which nothing is forwarded.
     pub(crate) unused_since: u64,
-    /// The one consumer that asked to be alone.
+    /// The queue has an exclusive consumer.
     pub(crate) exclusive_consumer: bool,
-    /// Entries on their way to the dead-letter exchange.
+    /// Entries that wait to be dead-lettered.
     pub(crate) dying: Option<Box<Dying>>,
-    /// Deliveries that are requeued and not back in their places yet, in order.
+    /// Requeued deliveries that are not yet back in the index, in order.
     pub(crate) returning: Option<Box<Returning>>,
-    /// Messages of a store of delays that a queue refused when they were due, out with nobody.
+    /// For a store of delayed messages: due messages that a queue refused. They are held as
+    /// unacknowledged, without a consumer.
     pub(crate) overdue: Option<Box<Overdue>>,
-    /// What it remembers of messages, if it deduplicates and had some.
+    /// The deduplication keys, once the queue has stored any.
     pub(crate) windows: Option<Box<Windows>>,
-    /// What a hidden queue of an exchange has besides.
+    /// The additional state of an exchange's hidden queue.
     pub(crate) store: Option<Box<Store>>,
-    /// What a stream has besides.
+    /// The additional state of a stream.
     pub(crate) stream: Option<Box<Stream>>,
-    /// What came by moves that may not be committed.
+    /// The records of moves into this queue that may not be committed yet.
     pub(crate) moved: Moved,
-    /// The MQTT session that it is.
+    /// The MQTT session, if this is a session's queue.
     pub(crate) session: Option<Box<Session>>,
-    /// The filter of the group of MQTT sessions whose it is.
+    /// The topic filter, if this is the queue of an MQTT shared subscription.
     pub(crate) group: Option<Box<Bytes>>,
-    /// Once entries have waited for its consumers.
+    /// `Some` once entries have had to wait for the queue's consumers.
     pub(crate) lag: Option<Box<Lag>>,
     pub(crate) annotations: Option<Box<annotations::Annotations>>,
 }
 
-/// Who is to hear of entries that are settled.
+/// The parts of the shard that must be updated when an entry is settled.
 pub(crate) struct Settled<'a> {
     pub(crate) releases: &'a mut Releases,
     pub(crate) pool: &'a mut MessagePool,
@@ -122,23 +123,23 @@ pub(crate) struct Settled<'a> {
 /// What happened in a queue since the process started. Recovery is not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueCounters {
-    /// Entries that came in.
+    /// Entries enqueued.
     pub entered: u64,
-    /// Deliveries, of `basic.get` too.
+    /// Deliveries, including `basic.get`.
     pub delivered: u64,
     /// Entries that were acknowledged, or delivered where no acknowledgement is wanted.
     pub acknowledged: u64,
     /// Entries rejected without requeue.
     pub rejected: u64,
-    /// Entries put back.
+    /// Entries requeued.
     pub requeued: u64,
     /// Entries whose time to live ended.
     pub expired: u64,
     /// Entries that a length limit dropped.
     pub overflowed: u64,
-    /// Entries that came back more often than the delivery limit allows.
+    /// Entries that exceeded the delivery limit.
     pub limited: u64,
-    /// Of those that were rejected, expired, dropped or limited: how many reached a queue
+    /// Entries that were rejected, expired, dropped or over the delivery limit, and reached a queue
     /// through the dead-letter exchange.
     pub dead_lettered: u64,
     /// Entries purged.
@@ -147,16 +148,17 @@ pub struct QueueCounters {
     pub damaged: u64,
     /// Publishes that the queue refused.
     pub refused: u64,
-    /// Of these, those that the disk had no room for.
+    /// The part of `refused` that was due to a full disk.
     pub refused_for_disk: u64,
-    /// Of the others, those with an identifier from a link, which then entered no queue.
+    /// Other refused publishes that had an identifier from a shovel or federation link. They
+    /// entered no queue.
     pub refused_of_links: u64,
-    /// Publishes that it did not store because it had the message already.
+    /// Publishes dropped as duplicates.
     pub deduplicated: u64,
 }
 
 impl QueueCounters {
-    /// Entries that left for good.
+    /// Returns the number of entries that were permanently removed.
     pub fn left(&self) -> u64 {
         self.acknowledged
             + self.rejected
@@ -213,7 +215,7 @@ impl Queue {
         }
     }
 
-    /// The queue of a group of MQTT sessions.
+    /// Creates the queue of an MQTT shared subscription.
     pub(crate) fn of_group(
         definition: QueueDefinition,
         settings: Arc<Settings>,
@@ -247,7 +249,7 @@ impl Queue {
         queue
     }
 
-    /// The hidden queue in which an exchange keeps what passes.
+    /// Creates the hidden queue in which an exchange retains messages.
     pub(crate) fn store(
         exchange: &ExchangeDefinition,
         retention: Retention,
@@ -266,7 +268,7 @@ impl Queue {
         }
     }
 
-    /// The hidden queue in which an exchange keeps what is not due.
+    /// Creates the hidden queue in which an exchange keeps delayed messages.
     pub(crate) fn store_of_delays(
         exchange: &ExchangeDefinition,
         page_entries: usize,
@@ -279,7 +281,7 @@ impl Queue {
         }
     }
 
-    /// Remembers what a message that it stores is known by.
+    /// Records the deduplication key of a stored message.
     pub(crate) fn remember(&mut self, seen: Seen, durable: bool) {
         let Some(rule) = self.settings.deduplication.as_deref() else {
             return;
@@ -293,33 +295,33 @@ impl Queue {
         window.add(seen, rule);
     }
 
-    /// What a checkpoint has of the keys that it remembers.
+    /// Returns the durable deduplication keys, for a checkpoint.
     pub(crate) fn freeze_window(&self) -> Option<FrozenWindow> {
         let rule = self.settings.deduplication.as_deref()?;
         Some(self.windows.as_ref()?.durable.freeze(rule))
     }
 
-    /// How many of them there are.
+    /// Returns the number of durable deduplication keys.
     pub(crate) fn keys_remembered(&self) -> u64 {
         let windows = self.windows.as_ref();
         windows.map_or(0, |windows| windows.durable.len())
     }
 
-    /// Memory that it takes with its entries, messages and keys, about.
+    /// Returns the approximate memory used by the queue with its entries, messages and keys.
     pub(crate) fn memory_bytes(&self) -> u64 {
         let windows = self.windows.as_deref();
         let keys = windows.map_or(0, |both| both.durable.len() + both.transient.len());
         size_of::<Self>() as u64 + self.index.memory_bytes() + keys * size_of::<Seen>() as u64
     }
 
-    /// Reads a little of each line of memory that an entry which is put in needs.
+    /// Prefetches the cache lines that an insertion needs, by reading from each.
     #[inline]
     pub(crate) fn touch(&self) -> u64 {
         self.next_sequence ^ self.index.touch()
     }
 
-    /// The place of a message with that priority that comes now, behind `pending` others that
-    /// have theirs.
+    /// Returns the sequence for a new message with this priority, after `pending` others that
+    /// already have theirs.
     pub(crate) fn place(&self, priority: u8, now: u64, pending: u64) -> Sequence {
         match self.order {
             Order::Arrival => Sequence(self.next_sequence + pending),
@@ -332,7 +334,8 @@ impl Queue {
         }
     }
 
-    /// A place for what is due then. Counters come again, but until then every place is free.
+    /// Returns a free sequence for a message due at `due_at`. Collisions are possible only after
+    /// the counter has wrapped.
     fn place_due(&self, due_at: u64, counter: u64) -> Sequence {
         let may_be_taken = counter > order::TIME_COUNTER_MASK;
         let mut places = order::places_due(due_at, counter);
@@ -340,8 +343,8 @@ impl Queue {
         place.unwrap_or_else(|| place_at(due_at))
     }
 
-    /// How far back a delayed message may stand to stay in memory: only what is the next to go
-    /// on does, all others have time to be read again.
+    /// Returns the memory allowance for a delayed message. Only the message that is due next stays
+    /// in memory; the others can be read again in time.
     pub(crate) fn reach_of_delay(&self, place: Sequence) -> u64 {
         let head = self.index.head();
         if head.is_some_and(|head| place < head.sequence) {
@@ -351,13 +354,14 @@ impl Queue {
         }
     }
 
-    /// The place of what goes out next: where nothing waits, of what may come first.
+    /// Returns the sequence of the next entry to deliver or, if none is ready, of the next to
+    /// arrive.
     pub(crate) fn next_out(&self) -> Sequence {
         let head = self.index.head().map(|head| head.sequence);
         head.unwrap_or_else(|| self.place(0, 0, 0))
     }
 
-    /// A place was given out.
+    /// Advances the counter past an assigned sequence.
     pub(crate) fn note_place(&mut self, sequence: Sequence) {
         self.next_sequence = self.order.next_counter(sequence, self.next_sequence);
     }
@@ -367,20 +371,20 @@ impl Queue {
         (self.manners).consumed(self.counters.delivered, self.counters.acknowledged)
     }
 
-    /// After recovery: what was replayed has been counted by an earlier process.
+    /// Resets the counters after recovery, because an earlier process counted the replayed entries.
     pub(crate) fn reset_counters(&mut self) {
         self.counters = QueueCounters::default();
         self.entries_at_start = self.index.len();
     }
 
-    /// Entries go back to where they came from, and do not count as having been here.
+    /// Uncounts entries that return to their source, as if they had never been enqueued.
     pub(crate) fn uncount_entered(&mut self, count: u64) {
         let entered = count.min(self.counters.entered);
         self.counters.entered -= entered;
         self.entries_at_start = self.entries_at_start.saturating_sub(count - entered);
     }
 
-    /// After recovery: what was noted as delivered may have been.
+    /// Completes recovery. Entries covered by a delivery mark count as possibly delivered.
     pub(crate) fn recovered(&mut self, now: u64) {
         self.unused_since = now;
         // A truncation may have outlived the records of the last messages.
@@ -395,31 +399,31 @@ impl Queue {
             stream.forwarded_below = end;
         }
         if let Some(dying) = &mut self.dying {
-            // Facts told of some that later ones settled.
+            // Later facts may have settled entries that were recorded as pending dead letters.
             dying.retain(|sequence| self.index.is_out(sequence));
         }
         self.dying.take_if(|dying| dying.len() == 0);
     }
 
-    /// Whether it is a queue of AMQP: not hidden, and no session.
+    /// Whether this is an AMQP queue, rather than a hidden queue or an MQTT session.
     pub(crate) fn is_named(&self) -> bool {
         let id = self.definition.id;
         !id.is_store() && !id.is_backlog() && self.session.is_none()
     }
 
-    /// Whether it has a consumer, or is a session whose client is there.
+    /// Whether the queue has a consumer, or is an MQTT session whose client is connected.
     #[inline]
     pub(crate) fn has_taker(&self) -> bool {
         let session = self.session.as_deref();
         !self.line.is_unused() || session.is_some_and(|session| session.link.is_some())
     }
 
-    /// Whether it survives a restart.
+    /// Whether the queue survives a restart.
     pub(crate) fn is_durable(&self) -> bool {
         self.index.is_durable_queue()
     }
 
-    /// Its type, in RabbitMQ's word.
+    /// Returns the queue type, as RabbitMQ names it.
     pub(crate) fn type_name(&self) -> &'static str {
         queue_type(&self.definition.arguments)
     }
@@ -437,8 +441,8 @@ impl Queue {
             .map_or_else(|| self.index.ready_count(), retained)
     }
 
-    /// Whether it is a quorum queue with a single active consumer: such a queue of RabbitMQ has
-    /// no `basic.get`, and a consumer that asks to be the only one is one like any other.
+    /// Whether this is a quorum queue with a single active consumer. As in RabbitMQ, such a queue
+    /// refuses `basic.get` and ignores a consumer's `exclusive` flag.
     pub(crate) fn is_single_active_quorum(&self) -> bool {
         self.line.is_single_active() && self.settings.is_quorum
     }
@@ -449,7 +453,7 @@ impl Queue {
         item.stays_unpacked = !item.durable && item.is_journaled() && self.is_durable();
     }
 
-    /// Forgets settled entries that were noted as dying, once they are the majority.
+    /// Removes settled entries from the pending dead letters, once they are the majority.
     pub(crate) fn forget_settled_dying(&mut self) {
         if self.dying_count() > 2 * self.index.unsettled_count()
             && let Some(dying) = &mut self.dying
@@ -458,7 +462,7 @@ impl Queue {
         }
     }
 
-    /// An entry goes out to a consumer.
+    /// Counts a delivery to a consumer.
     #[inline]
     pub(crate) fn went_out(&mut self, item: &Item, shard: &mut Counters) {
         self.content.warm();
@@ -481,7 +485,7 @@ impl Queue {
         marked.max(self.moved.waits_for(item))
     }
 
-    /// An entry that is out with a consumer is acknowledged. False where there is none.
+    /// Acknowledges a delivered entry. Returns false if it does not exist.
     #[inline]
     pub(crate) fn acknowledge(&mut self, sequence: Sequence, settled: &mut Settled<'_>) -> bool {
         let durable = self.settle(sequence, settled);
@@ -492,8 +496,8 @@ impl Queue {
         durable.is_some()
     }
 
-    /// As [`Queue::acknowledge`], of an entry of a session: those that follow each other by their
-    /// counters become one range.
+    /// Like [`Queue::acknowledge`], for an MQTT session. Entries with consecutive counters are
+    /// recorded as one range.
     pub(crate) fn acknowledge_in_session(
         &mut self,
         sequence: Sequence,
@@ -509,7 +513,7 @@ impl Queue {
         durable.is_some()
     }
 
-    /// As [`Queue::acknowledge`], for who acknowledges nothing.
+    /// Like [`Queue::acknowledge`], for a `no-ack` consumer.
     #[inline]
     pub(crate) fn acknowledge_unasked(
         &mut self,
@@ -525,8 +529,8 @@ impl Queue {
         durable.is_some()
     }
 
-    /// Takes out an acknowledged entry. Tells whether the journal has it, `None` where there is
-    /// none.
+    /// Removes an acknowledged entry. Returns whether it was durable, or `None` if it does not
+    /// exist.
     #[inline]
     fn settle(&mut self, sequence: Sequence, settled: &mut Settled<'_>) -> Option<bool> {
         let (releases, pool) = (&mut *settled.releases, &mut *settled.pool);
@@ -536,7 +540,7 @@ impl Queue {
         Some(durable)
     }
 
-    /// An entry that was out is settled.
+    /// Updates the message groups after an unacknowledged entry was settled.
     #[inline]
     pub(crate) fn settled(&mut self, sequence: Sequence) {
         if let Some(groups) = &mut self.groups {
@@ -544,7 +548,7 @@ impl Queue {
         }
     }
 
-    /// Puts an entry that was out back in its place.
+    /// Requeues an unacknowledged entry at its original position.
     pub(crate) fn put_back(&mut self, sequence: Sequence) -> bool {
         let is_back = self.index.put_back(sequence);
         if is_back && let Some(groups) = &mut self.groups {
@@ -553,7 +557,7 @@ impl Queue {
         is_back
     }
 
-    /// An entry that was out came back, counted; it may have to wait.
+    /// Requeues an entry with new delivery counts, and possibly a retry delay.
     pub(crate) fn give_back(&mut self, returned: &Returned) -> bool {
         let is_back = self.index.give_back(returned);
         if is_back && let Some(groups) = &mut self.groups {
@@ -565,7 +569,7 @@ impl Queue {
         is_back
     }
 
-    /// Makes entries ready that came back and waited long enough, no more than so many.
+    /// Makes up to `most` entries ready whose retry delay has ended.
     pub(crate) fn end_delays(&mut self, now: u64, most: usize) {
         let groups = &mut self.groups;
         self.index.end_delays(now, most, |sequence| {
@@ -575,7 +579,7 @@ impl Queue {
         });
     }
 
-    /// What is known of entries that came back, for a checkpoint.
+    /// Returns the delivery counts and retry delays of requeued entries, for a checkpoint.
     pub(crate) fn freeze_returned(&self) -> Vec<Returned> {
         let mut all = self.index.freeze_returned();
         if let Some(groups) = &self.groups {
@@ -587,13 +591,14 @@ impl Queue {
         all
     }
 
-    /// Whether it has a length limit.
+    /// Whether the queue has a length limit.
     pub(crate) fn is_limited(&self) -> bool {
         self.settings.length_max.is_some() || self.settings.bytes_max.is_some()
     }
 
-    /// What counts against its limit of bytes: bodies in AMQP, as in RabbitMQ. For MQTT it is whole
-    /// messages, whose topics and properties may be far larger than their payloads.
+    /// Returns the size that counts against the byte limit. For AMQP it is the body, as in
+    /// RabbitMQ. For MQTT it is the whole message, whose topic and properties may be far larger
+    /// than its payload.
     #[inline]
     fn weight(&self, body_bytes: u64, total_bytes: u64) -> u64 {
         if matches!(self.order, Order::Session) {
@@ -608,37 +613,37 @@ impl Queue {
         self.weight(message.body_bytes(), message.total_bytes())
     }
 
-    /// That of an entry.
+    /// The [weight](Queue::weight) of an entry.
     pub(crate) fn weight_of_item(&self, item: &Item) -> u64 {
         self.weight(item.extent.body_bytes, item.extent.total_bytes)
     }
 
-    /// That of all entries that wait.
+    /// The total [weight](Queue::weight) of the ready entries.
     #[inline]
     pub(crate) fn ready_weight(&self) -> u64 {
         self.weight(self.index.ready_bytes(), self.index.ready_total_bytes())
     }
 
-    /// Whether one more entry, after `pending` others of `pending_bytes`, passes a limit.
+    /// Whether `pending` more entries with a total of `pending_bytes` would exceed a length limit.
     pub(crate) fn is_over(&self, pending: u64, pending_bytes: u64) -> bool {
         let count = self.index.ready_count() + pending;
         let bytes = self.ready_weight() + pending_bytes;
         self.settings.is_over(count, bytes)
     }
 
-    /// Whether older entries of a session or group go for a message of that size: not for one that
-    /// would have no room alone.
+    /// Whether an MQTT session or shared subscription drops older entries for a message of this
+    /// size. It does not if the message alone exceeds the limit.
     pub(crate) fn sheds_for(&self, bytes: u64) -> bool {
         self.settings.overflow == Overflow::DropHead && !self.settings.is_over(1, bytes)
     }
 
-    /// Whether its oldest entries go where there are too many.
+    /// Whether the queue drops its oldest entries when it exceeds a length limit.
     pub(crate) fn sheds(&self) -> bool {
         self.settings.overflow == Overflow::DropHead && self.is_limited()
     }
 
-    /// When an entry that comes now leaves by itself, if its message lives that long. The entries
-    /// of a stream do not expire, and keep the time of their arrival instead.
+    /// Returns when an entry that arrives now expires, given the message's own `ttl`. The entries
+    /// of a stream do not expire, and keep their arrival time instead.
     pub(crate) fn expires_at(&self, now: u64, ttl: Option<u64>) -> Option<u64> {
         if self.stream.is_some() {
             return Some(now);
@@ -650,7 +655,7 @@ impl Queue {
         Some(now.saturating_add(ttl))
     }
 
-    /// Whether anything happens by itself, now or later.
+    /// Whether the queue has, or may need, a timer.
     pub(crate) fn has_deadlines(&self) -> bool {
         self.timer.is_some()
             || self.settings.expires.is_some()
@@ -662,7 +667,7 @@ impl Queue {
             || (self.session.as_deref()).is_some_and(|session| session.due_at.is_some())
     }
 
-    /// When the first ready entry leaves by itself, or earlier.
+    /// Returns a lower bound on when the first ready entry expires.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
         let store = self.store.as_deref();
         if store.is_some_and(|store| store.retention.is_history || store.readers > 0) {
@@ -673,7 +678,7 @@ impl Queue {
         self.index.next_expiry().filter(|_| is_expiry())
     }
 
-    /// Whether a replay reads from it.
+    /// Whether a replay is reading from the queue.
     pub(crate) fn is_read(&self) -> bool {
         self.store.as_deref().is_some_and(|store| store.readers > 0)
     }
@@ -694,17 +699,17 @@ impl Queue {
         Some(came_at.saturating_add(store.retention.age_max?))
     }
 
-    /// Whether entries that leave it unacknowledged go to an exchange.
+    /// Whether the queue has a dead-letter exchange.
     pub(crate) fn dead_letters(&self) -> bool {
         self.settings.dead_letters.is_some()
     }
 
-    /// Entries that are to die.
+    /// Returns the number of pending dead letters.
     pub(crate) fn dying_count(&self) -> u64 {
         self.dying.as_deref().map_or(0, |dying| dying.len() as u64)
     }
 
-    /// What a checkpoint has of them: those that wait, in order.
+    /// Returns the pending dead letters in order, for a checkpoint.
     pub(crate) fn freeze_dying(&self) -> Vec<(Why, Ranges)> {
         let mut runs = Vec::new();
         let noted = self.dying.as_deref().into_iter().flat_map(Dying::noted);
@@ -716,12 +721,12 @@ impl Queue {
         runs
     }
 
-    /// Room for entries that are to die.
+    /// Returns how many more entries may be marked for dead-lettering.
     pub(crate) fn room_to_die(&self) -> usize {
         self.dying.as_deref().map_or(Dying::MAX, Dying::room)
     }
 
-    /// When something is to happen by itself.
+    /// Returns when the queue's next timer is due.
     pub(crate) fn deadline(&self) -> Option<u64> {
         let lease = match self.settings.expires {
             Some(time) if self.line.is_unused() && self.group.is_none() => {
@@ -730,7 +735,7 @@ impl Queue {
             _ => None,
         };
         let (expiry, retry) = match self.dying.as_deref() {
-            // Nothing expires before there is room for it.
+            // Nothing expires until there is room for more pending dead letters.
             Some(dying) if dying.room() == 0 => (None, dying.retry_at()),
             Some(dying) => (self.next_expiry(), dying.retry_at()),
             None => (self.next_expiry(), None),
@@ -777,7 +782,8 @@ impl Queue {
     }
 }
 
-/// All places of a session's counter, of which one is an entry's.
+/// Returns all sequences that share the counter of this MQTT session entry. Only one of them is in
+/// use.
 pub(crate) fn whole_counter(sequence: Sequence) -> Range {
     let flags = (1 << SESSION_FLAG_BITS) - 1;
     Range {
@@ -786,7 +792,7 @@ pub(crate) fn whole_counter(sequence: Sequence) -> Range {
     }
 }
 
-/// What the hidden queue of an exchange is to be.
+/// Returns the definition of an exchange's hidden queue.
 fn store_definition(exchange: &ExchangeDefinition, purpose: StorePurpose) -> QueueDefinition {
     QueueDefinition {
         id: QueueId::store_of(exchange.id, purpose),

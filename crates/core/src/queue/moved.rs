@@ -1,21 +1,21 @@
-//! Which entries came by a move whose record may not be committed yet.
+//! Tracks entries that were moved into a queue by a record that may not be committed yet.
 //!
-//! Until it is, a crash leaves the message where it was: it would be moved again, and be delivered
-//! from here again as if for the first time. So the delivery waits for that record. A publish that
-//! a crash loses comes from nowhere again, and waits for nothing, except in a replicated
-//! shard: there every delivery waits for the records of its message and its entry.
+//! Before the commit, a crash leaves the message in its source queue. It would be moved again and
+//! delivered again without the redelivered flag, so the delivery waits for that record. A publish
+//! lost in a crash does not reappear, so its delivery need not wait, except in a replicated shard:
+//! there every delivery waits for the records of its message and its entry.
 
 use super::item::Item;
 
-/// The last such records of a queue. Entries that came by earlier ones may wait too, for their
-/// own.
+/// The indexes of the latest moves into a queue. Entries from earlier records may also wait, each
+/// for its own record.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Moved {
-    /// By which entries came that the journal has; it is their origin. `u64::MAX` in a
+    /// The last move that added durable entries, which have it as their origin. `u64::MAX` in a
     /// replicated shard.
     durable: u64,
-    /// By which others left a place where they were durable. In a replicated shard also by which
-    /// entries came by reference, and every entry waits for it.
+    /// The last move of durable messages to transient entries. In a replicated shard this also
+    /// covers entries added by reference, and every entry waits for it.
     transient: u64,
 }
 
@@ -25,12 +25,12 @@ impl Moved {
         self.durable = u64::MAX;
     }
 
-    /// Notes a record of a replicated shard that added entries by reference.
+    /// Records the index at which a replicated shard added entries by reference.
     pub(crate) fn note_copy(&mut self, index: u64) {
         self.note(false, index);
     }
 
-    /// Notes the record of a move; `durable` says whether it has the entry that came.
+    /// Records the index of a move. `durable` says whether the new entry is in the journal.
     pub(crate) fn note(&mut self, durable: bool, index: u64) {
         let last = if durable {
             &mut self.durable
@@ -40,12 +40,12 @@ impl Moved {
         *last = index.max(*last);
     }
 
-    /// The index that entries wait for which the journal does not have.
+    /// Returns the journal index that deliveries of transient entries wait for.
     pub(crate) fn transient(&self) -> u64 {
         self.transient
     }
 
-    /// The index that the delivery of an entry waits for because of how it came.
+    /// Returns the journal index that must be committed before this entry is delivered.
     #[inline]
     pub(crate) fn waits_for(&self, item: &Item) -> u64 {
         if self.durable == u64::MAX && item.is_journaled() {

@@ -1,25 +1,25 @@
-//! Messages that wait because queues refused them: delayed messages that are due, and dead
-//! letters. They are out with no consumer, and do not block messages for other queues.
+//! Messages that wait because queues refused them: delayed messages that are due, and dead letters.
+//! They are held as unacknowledged without a consumer, and do not block messages for other queues.
 //!
-//! There is an ordered line for each queue that refused, and a message is in the line of every
-//! queue that it waits for. A later message for such a queue joins the line, even if the queue has
-//! room for it. When a line's time has come, or its queue has room again, its messages are tried
-//! in order until one is refused. They are read again for that: first one, then twice as many each
-//! time that all were taken.
+//! Each queue that refused has an ordered wait list, and a message is in the list of every queue
+//! that it waits for. A later message for such a queue joins the list, even if the queue has room
+//! for it. When a list's retry time arrives, or its queue has room again, its messages are tried in
+//! order until one is refused. They are read from disk in batches that start at one message and
+//! double while messages are accepted.
 //!
-//! Invariants: no line is empty; each line is in `times`; `waits` has the entries of all lines.
+//! Invariants: no list is empty; each list is in `times`; `waits` has the entries of all lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_model::{QueueId, Sequence};
 
-/// See the module.
+/// The wait lists of refused messages, one for each target queue.
 #[derive(Debug, Default)]
 pub(crate) struct Overdue {
     lines: BTreeMap<QueueId, Line>,
     times: BTreeSet<(u64, QueueId)>,
     waits: BTreeSet<(Sequence, QueueId)>,
-    /// Lines whose messages are being read.
+    /// Wait lists whose messages are being read.
     read: Vec<QueueId>,
 }
 
@@ -27,18 +27,18 @@ pub(crate) struct Overdue {
 struct Line {
     entries: BTreeSet<Sequence>,
     try_at: u64,
-    /// Messages that are read at once.
+    /// The number of messages to read at once.
     run: usize,
 }
 
-/// Entries of all lines together at which no more messages are sent on.
+/// The total size of all wait lists at which no more messages are forwarded.
 const COUNT_MAX: usize = 65_536;
 
-/// Messages of a line that are read at once.
+/// The maximum number of messages of a wait list that are read at once.
 const RUN_MAX: usize = 256;
 
 impl Overdue {
-    /// How many more entries the lines may take.
+    /// Returns how many more entries the wait lists may take.
     pub(crate) fn room(&self) -> usize {
         COUNT_MAX.saturating_sub(self.waits.len())
     }
@@ -47,8 +47,8 @@ impl Overdue {
         self.room() == 0
     }
 
-    /// For a message that all targets take or none: those that have a line, if an earlier message
-    /// waits in one of them.
+    /// For a message that must reach all targets or none: if an earlier message waits for any
+    /// target, returns the targets that have a wait list.
     pub(crate) fn blocks_all(&self, sequence: Sequence, targets: &[QueueId]) -> Vec<QueueId> {
         if !targets.iter().any(|by| self.is_behind(*by, sequence)) {
             return Vec::new();
@@ -63,8 +63,8 @@ impl Overdue {
         first.is_some_and(|first| *first < sequence)
     }
 
-    /// From now on the message waits for exactly these queues; for none where it is gone. A new
-    /// line is tried at `try_at`.
+    /// Makes the message wait for exactly these queues; an empty slice removes it. A new wait list
+    /// is tried at `try_at`.
     pub(crate) fn set(&mut self, sequence: Sequence, queues: &[QueueId], try_at: u64) {
         let all = (sequence, QueueId(0))..=(sequence, QueueId(u64::MAX));
         let before = self.waits.range(all).map(|(_, by)| *by);
@@ -102,7 +102,7 @@ impl Overdue {
         }
     }
 
-    /// The first of a line whose time has come, with the queue that refused it.
+    /// Returns the first message of a wait list that is due, with the queue that refused it.
     pub(crate) fn next(&self, now: u64) -> Option<(QueueId, Sequence)> {
         let (at, by) = self.times.first().filter(|(at, _)| *at <= now)?;
         let line = self.lines.get(by)?;
@@ -110,12 +110,13 @@ impl Overdue {
         Some((*by, *line.entries.first()?))
     }
 
-    /// When some are to be tried.
+    /// Returns the earliest retry time.
     pub(crate) fn try_at(&self) -> Option<u64> {
         self.times.first().map(|(at, _)| *at)
     }
 
-    /// The first of a line was refused again. Returns those whose messages may be in memory.
+    /// Postpones a wait list whose first message was refused again. Returns the entries whose
+    /// messages may be in memory.
     pub(crate) fn put_off(&mut self, by: QueueId, try_at: u64) -> Vec<Sequence> {
         let read = self.run(by);
         self.set_time(by, try_at);
@@ -125,14 +126,14 @@ impl Overdue {
         read
     }
 
-    /// The next of a line that are to be read.
+    /// Returns the next entries of a wait list to read from disk.
     pub(crate) fn run(&self, by: QueueId) -> Vec<Sequence> {
         let line = self.lines.get(&by);
         let run = line.map(|line| line.entries.iter().copied().take(line.run));
         run.into_iter().flatten().collect()
     }
 
-    /// The first of a line is being read.
+    /// Records that the first message of a wait list is being read.
     pub(crate) fn await_read(&mut self, by: QueueId, try_at: u64) {
         self.set_time(by, try_at);
         if !self.read.contains(&by) {
@@ -140,19 +141,19 @@ impl Overdue {
         }
     }
 
-    /// Whether the first of a line is being read.
+    /// Whether the first message of any wait list is being read.
     pub(crate) fn is_reading(&self) -> bool {
         !self.read.is_empty()
     }
 
-    /// Messages were read.
+    /// Makes the wait lists whose messages were being read due again.
     pub(crate) fn read_came(&mut self) {
         for by in std::mem::take(&mut self.read) {
             self.wake(by);
         }
     }
 
-    /// A queue that refused has room again.
+    /// Makes the wait list of queue `by` due, because the queue has room again.
     pub(crate) fn wake(&mut self, by: QueueId) {
         self.set_time(by, 0);
     }
@@ -173,7 +174,7 @@ mod tests {
     const A: QueueId = QueueId(1);
     const B: QueueId = QueueId(2);
 
-    /// Tries all that may be tried, and returns what was taken.
+    /// Tries every due message and returns the accepted ones.
     fn try_all(overdue: &mut Overdue, now: u64, takes: impl Fn(QueueId, u64) -> bool) -> Vec<u64> {
         let mut taken = Vec::new();
         while let Some((by, sequence)) = overdue.next(now) {
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn each_queue_has_a_line_of_its_own_in_the_order_of_their_times() {
+    fn each_queue_has_its_own_ordered_wait_list() {
         let mut overdue = Overdue::default();
         for sequence in [5, 1, 3] {
             overdue.set(Sequence(sequence), &[A], 10);
@@ -210,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn more_are_read_while_they_are_taken() {
+    fn read_batches_grow_while_messages_are_accepted() {
         let mut overdue = Overdue::default();
         for sequence in 0..100 {
             overdue.set(Sequence(sequence), &[A], 10);

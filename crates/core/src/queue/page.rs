@@ -1,5 +1,5 @@
-//! A page of a queue's middle: entries that nobody looks at for a while. Pages are shared with
-//! frozen states and never changed in place.
+//! A page of entries in the middle of a queue, which are not needed soon. Pages are shared with
+//! checkpoint snapshots and never changed in place.
 //!
 //! Invariant: there is at least one entry, sequences ascend, and the sums are those of the
 //! entries.
@@ -15,7 +15,7 @@ use super::history::History;
 use super::item::{Held, Item};
 use crate::memory::Shelf;
 
-/// See the module.
+/// A run of consecutive entries of a queue, with their totals.
 #[derive(Clone, Debug)]
 pub(crate) struct Page {
     pub(crate) first: Sequence,
@@ -24,9 +24,9 @@ pub(crate) struct Page {
     pub(crate) body_bytes: u64,
     pub(crate) total_bytes: u64,
     pub(crate) expires_first: Option<u64>,
-    /// Memory that messages take which are here and can be read again.
+    /// Memory used by loaded messages that can be read again from disk.
     pub(crate) content_bytes: u64,
-    /// And those which are nowhere else.
+    /// Memory used by messages that exist only in memory.
     pub(crate) transient_bytes: u64,
     pub(crate) form: Form,
 }
@@ -34,9 +34,9 @@ pub(crate) struct Page {
 /// How the entries are kept.
 #[derive(Clone, Debug)]
 pub(crate) enum Form {
-    /// All can be read from disk and none is here.
+    /// All messages are on disk and none is in memory.
     Packed(Amended),
-    /// Some have their message with them.
+    /// A plain list, in which entries may have their message in memory.
     Plain(Arc<Vec<Held>>),
 }
 
@@ -55,7 +55,7 @@ impl Form {
 }
 
 impl Page {
-    /// Puts entries away, as small as may be; `None` of none.
+    /// Builds a page, packed if possible. Returns `None` if there are no entries.
     pub(crate) fn seal(entries: Vec<Held>, shelf: &Arc<Shelf>) -> Option<Self> {
         if entries.iter().all(Self::is_packable) {
             let packed = Packed::pack(entries.iter().map(|held| held.item.to_stored()))?;
@@ -66,7 +66,7 @@ impl Page {
         Self::plain(entries)
     }
 
-    /// A page that stays a list; `None` of none.
+    /// Builds an unpacked page. Returns `None` if there are no entries.
     pub(crate) fn plain(entries: Vec<Held>) -> Option<Self> {
         Some(Self {
             first: entries.first()?.sequence(),
@@ -105,12 +105,12 @@ impl Page {
         }
     }
 
-    /// The entries. Those of a packed page are in the journal if their queue is: `durable`.
+    /// Unpacks the entries. Those of a packed page are durable if their queue is (`durable`).
     pub(crate) fn open(mut self, durable: bool) -> Vec<Held> {
         self.take_entries(durable)
     }
 
-    /// Takes the entries out, for who puts the page together anew.
+    /// Takes the entries out of the page. The caller must rebuild or discard the page.
     pub(crate) fn take_entries(&mut self, durable: bool) -> Vec<Held> {
         let count = usize::try_from(self.count).unwrap_or_default();
         match &mut self.form {
@@ -123,7 +123,7 @@ impl Page {
         }
     }
 
-    /// Puts the entries behind those of a list.
+    /// Appends the page's entries to `list`.
     pub(crate) fn open_behind(self, list: &mut VecDeque<Held>, durable: bool) {
         list.reserve(usize::try_from(self.count).unwrap_or_default());
         match self.form {
@@ -134,7 +134,7 @@ impl Page {
         }
     }
 
-    /// The entries, to look at.
+    /// Iterates over copies of the entries.
     pub(crate) fn items(&self, durable: bool) -> Box<dyn Iterator<Item = Item> + '_> {
         match &self.form {
             Form::Packed(page) => {
@@ -146,7 +146,7 @@ impl Page {
         }
     }
 
-    /// It is wanted soon.
+    /// Hints that the page will be needed soon.
     pub(crate) fn announce(&self) {
         if let Form::Packed(page) = &self.form {
             page.announce();

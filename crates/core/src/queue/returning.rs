@@ -1,5 +1,6 @@
-//! Deliveries that are requeued and wait for their slice. Their entries are still unsettled in the
-//! index, and the queue delivers nothing until all are back, so that none is overtaken.
+//! Deliveries whose requeue is deferred, so that a large requeue runs in slices. Their entries are
+//! still unacknowledged in the index. The queue delivers nothing until all are requeued, so that
+//! none is overtaken.
 
 use std::collections::VecDeque;
 
@@ -11,27 +12,27 @@ use super::Queue;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Return {
     pub(crate) sequence: Sequence,
-    /// It counts as a failed delivery.
+    /// The requeue counts as a failed delivery.
     pub(crate) has_failed: bool,
 }
 
-/// See the module. Invariant: it is not empty.
+/// The deferred requeues of a queue. Invariant: it is not empty.
 #[derive(Debug, Default)]
 pub(crate) struct Returning {
     returns: VecDeque<Return>,
-    /// When the last of them was requeued.
+    /// When the last requeue was requested.
     at: u64,
 }
 
 impl Queue {
-    /// Notes a delivery that goes back later.
+    /// Defers the requeue of a delivery.
     pub(crate) fn defer_return(&mut self, one: Return, now: u64) {
         let returning = self.returning.get_or_insert_default();
         returning.returns.push_back(one);
         returning.at = now;
     }
 
-    /// Takes the next delivery that is to go back, with the time at which it was requeued.
+    /// Takes the next deferred requeue, with the time at which it was requested.
     pub(crate) fn next_return(&mut self) -> Option<(Return, u64)> {
         let returning = self.returning.as_deref_mut()?;
         let next = returning.returns.pop_front().map(|one| (one, returning.at));
@@ -41,7 +42,7 @@ impl Queue {
         next
     }
 
-    /// Requeued deliveries that are not back in their places yet.
+    /// Returns the number of deferred requeues.
     pub(crate) fn returning_count(&self) -> u64 {
         let returning = self.returning.as_deref();
         returning.map_or(0, |all| all.returns.len() as u64)

@@ -15,7 +15,7 @@ pub(crate) use asked::Asked;
 /// What happens when a length limit is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) enum Overflow {
-    /// The oldest ready entries go.
+    /// The oldest ready entries are dropped.
     #[default]
     DropHead,
     /// The new message is refused.
@@ -35,7 +35,7 @@ impl Overflow {
     }
 }
 
-/// Where messages go that leave the queue unacknowledged.
+/// The dead-letter settings of a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DeadLetters {
     /// `x-dead-letter-exchange`.
@@ -49,14 +49,14 @@ pub(crate) struct DeadLetters {
 /// Which returned messages wait before they are delivered again: `x-delayed-retry-type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) enum RetryKind {
-    /// None.
+    /// No message is delayed.
     #[default]
     Disabled,
-    /// All that come back.
+    /// All requeued messages.
     All,
-    /// Those whose delivery failed, which counts.
+    /// Messages whose requeue counts as a failed delivery.
     Failed,
-    /// Those that were given back, which does not count.
+    /// Messages whose requeue does not count as a failed delivery.
     Returned,
 }
 
@@ -87,9 +87,9 @@ pub(crate) struct DelayedRetry {
 pub(crate) struct Deduplication {
     /// `x-deduplication-header`; without one the key is the `message_id` property.
     pub(crate) header: Option<Name>,
-    /// `x-deduplication-size`: keys that are remembered.
+    /// `x-deduplication-size`: the number of keys to remember.
     pub(crate) size: u64,
-    /// `x-deduplication-age` in milliseconds: how long they are.
+    /// `x-deduplication-age`: how long keys are remembered, in milliseconds.
     pub(crate) age: u64,
 }
 
@@ -125,7 +125,7 @@ pub(crate) struct Settings {
     pub(crate) single_active_consumer: bool,
     /// `x-queue-mode=lazy`: only the next message stays in memory.
     pub(crate) is_lazy: bool,
-    /// How often an entry comes back is counted, and its consumers are told.
+    /// The queue counts the requeues of each entry and reports the count to consumers.
     pub(crate) counts_returns: bool,
     /// `x-delivery-limit`: failed deliveries after which a message is dead-lettered.
     pub(crate) delivery_limit: Option<u64>,
@@ -147,7 +147,7 @@ impl Settings {
         self.is_quorum || self.stream.is_some()
     }
 
-    /// Whether so many ready entries are too many.
+    /// Whether this count or size of ready entries exceeds a length limit.
     pub(crate) fn is_over(&self, count: u64, bytes: u64) -> bool {
         self.length_max.is_some_and(|max| count > max)
             || self.bytes_max.is_some_and(|max| bytes > max)
@@ -240,7 +240,7 @@ impl Settings {
     }
 }
 
-/// The type of a queue with these arguments, in RabbitMQ's word.
+/// Returns the type of a queue with these arguments, as RabbitMQ names it.
 pub(crate) fn queue_type(arguments: &Table) -> &'static str {
     match arguments.find(b"x-queue-type") {
         Some(Value::LongString(b"quorum")) => "quorum",

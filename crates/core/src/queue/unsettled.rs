@@ -1,8 +1,9 @@
-//! The entries of a queue that are out with consumers.
+//! The unacknowledged entries of a queue.
 //!
-//! They go out in order and mostly come back so: one end of a list each. One that is settled
-//! out of turn leaves a gap, swept when gaps outnumber entries; one that goes out again, behind
-//! later ones, is kept in a map. Invariant: the first and the last slot are live ones.
+//! Entries are delivered in order and usually settled in order, so they are kept in a deque. An
+//! entry settled out of order leaves a gap, and gaps are removed when they outnumber the entries.
+//! An entry redelivered after later ones is kept in a map. Invariant: the first and last slots are
+//! occupied.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,10 +12,10 @@ use menzil_model::fact::Range;
 
 use super::item::Held;
 
-/// Gaps that are not worth a sweep, and slots that an empty list may keep.
+/// The number of gaps tolerated without compaction, and the capacity that an empty list may keep.
 const SLACK: usize = 32;
 
-/// See the module.
+/// Unacknowledged entries, by sequence.
 #[derive(Debug, Default)]
 pub(crate) struct Unsettled {
     slots: VecDeque<(Sequence, Option<Held>)>,
@@ -75,20 +76,20 @@ impl Unsettled {
         }
     }
 
-    /// Removes an entry, after a look at it where it lies.
+    /// Calls a closure on an entry in place, then removes the entry.
     #[inline]
     pub(crate) fn remove_with<R>(
         &mut self,
         sequence: Sequence,
-        look: impl FnOnce(&mut Held) -> R,
+        visit: impl FnOnce(&mut Held) -> R,
     ) -> Option<R> {
-        // The first slot is a live one.
+        // The first slot is always occupied.
         if self.slots.len() > 1
             && let Some((first, Some(held))) = self.slots.front_mut()
             && *first == sequence
         {
             self.body_bytes -= held.item.extent.body_bytes;
-            let seen = look(held);
+            let seen = visit(held);
             self.slots.pop_front();
             self.live -= 1;
             let is_live = matches!(self.slots.front(), Some((_, Some(_))));
@@ -97,7 +98,7 @@ impl Unsettled {
             }
             return Some(seen);
         }
-        self.remove(sequence).map(|mut held| look(&mut held))
+        self.remove(sequence).map(|mut held| visit(&mut held))
     }
 
     pub(crate) fn remove(&mut self, sequence: Sequence) -> Option<Held> {
@@ -121,7 +122,7 @@ impl Unsettled {
         Some(held)
     }
 
-    /// Removes those in the ranges, which ascend.
+    /// Removes the entries in the ascending ranges.
     pub(crate) fn remove_ranges(&mut self, ranges: &[Range], mut removed: impl FnMut(Held)) {
         for range in ranges {
             let from = self.slots.partition_point(|(s, _)| *s < range.first);
@@ -156,8 +157,8 @@ impl Unsettled {
         }
     }
 
-    /// An empty list keeps next to no memory; while its queue is in use it is needed again at
-    /// once.
+    /// Frees the buffer of an empty list. Call it only for an idle queue, because an active one
+    /// needs the buffer again at once.
     pub(crate) fn give_room_back(&mut self) {
         if self.slots.is_empty() && self.slots.capacity() > SLACK {
             self.slots = VecDeque::new();
@@ -171,12 +172,12 @@ impl Unsettled {
         }
     }
 
-    /// The entry that went out last, unless that one went out again behind later ones.
+    /// Returns the last delivered entry, ignoring entries redelivered after later ones.
     pub(crate) fn last(&self) -> Option<&Held> {
         self.slots.back()?.1.as_ref()
     }
 
-    /// All entries, roughly from the last that went out to the first.
+    /// Iterates over all entries, roughly from the most recently delivered to the oldest.
     pub(crate) fn newest_first(&mut self) -> impl Iterator<Item = &mut Held> {
         let slots = self.slots.iter_mut().filter_map(|(_, held)| held.as_mut());
         slots.chain(self.late.values_mut()).rev()
@@ -192,7 +193,7 @@ impl Unsettled {
         (slots.filter_map(|(_, held)| held.as_ref()), late)
     }
 
-    /// In no order.
+    /// Iterates over all entries, in no particular order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Held> {
         let slots = self.slots.iter().filter_map(|(_, held)| held.as_ref());
         slots.chain(self.late.values())

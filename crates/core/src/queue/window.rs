@@ -1,12 +1,11 @@
-//! The keys that a deduplicating queue remembers: of the last messages that it stored, in the
-//! order in which they came.
+//! The deduplication window: the keys of the last messages that a queue stored, in arrival order.
 //!
-//! Whether a key is remembered is decided when a message comes, by how many came after it and by
-//! the times of both. What is surely not remembered any more is let go when a key is added, which
-//! facts do: so the window depends on facts alone.
+//! A lookup decides whether a key is still in the window from the number of later keys and the
+//! key's age. Outdated keys are removed only when a key is added, which only facts do, so the
+//! window depends on facts alone.
 //!
-//! A key takes 32 bytes and, in a table, five more for each place; the table is in parts, so that
-//! none takes long to grow.
+//! A key takes 32 bytes, plus five for each hash table slot. The table is partitioned, so that no
+//! resize takes long.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,15 +19,15 @@ use super::settings::Deduplication;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Seen {
     pub(crate) key: MessageKey,
-    /// Milliseconds since 1970 at which the message came.
+    /// The arrival time of the message, in milliseconds since 1970.
     pub(crate) at: u64,
-    /// The record that the message is in, which the confirm of a duplicate waits for; 0 where the
-    /// journal does not have it.
+    /// The record that holds the message, which the confirm of a duplicate waits for; 0 if the
+    /// message is not in the journal.
     pub(crate) index: u64,
 }
 
-/// What a queue remembers. Messages that the journal does not have are apart: they do not come
-/// back after a crash, and what is remembered of the others must not depend on them.
+/// The deduplication windows of a queue. Transient messages have their own, because they are lost
+/// in a crash and the durable window must not depend on them.
 #[derive(Debug)]
 pub(crate) struct Windows {
     pub(crate) durable: Window,
@@ -36,7 +35,7 @@ pub(crate) struct Windows {
 }
 
 impl Windows {
-    /// Empty ones.
+    /// Creates empty windows.
     pub(crate) fn new(rule: &Deduplication) -> Box<Self> {
         Box::new(Self {
             durable: Window::new(rule.size),
@@ -44,7 +43,7 @@ impl Windows {
         })
     }
 
-    /// For messages that the journal has, or for the others.
+    /// Returns the window for durable or for transient messages.
     pub(crate) fn of(&self, durable: bool) -> &Window {
         if durable {
             &self.durable
@@ -54,32 +53,32 @@ impl Windows {
     }
 }
 
-/// See the module.
+/// The most recent deduplication keys, in arrival order and indexed by a hash table.
 #[derive(Debug)]
 pub(crate) struct Window {
-    /// Keys by the number of their coming, from that of the first piece on.
+    /// Full blocks of keys in arrival order. Keys are numbered consecutively from `start`.
     pieces: VecDeque<Arc<Vec<Seen>>>,
-    /// Those behind the pieces.
+    /// The keys after the last full block.
     tail: Vec<Seen>,
-    /// Number of the first in the pieces.
+    /// The number of the first key in the first block.
     start: u64,
-    /// Number of the first that is remembered; not below the start.
+    /// The number of the first key that is still in the window; at least `start`.
     first: u64,
-    /// Low bits of the number of the last coming of each key.
+    /// For each key, the low bits of the number of its latest occurrence.
     numbers: Box<[HashTable<u32>]>,
 }
 
-/// Keys of a piece, which is shared with a checkpoint and let go as a whole.
+/// The number of keys in a block. A block is shared with checkpoints and freed as a whole.
 const PIECE_KEYS: usize = 512;
 
-/// Keys for which a part of the table is meant.
+/// The intended number of keys in one partition of the hash table.
 const PART_KEYS: u64 = 4096;
 
-/// Keys that are let go when one is added because their time is over.
+/// The maximum number of expired keys that are removed for each added key.
 const GONE_AT_ONCE: usize = 4;
 
 impl Window {
-    /// An empty one for a queue that remembers at most that many.
+    /// Creates an empty window for at most `size` keys.
     pub(crate) fn new(size: u64) -> Self {
         let parts = (size / PART_KEYS).clamp(1, 1 << 14).next_power_of_two();
         Self {
@@ -91,7 +90,7 @@ impl Window {
         }
     }
 
-    /// What is remembered of a key at a time at which `pending` others are about to be added.
+    /// Looks up a key at time `now`, as if `pending` other keys had already been added.
     pub(crate) fn find(
         &self,
         key: MessageKey,
@@ -106,7 +105,7 @@ impl Window {
         (is_among_last && is_young).then_some(seen)
     }
 
-    /// Remembers one more, and lets go what never is asked for again.
+    /// Adds a key, and removes keys that can no longer match.
     pub(crate) fn add(&mut self, seen: Seen, rule: &Deduplication) {
         let number = self.next();
         if self.tail.len() == PIECE_KEYS {
@@ -114,7 +113,7 @@ impl Window {
             self.pieces.push_back(Arc::new(piece));
         }
         if self.tail.is_empty() && number > 0 {
-            // The first piece grows as it must; later ones are mostly filled.
+            // The first block grows on demand; later ones usually fill up.
             self.tail.reserve_exact(PIECE_KEYS);
         }
         self.tail.push(seen);
@@ -131,12 +130,12 @@ impl Window {
         }
     }
 
-    /// How many are remembered.
+    /// Returns the number of keys in the window.
     pub(crate) fn len(&self) -> u64 {
         self.next() - self.first
     }
 
-    /// All that is remembered, for a checkpoint.
+    /// Returns a snapshot of the window, for a checkpoint.
     pub(crate) fn freeze(&self, rule: &Deduplication) -> FrozenWindow {
         FrozenWindow {
             age: rule.age,
@@ -171,7 +170,7 @@ impl Window {
         numbers.find(hash, is_it).map(|low| self.whole(*low))
     }
 
-    /// The number with these low bits that is not before the first.
+    /// Returns the first number at or after `first` that has these low bits.
     fn whole(&self, low: u32) -> u64 {
         self.first + u64::from(low.wrapping_sub(low_bits(self.first)))
     }
@@ -200,7 +199,7 @@ impl Window {
         };
         let (part, hash) = place_of(key, self.numbers.len());
         if let Some(numbers) = self.numbers.get_mut(part)
-            // A key that came again later stands there with its last coming.
+            // If the key occurred again later, the table holds the later number and keeps it.
             && let Ok(place) = numbers.find_entry(hash, |low| *low == low_bits(number))
         {
             place.remove();
@@ -214,7 +213,7 @@ impl Window {
         }
     }
 
-    /// For tests.
+    /// Checks the hash table against the keys; for tests.
     pub(crate) fn check_invariants(&self) {
         let noted: usize = self.numbers.iter().map(HashTable::len).sum();
         assert!(noted as u64 <= self.len(), "keys are noted twice");
@@ -229,7 +228,7 @@ impl Window {
     }
 }
 
-/// The part of the table and the hash in it.
+/// Returns a key's partition of the hash table, and its hash.
 fn place_of(key: MessageKey, parts: usize) -> (usize, u64) {
     let low = u64::try_from(key.0 & u128::from(u64::MAX)).unwrap_or_default();
     let part = usize::try_from(low & (parts as u64).wrapping_sub(1)).unwrap_or_default();
@@ -244,7 +243,7 @@ fn low_bits(number: u64) -> u32 {
     u32::try_from(number & u64::from(u32::MAX)).unwrap_or_default()
 }
 
-/// The keys at one moment.
+/// A snapshot of a deduplication window.
 #[derive(Debug)]
 pub(crate) struct FrozenWindow {
     age: u64,
@@ -254,7 +253,8 @@ pub(crate) struct FrozenWindow {
 }
 
 impl FrozenWindow {
-    /// Some at a time, without those whose time was over when the last one came.
+    /// Passes the keys to `each` in batches, omitting those that had expired when the last key
+    /// arrived.
     pub(crate) fn write(self, mut each: impl FnMut(Vec<SeenKey>)) {
         let mut skipped = self.skipped;
         let last = self.tail.last().map_or(0, |seen| seen.at);
@@ -302,9 +302,9 @@ mod tests {
     }
 
     proptest! {
-        /// As a plain list from whose end one looks for the key.
+        /// Compares with a plain list that is searched from the end.
         #[test]
-        fn it_remembers_as_a_list_does(
+        fn behaves_as_a_list(
             size in prop::sample::select(&[1, 3, 511, 512, 513, 1500][..]),
             age in prop::sample::select(&[1, 40, 100_000][..]),
             keys in 1_u64..2000,
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_whose_time_is_over_give_their_memory_back() {
+    fn expired_keys_free_their_memory() {
         let rule = rule(100_000, 10);
         let mut window = Window::new(rule.size);
         for number in 0..50_000 {

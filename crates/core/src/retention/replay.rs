@@ -1,10 +1,11 @@
-//! A replay: what an exchange kept on its way to a new binding.
+//! Replay of an exchange's retained messages to a new binding.
 //!
-//! It looks through the exchange's store and notes what matches: references to records, packed
-//! as a queue's pages are. The binding is not there yet; what comes to the store meanwhile is
-//! looked at as it comes. When the replay has come to where it began, binding and entries take
-//! effect together, in one turn and one record: without a gap, without a double, and after a
-//! crash whole or not at all. Meanwhile nothing leaves the store.
+//! A replay scans the exchange's store and collects references to the matching records, packed like
+//! a queue's pages. The binding does not exist yet, and messages that reach the store meanwhile are
+//! matched on arrival. When the scan reaches the point at which the replay began, the binding and
+//! the entries take effect together, in one call and one record. There are thus no gaps or
+//! duplicates, and a crash leaves all or nothing. Nothing is removed from the store during a
+//! replay.
 
 mod found;
 mod probe;
@@ -21,23 +22,23 @@ use crate::queue::{Scanned, place_at};
 pub(crate) use found::{Found, Piece};
 pub(crate) use probe::Probe;
 
-/// The binding argument that asks for one.
+/// The binding argument that requests a replay.
 const ARGUMENT: &str = "x-replay-from";
 
-/// Which of the messages that match.
+/// Where a replay starts among the matching messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum From {
-    /// All.
+    /// At the oldest message.
     First,
-    /// The last so many.
+    /// This many messages before the end.
     Last(u64),
-    /// Those that came at that time or later, in milliseconds since 1970.
+    /// At this arrival time, in milliseconds since 1970.
     Time(u64),
 }
 
 impl From {
-    /// Reads and checks the arguments of a new binding; whether the exchange keeps anything is
-    /// known to who asks.
+    /// Parses and validates the arguments of a new binding. `keeps` says whether the exchange
+    /// retains messages.
     pub(crate) fn read(
         arguments: &Table,
         exchange: &ExchangeDefinition,
@@ -75,13 +76,13 @@ const WANTED: &str = "first, last, a count, a timestamp, or an interval such as 
 const NOTHING_KEPT: &str = "the exchange retains no messages: set x-retain-messages, \
                             x-retain-bytes or x-retain-age, or the matching policy key";
 
-/// By queue, and in a queue with priorities by priority.
+/// The matches of a replay, by target queue and priority.
 pub(crate) type AllFound = BTreeMap<(QueueId, u8), Found>;
 
-/// Who waits for it.
+/// The client request that waits for a replay.
 #[derive(Debug)]
 pub(crate) struct Asker {
-    /// `None` where the channel is closed since: it is carried out all the same.
+    /// `None` if the channel has closed. The replay still completes.
     pub(crate) channel: Option<ChannelKey>,
     pub(crate) nowait: bool,
     pub(crate) reply: Reply,
@@ -89,37 +90,38 @@ pub(crate) struct Asker {
     pub(crate) method: (u16, u16),
 }
 
-/// See the module.
+/// A replay in progress.
 #[derive(Debug)]
 pub(crate) struct Replay {
     pub(crate) asker: Asker,
     pub(crate) binding: Binding,
     pub(crate) durable: bool,
-    /// Source and destination, to be told where one is gone.
+    /// The binding's source and destination, for the error if one is deleted.
     pub(crate) ends: [Object; 2],
     pub(crate) store: QueueId,
-    /// Says which messages match; `None` where all do.
+    /// Selects the matching messages; `None` if all match.
     pub(crate) probe: Option<Probe>,
-    /// How far back it looks first: before which place, and for how many.
+    /// The initial backward scan: the sequence to scan below, and the number of messages to find.
     pub(crate) back: Option<(Sequence, u64)>,
-    /// From where on it looks then.
+    /// The sequence at which the forward scan continues.
     pub(crate) next: Sequence,
-    /// What is before has to go, or is about to.
+    /// Entries before this sequence are outside the retention limits, or about to be removed.
     pub(crate) first: Sequence,
-    /// What came since it began has this place or a later one: it is looked at as it comes.
+    /// Messages that arrived after the replay began have at least this sequence, and are matched on
+    /// arrival.
     pub(crate) end: Sequence,
-    /// It has to look into messages.
+    /// Matching needs the messages themselves, not only their entries.
     pub(crate) reads: bool,
-    /// What matches, by queue and class of places.
+    /// The matches found by the scan.
     pub(crate) found: AllFound,
-    /// The same of what came since.
+    /// The matches among messages that arrived after the replay began.
     pub(crate) live: AllFound,
-    /// Entries whose messages were asked for.
+    /// Entries whose messages are being read.
     pub(crate) waits_for: Option<Vec<Scanned>>,
 }
 
 impl Asker {
-    /// What a file asks for nobody waits for.
+    /// Returns the requester for a binding from a definitions file, which needs no reply.
     pub(crate) fn nobody() -> Self {
         Self {
             channel: None,
@@ -131,7 +133,7 @@ impl Asker {
 }
 
 impl Replay {
-    /// Where it begins.
+    /// Sets the starting position of the scan.
     pub(crate) fn begin(&mut self, from: From) {
         (self.back, self.next) = match from {
             From::First => (None, self.first),
@@ -140,7 +142,7 @@ impl Replay {
         };
     }
 
-    /// Goes on behind, or before, these entries.
+    /// Advances the scan past these entries, forward or backward.
     pub(crate) fn pass(&mut self, entries: &[Scanned]) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return;
@@ -184,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn where_to_begin_is_a_word_a_count_a_time_or_an_interval() {
+    fn start_is_a_keyword_count_timestamp_or_interval() {
         for (value, expected) in [
             (Value::LongString(b"first"), From::First),
             (Value::LongString(b"last"), From::Last(1)),

@@ -1,11 +1,10 @@
-//! What an exchange keeps of the messages that pass: recent history, and what a replayable
-//! exchange retains.
+//! Retention of messages in recent-history exchanges and replayable exchanges.
 //!
-//! It lies in a hidden queue, the exchange's store ([`QueueId::store_of`]): a publish stays one
-//! record, with one entry more. In a store a sequence says when the message came: milliseconds
-//! since 1970 above a counter. It has no name, no binding and no consumer. Arguments make it with
-//! the exchange, a policy when it reaches the exchange; it is deleted with the exchange, and
-//! emptied when nothing is to be kept any more.
+//! Retained messages are in a hidden queue, the exchange's store ([`QueueId::store_of`]), so a
+//! publish is still one record, with one more entry. A sequence in a store encodes the arrival
+//! time: milliseconds since 1970 above a counter. A store has no name, bindings or consumers. It is
+//! created with the exchange if arguments request it, or when a policy first applies. It is deleted
+//! with the exchange, and emptied when retention is turned off.
 
 use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
 use menzil_model::{Table, Value};
@@ -15,7 +14,7 @@ use crate::arguments::{Term, interval_of};
 use crate::policy::{Given, RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES};
 use crate::queue::Arguments;
 
-/// Messages that recent history keeps where it is not said, as in RabbitMQ.
+/// The default length of a recent-history exchange, as in RabbitMQ.
 const HISTORY_LENGTH: u64 = 20;
 
 /// How much an exchange keeps; without any limit it keeps all.
@@ -27,13 +26,13 @@ pub(crate) struct Retention {
     pub(crate) bytes_max: Option<u64>,
     /// `x-retain-age` in milliseconds.
     pub(crate) age_max: Option<u64>,
-    /// It is the recent history of an exchange of that type: each new binding gets it, and the
-    /// messages' own time to live begins with that.
+    /// The exchange is a recent-history exchange: every new binding receives the messages, and
+    /// their TTL starts at that time.
     pub(crate) is_history: bool,
 }
 
 impl Retention {
-    /// Without a limit, until it is known what counts.
+    /// Unlimited retention, used until the effective limits are known.
     pub(crate) const ALL: Self = Self {
         length_max: None,
         bytes_max: None,
@@ -41,13 +40,14 @@ impl Retention {
         is_history: false,
     };
 
-    /// Nothing any more.
+    /// No retention.
     pub(crate) const NOTHING: Self = Self {
         length_max: Some(0),
         ..Self::ALL
     };
 
-    /// What an exchange keeps by its arguments and by policies, of each limit the lower one.
+    /// Returns an exchange's retention from its arguments and policies. The lower of each limit
+    /// applies.
     pub(crate) fn with_policies(
         exchange: &ExchangeDefinition,
         given: &[Given<'_>],
@@ -74,9 +74,9 @@ impl Retention {
         retention
     }
 
-    /// What a declared exchange keeps by its arguments; `None` where it is nothing.
+    /// Returns a declared exchange's retention from its arguments; `None` if it retains nothing.
     pub(crate) fn of(exchange: &ExchangeDefinition) -> Option<Self> {
-        // Only what read without an error was declared.
+        // The arguments were validated when the exchange was declared.
         Self::read(exchange.kind, &exchange.arguments, || {
             Object::Exchange(exchange.name.clone())
         })
@@ -128,11 +128,11 @@ fn history_length(table: &Table) -> Result<u64, Refusal> {
         })
 }
 
-/// What a hidden queue has beside what all queues have.
+/// The additional state of an exchange's hidden queue.
 #[derive(Debug)]
 pub(crate) struct Store {
     pub(crate) retention: Retention,
-    /// Replays that read from it: meanwhile nothing of it goes because of a limit.
+    /// The number of replays in progress. While there are any, the limits remove nothing.
     pub(crate) readers: usize,
 }
 
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_in_the_arguments() {
+    fn retention_is_parsed_from_arguments() {
         use ExchangeKind::{Fanout, RecentHistory};
         let nothing = read(Fanout, "x-other", Value::I32(5));
         assert_eq!(nothing, Ok(None));
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_kept_is_refused_by_name() {
+    fn invalid_retention_errors_name_the_argument() {
         use ExchangeKind::{Fanout, RecentHistory};
         const COUNT: &str = "a positive integer";
         const AGE: &str = "milliseconds from 1 to 315360000000, or an interval such as 30s, 12h \

@@ -11,7 +11,7 @@ use crate::memory::Place;
 use crate::mqtt::SessionTarget;
 use crate::topology::ExchangePlace;
 
-/// See the module.
+/// The result of routing one publish.
 #[derive(Debug, Default)]
 pub(crate) struct Route {
     /// properties ++ exchange ++ routing key
@@ -19,51 +19,51 @@ pub(crate) struct Route {
     properties_bytes: usize,
     exchange_bytes: usize,
     generation: u64,
-    /// Stands for the envelope; no two have the same.
+    /// A unique number that identifies the envelope.
     pub(crate) number: u64,
-    /// Where it is counted.
+    /// The exchange whose counters are updated.
     pub(crate) exchange: ExchangePlace,
-    /// The queues and where they lie, each once, in the order first reached; behind them the
-    /// stores of exchanges that are to keep it.
+    /// The distinct target queues with their slot indexes, in the order first reached, followed by
+    /// the stores of exchanges that retain the message.
     pub(crate) targets: Vec<(QueueId, Place)>,
-    /// Sessions that get it, of MQTT.
+    /// The MQTT sessions that receive the message.
     pub(crate) sessions: Vec<SessionTarget>,
-    /// Queues of groups of sessions that get it.
+    /// The queues of MQTT shared subscriptions that receive the message.
     pub(crate) groups: Vec<(QueueId, Place)>,
-    /// What these see of it, as notes of the message; empty where no topic is written so.
+    /// The message's MQTT metadata, encoded as notes; empty if the routing key maps to no topic.
     pub(crate) notes: Vec<u8>,
-    /// It becomes the retained message of its topic.
+    /// The message becomes the retained message of its topic.
     pub(crate) retains: bool,
-    /// How many of them are stores.
+    /// The number of `targets` that are stores.
     pub(crate) stores: usize,
-    /// Those who get it as a direct reply.
+    /// The direct reply-to addresses that receive the message.
     pub(crate) replies: Vec<Name>,
     pub(crate) persistent: bool,
     pub(crate) ttl: Option<u64>,
     pub(crate) priority: u8,
-    /// How long it is to wait in exchanges that delay, in milliseconds; 0 where none keeps it.
+    /// The delay in milliseconds; 0 if no delayed-message exchange holds the message.
     pub(crate) delay: u64,
-    /// All queues or none.
+    /// The message must enter all target queues or none.
     pub(crate) atomic: bool,
-    /// The properties as queues hold them, where these are not those that came.
+    /// The properties to store, if they differ from the published ones.
     pub(crate) stripped: Option<Vec<u8>>,
-    /// The properties with the name that replies are to go to, where they ask for it.
+    /// The properties with the direct reply-to address filled in, if the message requests one.
     pub(crate) named: Option<Vec<u8>>,
-    /// No queue has a limit or deduplicates: each stores it, and nobody has to be asked.
+    /// No target has a length limit or deduplicates, so all accept the message without a check.
     pub(crate) is_unlimited: bool,
-    /// A queue will write it to the journal.
+    /// At least one target writes the message to the journal.
     pub(crate) is_durable: bool,
-    /// The message, or a queue, says how long it lives, or a queue has another order than that of
-    /// arrival.
+    /// The message or a target has a TTL, or a target is not in arrival order.
     pub(crate) has_terms: bool,
-    /// Without headers, so that exchange and routing key alone say where it goes.
+    /// The message has no headers, so the exchange and routing key alone determine the route.
     pub(crate) is_plain: bool,
-    /// It goes to queues that have only to store it, as it came.
+    /// The fast path applies: all targets are queues that store the message unchanged and without
+    /// checks.
     pub(crate) is_usual: bool,
 }
 
 impl Route {
-    /// Whether it is the route of that publish.
+    /// Whether this route is valid for the publish.
     #[inline]
     pub(crate) fn is_for(&self, generation: u64, publish: &PublishRef<'_>) -> bool {
         let (properties, exchange, routing_key) = self.parts();
@@ -82,15 +82,15 @@ impl Route {
         (properties, exchange, routing_key)
     }
 
-    /// Whether what the properties ask for is known from the last publish.
+    /// Whether the publish has the same properties as the last one, so that they need no parsing.
     #[inline]
     pub(crate) fn has_properties_of(&self, publish: &PublishRef<'_>) -> bool {
         let (properties, ..) = self.parts();
         self.number != 0 && properties == publish.properties
     }
 
-    /// Starts anew for another publish of the same user, with the memory it has. True where what
-    /// its properties ask for is known from the last one.
+    /// Resets the route for another publish by the same user, reusing its buffers. Returns true if
+    /// the properties are unchanged, so that their parsed values remain valid.
     #[inline]
     pub(crate) fn restart(
         &mut self,
@@ -124,13 +124,13 @@ impl Route {
         same_properties
     }
 
-    /// Whether no queue takes it that can be consumed from.
+    /// Whether the message reaches no queue or session that can be consumed from.
     #[inline]
     pub(crate) fn is_unroutable(&self) -> bool {
         self.targets.len() == self.stores && self.sessions.is_empty() && self.groups.is_empty()
     }
 
-    /// How many get it.
+    /// Returns the number of recipients.
     #[inline]
     pub(crate) fn copies(&self) -> usize {
         self.targets.len() - self.stores
@@ -139,12 +139,12 @@ impl Route {
             + self.replies.len()
     }
 
-    /// Its queues, without where they lie.
+    /// Iterates over the IDs of the target queues.
     pub(crate) fn queues(&self) -> impl Iterator<Item = QueueId> + '_ {
         self.targets.iter().map(|(queue, _)| *queue)
     }
 
-    /// All is known of it: says whether it is the usual one.
+    /// Finishes the route by deciding whether the fast path applies.
     #[inline]
     pub(crate) fn complete(&mut self) {
         self.is_usual = self.is_unlimited
@@ -155,7 +155,7 @@ impl Route {
             && !self.is_unroutable();
     }
 
-    /// Fills it from a cached route.
+    /// Fills in the route from a cache entry.
     #[inline]
     pub(crate) fn take(&mut self, cached: CachedRoute) {
         self.targets.push((cached.queue, cached.place));
@@ -166,12 +166,12 @@ impl Route {
         self.has_terms = self.ttl.is_some() || cached.has_terms;
     }
 
-    /// The next publish like it may be routed differently.
+    /// Prevents reuse of the route, because an identical publish may be routed differently.
     pub(crate) fn holds_once(&mut self) {
         self.generation = NEVER;
     }
 
-    /// False where it is not worth its memory until the next publish.
+    /// Whether the route is small and simple enough to keep until the next publish.
     pub(crate) fn is_worth_keeping(&self) -> bool {
         self.envelope.capacity() <= ENVELOPE_BYTES_MAX
             && self.targets.capacity() <= TARGETS_MAX
@@ -185,6 +185,6 @@ impl Route {
 /// No topology has that generation.
 const NEVER: u64 = u64::MAX;
 
-/// Every channel that publishes keeps one.
+/// The size limit of a kept route. It is small because every publishing channel keeps one.
 const ENVELOPE_BYTES_MAX: usize = 1024;
 const TARGETS_MAX: usize = 64;

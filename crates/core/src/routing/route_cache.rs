@@ -16,24 +16,24 @@ use menzil_model::{FixedHasher, QueueId};
 use crate::memory::Place;
 use crate::topology::ExchangePlace;
 
-/// Where a message without headers goes that comes to an exchange with a routing key.
+/// The route of messages without headers, for one exchange and routing key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CachedRoute {
-    /// Where it is counted.
+    /// The exchange whose counters are updated.
     pub(crate) exchange: ExchangePlace,
     /// The only queue.
     pub(crate) queue: QueueId,
-    /// Where it lies.
+    /// The queue's slot index.
     pub(crate) place: Place,
-    /// It has no limit and does not deduplicate.
+    /// The queue has no length limit and does not deduplicate.
     pub(crate) is_unlimited: bool,
-    /// It survives a restart.
+    /// The queue survives a restart.
     pub(crate) is_durable: bool,
-    /// It is a quorum queue, which persists transient messages too.
+    /// The queue is a quorum queue, which persists transient messages too.
     pub(crate) is_quorum: bool,
-    /// It says how long its messages live, or has another order than that of arrival.
+    /// The queue has a message TTL, or is not in arrival order.
     pub(crate) has_terms: bool,
-    /// The exchange says so: all queues or none.
+    /// The exchange requires a message to enter all target queues or none.
     pub(crate) atomic: bool,
 }
 
@@ -45,24 +45,24 @@ impl CachedRoute {
     }
 }
 
-/// See the module.
+/// A set-associative cache of single-queue routes.
 #[derive(Debug, Default)]
 pub(crate) struct RouteCache {
-    /// None, or a power of two of them.
+    /// The groups of slots. Their number is zero or a power of two.
     groups: Vec<[Slot; GROUP_SLOTS]>,
-    /// Of each slot a part of the hash of its key.
+    /// For each slot, a part of its key's hash.
     tags: Vec<[u16; GROUP_SLOTS]>,
     /// Valid routes evicted since the table last grew.
     driven_out: usize,
     hasher: FixedHasher,
 }
 
-/// What is mostly looked at lies in one line of memory.
+/// One cached route. The fields that most lookups read fit in one cache line.
 #[derive(Clone, Copy, Debug)]
 #[repr(C, align(64))]
 struct Slot {
     generation: u64,
-    /// `None` where nothing was kept.
+    /// `None` if the slot is vacant.
     cached: Option<CachedRoute>,
     exchange_bytes: u8,
     routing_key_bytes: u8,
@@ -116,14 +116,14 @@ impl RouteCache {
         slot.cached.filter(|_| slot.generation == generation)
     }
 
-    /// Whether they take more memory than a cache is likely to have for them.
+    /// Whether the table is probably too large for the processor's cache.
     #[inline]
     pub(crate) fn are_many(&self) -> bool {
         self.groups.len() >= GROUPS_MANY
     }
 
-    /// Has what may be the route of each of those keys come from memory, for all at once, and tells
-    /// what that is: mostly it is theirs, and it is only for getting ready.
+    /// Prefetches the slots of several keys into the processor's cache, and calls `each` with their
+    /// routes. Keys are not compared, so the routes are only hints for further prefetching.
     #[inline]
     pub(crate) fn touch(&self, keys: &[Key<'_>], each: impl FnMut(CachedRoute)) {
         let mut slots = [None; KEYS_AT_ONCE];
@@ -163,7 +163,7 @@ impl RouteCache {
         }
     }
 
-    /// Twice the room, and nothing in it: what is still wanted comes again.
+    /// Doubles the table and empties it. Routes that are still in use will be cached again.
     fn grow(&mut self) {
         let count = (2 * self.groups.len()).clamp(GROUPS_LEAST, GROUPS_MAX);
         self.groups = vec![[Slot::VACANT; GROUP_SLOTS]; count];
@@ -190,9 +190,9 @@ const TEXT_BYTES_MAX: usize = 94;
 const KEYS_AT_ONCE: usize = 16;
 const GROUP_SLOTS: usize = 8;
 const GROUPS_LEAST: usize = 4;
-/// Half a mebibyte of them.
+/// The number of groups that take 512 KiB.
 const GROUPS_MANY: usize = 512;
-/// Four mebibytes of them, for 32,768 keys.
+/// The maximum number of groups: 4 MiB, for 32,768 keys.
 const GROUPS_MAX: usize = 4096;
 
 #[cfg(test)]
@@ -214,12 +214,12 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_is_two_lines() {
+    fn a_slot_is_two_cache_lines() {
         assert_eq!(size_of::<Slot>(), 128);
     }
 
     #[test]
-    fn where_an_exchange_ends_and_a_key_begins_matters() {
+    fn boundary_between_exchange_and_key_matters() {
         let mut cache = RouteCache::default();
         assert_eq!(cache.find(0, (b"", b"")), None);
         cache.keep(7, (b"ab", b"c"), cached(1));
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn thousands_of_keys_find_room_and_no_more_than_the_bound() {
+    fn grows_for_many_keys_up_to_the_limit() {
         let mut cache = RouteCache::default();
         let keys: Vec<String> = (0..10_000)
             .map(|number| format!("queue-{number}"))
@@ -260,7 +260,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_found_was_kept_last(
+        fn a_hit_is_the_last_inserted_route(
             steps in prop::collection::vec((0..3_u64, prop::collection::vec(0..3_u8, 0..4), 0..4_usize), 0..200)
         ) {
             let (mut cache, mut kept) = (RouteCache::default(), std::collections::BTreeMap::new());
@@ -276,7 +276,7 @@ mod tests {
         }
 
         #[test]
-        fn a_long_key_is_not_kept(exchange in 0..256_usize, key in 0..256_usize) {
+        fn a_long_key_is_not_cached(exchange in 0..256_usize, key in 0..256_usize) {
             let mut cache = RouteCache::default();
             let (exchange, key) = (vec![b'x'; exchange], vec![b'k'; key]);
             cache.keep(1, (&exchange, &key), cached(1));

@@ -1,66 +1,66 @@
-//! What a shard counts.
+//! The counters of a shard.
 
 use super::traffic::{Consumed, Manners};
 
 /// Counters of one shard since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Publishes taken in, routed or not.
+    /// Publishes received, whether routed or not.
     pub published: u64,
     /// Publishes that reached at least one queue.
     pub routed: u64,
-    /// Publishes that no queue took and nobody asked to have back.
+    /// Unroutable publishes that were dropped because they were not mandatory.
     pub unroutable_dropped: u64,
     /// Publishes returned to their publisher.
     pub unroutable_returned: u64,
     /// The part of `published` that is wills.
     pub wills: u64,
-    /// Their part of `routed`.
+    /// The part of `routed` that is wills.
     pub wills_routed: u64,
-    /// Their part of `unroutable_dropped`.
+    /// The part of `unroutable_dropped` that is wills.
     pub wills_dropped: u64,
     /// Publishes that an exchange keeps until they are due.
     pub delayed: u64,
-    /// Of these, those that went on when they were due.
+    /// Delayed messages that were forwarded when due.
     pub undelayed: u64,
-    /// Of these, those that found no queue.
+    /// Delayed messages that were unroutable when due.
     pub unroutable_delayed: u64,
-    /// Of these, those that a queue refused when they were due; they wait, and are tried again.
+    /// Delayed messages that a queue refused when due. They wait and are retried.
     pub delays_refused: u64,
-    /// Delayed messages that were taken back.
+    /// Delayed messages that were cancelled.
     pub delays_cancelled: u64,
     /// Publishes that a queue refused.
     pub refused: u64,
     /// Entries that were not stored because their queue had the message already.
     pub deduplicated: u64,
-    /// Messages of topics that are too long for a routing key: no queue of AMQP got them.
+    /// MQTT messages that reached no AMQP queue because their topic is too long for a routing key.
     pub topics_without_key: u64,
-    /// Confirms decided.
+    /// Positive publisher confirms.
     pub confirmed: u64,
-    /// Nacks decided.
+    /// Negative publisher confirms.
     pub nacked: u64,
-    /// Deliveries, of `basic.get` too.
+    /// Deliveries, including `basic.get`.
     pub delivered: u64,
-    /// Of these, redelivered ones.
+    /// Deliveries that were marked as redelivered.
     pub redelivered: u64,
-    /// Acknowledgements, automatic ones too.
+    /// Acknowledgements, including automatic ones.
     pub acknowledged: u64,
     /// Rejections without requeue.
     pub rejected: u64,
-    /// Entries put back.
+    /// Entries requeued.
     pub requeued: u64,
     /// Entries whose time to live ended.
     pub expired: u64,
     /// Entries that a length limit dropped.
     pub overflowed: u64,
-    /// Entries that came back more often than a delivery limit allows.
+    /// Entries that exceeded a delivery limit.
     pub limited: u64,
     /// Dead letters that reached a queue.
     pub dead_lettered: u64,
-    /// Dead letters that were dropped: no such exchange, no queue, or only queues that they went
-    /// round already.
+    /// Dead letters that were dropped because the exchange was missing, they were unroutable, or
+    /// they would form a cycle.
     pub dead_letters_dropped: u64,
-    /// Dead letters that a queue refused and that did not wait for it.
+    /// Dead letters that a queue refused and that were not retried.
     pub dead_letters_refused: u64,
     /// Entries whose record cannot be read.
     pub damaged: u64,
@@ -68,20 +68,21 @@ pub struct Counters {
     pub fetched: u64,
     /// Consumers cancelled for leaving a delivery unsettled too long.
     pub consumers_timed_out: u64,
-    /// Messages of QoS 0 that MQTT sessions, or groups of them, did not get because no client was
-    /// there.
+    /// QoS 0 messages that MQTT sessions or shared subscriptions dropped because no client was
+    /// connected.
     pub session_offline_dropped: u64,
-    /// Messages that they did not get because too much waited for them, the oldest or the newest.
+    /// Messages, oldest or newest, that MQTT sessions or shared subscriptions dropped at their
+    /// limit.
     pub session_limit_dropped: u64,
-    /// Sessions that ended because their clients stayed away for too long.
+    /// Sessions that expired because their clients were offline for too long.
     pub sessions_expired: u64,
     /// Channels that were opened.
     pub channels_opened: u64,
-    /// Channels that ended.
+    /// Channels that were closed.
     pub channels_closed: u64,
-    /// `queue.declare`, of queues that were there too.
+    /// `queue.declare` requests, including those for existing queues.
     pub queues_declared: u64,
-    /// Queues that were made.
+    /// Queues that were created.
     pub queues_created: u64,
     /// Queues that were deleted.
     pub queues_deleted: u64,

@@ -1,23 +1,23 @@
-//! What is counted of messages for each exchange, queue and channel.
+//! Message counters for each exchange, queue and channel.
 //!
-//! The usual delivery, to a consumer that acknowledges, is not counted here: it is what is left
-//! of all deliveries, so that it costs nothing more.
+//! Ordinary deliveries, to consumers that acknowledge, are not counted separately. Their number is
+//! derived from the total, so that they cost nothing extra.
 
 /// Publishes of clients to an exchange, or on a channel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Publishes {
-    /// All of them.
+    /// The total number of publishes.
     pub published: u64,
-    /// Queues and sessions that they were routed to, summed.
+    /// The total number of queues and sessions that the publishes were routed to.
     pub copies: u64,
-    /// Those that were routed nowhere, and dropped.
+    /// Unroutable publishes that were dropped.
     pub dropped: u64,
-    /// Those that were routed nowhere, and returned.
+    /// Unroutable publishes that were returned.
     pub returned: u64,
 }
 
 impl Publishes {
-    /// One more, that was routed to so many.
+    /// Counts a publish that was routed to `copies` recipients.
     #[inline]
     pub(crate) fn count(&mut self, copies: usize, mandatory: bool) {
         self.published += 1;
@@ -29,7 +29,7 @@ impl Publishes {
     }
 }
 
-/// Deliveries that are not the usual ones.
+/// Counters of special deliveries: `no-ack`, redelivered and `basic.get`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Manners {
     pub(crate) no_ack: u64,
@@ -40,7 +40,8 @@ pub struct Manners {
 }
 
 impl Manners {
-    /// With all deliveries, and all acknowledgements, the automatic ones too.
+    /// Derives the counts by kind from the totals of deliveries and acknowledgements, including
+    /// automatic ones.
     pub(crate) fn consumed(&self, delivered: u64, acknowledged: u64) -> Consumed {
         let automatic = self.no_ack + self.get_no_ack;
         Consumed {
@@ -55,16 +56,16 @@ impl Manners {
     }
 }
 
-/// What clients took, by RabbitMQ's names.
+/// Delivery and acknowledgement counts, with RabbitMQ's names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Consumed {
     /// Deliveries to consumers that acknowledge.
     pub deliver: u64,
-    /// Deliveries to consumers that do not.
+    /// Deliveries to `no-ack` consumers.
     pub deliver_no_ack: u64,
     /// Messages of `basic.get` that are to be acknowledged.
     pub get: u64,
-    /// Those that are not.
+    /// Messages fetched by `basic.get` with `no-ack`.
     pub get_no_ack: u64,
     /// `basic.get` that found nothing.
     pub get_empty: u64,

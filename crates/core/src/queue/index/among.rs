@@ -1,7 +1,7 @@
-//! Ready entries wherever they stand, not only the next: for queues that set some aside.
+//! Access to ready entries at any position, for queues that skip some entries.
 //!
-//! Entries near the head are reached by opening pages into it. Those further back are moved out of
-//! their page, to where requeued entries wait, so that the pages before them stay packed.
+//! Entries near the head are reached by unpacking pages into the head. Entries further back are
+//! moved from their page to the map of requeued entries, so that the pages before them stay packed.
 
 use std::sync::Arc;
 
@@ -13,14 +13,14 @@ use super::{Held, Index};
 use crate::api::Wanted;
 use crate::queue::item::Item;
 
-/// Pages' worth of entries at which the head is opened no further.
+/// The size of the head, in pages, at which no more pages are unpacked into it.
 const HEAD_PAGES_MAX: usize = 8;
 
 /// Entries that may be outside of their pages before they are packed again.
 const UNPACKED_MAX: usize = 4096;
 
 impl Index {
-    /// The first ready entry in the range. It is in no page afterwards.
+    /// Returns the first ready entry in the range, and moves it out of its page if necessary.
     pub(crate) fn ready_in(&mut self, Range { first, last }: Range) -> Option<Sequence> {
         if first > last {
             return None;
@@ -78,7 +78,7 @@ impl Index {
         run
     }
 
-    /// A ready entry, and its message or where that is.
+    /// Returns a ready entry, its message if that is in memory, and the message's load state.
     pub(crate) fn entry(&mut self, sequence: Sequence) -> Option<(Item, Option<&Message>, Body)> {
         let held = self.held(sequence)?;
         let body = match (&held.content, held.asked) {
@@ -89,29 +89,29 @@ impl Index {
         Some((held.item, held.content.as_deref(), body))
     }
 
-    /// Takes a ready entry out to a consumer; as [`Index::take_head`].
+    /// Like [`Index::take_head`], for any ready entry.
     pub(crate) fn take_out(&mut self, sequence: Sequence) -> Option<(Item, Option<Arc<Message>>)> {
         self.open_to(sequence);
         let held = self.take(sequence)?;
         Some(self.send_out(held))
     }
 
-    /// As [`Index::ask`], for these.
+    /// Like [`Index::ask`], for the given entries.
     pub(crate) fn ask_for(&mut self, sequences: &[Sequence], max: RunMax) -> Vec<Wanted> {
-        let mut asking = Asking::of(max);
+        let mut request = Asking::of(max);
         for sequence in sequences.iter().take(max.messages) {
             let Some(held) = self.held(*sequence) else {
                 continue;
             };
-            if !asking.ask(held) {
+            if !request.ask(held) {
                 break;
             }
         }
-        self.note_asked(&asking.wanted);
-        asking.wanted
+        self.note_asked(&request.wanted);
+        request.wanted
     }
 
-    /// Lets go of the message of a ready entry, if it can be read again.
+    /// Evicts the message of a ready entry, if it can be read again.
     pub(crate) fn strip_one(&mut self, sequence: Sequence) {
         let Some(held) = self.held(sequence) else {
             return;
@@ -129,7 +129,7 @@ impl Index {
         returned.or_else(|| find(&mut self.head, sequence))
     }
 
-    /// Opens what is behind the head until it reaches that far, or is at its limit.
+    /// Unpacks pages into the head until the head includes `sequence` or reaches its size limit.
     fn open_to(&mut self, sequence: Sequence) {
         while (self.head.back()).is_none_or(|last| last.sequence() < sequence)
             && self.head.len() < HEAD_PAGES_MAX * self.page_entries()
@@ -137,7 +137,7 @@ impl Index {
         {}
     }
 
-    /// Adds what follows to the head. False where nothing does.
+    /// Appends the next page, or the tail, to the head. Returns false if nothing follows the head.
     fn open_more(&mut self) -> bool {
         if let Some(page) = self.pages.pop_front() {
             page.open_behind(&mut self.head, self.durable);

@@ -1,11 +1,12 @@
-//! Entries that go before others: the middle of the order.
+//! Insertion in the middle of a queue.
 //!
-//! Where a sequence is a place (a priority, a time that is due) entries come in any order, but
-//! often to few spots: the end of each priority, or some seconds from now. So the first few that
-//! come to a page wait beside it, and the next one opens it: it becomes a plain list and stays
-//! that for those that follow. The page that was longest without is packed again. Where they come
-//! to any place a page is opened once for those few. A page that gets too large is split: where
-//! it grows at one spot just behind that, so that full pages are left behind, else in half.
+//! When the sequence encodes a priority or a due time, entries arrive in any order, but often at a
+//! few positions: the end of each priority, or a few seconds from now. The first few insertions
+//! into a page are therefore buffered, and the next one opens the page: it becomes a plain list and
+//! stays open for later insertions. The least recently used open page is packed again. With random
+//! positions, a page is opened once for each full buffer. An oversized page is split just after the
+//! insertion point if it grows at one position, which leaves full pages behind, and otherwise in
+//! half.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,33 +17,33 @@ use super::Index;
 use crate::queue::item::Held;
 use crate::queue::page::{Form, Page};
 
-/// Entries that open pages may have together, beside the last one.
+/// The maximum total number of entries in open pages, excluding the latest page.
 const OPEN_ENTRIES_MAX: u64 = 2048;
 
-/// Pages that may be open.
+/// The maximum number of open pages.
 const OPEN_PAGES_MAX: usize = 32;
 
-/// Of the entries of a page, which share may wait beside it: what they take is memory that stays
-/// taken while nothing comes.
+/// A page buffers at most its size divided by this number. The buffer stays in memory even if no
+/// more entries arrive.
 const BESIDE_SHARE: usize = 8;
 
-/// Entries that may wait beside the smallest page.
+/// The minimum capacity of a page's insertion buffer.
 const BESIDE_LEAST: usize = 2;
 
-/// Entries that the head may be asked to hold, whatever the size of a page: what two runs of
-/// fetching open.
+/// The number of entries that the head may have to hold, whatever the page size: enough for two
+/// read batches.
 pub(super) const HEAD_ENTRIES: usize = 512;
 
-/// A page that is open, or was: it may be gone or packed.
+/// A page that was opened. It may since have been removed or packed.
 #[derive(Clone, Copy, Debug)]
 struct Spot {
     /// The last entry of the page.
     last: Sequence,
-    /// The entry that came last.
+    /// The most recently inserted entry.
     newest: Sequence,
 }
 
-/// The pages that are open; the one that took the last entry stands last.
+/// The open pages, least recently used first.
 #[derive(Debug, Default)]
 pub(super) struct Opened(Vec<Spot>);
 
@@ -75,7 +76,7 @@ impl Index {
         }
     }
 
-    /// A head that grows goes back to pages, all but what goes out soon.
+    /// Packs the end of an oversized head into pages, keeping the entries that are delivered soon.
     fn cut_head(&mut self) {
         let keep = 2 * self.page_entries().max(HEAD_ENTRIES);
         if self.head.len() < 2 * keep {
@@ -84,7 +85,7 @@ impl Index {
         while self.head.len() > keep {
             let at = keep.max(self.head.len() - self.page_entries());
             let mut entries: Vec<Held> = self.head.split_off(at).into();
-            // Their messages may be under way: they will not be found here any more.
+            // A read in progress will not find these entries in a page.
             for held in &mut entries {
                 held.asked = false;
             }
@@ -95,8 +96,8 @@ impl Index {
         self.head.shrink_to(2 * keep);
     }
 
-    /// Puts an entry into the page `at`, before whose last it goes, or behind the last of the one
-    /// before, if that is open and grows there.
+    /// Inserts an entry into page `at`. If the entry precedes that page, and the previous page is
+    /// open and has room, appends it to the previous page instead.
     fn insert_into_page(&mut self, at: usize, held: Held) {
         let (entries_max, sequence) = (2 * self.page_entries(), held.sequence());
         let beside_max = (self.page_entries() / BESIDE_SHARE).max(BESIDE_LEAST);
@@ -141,8 +142,8 @@ impl Index {
         self.opened = Some(opened);
     }
 
-    /// The first `cut` entries become a page of their own; it or the other stays open. Returns
-    /// the last entry of that one.
+    /// Splits a page after `cut` entries and leaves one half open. Returns the last sequence of the
+    /// open half.
     fn split_page(&mut self, at: usize, cut: usize, closes_front: bool) -> Option<Sequence> {
         let page = self.pages.get_mut(at)?;
         let mut front = page.take_entries(self.durable);
@@ -158,8 +159,8 @@ impl Index {
         Some(open)
     }
 
-    /// Packs what was longest without a new entry, until there is room for one more open page.
-    /// Pages stay where they are.
+    /// Packs the least recently used open pages until another can be opened. Page positions do not
+    /// change.
     fn close_some(&mut self, opened: &mut Vec<Spot>) {
         let count_of = |spot: &Spot| {
             let page = open_page(&self.pages, spot.last).and_then(|at| self.pages.get(at));
@@ -179,7 +180,7 @@ impl Index {
         }
     }
 
-    /// Whether no more than a few pages are lists that could be packed; for tests.
+    /// Checks the limits on open pages, page sizes and insertion buffers; for tests.
     pub(super) fn check_pages(&self) {
         let is_open = |page: &&Page| match &page.form {
             Form::Packed(_) => false,
@@ -201,7 +202,7 @@ impl Index {
     }
 }
 
-/// Where the open page with that last entry is.
+/// Returns the position of the open page that ends with `last`.
 fn open_page(pages: &VecDeque<Page>, last: Sequence) -> Option<usize> {
     let at = pages.partition_point(|page| page.last < last);
     let page = pages.get(at).filter(|page| page.last == last)?;
@@ -219,7 +220,7 @@ impl Page {
         matches!(self.form, Form::Plain(_))
     }
 
-    /// Entries of an open page up to that one.
+    /// Returns the number of entries of an open page up to and including `sequence`.
     fn count_up_to(&self, sequence: Sequence) -> usize {
         match &self.form {
             Form::Packed(_) => 0,
@@ -227,7 +228,7 @@ impl Page {
         }
     }
 
-    /// Whether the entry can wait beside a page that is packed.
+    /// Whether the page is packed and its insertion buffer can take the entry.
     fn has_room_beside(&self, held: &Held, most: usize) -> bool {
         match &self.form {
             Form::Packed(page) => {
@@ -237,7 +238,7 @@ impl Page {
         }
     }
 
-    /// Puts an entry beside the page.
+    /// Adds an entry to the page's insertion buffer.
     fn add_beside(&mut self, held: &Held) {
         self.count_in(held);
         if let Form::Packed(page) = &mut self.form {
@@ -257,7 +258,8 @@ impl Page {
         self.last = self.last.max(held.sequence());
     }
 
-    /// Puts an entry in; the page becomes a list. Returns the entry's place.
+    /// Converts the page to a plain list and inserts an entry. Returns the entry's index in the
+    /// list.
     fn insert(&mut self, held: Held, durable: bool) -> usize {
         self.count_in(&held);
         self.make_plain(durable);

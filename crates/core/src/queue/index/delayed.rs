@@ -1,4 +1,4 @@
-//! Entries that came back: counted, and where the queue says so, not ready for a while.
+//! Requeued entries: their delivery counts and delayed retries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,13 +8,13 @@ use menzil_model::fact::{Range, Returned};
 use super::Index;
 use crate::queue::item::{Held, Item};
 
-/// Entries that are neither ready nor out. They expire on time. Invariant: all lists are of the
-/// same entries.
+/// Entries that wait for a delayed retry. They still expire on time. Invariant: all collections
+/// describe the same entries.
 #[derive(Debug, Default)]
 pub(super) struct Delayed {
     entries: BTreeMap<Sequence, (u64, Held)>,
     times: BTreeSet<(u64, Sequence)>,
-    /// Of those that expire.
+    /// The expiry times of the entries that have one.
     expiries: BTreeSet<(u64, Sequence)>,
     pub(super) body_bytes: u64,
 }
@@ -57,13 +57,13 @@ impl Delayed {
 }
 
 impl Index {
-    /// An entry that is out.
+    /// Returns an unacknowledged entry.
     pub(crate) fn out(&self, sequence: Sequence) -> Option<&Item> {
         self.unsettled.get(sequence).map(|held| &held.item)
     }
 
-    /// Takes in that an entry came back. Mostly it is out; after a start it stands anywhere.
-    /// False where it is not there.
+    /// Applies a requeue. The entry is usually unacknowledged, but during recovery it may be in any
+    /// state. Returns false if it does not exist.
     pub(crate) fn give_back(&mut self, returned: &Returned) -> bool {
         let sequence = returned.sequence;
         let waiting = self.delayed.as_deref_mut();
@@ -99,7 +99,7 @@ impl Index {
         self.returned.insert(held.sequence(), held);
     }
 
-    /// Makes that entry ready, if it waits.
+    /// Makes the entry ready if it waits for a delayed retry.
     pub(crate) fn end_delay(&mut self, sequence: Sequence) {
         let delayed = self.delayed.as_deref_mut();
         if let Some(held) = delayed.and_then(|delayed| delayed.remove(sequence)) {
@@ -107,7 +107,7 @@ impl Index {
         }
     }
 
-    /// Makes entries ready whose time has come, at most so many.
+    /// Makes up to `most` entries ready whose retry delay has ended.
     pub(crate) fn end_delays(&mut self, now: u64, most: usize, mut each: impl FnMut(Sequence)) {
         for _ in 0..most {
             let Some(delayed) = self.delayed.as_deref_mut() else {
@@ -136,31 +136,31 @@ impl Index {
         delayed.times.first().map(|(at, _)| *at)
     }
 
-    /// When the first of them expires.
+    /// Returns when the first delayed entry expires.
     pub(super) fn delayed_expiry(&self) -> Option<u64> {
         let delayed = self.delayed.as_deref()?;
         delayed.expiries.first().map(|(at, _)| *at)
     }
 
-    /// Some of those that expire at `now` or before.
+    /// Returns up to `count` delayed entries that expire at or before `now`.
     pub(super) fn delayed_expired(&self, now: u64, count: usize) -> Vec<Sequence> {
         let expiries = self.delayed.iter().flat_map(|delayed| &delayed.expiries);
         let due = expiries.take_while(|(at, _)| *at <= now).take(count);
         due.map(|(_, sequence)| *sequence).collect()
     }
 
-    /// Whether that entry is not ready for a while.
+    /// Whether the entry waits for a delayed retry.
     pub(crate) fn is_delayed(&self, sequence: Sequence) -> bool {
         let delayed = self.delayed.as_deref();
         delayed.is_some_and(|delayed| delayed.entries.contains_key(&sequence))
     }
 
-    /// Whether some are not ready for a while.
+    /// Whether any entries may be waiting for a delayed retry.
     pub(crate) fn has_delayed(&self) -> bool {
         self.delayed.is_some()
     }
 
-    /// How many are.
+    /// Returns the number of entries that wait for a delayed retry.
     pub(crate) fn delayed_count(&self) -> u64 {
         self.delayed.as_deref().map_or(0, Delayed::len)
     }

@@ -1,4 +1,4 @@
-//! Entries that are taken out for nobody, to be moved to another queue.
+//! Entries that are held as unacknowledged, without a consumer, until they move to another queue.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::api::Wanted;
 use crate::queue::item::{Held, Item};
 use crate::queue::page::Page;
 
-/// Entries that left the ready ones, with the messages that were there.
+/// Collects removed ready entries, with their messages if those were in memory.
 struct Taken {
     durable: bool,
     entries: Vec<Held>,
@@ -31,21 +31,21 @@ impl Gone for Taken {
     }
 }
 
-/// Where the message of an entry is that is to be moved.
+/// The load state of the message of an entry that waits to be moved.
 pub(crate) enum Remains {
     /// In memory.
     Here(Arc<Message>),
-    /// On its way.
+    /// Being read from disk.
     Asked,
     /// Only on disk.
     Away,
-    /// The entry is gone.
+    /// The entry no longer exists.
     Gone,
 }
 
 impl Index {
-    /// Takes entries out for nobody: ready ones, or after a start any. The ranges have no others
-    /// in them. Tells which were there, in order.
+    /// Marks the entries in `ranges` as unacknowledged, without a consumer. They must be ready,
+    /// except during recovery. Returns the sequences found, in order.
     pub(crate) fn take_to_die(&mut self, ranges: &[Range]) -> Vec<Sequence> {
         let mut taken = Taken {
             durable: self.durable,
@@ -62,7 +62,7 @@ impl Index {
         sequences
     }
 
-    /// Where the message of an entry that was taken out is.
+    /// Returns the load state of the message of an entry that waits to be moved.
     pub(crate) fn remains(&self, sequence: Sequence) -> Remains {
         match self.unsettled.get(sequence) {
             None => Remains::Gone,
@@ -74,26 +74,26 @@ impl Index {
         }
     }
 
-    /// As [`Index::ask`], of entries that were taken out.
+    /// Like [`Index::ask`], for entries that wait to be moved.
     pub(crate) fn ask_dying(
         &mut self,
         dying: impl Iterator<Item = Sequence>,
         max: RunMax,
     ) -> Vec<Wanted> {
-        let mut asking = Asking::of(max);
+        let mut request = Asking::of(max);
         for sequence in dying.take(max.messages) {
             let Some(held) = self.unsettled.get_mut(sequence) else {
                 continue;
             };
-            if !asking.ask(held) {
+            if !request.ask(held) {
                 break;
             }
         }
-        self.note_asked(&asking.wanted);
-        asking.wanted
+        self.note_asked(&request.wanted);
+        request.wanted
     }
 
-    /// Takes in a message of an entry that was taken out.
+    /// Attaches a fetched message to an entry that waits to be moved.
     pub(super) fn provide_dying(
         &mut self,
         sequence: Sequence,
@@ -111,7 +111,7 @@ impl Index {
         true
     }
 
-    /// Lets the message of an entry go that has to wait, if it can be read again.
+    /// Evicts the message of an entry that waits to be moved, if it can be read again.
     pub(crate) fn strip_dying(&mut self, sequence: Sequence) {
         if let Some(held) = self.unsettled.get_mut(sequence) {
             self.content_bytes -= held.strip();

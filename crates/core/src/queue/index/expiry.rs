@@ -1,18 +1,18 @@
-//! Which ready entries expire next. No list of them is kept: the earliest is known as a bound,
-//! and where entries expire in the order in which they came, as they do where all have their
-//! queue's time to live, those that are due stand at the head.
+//! Finds the ready entries that expire next. Only a lower bound on the earliest expiry is kept, not
+//! a list. If entries expire in arrival order, as they do with a per-queue TTL, the expired ones
+//! are at the head.
 
 use menzil_model::Sequence;
 
 use super::Index;
 
-/// When the next ready entry expires, or earlier: an entry that left leaves the bound behind.
+/// A lower bound on when the next ready entry expires. Removing an entry does not update it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bound {
     first: u64,
-    /// The latest of all that came.
+    /// The latest expiry time of all inserted entries.
     last: u64,
-    /// None came that expires before one that came before it.
+    /// Entries expire in queue order.
     in_order: bool,
 }
 
@@ -29,7 +29,7 @@ impl Default for Bound {
 }
 
 impl Bound {
-    /// An entry came in.
+    /// Records an inserted entry.
     pub(super) fn note(&mut self, expires_at: Option<u64>) {
         let Some(at) = expires_at else { return };
         self.in_order &= at >= self.last;
@@ -37,30 +37,31 @@ impl Bound {
         self.first = self.first.min(at);
     }
 
-    /// The entry that came in went before others: those that came in the order of their expiry
-    /// do not stand in it.
+    /// Records an insertion before other entries, after which queue order may differ from expiry
+    /// order.
     #[cold]
     pub(super) fn note_between(&mut self, expires_at: Option<u64>) {
         self.in_order &= expires_at.is_none();
     }
 
-    /// An entry came back. It stands apart from those that are in order.
+    /// Records a requeued entry. It is kept separately, so it does not affect `in_order`.
     pub(super) fn note_returned(&mut self, expires_at: Option<u64>) {
         self.first = self.first.min(expires_at.unwrap_or(NEVER));
     }
 }
 
-/// What a walk over entries finds.
+/// The state of a scan for expired entries.
 struct Walk {
     now: u64,
     count: usize,
     due: Vec<Sequence>,
-    /// The earliest of the others.
+    /// The earliest expiry time of the entries that are not in `due`.
     next: u64,
 }
 
 impl Walk {
-    /// False once there is no reason to look at what follows, if entries are in order.
+    /// Examines one entry. Returns false if the scan can stop, provided that entries expire in
+    /// order.
     fn look(&mut self, sequence: Sequence, expires_at: Option<u64>) -> bool {
         match expires_at {
             Some(at) if at <= self.now && self.due.len() < self.count => {
@@ -77,14 +78,15 @@ impl Walk {
 }
 
 impl Index {
-    /// When the first entry that is not out expires, or earlier.
+    /// Returns a lower bound on when the first ready or delayed entry expires.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
         let ready = (self.expiry.first != NEVER).then_some(self.expiry.first);
         [ready, self.delayed_expiry()].into_iter().flatten().min()
     }
 
-    /// Entries that are not out and expire at `now` or before, at most `count`, in no order. The caller
-    /// is to remove them; [`Index::next_expiry`] speaks of the others, and exactly.
+    /// Returns up to `count` ready or delayed entries that expire at or before `now`, in no
+    /// particular order. The caller must remove them; [`Index::next_expiry`] is then exact for the
+    /// rest.
     pub(crate) fn expired(&mut self, now: u64, count: usize) -> Vec<Sequence> {
         let due = self.delayed_expired(now, count);
         if self.expiry.first > now {

@@ -1,8 +1,7 @@
-//! Messages of entries near the head that are not in memory: what is to be read next, and what
-//! came of it.
+//! Read-ahead for entries near the head whose messages are not in memory.
 //!
-//! A backlog is read in runs. The next one is asked for when half of the last is used up, so
-//! that a consumer that keeps taking never waits for the disk.
+//! A backlog is read in batches, called runs. The next run is requested when half of the last one
+//! has been delivered, so that a steady consumer never waits for the disk.
 
 use std::sync::Arc;
 
@@ -12,49 +11,49 @@ use super::Index;
 use crate::api::Wanted;
 use crate::queue::item::{Held, Item};
 
-/// Where the message of the head is.
+/// The load state of an entry's message.
 pub(crate) enum Body {
     /// In memory.
     Here,
-    /// On its way.
+    /// Being read from disk.
     Asked,
     /// Only on disk.
     Away,
 }
 
-/// How far reading has come.
+/// The progress of read-ahead.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Fetching {
-    /// Runs that were asked for and not answered.
+    /// The number of reads in progress.
     underway: u32,
-    /// Messages of the last run; 0 where nothing was read of late.
+    /// The number of messages in the last read; 0 if nothing was read recently.
     run: u64,
-    /// Of those that were read, how many have not gone out.
+    /// The number of messages that were read but not yet delivered.
     left: u64,
 }
 
 impl Fetching {
-    /// The head went out.
+    /// Records a delivery.
     pub(super) fn used(&mut self) {
         self.left = self.left.saturating_sub(1);
     }
 
-    /// Messages that were read are here no more.
+    /// Records that the messages read ahead were evicted.
     pub(super) fn forget(&mut self) {
         self.left = 0;
     }
 }
 
-/// Most of one run.
+/// The limits of one read batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RunMax {
     pub(crate) messages: usize,
     pub(crate) bytes: u64,
-    /// None from here on.
+    /// Entries at or above this sequence are not read.
     pub(crate) below: Sequence,
 }
 
-/// A run of messages that are being asked for.
+/// A read request under construction.
 pub(super) struct Asking {
     pub(super) wanted: Vec<Wanted>,
     room: u64,
@@ -68,8 +67,8 @@ impl Asking {
         }
     }
 
-    /// Asks for the message of an entry, if it is not here or asked for. False where the run has
-    /// no room for it.
+    /// Adds the entry's message to the request, unless it is in memory or already requested.
+    /// Returns false if the request is full.
     pub(super) fn ask(&mut self, held: &mut Held) -> bool {
         if held.content.is_some() || held.asked {
             return true;
@@ -86,7 +85,7 @@ impl Asking {
 }
 
 impl Index {
-    /// The next entry to go out, and where its message is.
+    /// Returns the next entry to deliver and the load state of its message.
     #[inline]
     pub(crate) fn next(&self) -> Option<(&Item, Body)> {
         let held = self.next_held()?;
@@ -98,7 +97,7 @@ impl Index {
         Some((&held.item, body))
     }
 
-    /// The next entries to go out, in order, as long as their messages are in memory.
+    /// Iterates over the next entries to deliver, as long as their messages are in memory.
     pub(crate) fn here(&self) -> impl Iterator<Item = &Item> {
         let mut front = self.head.iter().peekable();
         let mut returned = self.returned.values().peekable();
@@ -116,12 +115,12 @@ impl Index {
         self.fetching.underway > 0
     }
 
-    /// Whether the next run is to be asked for.
+    /// Whether the next read batch should be requested.
     pub(crate) fn runs_low(&self) -> bool {
         self.fetching.run > 0 && self.fetching.underway == 0 && self.is_half_used()
     }
 
-    /// A run was asked for beside those of the head.
+    /// Records a read that is separate from the head's read-ahead.
     pub(super) fn note_asked(&mut self, wanted: &[Wanted]) {
         self.fetching.underway += u32::from(!wanted.is_empty());
     }
@@ -130,12 +129,12 @@ impl Index {
         self.fetching.left <= self.fetching.run / 2
     }
 
-    /// The next messages that are not in memory, in order; they count as asked for.
+    /// Returns the next messages that are not in memory, in order, and marks them as requested.
     pub(crate) fn ask(&mut self, max: RunMax) -> Vec<Wanted> {
         let ahead = usize::try_from(self.fetching.left).unwrap_or(usize::MAX);
         self.open_pages(ahead.saturating_add(max.messages));
-        let mut asking = Asking::of(max);
-        asking.wanted.reserve(self.head.len().min(max.messages));
+        let mut request = Asking::of(max);
+        request.wanted.reserve(self.head.len().min(max.messages));
         let mut front = self.head.iter_mut().peekable();
         let mut returned = self.returned.values_mut().peekable();
         loop {
@@ -148,24 +147,24 @@ impl Index {
             } else {
                 front.next()
             };
-            let Some(held) = next.filter(|_| asking.wanted.len() < max.messages) else {
+            let Some(held) = next.filter(|_| request.wanted.len() < max.messages) else {
                 break;
             };
             if held.sequence() >= max.below {
                 break;
             }
-            if !asking.ask(held) {
+            if !request.ask(held) {
                 break;
             }
         }
-        let wanted = asking.wanted;
+        let wanted = request.wanted;
         self.fetching.underway += u32::from(!wanted.is_empty());
         self.fetching.run = wanted.len() as u64;
         wanted
     }
 
-    /// Opens pages, and a packed tail, until the head has that many entries; it stays within two
-    /// runs and a page.
+    /// Unpacks pages, and a packed tail, until the head has `count` entries. The head stays within
+    /// two read batches plus one page.
     fn open_pages(&mut self, count: usize) {
         let most = 2 * self.page_entries().max(super::between::HEAD_ENTRIES);
         while self.head.len() < count.min(most) {
@@ -180,12 +179,12 @@ impl Index {
         }
     }
 
-    /// A run was answered.
+    /// Records that a read completed.
     pub(crate) fn answered(&mut self) {
         self.fetching.underway = self.fetching.underway.saturating_sub(1);
     }
 
-    /// Takes in a message that was read. False where nobody waits for it any more.
+    /// Attaches a fetched message to its entry. Returns false if no entry waits for it any more.
     pub(crate) fn provide(&mut self, sequence: Sequence, content: Option<Arc<Message>>) -> bool {
         let held = match self.returned.get_mut(&sequence) {
             Some(held) => Some(held),
@@ -209,7 +208,7 @@ pub(super) fn find(
     sequence: Sequence,
 ) -> Option<&mut Held> {
     let first = list.front()?.sequence();
-    // Where none has left from between, it is as far behind as its number says.
+    // If there are no gaps, the index is the difference between the sequences.
     let likely = usize::try_from(sequence.0.checked_sub(first.0)?).ok()?;
     let at = match list.get(likely) {
         Some(held) if held.sequence() == sequence => likely,

@@ -9,7 +9,7 @@ use crate::queue::item::{Held, Item};
 use crate::queue::page::Page;
 
 impl Index {
-    /// Memory that messages take which are only in memory and could be paged out.
+    /// Returns the memory used by messages that exist only in memory and could be paged out.
     #[inline]
     pub(crate) fn pageable_bytes(&self) -> u64 {
         self.transient_bytes & self.pageable_mask

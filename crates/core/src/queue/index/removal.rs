@@ -1,4 +1,4 @@
-//! Entries that leave a queue, one, some, or nearly all.
+//! Removal of single entries and ranges of entries from a queue.
 
 use std::collections::VecDeque;
 
@@ -10,19 +10,19 @@ use crate::memory::{MessagePool, Releases};
 use crate::queue::item::{Held, Item};
 use crate::queue::page::Page;
 
-/// Is told what left.
+/// Receives the entries that are removed from a queue.
 pub(crate) trait Gone {
-    /// An entry did.
+    /// Called for a removed entry.
     fn entry(&mut self, item: &Item);
-    /// An entry that was not out did.
+    /// Called for a removed entry that was ready or delayed.
     fn held(&mut self, held: &Held) {
         self.entry(&held.item);
     }
-    /// All entries of a page did.
+    /// Called for a page that was removed whole.
     fn page(&mut self, page: Page);
 }
 
-/// Ranges, gone along while sequences ascend.
+/// A cursor over ascending ranges, for lookups with ascending sequences.
 struct Cursor<'a> {
     rest: &'a [Range],
 }
@@ -46,7 +46,7 @@ impl Cursor<'_> {
 }
 
 impl Index {
-    /// Removes an entry, wherever it is. Mostly it is the first or the last that went out.
+    /// Removes an entry in any state. Usually it is the oldest or newest unacknowledged entry.
     pub(crate) fn remove(&mut self, sequence: Sequence, gone: &mut impl Gone) {
         if let Some(held) = self.unsettled.remove(sequence) {
             self.content_bytes -= held.held_bytes();
@@ -72,7 +72,8 @@ impl Index {
         self.remove_delayed(&[one], |held| gone.held(held));
     }
 
-    /// Removes an entry that is out with a consumer. Tells whether the journal has it.
+    /// Removes an unacknowledged entry. Returns whether it was durable, or `None` if it was not
+    /// found.
     #[inline]
     pub(crate) fn settle(
         &mut self,
@@ -93,7 +94,7 @@ impl Index {
         Some(durable)
     }
 
-    /// Takes one ready entry out of the order.
+    /// Removes and returns a ready entry, without updating the totals.
     pub(super) fn take(&mut self, sequence: Sequence) -> Option<Held> {
         if let Some(held) = self.returned.remove(&sequence) {
             return Some(held);
@@ -121,8 +122,8 @@ impl Index {
         taken
     }
 
-    /// Removes every entry of the ranges, which ascend. Pages that lie in a range go whole,
-    /// and are not looked into.
+    /// Removes every entry in the ascending ranges. Pages that are entirely within a range are
+    /// removed without unpacking.
     pub(crate) fn remove_ranges(&mut self, ranges: &[Range], gone: &mut impl Gone) {
         if let [Range { first, last }] = ranges
             && first == last
@@ -159,8 +160,8 @@ impl Index {
         self.remove_ranges(&[all], gone);
     }
 
-    /// Makes a packed tail something that can be removed from: a page where all of it goes, a
-    /// list where some of it may.
+    /// Prepares a packed tail for removal: seals it into a page if the ranges cover all of it, or
+    /// unpacks it if they may cover a part.
     fn yield_tail(&mut self, ranges: &[Range]) {
         let first = self.packed_tail.entries().next();
         let (Some(first), Some(last)) = (first, self.packed_tail.last()) else {
@@ -218,12 +219,12 @@ impl Index {
                 let pages = self.pages.len();
                 self.edit_page(at, |entries| {
                     entries.retain(|held| {
-                        let goes = cursor.covers(held.sequence());
-                        if goes {
+                        let is_removed = cursor.covers(held.sequence());
+                        if is_removed {
                             left.note(held);
                             gone.held(held);
                         }
-                        !goes
+                        !is_removed
                     });
                 });
                 at += usize::from(self.pages.len() == pages);
@@ -231,7 +232,7 @@ impl Index {
         }
     }
 
-    /// Lets go of every message that can be read again.
+    /// Evicts the message of every ready entry that can be read again.
     pub(crate) fn strip(&mut self) {
         if self.content_bytes == 0 {
             return;
@@ -260,7 +261,7 @@ impl Index {
     }
 }
 
-/// What ready entries that left were together.
+/// The totals of the removed ready entries.
 #[derive(Default)]
 struct Left {
     count: u64,
@@ -310,11 +311,11 @@ fn retain_outside(
         return;
     }
     list.retain(|held| {
-        let goes = cursor.covers(held.sequence());
-        if goes {
+        let is_removed = cursor.covers(held.sequence());
+        if is_removed {
             left.note(held);
             gone.held(held);
         }
-        !goes
+        !is_removed
     });
 }

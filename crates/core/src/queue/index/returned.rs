@@ -54,7 +54,7 @@ impl Index {
 
     /// Inserts sorted entries as pages of equal size before the page `at`.
     fn insert_pages(&mut self, at: usize, mut entries: Vec<Held>) {
-        // An answer to a read would not find them in a page.
+        // A read in progress will not find these entries in a page.
         for held in &mut entries {
             held.asked = false;
         }

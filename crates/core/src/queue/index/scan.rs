@@ -1,5 +1,5 @@
-//! Ready entries of any part of a queue, to look at: for who reads without taking. Of a queue
-//! that nobody consumes from, where none is out or came back.
+//! Read-only access to ready entries anywhere in a queue. Only for queues without consumers, which
+//! have no unacknowledged or requeued entries.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use menzil_model::{Message, Sequence};
 use super::Index;
 use crate::queue::item::{Held, Item};
 
-/// An entry, and its message where that is in memory.
+/// An entry, and its message if that is in memory.
 #[derive(Clone, Debug)]
 pub(crate) struct Scanned {
     pub(crate) item: Item,
@@ -33,7 +33,7 @@ impl Scanned {
 }
 
 impl Index {
-    /// At most `count` entries from a place on, in order.
+    /// Returns at most `count` entries from sequence `first` onward, in order.
     pub(crate) fn scan_from(&self, first: Sequence, count: usize) -> Vec<Scanned> {
         let mut seen = Vec::new();
         let in_head = self.head.partition_point(|held| held.sequence() < first);
@@ -73,7 +73,7 @@ impl Index {
         before.last().map(|item| item.sequence)
     }
 
-    /// The last `count` entries before a place, in order.
+    /// Returns the last `count` entries before sequence `below`, in order.
     pub(crate) fn scan_before(&self, below: Sequence, count: usize) -> Vec<Scanned> {
         let mut seen = VecDeque::new();
         let packed = self.packed_tail_items().map(Scanned::packed);

@@ -1,4 +1,4 @@
-//! How large a queue is, for operators. No answer takes longer for a longer queue.
+//! Queue size statistics for operators. Each takes constant time.
 
 use super::Index;
 use crate::queue::item::Held;
@@ -11,7 +11,7 @@ impl Index {
         self.unsettled.body_bytes() + delayed.map_or(0, |delayed| delayed.body_bytes)
     }
 
-    /// Memory that entries and their messages take, about.
+    /// Returns the approximate memory used by entries and their messages.
     pub(crate) fn memory_bytes(&self) -> u64 {
         let listed = self.head.capacity() + self.tail.capacity() + self.returned.len();
         let entries = listed as u64 + self.unsettled_count() + self.delayed_count();
@@ -20,7 +20,8 @@ impl Index {
         index + self.content_bytes + self.transient_bytes
     }
 
-    /// Of packed pages, judged by some of them. Entries of others count with their messages.
+    /// Estimates the memory of packed pages from a sample. The entries of plain pages are counted
+    /// with their messages.
     fn page_bytes(&self) -> u64 {
         let step = self.pages.len().div_ceil(PAGES_LOOKED_AT).max(1);
         let some = self.pages.iter().step_by(step);

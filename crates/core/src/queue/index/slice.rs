@@ -9,7 +9,7 @@ use super::{Index, Recovered};
 use crate::queue::item::{Held, Item};
 use crate::queue::page::Page;
 
-/// Which entries of a queue.
+/// The state of an entry in a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EntryState {
     /// Waiting for a consumer.
@@ -112,7 +112,7 @@ impl Index {
         }
     }
 
-    /// A ready entry, wherever it stands.
+    /// Finds a ready entry at any position.
     pub(crate) fn find_ready(&self, sequence: Sequence) -> Option<Item> {
         let returned = self.returned.get(&sequence).map(|held| held.item);
         let before = Sequence(sequence.0.saturating_sub(1));

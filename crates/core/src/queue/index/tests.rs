@@ -1,4 +1,5 @@
-//! The index against one sorted list of all entries and who is out.
+//! Tests of the index against a reference model: a sorted map of entries with an unacknowledged
+//! flag.
 
 use std::collections::btree_map::Entry;
 
@@ -9,26 +10,26 @@ use menzil_model::fact::{Chunks, Extent, Origin};
 use proptest::prelude::*;
 
 #[derive(Default)]
-struct Naive {
+struct Model {
     entries: BTreeMap<u64, (Item, bool)>,
 }
 
-impl Naive {
+impl Model {
     fn ready(&self) -> Vec<u64> {
         self.entries
             .iter()
-            .filter(|(_, (_, out))| !out)
+            .filter(|(_, (_, unacked))| !unacked)
             .map(|(s, _)| *s)
             .collect()
     }
 }
 
 #[derive(Default)]
-struct Left {
+struct RemovedSequences {
     sequences: Vec<u64>,
 }
 
-impl Gone for Left {
+impl Gone for RemovedSequences {
     fn entry(&mut self, item: &Item) {
         self.sequences.push(item.sequence.0);
     }
@@ -48,12 +49,12 @@ enum Step {
         size: u64,
     },
     InsertBetween(u64, Option<u64>),
-    /// Some that come in any order: which, how many, and how far apart.
+    /// Inserts entries unacked of order: the first sequence, the count and the spacing.
     InsertMany(u64, u64, u64),
     TakeHead,
-    PutBack(u64),
-    /// All that are out and whose sequences are multiples of this.
-    PutBackMany(u64),
+    Requeue(u64),
+    /// Requeues all unacknowledged entries whose sequences are multiples of this.
+    RequeueMany(u64),
     TakeMany(usize),
     Remove(u64),
     RemoveRanges(Vec<(u64, u64)>),
@@ -77,8 +78,8 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (0..200_u64, 1..20_u64, 1..50_u64)
             .prop_map(|(first, count, apart)| Step::InsertMany(first, count, apart)),
         4 => Just(Step::TakeHead),
-        2 => (0..90_u64).prop_map(Step::PutBack),
-        1 => (1..4_u64).prop_map(Step::PutBackMany),
+        2 => (0..90_u64).prop_map(Step::Requeue),
+        1 => (1..4_u64).prop_map(Step::RequeueMany),
         1 => (1..30_usize).prop_map(Step::TakeMany),
         2 => (0..90_u64).prop_map(Step::Remove),
         1 => ranges.prop_map(Step::RemoveRanges),
@@ -115,7 +116,7 @@ fn message() -> Arc<Message> {
     Arc::new(Message::new(&name, &name, &[], Vec::new(), 0))
 }
 
-/// The ranges of gaps and lengths, ascending and apart.
+/// Builds ascending, disjoint ranges from gaps and lengths.
 fn ranges_of(steps: &[(u64, u64)]) -> Vec<Range> {
     let mut next = 0;
     let range = |(gap, length): &(u64, u64)| {
@@ -129,11 +130,11 @@ fn ranges_of(steps: &[(u64, u64)]) -> Vec<Range> {
     steps.iter().map(range).collect()
 }
 
-fn run(steps: Vec<Step>, page: usize, reach: u64, shelf_bytes: u64) -> Result<(), TestCaseError> {
+fn run(steps: Vec<Step>, page: usize, reach: u64, budget_bytes: u64) -> Result<(), TestCaseError> {
     let scratch = MemoryScratch::shared();
-    let shelf = Shelf::new(Some(scratch.clone()), shelf_bytes);
+    let shelf = Shelf::new(Some(scratch.clone()), budget_bytes);
     let mut index = Index::new(page, true, Arc::clone(&shelf));
-    let mut naive = Naive::default();
+    let mut model = Model::default();
     let mut next = 1;
     for step in steps {
         match step {
@@ -146,11 +147,11 @@ fn run(steps: Vec<Step>, page: usize, reach: u64, shelf_bytes: u64) -> Result<()
                 next += skip;
                 let item = item(next, size, expires_at, stored);
                 index.insert(item, Some(message()), reach);
-                naive.entries.insert(next, (item, false));
+                model.entries.insert(next, (item, false));
                 next += 1;
             }
             Step::InsertBetween(sequence, expires_at) => {
-                if let Entry::Vacant(place) = naive.entries.entry(sequence) {
+                if let Entry::Vacant(place) = model.entries.entry(sequence) {
                     let item = item(sequence, 5, expires_at, true);
                     index.insert(item, Some(message()), reach);
                     place.insert((item, false));
@@ -159,9 +160,9 @@ fn run(steps: Vec<Step>, page: usize, reach: u64, shelf_bytes: u64) -> Result<()
             }
             Step::InsertMany(first, count, apart) => {
                 for at in 0..count {
-                    // 67 is no factor of their range: every step is another place of it.
+                    // 67 does not divide the range, so each step gives a different sequence.
                     let sequence = first + (at * apart * 67) % (count * apart);
-                    if let Entry::Vacant(place) = naive.entries.entry(sequence) {
+                    if let Entry::Vacant(place) = model.entries.entry(sequence) {
                         let item = item(sequence, 5, None, true);
                         index.insert(item, None, reach);
                         place.insert((item, false));
@@ -170,43 +171,43 @@ fn run(steps: Vec<Step>, page: usize, reach: u64, shelf_bytes: u64) -> Result<()
                 }
             }
             Step::TakeHead => {
-                let head = naive.ready().first().copied();
+                let head = model.ready().first().copied();
                 let taken = index.take_head().map(|(item, _)| item.sequence.0);
                 prop_assert_eq!(taken, head);
-                if let Some(entry) = head.and_then(|head| naive.entries.get_mut(&head)) {
+                if let Some(entry) = head.and_then(|head| model.entries.get_mut(&head)) {
                     entry.1 = true;
                 }
             }
-            Step::PutBack(sequence) => {
-                let out = naive.entries.get_mut(&sequence).filter(|(_, out)| *out);
-                prop_assert_eq!(index.put_back(Sequence(sequence)), out.is_some());
-                if let Some((item, out)) = out {
-                    *out = false;
+            Step::Requeue(sequence) => {
+                let sent = model.entries.get_mut(&sequence).filter(|(_, sent)| *sent);
+                prop_assert_eq!(index.put_back(Sequence(sequence)), sent.is_some());
+                if let Some((item, sent)) = sent {
+                    *sent = false;
                     item.redelivered = true;
                 }
             }
-            Step::PutBackMany(every) => put_back_many(&mut index, &mut naive, every),
-            Step::TakeMany(count) => take_many(&mut index, &mut naive, count),
+            Step::RequeueMany(every) => requeue_many(&mut index, &mut model, every),
+            Step::TakeMany(count) => take_many(&mut index, &mut model, count),
             Step::Remove(sequence) => {
-                let mut left = Left::default();
-                index.remove(Sequence(sequence), &mut left);
-                let expected = naive.entries.remove(&sequence).map(|_| sequence);
-                prop_assert_eq!(left.sequences, Vec::from_iter(expected));
+                let mut removed = RemovedSequences::default();
+                index.remove(Sequence(sequence), &mut removed);
+                let expected = model.entries.remove(&sequence).map(|_| sequence);
+                prop_assert_eq!(removed.sequences, Vec::from_iter(expected));
             }
             Step::RemoveRanges(steps) => {
                 let ranges = ranges_of(&steps);
-                let mut left = Left::default();
-                index.remove_ranges(&ranges, &mut left);
-                left.sequences.sort_unstable();
+                let mut removed = RemovedSequences::default();
+                index.remove_ranges(&ranges, &mut removed);
+                removed.sequences.sort_unstable();
                 let inside = |sequence: &u64| {
                     let covers = |r: &Range| (r.first.0..=r.last.0).contains(sequence);
                     ranges.iter().any(covers)
                 };
-                let expected: Vec<u64> = naive.entries.keys().copied().filter(inside).collect();
-                naive.entries.retain(|sequence, _| !inside(sequence));
-                prop_assert_eq!(left.sequences, expected);
+                let expected: Vec<u64> = model.entries.keys().copied().filter(inside).collect();
+                model.entries.retain(|sequence, _| !inside(sequence));
+                prop_assert_eq!(removed.sequences, expected);
             }
-            Step::Expire(now, count) => expire(&mut index, &mut naive, now, count)?,
+            Step::Expire(now, count) => expire(&mut index, &mut model, now, count)?,
             Step::Strip => {
                 index.strip();
                 prop_assert_eq!(index.content_bytes(), 0);
@@ -214,22 +215,22 @@ fn run(steps: Vec<Step>, page: usize, reach: u64, shelf_bytes: u64) -> Result<()
             Step::Fetch(messages, works) => fetch(&mut index, messages, works)?,
             Step::Reload => {
                 index = reloaded(&index)?;
-                naive.entries.retain(|_, (item, _)| item.durable);
-                for (item, out) in naive.entries.values_mut() {
-                    (item.redelivered, *out) = (false, false);
+                model.entries.retain(|_, (item, _)| item.durable);
+                for (item, unacked) in model.entries.values_mut() {
+                    (item.redelivered, *unacked) = (false, false);
                 }
             }
         }
         index.check_invariants();
         let ready: Vec<u64> = index.ready().map(|item| item.sequence.0).collect();
-        prop_assert_eq!(&ready, &naive.ready());
-        prop_assert_eq!(index.len(), naive.entries.len() as u64);
+        prop_assert_eq!(&ready, &model.ready());
+        prop_assert_eq!(index.len(), model.entries.len() as u64);
         prop_assert_eq!(index.head().map(|i| i.sequence.0), ready.first().copied());
         let mut items: Vec<Item> = index.items().collect();
         items.sort_unstable_by_key(|item| item.sequence);
-        let expected: Vec<Item> = naive.entries.values().map(|(item, _)| *item).collect();
+        let expected: Vec<Item> = model.entries.values().map(|(item, _)| *item).collect();
         prop_assert_eq!(items, expected);
-        check_ranges(&index, &naive)?;
+        check_ranges(&index, &model)?;
         prop_assert_eq!(scratch.pages() > 0, shelf.bytes_away() > 0);
     }
     drop(index);
@@ -237,19 +238,19 @@ fn run(steps: Vec<Step>, page: usize, reach: u64, shelf_bytes: u64) -> Result<()
     Ok(())
 }
 
-fn take_many(index: &mut Index, naive: &mut Naive, count: usize) {
-    let ready = naive.entries.values_mut().filter(|(_, out)| !out);
-    for (item, out) in ready.take(count) {
+fn take_many(index: &mut Index, model: &mut Model, count: usize) {
+    let ready = model.entries.values_mut().filter(|(_, unacked)| !unacked);
+    for (item, unacked) in ready.take(count) {
         assert_eq!(index.take_head().map(|(item, _)| item), Some(*item));
-        *out = true;
+        *unacked = true;
     }
 }
 
-fn put_back_many(index: &mut Index, naive: &mut Naive, every: u64) {
-    for (sequence, (item, out)) in &mut naive.entries {
-        if *out && sequence % every == 0 {
+fn requeue_many(index: &mut Index, model: &mut Model, every: u64) {
+    for (sequence, (item, unacked)) in &mut model.entries {
+        if *unacked && sequence % every == 0 {
             assert!(index.put_back(item.sequence));
-            (item.redelivered, *out) = (true, false);
+            (item.redelivered, *unacked) = (true, false);
         }
     }
     index.pack_returned();
@@ -258,13 +259,13 @@ fn put_back_many(index: &mut Index, naive: &mut Naive, every: u64) {
 
 fn expire(
     index: &mut Index,
-    naive: &mut Naive,
+    model: &mut Model,
     now: u64,
     count: usize,
 ) -> Result<(), TestCaseError> {
     let mut due = index.expired(now, count);
     due.sort_unstable();
-    let ready = naive.entries.values().filter(|(_, out)| !out);
+    let ready = model.entries.values().filter(|(_, unacked)| !unacked);
     let expiring: Vec<(u64, Sequence)> = ready
         .filter_map(|(item, _)| Some((item.expires_at?, item.sequence)))
         .collect();
@@ -282,8 +283,8 @@ fn expire(
         prop_assert_eq!(index.next_expiry(), next);
     }
     for sequence in due {
-        index.remove(sequence, &mut Left::default());
-        naive.entries.remove(&sequence.0);
+        index.remove(sequence, &mut RemovedSequences::default());
+        model.entries.remove(&sequence.0);
     }
     Ok(())
 }
@@ -312,7 +313,7 @@ fn fetch(index: &mut Index, messages: usize, works: bool) -> Result<(), TestCase
     Ok(())
 }
 
-/// A checkpoint and back.
+/// Writes the index as a checkpoint would and loads it again.
 fn reloaded(index: &Index) -> Result<Index, TestCaseError> {
     let (pages, plain, packed_tail) = index.freeze();
     let mut again = Index::new(index.page_entries(), true, Arc::clone(&index.shelf));
@@ -356,13 +357,13 @@ fn reloaded(index: &Index) -> Result<Index, TestCaseError> {
     Ok(again)
 }
 
-/// A purge takes all that is ready and nothing that is out.
-fn check_ranges(index: &Index, naive: &Naive) -> Result<(), TestCaseError> {
+/// Checks that a purge covers every ready entry and no unacknowledged one.
+fn check_ranges(index: &Index, model: &Model) -> Result<(), TestCaseError> {
     let ranges = index.ready_ranges();
     prop_assert!(ranges.iter().all(|range| range.first <= range.last));
-    for (sequence, (_, out)) in &naive.entries {
+    for (sequence, (_, unacked)) in &model.entries {
         let covers = |range: &Range| (range.first.0..=range.last.0).contains(sequence);
-        prop_assert_eq!(ranges.iter().any(covers), !out);
+        prop_assert_eq!(ranges.iter().any(covers), !unacked);
     }
     Ok(())
 }
@@ -375,42 +376,42 @@ proptest! {
         steps in prop::collection::vec(step(), 0..200),
         page in prop::sample::select(&[1, 2, 4, 64][..]),
         reach in prop::sample::select(&[0, 3000, u64::MAX][..]),
-        shelf_bytes in prop::sample::select(&[0, 60, u64::MAX][..]),
+        budget_bytes in prop::sample::select(&[0, 60, u64::MAX][..]),
     ) {
-        run(steps, page, reach, shelf_bytes)?;
+        run(steps, page, reach, budget_bytes)?;
     }
 }
 
-/// As with a time that is due: any place, all of them apart.
+/// Models due times: distinct sequences in random order.
 #[test]
-fn entries_of_any_order_are_kept_in_pages() {
+fn entries_inserted_out_of_order_are_packed() {
     let count = 30_000_u64;
     let shelf = Shelf::new(None, u64::MAX);
     let mut index = Index::new(64, true, Arc::clone(&shelf));
-    // An odd factor is a permutation of what 32 bits can say.
+    // Multiplying by an odd factor permutes the 32-bit numbers.
     let places = (0..count).map(|at| at.wrapping_mul(0x9e37_79b1) & 0xffff_ffff);
-    let mut naive: Vec<u64> = places.clone().map(|at| at << 10).collect();
+    let mut model: Vec<u64> = places.clone().map(|at| at << 10).collect();
     for (at, place) in places.enumerate() {
         let mut item = item(place << 10, 100, None, true);
         item.origin.index = at as u64 + 1;
         index.insert(item, None, 0);
     }
     index.check_invariants();
-    naive.sort_unstable();
+    model.sort_unstable();
     let ready: Vec<u64> = index.ready().map(|item| item.sequence.0).collect();
-    assert_eq!(ready, naive);
+    assert_eq!(ready, model);
     assert!(index.head.len() <= 4 * between::HEAD_ENTRIES);
     assert!(shelf.bytes_here() < 12 * count);
-    for expected in naive {
+    for expected in model {
         let (item, _) = index.take_head().unwrap();
         assert_eq!(item.sequence.0, expected);
-        index.remove(item.sequence, &mut Left::default());
+        index.remove(item.sequence, &mut RemovedSequences::default());
     }
 }
 
-/// Opening a page and packing it anew is what an entry costs that goes before others.
+/// The main cost of an insertion in the middle is unpacking and repacking a page.
 #[test]
-fn the_first_entries_that_come_to_a_page_do_not_open_it() {
+fn first_insertions_into_a_page_do_not_unpack_it() {
     let mut index = Index::new(64, true, Shelf::new(None, u64::MAX));
     for at in 0..6400 {
         index.insert(item(100 * at, 100, None, true), None, 0);
@@ -437,9 +438,9 @@ fn the_first_entries_that_come_to_a_page_do_not_open_it() {
     );
 }
 
-/// As with priorities: the end of each of some classes.
+/// Models priorities: insertions at the end of each of a few classes.
 #[test]
-fn what_grows_at_some_spots_leaves_full_pages_behind() {
+fn insertions_at_a_few_positions_leave_full_pages() {
     let mut index = Index::new(64, true, Shelf::new(None, u64::MAX));
     for at in 0..30_000 {
         let class = (at * 7 + at / 3) % 5;
@@ -452,13 +453,13 @@ fn what_grows_at_some_spots_leaves_full_pages_behind() {
 }
 
 #[test]
-fn an_idle_queue_gives_its_memory_back() {
+fn an_idle_queue_frees_its_memory() {
     let mut index = Index::new(256, true, Shelf::new(None, 0));
     for sequence in 1..5000 {
         index.insert(item(sequence, 1, None, true), Some(message()), u64::MAX);
     }
     while let Some((item, _)) = index.take_head() {
-        index.remove(item.sequence, &mut Left::default());
+        index.remove(item.sequence, &mut RemovedSequences::default());
     }
     assert_eq!(index.content_bytes(), 0);
     assert!(index.head.capacity() <= IDLE_CAPACITY);

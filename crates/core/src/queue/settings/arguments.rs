@@ -1,8 +1,8 @@
-//! The arguments of one object, first of all a queue, read and checked as RabbitMQ checks them.
+//! Parses and validates the arguments of a queue or another object, as RabbitMQ does.
 //!
-//! The order decides what a client with two mistakes hears of: the type of the dead-letter
-//! exchange, the queue's type, then values in RabbitMQ's order, then arguments that queues of
-//! this type do not have in the client's order, and last what RabbitMQ does not check or know.
+//! The order of checks decides which of several errors a client sees: the type of the dead-letter
+//! exchange, the queue's type, values in RabbitMQ's order, arguments of other queue types in the
+//! client's order, and last the arguments that RabbitMQ does not check or know.
 
 use menzil_model::{Escaped, Name, Table, Value};
 
@@ -10,13 +10,13 @@ use super::{Asked, Deduplication, Overflow, RetryKind};
 use crate::api::{Object, Refusal};
 use crate::arguments::{TTL_MAX, interval_of, milliseconds_of, mistaken, within};
 
-/// Keys that a deduplicating queue remembers where it is not said.
+/// The default number of keys that a deduplicating queue remembers.
 const DEDUPLICATION_SIZE: u64 = 100_000;
 
-/// The most keys that it can be asked to remember.
+/// The maximum value of `x-deduplication-size`.
 const DEDUPLICATION_SIZE_MAX: u64 = 10_000_000;
 
-/// How long it remembers them where it is not said: ten minutes.
+/// The default time for which keys are remembered: ten minutes.
 const DEDUPLICATION_AGE: u64 = 600_000;
 
 /// Arguments that only streams have.
@@ -27,8 +27,8 @@ const OF_STREAMS: [&str; 4] = [
     "x-initial-cluster-size",
 ];
 
-/// Arguments of quorum queues that mean nothing on a classic one. What works on every queue is
-/// not among them, though RabbitMQ refuses it.
+/// Arguments of quorum queues that have no meaning on a classic queue. Arguments that Menzil
+/// supports on every queue are not listed, although RabbitMQ refuses them.
 const OF_QUORUM: [&str; 5] = [
     "x-max-in-memory-length",
     "x-max-in-memory-bytes",
@@ -80,7 +80,7 @@ pub(super) fn read(queue: &Name, table: &Table) -> Result<Asked, Refusal> {
     Ok(asked)
 }
 
-/// The arguments of one object, as they are read.
+/// A parser for the arguments of one object.
 pub(crate) struct Arguments<'a> {
     object: Object,
     table: &'a Table,
@@ -107,7 +107,7 @@ impl<'a> Arguments<'a> {
         self.table.find(argument.as_bytes())
     }
 
-    /// A whole number of either sign.
+    /// Reads a signed integer.
     pub(crate) fn integer(&self, argument: &'static str) -> Result<Option<i128>, Refusal> {
         let Some(value) = self.find(argument) else {
             return Ok(None);
@@ -119,7 +119,7 @@ impl<'a> Arguments<'a> {
         ))
     }
 
-    /// A whole number from `first` on, which is 0 or 1.
+    /// Reads an integer of at least `first`, which is 0 or 1.
     pub(crate) fn number(
         &self,
         argument: &'static str,
@@ -151,13 +151,13 @@ impl<'a> Arguments<'a> {
         }
     }
 
-    /// Milliseconds.
+    /// Reads a duration in milliseconds.
     fn time(&self, argument: &'static str, first: i128) -> Result<Option<u64>, Refusal> {
         self.bounded(argument, first, TTL_MAX, "value_too_large")
     }
 
-    /// What an argument of this broker's own says, read by `read`; in plain words what is wanted
-    /// where it does not read.
+    /// Reads a Menzil-specific argument with `read`. If that fails, the error quotes `wanted`, a
+    /// description of the valid values.
     fn own<T>(
         &self,
         argument: &'static str,
@@ -171,7 +171,7 @@ impl<'a> Arguments<'a> {
         found.ok_or_else(|| mistaken(self.object(), argument, value, wanted))
     }
 
-    /// A whole number above zero, of an argument of this broker's own.
+    /// Reads a Menzil-specific argument that is a positive integer.
     pub(crate) fn own_count(&self, argument: &'static str) -> Result<Option<u64>, Refusal> {
         let read = |value: Value<'_>| within(value, 1, u64::MAX);
         self.own(argument, read, "a positive integer")
@@ -201,13 +201,13 @@ impl<'a> Arguments<'a> {
         self.own(argument, read, "a header name of 1 to 255 bytes")
     }
 
-    /// Milliseconds of an argument that RabbitMQ does not check.
+    /// Reads milliseconds from an argument that RabbitMQ does not check.
     fn own_time(&self, argument: &'static str, first: u64) -> Result<Option<u64>, Refusal> {
         let wanted = format!("milliseconds from {first} to {TTL_MAX}");
         self.own(argument, |value| within(value, first, TTL_MAX), &wanted)
     }
 
-    /// Milliseconds, or a text such as `7D`; not none.
+    /// Reads a non-zero duration: milliseconds, or a string such as `7D`.
     pub(crate) fn own_interval(&self, argument: &'static str) -> Result<Option<u64>, Refusal> {
         let wanted = format!(
             "milliseconds from 1 to {TTL_MAX}, or an interval such as 30s, 12h or 7D \
@@ -231,7 +231,7 @@ impl<'a> Arguments<'a> {
         }
     }
 
-    /// A text that is one of a few.
+    /// Reads a string that must be one of a known set.
     fn one_of<T>(
         &self,
         argument: &'static str,
@@ -245,7 +245,7 @@ impl<'a> Arguments<'a> {
         Ok(Some(value))
     }
 
-    /// A text that can be a name.
+    /// Reads a string that must be a valid name.
     fn name(&self, argument: &'static str) -> Result<Option<Name>, Refusal> {
         let text = self.text(argument)?;
         let name = text.map(|text| Name::new(text).ok_or(text)).transpose();
@@ -260,7 +260,7 @@ impl<'a> Arguments<'a> {
         }
     }
 
-    /// RabbitMQ looks at this one first, and has words of its own for it.
+    /// RabbitMQ checks this argument first, and has a separate error for it.
     fn check_dead_letter_exchange(&self) -> Result<(), Refusal> {
         let argument = "x-dead-letter-exchange";
         match self.find(argument) {
@@ -286,8 +286,8 @@ impl<'a> Arguments<'a> {
         }
     }
 
-    /// What RabbitMQ checks, in its order. Hints are checked and go no further: on one node they
-    /// have only one meaning.
+    /// Reads the arguments that RabbitMQ checks, in its order. Hints are validated and then
+    /// ignored, because they make no difference on one node.
     fn read_common(&self, asked: &mut Asked) -> Result<(), Refusal> {
         asked.expires = self.time("x-expires", 1)?;
         asked.message_ttl = self.time("x-message-ttl", 0)?;
@@ -368,8 +368,8 @@ impl<'a> Arguments<'a> {
         }
     }
 
-    /// Refuses arguments that RabbitMQ has for queues of another type only, and that can do
-    /// nothing here.
+    /// Refuses arguments that RabbitMQ allows only on another queue type and that would have no
+    /// effect.
     fn check_type(&self, kind: &'static str) -> Result<(), Refusal> {
         let foreign: &[&[&str]] = match kind {
             "stream" => &[&OF_CLASSIC, &OF_QUORUM, &OF_QUEUES],
@@ -391,7 +391,7 @@ impl<'a> Arguments<'a> {
         }
     }
 
-    /// What RabbitMQ takes without a look, and what it does not know.
+    /// Reads the arguments that RabbitMQ does not validate or does not know.
     fn read_unchecked(&self, asked: &mut Asked) -> Result<(), Refusal> {
         asked.is_lazy = matches!(self.find("x-queue-mode"), Some(Value::LongString(b"lazy")));
         asked.delivery_limit = self.own(

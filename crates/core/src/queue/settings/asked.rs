@@ -1,4 +1,4 @@
-//! What a queue's arguments, or a policy, ask for, and what becomes of it.
+//! The settings that a queue's arguments or a policy request, and their resolution with defaults.
 
 use menzil_model::{Name, Table};
 
@@ -8,10 +8,10 @@ use super::{
 };
 use crate::api::Refusal;
 
-/// Failed deliveries of a quorum queue's message where it is not said, as in RabbitMQ.
+/// The default delivery limit of a quorum queue, as in RabbitMQ.
 const QUORUM_DELIVERY_LIMIT: u64 = 20;
 
-/// `None` is what is not said. Names and units are those of [`Settings`].
+/// Requested queue settings; `None` means unspecified. Names and units are those of [`Settings`].
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(crate) struct Asked {
     pub(crate) is_quorum: bool,
@@ -25,7 +25,7 @@ pub(crate) struct Asked {
     pub(crate) priority_max: u8,
     pub(crate) single_active_consumer: bool,
     pub(crate) is_lazy: bool,
-    /// Negative is none.
+    /// A negative value means no limit.
     pub(crate) delivery_limit: Option<i64>,
     pub(crate) consumer_timeout: Option<u64>,
     pub(crate) retry_kind: Option<RetryKind>,
@@ -39,12 +39,12 @@ pub(crate) struct Asked {
 }
 
 impl Asked {
-    /// What the arguments of a queue of that name ask for.
+    /// Parses and validates a queue's arguments.
     pub(crate) fn of(queue: &Name, arguments: &Table) -> Result<Self, Refusal> {
         read(queue, arguments)
     }
 
-    /// A dead-letter strategy by name: whether it is at least once.
+    /// Parses a dead-letter strategy. Returns true for `at-least-once`.
     pub(crate) fn strategy(name: &[u8]) -> Option<bool> {
         match name {
             b"at-most-once" => Some(false),
@@ -53,7 +53,7 @@ impl Asked {
         }
     }
 
-    /// What the queue does, with defaults for what is not said.
+    /// Returns the effective settings, with defaults for unspecified values.
     pub(crate) fn resolve(self) -> Settings {
         if self.is_stream {
             return Settings {
@@ -100,8 +100,8 @@ impl Asked {
         }
     }
 
-    /// Without a shortest time there is no delay, and without a longest it does not grow, as in
-    /// RabbitMQ.
+    /// As in RabbitMQ, there is no delay without a minimum, and the delay does not grow without a
+    /// maximum.
     fn delayed_retry(&self) -> DelayedRetry {
         let kind = self.retry_kind.unwrap_or_default();
         match self.retry_min {

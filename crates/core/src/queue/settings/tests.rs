@@ -1,4 +1,4 @@
-//! Each refusal was seen on RabbitMQ 4.3.6, save where a line says otherwise.
+//! Each expected error was observed on RabbitMQ 4.3.6, unless a comment says otherwise.
 
 use menzil_model::{Name, Table, TableBuilder, Value};
 
@@ -168,7 +168,7 @@ fn values_are_refused_with_rabbitmqs_terms() {
 }
 
 #[test]
-fn the_first_mistake_is_named_in_rabbitmqs_order() {
+fn the_first_error_in_rabbitmqs_order_is_reported() {
     let zero = Value::I32(0);
     let minus = Value::I32(-1);
     invalid(
@@ -209,7 +209,7 @@ fn the_first_mistake_is_named_in_rabbitmqs_order() {
 }
 
 #[test]
-fn arguments_of_another_type_are_refused_where_they_can_do_nothing() {
+fn inapplicable_arguments_of_other_queue_types_are_refused() {
     let five = Value::I32(5);
     for argument in [
         "x-max-in-memory-length",
@@ -261,7 +261,7 @@ fn hints_are_accepted() {
 }
 
 #[test]
-fn what_rabbitmq_has_on_one_type_is_read_on_both() {
+fn shared_arguments_work_on_classic_and_quorum_queues() {
     let shared = [
         ("x-max-priority", Value::I32(9)),
         ("x-delivery-limit", Value::I32(-1)),
@@ -305,7 +305,7 @@ fn the_delivery_limit_is_off_on_classic_and_20_on_quorum() {
 }
 
 #[test]
-fn retries_are_not_delayed_without_a_shortest_time() {
+fn retries_are_not_delayed_without_a_minimum() {
     let asked = [
         ("x-delayed-retry-type", text("all")),
         ("x-delayed-retry-max", Value::I32(5)),
@@ -315,7 +315,7 @@ fn retries_are_not_delayed_without_a_shortest_time() {
 }
 
 #[test]
-fn what_rabbitmq_leaves_unchecked_is_checked() {
+fn retry_maximum_below_the_minimum_is_refused() {
     let delayed = [
         ("x-delayed-retry-min", Value::I32(5)),
         ("x-delayed-retry-max", Value::I32(4)),
@@ -326,7 +326,7 @@ fn what_rabbitmq_leaves_unchecked_is_checked() {
 }
 
 #[test]
-fn what_rabbitmq_has_not_is_refused_in_plain_words() {
+fn invalid_extension_arguments_get_descriptive_errors() {
     for (argument, value, words) in [
         (
             "x-delayed-retry-type",

@@ -1,5 +1,5 @@
-//! What a replay found for one queue, in order: pages of references, and messages that are
-//! nowhere but in memory.
+//! The matches of a replay for one queue, in order: pages of references to records, and messages
+//! that exist only in memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,32 +18,32 @@ pub(crate) struct Volatile {
     pub(crate) expires_at: Option<u64>,
 }
 
-/// Neighbours of one kind.
+/// Consecutive matches of one kind.
 #[derive(Debug)]
 pub(crate) enum Piece {
-    /// References, with sequences from 1.
+    /// A page of references with sequences from 1, and their count.
     Stored(Shelved, u64),
-    /// Messages.
+    /// Messages that exist only in memory.
     Volatile(Vec<Volatile>),
 }
 
-/// See the module.
+/// The ordered matches of a replay for one queue.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
-    /// Sealed ones.
+    /// The sealed matches.
     pieces: VecDeque<Piece>,
-    /// What was found last, at the end that grows.
+    /// The latest matches, which are not sealed yet.
     open: VecDeque<(Item, Option<Arc<Message>>)>,
     count: u64,
 }
 
 impl Found {
-    /// How many they are.
+    /// Returns the number of matches.
     pub(crate) fn count(&self) -> u64 {
         self.count
     }
 
-    /// Adds one behind the others, or with `before` always before them.
+    /// Appends a match, or prepends it if `before` is set. `before` must be the same in every call.
     pub(crate) fn add(&mut self, item: Item, content: Option<Arc<Message>>, before: bool) {
         self.count += 1;
         let content = content.filter(|_| !item.is_journaled());
@@ -54,14 +54,14 @@ impl Found {
         }
     }
 
-    /// Seals what is open once it makes a page.
+    /// Seals the latest matches if they fill a page.
     pub(crate) fn seal_pages(&mut self, page_entries: usize, shelf: &Arc<Shelf>, before: bool) {
         if self.open.len() >= page_entries {
             self.seal(page_entries, shelf, before);
         }
     }
 
-    /// Seals all that is open.
+    /// Seals all remaining matches.
     pub(crate) fn seal(&mut self, page_entries: usize, shelf: &Arc<Shelf>, before: bool) {
         let mut pieces = Vec::new();
         let mut stored: Vec<Item> = Vec::new();
@@ -98,13 +98,14 @@ impl Found {
         }
     }
 
-    /// Adds all of another behind; both are sealed.
+    /// Appends the matches of `other`. Both must be sealed.
     pub(crate) fn append(&mut self, other: Self) {
         self.count += other.count;
         self.pieces.extend(other.pieces);
     }
 
-    /// Keeps the first so many, as far as these bytes go; how many go. All is sealed.
+    /// Keeps the first matches, up to `count` messages and `bytes` of bodies. Returns the number
+    /// dropped. All matches must be sealed.
     pub(crate) fn cut(&mut self, count: u64, bytes: u64, shelf: &Arc<Shelf>) -> u64 {
         let (mut kept, mut count, mut bytes) = (0, count, bytes);
         let mut fits = |extent: &Extent| {
@@ -139,7 +140,7 @@ impl Found {
         gone
     }
 
-    /// All of it, sealed.
+    /// Returns the sealed matches, in order.
     pub(crate) fn into_pieces(self) -> impl Iterator<Item = Piece> {
         self.pieces.into_iter()
     }

@@ -1,15 +1,15 @@
-//! Whether a binding that is not there yet would take a message: an exchange like the one it is
-//! to begin at, with this binding, and with those that have a say in it.
+//! Tests whether a binding that does not exist yet would match a message. It uses a copy of the
+//! source exchange with this binding and any others that affect the result.
 
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::{Name, Properties, QueueId, Table};
 
 use crate::topology::{RoutingKeys, Targets, Topology};
 
-/// Stands behind a destination that is an exchange.
+/// A placeholder queue bound to a destination that is an exchange.
 const BEHIND: QueueId = QueueId(u64::MAX);
 
-/// See the module.
+/// A private topology for matching messages against one new binding.
 #[derive(Debug)]
 pub(crate) struct Probe {
     topology: Topology,
@@ -35,7 +35,7 @@ fn takes_all(kind: ExchangeKind) -> bool {
     }
 }
 
-/// Whether other bindings of the exchange have a say in where a message goes.
+/// Whether the exchange's other bindings affect which messages a binding receives.
 fn is_shared(kind: ExchangeKind) -> bool {
     match kind {
         ExchangeKind::ConsistentHash
@@ -53,7 +53,7 @@ fn is_shared(kind: ExchangeKind) -> bool {
 }
 
 impl Probe {
-    /// `None` where every message matches. `name_of` tells the names of destinations.
+    /// Returns `None` if every message matches. `name_of` returns the name of a destination.
     pub(crate) fn new(
         topology: &Topology,
         source: &ExchangeDefinition,
@@ -113,7 +113,7 @@ impl Probe {
         self.topology.bind(binding.clone());
     }
 
-    /// Whether the binding takes the message.
+    /// Whether the binding matches the message.
     pub(crate) fn takes(&mut self, keys: &RoutingKeys<'_>, properties: &Properties<'_>) -> bool {
         let source = self.source.id;
         let _routed = self
