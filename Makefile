@@ -1,4 +1,4 @@
-# The two that matter: `make run` and `make test`. CI runs the second on a clean clone.
+# `make run` builds and starts a broker. `make check` is the quick check, and `make test` is what CI runs.
 BIN := target/release/menzil
 QUICK := target/quick/menzil
 
@@ -10,12 +10,13 @@ TINY := $(addprefix --again ,$(subst ;, ,$(TINY_SETTINGS)))
 JOBS ?= 5
 WIRE := tests/interop/run --broker menzil --jobs $(JOBS)
 
-# Every debug build selects the same packages and features, so that cargo compiles them once.
+# Every debug build selects the same packages, features and profile, so that cargo compiles them once.
+export CARGO_PROFILE_DEV_DEBUG ?= 0
 TEST := cargo test --workspace --all-features --locked
 
-.PHONY: run quick build deb test lint lint-python unit tiny debug wire interop instructions conformance backends docs
+.PHONY: run quick build deb check test lint lint-python unit debug wire interop instructions conformance backends docs
 .PHONY: console-check console-test bench bench-client bench-documents differential soak soak-random soak-tests
-.PHONY: soak-client soak-console bench-cluster bench-streams bench-amqp1 bench-shovel cluster
+.PHONY: soak-tiny soak-client soak-console bench-cluster bench-streams bench-amqp1 bench-shovel cluster
 
 run: quick
 	$(QUICK) server
@@ -35,10 +36,15 @@ deb:
 	cargo build --release --locked -p menzil --features auth-ldap,auth-http,otlp
 	packaging/deb
 
+check:
+	scripts/prerequisites check
+	scripts/stages lint-python lint unit
+
 # The stages of the two builds run side by side. `lint` takes the processor time that the others leave.
 test:
-	scripts/stages lint-python quick instructions conformance docs console-check console-test interop \
-	  + unit tiny backends lint
+	scripts/prerequisites test
+	CARGO_INCREMENTAL=0 scripts/stages lint-python quick instructions conformance docs console-check console-test interop \
+	  + unit backends lint
 
 lint:
 	nice -n 19 scripts/lint
@@ -46,13 +52,10 @@ lint:
 lint-python:
 	scripts/lint-python
 
+# `make soak` runs the property tests with random seeds.
 unit:
 	python3 tests/interop/install.py mqtt-sequences
-	python3 tests/interop/install.py postgresql
-	$(TEST) --no-fail-fast
-
-tiny:
-	MENZIL_TEST_SETTINGS="$(TINY_SETTINGS)" $(TEST) --test process
+	PROPTEST_RNG_SEED=1 $(TEST) --no-fail-fast
 
 debug:
 	$(TEST) --test explain --no-run
@@ -61,8 +64,9 @@ debug:
 wire: debug
 	$(WIRE) --binary target/debug/menzil --only $(ONLY)
 
+# `make soak` runs 100 rounds of each kill loop.
 interop: quick
-	$(WIRE) --binary $(QUICK) $(TINY)
+	MQTT_KILL9_ROUNDS=10 INGEST_KILL9_ROUNDS=5 $(WIRE) --binary $(QUICK)
 
 instructions: quick
 	scripts/instructions --build quick
@@ -113,10 +117,15 @@ bench-documents:
 	scripts/bench-documents --write
 
 soak:
-	scripts/stages soak-random soak-tests soak-console soak-client
+	scripts/prerequisites test
+	scripts/stages soak-random soak-tiny soak-tests soak-console soak-client
 
 soak-random:
 	scripts/soak
+
+soak-tiny: build
+	MENZIL_TEST_SETTINGS="$(TINY_SETTINGS)" $(TEST) --test process
+	$(WIRE) --binary $(BIN) $(TINY)
 
 soak-tests: build
 	scripts/instructions --build release

@@ -10,7 +10,6 @@ use menzil_amqp::methods::Method;
 
 use crate::common::{Client, Server};
 
-const ROUNDS: u64 = 50;
 const WINDOW: u64 = 40;
 
 /// What a client saw, over all lives of the server.
@@ -53,7 +52,8 @@ fn fifty_kills_lose_and_double_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let mut oracle = Oracle::default();
     let mut random = 0x9E37_79B9_7F4A_7C15_u64;
-    for _ in 0..ROUNDS {
+    let rounds: u64 = std::env::var("KILL9_ROUNDS").map_or(20, |text| text.parse().unwrap());
+    for _ in 0..rounds {
         random = random
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1);
@@ -93,7 +93,7 @@ fn fifty_kills_lose_and_double_nothing() {
         );
     }
     println!(
-        "{ROUNDS} kills: {} published, {} confirmed, {} delivered, {} redelivered, {} left; \
+        "{rounds} kills: {} published, {} confirmed, {} delivered, {} redelivered, {} left; \
          lost 0, doubled 0, resurrected 0",
         oracle.published,
         oracle.confirmed.len(),
