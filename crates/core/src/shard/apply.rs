@@ -1,5 +1,5 @@
-//! What facts do. Nothing here decides or counts numbers out: a fact has them all. The same
-//! code runs when a fact is made and when it is read back.
+//! Applies facts to the shard's state. This code makes no decisions and allocates no numbers: each
+//! fact carries them. The same code runs when a fact is created and during recovery.
 
 use std::sync::Arc;
 
@@ -13,8 +13,9 @@ use crate::policy::settings_or_warn;
 use crate::queue::{Item, Queue, Seen};
 
 impl Shard {
-    /// Applies a fact; `index` is that of its record, 0 where it has none. For recovery the
-    /// driver calls it with the facts of a checkpoint and of the records after it, in order.
+    /// Applies a fact. `index` is the index of its journal record, or 0 if it has no record. During
+    /// recovery the driver calls this with the facts of a checkpoint and then of the later records,
+    /// in order.
     pub fn apply(&mut self, index: u64, fact: Fact) {
         let Fact::Group(facts) = fact else {
             self.apply_part(Origin { index, part: 0 }, fact);
@@ -25,9 +26,10 @@ impl Shard {
         }
     }
 
-    /// Whether the fact removes everything that the shard has.
+    /// Whether the fact clears the shard's entire state.
     pub(super) fn is_reset_by(&self, fact: &Fact) -> bool {
-        // A repair may have cost the record of a deletion: nothing is inherited.
+        // A journal repair may have lost the deletion record. A virtual host with another name must
+        // not inherit the old state.
         let is_other = |name: &Name| !self.name.is_empty() && self.name != *name;
         matches!(fact, Fact::VirtualHostDeleted)
             || matches!(fact, Fact::VirtualHostCreated { name } if is_other(name))
@@ -338,8 +340,8 @@ impl Shard {
             Why::Purged => (&mut queue.purged, &mut 0),
         };
         *of_queue += count;
-        // What an exchange or a stream no longer retains is not lost, and what a sink stores was
-        // not delivered.
+        // Entries that an exchange or a stream stops retaining do not count as lost, and entries
+        // that a sink stores do not count as delivered.
         *of_shard += if is_store { 0 } else { count };
         if is_session_limit {
             self.note_session_limit(id, 0, count);
@@ -349,22 +351,22 @@ impl Shard {
         }
     }
 
-    /// Settles one entry that is out with a consumer, as a client asks: applied at once, written
-    /// with others before the next fact.
+    /// Settles one unacknowledged entry at a client's request. The change is applied immediately
+    /// and written in a batch before the next fact.
     pub(super) fn settle(&mut self, at: (QueueId, Place), sequence: Sequence, why: Why) {
         if self.settle_entry(at, sequence, why) {
             self.settle_batch.add(at.0, sequence, why);
         }
     }
 
-    /// Settles one entry that goes to who acknowledges nothing.
+    /// Settles one entry that is delivered in automatic acknowledgement mode.
     pub(super) fn settle_unasked(&mut self, at: (QueueId, Place), sequence: Sequence) {
         if self.settle_entry(at, sequence, Why::Acknowledged) {
             self.settle_batch.add_unasked(at.0, sequence);
         }
     }
 
-    /// Whether it is to be written.
+    /// Removes an unacknowledged entry. Returns whether the removal must be written to the journal.
     fn settle_entry(&mut self, at: (QueueId, Place), sequence: Sequence, why: Why) -> bool {
         let Some(queue) = self.queues.at_mut(at.1, at.0) else {
             return false;

@@ -1,7 +1,7 @@
 //! Durable auto-delete exchanges that lose their last binding in a restart or a failover.
 //!
-//! The journal has no bindings of transient queues and exchanges, so without a note recovery could
-//! not tell such an exchange from one that was never bound.
+//! The journal has no bindings of transient queues and exchanges, so without a marker recovery
+//! could not distinguish such an exchange from one that was never bound.
 
 use menzil_model::{ExchangeId, Fact, Name};
 
@@ -12,7 +12,7 @@ use crate::api::Context;
 const SECTION: &str = "exchange-once-bound";
 
 impl Shard {
-    /// Call it when an exchange gets a binding that is not durable.
+    /// Records that a durable auto-delete exchange has had a transient binding.
     pub(super) fn note_transient_binding(&mut self, cx: &mut Context<'_>, source: ExchangeId) {
         let exchange = self.topology.exchange_by_id(source);
         if exchange.is_some_and(|exchange| exchange.durable && exchange.auto_delete)
@@ -33,7 +33,7 @@ impl Shard {
         }
     }
 
-    /// After recovery.
+    /// After recovery, deletes the auto-delete exchanges that had only transient bindings.
     pub(super) fn delete_unbound_exchanges(&mut self, cx: &mut Context<'_>) {
         for id in self.once_bound.clone() {
             if self.once_bound.contains(&id) && !self.topology.has_bindings_from(id) {

@@ -1,8 +1,8 @@
-//! A shard's whole durable state as facts, from which the same state is made again.
+//! Checkpoints: a shard's durable state, written as facts from which it can be rebuilt.
 //!
-//! It is frozen while the shard is held, which shares what is large and copies the little that
-//! changes all the time, and written out when it is not. Where there are many queues most of them
-//! are copied before, some at a time ([`Draft`]); those that change after that are copied again.
+//! A snapshot is taken under the shard's lock, by sharing large structures and copying the small
+//! ones that change often. It is written after the lock is released. With many queues, most are
+//! copied beforehand in batches ([`Draft`]); queues that change afterwards are copied again.
 
 use menzil_model::fact::{
     Binding, Destination, ExchangeDefinition, Packed, Packing, PolicyDefinition, QueueDefinition,
@@ -19,7 +19,7 @@ use crate::queue::{Form, FrozenWindow, Item, Queue};
 use crate::stream::Stream;
 use crate::topology::FrozenBindings;
 
-/// The durable state at one moment.
+/// A snapshot of a shard's durable state.
 #[derive(Debug)]
 pub struct Frozen {
     name: Name,
@@ -36,10 +36,10 @@ pub struct Frozen {
     page_entries: usize,
 }
 
-/// What has been copied for a checkpoint that is being made.
+/// The queues copied so far for a checkpoint in progress.
 #[derive(Debug, Default)]
 pub struct Draft {
-    /// By their places; `None` where there is no durable one.
+    /// Indexed by slot; `None` for a slot without a durable queue.
     queues: Vec<Option<FrozenQueue>>,
     turns: usize,
 }
@@ -48,7 +48,7 @@ pub struct Draft {
 struct FrozenQueue {
     definition: QueueDefinition,
     next: Sequence,
-    /// Of each class of places.
+    /// The delivery mark of each class of sequences, such as a priority.
     below: Vec<Sequence>,
     pages: Vec<Form>,
     plain: Vec<Item>,
@@ -62,7 +62,7 @@ struct FrozenQueue {
 }
 
 impl Frozen {
-    /// Hands every fact to `sink`, in an order that [`Shard::apply`] takes.
+    /// Passes every fact to `sink`, in an order that [`Shard::apply`] accepts.
     pub fn write(mut self, sink: &mut dyn FnMut(&Fact)) {
         sink(&Fact::VirtualHostCreated { name: self.name });
         sink(&Fact::Numbering {
@@ -73,7 +73,7 @@ impl Frozen {
             sink(&super::deleted_users::fact(self.users_deleted_through));
         }
         self.forwarded.write(sink);
-        // Before what they are for, which needs them when it is declared.
+        // Policies come first, because exchanges and queues need them when they are declared.
         for policy in self.policies {
             sink(&Fact::PolicySet(policy));
         }
@@ -114,7 +114,7 @@ impl Frozen {
 }
 
 impl FrozenQueue {
-    /// `None` of a queue that does not survive a restart.
+    /// Copies a queue. Returns `None` if the queue does not survive a restart.
     fn of(queue: &Queue) -> Option<Self> {
         let session = queue.session.as_deref();
         let outlives_it = session.is_some_and(|session| session.state.will.is_some());
@@ -143,10 +143,10 @@ impl FrozenQueue {
         })
     }
 
-    /// Declares the queue, if it is no store, and then says what is in it.
+    /// Writes the queue's declaration, unless it is an exchange's store, and then its contents.
     fn write(self, page_entries: usize, sink: &mut dyn FnMut(&Fact)) {
         let queue = self.definition.id;
-        // A store is there with its exchange.
+        // A store is created by the declaration of its exchange.
         match self.session {
             Some(session) => {
                 session.write(queue, sink);
@@ -211,8 +211,8 @@ impl FrozenQueue {
     }
 }
 
-/// Writes the delivery counts of the entries outside and inside of pages, in their order: recovery
-/// then finds each at the head.
+/// Writes the delivery counts of packed and plain entries in sequence order, so that recovery
+/// finds each entry at the head of the queue.
 fn write_counts(queue: QueueId, plain: Vec<Returned>, pages: &[Form], sink: &mut dyn FnMut(&Fact)) {
     let mut plain = plain.into_iter().peekable();
     let packed = pages.iter().flat_map(Form::counted);
@@ -242,24 +242,24 @@ fn pack(page: &Form) -> Option<Packed> {
     }
 }
 
-/// Entries in one fact.
+/// The maximum number of entries in one `Returned` fact.
 const RETURNED_AT_ONCE: usize = 1000;
 
 impl Shard {
-    /// The durable state as it is now, at the last index the log gave out; call
-    /// [`Shard::finish`] first.
+    /// Takes a snapshot of the durable state at the log's last index. Call [`Shard::finish`] first.
     pub fn freeze(&self) -> Frozen {
         self.frozen(self.queues.values().map(FrozenQueue::of).collect())
     }
 
-    /// Begins a checkpoint: call [`Shard::copy_queues`] as long as it asks for it, with other work
-    /// between, then [`Shard::freeze_draft`].
+    /// Begins an incremental checkpoint. Call [`Shard::copy_queues`] while it returns true, with
+    /// other work in between, and then [`Shard::freeze_draft`].
     pub fn draft(&mut self) -> Draft {
         self.queues.watch();
         Draft::default()
     }
 
-    /// Copies some queues. True where it is worth while to copy more before all is frozen.
+    /// Copies a batch of queues. Returns true if another batch should be copied before the
+    /// snapshot.
     pub fn copy_queues(&mut self, draft: &mut Draft) -> bool {
         for _ in 0..QUEUES_AT_ONCE {
             if !self.copy_queue(draft) {
@@ -284,7 +284,7 @@ impl Shard {
         true
     }
 
-    /// As [`Shard::freeze`], with what the draft has; only what changed since is copied.
+    /// Like [`Shard::freeze`], but copies only the queues that `draft` lacks or that have changed.
     pub fn freeze_draft(&mut self, mut draft: Draft) -> Frozen {
         while self.copy_queue(&mut draft) {}
         self.queues.end_watch();
@@ -309,9 +309,10 @@ impl Shard {
         }
     }
 
-    /// The records that entries need: the first of some consecutive ones, how many, and by how
-    /// many entries each. Several calls for one record add up. It is where the journal's count
-    /// starts after recovery, before [`Shard::start`]; from there on releases keep it.
+    /// Reports the journal records that entries refer to. `each` receives the first index of a run
+    /// of records, the run's length, and the references per record. Calls for the same record add
+    /// up. This initializes the journal's reference counts after recovery, before [`Shard::start`];
+    /// from then on, releases keep them current.
     pub fn needs(&self, each: &mut dyn FnMut(u64, u64, u32)) {
         for queue in self.queues.values() {
             queue.index.needs(&mut |first, count| each(first, count, 1));
@@ -330,7 +331,7 @@ impl Shard {
         queues
     }
 
-    /// About how many bytes a checkpoint takes, rather more than less.
+    /// Estimates the size of a checkpoint in bytes, erring on the high side.
     pub fn checkpoint_bytes(&self) -> u64 {
         let mut bytes = self.checkpoint_bytes_of_topology();
         let mut from = 0;
@@ -341,8 +342,8 @@ impl Shard {
         bytes
     }
 
-    /// Of [`Shard::checkpoint_bytes`] the part of [`QUEUES_LOOKED_AT`] queues from a place on;
-    /// `None` past the last one.
+    /// The part of [`Shard::checkpoint_bytes`] for [`QUEUES_LOOKED_AT`] queue slots starting at
+    /// `from`. Returns `None` past the last slot.
     pub fn checkpoint_bytes_of_queues(&self, from: usize) -> Option<u64> {
         let some = self.queues.some(from, QUEUES_LOOKED_AT)?;
         let bytes = some.map(|queue| {
@@ -360,7 +361,7 @@ impl Shard {
         Some(bytes.sum())
     }
 
-    /// Of [`Shard::checkpoint_bytes`] the part that looks at no queue.
+    /// The part of [`Shard::checkpoint_bytes`] that is computed without iterating over the queues.
     pub fn checkpoint_bytes_of_topology(&self) -> u64 {
         let objects = self.queues.len() + self.topology.exchange_count();
         let objects = objects as u64 + self.topology.binding_count() as u64;
@@ -373,8 +374,8 @@ impl Shard {
         4096 + kept + 320 * objects + self.topology.arguments_bytes() + policies as u64
     }
 
-    /// Before a clean stop: writes how far deliveries really went, so that after the restart
-    /// nothing is flagged redelivered that never went out.
+    /// Prepares a clean shutdown: writes the exact delivery marks, so that messages that were never
+    /// delivered are not flagged as redelivered after the restart.
     pub fn stop(&mut self, log: &mut dyn Log) {
         self.finish_all_returns();
         self.note_dying();
@@ -384,7 +385,7 @@ impl Shard {
         }
     }
 
-    /// Gives up the entries that a queue has reserved for deliveries and not delivered.
+    /// Lowers a queue's delivery marks to exclude entries that were reserved but not delivered.
     pub(super) fn write_exact_marks(&mut self, id: QueueId, log: &mut dyn Log) {
         let queue = self.queues.get(&id).filter(|one| one.definition.durable);
         let exact = queue.map(|queue| queue.mark.exact().collect::<Vec<_>>());
@@ -396,19 +397,19 @@ impl Shard {
     }
 }
 
-/// Queues that are copied at once for a draft.
+/// The number of queues that one call of [`Shard::copy_queues`] copies.
 const QUEUES_AT_ONCE: usize = 500;
 
-/// Queues that one step of [`Shard::checkpoint_bytes`] looks at.
+/// The number of queue slots that one step of [`Shard::checkpoint_bytes`] examines.
 pub const QUEUES_LOOKED_AT: usize = 5000;
 
-/// Bytes of a key that a queue remembers.
+/// The checkpoint size of one deduplication key.
 const SEEN_BYTES: u64 = 20;
 
-/// Bytes of an entry that waits to be dead-lettered, mostly.
+/// The typical checkpoint size of an entry that waits to be dead-lettered.
 const DYING_BYTES: u64 = 16;
 
-/// An order of bindings that does not depend on how they came about, unless that says something.
+/// A sort key for bindings. It depends on creation order only where that order affects routing.
 pub(super) fn order_of<'a>(
     (rank, binding): &(u64, &'a Binding),
 ) -> (ExchangeId, Destination, u64, &'a [u8], &'a [u8]) {

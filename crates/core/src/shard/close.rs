@@ -1,4 +1,4 @@
-//! Connections and channels: coming, and going with all that hangs on them.
+//! Opening and closing connections and channels, and releasing their resources.
 
 use std::collections::BTreeSet;
 
@@ -31,9 +31,9 @@ impl Shard {
         self.connections.insert(connection, state);
     }
 
-    /// Says that a connection is about to end because of a node, not because of its client. Its
-    /// end then destroys nothing that a crash would keep: it counts no failed delivery, deletes no
-    /// durable auto-delete queue, and stores its will in durable queues.
+    /// Marks a connection as about to close because of a node, not because of its client. Closing
+    /// it then destroys nothing that a crash would keep: no delivery counts as failed, no durable
+    /// auto-delete queue is deleted, and its will is stored in durable queues.
     #[doc(hidden)]
     pub fn interrupt(&mut self, connection: ConnectionId) {
         if let Some(connection) = self.connections.get_mut(&connection) {
@@ -66,7 +66,7 @@ impl Shard {
         (self.connections.get(&connection)).is_some_and(|connection| connection.is_interrupted)
     }
 
-    /// Takes the connection's state away and says so, whether it was there or not.
+    /// Removes the connection's state and sends `Closed`, even if the connection is unknown.
     pub(super) fn close_connection(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         let channels = self.connections.get(&connection);
         for channel in channels.map_or_else(BTreeSet::new, |state| state.channels.clone()) {
@@ -80,8 +80,8 @@ impl Shard {
         cx.send_connection(connection, self.topology_index, ConnectionOutput::Closed);
     }
 
-    /// The client closes a channel that waits for the journal: a get is for nobody any more, but
-    /// a replay goes on, and what was asked behind counts.
+    /// Unparks a channel that is being closed and executes its queued requests. Pending gets are
+    /// dropped, but a replay continues.
     pub(super) fn carry_out_behind(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
         let Some(parked) = self.channels.get_mut(&key).and_then(|c| c.parked.take()) else {
             return;
@@ -95,7 +95,8 @@ impl Shard {
         }
     }
 
-    /// Consumers go, what was out goes back, exclusive queues are deleted, in that order.
+    /// Cancels the connection's consumers, requeues its unacknowledged deliveries and deletes its
+    /// exclusive queues, in that order.
     pub(super) fn drop_connection(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         let Some(state) = self.connections.get(&connection) else {
             return;

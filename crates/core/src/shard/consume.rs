@@ -114,12 +114,12 @@ impl Shard {
         };
         self.note_consumer("consumer.created", &consumer);
         let place = self.consumers.insert(consumer_id, consumer);
-        let taker = Taker {
+        let recipient = Taker {
             consumer: consumer_id,
             place,
         };
         if let Some(queue) = self.queues.get_mut(&id) {
-            queue.line.add(taker, asked.priority);
+            queue.line.add(recipient, asked.priority);
             queue.exclusive_consumer = exclusive;
         }
         if let Some(channel) = self.channels.get_mut(&key) {
@@ -128,7 +128,7 @@ impl Shard {
             channel.reads_streams |= reading.is_some();
         }
         if let Some(arguments) = reading {
-            self.add_stream_consumer(id, taker, arguments);
+            self.add_stream_consumer(id, recipient, arguments);
         } else if durable {
             self.reserve_delivering(cx, id, head);
         }
@@ -164,7 +164,7 @@ impl Shard {
         );
     }
 
-    /// Takes a consumer away; an auto-delete queue goes with its last one.
+    /// Removes a consumer. An auto-delete queue is deleted with its last consumer.
     pub(super) fn remove_consumer(&mut self, cx: &mut Context<'_>, id: ConsumerId) {
         let Some(consumer) = self.take_consumer(id) else {
             return;
@@ -196,13 +196,13 @@ impl Shard {
         self.touch(consumer.queue);
     }
 
-    /// Takes the consumers of a queue that is about to be deleted. Returns those whose
-    /// connections want a `basic.cancel`.
+    /// Removes the consumers of a queue that is about to be deleted. Returns the consumers whose
+    /// connections support `basic.cancel` notifications.
     pub(super) fn take_consumers(&mut self, id: QueueId) -> Vec<Consumer> {
         let queue = self.queues.get_mut(&id);
         let mut cancelled = Vec::new();
-        for taker in queue.map(|queue| queue.line.take_all()).unwrap_or_default() {
-            let Some(consumer) = self.take_consumer(taker.consumer) else {
+        for recipient in queue.map(|queue| queue.line.take_all()).unwrap_or_default() {
+            let Some(consumer) = self.take_consumer(recipient.consumer) else {
                 continue;
             };
             let key = consumer.channel;

@@ -1,9 +1,10 @@
-//! Messages that leave a queue unacknowledged and go through its dead-letter exchange.
+//! Dead-lettering: moving messages from a queue to its dead-letter exchange.
 //!
-//! A move is one record: the letter enters its queues and the entry leaves its own, or neither
-//! has happened. Entries that are to move wait in [`Dying`], out with nobody, until their message
-//! is in memory; there is a most of them at once, and of moves in one turn. What a move pushes
-//! over a limit elsewhere is the next one's work, never a call within.
+//! Each move is one record, so the dead letter enters its target queues and the entry leaves its
+//! source queue atomically. Entries wait in [`Dying`], unacknowledged but held by no consumer,
+//! until their message is in memory. Both the number of waiting entries and the moves per call are
+//! limited. If a move pushes another queue over its limit, a later move handles that, so there is
+//! no recursion.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,87 +23,87 @@ use crate::memory::Place;
 use crate::queue::{Attempt, DeadLetters, Dying, Overflow, Queue, Remains, RunMax};
 use crate::topology::Targets;
 
-/// Moves in one turn.
+/// The maximum number of dead letters moved in one call into the shard.
 const MOVES_AT_ONCE: u32 = 256;
 
-/// Bytes of the messages that they write.
+/// The maximum number of message bytes dead-lettered in one call into the shard.
 const MOVED_BYTES_AT_ONCE: u64 = 4 << 20;
 
-/// Messages that are asked for at once.
+/// The maximum number of messages in one disk read.
 const RUN_MESSAGES_MAX: usize = 512;
 
-/// How long an entry stays that was refused, in milliseconds, unless the queue that refused it
-/// has room before.
+/// The delay in milliseconds before a refused dead letter is retried. The retry happens earlier if
+/// the refusing queue gets room.
 const RETRY_AFTER: u64 = 1000;
 
-/// Refused publishes that wait to be dead-lettered, and their bytes: more are dropped.
+/// Limits on the refused publishes that wait to be dead-lettered. Further ones are dropped.
 const REFUSED_MAX: usize = 4096;
 const REFUSED_BYTES_MAX: u64 = 64 << 20;
 
-/// Queues that are remembered because they refused another's: of more, the others try again
-/// by themselves.
+/// The maximum number of source queues waiting to be woken when a target has room. Further source
+/// queues rely on their retry timer.
 const WAITING_MAX: usize = 1024;
 
-/// The work that is left, and the room for it.
+/// Pending dead-lettering work, and the remaining budget of the current call.
 #[derive(Debug, Default)]
 pub(super) struct Letters {
-    /// Moves that this turn may make still.
+    /// The moves that the current call may still make.
     moves: u32,
     bytes: u64,
-    /// Queues with entries for the next turn.
+    /// Queues with work left for the next call.
     behind: Vec<QueueId>,
     refused: VecDeque<Refused>,
     refused_bytes: u64,
-    /// Publishers who are told of a refusal once the copies are written.
+    /// Publisher nacks that are held until the dead-letter copies are written.
     verdicts: BTreeMap<u64, HeldVerdict>,
     next_verdict: u64,
     waiting: Vec<Waiting>,
 }
 
-/// A queue refused a letter that its source has still.
+/// A source queue that still holds a dead letter because a target queue refused it.
 #[derive(Debug)]
 struct Waiting {
     by: QueueId,
     source: QueueId,
-    /// Tried again before there is room for these, a queue that refuses its own letters would
-    /// wake itself for ever.
+    /// The bytes of room needed before a retry. Without this check, a queue that refuses its own
+    /// dead letters would wake itself forever.
     weight: u64,
 }
 
-/// A message that a queue refused and is to be dead-lettered.
+/// A refused publish that waits to be dead-lettered.
 #[derive(Debug)]
 struct Refused {
     by: QueueId,
     message: Arc<Message>,
-    /// It was on its way from a place on disk.
+    /// Whether the message was stored on disk before it was refused.
     was_durable: bool,
     verdict: Option<u64>,
 }
 
-/// A nack that waits for the copies of what it refuses.
+/// A publisher nack that waits until the refused message's dead-letter copies are written.
 #[derive(Debug)]
 struct HeldVerdict {
     channel: ChannelKey,
-    /// The number of the publish.
+    /// The publish sequence number.
     sequence: u64,
-    /// The last index of the copies.
+    /// The highest journal index of the copies.
     after: u64,
-    /// Copies that are not written.
+    /// The number of copies not yet written.
     left: usize,
 }
 
 impl Letters {
-    /// A channel is closed: nobody hears its verdicts.
+    /// Drops the held nacks of a closed channel.
     pub(super) fn forget(&mut self, channel: ChannelKey) {
         self.verdicts.retain(|_, held| held.channel != channel);
     }
 
-    /// Whether more is to be done than one turn did.
+    /// Whether work is left for the next call.
     pub(super) fn is_behind(&self) -> bool {
         !self.behind.is_empty() || !self.refused.is_empty()
     }
 
-    /// Whether the queue has work left for the next turn.
+    /// Whether the queue has work left for the next call.
     pub(super) fn resumes(&self, id: QueueId) -> bool {
         self.behind.contains(&id)
     }
@@ -117,32 +118,33 @@ impl Letters {
     }
 }
 
-/// Where a letter goes.
+/// The result of routing a dead letter.
 enum Address {
-    /// To these queues, all or none of them where `atomic`.
+    /// The target queues. With `atomic`, all or none of them get the message.
     Queues { held: HeldPublish, atomic: bool },
-    /// There is no such exchange, or no queue is bound.
+    /// The exchange does not exist, or no binding matches.
     Nowhere,
-    /// Only to queues that it went round already.
+    /// Every target queue would form a dead-letter cycle.
     Round,
 }
 
-/// What became of a move.
+/// The result of moving a dead letter.
 enum Move {
     Done,
-    /// It waits for these queues; with none, for a route or for disk space.
+    /// The entry waits for room in these queues or, if the list is empty, for a route or disk
+    /// space.
     Refused(Vec<QueueId>),
 }
 
 impl Shard {
-    /// A turn begins.
+    /// Resets the work budgets for a new call into the shard.
     pub(super) fn allow_moves(&mut self) {
         self.over.allow();
         self.letters.moves = MOVES_AT_ONCE;
         self.letters.bytes = MOVED_BYTES_AT_ONCE;
     }
 
-    /// Goes on with what the last turn left.
+    /// Resumes the queues that the previous call left unfinished.
     pub(super) fn resume_moves(&mut self, cx: &mut Context<'_>) {
         for queue in std::mem::take(&mut self.letters.behind) {
             self.resume_parked(cx, queue);
@@ -150,14 +152,14 @@ impl Shard {
         }
     }
 
-    /// The queue has more to do than this turn may.
+    /// Schedules the queue's remaining work for the next call.
     pub(super) fn resume_next_turn(&mut self, id: QueueId) {
         if !self.letters.behind.contains(&id) {
             self.letters.behind.push(id);
         }
     }
 
-    /// An entry that is out is to be dead-lettered.
+    /// Marks an unacknowledged entry for dead-lettering.
     pub(super) fn doom(&mut self, (id, place): (QueueId, Place), sequence: Sequence, why: Reason) {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;
@@ -167,7 +169,8 @@ impl Shard {
         self.touch_at(id, place);
     }
 
-    /// Ready entries are to be dead-lettered, no more than there is room for.
+    /// Marks ready entries for dead-lettering. The caller respects the limit on pending dead
+    /// letters.
     pub(super) fn doom_ready(&mut self, id: QueueId, mut sequences: Vec<Sequence>, why: Reason) {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
@@ -184,7 +187,7 @@ impl Shard {
         }
     }
 
-    /// Entries wait to be dead-lettered, as a fact says that was read back.
+    /// Applies a `Dying` fact, which marks entries for dead-lettering.
     pub(super) fn apply_dying(&mut self, id: QueueId, why: Why, ranges: &[Range]) {
         let (Some(queue), Some(reason)) = (self.queues.get_mut(&id), Reason::of(why)) else {
             return;
@@ -199,7 +202,7 @@ impl Shard {
         }
     }
 
-    /// Writes of entries that have to wait that they do, each once.
+    /// Records, once per entry, which dead letters could not be moved immediately.
     fn note_waiting(&mut self, id: QueueId, place: Place) {
         let queue = self.queues.at_mut(place, id);
         if let Some(queue) = queue
@@ -213,7 +216,7 @@ impl Shard {
         }
     }
 
-    /// Before a clean stop: what is to be dead-lettered is not to be delivered again.
+    /// Records all pending dead letters before a clean shutdown, so that they are not redelivered.
     pub(super) fn note_dying(&mut self) {
         for id in self.durable_queues() {
             if let Some(queue) = self.queues.get_mut(&id)
@@ -228,8 +231,8 @@ impl Shard {
         }
     }
 
-    /// Takes what is over a limit from the head of a queue that dead-letters it. True where there
-    /// was some: another entry is the head then.
+    /// Marks entries at the head of a queue for dead-lettering while the queue exceeds its length
+    /// limit. Returns true if any were marked, so that the head has changed.
     pub(super) fn shed(&mut self, id: QueueId, place: Place) -> bool {
         let Some(queue) = self.queues.at(place, id) else {
             return false;
@@ -253,7 +256,8 @@ impl Shard {
         sheds
     }
 
-    /// Moves what can be moved now. True where the queue is to be looked at again.
+    /// Moves the dead letters that can be moved now. Returns true if the queue must be processed
+    /// again.
     pub(super) fn bury(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> bool {
         let has_moved = self.bury_some(cx, id, place);
         self.note_waiting(id, place);
@@ -283,11 +287,11 @@ impl Shard {
             match queue.index.remains(attempt.sequence) {
                 Remains::Gone => dying.remove(attempt),
                 remains @ (Remains::Asked | Remains::Away) => {
-                    let goes_on = dying.await_read(attempt, cx.now + RETRY_AFTER);
+                    let continues = dying.await_read(attempt, cx.now + RETRY_AFTER);
                     if matches!(remains, Remains::Away) {
                         self.ask_dying(cx, (id, place), attempt);
                     }
-                    if !goes_on {
+                    if !continues {
                         return moved;
                     }
                 }
@@ -319,7 +323,7 @@ impl Shard {
         self.queues.at_mut(place, id)?.dying.as_deref_mut()
     }
 
-    /// The entry stays where it is for a while.
+    /// Postpones a refused dead letter; the entry stays in its queue until the retry.
     fn put_off(
         &mut self,
         cx: &Context<'_>,
@@ -341,7 +345,7 @@ impl Shard {
         }
     }
 
-    /// What a queue refused of another is tried again when it has room for so many bytes.
+    /// Makes `source` retry its refused messages when the queue `by` has room for `weight` bytes.
     pub(super) fn wait_for(&mut self, by: QueueId, source: QueueId, weight: u64) {
         let waiting = &mut self.letters.waiting;
         let is_known = waiting
@@ -352,7 +356,7 @@ impl Shard {
         }
     }
 
-    /// A queue changed: where it has room now, what it refused is tried again.
+    /// If the queue has room now, wakes the source queues whose messages it refused.
     pub(super) fn wake_refused(&mut self, id: QueueId) {
         let queue = self.queues.get(&id);
         let fits = |bytes| queue.is_none_or(|queue| !queue.is_over(1, bytes));
@@ -372,12 +376,12 @@ impl Shard {
         }
     }
 
-    /// Whether letters wait that a queue refused.
+    /// Whether any source queue waits for room in a queue that refused its messages.
     pub(super) fn has_refused(&self) -> bool {
         !self.letters.waiting.is_empty()
     }
 
-    /// Asks for the messages of entries that are to move.
+    /// Requests a disk read of the messages that wait to be dead-lettered.
     fn ask_dying(&mut self, cx: &mut Context<'_>, (id, place): (QueueId, Place), attempt: Attempt) {
         let max = RunMax {
             messages: RUN_MESSAGES_MAX,
@@ -394,7 +398,7 @@ impl Shard {
         self.fetch(cx, id, wanted);
     }
 
-    /// Moves one entry.
+    /// Dead-letters one entry.
     fn move_out(
         &mut self,
         cx: &mut Context<'_>,
@@ -409,13 +413,13 @@ impl Shard {
         let annotated = super::returns::annotated(queue, sequence, message);
         let message = annotated.as_ref().unwrap_or(message);
         let is_durable = queue.index.is_durable(sequence);
-        // A large body stays where it is: the letter names the same records.
+        // A large body is not copied: the dead letter refers to the same chunk records.
         let item = queue.index.out(sequence).filter(|item| item.is_stored());
         let chunks = item
             .map(|item| self.chunks_to_share(item))
             .unwrap_or_default();
         let letters = queue.settings.dead_letters.as_deref();
-        // What a length limit drops has no place to wait.
+        // An entry dropped by a length limit cannot wait in its queue.
         let may_wait = reason != Reason::MaxLength;
         let is_strict = letters.is_some_and(|letters| letters.at_least_once) && may_wait;
         let waits = may_wait && (is_strict || queue.settings.overflow == Overflow::RejectPublish);
@@ -449,7 +453,7 @@ impl Shard {
             }
         };
         if intake.is_disk_full {
-            // It has its place on the disk where it is, and keeps it until there is another.
+            // The disk is full. The entry keeps its existing record until the move can be written.
             return Move::Refused(Vec::new());
         }
         if !intake.refused_by.is_empty() {
@@ -465,8 +469,8 @@ impl Shard {
         Move::Done
     }
 
-    /// Lets consumers take what entered these queues in this turn or came back to them, and lets
-    /// go what is past its time or over the limit: that is in the way of nothing that comes now.
+    /// Makes room in the target queues before a move: delivers entries that were enqueued or
+    /// requeued in this call, and removes those that have expired or exceed the limit.
     pub(super) fn make_room(&mut self, cx: &mut Context<'_>, targets: &[QueueId]) {
         for id in targets {
             let Some(place) = self.queues.place(id) else {
@@ -478,7 +482,7 @@ impl Shard {
             if waits {
                 if self.over.has(*id) {
                     self.trim(cx, *id, place);
-                    // What it dead-letters goes on from there when its turn comes.
+                    // Any resulting dead letters are moved when the queue is next processed.
                     self.touch_at(*id, place);
                 }
                 self.pump(cx, *id, place);
@@ -490,7 +494,7 @@ impl Shard {
         }
     }
 
-    /// As [`Shard::refuse_letters`], for a message that the broker moves.
+    /// Like [`Shard::refuse_letters`], for a message that the broker moves.
     pub(super) fn refuse_moved(
         &mut self,
         intake: &Intake,
@@ -501,8 +505,8 @@ impl Shard {
         self.refuse_letters(&intake.dead_letters, message, verdict);
     }
 
-    /// Queues refused a message, and it is to go through their dead-letter exchanges. Who waits
-    /// for a verdict waits for these copies too.
+    /// Schedules a refused message for the dead-letter exchange of each queue in `by`. The held
+    /// nack `verdict`, if any, also waits for these copies.
     fn refuse_letters(
         &mut self,
         by: &[QueueId],
@@ -530,8 +534,8 @@ impl Shard {
         }
     }
 
-    /// A publish was refused by these queues, which want it dead-lettered. Who waits for the
-    /// verdict hears it once the copies are written, or, where there are none, after the index.
+    /// Schedules dead-lettering of a publish that the queues in `by` refused. In confirm mode, the
+    /// nack is sent once the journal index `after` and all copies are committed.
     pub(super) fn refuse_publish(
         &mut self,
         cx: &mut Context<'_>,
@@ -556,7 +560,7 @@ impl Shard {
         self.copy_is_written(cx, Some(id), 0);
     }
 
-    /// A copy of a refused publish is written, or lost.
+    /// Counts one dead-letter copy as written or dropped, and sends the nack after the last one.
     fn copy_is_written(&mut self, cx: &mut Context<'_>, verdict: Option<u64>, index: u64) {
         let Some(id) = verdict else {
             return;
@@ -573,7 +577,7 @@ impl Shard {
         }
     }
 
-    /// Sends one message on that a queue refused. False where there is none, or no room.
+    /// Dead-letters one refused publish. Returns false if there is none or the budget is used up.
     pub(super) fn bury_refused(&mut self, cx: &mut Context<'_>) -> bool {
         if !self.letters.has_room() {
             return false;
@@ -588,7 +592,8 @@ impl Shard {
         true
     }
 
-    /// Returns the index of the copy's record, 0 where it has none.
+    /// Writes the dead-letter copy of a refused publish. Returns its record's index, or 0 if it has
+    /// none.
     fn bury_copy(&mut self, cx: &mut Context<'_>, refused: &Refused) -> u64 {
         let (id, message) = (refused.by, (&*refused.message, refused.was_durable));
         let address = self.address(cx, id, Reason::MaxLength, message);
@@ -618,12 +623,12 @@ impl Shard {
         self.note_discard(source, reason, 1);
     }
 
-    /// The letter enters the queues that take it.
+    /// Enqueues a dead letter in the queues that accepted it.
     fn enter_letter(
         &mut self,
         cx: &mut Context<'_>,
         source: QueueId,
-        letter: Arc<Message>,
+        dead_letter: Arc<Message>,
         intake: Intake,
         pending: &Pending,
         also: (Vec<Fact>, bool),
@@ -634,10 +639,11 @@ impl Shard {
                 queue.counters.dead_lettered += 1;
             }
         }
-        self.enter_queues(cx, letter, intake, pending, also)
+        self.enter_queues(cx, dead_letter, intake, pending, also)
     }
 
-    /// Writes the letter and finds its queues. The flag says whether the message was on disk.
+    /// Builds a dead letter and routes it. The flag in `message` says whether it was stored on
+    /// disk.
     fn address(
         &mut self,
         cx: &Context<'_>,
@@ -679,15 +685,15 @@ impl Shard {
             routing_key: routing_key.as_ref(),
             counts_client_headers: self.settings.dead_letter_counts_client_headers,
         };
-        let letter = Arc::new(death::letter(message, &death));
-        let properties = moved_properties(letter.properties(), was_durable);
+        let dead_letter = Arc::new(death::letter(message, &death));
+        let properties = moved_properties(dead_letter.properties(), was_durable);
         let delay = delay_of(&properties).unwrap_or_default();
-        let mut held = self.route_again(definition.id, (&letter, &properties), delay, targets);
+        let mut held = self.route_again(definition.id, (&dead_letter, &properties), delay, targets);
         if held.is_for_nobody() {
             return Address::Nowhere;
         }
         if reason != Reason::Rejected {
-            // One that does not say where it was may go round for ever.
+            // A message that has lost its dead-letter history could cycle forever.
             if Notes::of(message).is_lost() {
                 return Address::Round;
             }
@@ -703,7 +709,8 @@ impl Shard {
                 return Address::Round;
             }
         }
-        // What reaches no queue may be tried again, and is not kept each time.
+        // Stores are added last: an unroutable dead letter may be retried, and must not be retained
+        // on each attempt.
         held.targets.extend_from_slice(targets.stores());
         let atomic = is_atomic(&definition.arguments);
         Address::Queues { held, atomic }

@@ -1,5 +1,5 @@
-//! Queues that store a message only once: which messages they know, decided before anything is
-//! written. What is decided is in the record of the message, as its keys.
+//! Message deduplication in queues. Duplicates are detected before anything is written, and the
+//! deduplication keys are stored in the message's record.
 
 use menzil_model::fact::{Keys, MessageKey};
 use menzil_model::{Map, QueueId};
@@ -9,11 +9,11 @@ use super::Shard;
 use crate::delivery::HeldPublish;
 use crate::queue::key_of;
 
-/// The queues that have a message already.
+/// The queues in which a message is a duplicate.
 #[derive(Debug, Default)]
 pub(super) struct Duplicates {
     queues: SmallVec<[QueueId; 1]>,
-    /// The index that all of it waits for: then what they have is on disk.
+    /// The journal index at which all the original messages are on disk.
     pub(super) after: u64,
 }
 
@@ -28,15 +28,14 @@ impl Duplicates {
     }
 }
 
-/// Keys of messages that are decided and not yet applied, by queue and by whether the journal
-/// will have them.
+/// Deduplication keys of messages that are accepted but not yet applied, by queue and durability.
 #[derive(Debug, Default)]
 pub(super) struct PendingKeys(Map<(QueueId, bool), Keyed>);
 
 #[derive(Debug, Default)]
 struct Keyed {
     count: u64,
-    /// Of each key its last coming, counted from 0.
+    /// The position of each key's last occurrence, counted from 0.
     last: Map<MessageKey, u64>,
 }
 
@@ -49,7 +48,7 @@ impl PendingKeys {
 }
 
 impl Shard {
-    /// What the message is known by in a queue, if that deduplicates.
+    /// Returns the message's deduplication key in a queue, if the queue deduplicates.
     pub(super) fn key_in(&self, queue: QueueId, held: &HeldPublish) -> Option<MessageKey> {
         let rule = self.queues.get(&queue)?.settings.deduplication.as_deref()?;
         if held.is_moved {
@@ -58,8 +57,9 @@ impl Shard {
         key_of(rule.header.as_ref(), held.message.properties())
     }
 
-    /// Whether the queue has stored that key before, and the index at which it has. What the
-    /// journal is to have is no duplicate of what it does not have: its confirm says that it has.
+    /// Returns the journal index of the original if the queue has stored this key before. A durable
+    /// message is never a duplicate of a transient one, because its confirm promises that it is on
+    /// disk.
     pub(super) fn original_of(
         &self,
         now: u64,
@@ -74,7 +74,7 @@ impl Shard {
             let count = pending.map_or(0, |keyed| keyed.count);
             let last = pending.and_then(|keyed| keyed.last.get(&key));
             if last.is_some_and(|number| count - number <= rule.size) {
-                // What it waits for is what its whole transaction waits for.
+                // The original is in the same transaction, whose commit is awaited anyway.
                 return Some(0);
             }
             let window = queue.windows.as_ref()?.of(is_durable);
@@ -83,7 +83,7 @@ impl Shard {
         among(true).or_else(|| if durable { None } else { among(false) })
     }
 
-    /// Counts what was not stored.
+    /// Updates the counters for duplicates that were not stored.
     pub(super) fn count_duplicates(&mut self, duplicates: &Duplicates) {
         for id in &duplicates.queues {
             self.counters.deduplicated += 1;
@@ -94,7 +94,7 @@ impl Shard {
     }
 }
 
-/// The keys of a message that enters now.
+/// Builds the deduplication keys for the record of a message that is enqueued now.
 pub(super) fn keys_of(now: u64, of: SmallVec<[(QueueId, MessageKey); 1]>) -> Option<Box<Keys>> {
     (!of.is_empty()).then(|| Box::new(Keys { at: now, of }))
 }

@@ -1,6 +1,8 @@
-//! Definitions from a file: declared without a client, all of them checked before any is.
+//! Imports definitions from a file. They are declared without a client, and all are validated
+//! before any is applied.
 //!
-//! What is there by that name stays as it is, as in RabbitMQ, so that the same file may come again.
+//! As in RabbitMQ, existing exchanges and queues are left unchanged, so the same file can be
+//! imported again.
 
 use menzil_model::fact::{Destination, ExchangeDefinition, PolicyDefinition};
 use menzil_model::{ExchangeId, Map, Name, QueueId, Set, Table};
@@ -15,15 +17,15 @@ use crate::policy::{POLICIES_MAX, Policies, Subject};
 use crate::retention::{Asker, From, Retention};
 use crate::topology::{Topology, check_binding};
 
-/// What a file defines in one virtual host. They are carried out in the order of the fields, so
-/// that each finds what it needs, and numbered in that order.
+/// The definitions of one virtual host. They are applied and numbered in field order, so that each
+/// one's dependencies exist first.
 #[derive(Clone, Debug, Default)]
 pub struct Definitions {
-    /// Policies that were checked.
+    /// Validated policies.
     pub policies: Vec<PolicyDefinition>,
-    /// Exchanges; `passive` and `nowait` mean nothing.
+    /// Exchanges; `passive` and `nowait` are ignored.
     pub exchanges: Vec<ExchangeDeclare>,
-    /// Queues that have names and are not exclusive; likewise.
+    /// Named, non-exclusive queues; `passive` and `nowait` are ignored.
     pub queues: Vec<QueueDeclare>,
     /// Bindings between exchanges.
     pub exchange_bindings: Vec<ExchangeBind>,
@@ -31,7 +33,7 @@ pub struct Definitions {
     pub queue_bindings: Vec<QueueBind>,
 }
 
-/// One of them.
+/// A single definition.
 #[derive(Clone, Copy, Debug)]
 pub enum Definition<'a> {
     /// A policy.
@@ -47,7 +49,7 @@ pub enum Definition<'a> {
 }
 
 impl<'a> Definition<'a> {
-    /// The queue, where it is one.
+    /// Returns the declaration if this defines a queue.
     pub fn queue(&self) -> Option<&'a QueueDeclare> {
         match self {
             Self::Queue(declare) => Some(declare),
@@ -58,7 +60,7 @@ impl<'a> Definition<'a> {
         }
     }
 
-    /// The length of what a record says about it, apart from fields of a fixed size.
+    /// The size of the variable-length fields in the definition's journal record.
     fn bytes(&self) -> usize {
         let (name, more, arguments) = match self {
             Self::Policy(one) => (&one.name, one.pattern.len(), &one.definition),
@@ -72,7 +74,7 @@ impl<'a> Definition<'a> {
 }
 
 impl Definitions {
-    /// All of them in order.
+    /// Iterates over all definitions in the order in which they are applied.
     pub fn iter(&self) -> impl Iterator<Item = Definition<'_>> {
         let policies = self.policies.iter().map(Definition::Policy);
         let exchanges = self.exchanges.iter().map(Definition::Exchange);
@@ -87,7 +89,7 @@ impl Definitions {
     }
 }
 
-/// Whether an exchange will keep what a binding asks for.
+/// Checks that the source exchange will retain the messages that the binding wants replayed.
 fn check_kept(
     policies: &Policies,
     source: &ExchangeDefinition,
@@ -102,9 +104,9 @@ fn check_kept(
 }
 
 impl Shard {
-    /// Whether all of them can be carried out: the first that cannot, by number, and why. What is
-    /// there already must be what they say, as when a client declares it again. Room on the disk
-    /// is not looked at.
+    /// Validates all definitions. On failure, returns the number of the first invalid one and the
+    /// reason. Existing objects must be equivalent, as in a client's redeclaration. Disk space is
+    /// not checked.
     pub fn check_definitions(
         &self,
         definitions: &Definitions,
@@ -164,7 +166,8 @@ impl Shard {
         Ok(())
     }
 
-    /// As [`Shard::check_definitions`], of the number of queues that these terms allow.
+    /// Checks the definitions against the queue limit in `terms`. Errors are reported as in
+    /// [`Shard::check_definitions`].
     pub fn check_queue_count(
         &self,
         definitions: &Definitions,
@@ -210,7 +213,7 @@ impl Shard {
         new.map(|one| one.bytes() as u64).collect()
     }
 
-    /// Whether it exists already, so that [`Shard::define`] would change nothing.
+    /// Whether the object already exists, so that [`Shard::define`] would change nothing.
     pub fn is_defined(&self, definition: Definition<'_>) -> bool {
         let topology = &self.topology;
         match definition {
@@ -233,7 +236,7 @@ impl Shard {
         }
     }
 
-    /// Carries one out. True where something is new.
+    /// Applies one definition. Returns true if it created or changed something.
     pub fn define(
         &mut self,
         now: u64,
@@ -287,7 +290,7 @@ impl Shard {
         Ok(is_new)
     }
 
-    /// Bindings that are there, and those that come with what they replay.
+    /// Counts the existing bindings plus those whose replay is still running.
     fn bindings_to_be(&self) -> usize {
         self.topology.binding_count() + self.replays.len()
     }

@@ -1,7 +1,7 @@
-//! Messages that wait in an exchange until they are due.
+//! Delayed messages, which wait in an exchange until they are due.
 //!
-//! They are entries of the exchange's store of delays, where a place tells when. How they go on is
-//! in `due`.
+//! They are entries of the exchange's delay store, whose sequences encode the due time. The `due`
+//! module routes them when that time comes.
 
 use std::sync::Arc;
 
@@ -13,53 +13,53 @@ use super::due::settled;
 use crate::api::{Context, Effects, Log};
 use crate::queue::{Item, Order, Queue, time_of};
 
-/// A message that waits in an exchange.
+/// A delayed message that waits in an exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delay {
-    /// Its number in the exchange.
+    /// The message's sequence in the exchange's delay store.
     pub id: Sequence,
-    /// When it is due, in milliseconds since 1970.
+    /// The due time, in milliseconds since 1970.
     pub due_at: u64,
-    /// Bytes of its body.
+    /// The body size in bytes.
     pub body_bytes: u64,
-    /// It is due, and a queue refused it: it is tried again.
+    /// Whether the message is due but was refused by a queue and will be retried.
     pub refused: bool,
-    /// Where the message is; index 0 where the journal does not have it.
+    /// The message's journal record; the index is 0 if it is not in the journal.
     pub origin: Origin,
 }
 
-/// Messages that wait in one exchange.
+/// Statistics of the delayed messages in one exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DelaySummary {
     /// The exchange.
     pub exchange: Name,
-    /// How many.
+    /// The number of delayed messages.
     pub count: u64,
-    /// Of these, how many are due and wait for a queue that refused them.
+    /// How many of the messages are due and wait for a queue that refused them.
     pub refused: u64,
-    /// Bytes of their bodies.
+    /// The total size of the message bodies.
     pub body_bytes: u64,
-    /// When the first of them is due, in milliseconds since 1970.
+    /// The earliest due time, in milliseconds since 1970.
     pub next_due_at: Option<u64>,
 }
 
-/// A delayed message that found no queue when it was due.
+/// A delayed message that was unroutable or refused when it became due.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stray {
-    /// The exchange in which it waited.
+    /// The exchange that delayed the message.
     pub exchange: Name,
-    /// Its routing key.
+    /// The message's routing key.
     pub routing_key: Name,
-    /// When it was due, in milliseconds since 1970.
+    /// The due time, in milliseconds since 1970.
     pub due_at: u64,
-    /// Bytes of its body.
+    /// The body size in bytes.
     pub body_bytes: u64,
-    /// A queue refused it; none was found where not.
+    /// True if a queue refused the message, false if it was unroutable.
     pub refused: bool,
 }
 
 impl Queue {
-    /// Whether it is the store of an exchange that delays.
+    /// Whether this queue is the delay store of an exchange.
     #[inline]
     pub(crate) fn delays(&self) -> bool {
         self.order == Order::Due
@@ -67,7 +67,7 @@ impl Queue {
 }
 
 impl Shard {
-    /// Makes the store of an exchange that delays.
+    /// Creates the delay store of an exchange that supports delayed messages.
     pub(super) fn apply_delays_declared(&mut self, exchange: &ExchangeDefinition) {
         let id = QueueId::store_of(exchange.id, StorePurpose::Delay);
         if exchange.delays() && !self.queues.contains_key(&id) {
@@ -77,7 +77,7 @@ impl Shard {
         }
     }
 
-    /// Counts the entries that wait in an exchange.
+    /// Counts the entries that are added to delay stores.
     pub(super) fn count_delayed(&mut self, entries: &Entries) {
         for entry in entries.iter().filter(|entry| entry.queue.is_store()) {
             let delays = self.queues.get(&entry.queue).is_some_and(Queue::delays);
@@ -90,13 +90,13 @@ impl Shard {
         queue.map_or_else(Name::empty, |queue| queue.definition.name.clone())
     }
 
-    /// Delayed messages that found no queue, or one that refused them, since the last call; no more
-    /// than some.
+    /// Takes a bounded sample of the delayed messages that were unroutable or refused since the
+    /// last call.
     pub fn take_strays(&mut self) -> Vec<Stray> {
         std::mem::take(&mut self.strays)
     }
 
-    /// The exchanges in which messages wait, by name.
+    /// Returns the statistics of each delay store, sorted by exchange name.
     pub fn delays(&self) -> Vec<DelaySummary> {
         let stores = self.queues.values().filter(|queue| queue.delays());
         let mut all: Vec<_> = stores
@@ -118,8 +118,8 @@ impl Shard {
         Some((id, self.queues.get(&id)?))
     }
 
-    /// Messages that wait in an exchange, behind the one of that number, in the order in which
-    /// they are due; at most `count`. `None` where the exchange does not delay.
+    /// Lists up to `count` delayed messages with a sequence above `after`, in order of due time.
+    /// Returns `None` if the exchange has no delay store.
     pub fn list_delays(
         &self,
         exchange: &[u8],
@@ -148,7 +148,7 @@ impl Shard {
         Some(delays)
     }
 
-    /// Takes a message back that waits in an exchange. False where there is none of that number.
+    /// Cancels a delayed message. Returns false if the exchange has none with that number.
     pub fn cancel_delay(
         &mut self,
         now: u64,

@@ -1,4 +1,4 @@
-//! Handing ready entries to consumers.
+//! Delivery of ready entries to consumers.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::memory::{Place, Slots};
 use crate::queue::{Body, Group, Item, Queue, Settled};
 use crate::statistics::Counters;
 
-/// Those who may take an entry, and what says whether they can.
+/// The consumers, channels and connections needed to choose the recipient of a delivery.
 pub(super) struct Takers<'a, 'b> {
     pub(super) consumers: &'a Slots<ConsumerId, Consumer>,
     pub(super) connections: &'b Slots<ConnectionId, Connection>,
@@ -22,7 +22,7 @@ pub(super) struct Takers<'a, 'b> {
 }
 
 impl<'a> Takers<'a, '_> {
-    /// The first consumer in the queue's line that can take one more, and where it stands.
+    /// Returns the queue's first consumer with capacity, and its position in the round-robin order.
     #[inline]
     pub(super) fn find(&self, queue: &Queue) -> Option<(usize, Taker, &'a Consumer)> {
         let mut at = 0;
@@ -37,8 +37,8 @@ impl<'a> Takers<'a, '_> {
         }
     }
 
-    /// Whether the consumer may have one more: its own prefetch, its channel's, and the
-    /// credit of its connection.
+    /// Whether the consumer's prefetch, its channel's prefetch and its connection's credit allow
+    /// another delivery.
     #[inline]
     pub(super) fn can_take(&self, consumer: &Consumer) -> bool {
         let (key, connection) = (consumer.channel, consumer.connection_place);
@@ -50,22 +50,22 @@ impl<'a> Takers<'a, '_> {
     }
 }
 
-/// What is to be done before a queue delivers more.
+/// The reason why a queue stopped delivering.
 enum Halt {
-    /// Nothing: it has no more that is here or nobody who could take it.
+    /// No message is available in memory, or no consumer has capacity.
     End,
-    /// Its messages are in groups.
+    /// The queue uses message groups, which have their own dispatch.
     Grouped,
-    /// Its head is to expire.
+    /// The head entry has expired.
     Expired,
-    /// The mark of deliveries is to be moved past this one.
+    /// The delivery mark must first be advanced past this sequence.
     Mark(Sequence),
-    /// The next messages are to be read; where it `waits`, the head is one of them.
+    /// The next messages must be read from disk. `waits` is true if the head is among them.
     Ask { waits: bool },
 }
 
 impl Queue {
-    /// Why the head cannot be delivered at once.
+    /// Returns the reason why the head entry cannot be delivered immediately, if any.
     #[inline]
     fn halt(&self, now: u64) -> Option<Halt> {
         let Some((head, body)) = self.index.next() else {
@@ -84,7 +84,7 @@ impl Queue {
     }
 }
 
-/// Who gets deliveries, and what counts them.
+/// A consumer with its connection and channel, borrowed for a run of deliveries.
 struct Receiver<'a> {
     taker: Taker,
     consumer: &'a mut Consumer,
@@ -92,7 +92,7 @@ struct Receiver<'a> {
     channel: &'a mut Channel,
 }
 
-/// What deliveries leave behind in the shard.
+/// The shard state that deliveries update.
 struct Outcome<'a> {
     counters: &'a mut Counters,
     unarmed: &'a mut Vec<ConsumerId>,
@@ -101,7 +101,7 @@ struct Outcome<'a> {
 }
 
 impl<'a> Receiver<'a> {
-    /// Looks the consumer up, and notes that it has its turn.
+    /// Looks up the consumer and marks it as the most recently served on its connection.
     #[inline]
     fn find(
         taker: Taker,
@@ -122,13 +122,13 @@ impl<'a> Receiver<'a> {
         })
     }
 
-    /// As [`Takers::can_take`].
+    /// Whether the consumer has capacity; the same check as [`Takers::can_take`].
     #[inline]
     fn can_take(&self) -> bool {
         self.consumer.has_room() && self.connection.credit > 0 && self.channel.has_room()
     }
 
-    /// Delivers the head of the queue, which is here.
+    /// Delivers the head entry, whose message must be in memory.
     #[inline]
     fn deliver(
         &mut self,
@@ -141,7 +141,7 @@ impl<'a> Receiver<'a> {
         }
     }
 
-    /// Hands over an entry that was taken out of the queue.
+    /// Sends an entry that was taken from the queue to the consumer.
     #[inline]
     fn hand(
         &mut self,
@@ -167,7 +167,8 @@ impl<'a> Receiver<'a> {
             let consumer_tag = match &self.consumer.ids {
                 None => &self.consumer.tag,
                 Some(ids) => {
-                    // A crash must not give its identifier to another message.
+                    // Wait for the commit, so that a crash cannot give this identifier to another
+                    // message.
                     if item.is_journaled() {
                         after = after.max(item.origin.index);
                     }
@@ -214,7 +215,7 @@ impl<'a> Receiver<'a> {
 }
 
 impl Shard {
-    /// Whether the consumer may have one more.
+    /// Whether the consumer has capacity for another delivery.
     pub(super) fn can_take(&self, consumer: &Consumer) -> bool {
         self.takers().can_take(consumer)
     }
@@ -227,7 +228,7 @@ impl Shard {
         }
     }
 
-    /// Delivers until the queue is empty, nobody can take more, or the head is not here.
+    /// Delivers until the queue is empty, no consumer has capacity, or the head is not in memory.
     pub(super) fn pump(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) {
         if self.over.has(id) {
             return;
@@ -252,7 +253,7 @@ impl Shard {
         }
     }
 
-    /// The head is being read: its consumer keeps its turn.
+    /// Reserves capacity for the next consumer while the head's message is read from disk.
     fn reserve_for_head(&mut self, id: QueueId, place: Place) {
         if let Some(queue) = self.queues.at(place, id)
             && let Some((head, Body::Asked)) = queue.index.next()
@@ -262,8 +263,8 @@ impl Shard {
         }
     }
 
-    /// Delivers until something else is to be done first. While it is the turn of one consumer,
-    /// it and what it hangs on are looked up once.
+    /// Delivers entries and returns the reason for stopping. For consecutive deliveries to a
+    /// queue's only consumer, the consumer, channel and connection are looked up once.
     fn hand_out(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> Halt {
         let Some(queue) = self
             .queues
@@ -296,7 +297,7 @@ impl Shard {
                 return Halt::End;
             };
             if let Some(halt) = halt {
-                // The consumer gets the next turn.
+                // This consumer stays first in the round-robin order.
                 queue.line.is_next(at);
                 return halt;
             }
@@ -333,7 +334,7 @@ impl Shard {
         Halt::End
     }
 
-    /// Gives a consumer an entry of a group, whose message is here. False where it could not be.
+    /// Delivers an in-memory entry of a message group to a consumer. Returns false on failure.
     pub(super) fn give(
         &mut self,
         cx: &mut Context<'_>,
@@ -373,7 +374,7 @@ impl Shard {
         true
     }
 
-    /// Notes a delivery that its consumer is to settle.
+    /// Registers a delivery as unacknowledged by its consumer.
     pub(super) fn note_out(&mut self, now: u64, taker: Taker, delivery: Delivery) {
         let Some(consumer) = self.consumers.at_mut(taker.place, taker.consumer) else {
             return;
@@ -390,16 +391,16 @@ impl Shard {
         }
     }
 
-    /// Content on its way to a connection uses its credit up.
+    /// Charges a message against the connection's credit.
     pub(super) fn take_credit(&mut self, connection: ConnectionId, message: &Message) {
         if let Some(connection) = self.connections.get_mut(&connection) {
             connection.spend(credit_bytes(message));
         }
     }
 
-    /// Takes an entry out of the queue, the head or `which`, with the mark that says so in the journal first.
-    /// Returns it, the index that its delivery waits for, and its message where the entry does
-    /// not hold it any more.
+    /// Takes the entry `which`, or else the head, from the queue, after advancing the delivery mark
+    /// in the journal. Returns the entry, the journal index that its delivery must wait for, and
+    /// its message if the entry no longer holds it.
     pub(super) fn take_out(
         &mut self,
         cx: &mut Context<'_>,
@@ -427,7 +428,7 @@ impl Shard {
         Some((item, queue.delivered(&item), content))
     }
 
-    /// Renews the room that deliveries have in the journal where it runs short.
+    /// Advances the queue's delivery mark in the journal when the reserved range runs low.
     pub(super) fn reserve_delivering(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,14 +1,15 @@
-//! Messages that waited in an exchange and are due.
+//! Routes delayed messages when they become due.
 //!
-//! What is due soon is read from the journal; when the time has come it goes the way that a
-//! publish would go now, and leaves the store, in one record. Work is bounded: what one turn does
-//! not come to stays due, and [`Shard::deadline`] says so.
+//! A message is read from the journal shortly before it is due. It is then routed like a new
+//! publish and removed from the store, in one record. Work per call is bounded; [`Shard::deadline`]
+//! reports when more is due.
 //!
-//! What a queue refuses stays in the store, out with no consumer, and is tried again: see
-//! [`Overdue`]. Later messages for that queue wait behind it. Where other queues took it, the record
-//! that moves it to those also puts it back into its place in the store, with the remaining queues
-//! in its notes, so that no queue gets it twice or out of order. An exchange with `atomic-routing`
-//! sends it to all queues or none. When too many wait, nothing more is sent on.
+//! A message that a queue refuses stays in the store as unacknowledged and is retried: see
+//! [`Overdue`]. Later messages for that queue wait behind it. If other queues accepted it, the
+//! record that moves it to them also puts it back at its sequence in the store, with the remaining
+//! queues in its notes, so that no queue gets it twice or out of order. An exchange with
+//! `atomic-routing` sends it to all queues or none. Routing pauses when too many refused messages
+//! wait.
 
 use std::sync::Arc;
 
@@ -28,31 +29,31 @@ use crate::headers::{Notes, arrived};
 use crate::queue::{Body, Item, Overdue, Queue, Remains, RunMax, place_at, time_of};
 use crate::topology::{RoutingKeys, TrieScratch, add_missing};
 
-/// Messages that one turn sends on, and bytes of them.
+/// The maximum number of due messages, and of their bytes, routed in one call.
 const SENT_AT_ONCE: usize = 512;
 const SENT_BYTES_AT_ONCE: u64 = 4 << 20;
 
-/// How long before it is due a message is read, in milliseconds.
+/// How long before its due time a message is read from disk, in milliseconds.
 pub(crate) const READ_AHEAD: u64 = 1000;
 
-/// How long a message stays for which the disk or a queue has no room, in milliseconds, unless
-/// the queue has room before.
+/// The retry delay in milliseconds when the disk or a queue is full. The retry happens earlier if
+/// the queue gets room.
 const RETRY_AFTER: u64 = 1000;
 
-/// Bytes that notes may have.
+/// The maximum size of a message's notes.
 const NOTES_BYTES_MAX: usize = u16::MAX as usize;
 
-/// Delayed messages that were refused or found no queue and are remembered.
+/// The maximum number of refused or unroutable delayed messages kept for reporting.
 const STRAYS_MAX: usize = 128;
 
-/// Room for what one turn sends on.
+/// The remaining budget for routing due messages in one call.
 struct Room {
     messages: usize,
     bytes: u64,
 }
 
 impl Room {
-    /// One message may be larger than all the room.
+    /// Charges a message to the budget, if it fits. The first message may exceed the byte limit.
     fn take(&mut self, message: &Message) -> bool {
         let bytes = message.total_bytes();
         let is_first = self.messages == SENT_AT_ONCE;
@@ -65,28 +66,28 @@ impl Room {
     }
 }
 
-/// What became of a message.
+/// The result of routing a due message.
 enum Sent {
-    /// It left its place in the store.
+    /// The message left the store.
     Gone,
-    /// It stays in its place for these queues.
+    /// The message stays in the store for these queues.
     Refused(Vec<QueueId>),
-    /// The disk has no room for it.
+    /// The disk is full.
     NoRoom,
 }
 
-/// Where a message goes when it is due.
+/// The route of a due message.
 struct Way {
     held: HeldPublish,
-    /// To all of them or none.
+    /// Whether all target queues or none must get the message.
     atomic: bool,
-    /// Others took it before.
+    /// Whether other queues accepted the message in an earlier attempt.
     is_rest: bool,
 }
 
 impl Queue {
-    /// When something is to be done for the first message of a store of delays: it is read
-    /// before it is sent on.
+    /// Returns when the first message of a delay store must be read from disk or, once read,
+    /// routed.
     pub(crate) fn due_at(&self) -> Option<u64> {
         if !self.delays() {
             return None;
@@ -105,7 +106,7 @@ impl Queue {
         Some(at.max(self.unused_since))
     }
 
-    /// When what was refused of a store of delays is to be tried again.
+    /// Returns when the refused messages of a delay store must be retried.
     pub(crate) fn overdue_at(&self) -> Option<u64> {
         let at = self.overdue.as_deref()?.try_at()?;
         Some(at.max(self.unused_since))
@@ -113,7 +114,7 @@ impl Queue {
 }
 
 impl Shard {
-    /// Sends on what is due in a store, and asks for what is due soon.
+    /// Routes a store's due messages, and requests a read of those that are due soon.
     pub(super) fn send_due(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let mut room = Room {
             messages: SENT_AT_ONCE,
@@ -127,7 +128,7 @@ impl Shard {
         }
     }
 
-    /// Tries again what was refused. False where some of it is to be tried before anything else.
+    /// Retries refused messages. Returns false if retries remain that must precede newer messages.
     fn send_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, room: &mut Room) -> bool {
         loop {
             let Some(queue) = self.queues.get_mut(&id) else {
@@ -153,7 +154,7 @@ impl Shard {
                     self.ask_overdue(cx, id, by);
                     continue;
                 }
-                // It was taken back.
+                // The message was cancelled.
                 Remains::Gone => {
                     overdue.set(sequence, &[], 0);
                     continue;
@@ -189,7 +190,7 @@ impl Shard {
         self.queues.get_mut(&id)?.overdue.as_deref_mut()
     }
 
-    /// The first of a line was refused again.
+    /// Postpones the messages that wait for the queue `by`, which refused the first one again.
     fn put_off_due(&mut self, cx: &Context<'_>, id: QueueId, by: QueueId) {
         if let Some(queue) = self.queues.get_mut(&id)
             && let Some(overdue) = queue.overdue.as_deref_mut()
@@ -254,7 +255,7 @@ impl Shard {
         }
     }
 
-    /// Asks for the next messages of a line.
+    /// Requests a disk read of the next messages that wait for the queue `by`.
     fn ask_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, by: QueueId) {
         let max = RunMax {
             messages: SENT_AT_ONCE,
@@ -270,7 +271,7 @@ impl Shard {
         self.fetch(cx, id, wanted);
     }
 
-    /// A message that is due and refused stands where it holds nothing up.
+    /// Moves a refused message out of the ready entries, so that it does not block later ones.
     fn set_apart(&mut self, cx: &Context<'_>, id: QueueId, sequence: Sequence, left: &[QueueId]) {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
@@ -286,7 +287,7 @@ impl Shard {
         }
     }
 
-    /// Sends one message on.
+    /// Routes one due message to its queues.
     fn send_on(
         &mut self,
         cx: &mut Context<'_>,
@@ -294,32 +295,32 @@ impl Shard {
         item: Item,
         message: &Arc<Message>,
     ) -> Sent {
-        let Some(mut way) = self.way_when_due(id, item.durable, message) else {
+        let Some(mut route) = self.way_when_due(id, item.durable, message) else {
             self.drop_stray(cx, id, item, message);
             return Sent::Gone;
         };
-        if self.is_persistent(&way.held) && !cx.log.has_room(message.total_bytes()) {
+        if self.is_persistent(&route.held) && !cx.log.has_room(message.total_bytes()) {
             return Sent::NoRoom;
         }
-        let target_count = way.held.targets.len();
-        let mut left = self.take_blocked(id, item.sequence, &mut way);
-        if !left.is_empty() && (way.atomic || way.held.targets.is_empty()) {
+        let target_count = route.held.targets.len();
+        let mut left = self.take_blocked(id, item.sequence, &mut route);
+        if !left.is_empty() && (route.atomic || route.held.targets.is_empty()) {
             return Sent::Refused(left);
         }
-        let held = &way.held;
+        let held = &route.held;
         let mut pending = Pending::default();
         self.make_room(cx, &held.targets);
-        let intake = self.intake(cx, held, way.atomic, &mut pending);
-        left.extend(self.left_of(&intake, way.atomic));
+        let intake = self.intake(cx, held, route.atomic, &mut pending);
+        left.extend(self.left_of(&intake, route.atomic));
         let notes = Notes::of(&held.message).with_queues_left(&left);
-        let stays = way.atomic
+        let stays = route.atomic
             || left.len() == target_count
             || notes.len() > NOTES_BYTES_MAX
             || !cx.log.has_room(2 * message.total_bytes());
         if !left.is_empty() && stays {
             return Sent::Refused(left);
         }
-        self.counters.routed += u64::from(!way.is_rest && intake.reaches_a_queue());
+        self.counters.routed += u64::from(!route.is_rest && intake.reaches_a_queue());
         self.note_if_captured(cx.now, None, held);
         pending.chunks = self.chunks_to_share(&item);
         self.refuse_moved(&intake, held, None);
@@ -331,11 +332,11 @@ impl Shard {
             if item.durable {
                 self.keep_ids(cx, &left);
             }
-            let rest = way.held.message.as_ref().clone().with_notes(&notes);
+            let rest = route.held.message.as_ref().clone().with_notes(&notes);
             let (rest, durable) = self.wait_on(cx, (id, item), rest);
             (vec![gone, rest], item.durable || durable)
         };
-        self.enter_queues(cx, way.held.message, intake, &pending, also);
+        self.enter_queues(cx, route.held.message, intake, &pending, also);
         if left.is_empty() {
             Sent::Gone
         } else {
@@ -343,21 +344,21 @@ impl Shard {
         }
     }
 
-    /// Takes the queues that an earlier message waits for out of the targets, and returns them.
-    fn take_blocked(&self, id: QueueId, sequence: Sequence, way: &mut Way) -> Vec<QueueId> {
+    /// Removes and returns the target queues for which an earlier message is still waiting.
+    fn take_blocked(&self, id: QueueId, sequence: Sequence, route: &mut Way) -> Vec<QueueId> {
         let queue = self.queues.get(&id);
         let Some(overdue) = queue.and_then(|queue| queue.overdue.as_deref()) else {
             return Vec::new();
         };
-        let targets = &mut way.held.targets;
-        if way.atomic {
+        let targets = &mut route.held.targets;
+        if route.atomic {
             return overdue.blocks_all(sequence, targets);
         }
         (targets.extract_if(.., |by| overdue.is_behind(*by, sequence))).collect()
     }
 
-    /// Notes name queues by their ids, and that of one which the journal does not know would be
-    /// given to another after a crash.
+    /// Persists the id counters if a queue in `ids` is transient. Notes refer to queues by id, and
+    /// a transient queue's id would otherwise be reused after a crash.
     fn keep_ids(&mut self, cx: &mut Context<'_>, ids: &[QueueId]) {
         if !ids
             .iter()
@@ -369,8 +370,8 @@ impl Shard {
         }
     }
 
-    /// The queues that are still to get a message. One that refused it and has it dead-lettered
-    /// is done with it.
+    /// Returns the queues that must still get the message. A queue that refused it and dead-letters
+    /// it is excluded, unless routing is atomic.
     fn left_of(&self, intake: &Intake, atomic: bool) -> Vec<QueueId> {
         let refused = intake.refused_by.iter().copied();
         let is_left = |id: &QueueId| {
@@ -381,8 +382,8 @@ impl Shard {
         refused.filter(is_left).collect()
     }
 
-    /// The message goes on waiting in its place, for the queues that are left. Tells whether the
-    /// journal keeps it.
+    /// Builds the fact that keeps the message at its sequence in the store for the remaining
+    /// queues. Also returns whether the fact is durable.
     fn wait_on(
         &self,
         cx: &mut Context<'_>,
@@ -407,12 +408,12 @@ impl Shard {
         (Fact::Published(published), durable)
     }
 
-    /// The message as it goes on, and where to; `None` where no queue and no store takes it.
+    /// Rewrites and routes a due message. Returns `None` if no queue or store matches.
     fn way_when_due(&mut self, id: QueueId, is_durable: bool, message: &Message) -> Option<Way> {
         let (exchange, _) = id.store()?;
         let notes = Notes::of(message);
         let is_rest = notes.queues_left().next().is_some();
-        // What some queues have already has its header rewritten.
+        // The header was already rewritten if some queues have the message.
         let rewritten = arrived(message.properties()).filter(|_| !is_rest);
         let properties = rewritten.as_deref();
         let properties = properties.unwrap_or_else(|| message.properties());
@@ -463,8 +464,7 @@ impl Shard {
                 retain: found.retains,
                 unroutable: false,
                 delay: 0,
-                // A publish that waited comes to its queues for the first time, a dead letter
-                // does not.
+                // A delayed publish reaches its queues for the first time; a dead letter does not.
                 is_moved: notes.is_letter(),
                 replies: Vec::new(),
             },
@@ -473,10 +473,10 @@ impl Shard {
         })
     }
 
-    /// No queue takes it, now that it is due: counted, and remembered for who looks.
+    /// Drops a due message that is unroutable, and counts and reports it.
     fn drop_stray(&mut self, cx: &mut Context<'_>, id: QueueId, item: Item, message: &Message) {
         self.counters.undelayed += 1;
-        // Of one that others took, the queues that were left are gone.
+        // A message that some queues accepted is not unroutable: its remaining queues were deleted.
         if Notes::of(message).queues_left().next().is_none() {
             self.counters.unroutable_delayed += 1;
             self.note_stray(id, item, message, false);
@@ -522,7 +522,7 @@ pub(super) fn settled(queue: QueueId, sequence: Sequence, why: Why) -> Fact {
     }
 }
 
-/// The first place that is not read ahead of its time.
+/// Returns the first sequence beyond the read-ahead window.
 pub(super) fn read_up_to(now: u64) -> Sequence {
     place_at(now.saturating_add(READ_AHEAD + 1))
 }

@@ -1,4 +1,4 @@
-//! What an exchange or queue is set to, and where each value comes from.
+//! The effective settings of an exchange or queue, and the origin of each value.
 
 use bytes::Bytes;
 use menzil_model::{Name, Value};
@@ -7,41 +7,41 @@ use super::Shard;
 use crate::api::Object;
 use crate::policy::{Given, Subject, argument_of};
 
-/// What an object is set to, once policies have reached it.
+/// An object's settings after its arguments and policies are merged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Effective {
-    /// Keys by name, without the `x-` of arguments.
+    /// The settings, sorted by key. Keys omit the `x-` prefix of arguments.
     pub settings: Vec<Setting>,
 }
 
-/// One key.
+/// One effective setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setting {
-    /// As in a policy.
+    /// The key, spelled as in a policy.
     pub key: Name,
-    /// The value that counts.
+    /// The value in effect.
     pub value: SettingValue,
-    /// Who says so.
+    /// The argument or policy that sets the value.
     pub origin: SettingOrigin,
 }
 
 /// A value of a setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SettingValue {
-    /// A text.
+    /// A string.
     Text(Bytes),
-    /// A whole number.
+    /// An integer.
     Integer(i64),
-    /// Yes or no.
+    /// A boolean.
     Flag(bool),
-    /// An argument that nobody gives a meaning: the type of its value.
+    /// A value of any other type, represented by the type's name.
     Other(&'static str),
 }
 
 /// Where the value of a setting comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SettingOrigin {
-    /// The argument it was declared with.
+    /// An argument of the declaration.
     Argument,
     /// The policy of that name.
     Policy(Name),
@@ -89,7 +89,7 @@ impl Setting {
 }
 
 impl Shard {
-    /// What an exchange or queue is set to; `None` where there is none of that name.
+    /// Returns the effective settings of an exchange or queue, or `None` if it does not exist.
     pub fn effective(&self, object: &Object) -> Option<Effective> {
         let mut settings = match object {
             Object::Queue(name) => self.effective_of_queue(name)?,

@@ -14,7 +14,7 @@ use crate::retention::{Asker, Retention};
 use crate::statistics::Counters;
 use crate::topology::{EMPTY_MATCHES_ANY, check_binding, check_exchange, is_broker_only};
 
-/// Exchange types that RabbitMQ or its common plugins have and this broker has not, yet.
+/// Exchange types of RabbitMQ or its common plugins that this broker does not support.
 const UNSUPPORTED_KINDS: [&str; 2] = ["x-jms-topic", "x-message-deduplication"];
 
 /// The predeclared exchanges: name, kind, internal.
@@ -29,11 +29,11 @@ const PREDECLARED: [(&str, ExchangeKind, bool); 7] = [
 ];
 
 impl Shard {
-    /// Completes an empty or recovered shard: its name and predeclared exchanges are written
-    /// where they are missing, and the clock starts for what waits. Call it once, after the
-    /// last [`Shard::apply`] and after [`Shard::needs`].
+    /// Starts an empty or recovered shard: writes its name and predeclared exchanges if they are
+    /// missing, and starts its timers. Call it once, after the last [`Shard::apply`] and after
+    /// [`Shard::needs`].
     pub fn start(&mut self, now: u64, name: &Name, log: &mut dyn Log) {
-        // What was replayed has been counted when it happened.
+        // Facts applied during recovery were already counted when they first happened.
         self.counters = Counters::default();
         self.watch.deleted.clear();
         self.take_discards();
@@ -79,7 +79,7 @@ impl Shard {
             if let Some(queue) = self.queues.get_mut(&id) {
                 queue.reset_counters();
                 if queue.delays() {
-                    // What is to be read for it is asked for by the timer: nobody hears it now.
+                    // Leave disk reads to the timer, because effects are discarded during startup.
                     self.reset_timer(id);
                     continue;
                 }
@@ -91,7 +91,8 @@ impl Shard {
             self.touch(id);
         }
         self.recover_sessions(&mut cx);
-        // Nothing can be read yet: what is to be moved waits for the first turn.
+        // Disk reads are not possible yet, so dead-lettering waits for the first call after
+        // startup.
         self.settle_touched(&mut cx);
         self.finish(cx.log);
     }
@@ -222,7 +223,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Binds, unless the same binding is there, with what the exchange kept for it.
+    /// Adds a binding unless it exists, and replays the retained messages that it requests.
     pub(super) fn record_bound(
         &mut self,
         cx: &mut Context<'_>,
@@ -230,7 +231,7 @@ impl Shard {
         asker: Asker,
     ) -> Result<(), Refusal> {
         if !self.sweep.is_over() {
-            // What it asks for may be kept by a policy that has not come so far.
+            // A policy that enables retention may not have been applied to this exchange yet.
             self.refresh_exchange(binding.source);
         }
         let from = self.replay_from(&binding, cx.now)?;
@@ -250,7 +251,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Unbinds, and deletes the auto-delete exchanges that lose their last binding by it.
+    /// Removes a binding, and deletes the auto-delete exchanges that lose their last binding.
     pub(super) fn record_unbound(&mut self, cx: &mut Context<'_>, binding: Binding, durable: bool) {
         if !self.topology.has_binding(&binding) {
             return;
@@ -260,12 +261,12 @@ impl Shard {
         self.watch.routing_changes.1 += 1;
     }
 
-    /// The exchanges that are to be deleted when something goes: itself, and auto-delete ones
-    /// whose last outgoing binding goes with it, and so on.
+    /// Returns the exchanges to delete along with `first`: `first` itself if it is an exchange and,
+    /// transitively, the auto-delete exchanges that lose their last outgoing binding.
     pub(super) fn exchanges_gone_with(&self, first: Gone) -> Vec<ExchangeId> {
         let mut gone = Vec::new();
         let mut lost: Map<ExchangeId, usize> = Map::default();
-        // What goes, with the bindings to it that are not counted yet.
+        // Deleted destinations whose incoming bindings are not counted yet.
         let mut going: Vec<Destination> = Vec::new();
         let mut sources = Vec::new();
         match first {
@@ -301,7 +302,7 @@ impl Shard {
         }
     }
 
-    /// Writes a deletion with what goes along in one record.
+    /// Writes a deletion and the exchange deletions that it causes as one record.
     pub(super) fn record_deleted(
         &mut self,
         cx: &mut Context<'_>,
@@ -334,7 +335,7 @@ impl Shard {
     }
 }
 
-/// What goes first; see [`Shard::exchanges_gone_with`].
+/// The deleted object that starts a cascade; see [`Shard::exchanges_gone_with`].
 #[derive(Clone, Copy)]
 pub(super) enum Gone {
     /// One binding from that exchange.
@@ -345,7 +346,7 @@ pub(super) enum Gone {
     Exchange(ExchangeId),
 }
 
-/// The exchange that is asked for.
+/// Builds an exchange definition from a declaration.
 pub(super) fn definition_of(
     id: ExchangeId,
     kind: ExchangeKind,
@@ -362,7 +363,7 @@ pub(super) fn definition_of(
     }
 }
 
-/// The binding that is asked for, and whether it is durable.
+/// Builds an exchange-to-exchange binding, and returns whether it is durable.
 pub(super) fn binding_between(
     source: &ExchangeDefinition,
     destination: &ExchangeDefinition,
@@ -377,7 +378,8 @@ pub(super) fn binding_between(
     (binding, source.durable && destination.durable)
 }
 
-/// What a full disk has left is for settles, deletions and a checkpoint.
+/// Refuses a durable addition when the disk is full. The remaining space is reserved for settles,
+/// deletions and a checkpoint.
 pub(super) fn ensure_room(
     cx: &mut Context<'_>,
     durable: bool,
@@ -390,7 +392,7 @@ pub(super) fn ensure_room(
     Ok(())
 }
 
-/// The kind of an exchange that is not there yet, if it can be as it is asked for.
+/// Validates the declaration of a new exchange and returns its type.
 pub(super) fn check_new_exchange(declare: &ExchangeDeclare) -> Result<ExchangeKind, Refusal> {
     let kind = kind_of(&declare.kind)?;
     let object = Object::Exchange(declare.exchange.clone());
@@ -453,8 +455,8 @@ const COMPARED: [&str; 8] = [
     "x-retain-age",
 ];
 
-/// Whether an exchange that is there is what is asked for. RabbitMQ compares type, flags, and of
-/// the arguments only the alternate exchange.
+/// Checks that a redeclaration is equivalent to the existing exchange. RabbitMQ compares the type,
+/// the flags and, among the arguments, only the alternate exchange.
 pub(super) fn check_same_exchange(
     current: &ExchangeDefinition,
     declare: &ExchangeDeclare,

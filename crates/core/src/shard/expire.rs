@@ -1,4 +1,4 @@
-//! What happens by itself: entries whose time to live ends, queues that nobody uses.
+//! Timer-driven work, such as message TTL and the expiry of unused queues.
 
 use menzil_model::fact::Why;
 use menzil_model::{Fact, QueueId};
@@ -9,12 +9,12 @@ use crate::delivery::ranges_of;
 use crate::headers::Reason;
 use crate::queue::{Item, Queue};
 
-/// Entries, and consumers, that one turn expires; the rest follow in the next.
+/// The maximum number of entries or consumers that expire in one call.
 pub(super) const EXPIRED_AT_ONCE: usize = 1000;
 
 impl Item {
-    /// Whether it is too late to deliver it. In the millisecond in which it expires it may go out
-    /// for the first time, so that a time to live of 0 reaches a waiting consumer, but not again.
+    /// Whether the entry's TTL has passed. In the millisecond of expiry a first delivery is still
+    /// allowed, so that a TTL of 0 reaches a waiting consumer, but a redelivery is not.
     #[inline]
     pub(crate) fn has_expired(&self, now: u64) -> bool {
         (self.expires_at).is_some_and(|at| at < now || at == now && self.redelivered)
@@ -22,7 +22,7 @@ impl Item {
 }
 
 impl Shard {
-    /// When [`Shard::expire`] is due, in milliseconds since 1970.
+    /// Returns when [`Shard::expire`] must next be called, in milliseconds since 1970.
     pub fn deadline(&self) -> Option<u64> {
         if self.releases.is_behind()
             || self.letters.is_behind()
@@ -42,7 +42,7 @@ impl Shard {
         all.chain(self.retained_deadline()).min()
     }
 
-    /// Whether a message or a key that it has recovered would stay longer if time went back.
+    /// Whether any recovered message or deduplication key would live longer if the clock went back.
     pub fn depends_on_time(&self) -> bool {
         self.retained_deadline().is_some()
             || self.queues.values().any(|queue| {
@@ -58,12 +58,13 @@ impl Shard {
         self.settings.clock_lead_ms = lead_ms;
     }
 
-    /// A time as clients are told it.
+    /// Converts the shard's time to the wall-clock time that clients see.
     pub(super) fn by_calendar(&self, at: u64) -> u64 {
         at.saturating_sub(self.settings.clock_lead_ms)
     }
 
-    /// Does what is due. Work is bounded; where more is due [`Shard::deadline`] says so.
+    /// Runs a bounded amount of the work that is due. [`Shard::deadline`] reports whether more
+    /// remains.
     pub fn expire(&mut self, now: u64, log: &mut dyn Log, effects: &mut dyn Effects) {
         let mut cx = Context { now, log, effects };
         self.topology.clear_away();
@@ -117,8 +118,8 @@ impl Shard {
         })
     }
 
-    /// Expires ready entries whose time has come. True where there were some: another entry
-    /// may be the head now, and be here already.
+    /// Expires ready entries whose TTL has passed. Returns true if any did, since the new head may
+    /// be deliverable.
     pub(super) fn expire_now(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
         if id.is_store() && self.queues.get(&id).is_some_and(Queue::delays) {
             self.send_due(cx, id);
@@ -165,7 +166,7 @@ impl Shard {
         true
     }
 
-    /// As [`Shard::record`], for settles, which nobody waits for.
+    /// Like [`Shard::record`], for settles, whose commit no reply waits for.
     pub(super) fn record_lazy(&mut self, log: &mut dyn Log, fact: Fact, durable: bool) {
         if durable {
             self.settle_batch.write(log);
@@ -174,7 +175,7 @@ impl Shard {
         self.apply(0, fact);
     }
 
-    /// Puts the queue's deadline where the driver looks for it.
+    /// Updates the queue's deadline in the shard's timers.
     pub(super) fn reset_timer(&mut self, id: QueueId) {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;

@@ -1,9 +1,8 @@
-//! Turns among queues whose consumers share a connection's credit or a channel's prefetch limit.
+//! Fairness among queues whose consumers share a connection's credit or a channel's prefetch limit.
 //!
-//! When an exhausted limit has room again, the queue that was served least recently goes first and
-//! may use all of that room. A queue that must read its next message from disk reserves a part of
-//! the room until the read is answered. Otherwise queues with messages in memory would use the
-//! room first every time.
+//! When an exhausted limit has capacity again, the least recently served queue goes first and may
+//! use all of it. A queue that must read its next message from disk reserves part of the capacity
+//! until the read completes. Otherwise queues with messages in memory would always use it first.
 //!
 //! Invariant: a queue has at most one reservation, and only while a read for it is in progress.
 
@@ -16,7 +15,7 @@ use super::Shard;
 use crate::api::{ChannelKey, Context, DELIVERY_OVERHEAD_BYTES};
 use crate::delivery::{Consumer, Taker};
 
-/// Room that is kept for a queue while its next messages are read.
+/// Capacity reserved for a queue while its next messages are read from disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reservation {
     channel: ChannelKey,
@@ -25,7 +24,7 @@ pub(super) struct Reservation {
 }
 
 impl Shard {
-    /// Output left a connection: its consumers may have more.
+    /// Returns credit to a connection whose output was written to the socket.
     pub(super) fn drained(&mut self, cx: &mut Context<'_>, id: ConnectionId, bytes: u64) {
         self.add_credit(cx, id, signed(bytes));
     }
@@ -48,12 +47,13 @@ impl Shard {
         self.resume_connection(cx, id);
     }
 
-    /// Touches every queue that the channel consumes from, the least recently served first.
+    /// Schedules every queue that the channel consumes from, the least recently served first.
     pub(super) fn touch_queues_of(&mut self, key: ChannelKey) {
         self.touch_in_turn(turns_of(self.consumers_of_channel(key)));
     }
 
-    /// Puts the queues before those that are already touched, which would otherwise use the room.
+    /// Schedules the queues ahead of those already scheduled, which would otherwise use the
+    /// capacity.
     fn touch_in_turn(&mut self, turns: Turns) {
         for (id, _) in turns.into_iter().rev() {
             if let Some(place) = self.queues.place(&id) {
@@ -79,9 +79,10 @@ impl Shard {
         })
     }
 
-    /// Keeps the turn of a consumer whose next message, of `next_bytes`, is being read.
-    pub(super) fn reserve_for_consumer(&mut self, taker: Taker, next_bytes: u64) {
-        let Some(consumer) = self.consumers.at(taker.place, taker.consumer) else {
+    /// Reserves capacity for a consumer whose next message, of `next_bytes`, is being read from
+    /// disk.
+    pub(super) fn reserve_for_consumer(&mut self, recipient: Taker, next_bytes: u64) {
+        let Some(consumer) = self.consumers.at(recipient.place, recipient.consumer) else {
             return;
         };
         let (id, key) = (consumer.queue, consumer.channel);
@@ -93,8 +94,8 @@ impl Shard {
         }
     }
 
-    /// Reserves credit for one read of the queue. False where it has a reservation already, or no
-    /// other queue competes for the connection.
+    /// Reserves credit for one read of the queue. Returns false if the queue already has a
+    /// reservation, or no other queue competes for the connection.
     pub(super) fn reserve_credit(&mut self, id: QueueId, key: ChannelKey, next_bytes: u64) -> bool {
         let is_shared = (self.consumers_of_connection(key.connection)).any(|one| one.queue != id);
         if !is_shared || self.reservations.contains_key(&id) {
@@ -118,10 +119,10 @@ impl Shard {
         true
     }
 
-    /// A read was answered: the queue uses what it reserved, and the rest goes to the others.
+    /// After a disk read, lets the queue use its reservation and releases the rest to other queues.
     pub(super) fn use_reservation(&mut self, cx: &mut Context<'_>, id: QueueId) {
         if !self.queues.contains_key(&id) {
-            // It was deleted during the read, and a `basic.get` may still wait for it.
+            // The queue was deleted during the read, and a `basic.get` may still wait for it.
             self.resume_parked(cx, id);
         }
         let Some(reservation) = self.reservations.remove(&id) else {
@@ -131,7 +132,8 @@ impl Shard {
         let Some(connection) = self.connections.get_mut(&key.connection) else {
             return;
         };
-        // Other queues may have overdrawn the credit since, so the reserved part stands alone.
+        // Other queues may have overdrawn the credit since, so dispatch with the reserved part
+        // only.
         let rest = std::mem::replace(&mut connection.credit, signed(reservation.credit_bytes));
         let channel = self.channels.get_mut(&key);
         let was_full = channel.is_some_and(|channel| {
@@ -153,7 +155,7 @@ impl Shard {
     }
 }
 
-/// Queues, each with the last turn that one of its consumers had.
+/// Queues, each with the connection's dispatch counter at the time it was last served.
 type Turns = SmallVec<[(QueueId, u64); 8]>;
 
 /// The queues of these consumers, the least recently served first. A queue counts by its most

@@ -1,4 +1,4 @@
-//! Messages that are not in memory: asking for them, taking them in, and letting others go.
+//! Reading queued messages from disk, and evicting them from memory.
 
 use std::sync::Arc;
 
@@ -11,11 +11,11 @@ use crate::api::{Context, Effect, Wanted};
 use crate::memory::Place;
 use crate::queue::{Body, Queue, RunMax};
 
-/// Messages that are asked for at once.
+/// The maximum number of messages in one disk read.
 pub(super) const RUN_MESSAGES_MAX: usize = 512;
 
-/// A shorter run has fewer messages: small ones take several times their size in memory, and many
-/// queues would evict what the others have just read.
+/// Limits the message count of a read in proportion to its byte limit. Small messages take several
+/// times their size in memory, so many queues would otherwise evict each other's reads.
 const RUN_BYTES_PER_MESSAGE: u64 = 512;
 const RUN_MESSAGES_LEAST: usize = 32;
 
@@ -23,8 +23,8 @@ const RUN_MESSAGES_LEAST: usize = 32;
 const OWN_BYTES_LEAST: u64 = 64 << 10;
 
 impl Shard {
-    /// Whether the message of the head is in memory; asks the driver for it, and some behind
-    /// it, where it is not.
+    /// Whether the head's message is in memory. Requests a disk read if it is not, or if few
+    /// prefetched messages remain.
     #[inline]
     pub(super) fn has_content(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> bool {
         let Some(queue) = self.queues.at(place, id) else {
@@ -64,7 +64,7 @@ impl Shard {
         self.fetch(cx, id, wanted);
     }
 
-    /// Has the driver read these.
+    /// Asks the driver to read the `wanted` messages from disk.
     pub(super) fn fetch(&mut self, cx: &mut Context<'_>, id: QueueId, wanted: Vec<Wanted>) {
         if !wanted.is_empty() {
             let spare = self.pool.take(wanted.len());
@@ -76,7 +76,7 @@ impl Shard {
         }
     }
 
-    /// Takes in a run of messages that was read from disk.
+    /// Stores the messages of a completed disk read in their entries.
     pub(super) fn fetched(
         &mut self,
         cx: &mut Context<'_>,
@@ -114,8 +114,8 @@ impl Shard {
         self.resume_parked(cx, id);
     }
 
-    /// The record of a message cannot be read: its entry goes, and is counted. Entries in other
-    /// queues go when their turn comes.
+    /// Drops and counts an entry whose record cannot be read. Other queues drop their entries for
+    /// the same message when they try to read it.
     pub(super) fn drop_damaged(
         &mut self,
         cx: &mut Context<'_>,
@@ -138,8 +138,7 @@ impl Shard {
         self.record(cx, fact, durable);
     }
 
-    /// At the end of a turn: takes note of what the queue holds in memory, and frees memory if all
-    /// queues together hold too much.
+    /// Updates the queue's memory accounting, and evicts messages if the shard exceeds its limit.
     #[inline]
     pub(super) fn note_content(&mut self, id: QueueId, place: Place) {
         if let Some(queue) = self.queues.at_mut(place, id) {
@@ -159,13 +158,13 @@ impl Shard {
     /// Replaces [`super::ShardSettings::content_bytes_max`], and frees what is over the new limit.
     pub fn set_content_bytes_max(&mut self, bytes_max: u64) {
         if self.content.set_bytes_max(bytes_max) {
-            // No queue has this id, so none is spared.
+            // No queue has this id, so none is exempt from eviction.
             self.evict(QueueId(0));
         }
     }
 
-    /// Other queues free their messages, first those from which nothing goes out. If that is not
-    /// enough, the queue `id` pages out its own.
+    /// Evicts the messages of other queues, idle queues first. If that is not enough, pages out the
+    /// messages of the queue `id`.
     #[cold]
     fn evict(&mut self, id: QueueId) {
         let mut turns = 2 * self.content.line_len();

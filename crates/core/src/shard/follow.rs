@@ -17,7 +17,7 @@ impl Shard {
         self.releases.start();
     }
 
-    /// Applies a committed fact, and tells `log` of the references that it creates. Appends
+    /// Applies a committed fact and reports the record references that it creates to `log`. Appends
     /// nothing.
     pub fn follow(&mut self, index: u64, fact: Fact, log: &mut dyn Log) {
         let Fact::Group(facts) = fact else {
@@ -70,12 +70,12 @@ impl Shard {
         }
     }
 
-    /// Tells `log` of a bounded number of releases, and does the housekeeping of a follower. Call
-    /// it after each run of [`Shard::follow`], and again while it returns true.
+    /// Reports a bounded number of released references to `log`, and does a follower's
+    /// housekeeping. Call it after each run of [`Shard::follow`], and again while it returns true.
     pub fn finish_following(&mut self, log: &mut dyn Log) -> bool {
         self.topology.clear_away();
         self.follow_policies();
-        // `start` looks at every queue, so a follower need not know which ones changed.
+        // `start` processes every queue, so a follower need not track which ones changed.
         self.touched.clear();
         self.take_discards();
         self.take_warnings();
@@ -90,7 +90,7 @@ impl Shard {
     }
 }
 
-/// `count` more entries need the record of a message and the chunks of its body.
+/// Adds `count` references to a message's record and to each chunk of its body.
 fn retain_message(log: &mut dyn Log, index: u64, chunks: Chunks, count: u32) {
     log.retain(index, count);
     for chunk in chunks.indexes() {

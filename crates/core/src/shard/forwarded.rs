@@ -12,17 +12,18 @@ use crate::api::forwarding::{IDS_MAX, Identify, RESENT, hash, repeated_max};
 use crate::api::{ChannelKey, Context, Refusal};
 use crate::delivery::{Announced, Epoch, IdSource, PublishId};
 
-/// Beyond either limit, the link that has been idle for longest is forgotten.
+/// Beyond either limit, the least recently used link is evicted.
 const LINKS_MAX: usize = 8192;
 const TOTAL_IDS_MAX: usize = 8 << 20;
-/// Identifiers in one fact of a checkpoint.
+/// The maximum number of identifiers in one fact of a checkpoint.
 const IDS_AT_ONCE: usize = 2048;
-/// Set in a stored identifier if the journal does not have its message.
+/// A bit that is set in a stored identifier if its message is not in the journal.
 const TRANSIENT: u64 = RESENT;
-/// The link whose identifiers are the shard's epochs, two even numbers for each. A cluster member
-/// of version 0.2.0 keeps them as it keeps any window.
+/// A reserved link whose identifiers encode the shard's epochs, as two even numbers each. A cluster
+/// member of version 0.2.0 stores them like any other window.
 const EPOCHS_LINK: u64 = u64::from_be_bytes(*b"\xffepochs\xff");
-/// A message that is older than all of them gets another identifier, and may then arrive twice.
+/// The number of epochs kept. A message older than all of them gets a different identifier, and may
+/// then arrive twice.
 const EPOCHS_MAX: u32 = 1024;
 
 #[derive(Debug, Default)]
@@ -33,19 +34,19 @@ pub(super) struct Forwarded {
     epochs: Vec<Epoch>,
     windows: Map<u64, Window>,
     total: usize,
-    /// Counts the additions.
+    /// A logical clock that advances with each addition, for least-recently-used eviction.
     clock: u64,
 }
 
 #[derive(Debug, Default)]
 struct Window {
-    /// The oldest first. A checkpoint shares them.
+    /// The identifiers, oldest first. Shared with checkpoints.
     ids: Arc<VecDeque<u64>>,
     keep: u32,
-    /// Those that were stored by a resend. The first attempt may still arrive, on a connection
-    /// that the link has given up.
+    /// The identifiers that were stored by a resend. The first attempt may still arrive, on a
+    /// connection that the link has abandoned.
     resent: Set<u64>,
-    /// The last record that stored one of them.
+    /// The index of the last record that stored one of the identifiers.
     index: u64,
     used_at: u64,
 }
@@ -83,8 +84,8 @@ impl Forwarded {
         self.identity = Some(identity);
     }
 
-    /// If the message is stored already, the index that its confirm waits for. Only a resend
-    /// searches the window, which needs no index for that.
+    /// If the message is already stored, returns the journal index that its confirm must wait for.
+    /// Only a resend searches the window, so a linear search is enough.
     pub(super) fn original_of(&self, id: PublishId) -> Option<u64> {
         let window = self.windows.get(&id.link)?;
         let mut newest_first = window.ids.iter().rev();
@@ -93,8 +94,8 @@ impl Forwarded {
         is_known.then_some(window.index)
     }
 
-    /// Call it for each accepted publish, after its fact if it `is_written`. Its confirm waits
-    /// for `index`.
+    /// Remembers the identifier of an accepted publish whose confirm waits for `index`. If
+    /// `is_written`, call this after the publish's fact is applied.
     pub(super) fn note(&mut self, id: PublishId, is_written: bool, index: u64) {
         if !is_written {
             self.add(index, id.link, id.keep, &[id.number | TRANSIENT]);
@@ -183,7 +184,7 @@ impl FrozenForwarded {
 
 impl Shard {
     /// Begins an epoch, unless no link has ever read from this shard. Call it at each start, before
-    /// anything is published. The identity is recorded again for its index.
+    /// anything is published. The identity is recorded again to obtain a current journal index.
     pub(super) fn begin_epoch(&mut self, cx: &mut Context<'_>) {
         if let Some(identity) = self.forwarded.identity {
             let after = self.record(cx, Fact::Identity(identity), true);
@@ -192,8 +193,9 @@ impl Shard {
         }
     }
 
-    /// For a new consumer of that queue. Its reply must wait for the last topology fact. Each named
-    /// reader of a stream is a source of its own, so that a new one can read it again.
+    /// Creates the source of message identifiers for a link's new consumer. The consumer's reply
+    /// must wait for the last topology fact. Each named reader of a stream is a separate source, so
+    /// that a new reader can read the stream again.
     pub(super) fn id_source(
         &mut self,
         cx: &mut Context<'_>,
@@ -257,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn the_link_that_was_idle_for_longest_is_forgotten() {
+    fn the_least_recently_used_link_is_evicted() {
         let mut all = Forwarded::default();
         for link in (0..LINKS_MAX as u64).chain([0, u64::MAX]) {
             all.add(7, link, 3, &[2]);

@@ -1,6 +1,6 @@
-//! `basic.get`. Where the message is not in memory, or the client has not taken what it asked for
-//! before, the channel is parked: what it asks next waits too, so that answers keep their order.
-//! Replays park theirs in the same way.
+//! `basic.get`. If the message is not in memory, or the client has not read earlier output, the
+//! channel is parked: its later requests wait too, so that replies keep their order. Replays park
+//! their channels in the same way.
 
 use bytes::Bytes;
 use menzil_model::{ConnectionId, Name, QueueId};
@@ -55,7 +55,7 @@ impl Shard {
             self.answer_empty(cx, key, id);
             return;
         }
-        // What has expired and cannot leave yet is for nobody.
+        // An expired head that cannot be dead-lettered yet must not be delivered.
         match self.waits_to_expire(cx.now, id) {
             Some(true) => {
                 self.answer_empty(cx, key, id);
@@ -67,7 +67,7 @@ impl Shard {
             }
             None => {}
         }
-        // A few bytes ask for a whole message, so answers are bounded as deliveries are.
+        // A small request returns a whole message, so gets use connection credit as deliveries do.
         let has_credit = self
             .connections
             .get(&key.connection)
@@ -169,8 +169,8 @@ impl Shard {
         }
     }
 
-    /// Whether the head has expired and there is no room for it among what is dead-lettered; true
-    /// where that may last.
+    /// Returns `Some` if the head has expired but the pending dead letters are at their limit. The
+    /// value is true if they are blocked, so that the wait may be long.
     fn waits_to_expire(&self, now: u64, id: QueueId) -> Option<bool> {
         let queue = self.queues.get(&id)?;
         let is_over = |at: u64| at <= now;
@@ -191,8 +191,8 @@ impl Shard {
         self.parked.push(key);
     }
 
-    /// Whether the connection has a channel that waits for the journal, and how many bytes
-    /// of publishes wait behind it. The driver reads no more from it meanwhile.
+    /// If the connection has parked channels, returns the bytes of the publishes queued on them.
+    /// The driver stops reading from the connection meanwhile.
     pub fn parked_bytes(&self, connection: ConnectionId) -> Option<u64> {
         self.parked
             .iter()
@@ -202,8 +202,7 @@ impl Shard {
             .reduce(|sum, bytes| sum + bytes)
     }
 
-    /// Messages for these queues came in: answer the gets that waited, then what came behind
-    /// them.
+    /// Resumes the channels whose `basic.get` waits for the queue `of`.
     pub(super) fn resume_parked(&mut self, cx: &mut Context<'_>, of: QueueId) {
         self.resume(
             cx,
@@ -211,14 +210,14 @@ impl Shard {
         );
     }
 
-    /// The connection has credit again: its gets go on.
+    /// Resumes a connection's parked gets after it regains credit.
     pub(super) fn resume_connection(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         self.resume(cx, |key, waiting| {
             key.connection == connection && matches!(waiting, Waiting::Get { .. })
         });
     }
 
-    /// Goes on with the channels that need not wait any more.
+    /// Unparks the channels that match the predicate and executes their queued requests.
     pub(super) fn resume(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,5 +1,5 @@
-//! Handing out the entries of a queue with message groups: the first that may go out, not the
-//! first there is. What is set aside and why, [`Groups`] knows.
+//! Delivery from a queue with message groups, which delivers the first eligible entry instead of
+//! the head. [`Groups`] tracks which entries are skipped and why.
 
 use menzil_model::fact::Range;
 use menzil_model::{QueueId, Sequence};
@@ -12,44 +12,45 @@ use crate::delivery::{ConsumerId, Taker};
 use crate::memory::Place;
 use crate::queue::{Body, Group, Next, RunMax};
 
-/// Messages of one group that are asked for at once.
+/// The maximum number of one group's messages in a disk read.
 const GROUP_RUN_MAX: usize = 64;
 
-/// Entries that are looked at for one delivery before other work gets a turn.
+/// The maximum number of entries examined for one delivery before yielding to other work.
 const LOOKED_AT_ONCE: usize = 2048;
 
-/// What came of a look for an entry that may go out.
+/// The result of a search for a deliverable entry.
 pub(super) enum Found {
-    /// There is none.
+    /// No entry is deliverable.
     Nothing,
-    /// Its message, or that of one before it, has to be read first, or a later turn looks further.
+    /// A message must be read from disk first, or the search continues in a later call.
     Waits,
-    /// This one, whose message is here.
+    /// A deliverable entry and its group.
     Entry(Sequence, Group),
 }
 
 impl Shard {
-    /// Delivers until nothing may go out, nobody can take more, or a message is not here.
+    /// Delivers until no entry is eligible, no consumer has capacity, or a message is not in
+    /// memory.
     pub(super) fn pump_grouped(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) {
         let at = (id, place);
         let next = |shard: &Self| shard.next_of_groups(id, place);
         while let (Found::Entry(sequence, group), holder) = self.find_entry(cx, at, next) {
-            let goes_on = if self.has_expired(cx.now, id, place, sequence) {
+            let continues = if self.has_expired(cx.now, id, place, sequence) {
                 self.expire_now(cx, id)
             } else if self.prepare(cx, at, sequence, group) {
-                let taker = self.taker_for(id, place, holder);
-                taker.is_some_and(|taker| self.give(cx, at, (sequence, group), taker))
+                let recipient = self.taker_for(id, place, holder);
+                recipient.is_some_and(|recipient| self.give(cx, at, (sequence, group), recipient))
             } else {
                 self.keep_turn(at, sequence, holder);
                 false
             };
-            if !goes_on {
+            if !continues {
                 return;
             }
         }
     }
 
-    /// The first entry that `basic.get` may take: its group is free.
+    /// Finds the first entry whose group no consumer holds, for `basic.get`.
     pub(super) fn find_free(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> Found {
         let next = |shard: &Self| Some(shard.queues.at(place, id)?.groups.as_deref()?.next_free());
         match self.find_entry(cx, (id, place), next).0 {
@@ -60,7 +61,7 @@ impl Shard {
         }
     }
 
-    /// Looks at entries until one may go out. Returns it with the holder of its group.
+    /// Searches for a deliverable entry. Returns it with the consumer that holds its group.
     fn find_entry(
         &mut self,
         cx: &mut Context<'_>,
@@ -90,14 +91,14 @@ impl Shard {
         (Found::Waits, None)
     }
 
-    /// What is to be done next, if anybody has room.
+    /// Returns the next step of the search, or `None` if no consumer has capacity.
     fn next_of_groups(&self, id: QueueId, place: Place) -> Option<Next> {
         let queue = self.queues.at(place, id)?;
         let takers = self.takers();
         takers.find(queue)?;
         let is_in_line = |consumer| {
             let mut line = queue.line.takers().iter();
-            !queue.line.is_single_active() || line.any(|taker| taker.consumer == consumer)
+            !queue.line.is_single_active() || line.any(|recipient| recipient.consumer == consumer)
         };
         let groups = queue.groups.as_deref()?;
         Some(groups.next(|consumer| {
@@ -112,7 +113,7 @@ impl Shard {
         entry.is_some_and(|(item, ..)| item.has_expired(now))
     }
 
-    /// Who gets an entry of a group that this consumer holds, or of one that nobody holds.
+    /// Chooses the consumer for an entry: the holder of its group, or else the next with capacity.
     fn taker_for(
         &mut self,
         id: QueueId,
@@ -129,12 +130,12 @@ impl Shard {
             connections: &self.connections,
             channels: &self.channels,
         };
-        let (at, taker, _) = takers.find(queue)?;
+        let (at, recipient, _) = takers.find(queue)?;
         queue.line.has_turn(at);
-        Some(taker)
+        Some(recipient)
     }
 
-    /// The consumer that is to get the entry keeps its turn while the message is read.
+    /// Reserves capacity for the entry's consumer while the message is read from disk.
     fn keep_turn(
         &mut self,
         (id, place): (QueueId, Place),
@@ -146,19 +147,19 @@ impl Shard {
         else {
             return;
         };
-        let taker = match holder {
+        let recipient = match holder {
             Some(_) => self.taker_for(id, place, holder),
             None => {
                 (self.queues.at(place, id)).and_then(|queue| Some(self.takers().find(queue)?.1))
             }
         };
-        if let Some(taker) = taker {
-            self.reserve_for_consumer(taker, item.extent.total_bytes);
+        if let Some(recipient) = recipient {
+            self.reserve_for_consumer(recipient, item.extent.total_bytes);
         }
     }
 
-    /// Looks at the first ready entry in the range, and knows its group then. Returns why the
-    /// search ends, if it does.
+    /// Determines the group of the first ready entry in the range. Returns a result if the search
+    /// must stop.
     fn look(&mut self, cx: &mut Context<'_>, at: (QueueId, Place), range: Range) -> Option<Found> {
         let reach = self.content.reach(true);
         let Some(queue) = self.queues.at_mut(at.1, at.0) else {
@@ -184,7 +185,7 @@ impl Shard {
         Some(Found::Waits)
     }
 
-    /// As [`Shard::look`], in a range in which a group has its next entries.
+    /// Like [`Shard::look`], for a range that contains the next skipped entries of a group.
     fn resume_group(
         &mut self,
         cx: &mut Context<'_>,
@@ -222,7 +223,7 @@ impl Shard {
         Some(Found::Waits)
     }
 
-    /// Makes the entry ready to go. False where its message has to be read first.
+    /// Prepares the entry for delivery. Returns false if its message must be read from disk first.
     fn prepare(
         &mut self,
         cx: &mut Context<'_>,

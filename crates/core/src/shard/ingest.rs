@@ -32,41 +32,41 @@ pub struct CollectionRules {
     pub topics: Vec<Bytes>,
     /// Exchanges, each with a binding key.
     pub bindings: Vec<(Name, Name)>,
-    /// The most messages that its backlog holds.
+    /// The maximum number of messages in the collection's backlog.
     pub backlog_max: u64,
-    /// Whether further messages are dropped, and not refused.
+    /// Whether a full backlog drops further messages instead of refusing them.
     pub drops: bool,
 }
 
 /// A collection's backlog. Counters start at zero with the process.
 #[derive(Clone, Debug)]
 pub struct BacklogView {
-    /// Its queue, which [`Shard::peek`] reads.
+    /// The backlog's queue, which [`Shard::peek`] can read.
     pub id: QueueId,
     /// The collection.
     pub collection: CollectionName,
-    /// Its limit; `None` if no rule names the collection.
+    /// The backlog's length limit; `None` if no rule names the collection.
     pub messages_max: Option<u64>,
-    /// Messages that wait.
+    /// The number of messages not yet in the sink.
     pub messages: u64,
-    /// The first of them.
+    /// The sequence of the oldest message.
     pub head: Option<Sequence>,
-    /// The last sequence that was given out, or 0.
+    /// The last assigned sequence, or 0.
     pub last: Sequence,
-    /// The same at the start of the process.
+    /// The value of `last` when the shard started.
     pub recovered: Sequence,
-    /// Messages that were stored.
+    /// The number of messages stored in the sink.
     pub stored: u64,
-    /// Publishes that it refused.
+    /// The number of publishes that the backlog refused.
     pub refused: u64,
-    /// Messages that were dropped because it was full or their record was damaged.
+    /// The number of messages dropped because the backlog was full or their record was damaged.
     pub dropped: u64,
 }
 
 /// When and how a message entered a backlog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// Milliseconds since 1970.
+    /// The arrival time, in milliseconds since 1970.
     pub received_at: u64,
     /// Whether a topic rule matched, and not only an exchange rule.
     pub is_by_topic: bool,
@@ -97,7 +97,7 @@ pub(super) struct Ingest {
 #[derive(Debug)]
 struct Backlog {
     collection: CollectionName,
-    /// Its place in [`Ingest::rules`].
+    /// The index of the collection's rules in [`Ingest::rules`].
     rules: Option<usize>,
     recovered: Sequence,
 }
@@ -246,7 +246,7 @@ impl Shard {
         id
     }
 
-    /// Asks a backlog whether it takes a message, which needs `bytes` of the journal.
+    /// Checks whether a backlog accepts a message that needs `bytes` of journal space.
     #[inline(never)]
     pub(super) fn ask_backlog(
         &mut self,
@@ -360,7 +360,7 @@ impl Shard {
             Why::Acknowledged,
         );
         self.record_lazy(cx.log, Fact::Settled { queue, ranges, why }, true);
-        // Dead letters and delayed messages may wait for room in it.
+        // Dead letters and delayed messages may be waiting for room in the backlog.
         self.touch(queue);
         self.settle_down(&mut cx);
     }
@@ -377,7 +377,8 @@ impl Shard {
 }
 
 impl Intake {
-    /// A publisher that gets a refusal publishes again, so no collection may store this attempt.
+    /// Removes the backlog entries of a refused publish. The publisher will retry, so no collection
+    /// may store this attempt.
     pub(super) fn withdraw_from_backlogs(&mut self) {
         self.entries.retain(|entry| !entry.queue.is_backlog());
     }

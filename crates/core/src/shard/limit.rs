@@ -1,6 +1,6 @@
-//! What comes back to a queue over its length limit: the oldest go before anybody gets one, some
-//! in each turn. What is past its time is in the way of nothing and goes first. What a publish
-//! brings is looked at where it enters.
+//! Enforces length limits after a requeue. The oldest entries are dropped, a bounded number per
+//! call, before the queue delivers again. Expired entries are removed first, so they do not count
+//! against the limit. New publishes are checked when they are enqueued.
 
 use std::collections::BTreeMap;
 
@@ -14,71 +14,70 @@ use crate::api::Context;
 use crate::memory::Place;
 use crate::queue::{Dying, Queue};
 
-/// Requeued deliveries that one turn puts back.
+/// The maximum number of deliveries requeued in one call.
 const RETURNED_AT_ONCE: usize = 2048;
 
-/// What is to be done about a queue to which something came back.
+/// The state of a queue whose limit is being enforced after a requeue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Over {
-    /// It is over its limit, or requeued deliveries are still going back, and nothing goes to
-    /// consumers for now.
+    /// Deliveries are suspended: the queue is over its limit, or requeueing is still in progress.
     Limit,
-    /// It was, and who waits for that goes on when its turn comes.
+    /// The queue is within its limit again. Parked gets resume when it is next processed.
     NoMore,
 }
 
-/// Queues that are over their limit, or were in this turn.
+/// Queues that are over their limit, or were earlier in this call.
 #[derive(Debug, Default)]
 pub(super) struct OverLimit {
     queues: BTreeMap<QueueId, Over>,
-    /// Entries that this turn may drop still.
+    /// The entries that this call may still drop.
     drops: usize,
-    /// Requeued deliveries that it may still put back.
+    /// The deliveries that this call may still requeue.
     returns: usize,
 }
 
 impl OverLimit {
-    /// A turn begins.
+    /// Resets the budgets for a new call into the shard.
     pub(super) fn allow(&mut self) {
         self.drops = DROPPED_AT_ONCE;
         self.returns = RETURNED_AT_ONCE;
     }
 
-    /// Counts one requeued delivery. False if this turn may put back no more.
+    /// Charges one requeue to the budget. Returns false if the budget is used up.
     pub(super) fn take_return(&mut self) -> bool {
         let left = self.returns.checked_sub(1);
         self.returns = left.unwrap_or_default();
         left.is_some()
     }
 
-    /// The queue delivers nothing until [`Shard::trim`] is done with it.
+    /// Suspends the queue's deliveries until [`Shard::trim`] completes.
     pub(super) fn suspend(&mut self, id: QueueId) {
         self.queues.insert(id, Over::Limit);
     }
 
-    /// The queues that are suspended, or were in this turn.
+    /// Returns the queues that are suspended, or were earlier in this call.
     pub(super) fn suspended(&self) -> Vec<QueueId> {
         self.queues.keys().copied().collect()
     }
 
-    /// Whether the queue is over its limit.
+    /// Whether the queue's deliveries are suspended.
     pub(super) fn has(&self, id: QueueId) -> bool {
         !self.queues.is_empty() && self.queues.get(&id) == Some(&Over::Limit)
     }
 
-    /// Whether it is, or was until something else had to enter it.
+    /// Whether the queue is suspended, or was trimmed for an incoming message and not yet resumed.
     pub(super) fn knows(&self, id: QueueId) -> bool {
         !self.queues.is_empty() && self.queues.contains_key(&id)
     }
 
-    /// The queue is gone, or nobody waits for it any more.
+    /// Stops tracking a queue that was deleted or has resumed.
     pub(super) fn forget(&mut self, id: QueueId) {
         self.queues.remove(&id);
     }
 }
 
 impl Shard {
-    /// Entries came back to the queue: what is over its limit is to go before more is delivered.
+    /// Suspends the queue's deliveries if requeued entries have pushed it over its limit.
     pub(super) fn note_over(&mut self, id: QueueId, place: Place) {
         let queue = self.queues.at(place, id);
         if queue.is_some_and(|queue| queue.sheds() && queue.is_over(0, 0)) {
@@ -86,8 +85,8 @@ impl Shard {
         }
     }
 
-    /// Puts requeued deliveries back, then takes some of what is over the limit from the head of
-    /// the queue. False if more is left, which follows.
+    /// Continues requeueing, then removes a batch of excess entries from the head of the queue.
+    /// Returns false if work remains for later.
     pub(super) fn trim(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> bool {
         if !self.over.has(id) {
             return true;
@@ -120,7 +119,7 @@ impl Shard {
         is_done
     }
 
-    /// Drops some of what is over the limit.
+    /// Drops up to `at_once` entries that exceed the queue's limit.
     pub(super) fn drop_over(&mut self, cx: &mut Context<'_>, queue: QueueId, at_once: usize) {
         if let Some((ranges, durable)) = self.overflow(queue, &Pending::default(), at_once) {
             let fact = Fact::Settled {
@@ -134,8 +133,8 @@ impl Shard {
 }
 
 impl Queue {
-    /// Whether it is over its limit and something can be done about that. Where it dead-letters,
-    /// and as many wait as may for a queue that refuses them, nothing can.
+    /// Whether the queue is over its limit and can be trimmed. It cannot be while its pending dead
+    /// letters are at their limit and blocked by a queue that refuses them.
     fn is_to_be_trimmed(&self) -> bool {
         let waits = |queue: &Self| {
             let dying = queue.dying.as_deref();

@@ -1,6 +1,7 @@
-//! Channels that are AMQP 1.0 links: their queues, their credit, and the outcomes of their publishes.
+//! Channels that are AMQP 1.0 links: their queues, their credit, and the outcomes of their
+//! publishes.
 //!
-//! Invariant: a link whose queue is deleted is refused in the same turn.
+//! Invariant: a link whose queue is deleted is closed with an error in the same call.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +23,7 @@ use crate::topology::{Bindings, VIEWED_AT_ONCE};
 #[derive(Debug, Default)]
 pub(super) struct Links {
     attached: Map<QueueId, BTreeSet<ChannelKey>>,
-    /// Those that may have to be told something when their queue changes.
+    /// The links that may need a notification when their queue changes.
     waiting: Map<QueueId, BTreeSet<ChannelKey>>,
 }
 
@@ -32,7 +33,8 @@ impl Links {
         !self.waiting.is_empty()
     }
 
-    /// The queue is being deleted. Returns whether it has links.
+    /// Schedules a notification for the links of a queue that is being deleted. Returns whether
+    /// there are any.
     pub(super) fn lose_queue(&mut self, id: QueueId) -> bool {
         self.attached
             .remove(&id)
@@ -53,8 +55,8 @@ impl Links {
 }
 
 impl Shard {
-    /// Prepares a link for its next publish. If that has a delivery number, its confirm has that
-    /// number plus one as its sequence; otherwise it gets none.
+    /// Prepares a link for its next publish. With a delivery number, the publish is confirmed with
+    /// that number plus one as its sequence; without one it is not confirmed.
     #[inline]
     pub fn expect_transfer(&mut self, key: ChannelKey, delivery: Option<u32>) {
         if let Some(channel) = self.channel_mut(key) {
@@ -177,7 +179,7 @@ impl Shard {
         })
     }
 
-    /// Returns the queue, if there is one of that name.
+    /// Attaches the link to the named queue and returns the queue, if it exists.
     fn attach_to_queue(
         &mut self,
         cx: &mut Context<'_>,
@@ -224,7 +226,7 @@ impl Shard {
         self.channel_mut(key)?.link.as_deref_mut()
     }
 
-    /// The channel of a link has been closed.
+    /// Detaches a link whose channel was closed, and deletes its temporary queue.
     pub(super) fn detach(&mut self, cx: &mut Context<'_>, key: ChannelKey, link: &Link) {
         if let Some((id, _)) = link.queue {
             self.links.forget(id, key);
@@ -267,7 +269,7 @@ impl Shard {
         self.touch(id);
     }
 
-    /// Tells the waiting links of a queue that has just delivered what it could.
+    /// Notifies a queue's waiting links after the queue has dispatched or been deleted.
     #[inline(never)]
     pub(super) fn serve_links(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(mut keys) = self.links.waiting.remove(&id) else {
@@ -287,7 +289,7 @@ impl Shard {
         }
     }
 
-    /// Sends a link its state if that is due. Returns whether it still waits.
+    /// Sends a link its flow state if needed. Returns whether the link still waits for changes.
     fn report(&mut self, cx: &mut Context<'_>, key: ChannelKey) -> bool {
         let supply = self.supply(key).unwrap_or_default();
         let Some(Channel {
@@ -337,7 +339,7 @@ impl Shard {
             .line
             .takers()
             .front()
-            .is_some_and(|taker| taker.consumer == id);
+            .is_some_and(|recipient| recipient.consumer == id);
         let is_active = queue.line.is_single_active().then_some(is_first);
         let available = if is_active == Some(false) {
             0
@@ -357,7 +359,7 @@ impl Shard {
         })
     }
 
-    /// Tells a link why its publish is about to get a negative confirm.
+    /// Sends a link the reason for the negative confirm that its publish is about to get.
     pub(super) fn explain_rejection(
         &self,
         cx: &mut Context<'_>,
@@ -421,11 +423,11 @@ impl Shard {
     }
 }
 
-/// What a queue has for one consumer.
+/// The messages that a queue has available for one consumer.
 #[derive(Default)]
 struct Supply {
     available: u64,
-    /// It would get a message if it waited for the disk or for its socket.
+    /// Whether the consumer would get a message after a disk read or once its socket drains.
     has_more: bool,
     /// `None` unless the queue has a single active consumer.
     is_active: Option<bool>,

@@ -1,10 +1,11 @@
-//! The state of one virtual host and everything that may be asked of it.
+//! The state of one virtual host, and the commands that change it.
 //!
-//! Each file beside this one is a concern: `apply` is what facts do, the others decide. A
-//! deciding function reads the state, makes facts, and hands them to [`Shard::record`], which
-//! writes and applies them; volatile state (consumers, what is out with whom) it changes
-//! itself. Invariant: between commands no queue has a ready entry and a consumer that could
-//! take it, unless it waits for the journal to read the entry.
+//! `apply` applies facts; the other modules make decisions. A deciding function reads the state,
+//! creates facts, and passes them to [`Shard::record`], which writes and applies them. It changes
+//! volatile state, such as consumers and unacknowledged deliveries, directly.
+//!
+//! Invariant: between commands no queue has both a ready entry and a consumer with capacity, unless
+//! the entry's message is being read from disk.
 
 mod apply;
 mod auto_delete;
@@ -102,18 +103,18 @@ pub use watch::{
     ConsumerProgress, Discard, DiscardReason, DiscardSource, Notice, NoticeKind, RoutingCost,
 };
 
-/// What may be tuned of a shard.
+/// The configuration of a shard.
 #[derive(Clone, Debug)]
 pub struct ShardSettings {
-    /// Bytes of queued messages kept in memory; what is over is read from the journal or the
-    /// [`crate::Pager`] again when it is due.
+    /// The maximum bytes of queued messages in memory. Other messages are read from the journal or
+    /// the [`crate::Pager`] when they are needed.
     pub content_bytes_max: u64,
-    /// Entries of an index page: what a queue keeps at hand of a long backlog at each end, and
-    /// packs together between.
+    /// The number of entries per index page. A long queue keeps this many unpacked at each end, and
+    /// packs the entries in between.
     pub index_page_entries: usize,
-    /// Bytes of packed pages that memory may hold; what is over goes to scratch space.
+    /// The maximum bytes of packed index pages in memory. The excess moves to scratch space.
     pub index_bytes_max: u64,
-    /// Where it goes; without any it stays in memory.
+    /// Scratch space for index pages. With `None`, all pages stay in memory.
     pub scratch: Option<Arc<dyn Scratch>>,
     /// Bytes of deliveries that may wait in one connection's outbox.
     pub credit_bytes: u64,
@@ -122,20 +123,20 @@ pub struct ShardSettings {
     /// Bodies up to this size are copied beside their envelope and journaled with it; larger
     /// ones go in chunks of this size.
     pub chunk_bytes: usize,
-    /// Bytes of direct replies that may wait in one connection's outbox beyond those of
-    /// deliveries; what is over is lost.
+    /// Bytes of direct replies that may wait in one connection's outbox in addition to deliveries.
+    /// Further replies are dropped.
     pub reply_bytes_max: u64,
-    /// The virtual host that has `amq.rabbitmq.event`. Without one no events are noted.
+    /// The virtual host that has `amq.rabbitmq.event`. With `None`, no events are generated.
     pub event_virtual_host: Option<Name>,
     /// A clock for [`RoutingCost`]. No decision depends on it.
     pub nanoseconds: Option<fn() -> u64>,
-    /// By how much `now` is ahead of the calendar, in which clients read and name times.
+    /// How far `now` is ahead of the wall-clock time that clients see and specify.
     pub clock_lead_ms: u64,
-    /// Consumers of one channel.
+    /// The maximum number of consumers on one channel.
     pub consumers_per_channel_max: usize,
-    /// `x-death` headers that a client wrote go on counting, as before RabbitMQ 4.
+    /// Whether counts in client-supplied `x-death` headers are continued, as before RabbitMQ 4.
     pub dead_letter_counts_client_headers: bool,
-    /// What MQTT sessions may do.
+    /// The settings and limits of MQTT sessions.
     pub sessions: SessionSettings,
 }
 
@@ -160,37 +161,37 @@ impl Default for ShardSettings {
     }
 }
 
-/// What a shard knows of a connection.
+/// A shard's state for one connection.
 #[derive(Debug)]
 struct Connection {
     user: Name,
-    /// Its `user_id` properties may name anybody.
+    /// Whether the `user_id` property of its publishes may name any user.
     is_impersonator: bool,
     cancel_notify: bool,
-    /// See [`Shard::interrupt`].
+    /// Whether a node, not the client, is closing the connection; see [`Shard::interrupt`].
     is_interrupted: bool,
-    /// The node of the cluster that its client is connected to.
+    /// The cluster node that the client is connected to.
     node: u64,
     /// Bytes that deliveries may still add to its outbox; deliveries stop at zero or below.
     credit: i64,
-    /// Turns that its consumers have had.
+    /// Advances each time one of the connection's consumers is served; used for fairness.
     turns: u64,
     channels: BTreeSet<ChannelId>,
-    /// Exclusive queues that die with it.
+    /// The exclusive queues, which are deleted when the connection closes.
     owned: BTreeSet<QueueId>,
-    /// The session whose client it is.
+    /// The MQTT session that the connection is attached to.
     session: Option<(QueueId, Place)>,
 }
 
 impl Connection {
-    /// Content on its way uses credit up.
+    /// Charges outgoing bytes against the connection's credit.
     fn spend(&mut self, bytes: u64) {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         self.credit = self.credit.saturating_sub(bytes);
     }
 }
 
-/// See the module.
+/// The state machine of one virtual host: its exchanges, queues, sessions and connections.
 #[derive(Debug)]
 pub struct Shard {
     settings: ShardSettings,
@@ -203,7 +204,7 @@ pub struct Shard {
     shelf: Arc<Shelf>,
     connections: Slots<ConnectionId, Connection>,
     channels: Slots<ChannelKey, Channel>,
-    /// Where the channel lies that was last asked for: a batch mostly speaks of one.
+    /// The slot of the last channel looked up. Most commands in a batch use the same channel.
     last_channel: Option<(ChannelKey, Place)>,
     consumers: Slots<ConsumerId, Consumer>,
     next_exchange: u64,
@@ -213,46 +214,46 @@ pub struct Shard {
     route_cache: RouteCache,
     settle_batch: SettleBatch,
     replays: BTreeMap<u64, Replay>,
-    /// What came in this turn to stores that replays read from.
+    /// Messages added in this call to stores that replays are reading.
     arrived: Vec<(QueueId, Item, Arc<Message>)>,
     next_replay: u64,
     pool: MessagePool,
-    /// Queues whose entries, consumers or deadlines changed in this turn.
+    /// Queues to process because their entries, consumers or deadlines changed in this call.
     touched: VecDeque<(QueueId, Place)>,
-    /// Stores and streams that messages came to since the last [`Shard::finish`].
+    /// Stores and streams that received messages since the last [`Shard::finish`].
     grown: Vec<QueueId>,
-    /// Delayed messages that found no queue, for who looks.
+    /// Unroutable or refused delayed messages, kept for reporting.
     strays: Vec<Stray>,
-    /// Who gets direct replies, by the name that they are published to.
+    /// The channels that consume direct replies, by reply-to name.
     repliers: Map<Name, ChannelKey>,
-    /// Channels that wait for the journal.
+    /// Channels that wait for a `basic.get` or a replay to complete.
     parked: Vec<ChannelKey>,
-    /// Room that queues keep on a connection while their messages are read.
+    /// Connection credit that queues have reserved while their messages are read from disk.
     reservations: Map<QueueId, fairness::Reservation>,
     timers: BTreeSet<(u64, QueueId)>,
-    /// When consumers are to be looked at that may not leave deliveries unsettled for ever.
+    /// The deadlines of consumers that have an acknowledgement timeout.
     consumer_timers: BTreeSet<(u64, ConsumerId)>,
-    /// The same of channels, for what `basic.get` took.
+    /// The acknowledgement deadlines of channels, for messages fetched with `basic.get`.
     channel_timers: BTreeSet<(u64, ChannelKey)>,
-    /// Consumers that are to be in these timers at the end of the turn.
+    /// Consumers to add to `consumer_timers` at the end of the call.
     unarmed: Vec<ConsumerId>,
     policies: Policies,
     sweep: policy::Sweep,
     watch: watch::Watch,
     letters: dead_letter::Letters,
     over: limit::OverLimit,
-    /// The index of the last topology fact: what reveals topology waits for it.
+    /// The index of the last topology fact. Replies that reveal topology wait for its commit.
     topology_index: u64,
     counters: Counters,
     targets: Targets,
     sessions: session::Sessions,
     ingest: ingest::Ingest,
     streams: Streams,
-    /// Of the current turn.
+    /// The work budget of the current batch of commands.
     budget: Budget,
     links: link::Links,
     forwarded: forwarded::Forwarded,
-    /// See [`Shard::set_replicated`].
+    /// Whether the shard leads a replicated group; see [`Shard::set_replicated`].
     is_replicated: bool,
     /// See [`Shard::users_deleted_through`].
     users_deleted_through: u64,
@@ -261,7 +262,7 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// An empty shard, before recovery.
+    /// Creates an empty shard, ready for recovery.
     pub fn new(settings: ShardSettings) -> Self {
         let content = ContentMemory::new(settings.content_bytes_max);
         let shelf = Shelf::new(settings.scratch.clone(), settings.index_bytes_max);
@@ -323,7 +324,7 @@ impl Shard {
         &self.name
     }
 
-    /// Carries out one command. Settles may gather until [`Shard::finish`].
+    /// Executes one command. Settles may be buffered until [`Shard::finish`].
     pub fn execute(
         &mut self,
         now: u64,
@@ -364,7 +365,7 @@ impl Shard {
         self.settle_down(&mut cx);
     }
 
-    /// As [`Shard::execute`] of [`Request::Publish`], for a message that lies somewhere else.
+    /// Like [`Shard::execute`] with [`Request::Publish`], for a borrowed message.
     pub fn publish_in_place(
         &mut self,
         now: u64,
@@ -383,7 +384,7 @@ impl Shard {
         self.settle_down(&mut cx);
     }
 
-    /// What is not like the publish before it.
+    /// Handles a publish that could not take the fast path with a cached route.
     #[inline(never)]
     fn publish_anew(
         &mut self,
@@ -404,14 +405,14 @@ impl Shard {
         }
     }
 
-    /// Whether [`Shard::foresee`] is of use: where so many ways are taken in turn that no cache
-    /// holds what is needed of them.
+    /// Whether [`Shard::foresee`] is worthwhile: so many routes are in use that their data does not
+    /// fit in the CPU cache.
     pub fn has_foresight(&self) -> bool {
         self.route_cache.are_many()
     }
 
-    /// Has the memory that publishes to come will need come from afar, for all of them at once.
-    /// `keys` are exchange and routing key of each.
+    /// Prefetches the routes and queues of upcoming publishes into the CPU cache. `keys` holds the
+    /// exchange and routing key of each publish.
     pub fn foresee(&self, keys: &[(&[u8], &[u8])]) {
         let mut sum = 0;
         self.route_cache.touch(keys, |cached| {
@@ -421,8 +422,8 @@ impl Shard {
         black_box(sum);
     }
 
-    /// As [`Shard::execute`] of a [`Request::Ack`] of each delivery tag in order, but that
-    /// consumers get more only when all are carried out.
+    /// Like [`Shard::execute`] with a [`Request::Ack`] for each delivery tag in order, but
+    /// dispatches to consumers only after the last one.
     pub fn acknowledge_each(
         &mut self,
         now: u64,
@@ -453,7 +454,8 @@ impl Shard {
         self.settle_down(&mut cx);
     }
 
-    /// Writes what gathered. The driver calls it at the end of each batch of commands.
+    /// Writes buffered settles and releases. The driver calls it at the end of each batch of
+    /// commands.
     pub fn finish(&mut self, log: &mut dyn Log) {
         self.drop_over_limits(log);
         self.limit_qos0(log);
@@ -472,7 +474,8 @@ impl Shard {
 
     fn request(&mut self, cx: &mut Context<'_>, key: ChannelKey, request: Request) {
         let Some(channel) = self.channel_mut(key) else {
-            // The channel was refused; what the client sent before it knew is dropped.
+            // The channel was closed by an error. Drop requests that the client sent before it
+            // knew.
             return;
         };
         if let Some(parked) = &mut channel.parked {
@@ -554,7 +557,7 @@ impl Shard {
         }
     }
 
-    /// Writes a fact, if it is durable, and applies it. Returns its index, 0 where it was not
+    /// Writes a fact, if it is durable, and applies it. Returns its index, or 0 if it was not
     /// written.
     fn record(&mut self, cx: &mut Context<'_>, fact: Fact, durable: bool) -> u64 {
         retain(cx.log, &fact);
@@ -575,25 +578,25 @@ impl Shard {
         index
     }
 
-    /// Notes that a queue may have something to do at the end of the turn.
+    /// Schedules a queue for processing at the end of the call.
     fn touch(&mut self, queue: QueueId) {
         if let Some(place) = self.queues.place(&queue) {
             self.touch_at(queue, place);
         }
     }
 
-    /// As [`Shard::touch`], where its place is known.
+    /// Like [`Shard::touch`], for a queue whose slot is known.
     fn touch_at(&mut self, queue: QueueId, place: Place) {
         if self.touched.back() != Some(&(queue, place)) {
             self.touched.push_back((queue, place));
         }
     }
 
-    /// Delivers and expires until nothing is left to do now.
+    /// Processes the scheduled queues: delivers, expires and dead-letters until no work is due.
     #[inline]
     fn settle_down(&mut self, cx: &mut Context<'_>) {
         self.allow_moves();
-        // Mostly nothing is: a message that a consumer took as it came touches no queue.
+        // Usually there is no work: a message delivered on the fast path schedules no queue.
         if !self.touched.is_empty() || !self.arrived.is_empty() || self.letters.is_behind() {
             self.note_arrivals(cx);
             self.settle_touched(cx);
@@ -630,7 +633,8 @@ impl Shard {
         if queue.stream.is_some() {
             return self.settle_stream(cx, id);
         }
-        // A queue with groups keeps the entries that it is reading beside the requeued ones.
+        // A queue with groups stores the entries that it is reading together with the requeued
+        // ones.
         if queue.groups.is_none() {
             queue.index.pack_returned();
         }
@@ -660,7 +664,7 @@ impl Shard {
         self.arm_stopwatches();
     }
 
-    /// Answers a request that failed and closes what the refusal says.
+    /// Reports a failed request and closes the channel, or the connection for a hard error.
     fn refuse(
         &mut self,
         cx: &mut Context<'_>,
@@ -694,7 +698,7 @@ impl Shard {
         self.channels.get_mut(&key)
     }
 
-    /// The channel, found by where it lay the last time if it is the same as then.
+    /// Looks up a channel, using the cached slot of the last lookup if possible.
     fn channel_mut(&mut self, key: ChannelKey) -> Option<&mut Channel> {
         let place = self.channel_place(key)?;
         self.channels.at_mut(place, key)
@@ -736,7 +740,7 @@ const PUBLISH: (u16, u16) = (60, 40);
 /// Class and method number of `basic.ack`.
 const ACK: (u16, u16) = (60, 80);
 
-/// How many entries will need the record to read their message from it.
+/// Counts the entries and retained messages that will refer to the fact's record.
 fn references(fact: &Fact) -> u32 {
     let mut entries = 0;
     for part in fact.parts() {
@@ -752,7 +756,7 @@ fn references(fact: &Fact) -> u32 {
     u32::try_from(entries).unwrap_or(u32::MAX)
 }
 
-/// Tells the journal of entries that need records which are there already.
+/// Adds the fact's references to existing journal records.
 fn retain(log: &mut dyn Log, fact: &Fact) {
     for part in fact.parts() {
         if let Fact::Copied { entries, .. } = part {

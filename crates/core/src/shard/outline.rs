@@ -1,5 +1,5 @@
-//! What an export has of a virtual host: copied some queues at a time, and put in order when the
-//! shard is not held.
+//! A virtual host's topology for export. Queues are copied in batches, and sorting happens after
+//! the shard's lock is released.
 
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, QueueDefinition};
 use menzil_model::{Map, Name};
@@ -11,17 +11,17 @@ use crate::topology::FrozenBindings;
 /// Exchanges, queues and bindings as they were declared.
 #[derive(Debug)]
 pub struct Outline {
-    /// The predeclared ones too.
+    /// All exchanges, including the predeclared ones.
     pub exchanges: Vec<ExchangeDefinition>,
-    /// Without those of one connection, those named `amq.…` and those of MQTT sessions.
+    /// The queues, except exclusive queues, those named `amq.…` and those of MQTT sessions.
     pub queues: Vec<QueueDefinition>,
     bindings: FrozenBindings,
     next_place: usize,
 }
 
 impl Outline {
-    /// Each binding between its objects, with the names of source and destination, in the order of
-    /// those.
+    /// Calls `each` with the source name, the destination name and every binding between the
+    /// exported objects, sorted by those names.
     pub fn each_binding(&self, each: &mut dyn FnMut(&Name, &Name, &Binding)) {
         let sources: Map<_, _> = self.exchanges.iter().map(|one| (one.id, one)).collect();
         let exchanges = self
@@ -51,7 +51,7 @@ impl Outline {
 }
 
 impl Shard {
-    /// Begins one: call [`Shard::outline_queues`] as long as it asks for it.
+    /// Begins an export. Call [`Shard::outline_queues`] until it returns false.
     pub fn outline(&self) -> Outline {
         Outline {
             exchanges: self.topology.exchanges().cloned().collect(),
@@ -61,7 +61,7 @@ impl Shard {
         }
     }
 
-    /// Adds some queues. False where there were no more.
+    /// Adds the next batch of queues to the export. Returns false if none were left.
     pub fn outline_queues(&self, outline: &mut Outline) -> bool {
         let Some(some) = self.queues.some(outline.next_place, QUEUES_LOOKED_AT) else {
             return false;

@@ -1,9 +1,9 @@
-//! The usual way of a message: to queues without limits, which cannot refuse it.
+//! The fast path for publishes to queues that have no limits and so cannot refuse them.
 //!
-//! It is looked at where it lies. What the journal is to have is written from there, and a
-//! consumer that takes it as it comes gets it from there: the entry never stands in the queue. A
-//! copy is made only for who keeps it: a queue, or for a transient message the list of what is
-//! out with consumers. The outcome is that of entering the queues and going out of them again.
+//! The message stays in the caller's buffer. It is written to the journal from there, and a waiting
+//! consumer receives it from there without the entry being enqueued. It is copied only when it must
+//! be kept: in a queue or, for a transient message, among the unacknowledged entries. The result is
+//! the same as enqueueing and then delivering it.
 
 use std::sync::Arc;
 
@@ -20,20 +20,20 @@ use crate::memory::{MessagePool, Place};
 use crate::queue::Item;
 use crate::routing::Route;
 
-/// A publish on its way to its queues.
+/// A publish on the fast path.
 struct Passage<'a> {
     publish: &'a PublishRef<'a>,
     route: &'a Route,
     body: &'a [u8],
     extent: Extent,
-    /// Where it is written; index 0 where it is not.
+    /// The message's journal record; the index is 0 if it is not written.
     origin: Origin,
-    /// Made for the first who keeps it.
+    /// An owned copy of the message, created on first use.
     message: Option<Arc<Message>>,
 }
 
 impl<'a> Passage<'a> {
-    /// `None` where the body is not in one piece, or too large for one record.
+    /// Returns `None` if the body is not contiguous or is too large for one record.
     #[inline]
     fn of(publish: &'a PublishRef<'a>, route: &'a Route, chunk_bytes: usize) -> Option<Self> {
         let body = match publish.body {
@@ -56,7 +56,7 @@ impl<'a> Passage<'a> {
     }
 
     fn message(&mut self, pool: &mut MessagePool) -> Arc<Message> {
-        // Where only one can want it, a second hold on it would be let go for nothing.
+        // With a single target, caching the copy would only add a reference count update.
         if self.route.targets.len() == 1 {
             return pool.message(self.publish);
         }
@@ -71,9 +71,9 @@ impl<'a> Passage<'a> {
 }
 
 impl Shard {
-    /// Lets a publish whose way is known, from the last one of its channel or from one to the
-    /// same place, go there, if that is the usual way. False where it has to go another, and
-    /// nothing has happened.
+    /// Publishes on the fast path, using the channel's last route or a cached route for the same
+    /// exchange and routing key. Returns false, without publishing, if the fast path does not
+    /// apply.
     #[inline]
     pub(super) fn pass_again(
         &mut self,
@@ -115,24 +115,24 @@ impl Shard {
         let Some(route) = open.route.take() else {
             return false;
         };
-        let has_passed = self.pass(cx, key, publish, &route, confirm);
-        self.counters.published += u64::from(has_passed);
+        let is_published = self.pass(cx, key, publish, &route, confirm);
+        self.counters.published += u64::from(is_published);
         if let Some(open) = self.channels.at_mut(place, key) {
-            if has_passed {
+            if is_published {
                 let copies = route.targets.len() - route.stores;
                 open.publishes.count(copies, false);
                 self.topology.count_publish(route.exchange, copies, false);
             }
             open.route = Some(route);
             if let Mode::Confirm { last } = &mut open.mode {
-                *last += u64::from(has_passed);
+                *last += u64::from(is_published);
             }
         }
-        has_passed
+        is_published
     }
 
-    /// Lets a message that is to be stored as it came go to queues that cannot refuse it; false
-    /// where they have to be asked, and nothing has happened.
+    /// Publishes an unmodified message to queues that cannot refuse it. Returns false, without
+    /// publishing, if the message needs the admission checks of the slow path.
     #[inline]
     pub(super) fn pass(
         &mut self,
@@ -142,31 +142,26 @@ impl Shard {
         route: &Route,
         confirm: Option<u64>,
     ) -> bool {
-        let Some(mut passage) = Passage::of(publish, route, self.settings.chunk_bytes) else {
+        let Some(mut fast) = Passage::of(publish, route, self.settings.chunk_bytes) else {
             return false;
         };
-        if route.is_durable && !self.depart(cx, &mut passage, confirm.is_some()) {
+        if route.is_durable && !self.depart(cx, &mut fast, confirm.is_some()) {
             return false;
         }
-        self.confirm(cx, key, confirm, passage.origin.index, true);
+        self.confirm(cx, key, confirm, fast.origin.index, true);
         self.counters.routed += u64::from(!route.is_unroutable());
         for target in &route.targets {
-            self.bring(cx, &mut passage, *target);
+            self.bring(cx, &mut fast, *target);
         }
         true
     }
 
-    /// Writes the message to the journal. False where there is no room for it.
-    fn depart(
-        &mut self,
-        cx: &mut Context<'_>,
-        passage: &mut Passage<'_>,
-        is_confirmed: bool,
-    ) -> bool {
-        if !cx.log.has_room(passage.extent.total_bytes) {
+    /// Writes the message to the journal. Returns false if the disk is full.
+    fn depart(&mut self, cx: &mut Context<'_>, fast: &mut Passage<'_>, is_confirmed: bool) -> bool {
+        if !cx.log.has_room(fast.extent.total_bytes) {
             return false;
         }
-        let (publish, route) = (passage.publish, passage.route);
+        let (publish, route) = (fast.publish, fast.route);
         let targets = route.targets.iter();
         let entries: Entries = targets
             .filter_map(|target| self.entry_for(cx, *target, route))
@@ -176,58 +171,59 @@ impl Shard {
             routing_key: publish.routing_key,
             properties: publish.properties,
             notes: &[],
-            body: passage.body,
-            extent: passage.extent,
+            body: fast.body,
+            extent: fast.extent,
             entries: &entries,
         };
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
         if is_confirmed {
-            // Its confirm is to say that what was settled before it is on disk too.
+            // The confirm must also guarantee that earlier settles are on disk.
             self.settle_batch.write(cx.log);
         } else {
             self.settle_batch.write_asked(cx.log);
         }
-        passage.origin.index = cx.log.append_published(&published, references);
+        fast.origin.index = cx.log.append_published(&published, references);
         true
     }
 
-    /// Hands the message to one of its queues.
+    /// Delivers or enqueues the message for one target queue.
     #[inline]
-    fn bring(&mut self, cx: &mut Context<'_>, passage: &mut Passage<'_>, target: (QueueId, Place)) {
-        if !self.hand_over(cx, passage, target)
-            && let Some(entry) = self.entry_for(cx, target, passage.route)
+    fn bring(&mut self, cx: &mut Context<'_>, fast: &mut Passage<'_>, target: (QueueId, Place)) {
+        if !self.hand_over(cx, fast, target)
+            && let Some(entry) = self.entry_for(cx, target, fast.route)
         {
-            self.enter(passage, target, &entry);
+            self.enter(fast, target, &entry);
         }
     }
 
-    /// The message takes its place in the queue.
-    fn enter(&mut self, passage: &mut Passage<'_>, (id, place): (QueueId, Place), entry: &Entry) {
+    /// Enqueues the message.
+    fn enter(&mut self, fast: &mut Passage<'_>, (id, place): (QueueId, Place), entry: &Entry) {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;
         };
         let had_ready = queue.index.ready_count() > 0;
-        if passage.route.has_terms {
+        if fast.route.has_terms {
             queue.note_place(entry.sequence);
         } else {
             queue.next_sequence = entry.sequence.0 + 1;
         }
         queue.counters.entered += 1;
-        let item = passage.item(entry);
+        let item = fast.item(entry);
         let reach = self
             .content
             .reach_for(queue, &item, !queue.line.is_unused());
         queue
             .index
-            .insert_with(item, reach, || Some(passage.message(&mut self.pool)));
+            .insert_with(item, reach, || Some(fast.message(&mut self.pool)));
         if id.is_store() && queue.is_read() {
-            let message = passage.message(&mut self.pool);
+            let message = fast.message(&mut self.pool);
             self.arrived.push((id, item, message));
         }
-        // One of a higher priority may go ahead of those that are being read.
+        // A message with a higher priority may overtake the messages that are being read from disk.
         let is_behind = had_ready && queue.settings.priority_max == 0;
         if is_behind && entry.expires_at.is_none() && !id.is_store() {
-            // Whoever could take one would have taken the one before it.
+            // No dispatch is needed: a consumer with capacity would have taken the previous
+            // message.
             if item.is_stored() || queue.content.is_outdated(&queue.index) {
                 self.note_content(id, place);
             }
@@ -236,7 +232,7 @@ impl Shard {
         }
     }
 
-    /// The place that a message of that route gets at the end of the queue.
+    /// Builds the entry for appending a message with this route to the queue.
     pub(super) fn entry_for(
         &self,
         cx: &Context<'_>,
@@ -258,11 +254,12 @@ impl Shard {
         })
     }
 
-    /// Gives the message to the consumer whose turn it is, if no other message is before it.
+    /// Delivers the message directly to the next consumer if the queue is empty. Returns whether it
+    /// did.
     fn hand_over(
         &mut self,
         cx: &mut Context<'_>,
-        passage: &mut Passage<'_>,
+        fast: &mut Passage<'_>,
         (id, place): (QueueId, Place),
     ) -> bool {
         let Some(queue) = self.queues.at_mut(place, id) else {
@@ -271,13 +268,14 @@ impl Shard {
         if queue.index.ready_count() > 0 || queue.line.takers().is_empty() {
             return false;
         }
-        let sequence = if passage.route.has_terms {
-            queue.place(passage.route.priority, cx.now, 0)
+        let sequence = if fast.route.has_terms {
+            queue.place(fast.route.priority, cx.now, 0)
         } else {
             Sequence(queue.next_sequence)
         };
-        let durable = passage.origin.index != 0 && queue.is_durable();
-        // Where the mark of deliveries is to be moved first, the long way does it.
+        let durable = fast.origin.index != 0 && queue.is_durable();
+        // If the delivery mark must be advanced first, enqueue the message and dispatch it
+        // normally.
         if durable && queue.mark.due(sequence).is_some() {
             return false;
         }
@@ -286,7 +284,7 @@ impl Shard {
             connections: &self.connections,
             channels: &self.channels,
         };
-        let Some((at, taker, consumer)) = takers.find(queue) else {
+        let Some((at, recipient, consumer)) = takers.find(queue) else {
             return false;
         };
         if consumer.ids.is_some() {
@@ -304,7 +302,7 @@ impl Shard {
             0
         };
         if self.is_replicated {
-            after = after.max(passage.origin.index);
+            after = after.max(fast.origin.index);
         }
         queue.next_sequence += 1;
         queue.counters.entered += 1;
@@ -312,10 +310,10 @@ impl Shard {
         self.counters.delivered += 1;
         let connection = consumer.connection_place;
         if let Some(connection) = self.connections.at_mut(connection, to.connection) {
-            connection.spend(passage.extent.total_bytes + DELIVERY_OVERHEAD_BYTES);
+            connection.spend(fast.extent.total_bytes + DELIVERY_OVERHEAD_BYTES);
         }
         if self.watch.is_tracing {
-            let message = passage.publish.message(self.settings.chunk_bytes);
+            let message = fast.publish.message(self.settings.chunk_bytes);
             self.watch
                 .trace_delivery(to, &queue.definition.name, &message, false);
         }
@@ -327,8 +325,8 @@ impl Shard {
             redelivered: false,
             properties: None,
             content: Carried::Passing {
-                publish: passage.publish,
-                envelope: passage.route.number,
+                publish: fast.publish,
+                envelope: fast.route.number,
             },
         });
         if consumer.no_ack {
@@ -337,39 +335,39 @@ impl Shard {
             queue.manners.no_ack += 1;
             channel.manners.no_ack += 1;
             self.counters.manners.no_ack += 1;
-            if passage.origin.index == 0 {
+            if fast.origin.index == 0 {
                 return true;
             }
         }
         let entry = Entry {
             queue: id,
             sequence,
-            expires_at: queue.expires_at(cx.now, passage.route.ttl),
+            expires_at: queue.expires_at(cx.now, fast.route.ttl),
             durable,
         };
         if consumer.no_ack {
-            self.releases.entry(&passage.item(&entry));
+            self.releases.entry(&fast.item(&entry));
             if durable {
                 self.settle_batch.add_unasked(id, sequence);
             }
         } else {
-            self.go_out(cx.now, passage, (id, place), &entry, (taker, delivery_tag));
+            self.go_out(cx.now, fast, (id, place), &entry, (recipient, delivery_tag));
         }
         true
     }
 
-    /// Notes an entry that came and went out at once, to be settled later.
+    /// Registers a directly delivered entry as unacknowledged.
     #[inline]
     fn go_out(
         &mut self,
         now: u64,
-        passage: &mut Passage<'_>,
+        fast: &mut Passage<'_>,
         (id, place): (QueueId, Place),
         entry: &Entry,
-        (taker, tag): (Taker, DeliveryTag),
+        (recipient, tag): (Taker, DeliveryTag),
     ) {
-        let item = passage.item(entry);
-        let message = (!item.is_stored()).then(|| passage.message(&mut self.pool));
+        let item = fast.item(entry);
+        let message = (!item.is_stored()).then(|| fast.message(&mut self.pool));
         if let Some(queue) = self.queues.at_mut(place, id) {
             queue.content.warm();
             queue.index.insert_out(item, message);
@@ -382,8 +380,8 @@ impl Shard {
             queue: id,
             queue_place: place,
             sequence: entry.sequence,
-            consumer: Some(taker),
+            consumer: Some(recipient),
         };
-        self.note_out(now, taker, delivery);
+        self.note_out(now, recipient, delivery);
     }
 }

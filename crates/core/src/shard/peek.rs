@@ -1,4 +1,4 @@
-//! Looks at the messages of a queue without changing anything.
+//! Read-only inspection of a queue's messages.
 //!
 //! The shard only copies entries. The driver unpacks them and reads their messages after it has
 //! unlocked the shard, so a message may be gone by then.
@@ -15,10 +15,10 @@ use crate::mqtt::Grant;
 use crate::queue::{EntryState, Held, Item, Order, Slice};
 use crate::topology::{RoutingKeys, Targets, VIEWED_AT_ONCE};
 
-/// Deliveries that are searched for holders while the shard is locked.
+/// The maximum number of deliveries searched in one call, while the shard is locked.
 const DELIVERIES_AT_ONCE: usize = 100_000;
 
-/// Bindings of a dead-letter exchange that are searched for its queues.
+/// The maximum number of a dead-letter exchange's bindings searched for target queues.
 const BINDINGS_MAX: usize = 1000;
 
 /// Consecutive entries of a queue, still packed.
@@ -33,42 +33,43 @@ pub struct QueueSlice {
 pub struct PeekedEntry {
     held: Held,
     order: Order,
-    /// When its retry delay ends, in milliseconds since 1970.
+    /// When the entry's retry delay ends, in milliseconds since 1970.
     pub retry_at: Option<u64>,
-    /// Entries in the same state behind it. Exact for ready ones; otherwise at least 1 if any.
+    /// The number of later entries in the same state. Exact for ready entries; otherwise at least 1
+    /// if there are any.
     pub behind: u64,
 }
 
-/// The channel that has not settled an entry yet.
+/// The channel that holds an unacknowledged entry.
 #[derive(Clone, Debug)]
 pub struct Holder {
-    /// The entry.
+    /// The entry's sequence.
     pub sequence: Sequence,
-    /// Where it was delivered.
+    /// The channel on which the entry was delivered.
     pub channel: ChannelKey,
-    /// `None` after `basic.get`.
+    /// The consumer tag; `None` after `basic.get`.
     pub consumer_tag: Option<Name>,
 }
 
-/// What tells whether a queue has or receives dead letters.
+/// A queue's first entry and dead-letter settings, used to find queues with dead letters.
 #[derive(Clone, Debug)]
 pub struct QueueHead {
     /// The queue.
     pub id: QueueId,
-    /// Its name.
+    /// The queue's name.
     pub name: Name,
-    /// Its ready messages.
+    /// The number of ready messages.
     pub ready: u64,
-    /// Its consumers.
+    /// The number of consumers.
     pub consumers: u64,
-    /// Its dead-letter exchange and routing key.
+    /// The queue's dead-letter exchange and routing key.
     pub dead_letter_route: Option<(Name, Option<Name>)>,
     /// The next entry to be delivered.
     pub head: Option<Box<PeekedEntry>>,
 }
 
 impl QueueSlice {
-    /// The entries in order. It may read from disk, so the shard must not be locked.
+    /// Unpacks the entries, in order. This may read from disk, so the shard must not be locked.
     pub fn open(self) -> Vec<PeekedEntry> {
         let (entries, remaining) = self.slice.open();
         let numbered = (1..).zip(entries);
@@ -93,75 +94,76 @@ impl PeekedEntry {
         }
     }
 
-    /// Its position in the queue, which never changes.
+    /// The entry's position in the queue, which never changes.
     pub fn sequence(&self) -> Sequence {
         self.held.sequence()
     }
 
-    /// Its number in the order of arrival; see [`Shard::next_arrival`].
+    /// The entry's number in order of arrival; see [`Shard::next_arrival`].
     pub fn arrival(&self) -> u64 {
         self.order.counter(self.sequence())
     }
 
-    /// Whether entries that arrived earlier can stand behind it.
+    /// Whether the queue is ordered by priority, so that earlier arrivals can be behind this entry.
     pub fn has_priority(&self) -> bool {
         matches!(self.order, Order::Priority(_))
     }
 
-    /// Whether it survives a restart.
+    /// Whether the entry survives a restart.
     pub fn is_durable(&self) -> bool {
         self.held.item.durable
     }
 
-    /// The QoS of its delivery, if it is in the queue of an MQTT session.
+    /// The delivery QoS, if the entry is in the queue of an MQTT session.
     pub fn qos(&self) -> Option<u8> {
         matches!(self.order, Order::Session).then(|| Grant::of(self.sequence()).qos)
     }
 
-    /// The `redelivered` flag of its next delivery, or of the unacknowledged one.
+    /// The `redelivered` flag of the entry's next delivery, or of its unacknowledged one.
     pub fn is_redelivered(&self) -> bool {
         self.held.item.redelivered
     }
 
-    /// Whether its time to live has ended.
+    /// Whether the entry's TTL has passed.
     pub fn has_expired(&self, now: u64) -> bool {
         self.held.item.has_expired(now)
     }
 
-    /// When and how it entered its queue, if that is the backlog of a collection.
+    /// When and how the entry was enqueued. Valid only for the backlog of a collection.
     pub fn receipt(&self) -> Receipt {
         Receipt::decode(self.held.item.expires_at.unwrap_or_default())
     }
 
-    /// The size of its body.
+    /// The size of the message body.
     pub fn body_bytes(&self) -> u64 {
         self.held.item.extent.body_bytes
     }
 
-    /// The size of its whole message.
+    /// The size of the whole message.
     pub fn total_bytes(&self) -> u64 {
         self.held.item.extent.total_bytes
     }
 
-    /// Its message, if that was in memory.
+    /// The message, if it was in memory.
     pub fn content(&self) -> Option<&Arc<Message>> {
         self.held.content.as_ref()
     }
 
-    /// Where its message is on disk, if it is.
+    /// The message's location on disk, if it is stored there.
     pub fn stored(&self) -> Option<Wanted> {
         let item = &self.held.item;
         item.is_stored().then(|| item.wanted())
     }
 
-    /// The properties with delivery counts that a consumer gets in place of the message's, if any.
+    /// The message's properties with the delivery count headers that a consumer would get, if any.
     pub fn counted_properties(&self, message: &Message) -> Option<Vec<u8>> {
         counted_properties(&self.held.item, message)
     }
 }
 
 impl Shard {
-    /// Up to `count` entries of a queue from a position on; `None` for a missing queue or a stream.
+    /// Copies up to `count` entries starting at `first`. Returns `None` for a missing queue or a
+    /// stream.
     pub fn peek(
         &self,
         queue: QueueId,
@@ -181,8 +183,9 @@ impl Shard {
         Some(self.queues.get(&queue)?.next_sequence)
     }
 
-    /// The holders of some entries, which ascend, among the channels from one slot on. Also
-    /// returns the slot to continue at; `None` past the last.
+    /// Finds the holders of the entries in the ascending list `sequences`, in a batch of channels
+    /// starting at slot `from`. Also returns the slot to continue at. Returns `None` past the last
+    /// slot.
     pub fn holders(
         &self,
         queue: QueueId,
@@ -214,7 +217,7 @@ impl Shard {
         (next > from).then_some((holders, next))
     }
 
-    /// As [`Shard::view_queues`].
+    /// Returns the heads of a batch of queues, paginated like [`Shard::view_queues`].
     pub fn view_heads(&self, from: usize) -> Option<Vec<QueueHead>> {
         let some = self.queues.some(from, VIEWED_AT_ONCE)?;
         let heads = some

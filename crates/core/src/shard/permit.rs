@@ -1,8 +1,9 @@
-//! Which permissions a request needs, in the order in which RabbitMQ asks for them.
+//! The permissions that each request needs, in the order in which RabbitMQ checks them.
 //!
-//! The driver asks before it executes, and not at all for a user who may do everything. A request
-//! that fails anyway, before RabbitMQ would ask, needs none. One that will wait behind another may
-//! meet other exchanges and queues than there are now, so it needs all that it could need.
+//! The driver checks before it executes a request, and skips the check for a user with all
+//! permissions. A request that would fail before RabbitMQ's check needs no permission. A request
+//! queued on a parked channel may run against a different topology, so it needs every permission
+//! that it could need.
 
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{ConnectionId, Name, Properties, Table, Value};
@@ -18,11 +19,11 @@ use crate::api::{
 use crate::api::{Context, LinkRequest, Object, Refusal, Subject, Terminus};
 use crate::topology::RoutingKeys;
 
-/// Says whether the user has a permission.
+/// Returns whether the user has a permission.
 type May<'a> = &'a mut dyn FnMut(Subject<'_>) -> bool;
 
 impl Shard {
-    /// Whether a user who `may` do that may ask for this.
+    /// Checks the permissions that a request needs, calling `may` for each.
     pub fn permit(&self, key: ChannelKey, request: &Request, may: May<'_>) -> Result<(), Refusal> {
         Asker {
             shard: self,
@@ -32,7 +33,7 @@ impl Shard {
         .request(request)
     }
 
-    /// As [`Shard::permit`], for a message that lies somewhere else.
+    /// Like [`Shard::permit`], for a borrowed publish.
     pub fn permit_publish(
         &self,
         key: ChannelKey,
@@ -47,7 +48,7 @@ impl Shard {
         .publish(publish)
     }
 
-    /// Answers a request that was not permitted, or without one a publish, and closes its channel.
+    /// Refuses a request that is not permitted and closes its channel. `None` stands for a publish.
     pub fn deny(
         &mut self,
         now: u64,
@@ -64,8 +65,8 @@ impl Shard {
         self.settle_down(&mut cx);
     }
 
-    /// Says what a connection's user is from now on. Consumers of queues that it `may` not read are
-    /// cancelled; where the client would not understand that, their channels are closed.
+    /// Applies changed permissions to a connection. Cancels the consumers of queues that the user
+    /// may no longer read, or closes their channels if the client lacks cancel notifications.
     pub fn review_connection(
         &mut self,
         now: u64,
@@ -105,7 +106,7 @@ impl Shard {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
-        // It remembers that a `user_id` passed.
+        // The cached route includes the result of the `user_id` check.
         channel.route = None;
         for (consumer_tag, id) in channel.consumers.clone() {
             let queue = self
@@ -292,7 +293,8 @@ impl Asker<'_> {
         Ok(())
     }
 
-    /// The messages and bindings of a link's own queue are only for a user who could delete it.
+    /// Checks access to a queue. A shovel's or federation link's own queue also requires the
+    /// configure permission.
     fn change_queue(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
         self.queue(name, right)?;
         if is_link_object(name.as_bytes()) {
@@ -301,7 +303,7 @@ impl Asker<'_> {
         Ok(())
     }
 
-    /// Of a binding.
+    /// Checks the read permissions for the source exchange of a binding.
     fn source(&mut self, exchange: &Name, binding_key: &Name) -> Result<(), Refusal> {
         if exchange.is_empty() {
             return Ok(());
@@ -313,7 +315,7 @@ impl Asker<'_> {
         Ok(())
     }
 
-    /// The queue that a name will mean when the request has its turn.
+    /// Resolves a queue name as it will be resolved when the request runs.
     fn meant(&self, name: &Name) -> Result<Name, Refusal> {
         let channel = self
             .shard
@@ -388,7 +390,7 @@ impl Asker<'_> {
     }
 }
 
-/// Whoever may do anything with an object may ask whether it is there.
+/// A passive declaration is allowed with any permission on the object.
 fn any_right(mut ask: impl FnMut(Right) -> Result<(), Refusal>) -> Result<(), Refusal> {
     ask(Read)
         .or_else(|_| ask(Write))
@@ -403,7 +405,7 @@ fn declared_name(declare: &QueueDeclare) -> Result<Name, Refusal> {
     Ok(named.queue)
 }
 
-/// All of them, for a table may have a key twice.
+/// Returns every string value of an argument, because a table may repeat a key.
 fn texts<'a>(arguments: &'a Table, wanted: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
     arguments.fields().filter_map(move |field| match field {
         (key, Value::LongString(text)) if key == wanted => Some(text),

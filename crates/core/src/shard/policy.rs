@@ -1,9 +1,8 @@
-//! Policies: setting and clearing them, and bringing exchanges and queues up to date.
+//! Setting and clearing policies, and applying them to exchanges and queues.
 //!
-//! What a policy means for an object is worked out when the object is declared and when policies
-//! change, never on a message's way. After a change all objects are looked at again, some in each
-//! turn: until its turn comes an object does what it did before. Nothing of that is durable but
-//! the policies themselves; a restart works it out anew.
+//! An object's settings are computed when it is declared and when policies change, never per
+//! message. After a change all objects are refreshed in batches, and each keeps its old settings
+//! until then. Only the policies are durable; the settings are recomputed after a restart.
 
 use menzil_model::fact::{Destination, PolicyDefinition};
 use menzil_model::{ExchangeId, Fact, Name, QueueId, Value};
@@ -16,17 +15,18 @@ use crate::policy::{POLICIES_MAX, Subject, settings_or_warn};
 use crate::queue::Overflow;
 use crate::retention::Retention;
 
-/// Objects that one turn looks at.
+/// The maximum number of objects refreshed in one call.
 const OBJECTS_AT_ONCE: usize = 500;
 
-/// A backtracking pattern can take much longer than a linear one, so each makes a turn shorter.
+/// A backtracking pattern can be much slower than a linear one, so each reduces the batch size.
 const BACKTRACKING_COST: usize = 8;
 const OBJECTS_AT_ONCE_MIN: usize = 10;
 
-/// Entries over a length limit that one turn drops, or one message on top of those it replaces.
+/// The maximum number of entries that a length limit drops in one call, or for one publish in
+/// addition to the entries that it displaces.
 pub(super) const DROPPED_AT_ONCE: usize = 10_000;
 
-/// Objects that a change of policies has not reached yet.
+/// The objects that have not been refreshed since policies changed.
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
     left: Vec<Destination>,
@@ -39,7 +39,7 @@ impl Sweep {
         self.left.is_empty()
     }
 
-    /// Policies changed.
+    /// Schedules a refresh of all objects after a policy change.
     pub(super) fn start(&mut self) {
         self.is_due = true;
     }
@@ -51,8 +51,8 @@ impl Sweep {
 }
 
 impl Shard {
-    /// Sets a policy, in the place of the one of that name. Returns the index that it is
-    /// committed with. It acts on what is declared from now on; on the rest soon, see
+    /// Sets a policy, replacing any of the same name, and returns the journal index to wait for. It
+    /// applies immediately to new objects and gradually to existing ones; see
     /// [`Shard::is_applying_policies`].
     pub fn set_policy(
         &mut self,
@@ -78,8 +78,8 @@ impl Shard {
         Ok(index)
     }
 
-    /// Clears a policy. Returns the index that this is committed with, `None` where there is no
-    /// such policy.
+    /// Clears a policy. Returns the journal index to wait for, or `None` if there is no such
+    /// policy.
     pub fn clear_policy(
         &mut self,
         now: u64,
@@ -96,14 +96,13 @@ impl Shard {
         Some(index)
     }
 
-    /// Whether a change of policies has not reached every object yet. [`Shard::expire`] goes on
-    /// with it; it is due then.
+    /// Whether a policy change is still being applied. If so, [`Shard::expire`] is due and
+    /// continues the work.
     pub fn is_applying_policies(&self) -> bool {
         !self.sweep.is_done()
     }
 
-    /// All policies: those that are no operator policies first, each kind in the order in which
-    /// it is asked.
+    /// Returns the regular policies and then the operator policies, each in matching order.
     pub fn policies(&self) -> impl Iterator<Item = &PolicyDefinition> {
         self.policies.all()
     }
@@ -114,7 +113,7 @@ impl Shard {
         let queues = self.queues.iter().filter(|(_, queue)| queue.is_named());
         let queues = queues.map(|(id, _)| Destination::Queue(*id));
         let mut left: Vec<_> = queues.chain(exchanges).collect();
-        // Taken from the end: exchanges first, the oldest of each first.
+        // The list is popped from the end: exchanges before queues, oldest first.
         left.sort_unstable_by(|a, b| b.cmp(a));
         self.sweep = Sweep {
             left,
@@ -122,7 +121,7 @@ impl Shard {
         };
     }
 
-    /// Brings some objects up to date.
+    /// Refreshes the next batch of objects and enforces their new limits.
     pub(super) fn apply_policies(&mut self, cx: &mut Context<'_>) {
         let mut any = false;
         if self.sweep.is_done() {
@@ -142,7 +141,7 @@ impl Shard {
             }
         }
         if any {
-            // They know of limits and times to live.
+            // Cached routes depend on the queues' limits and TTLs.
             self.topology.forget_ways();
         }
     }
@@ -152,7 +151,7 @@ impl Shard {
         (OBJECTS_AT_ONCE / cost).max(OBJECTS_AT_ONCE_MIN)
     }
 
-    /// Brings some objects of a follower up to date.
+    /// Refreshes the next batch of objects on a follower.
     pub(super) fn follow_policies(&mut self) {
         // `start` sets the time since which each queue is unused.
         self.refresh_objects(0, self.objects_at_once());
@@ -174,10 +173,11 @@ impl Shard {
         }
     }
 
-    /// After the last fact of recovery, when nobody is served yet.
+    /// Refreshes all objects after recovery, before any client is served.
     pub(super) fn recover_policies(&mut self, now: u64) {
         self.refresh_objects(now, usize::MAX);
-        // What was out counts again, and a crash may have come before a limit was enforced.
+        // Unacknowledged entries are ready again, and a crash may have preceded the enforcement of
+        // a limit.
         let over = self.queues.iter().filter(|(id, queue)| {
             !id.is_store() && queue.settings.overflow == Overflow::DropHead && queue.is_over(0, 0)
         });
@@ -186,7 +186,7 @@ impl Shard {
         self.sweep.left = left;
     }
 
-    /// What policies say of an exchange.
+    /// Applies the matching policies to an exchange.
     pub(super) fn refresh_exchange(&mut self, id: ExchangeId) {
         let Some(exchange) = self.topology.exchange_by_id(id) else {
             return;
@@ -211,7 +211,7 @@ impl Shard {
         self.refresh_store(&exchange, retention);
     }
 
-    /// Works a queue's settings out again. True where they changed.
+    /// Recomputes a queue's settings. Returns true if they changed.
     fn refresh_queue(&mut self, now: u64, id: QueueId) -> bool {
         let Some(queue) = self.queues.get_mut(&id) else {
             return false;
@@ -222,7 +222,7 @@ impl Shard {
             return false;
         }
         if queue.settings.expires != settings.expires {
-            // The new time begins now, as in RabbitMQ.
+            // The new expiry period starts now, as in RabbitMQ.
             queue.unused_since = now;
         }
         queue.settings = settings.into();
@@ -230,7 +230,7 @@ impl Shard {
         true
     }
 
-    /// Drops ready entries that a new limit has no room for. True where more are left.
+    /// Drops a batch of ready entries that exceed a new limit. Returns true if more remain.
     fn drop_what_is_over(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
         self.drop_over(cx, id, DROPPED_AT_ONCE);
         let left = self.overflow(id, &Pending::default(), 1);

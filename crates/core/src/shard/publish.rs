@@ -1,4 +1,4 @@
-//! Publishing: route, ask each queue, write one record, confirm.
+//! Publishing: route the message, check each queue's limits, write one record, and confirm.
 
 use std::sync::Arc;
 
@@ -18,25 +18,25 @@ use crate::memory::Place;
 use crate::queue::Overflow;
 use crate::routing::Route;
 
-/// Entries of a transaction that are decided and not yet applied.
+/// Entries of a publish or a transaction that are accepted but not yet applied.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
-    /// Several messages are decided before any is applied, so that all must be noted. Of a
-    /// single one only what a length limit has to know of.
+    /// A transaction accepts several messages before applying any, so all its entries are tracked.
+    /// A single publish tracks only the entries for queues with a length limit.
     is_transaction: bool,
-    /// Bytes of the messages that the journal will have to take.
+    /// The bytes of the messages that must be written to the journal.
     pub(super) durable_bytes: u64,
     by_queue: Map<QueueId, Added>,
     order: SmallVec<[QueueId; 2]>,
     keys: PendingKeys,
-    /// Where the large body of the message lies already.
+    /// The existing chunk records of the message's large body, if any.
     pub(super) chunks: Chunks,
 }
 
-/// What one queue is to get.
+/// The pending entries of one queue.
 #[derive(Debug, Default)]
 struct Added {
-    /// Place, bytes as the queue's limit counts them, and whether the journal has it.
+    /// Each entry's sequence, its size as the queue's limit counts it, and whether it is durable.
     entries: SmallVec<[(Sequence, u64, bool); 1]>,
     weight: u64,
 }
@@ -55,7 +55,7 @@ impl Pending {
             .map_or(&[], |added| &added.entries)
     }
 
-    /// How many entries that queue is to get, and their weight.
+    /// Returns the number and total size of a queue's pending entries.
     pub(super) fn load_of(&self, queue: QueueId) -> (u64, u64) {
         let added = self.by_queue.get(&queue);
         added.map_or((0, 0), |added| (added.entries.len() as u64, added.weight))
@@ -71,50 +71,51 @@ impl Pending {
     }
 }
 
-/// What the queues said of one message.
+/// The result of checking one message against its target queues.
 #[derive(Default)]
 pub(super) struct Intake {
-    /// The places it gets.
+    /// The entries to create in the queues that accept the message.
     pub(super) entries: Entries,
-    /// What it is known by in those of them that deduplicate.
+    /// The message's keys in the accepting queues that deduplicate.
     pub(super) keys: Option<Box<Keys>>,
-    /// The queues that refused it.
+    /// The queues that refused the message.
     pub(super) refused_by: Vec<QueueId>,
-    /// Those of them that want it dead-lettered.
+    /// The refusing queues that dead-letter the message.
     pub(super) dead_letters: Vec<QueueId>,
-    /// The disk has no room for it, which is no queue's verdict.
+    /// Whether a refusal was caused by a full disk instead of a queue limit.
     pub(super) is_disk_full: bool,
-    /// Those that have it already.
+    /// The queues in which the message is a duplicate.
     pub(super) duplicates: Duplicates,
-    /// What is recorded with it or not at all: that it is retained, its packet identifier.
+    /// Facts recorded atomically with the message, such as its retention or its packet identifier.
     pub(super) companions: Vec<Fact>,
-    /// It was to be retained, and there is no room for that.
+    /// Whether the message should have been retained but there was no room.
     pub(super) is_not_retained: bool,
 }
 
 impl Intake {
-    /// Whether its publisher is to hear a no.
+    /// Whether the publisher gets a nack.
     pub(super) fn is_refused(&self) -> bool {
         !self.refused_by.is_empty() || self.is_not_retained
     }
 
-    /// Whether the journal is to have something of it.
+    /// Whether the message or a companion fact must be written to the journal.
     pub(super) fn is_written(&self) -> bool {
         self.is_stored() || !self.companions.is_empty()
     }
 
-    /// Whether its entries read it from the journal.
+    /// Whether any entry is durable, so that the entries can read the message from the journal.
     pub(super) fn is_stored(&self) -> bool {
         self.entries.iter().any(|entry| entry.durable)
     }
 
-    /// Whether anything is to be done with it.
+    /// Whether there is any entry or companion fact to apply.
     pub(super) fn is_taken(&self) -> bool {
         !self.entries.is_empty() || !self.companions.is_empty()
     }
 
-    /// The fact of the message, which is to be that `part` of its record, and its companions.
-    /// `chunks` are those that earlier records hold of a large body; else they are written now.
+    /// Builds the message's fact, which will be part `part` of its record, and returns it with the
+    /// companion facts. `chunks` are the existing records of a large body; if empty, they are
+    /// written now.
     pub(super) fn into_facts(
         mut self,
         cx: &mut Context<'_>,
@@ -147,7 +148,7 @@ impl Intake {
         (published, self.companions)
     }
 
-    /// Whether a queue that can be consumed from has it, or had it before.
+    /// Whether a queue other than an exchange's store accepts the message or already has it.
     pub(super) fn reaches_a_queue(&self) -> bool {
         let mut entries = self.entries.iter();
         !self.duplicates.is_empty() || entries.any(|entry| !entry.queue.is_store())
@@ -181,7 +182,7 @@ impl Shard {
         let Some(channel) = self.channels.at_mut(place, key) else {
             return Ok(());
         };
-        // What is retained is not dropped; who asked for a queue still has it returned.
+        // A retained message does not count as dropped, but a mandatory one is still returned.
         let is_kept = route.retains && !publish.mandatory;
         let copies = route.copies().max(is_kept.into());
         channel.publishes.count(copies, publish.mandatory);
@@ -196,13 +197,13 @@ impl Shard {
         };
         let transactional = matches!(channel.mode, Mode::Transaction(_));
         let id = channel.announced.as_deref_mut().and_then(Announced::next);
-        let may_pass = !transactional && id.is_none();
+        let allows_fast_path = !transactional && id.is_none();
         if let Some(after) = id.and_then(|id| self.forwarded.original_of(id)) {
             self.counters.deduplicated += 1;
             self.confirm(cx, key, confirm, after, true);
             return Ok(());
         }
-        if may_pass && route.is_usual && self.pass(cx, key, publish, route, confirm) {
+        if allows_fast_path && route.is_usual && self.pass(cx, key, publish, route, confirm) {
             return Ok(());
         }
         let changed;
@@ -227,7 +228,8 @@ impl Shard {
             self.counters.unroutable_returned += 1;
             let message = Arc::new(publish.message(self.settings.chunk_bytes));
             cx.send(key, 0, Output::Return { message });
-            // A return does not name its publish, and the link must know which to send again.
+            // A return does not identify its publish, so the link needs a nack to know which to
+            // resend.
             if id.is_some() {
                 self.confirm(cx, key, confirm, 0, false);
                 return Ok(());
@@ -243,7 +245,7 @@ impl Shard {
             return Ok(());
         }
         let is_alike = route.is_unlimited && route.stripped.is_none() && route.notes.is_empty();
-        if may_pass && is_alike && self.pass(cx, key, kept, route, confirm) {
+        if allows_fast_path && is_alike && self.pass(cx, key, kept, route, confirm) {
             return Ok(());
         }
         let message = if unroutable && route.targets.is_empty() && !route.retains {
@@ -274,8 +276,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Offers a message to its queues, and confirms it. One with an identifier enters all or none,
-    /// because it is sent again after a refusal.
+    /// Enqueues a message and confirms it. A message with a forwarding identifier enters all queues
+    /// or none, because it is resent after a refusal.
     fn store(
         &mut self,
         cx: &mut Context<'_>,
@@ -316,7 +318,7 @@ impl Shard {
         self.refuse_publish(cx, (key, confirm), index, (&by, &message));
     }
 
-    /// The message as queues hold it.
+    /// Builds the message as queues store it, with the `BCC` header moved to its notes.
     pub(super) fn message_of(&self, publish: &PublishRef<'_>, route: &Route) -> Message {
         let chunk_bytes = self.settings.chunk_bytes;
         let message = match route.stripped.as_deref() {
@@ -354,7 +356,7 @@ impl Shard {
         held.persistent || queues.any(|queue| queue.settings.persists_all())
     }
 
-    /// Asks every target whether it takes the message. Nothing is applied yet.
+    /// Checks which targets accept the message. No entry is enqueued yet.
     pub(super) fn intake(
         &mut self,
         cx: &mut Context<'_>,
@@ -372,19 +374,21 @@ impl Shard {
                 continue;
             }
             let Some(queue) = self.queues.get(id) else {
-                // Routed there before the commit, and deleted since: not lost in silence.
+                // The queue was deleted before the transaction's commit. Refuse, so that the loss
+                // is not silent.
                 if !id.is_store() {
                     intake.refused_by.push(*id);
                 }
                 continue;
             };
-            // What waits lies on disk, whatever is to become of it.
+            // A delayed message is stored on disk regardless of its delivery mode.
             let durable = (persistent || queue.delays()) && queue.definition.durable;
             let key = self.key_in(*id, held);
             let original =
                 key.and_then(|key| self.original_of(cx.now, (*id, key), durable, &pending.keys));
             if let Some(after) = original {
-                // Before it may be refused: what is sent again has been taken.
+                // Checked before the limits: a duplicate was already accepted and must not be
+                // refused.
                 intake.duplicates.note(*id, after);
                 continue;
             }
@@ -407,7 +411,7 @@ impl Shard {
             let Some(queue) = self.queues.get(id) else {
                 continue;
             };
-            // Of what waits, time to live begins when it is due.
+            // The TTL of a delayed message starts when it is due.
             let (at, ttl) = if queue.delays() {
                 (cx.now.saturating_add(held.delay), None)
             } else {
@@ -449,7 +453,7 @@ impl Shard {
         intake
     }
 
-    /// Whether one more entry would be over a limit and nobody takes it at once.
+    /// Whether the message would exceed the queue's limit and no consumer can take it immediately.
     pub(super) fn is_full(&self, id: QueueId, pending: &Pending, message: &Message) -> bool {
         let Some(queue) = self.queues.get(&id) else {
             return false;
@@ -458,8 +462,9 @@ impl Shard {
         queue.is_over(count + 1, bytes + queue.weight_of(message)) && self.appetite(id) <= count
     }
 
-    /// Puts the message into its queues: one record, whatever their number, with the entries
-    /// that a length limit drops for it, and what else is to happen with it or not at all.
+    /// Enqueues the message in all accepting queues with one record. The record also holds the
+    /// entries that length limits drop, and the facts in `also`. Returns the journal index to wait
+    /// for.
     pub(super) fn enter_queues(
         &mut self,
         cx: &mut Context<'_>,
@@ -487,7 +492,7 @@ impl Shard {
         }
         if !durable {
             self.record(cx, published, false);
-            // Deliveries wait for it.
+            // Deliveries of the moved message wait for these records.
             let mut last = together(also).map_or(0, |fact| self.record(cx, fact, is_also_durable));
             for (fact, is_durable) in dropped {
                 last = self.record(cx, fact, is_durable).max(last);
@@ -505,7 +510,8 @@ impl Shard {
         index
     }
 
-    /// What length limits drop for what is pending, and whether the journal is to know of it.
+    /// Builds the facts for the entries that length limits drop because of `pending`, each with
+    /// whether it is durable.
     pub(super) fn dropped_for(&self, pending: &Pending) -> Vec<(Fact, bool)> {
         let dropped = pending.order.iter().filter_map(|&queue| {
             let (ranges, durable) = self.overflow(queue, pending, DROPPED_AT_ONCE)?;
@@ -515,8 +521,8 @@ impl Shard {
         dropped.collect()
     }
 
-    /// The index that what these facts take out of its queue waits for where the journal does
-    /// not have it: it may have been moved there before.
+    /// Returns the journal index that the transient entries settled by `facts` wait for, since they
+    /// may themselves have arrived by an earlier move.
     fn came_after(&self, facts: &[Fact]) -> u64 {
         let earlier = facts.iter().filter_map(|fact| {
             let Fact::Settled { queue, .. } = fact else {
@@ -527,7 +533,7 @@ impl Shard {
         earlier.max().unwrap_or_default()
     }
 
-    /// Entries came by a move, which is in that record, if it is in one.
+    /// Makes deliveries of moved entries wait for the move's record at `index`, which may be 0.
     fn note_moved(&mut self, moved: Option<(Entries, u64)>, index: u64) {
         let Some((entries, earlier)) = moved else {
             return;
@@ -539,7 +545,7 @@ impl Shard {
         }
     }
 
-    /// Records facts together. One alone is a settle, which nobody waits for.
+    /// Records facts atomically. A single fact is a settle, whose commit no reply waits for.
     fn record_also(&mut self, cx: &mut Context<'_>, mut facts: Vec<Fact>, durable: bool) -> u64 {
         match facts.pop() {
             None => 0,
@@ -554,10 +560,10 @@ impl Shard {
         }
     }
 
-    /// The entries that a queue drops from its head because of what is pending, and whether the
-    /// journal has any of them. The head is what would go out first, so that of a queue with
-    /// priorities the highest go first, as in RabbitMQ. A limit that a policy lowers may leave
-    /// many: no more than `at_once` go, besides as many as are pending.
+    /// Returns the entries that a `drop-head` queue drops because of `pending`, and whether any is
+    /// durable. They are dropped in delivery order, so a priority queue drops its highest
+    /// priorities first, as in RabbitMQ. Since a policy may lower a limit by a lot, at most
+    /// `at_once` plus the number of pending entries are dropped.
     pub(super) fn overflow(
         &self,
         id: QueueId,
@@ -568,7 +574,7 @@ impl Shard {
         let added = pending.of(id);
         let at_once = at_once.saturating_add(added.len());
         let (_, added_bytes) = pending.load_of(id);
-        // Those that a queue dead-letters leave it when the new ones are in.
+        // A queue that dead-letters removes its excess after the new entries are enqueued.
         if queue.settings.overflow != Overflow::DropHead
             || queue.dead_letters()
             || !queue.is_over(added.len() as u64, added_bytes)
@@ -577,7 +583,7 @@ impl Shard {
         }
         let mut added = added.to_vec();
         added.sort_unstable_by_key(|(sequence, _, _)| *sequence);
-        // What consumers take at once never waits in the queue.
+        // Entries that consumers take immediately do not count against the limit.
         let taken = usize::try_from(self.appetite(id))
             .unwrap_or(usize::MAX)
             .min(added.len());
@@ -610,13 +616,13 @@ impl Shard {
         (!gone.is_empty()).then(|| (ranges_of(gone), durable))
     }
 
-    /// How many entries the queue's consumers would take right now; 0 while others wait.
+    /// Returns how many entries the queue's consumers could take now, or 0 if it has ready entries.
     fn appetite(&self, id: QueueId) -> u64 {
         let Some(queue) = self.queues.get(&id).filter(|q| q.index.ready_count() == 0) else {
             return 0;
         };
-        let room = |taker: &Taker| {
-            let consumer = self.consumers.at(taker.place, taker.consumer)?;
+        let room = |recipient: &Taker| {
+            let consumer = self.consumers.at(recipient.place, recipient.consumer)?;
             if !self.can_take(consumer) {
                 return Some(0);
             }
@@ -636,7 +642,7 @@ impl Shard {
     }
 }
 
-/// One fact of several that happen together.
+/// Combines facts into one atomic fact.
 fn together(mut facts: Vec<Fact>) -> Option<Fact> {
     match facts.len() {
         0 | 1 => facts.pop(),
@@ -644,8 +650,8 @@ fn together(mut facts: Vec<Fact>) -> Option<Fact> {
     }
 }
 
-/// Writes the chunks of a large body that `references` entries will need, and tells where they
-/// are. None is written where no entry is durable.
+/// Writes the chunks of a large body with `references` references each, and returns the message's
+/// extent. Writes nothing if there are no references.
 fn write_chunks(cx: &mut Context<'_>, message: &Message, references: usize) -> Extent {
     let references = u32::try_from(references).unwrap_or(u32::MAX);
     let chunks: &[Bytes] = if references > 0 {
@@ -668,8 +674,8 @@ fn write_chunks(cx: &mut Context<'_>, message: &Message, references: usize) -> E
     }
 }
 
-/// What the record of a message says of its size: `chunks` are those that earlier records hold
-/// of its large body, if they do.
+/// Returns the extent for a message's record. Reuses the existing `chunks` of a large body, if any,
+/// and otherwise writes them.
 pub(super) fn extent_of(
     cx: &mut Context<'_>,
     message: &Message,
@@ -683,7 +689,7 @@ pub(super) fn extent_of(
     }
 }
 
-/// As [`write_chunks`], for a large body that earlier records hold.
+/// Like [`write_chunks`], but adds references to existing chunk records.
 fn share_chunks(
     cx: &mut Context<'_>,
     message: &Message,

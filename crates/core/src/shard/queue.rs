@@ -18,7 +18,7 @@ use crate::retention::Asker;
 use crate::topology::check_binding;
 
 impl Shard {
-    /// What a queue name in a method means: empty is the last one declared on the channel.
+    /// Resolves a queue name. An empty name means the last queue declared on the channel.
     pub(super) fn queue_name(&self, key: ChannelKey, name: &Name) -> Result<Name, Refusal> {
         if !name.is_empty() {
             return Ok(name.clone());
@@ -29,7 +29,7 @@ impl Shard {
             .ok_or(Refusal::NoQueueDeclared)
     }
 
-    /// The queue of that name, if this connection may use it.
+    /// Looks up a queue and checks that it is not exclusive to another connection.
     pub(super) fn queue_for(
         &self,
         key: ChannelKey,
@@ -38,7 +38,7 @@ impl Shard {
         self.queue_named(key, self.queue_name(key, name)?)
     }
 
-    /// As [`Shard::queue_for`], but an empty name is a name, and nobody's.
+    /// Like [`Shard::queue_for`], but an empty name is taken literally and matches no queue.
     fn queue_named(&self, key: ChannelKey, name: Name) -> Result<(QueueId, Name), Refusal> {
         let Some(id) = self.queue_id(name.as_bytes()) else {
             return Err(Refusal::NotFound(Object::Queue(name)));
@@ -49,8 +49,8 @@ impl Shard {
         }
     }
 
-    /// The queue of that name: one that messages are routed to by it, or that of a group of MQTT
-    /// sessions, to which they are not.
+    /// Looks up a queue by name. This includes the queues of MQTT shared subscriptions, which the
+    /// default exchange does not route to.
     pub(super) fn queue_id(&self, name: &[u8]) -> Option<QueueId> {
         let routed = self.topology.queue(name);
         routed.or_else(|| self.queue_of_group(name))
@@ -85,7 +85,7 @@ impl Shard {
         Ok(())
     }
 
-    /// The channel has declared that queue, with so many messages and consumers.
+    /// Remembers the channel's last declared queue and sends `queue.declare-ok` with its counts.
     fn answer_declare(
         &mut self,
         cx: &mut Context<'_>,
@@ -106,7 +106,8 @@ impl Shard {
         }
     }
 
-    /// Tells whether somebody wants replies under that name. No queue is ever made of it.
+    /// Answers the declaration of a direct reply-to name, which succeeds if its consumer exists. No
+    /// queue is created.
     fn find_replier(
         &mut self,
         cx: &mut Context<'_>,
@@ -152,7 +153,7 @@ impl Shard {
         key: ChannelKey,
         declare: &QueueDeclare,
     ) -> Result<QueueId, Refusal> {
-        // A mistake in it is told before the limit.
+        // An invalid declaration is reported before the queue limit.
         check_new_queue(declare)?;
         self.terms
             .check_queue_room(self.counted_queues(), &declare.queue)?;
@@ -168,7 +169,7 @@ impl Shard {
         Ok(id)
     }
 
-    /// Makes a queue that is not there. Whether `max-queues` allows it the caller has checked.
+    /// Creates a queue that does not exist yet. The caller has checked `max-queues`.
     pub(super) fn new_queue(
         &mut self,
         cx: &mut Context<'_>,
@@ -203,7 +204,8 @@ impl Shard {
                     return Ok(());
                 };
                 if self.group_has_members(id) {
-                    // It goes with the last member.
+                    // The queue of a shared subscription is deleted only when its last member
+                    // leaves.
                     return Err(Refusal::ReservedPrefix(Object::Queue(name)));
                 }
                 if if_empty && queue.message_count() > 0 {
@@ -246,7 +248,8 @@ impl Shard {
             connection.owned.remove(&id);
         }
         if self.links.lose_queue(id) || queue.stream.is_some() {
-            // Its clients are told at the end of the turn, after the reply.
+            // The queue's links and stream clients are notified at the end of the call, after the
+            // reply.
             self.touch(id);
         }
         let gone = self.exchanges_gone_with(Gone::Queue(id));
@@ -298,7 +301,8 @@ impl Shard {
         Ok(())
     }
 
-    /// The name of the queue to bind or unbind; from the default exchange nothing is.
+    /// Resolves the queue name of a bind or unbind. Refuses reply-to names and the default
+    /// exchange.
     fn bound_queue_name(&self, key: ChannelKey, bind: &QueueBind) -> Result<Name, Refusal> {
         let name = self.queue_name(key, &bind.queue)?;
         if is_reply_name(name.as_bytes()) {
@@ -349,7 +353,8 @@ impl Shard {
         }
         let queue = self.queue_named(key, name)?;
         if self.queues.get(&queue.0).is_some_and(|q| q.group.is_some()) {
-            // What its members get has a topic.
+            // A shared subscription's queue cannot be bound, because its messages need an MQTT
+            // topic.
             return Err(Refusal::ReservedPrefix(Object::Queue(queue.1)));
         }
         let (binding, exchange, durable) = self.binding_of(bind, queue)?;
@@ -385,7 +390,7 @@ impl Shard {
     }
 }
 
-/// Makes a name up where the client gave none, and says whether it did.
+/// Generates a queue name if the client gave none. Returns whether it did.
 pub(super) fn name_for_client(declare: &mut QueueDeclare) -> Result<bool, Refusal> {
     let prefix = take_name_prefix(&mut declare.arguments);
     if !declare.queue.is_empty() {
@@ -403,8 +408,8 @@ pub(super) fn name_for_client(declare: &mut QueueDeclare) -> Result<bool, Refusa
     Ok(true)
 }
 
-/// Takes `x-name-prefix` out, which only says how a name is made up; empty is none, and what is no
-/// text is not looked at, as in RabbitMQ.
+/// Removes and returns `x-name-prefix`, which only affects generated names. As in RabbitMQ, an
+/// empty or non-string value is ignored.
 fn take_name_prefix(arguments: &mut Table) -> Option<Vec<u8>> {
     let name = b"x-name-prefix";
     let mut prefix = None;
@@ -420,7 +425,7 @@ fn take_name_prefix(arguments: &mut Table) -> Option<Vec<u8>> {
 
 const NAME_PREFIX_BYTES_MAX: usize = 64;
 
-/// A count as the wire has it.
+/// Clamps a count to the 32 bits of its wire field.
 fn count(number: u64) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
@@ -438,7 +443,7 @@ fn check_equivalent(queue: &Queue, key: ChannelKey, declare: &QueueDeclare) -> R
     check_same_queue(current, declare)
 }
 
-/// Whether a queue that is there is what is asked for, whoever has it.
+/// Checks that a redeclaration is equivalent to the existing queue, ignoring ownership.
 pub(super) fn check_same_queue(
     current: &QueueDefinition,
     declare: &QueueDeclare,
@@ -461,7 +466,7 @@ pub(super) fn check_same_queue(
     Ok(())
 }
 
-/// The queue that is asked for.
+/// Builds a queue definition from a declaration.
 pub(super) fn new_definition(id: QueueId, declare: &QueueDeclare) -> QueueDefinition {
     QueueDefinition {
         id,
@@ -473,7 +478,7 @@ pub(super) fn new_definition(id: QueueId, declare: &QueueDeclare) -> QueueDefini
     }
 }
 
-/// Whether a queue that is not there yet can be as it is asked for.
+/// Validates the declaration of a new queue.
 pub(super) fn check_new_queue(declare: &QueueDeclare) -> Result<(), Refusal> {
     if declare.queue.as_bytes().starts_with(GROUP_PREFIX) {
         return Err(Refusal::ReservedPrefix(Object::Queue(
@@ -488,7 +493,7 @@ pub(super) fn check_new_queue(declare: &QueueDeclare) -> Result<(), Refusal> {
     check_own(Holder::Queue, &declare.arguments, &object)
 }
 
-/// What RabbitMQ does not let a quorum queue or a stream be.
+/// Refuses the flags that RabbitMQ does not allow for a quorum queue or a stream.
 fn check_replicable(name: &Name, declare: &QueueDeclare) -> Result<(), Refusal> {
     let invalid = |property| Refusal::InvalidProperty {
         object: Object::Queue(name.clone()),

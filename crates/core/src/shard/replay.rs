@@ -1,4 +1,4 @@
-//! Replays: new bindings that get what their exchange kept, before what comes.
+//! Replays: a new binding receives the messages that its exchange retained, before new ones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,14 +17,14 @@ use crate::queue::{Item, Order, Overflow, Scanned, time_of};
 use crate::retention::{Asker, Found, From, Piece, Probe, Replay};
 use crate::topology::RoutingKeys;
 
-/// Entries that are looked at together, and whose messages are read at once.
+/// The number of entries that are scanned, and read from disk, together.
 const ENTRIES_AT_ONCE: usize = 512;
 
-/// Entries that one turn looks at; the rest follow in the next.
+/// The maximum number of entries that a replay scans in one call.
 const ENTRIES_PER_TURN: usize = 2048;
 
 impl Shard {
-    /// Where a new binding is to begin with what its exchange kept; `None` where it gets none.
+    /// Returns where a new binding's replay starts, or `None` if it gets no replay.
     pub(super) fn replay_from(&self, binding: &Binding, now: u64) -> Result<Option<From>, Refusal> {
         let Some(exchange) = self.topology.exchange_by_id(binding.source) else {
             return Ok(None);
@@ -40,8 +40,8 @@ impl Shard {
         Ok(from.or_else(|| is_history.then_some(From::First)))
     }
 
-    /// Binds, and puts what the exchange kept before what comes. The answer comes when that is
-    /// done; meanwhile the channel is parked.
+    /// Starts a replay for a new binding. The channel is parked until the replay completes and the
+    /// reply is sent.
     pub(super) fn start_replay(
         &mut self,
         cx: &mut Context<'_>,
@@ -123,13 +123,13 @@ impl Shard {
         }
     }
 
-    /// Whether a replay could go on at once.
+    /// Whether any replay can continue without waiting for a disk read.
     pub(super) fn has_replay_to_advance(&self) -> bool {
         let mut replays = self.replays.values();
         replays.any(|replay| replay.waits_for.is_none())
     }
 
-    /// Takes every replay further that waits for nothing.
+    /// Advances every replay that is not waiting for a disk read.
     pub(super) fn advance_replays(&mut self, cx: &mut Context<'_>) {
         let ids: Vec<u64> = self.replays.keys().copied().collect();
         for id in ids {
@@ -138,7 +138,7 @@ impl Shard {
         }
     }
 
-    /// The channel goes on whose replay is done.
+    /// Unparks the channel of a replay that has completed.
     fn resume_replayed(&mut self, cx: &mut Context<'_>, id: u64) {
         if !self.replays.contains_key(&id) {
             self.resume(
@@ -148,7 +148,7 @@ impl Shard {
         }
     }
 
-    /// Looks at what came to stores that replays read from.
+    /// Matches newly retained messages against the running replays of their stores.
     pub(super) fn note_arrivals(&mut self, cx: &Context<'_>) {
         if self.arrived.is_empty() {
             return;
@@ -199,7 +199,7 @@ impl Shard {
         self.replays.insert(id, replay);
     }
 
-    /// Notes which of the entries match, or asks for messages that this takes.
+    /// Matches the entries against the binding, or first requests the messages needed for that.
     fn look_at_or_ask(&mut self, cx: &mut Context<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
         let has_copies = entries.iter().any(|entry| self.must_copy(&entry.item));
         let is_away = |entry: &Scanned| entry.content.is_none();
@@ -234,7 +234,7 @@ impl Shard {
         replay.waits_for = Some(entries);
     }
 
-    /// Messages that a replay asked for came in. What is not there any more is passed over.
+    /// Passes the messages of a completed disk read to their replay. Missing messages are skipped.
     pub(super) fn fetched_for_replay(
         &mut self,
         cx: &mut Context<'_>,
@@ -260,7 +260,7 @@ impl Shard {
         }
     }
 
-    /// Records that cannot be read: their entries go, unless another replay may count on them.
+    /// Drops the entries whose records cannot be read, unless another replay is using the store.
     fn drop_lost(&mut self, cx: &mut Context<'_>, replay: &Replay, entries: &[Scanned]) {
         let store = self.queues.get(&replay.store);
         let readers = store.and_then(|queue| Some(queue.store.as_ref()?.readers));
@@ -291,7 +291,8 @@ impl Shard {
         }
     }
 
-    /// Whether it matched.
+    /// Adds the entry to the replay's results if it matches the binding. Returns whether it
+    /// matched.
     fn note_match(
         &mut self,
         cx: &Context<'_>,
@@ -348,8 +349,8 @@ impl Shard {
         !targets.is_empty()
     }
 
-    /// When the message leaves by itself, where it does; `None` where it has. That of recent
-    /// history begins to live anew.
+    /// Returns the expiry time of a replayed entry: `None` if it has expired, `Some(None)` if it
+    /// never expires. A recent-history exchange restarts the TTL.
     #[expect(clippy::option_option, reason = "no expiry is not expired")]
     fn expiry_of(&self, store: QueueId, item: &Item, now: u64) -> Option<Option<u64>> {
         let Some(at) = item.expires_at else {
@@ -380,13 +381,13 @@ impl Shard {
                 let targets = &mut self.targets;
                 let _routed = self.topology.route(exchange, &keys, &properties, targets);
                 let queues = targets.queues().iter().chain(targets.stores());
-                // A rule stores messages as they are published, and not again in a replay.
+                // An ingest rule stores messages when they are published, not again in a replay.
                 queues.copied().filter(|id| !id.is_backlog()).collect()
             }
         }
     }
 
-    /// The binding and what it gets take effect, in one record.
+    /// Applies the binding and its replayed entries in one record, and sends the reply.
     fn complete_replay(&mut self, cx: &mut Context<'_>, mut replay: Replay) {
         let page = self.settings.index_page_entries.max(1);
         let before = replay.back.is_some();
@@ -451,7 +452,7 @@ impl Shard {
         queues.dedup();
         let mut bytes = 0;
         let mut ahead = Room::default();
-        // What goes first comes first: the highest priority of each queue.
+        // Enqueue in delivery order: each queue's highest priority first.
         for ((queue, class), found) in found.into_iter().rev() {
             ahead = ahead.of(queue);
             let facts = (&mut written, &mut volatile);
@@ -477,8 +478,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Applies a fact about something the journal does not have. A transient message that enters
-    /// a quorum queue gets a record of its own, and the reply to the bind waits for it.
+    /// Applies a fact about a transient object or message. A transient message that enters a quorum
+    /// queue gets its own record, and the reply to the bind waits for it.
     fn record_transient(&mut self, cx: &mut Context<'_>, mut fact: Fact) {
         let mut durable = false;
         if let Fact::Published(published) = &mut fact
@@ -492,7 +493,7 @@ impl Shard {
         self.topology_index = self.topology_index.max(index);
     }
 
-    /// What was found for one queue, as it enters it. Returns the bytes that are to be written.
+    /// Builds the facts that enqueue one queue's replayed entries. Returns the bytes to be written.
     fn facts_of(
         &mut self,
         now: u64,
@@ -555,7 +556,7 @@ impl Shard {
         bytes
     }
 
-    /// Consumers get what they can take before a limit drops what is too much.
+    /// Dispatches replayed entries to consumers before the length limit drops the excess.
     fn settle_replayed(&mut self, cx: &mut Context<'_>, queue: QueueId) {
         if let Some(place) = self.queues.place(&queue) {
             self.pump(cx, queue, place);
@@ -564,7 +565,7 @@ impl Shard {
         self.touch(queue);
     }
 
-    /// A channel is closed: what it asked for is done, and nobody is told.
+    /// Detaches a closed channel from its replay, which then completes without a reply.
     pub(super) fn leave_replay(&mut self, parked: &Parked) {
         if let Waiting::Replay(id) = parked.waiting
             && let Some(replay) = self.replays.get_mut(&id)
@@ -573,7 +574,7 @@ impl Shard {
         }
     }
 
-    /// Checks that stores know who reads from them; for tests.
+    /// Checks that each store's reader count equals its number of replays; for tests.
     pub(super) fn check_replays(&self) {
         for (id, queue) in self.queues.iter() {
             let readers = self.replays.values().filter(|replay| replay.store == *id);
@@ -583,16 +584,16 @@ impl Shard {
     }
 }
 
-/// Where what matches goes among what did.
+/// Where a matching entry is inserted among a replay's results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Side {
     Before,
     Behind,
-    /// Behind all that was there when the replay began.
+    /// After all entries that existed when the replay began.
     Live,
 }
 
-/// What enters one queue before what is next.
+/// The totals of the replayed entries already accepted for one queue.
 #[derive(Clone, Copy, Debug)]
 struct Room {
     queue: QueueId,
@@ -611,7 +612,7 @@ impl Default for Room {
 }
 
 impl Room {
-    /// The same for that queue.
+    /// Keeps the totals for the same queue, and resets them for a different one.
     fn of(self, queue: QueueId) -> Self {
         if self.queue == queue {
             return self;
@@ -637,8 +638,8 @@ fn first_of(replay: &Replay) -> Object {
     source.clone()
 }
 
-/// As many of the entries as may be read at once: the first, or where they are looked at from
-/// behind the last.
+/// Truncates the entries to one disk read of `bytes_max`, keeping the first ones or, with
+/// `from_behind`, the last ones.
 fn within(mut entries: Vec<Scanned>, bytes_max: u64, from_behind: bool) -> Vec<Scanned> {
     let (mut room, mut is_first) = (bytes_max, true);
     let mut fits = |entry: &Scanned| {
@@ -658,7 +659,7 @@ fn within(mut entries: Vec<Scanned>, bytes_max: u64, from_behind: bool) -> Vec<S
     entries
 }
 
-/// Puts messages to their entries. False where these are not the ones that were asked for.
+/// Attaches fetched messages to their entries. Returns false if they belong to another request.
 fn provide(entries: &mut [Scanned], messages: &[(Sequence, Option<Arc<Message>>)]) -> bool {
     let is_away = |entry: &Scanned| entry.content.is_none();
     let asked = entries.iter().filter(|entry| is_away(entry));

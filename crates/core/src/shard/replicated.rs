@@ -30,13 +30,13 @@ impl Shard {
         }
     }
 
-    /// Whether a fact must carry the stored message of that entry instead of naming its record:
-    /// the message is paged, or the entry is transient and so keeps no record on a follower.
+    /// Whether a fact must carry the entry's message instead of referring to its record: the
+    /// message is paged, or the entry is transient and so keeps no record on a follower.
     pub(super) fn must_copy(&self, item: &Item) -> bool {
         item.is_paged() || self.is_replicated && item.is_stored() && !item.durable
     }
 
-    /// The chunks that a new record may name when the message of that entry moves.
+    /// Returns the chunks that a new record may refer to when the entry's message is moved.
     pub(super) fn chunks_to_share(&self, item: &Item) -> Chunks {
         if self.must_copy(item) {
             Chunks::default()
@@ -45,7 +45,7 @@ impl Shard {
         }
     }
 
-    /// Tells of a queue whether it has a consumer on the node of that connection.
+    /// Returns a predicate for whether a queue has a consumer on the publisher's node.
     fn local_to(&self, publisher: Option<ConnectionId>) -> impl Fn(QueueId) -> bool {
         let node_of = |connection| Some(self.connections.get(&connection)?.node);
         move |queue| {
@@ -59,18 +59,19 @@ impl Shard {
         }
     }
 
-    /// Routes a message from that connection. It stops at exchanges that delay if `is_delayed`.
+    /// Routes a publisher's message. If `is_delayed`, routing stops at exchanges that delay
+    /// messages.
     pub(super) fn route_from(
         &self,
         publisher: Option<ConnectionId>,
-        way: (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
+        request: (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
         is_delayed: bool,
         targets: &mut Targets,
     ) -> Routed {
         let is_local = self.local_to(publisher);
         let is_local = self.is_replicated.then_some::<IsLocal<'_>>(&is_local);
         self.topology
-            .route_published(way, is_delayed, is_local, targets)
+            .route_published(request, is_delayed, is_local, targets)
     }
 
     /// Adds a new queue of any kind.

@@ -1,7 +1,8 @@
-//! Direct reply-to: a channel gets replies without a queue. Its consumer of the pseudo-queue
-//! `amq.rabbitmq.reply-to` has a name that nobody can guess, which goes into the `reply_to` of
-//! what the channel publishes; a publish to that name on the default exchange goes straight to
-//! the channel. Nothing is kept, written or bound: a reply that cannot be sent is lost.
+//! Direct reply-to: a channel receives replies without a queue.
+//!
+//! A consumer of the pseudo-queue `amq.rabbitmq.reply-to` gets an unguessable name, which replaces
+//! `reply_to` in the channel's publishes. A publish to that name on the default exchange goes
+//! straight to the channel. Replies are never stored: one that cannot be sent is lost.
 
 use std::sync::Arc;
 
@@ -15,16 +16,16 @@ use crate::api::{
 use crate::delivery::Replies;
 use crate::routing::Route;
 
-/// What the names of those who want replies begin with.
+/// The prefix of generated reply-to names.
 const PREFIX: &str = "amq.rabbitmq.reply-to.";
 
-/// Whether no queue is meant by that name, but somebody who wants replies.
+/// Whether the name is a direct reply-to name instead of a queue name.
 pub(super) fn is_reply_name(name: &[u8]) -> bool {
     name.starts_with(PREFIX.as_bytes())
 }
 
 impl Shard {
-    /// `basic.consume` of the pseudo-queue; the consumer tag is not in use.
+    /// Handles `basic.consume` of the pseudo-queue. The caller has checked that the tag is unused.
     pub(super) fn consume_replies(
         &mut self,
         cx: &mut Context<'_>,
@@ -56,7 +57,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Takes the channel's consumer of replies away, if it has that tag.
+    /// Cancels the channel's reply consumer if it has that tag. Returns whether it did.
     pub(super) fn cancel_replies(&mut self, key: ChannelKey, consumer_tag: &Name) -> bool {
         let Some(channel) = self.channels.get_mut(&key) else {
             return false;
@@ -68,13 +69,13 @@ impl Shard {
         }
     }
 
-    /// Whether somebody wants replies under that name.
+    /// Whether a reply consumer with that name exists.
     pub(super) fn wants_replies(&self, name: &Name) -> bool {
         self.repliers.contains_key(name)
     }
 
-    /// The properties of a publish that asks for direct replies, with the name that they are to
-    /// go to; `None` of any other.
+    /// Returns the properties with `reply_to` replaced by the channel's generated name, or `None`
+    /// if the publish does not use direct reply-to.
     pub(super) fn with_reply_name(
         &self,
         key: ChannelKey,
@@ -94,7 +95,7 @@ impl Shard {
         Ok(Some(out))
     }
 
-    /// Notes in a route those of the keys that somebody wants replies under.
+    /// Adds to the route each routing key that names an existing reply consumer.
     pub(super) fn find_repliers<'a>(
         &self,
         keys: impl Iterator<Item = &'a [u8]>,
@@ -109,7 +110,7 @@ impl Shard {
         }
     }
 
-    /// As [`Shard::send_replies`], for a publish that comes along that route.
+    /// Like [`Shard::send_replies`], for a borrowed publish and the reply consumers in its route.
     pub(super) fn reply_with(
         &mut self,
         cx: &mut Context<'_>,
@@ -134,7 +135,7 @@ impl Shard {
         self.send_replies(cx, &route.replies, content)
     }
 
-    /// Sends a message to those who wait for it as a reply. False where none could have it.
+    /// Sends a message to the named reply consumers. Returns false if none received it.
     pub(super) fn send_replies(
         &mut self,
         cx: &mut Context<'_>,
@@ -156,7 +157,7 @@ impl Shard {
     ) -> Option<()> {
         let to = *self.repliers.get(name)?;
         let connection = self.connections.get_mut(&to.connection)?;
-        // Nobody holds replies back, so that there is an end to those that nobody reads.
+        // Replies have no flow control, so the bytes of unread replies must be limited.
         let reply_bytes_max = i64::try_from(self.settings.reply_bytes_max).unwrap_or(i64::MAX);
         let has_no_credit = self
             .channels

@@ -19,12 +19,12 @@ use crate::headers::Notes;
 use crate::queue::Item;
 use crate::topology::{RoutingKeys, Targets, TrieScratch, add_missing};
 
-/// Why a message stays where it is.
+/// The reason why a message could not be moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stays {
-    /// Its way leads nowhere, or back into its queue.
+    /// The message has no route, or its route leads back to its own queue.
     Unroutable,
-    /// One of the queues that it would go to is full, or the disk is.
+    /// A target queue or the disk is full.
     Refused,
 }
 
@@ -38,8 +38,8 @@ pub enum ReplayTarget {
 }
 
 impl Shard {
-    /// Moves what `basic.get` delivered under that tag to where its exchange routes it now, to all
-    /// of those queues or none. The delivery is settled by that; else it stays out.
+    /// Routes a message fetched with `basic.get` through its exchange again, to all target queues
+    /// or none. On success the delivery is settled; otherwise it stays unacknowledged.
     pub fn reroute(
         &mut self,
         now: u64,
@@ -177,7 +177,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Where a message goes that the broker moves; without the stores that keep what passes.
+    /// Routes a message that the broker moves. Retention stores are not included in the targets.
     pub(super) fn route_again(
         &self,
         exchange: ExchangeId,
@@ -185,7 +185,7 @@ impl Shard {
         delay: u64,
         targets: &mut Targets,
     ) -> HeldPublish {
-        // A header that is no list of keys was refused when it was published.
+        // An invalid `CC` or `BCC` header was already refused when the message was published.
         let keys = RoutingKeys::new(message.routing_key(), properties)
             .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()))
             .and(Notes::of(message).keys());
@@ -221,7 +221,7 @@ pub(super) fn moved_properties(stored: &[u8], was_durable: bool) -> Properties<'
     properties
 }
 
-/// A message that the broker moves to these queues.
+/// Builds the publish for a message that the broker moves to `targets`.
 fn moved_to(
     targets: Vec<QueueId>,
     message: Arc<Message>,

@@ -1,5 +1,5 @@
-//! Requeueing: in slices, with delivery counts, limits and delays, and the headers that tell
-//! consumers the counts.
+//! Requeueing in bounded batches, with delivery counts, delivery limits, retry delays, and the
+//! headers that report the counts to consumers.
 
 use menzil_model::fact::{Returned, Why};
 use menzil_model::table::write_value;
@@ -13,16 +13,16 @@ use crate::headers::{Reason, death};
 use crate::memory::Place;
 use crate::queue::{DelayedRetry, Item, Queue, RetryKind, Return};
 
-/// Entries that become ready again at once; the rest follow in the next turn.
+/// The maximum number of entries whose retry delay ends in one call.
 const READY_AT_ONCE: usize = 1000;
 
-/// The limits of the headers that consumers add. A queue is held to half of its limit whenever it
-/// reaches the whole.
+/// Size limits for the headers that consumers add. When a queue reaches its limit, stale
+/// annotations are removed, and the rest must fit in half of the limit.
 const ANNOTATION_BYTES_MAX: u64 = 4 << 10;
 const QUEUE_ANNOTATION_BYTES_MAX: u64 = 16 << 20;
 
 impl DelayedRetry {
-    /// How long an entry waits that came back: longer with each failure.
+    /// Returns the retry delay of a requeued entry, which grows with each failure.
     fn delay(&self, failed: u16, has_failed: bool) -> Option<u64> {
         let waits = match self.kind {
             RetryKind::Disabled => false,
@@ -36,7 +36,7 @@ impl DelayedRetry {
 }
 
 impl Shard {
-    /// Puts a delivery back in its queue: now, or in a later slice if this turn has had its share.
+    /// Requeues a delivery, or defers that if this call's requeue budget is used up.
     pub(super) fn requeue(&mut self, now: u64, delivery: &Delivery, has_failed: bool) {
         let (id, place) = (delivery.queue, delivery.queue_place);
         let Some(queue) = self.queues.at_mut(place, id) else {
@@ -59,7 +59,8 @@ impl Shard {
         self.touch_at(id, place);
     }
 
-    /// Puts back this turn's share of a queue's requeued deliveries. False if more are left.
+    /// Continues a queue's deferred requeues within this call's budget. Returns false if more
+    /// remain.
     pub(super) fn return_slice(&mut self, id: QueueId, place: Place) -> bool {
         while let Some(queue) = self.queues.at_mut(place, id)
             && queue.returning.is_some()
@@ -75,7 +76,7 @@ impl Shard {
         true
     }
 
-    /// Puts back all requeued deliveries of a queue.
+    /// Completes all deferred requeues of a queue.
     pub(super) fn finish_returns(&mut self, id: QueueId) {
         let Some(place) = self.queues.place(&id) else {
             return;
@@ -88,7 +89,8 @@ impl Shard {
         }
     }
 
-    /// Before a clean stop, so that the delivery counts are written.
+    /// Completes all deferred requeues before a clean shutdown, so that delivery counts are
+    /// written.
     pub(super) fn finish_all_returns(&mut self) {
         for id in self.over.suspended() {
             self.finish_returns(id);
@@ -113,7 +115,8 @@ impl Shard {
         }
     }
 
-    /// An entry comes back to a queue that counts. False where it left it instead.
+    /// Requeues an entry in a queue that counts deliveries. Returns false if the entry was not
+    /// requeued, for example because it exceeded the delivery limit.
     fn count_return(
         &mut self,
         now: u64,
@@ -155,7 +158,7 @@ impl Shard {
         queue.give_back(&returned)
     }
 
-    /// Adds headers to an unsettled entry. As in RabbitMQ, only quorum queues keep them.
+    /// Adds headers to an unacknowledged entry. As in RabbitMQ, only quorum queues keep them.
     pub(super) fn annotate(
         &mut self,
         cx: &mut Context<'_>,
@@ -214,14 +217,15 @@ impl Shard {
         Ok(())
     }
 
-    /// Makes entries ready whose delay is over.
+    /// Makes entries ready whose retry delay has ended.
     pub(super) fn end_delays(&mut self, now: u64, id: QueueId, place: Place) {
         if let Some(queue) = self.queues.at_mut(place, id)
             && queue.index.has_delayed()
         {
             let before = queue.index.ready_count();
             queue.end_delays(now, READY_AT_ONCE);
-            // What came otherwise goes to who waits for it before a limit is looked at.
+            // Check only if a delay ended: other new entries are dispatched before the limit
+            // applies.
             if queue.index.ready_count() > before {
                 self.note_over(id, place);
             }
@@ -229,14 +233,14 @@ impl Shard {
     }
 }
 
-/// The properties of an entry that came back, with how often it did. `None` where it did not, or
-/// nobody counts.
+/// Returns the properties with delivery count headers, or `None` if the entry was never requeued or
+/// its queue does not count deliveries.
 #[inline]
 pub(super) fn counted_properties(item: &Item, message: &Message) -> Option<Vec<u8>> {
     (item.acquired > 0).then(|| with_counts(item, message, None))
 }
 
-/// As [`counted_properties`], with the headers that consumers have added.
+/// Like [`counted_properties`], plus the headers that consumers have added.
 #[inline]
 pub(super) fn delivered_properties(
     queue: &Queue,

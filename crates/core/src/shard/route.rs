@@ -1,4 +1,4 @@
-//! Where a publish goes: its way through the topology, and what its properties ask for.
+//! Computes and caches the route of a publish: its target queues and the relevant properties.
 
 use menzil_model::{ExchangeId, Name, Properties, QueueId};
 use smallvec::SmallVec;
@@ -13,7 +13,8 @@ use crate::routing::{CachedRoute, Route};
 use crate::topology::{Grounds, Routed, RoutingKeys, Targets, TrieScratch, strip_bcc};
 
 impl Shard {
-    /// The way of a publish on that channel, taken from it: that of the last one if it holds.
+    /// Takes the channel's last route if it is valid for this publish, and otherwise computes a new
+    /// one.
     pub(super) fn route_of(
         &mut self,
         (key, place): (ChannelKey, Place),
@@ -34,7 +35,7 @@ impl Shard {
         Ok(route)
     }
 
-    /// The way that another publish with that exchange and routing key took.
+    /// Fills `route` from the route cache. Returns false on a cache miss.
     #[inline]
     fn find_way(&self, publish: &PublishRef<'_>, route: &mut Route) -> bool {
         let generation = self.topology.generation();
@@ -42,7 +43,7 @@ impl Shard {
         cached.map(|cached| route.take(cached)).is_some()
     }
 
-    /// Keeps it for the next publish.
+    /// Stores the route in the channel for its next publish.
     pub(super) fn keep_route(&mut self, (key, place): (ChannelKey, Place), route: Box<Route>) {
         if let Some(channel) = self.channels.at_mut(place, key)
             && route.is_worth_keeping()
@@ -87,9 +88,9 @@ impl Shard {
             return Ok(());
         }
         let mut targets = std::mem::take(&mut self.targets);
-        let way = (exchange, &keys, &properties);
+        let request = (exchange, &keys, &properties);
         let grounds = self.costed(exchange, &mut targets, |shard, targets| {
-            shard.find_targets(way, (key, publish.mandatory), route, targets)
+            shard.find_targets(request, (key, publish.mandatory), route, targets)
         });
         self.find_subscribers(&targets, (&keys, &properties), route);
         self.targets = targets;
@@ -111,7 +112,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Asks the topology, and says what the way depends on.
+    /// Finds the target queues in the topology, and returns what the result depends on.
     fn find_targets(
         &self,
         (exchange, keys, properties): (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
@@ -121,8 +122,8 @@ impl Shard {
     ) -> Grounds {
         route.delay = delay_of(properties).unwrap_or_default();
         let topology = &self.topology;
-        let way = (exchange, keys, properties);
-        let _routed = self.route_from(Some(from.connection), way, route.delay > 0, targets);
+        let request = (exchange, keys, properties);
+        let _routed = self.route_from(Some(from.connection), request, route.delay > 0, targets);
         let found = targets.queues().iter().chain(targets.stores());
         (route.targets).extend(found.map(|queue| (*queue, Place::default())));
         route.stores = targets.stores().len();
@@ -132,25 +133,26 @@ impl Shard {
             return grounds;
         }
         let delays: SmallVec<[QueueId; 2]> = targets.delays().into();
-        // A publisher that wants to know hears now what would become of it.
+        // For a mandatory publish, check now whether the message would be routable without the
+        // delay.
         if mandatory && targets.queues().is_empty() {
             let is_nowhere = topology.route(exchange, keys, properties, targets) == Routed::Nowhere
                 && self
                     .subscribers(targets, (keys, properties), &mut TrieScratch::default())
                     .is_empty();
-            // Subscribers are looked for along the way that it takes now.
+            // Restore the delayed route, because the caller uses `targets` to find subscribers.
             let _routed = topology.route_delayed(exchange, keys, properties, targets);
             if is_nowhere {
                 return Grounds::Chance;
             }
         }
         (route.targets).extend(delays.iter().map(|queue| (*queue, Place::default())));
-        // It depends on `mandatory`, which a route does not know.
+        // The result depends on `mandatory`, which is not part of a route, so it cannot be cached.
         Grounds::Chance
     }
 
-    /// What is known of queues for as long as they live. It is a way of its own where there is
-    /// one.
+    /// Resolves the target queues' slots and summarizes their settings. With a single target, the
+    /// result can be stored in the route cache.
     fn look_at_queues(&self, route: &mut Route) -> CachedRoute {
         let mut known = CachedRoute {
             exchange: route.exchange,
@@ -182,7 +184,7 @@ impl Shard {
         known
     }
 
-    /// The `user_id` property, where there is one, tells the truth.
+    /// Checks that the `user_id` property names the connection's user, unless it may impersonate.
     fn check_user(&self, key: ChannelKey, given: &[u8]) -> Result<(), Refusal> {
         match self
             .connections

@@ -1,4 +1,4 @@
-//! Acknowledge, reject, recover: what becomes of deliveries.
+//! Settling deliveries: acknowledge, reject and recover.
 
 use menzil_model::fact::Why;
 use menzil_model::{DeliveryTag, QueueId};
@@ -21,8 +21,8 @@ impl Shard {
         self.settle_tags(cx, key, tag, multiple, Verdict::Acknowledge)
     }
 
-    /// Acknowledges deliveries one after the other, up to the first that is none. Mostly they
-    /// are of one queue and one consumer, which are looked up when they change.
+    /// Acknowledges deliveries in order, stopping at the first unknown tag. The queue and consumer
+    /// are usually the same, so they are looked up only when they change.
     pub(super) fn acknowledge_run(
         &mut self,
         cx: &mut Context<'_>,
@@ -51,9 +51,9 @@ impl Shard {
                 return Ok(());
             };
             let mut queue = self.queues.at_mut(first.queue_place, first.queue);
-            let taker = first.consumer;
-            let mut consumer =
-                taker.and_then(|taker| self.consumers.at_mut(taker.place, taker.consumer));
+            let recipient = first.consumer;
+            let mut consumer = recipient
+                .and_then(|recipient| self.consumers.at_mut(recipient.place, recipient.consumer));
             let mut settled = Settled {
                 releases: &mut self.releases,
                 pool: &mut self.pool,
@@ -62,7 +62,7 @@ impl Shard {
             let mut delivery = first;
             let refusal = loop {
                 channel.acknowledged += 1;
-                if taker.is_some() {
+                if recipient.is_some() {
                     channel.consumed_unsettled -= 1;
                 } else if let Some(gets) = &mut channel.get_timeouts {
                     gets.settled(delivery.queue, delivery.tag);
@@ -147,7 +147,7 @@ impl Shard {
         Ok(())
     }
 
-    /// In a transaction the verdict waits for the commit.
+    /// Settles a delivery or, in a transaction, holds the outcome until the commit.
     fn settle_or_hold(
         &mut self,
         cx: &mut Context<'_>,
@@ -170,7 +170,7 @@ impl Shard {
         self.carry_out(cx, delivery, verdict);
     }
 
-    /// The delivery no longer counts against prefetch.
+    /// Releases the prefetch capacity that the delivery used.
     #[inline]
     pub(super) fn give_back_room(
         &mut self,
@@ -180,7 +180,7 @@ impl Shard {
         let Some(channel) = self.channels.at_mut(place, key) else {
             return;
         };
-        let Some(taker) = delivery.consumer else {
+        let Some(recipient) = delivery.consumer else {
             if let Some(gets) = &mut channel.get_timeouts {
                 gets.settled(delivery.queue, delivery.tag);
             }
@@ -191,13 +191,13 @@ impl Shard {
         if was_full {
             self.touch_queues_of(key);
         }
-        if let Some(consumer) = self.consumers.at_mut(taker.place, taker.consumer) {
+        if let Some(consumer) = self.consumers.at_mut(recipient.place, recipient.consumer) {
             consumer.came_back(delivery.tag);
             self.touch_at(delivery.queue, delivery.queue_place);
         }
     }
 
-    /// Does to the entry what the verdict says.
+    /// Acknowledges, rejects, dead-letters or requeues the entry according to `verdict`.
     #[inline]
     pub(super) fn carry_out(
         &mut self,
@@ -250,7 +250,7 @@ impl Shard {
     }
 }
 
-/// The delivery that the next tag names; `None` after the last tag.
+/// Takes the delivery of the next tag. Returns `None` after the last tag.
 #[inline]
 fn take_next(
     channel: &mut Channel,

@@ -1,4 +1,4 @@
-//! The stores of exchanges: made and deleted with them, and cut to what they are to keep.
+//! Stores, the hidden queues of exchanges: their creation, deletion and retention limits.
 
 use std::sync::Arc;
 
@@ -10,11 +10,11 @@ use crate::api::Log;
 use crate::queue::{Queue, place_at};
 use crate::retention::Retention;
 
-/// Entries that one turn drops from a store; the rest follow in the next.
+/// The maximum number of entries dropped from a store in one call.
 const DROPPED_AT_ONCE: usize = 4096;
 
 impl Shard {
-    /// Makes the hidden queues that an exchange asks for.
+    /// Creates the delay and retention stores that an exchange's declaration requires.
     pub(super) fn apply_stores_declared(&mut self, exchange: &ExchangeDefinition) {
         self.apply_delays_declared(exchange);
         if let Some(retention) = Retention::of(exchange) {
@@ -32,8 +32,8 @@ impl Shard {
         self.add_queue(queue);
     }
 
-    /// Makes a store that is named and not there: a policy made it, which may be gone by now.
-    /// What it is to keep is worked out when recovery is done.
+    /// Creates a missing retention store that a fact refers to. A policy created it and may have
+    /// been cleared since, so its limits are computed after recovery.
     pub(super) fn apply_store_named(&mut self, id: QueueId) {
         let Some((exchange, StorePurpose::Retention)) = id.store() else {
             return;
@@ -47,8 +47,8 @@ impl Shard {
         }
     }
 
-    /// An exchange keeps that much from now on. What is over goes, all of it where that is
-    /// nothing; the store stays, and is empty.
+    /// Sets an exchange's retention limits; excess entries are then dropped. With `None`, an
+    /// existing store is emptied but not deleted.
     pub(super) fn refresh_store(
         &mut self,
         exchange: &ExchangeDefinition,
@@ -71,15 +71,15 @@ impl Shard {
         self.topology.set_store(exchange.id, retention.is_some());
     }
 
-    /// They go with their exchange.
+    /// Deletes the stores of a deleted exchange.
     pub(super) fn apply_stores_deleted(&mut self, exchange: ExchangeId) {
         for purpose in [StorePurpose::Retention, StorePurpose::Delay] {
             self.apply_queue_deleted(QueueId::store_of(exchange, purpose));
         }
     }
 
-    /// Drops what stores and streams that grew have over their limits. Nobody waits for that, so it is done
-    /// for many messages at once.
+    /// Enforces the limits of the stores and streams that grew. No reply waits for this, so it runs
+    /// once per batch of commands.
     pub(super) fn drop_over_limits(&mut self, log: &mut dyn Log) {
         let mut left = Vec::new();
         for id in std::mem::take(&mut self.grown) {
@@ -90,7 +90,7 @@ impl Shard {
         self.grown = left;
     }
 
-    /// True where more is to go than one call drops.
+    /// Drops a batch of entries that exceed a store's limits. Returns true if more remain.
     fn drop_over_limit(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
         let Some(queue) = self.queues.get(&id).filter(|queue| !queue.is_read()) else {
             return false;
@@ -103,7 +103,7 @@ impl Shard {
         queue.is_some_and(|queue| last_over_limit(queue, 1).is_some())
     }
 
-    /// Drops the entries that came too long ago. True where there were some.
+    /// Drops the entries that exceed the store's maximum age. Returns true if there were any.
     pub(super) fn drop_aged(&mut self, log: &mut dyn Log, id: QueueId, now: u64) -> bool {
         let Some(queue) = self.queues.get(&id).filter(|queue| !queue.is_read()) else {
             return false;
@@ -118,7 +118,7 @@ impl Shard {
         has_aged
     }
 
-    /// The first place of a store whose entry is kept now.
+    /// Returns the first sequence that is within the store's retention limits.
     pub(super) fn first_kept(&self, id: QueueId, now: u64) -> Sequence {
         let Some(queue) = self.queues.get(&id) else {
             return Sequence(0);
@@ -143,7 +143,8 @@ impl Shard {
     }
 }
 
-/// The last of the oldest entries that a store is not to keep, as far as so many go.
+/// Returns the last of the oldest entries that exceed a store's limits, examining at most
+/// `at_once`.
 fn last_over_limit(queue: &Queue, at_once: usize) -> Option<Sequence> {
     let retention = queue.store.as_deref()?.retention;
     let mut count = queue.index.ready_count();
@@ -167,8 +168,8 @@ fn last_over_limit(queue: &Queue, at_once: usize) -> Option<Sequence> {
     last
 }
 
-/// The first place that is not too old: what came an age ago goes now, everything before the
-/// millisecond that follows.
+/// Returns the first sequence within the store's maximum age. An entry of exactly that age has
+/// expired.
 fn first_young(queue: &Queue, now: u64) -> Option<Sequence> {
     let age_max = queue.store.as_deref()?.retention.age_max?;
     Some(place_at(now.saturating_sub(age_max) + 1))

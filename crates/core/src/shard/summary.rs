@@ -1,4 +1,4 @@
-//! What there is in a shard, in numbers, and whether they add up.
+//! Object counts of a shard, and checks of its invariants.
 
 use menzil_model::{Map, Name, Set, StorePurpose};
 
@@ -8,10 +8,10 @@ use crate::queue::{Queue, QueueCounters};
 use crate::statistics::Counters;
 use crate::topology::Topology;
 
-/// Objects of a shard.
+/// The number of objects of each kind in a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Exchanges, the predeclared ones too.
+    /// Exchanges, including the predeclared ones.
     pub exchanges: u64,
     /// Queues.
     pub queues: u64,
@@ -19,15 +19,15 @@ pub struct Summary {
     pub bindings: u64,
     /// Messages in queues; one that several queues hold counts in each.
     pub messages: u64,
-    /// Messages that exchanges keep for later bindings.
+    /// Messages that exchanges retain for later bindings.
     pub retained: u64,
     /// Messages that wait in exchanges until they are due.
     pub delayed: u64,
     /// MQTT sessions.
     pub sessions: u64,
-    /// Those whose client is connected.
+    /// MQTT sessions whose client is connected.
     pub sessions_connected: u64,
-    /// Messages in them.
+    /// Messages queued in MQTT sessions.
     pub session_messages: u64,
     /// Subscriptions of sessions.
     pub subscriptions: u64,
@@ -39,34 +39,34 @@ pub struct Summary {
     pub channels: u64,
     /// Consumers.
     pub consumers: u64,
-    /// Bytes of message content in memory that the journal has too.
+    /// Bytes of message content in memory that is also in the journal.
     pub content_bytes: u64,
     /// Bytes of packed index pages in memory.
     pub index_bytes: u64,
-    /// Bytes of those in scratch space.
+    /// Bytes of packed index pages in scratch space.
     pub index_scratch_bytes: u64,
 }
 
-/// One queue in numbers.
+/// The statistics of one queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueSummary {
-    /// Its name.
+    /// The queue's name.
     pub name: Name,
-    /// Survives a restart.
+    /// Whether the queue survives a restart.
     pub durable: bool,
-    /// Entries that wait.
+    /// Entries that are ready for delivery.
     pub ready: u64,
-    /// Entries that are out.
+    /// Unacknowledged entries, including those in `delayed` and `dying`.
     pub unsettled: u64,
-    /// Of these, entries that came back and wait until they are delivered again.
+    /// Requeued entries that wait for their retry delay to end.
     pub delayed: u64,
-    /// Of these, entries that wait to be dead-lettered.
+    /// Entries that wait to be dead-lettered.
     pub dying: u64,
     /// Consumers.
     pub consumers: u64,
-    /// Bytes of the bodies that wait.
+    /// The total body size of the ready entries.
     pub ready_bytes: u64,
-    /// What happened.
+    /// The queue's cumulative counters.
     pub counters: QueueCounters,
 }
 
@@ -76,7 +76,7 @@ impl Shard {
         self.counters
     }
 
-    /// Objects, counted.
+    /// Counts the shard's objects and messages.
     pub fn summary(&self) -> Summary {
         let mut summary = self.summary_of_objects();
         let mut from = 0;
@@ -86,7 +86,7 @@ impl Shard {
         summary
     }
 
-    /// Of [`Shard::summary`] the part that looks at no queue.
+    /// The part of [`Shard::summary`] that is computed without iterating over the queues.
     pub fn summary_of_objects(&self) -> Summary {
         Summary {
             exchanges: self.topology.exchange_count() as u64,
@@ -103,9 +103,9 @@ impl Shard {
         }
     }
 
-    /// Of [`Shard::summary`] and [`Shard::queues`] the part of [`QUEUES_COUNTED`] queues from a
-    /// place on: it is added. False past the last one. In what order queues come is not said; one
-    /// that is deleted and declared again between two calls may come twice.
+    /// Adds [`QUEUES_COUNTED`] queue slots, starting at `from`, to `summary` and `queues`. Returns
+    /// false past the last slot. The order is unspecified, and a queue that is deleted and
+    /// redeclared between two calls may appear twice.
     pub fn summarize_queues(
         &self,
         from: usize,
@@ -137,18 +137,18 @@ impl Shard {
         true
     }
 
-    /// The queue of that name.
+    /// Returns the statistics of the named queue.
     pub fn queue_summary(&self, name: &[u8]) -> Option<QueueSummary> {
         let id = self.queue_id(name)?;
         self.queues.get(&id).map(|queue| self.summary_of(queue))
     }
 
-    /// Its exchanges, queues and bindings.
+    /// Returns the shard's exchanges, queue names and bindings.
     pub fn topology(&self) -> &Topology {
         &self.topology
     }
 
-    /// Every queue, by name; the stores of exchanges are none.
+    /// Returns the statistics of every queue, sorted by name. The stores of exchanges are excluded.
     pub fn queues(&self) -> Vec<QueueSummary> {
         let mut queues = Vec::new();
         let mut from = 0;
@@ -159,11 +159,10 @@ impl Shard {
         queues
     }
 
-    /// Checks that the state is consistent with itself. For tests, the simulation and debug
-    /// builds.
+    /// Checks the shard's invariants. For tests, the simulation and debug builds.
     ///
     /// # Panics
-    /// Where it is not.
+    /// If an invariant is violated.
     pub fn check_invariants(&self) {
         self.topology.check_invariants();
         for queue in self.queues.values() {
@@ -186,7 +185,7 @@ impl Shard {
         }
     }
 
-    /// Every entry that is out is out on exactly one channel.
+    /// Checks that every unacknowledged delivery belongs to exactly one channel.
     fn check_deliveries(&self) {
         use crate::delivery::Mode;
         let mut out = Set::default();
@@ -232,8 +231,8 @@ impl Shard {
                 "a queue's consumers are off"
             );
             assert_eq!(queue.line.everyone().count(), queue.line.count());
-            queue.line.check_invariants(|taker| {
-                let consumer = self.consumers.at(taker.place, taker.consumer);
+            queue.line.check_invariants(|recipient| {
+                let consumer = self.consumers.at(recipient.place, recipient.consumer);
                 consumer.map_or(i64::MIN, |consumer| consumer.priority)
             });
         }
@@ -247,7 +246,7 @@ impl Shard {
                     .line
                     .takers()
                     .iter()
-                    .filter_map(|taker| self.consumers.get(&taker.consumer))
+                    .filter_map(|recipient| self.consumers.get(&recipient.consumer))
                     .any(|consumer| self.can_take(consumer));
             assert!(
                 !stuck,
@@ -272,5 +271,5 @@ impl Shard {
     }
 }
 
-/// Queues that one step of [`Shard::summarize_queues`] looks at.
+/// The number of queue slots that one call of [`Shard::summarize_queues`] examines.
 pub const QUEUES_COUNTED: usize = 1000;

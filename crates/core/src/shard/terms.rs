@@ -1,4 +1,5 @@
-//! What an operator has set for a virtual host. The driver keeps it, and says it after each start.
+//! The limits and defaults of a virtual host. The driver stores them and sets them after each
+//! start.
 
 use menzil_model::table::write_value;
 use menzil_model::wire::Writer as _;
@@ -10,14 +11,14 @@ use crate::api::{QueueDeclare, Refusal};
 /// Limits and defaults of a virtual host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VirtualHostTerms {
-    /// The limit `max-queues`. MQTT sessions do not count, their groups do.
+    /// The `max-queues` limit. MQTT sessions do not count, but shared subscriptions do.
     pub queues_max: Option<u64>,
-    /// Its default queue type is `quorum`.
+    /// Whether the default queue type is `quorum`.
     pub prefers_quorum: bool,
 }
 
 impl VirtualHostTerms {
-    /// Gives the default type to a queue that names none and can have it.
+    /// Adds the default queue type to a declaration that names no type and is compatible with it.
     pub fn give_type(self, declare: &mut QueueDeclare) {
         let can_be = declare.durable && !declare.exclusive && !declare.auto_delete;
         if !self.prefers_quorum || !can_be || declare.arguments.find(QUEUE_TYPE).is_some() {
@@ -31,7 +32,7 @@ impl VirtualHostTerms {
         }
     }
 
-    /// Whether that queue may come where there are so many.
+    /// Checks that `max-queues` allows another queue when `count` exist.
     pub(super) fn check_queue_room(self, count: usize, queue: &Name) -> Result<(), Refusal> {
         match self.queues_max {
             Some(limit) if count as u64 >= limit => Err(Refusal::QueueLimit {
@@ -44,12 +45,12 @@ impl VirtualHostTerms {
 }
 
 impl Shard {
-    /// Those that count against `max-queues`.
+    /// Returns the number of queues that count against `max-queues`.
     pub(super) fn counted_queues(&self) -> usize {
         self.topology.queue_count() + self.group_count()
     }
 
-    /// For what is declared from now on.
+    /// Sets the limits and defaults for future declarations.
     pub fn set_terms(&mut self, terms: VirtualHostTerms) {
         self.terms = terms;
     }

@@ -1,5 +1,5 @@
-//! Consumers that leave a delivery unsettled for too long: they are cancelled, and what they hold
-//! goes back. Channels that do so with what they got: they are closed.
+//! Acknowledgement timeouts. A consumer that times out is cancelled and its deliveries are
+//! requeued. A channel that times out on a `basic.get` is closed.
 
 use menzil_model::{DeliveryTag, QueueId};
 
@@ -8,11 +8,11 @@ use super::expire::EXPIRED_AT_ONCE;
 use crate::api::{ChannelKey, Context, Output, Refusal};
 use crate::delivery::{Consumer, ConsumerId, Delivery, Mode, Verdict};
 
-/// Deliveries of consumers that timed out which a channel may go on to settle without effect.
+/// The maximum number of timed-out deliveries that a channel may still settle, without effect.
 const SETTLED_LATE_MAX: usize = 65_536;
 
 impl Shard {
-    /// Takes a consumer out of the shard, and its timer with it.
+    /// Removes a consumer and its timer from the shard.
     pub(super) fn take_consumer(&mut self, id: ConsumerId) -> Option<Consumer> {
         let consumer = self.consumers.remove(&id)?;
         self.note_consumer("consumer.deleted", &consumer);
@@ -23,8 +23,7 @@ impl Shard {
         Some(consumer)
     }
 
-    /// Sees to it that the consumers are looked at again whose first delivery went out in this
-    /// turn.
+    /// Starts the acknowledgement timers of consumers that got their first delivery in this call.
     pub(super) fn arm_stopwatches(&mut self) {
         while let Some(id) = self.unarmed.pop() {
             self.arm_stopwatch(id);
@@ -41,7 +40,7 @@ impl Shard {
         self.consumer_timers.extend(watch.timer.map(|at| (at, id)));
     }
 
-    /// Cancels those whose time has come, a bounded number of them.
+    /// Cancels a bounded number of consumers whose acknowledgement timeout has passed.
     pub(super) fn time_out_consumers(&mut self, cx: &mut Context<'_>) {
         let due = (self.consumer_timers.iter()).take_while(|(at, _)| *at <= cx.now);
         let due: Vec<(u64, ConsumerId)> = due.take(EXPIRED_AT_ONCE).copied().collect();
@@ -56,7 +55,7 @@ impl Shard {
             });
             match is_late {
                 Some(channel) => late.push((channel, id)),
-                // The delivery that it was set for is settled.
+                // The delivery that the timer was set for has been settled.
                 None => self.arm_stopwatch(id),
             }
         }
@@ -66,24 +65,25 @@ impl Shard {
         }
     }
 
-    /// Cancels consumers of one channel. What they hold goes back; the client may settle it
-    /// later, which has no effect. Where it could not be told, its channel is closed.
+    /// Cancels timed-out consumers of one channel and requeues their deliveries. Settling those
+    /// later has no effect. If the client lacks cancel notifications, the channel is closed
+    /// instead.
     fn time_out(&mut self, cx: &mut Context<'_>, late: &[(ChannelKey, ConsumerId)]) {
         let Some((key, first)) = late.first().copied() else {
             return;
         };
         let is_late = |delivery: &Delivery| {
-            let taker = delivery.consumer.map(|taker| (key, taker.consumer));
-            taker.is_some_and(|taker| late.binary_search(&taker).is_ok())
+            let recipient = delivery.consumer.map(|recipient| (key, recipient.consumer));
+            recipient.is_some_and(|recipient| late.binary_search(&recipient).is_ok())
         };
         self.counters.consumers_timed_out += late.len() as u64;
-        let is_told = (self.connections.get(&key.connection)).is_some_and(|c| c.cancel_notify);
+        let can_notify = (self.connections.get(&key.connection)).is_some_and(|c| c.cancel_notify);
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
         let held = channel.deliveries.iter();
         let void = held.filter(|held| is_late(held) || held.is_void()).count();
-        if !is_told || void > SETTLED_LATE_MAX {
+        if !can_notify || void > SETTLED_LATE_MAX {
             let watch = (self.consumers.get(&first)).and_then(|late| late.ack_timeout.as_ref());
             let refusal = Refusal::ConsumerTimeout {
                 channel: key.channel,
@@ -114,7 +114,7 @@ impl Shard {
         self.touch_queues_of(key);
     }
 
-    /// `basic.get` took a message, which may not be out for ever if its queue has a limit.
+    /// Starts the acknowledgement timeout for a `basic.get`, if the queue has one.
     pub(super) fn watch_get(
         &mut self,
         now: u64,
@@ -137,8 +137,8 @@ impl Shard {
         }
     }
 
-    /// Closes channels that hold for too long what they got, a bounded number of them: there is no
-    /// consumer to be cancelled.
+    /// Closes a bounded number of channels whose `basic.get` deliveries have timed out, since there
+    /// is no consumer to cancel.
     pub(super) fn time_out_gets(&mut self, cx: &mut Context<'_>) {
         let due = (self.channel_timers.iter()).take_while(|(at, _)| *at <= cx.now);
         let due: Vec<(u64, ChannelKey)> = due.take(EXPIRED_AT_ONCE).copied().collect();
@@ -158,7 +158,7 @@ impl Shard {
                     let refusal = Refusal::ConsumerTimeout { channel, timeout };
                     self.refuse(cx, key, refusal, NO_METHOD);
                 }
-                // What it was set for is settled.
+                // The delivery that the timer was set for has been settled.
                 Some((at, _)) => {
                     gets.timer = Some(at);
                     self.channel_timers.insert((at, key));
@@ -178,5 +178,5 @@ impl Shard {
     }
 }
 
-/// Class and method number where no method failed.
+/// The class and method number for an error that no method caused.
 const NO_METHOD: (u16, u16) = (0, 0);

@@ -11,7 +11,7 @@ use super::publish::{Intake, Pending};
 use crate::api::{Carried, ChannelKey, Context, Output, Refusal, Reply};
 use crate::delivery::{HeldPublish, HeldSettle, Mode, Transaction, Verdict, ranges_of};
 
-/// What a place of a held publish counts as.
+/// The estimated size of each entry or settle in a transaction.
 const HELD_PLACE_BYTES: u64 = 64;
 
 /// An upper bound for the record of a transaction; `None` if it stores no message, because
@@ -45,7 +45,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Takes the held part of the channel's transaction.
+    /// Takes the publishes and settles that the channel's transaction has buffered.
     fn take_transaction(&mut self, key: ChannelKey) -> Result<Transaction, Refusal> {
         match self.channel(key).map(|channel| &mut channel.mode) {
             Some(Mode::Transaction(transaction)) => Ok(std::mem::take(transaction)),
@@ -53,7 +53,7 @@ impl Shard {
         }
     }
 
-    /// Puts held deliveries back among those that may be settled.
+    /// Makes the deliveries that the transaction would have settled unacknowledged again.
     fn restore_settles(&mut self, key: ChannelKey, transaction: &Transaction) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
@@ -124,7 +124,8 @@ impl Shard {
         Ok(())
     }
 
-    /// One record for all of it. What is transient is applied beside it.
+    /// Writes the transaction's durable facts as one record, and applies its transient facts
+    /// separately.
     fn record_transaction(
         &mut self,
         cx: &mut Context<'_>,
@@ -158,7 +159,8 @@ impl Shard {
             }
         }
         self.hold_settles(transaction, &mut durable, &mut volatile);
-        // The messages that go over a limit go in the same record as those that push them.
+        // Entries dropped by a length limit go in the same record as the messages that displace
+        // them.
         let mut dropped = Vec::new();
         for (fact, is_durable) in self.dropped_for(pending) {
             if is_durable {
@@ -167,7 +169,8 @@ impl Shard {
                 dropped.push(fact);
             }
         }
-        // Only now: what is applied is no longer pending, and would count twice against a limit.
+        // Apply only now: an entry that is both applied and pending would count twice against a
+        // limit.
         for fact in volatile {
             self.record(cx, fact, false);
         }
@@ -181,7 +184,7 @@ impl Shard {
         index
     }
 
-    /// Settles of the transaction, as one fact for each queue and reason.
+    /// Builds the transaction's settle facts, one for each queue and reason.
     fn hold_settles(
         &mut self,
         transaction: &Transaction,
@@ -226,9 +229,8 @@ impl Shard {
         }
     }
 
-    /// Whether the transaction's record says what becomes of the entry. What is to be
-    /// dead-lettered moves when its message is here, and what goes back or stays in a stream is no
-    /// fact.
+    /// Whether the settle is part of the transaction's record. Dead-lettering happens later, once
+    /// the message is in memory; requeues and stream settles produce no fact here.
     fn is_recorded(&self, held: &HeldSettle) -> bool {
         let delivery = &held.delivery;
         let queue = self.queues.at(delivery.queue_place, delivery.queue);
@@ -257,7 +259,7 @@ impl Shard {
         held.sum()
     }
 
-    /// Keeps a routed publish for the commit.
+    /// Buffers a routed publish until the commit.
     pub(super) fn hold_publish(
         &mut self,
         key: ChannelKey,
@@ -267,7 +269,7 @@ impl Shard {
         let Some(Mode::Transaction(transaction)) = self.channel(key).map(|c| &mut c.mode) else {
             return Ok(());
         };
-        // Every place it will have takes some memory and some of the record.
+        // Each future entry takes some memory and some space in the record.
         let places = publish.targets.len() + publish.sessions.len() + publish.groups.len();
         let places = places as u64 * HELD_PLACE_BYTES;
         transaction.bytes += publish.message.total_bytes() + places;

@@ -1,4 +1,4 @@
-//! Queues, channels and consumers as an operator sees them: copies, made some at a time.
+//! Snapshots of queues, channels and consumers for operators, copied in batches.
 
 use std::sync::Arc;
 
@@ -14,30 +14,30 @@ use crate::statistics::{Consumed, Publishes};
 use crate::stream::StreamSummary;
 use crate::topology::VIEWED_AT_ONCE;
 
-/// A queue that has a name: no session, and no store of an exchange.
+/// A snapshot of a named queue. Sessions and the stores of exchanges have none.
 #[derive(Clone, Debug)]
 pub struct QueueView {
-    /// As it was declared.
+    /// The queue's declaration.
     pub definition: QueueDefinition,
     /// `classic`, `quorum` or `stream`.
     pub kind: &'static str,
-    /// Of an exclusive one.
+    /// The connection that owns an exclusive queue.
     pub owner: Option<ConnectionId>,
-    /// Entries that wait.
+    /// Entries that are ready for delivery.
     pub ready: u64,
-    /// Bytes of their bodies.
+    /// The total body size of the ready entries.
     pub ready_bytes: u64,
-    /// Entries that are out, or wait for a retry or to be dead-lettered.
+    /// Entries that are unacknowledged, or wait for a retry or to be dead-lettered.
     pub unsettled: u64,
-    /// Bytes of their bodies.
+    /// The total body size of the `unsettled` entries.
     pub unsettled_bytes: u64,
-    /// Memory that it takes, about. A message that several queues hold counts in each.
+    /// The queue's approximate memory use. A message that several queues hold counts in each.
     pub memory_bytes: u64,
     /// Consumers.
     pub consumers: u64,
-    /// What became of its entries.
+    /// The queue's cumulative counters.
     pub counters: QueueCounters,
-    /// How they were taken.
+    /// Counters of deliveries, gets and acknowledgements.
     pub consumed: Consumed,
     /// `Some` for a stream.
     pub stream: Option<StreamSummary>,
@@ -46,23 +46,23 @@ pub struct QueueView {
 }
 
 impl QueueView {
-    /// Its limits on ready messages and on their bytes, from arguments and policies.
+    /// The queue's limits on ready messages and on their bytes, from arguments and policies.
     pub fn length_limits(&self) -> (Option<u64>, Option<u64>) {
         (self.settings.length_max, self.settings.bytes_max)
     }
 
-    /// Whether an argument or a policy gives its messages a time to live.
+    /// Whether an argument or a policy sets a message TTL.
     pub fn has_message_ttl(&self) -> bool {
         self.settings.message_ttl.is_some()
     }
 
-    /// Its dead-letter exchange, and its dead-letter routing key if it has one.
+    /// The queue's dead-letter exchange, and its dead-letter routing key if it has one.
     pub fn dead_letter_route(&self) -> Option<(&Name, Option<&Name>)> {
         let route = self.settings.dead_letters.as_deref()?;
         Some((&route.exchange, route.routing_key.as_ref()))
     }
 
-    /// The share of recent time in which no entry waited for its consumers; 0 without any.
+    /// The fraction of recent time in which no entry waited for a consumer; 0 without consumers.
     pub fn consumer_capacity(&self, now: u64) -> f64 {
         if self.consumers == 0 {
             return 0.0;
@@ -75,53 +75,54 @@ impl QueueView {
 /// An open channel.
 #[derive(Clone, Debug)]
 pub struct ChannelView {
-    /// Which.
+    /// The connection and channel number.
     pub key: ChannelKey,
-    /// Publishes since `confirm.select`, if there was one.
+    /// The number of publishes since `confirm.select`; `None` outside confirm mode.
     pub confirms: Option<u64>,
     /// Publishes and settles that wait for `tx.commit`, if it is transactional.
     pub uncommitted: Option<(u64, u64)>,
     /// Consumers.
     pub consumers: u64,
-    /// Deliveries that are out.
+    /// The number of unacknowledged deliveries.
     pub unsettled: u64,
-    /// For each consumer that starts now; 0 is without limit.
+    /// The prefetch limit for each new consumer; 0 means unlimited.
     pub prefetch: u64,
-    /// For all together.
+    /// The prefetch limit that the channel's consumers share.
     pub global_prefetch: u64,
-    /// What came on it.
+    /// The channel's publish counters.
     pub publishes: Publishes,
-    /// What went.
+    /// The channel's delivery counters.
     pub consumed: Consumed,
 }
 
 /// A consumer of a queue.
 #[derive(Clone, Debug)]
 pub struct ConsumerView {
-    /// Where.
+    /// The consumer's channel.
     pub channel: ChannelKey,
-    /// Its consumer tag.
+    /// The consumer tag.
     pub tag: Name,
-    /// Of which queue.
+    /// The queue's name.
     pub queue: Name,
-    /// It acknowledges nothing.
+    /// Whether the consumer uses automatic acknowledgement.
     pub no_ack: bool,
-    /// It asked to be the only one.
+    /// Whether the consumer is exclusive.
     pub exclusive: bool,
-    /// Where the queue has a single active consumer: whether it is this one.
+    /// Whether this consumer is the active one; `None` unless the queue has a single active
+    /// consumer.
     pub single_active: Option<bool>,
-    /// 0 is without limit.
+    /// The prefetch limit; 0 means unlimited.
     pub prefetch: u64,
-    /// It has as much out as a prefetch or its socket allows.
+    /// Whether a prefetch limit or a full socket prevents further deliveries.
     pub is_blocked: bool,
-    /// How long it may leave a delivery unsettled.
+    /// The acknowledgement timeout.
     pub timeout_ms: Option<u64>,
-    /// Of `basic.consume`.
+    /// The arguments of `basic.consume`.
     pub arguments: Table,
 }
 
 impl Shard {
-    /// The queue of that name.
+    /// Returns a snapshot of the named queue.
     pub fn view_queue(&self, name: &[u8]) -> Option<QueueView> {
         self.queues
             .get(&self.queue_id(name)?)
@@ -135,11 +136,11 @@ impl Shard {
             return false;
         };
         let takers = queue.line.takers().iter();
-        let mut consumers = takers.filter_map(|taker| self.consumers.get(&taker.consumer));
+        let mut consumers = takers.filter_map(|recipient| self.consumers.get(&recipient.consumer));
         queue.message_count() == 0 && consumers.any(|one| one.priority >= 0 && self.can_take(one))
     }
 
-    /// The queue with that identifier.
+    /// Returns a snapshot of the queue with that identifier.
     pub fn view_queue_by_id(&self, id: QueueId) -> Option<QueueView> {
         self.queues
             .get(&id)
@@ -147,7 +148,8 @@ impl Shard {
             .map(|queue| self.queue_view(queue))
     }
 
-    /// Those in [`VIEWED_AT_ONCE`] places from one on, in no order; `None` past the last place.
+    /// Returns the queues in [`VIEWED_AT_ONCE`] slots starting at `from`, in no particular order.
+    /// Returns `None` past the last slot.
     pub fn view_queues(&self, from: usize) -> Option<Vec<QueueView>> {
         let some = self.queues.some(from, VIEWED_AT_ONCE)?;
         let mut views = Vec::with_capacity(self.queues.len().min(VIEWED_AT_ONCE));
@@ -158,7 +160,7 @@ impl Shard {
         Some(views)
     }
 
-    /// As [`Shard::view_queues`].
+    /// Returns a batch of channels, paginated like [`Shard::view_queues`].
     pub fn view_channels(&self, from: usize) -> Option<Vec<ChannelView>> {
         let some = self.channels.some_with_keys(from, VIEWED_AT_ONCE)?;
         Some(
@@ -167,7 +169,7 @@ impl Shard {
         )
     }
 
-    /// As [`Shard::view_queues`].
+    /// Returns a batch of consumers, paginated like [`Shard::view_queues`].
     pub fn view_consumers(&self, from: usize) -> Option<Vec<ConsumerView>> {
         let some = self.consumers.some_with_keys(from, VIEWED_AT_ONCE)?;
         Some(
@@ -176,11 +178,14 @@ impl Shard {
         )
     }
 
-    /// Likewise, those of one queue.
+    /// Returns a batch of one queue's consumers, starting at position `from`.
     pub fn view_consumers_of(&self, queue: &[u8], from: usize) -> Option<Vec<ConsumerView>> {
         let line = &self.queues.get(&self.queue_id(queue)?)?.line;
-        // The line turns with every delivery.
-        let mut ids: Vec<_> = line.everyone().map(|taker| taker.consumer).collect();
+        // Sort by id, because the round-robin order changes with every delivery.
+        let mut ids: Vec<_> = line
+            .everyone()
+            .map(|recipient| recipient.consumer)
+            .collect();
         ids.sort_unstable();
         let some = ids.get(from..)?.iter().take(VIEWED_AT_ONCE);
         Some(
@@ -196,7 +201,7 @@ impl Shard {
             .map_or(0, |one| one.channels.len())
     }
 
-    /// The policies of this moment.
+    /// Returns a snapshot of the policies.
     pub fn view_policies(&self) -> PoliciesView {
         PoliciesView(self.policies.clone())
     }

@@ -1,8 +1,8 @@
-//! Data for monitoring a shard: growth, costs of routing, traces, events, and
-//! discarded and unroutable messages.
+//! Data for monitoring a shard: growth, routing costs, traces, events, and discarded and unroutable
+//! messages.
 //!
-//! Nothing here is durable or changes the fate of a message. While nobody asks, a publish and a
-//! delivery pay one branch each.
+//! Nothing here is durable or affects what happens to a message. When monitoring is off, a publish
+//! and a delivery each cost one branch.
 
 mod cost;
 mod discard;
@@ -38,13 +38,13 @@ pub use unroutable::{
     CAPTURE_PREFIX, UNROUTABLE_WINDOW_MS, UnroutableCounts, UnroutableExchange, UnroutableFate,
 };
 
-/// See the module.
+/// The monitoring state of a shard.
 #[derive(Debug, Default)]
 pub(super) struct Watch {
     pub(super) is_tracing: bool,
-    /// Memory or disk run short.
+    /// Whether memory or disk use is near its watermark.
     is_tight: bool,
-    /// The least that each queue held when something came to it, since that began.
+    /// The lowest backlog of each queue at the time of a publish, since `is_tight` was set.
     floors: Map<QueueId, u64>,
     retained_floor: u64,
     /// See [`Shard::take_growth_bytes`].
@@ -53,7 +53,7 @@ pub(super) struct Watch {
     cost_of_all: RoutingCost,
     /// Counters of deleted objects, by slice; see [`Shard::traffic`].
     pub(super) deleted: Map<usize, Traffic>,
-    /// Whose command is being carried out.
+    /// The connection whose command is being executed.
     pub(super) actor: Option<ConnectionId>,
     /// See [`Shard::routing_changes`].
     pub(super) routing_changes: (u64, u64),
@@ -65,7 +65,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Whether each publish is to be looked at.
+    /// Whether every publish must be observed, for tracing or to measure growth.
     #[inline]
     pub(super) fn wants_publishes(&self) -> bool {
         self.is_tracing | self.is_tight
@@ -87,7 +87,7 @@ impl Shard {
         self.watch.routing_changes
     }
 
-    /// Index pages that went to scratch space, and that were read from there.
+    /// Returns the number of index pages written to and read from scratch space.
     pub fn index_pages_moved(&self) -> (u64, u64) {
         self.shelf.pages_moved()
     }
