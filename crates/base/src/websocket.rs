@@ -1,5 +1,5 @@
 //! The part of WebSocket (RFC 6455) that an MQTT server needs (MQTT 5.0 §6): the handshake, and
-//! frames in both directions.
+//! incoming frames. `menzil-node` encodes the outgoing frames.
 //!
 //! Invariant: incoming messages are not buffered. Data is unmasked in place and passed on as it
 //! arrives, because packets need not be aligned with frames (MQTT-6.0.0-2).
@@ -7,12 +7,11 @@
 #![expect(clippy::mut_mut, reason = "input is a slice that gets shorter")]
 
 mod decode;
-mod encode;
 mod handshake;
 
 use menzil_model::text_of;
 
-pub use encode::Frames;
+pub use decode::{BINARY, CLOSE, PONG};
 
 use decode::{Decoder, Event};
 use handshake::Handshake;
@@ -32,7 +31,7 @@ enum State {
 pub enum Came<'b> {
     /// Bytes of the protocol.
     Bytes(&'b mut [u8]),
-    /// That is to be said, see [`Frames::say`].
+    /// A handshake response or control frame to send.
     Answer(Saying),
     /// The connection ends: with that in the log, and that to be said.
     End(String, Saying),

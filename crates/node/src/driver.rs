@@ -17,6 +17,7 @@ pub(crate) mod pause;
 pub mod recovery;
 pub mod shard_driver;
 pub(crate) mod shards;
+mod websocket;
 
 use std::collections::HashMap;
 use std::sync::Arc;

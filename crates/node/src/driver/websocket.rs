@@ -4,14 +4,12 @@
 
 use std::io::IoSlice;
 
+use menzil_base::websocket::{BINARY, CLOSE, PONG, Saying};
 use menzil_core::Sending;
-
-use super::Saying;
-use super::decode::{BINARY, CLOSE, PONG};
 
 /// What is on its way into the socket.
 #[derive(Debug, Default)]
-pub struct Frames {
+pub(super) struct Frames {
     /// The response of the handshake, or whole frames.
     bytes: Vec<u8>,
     /// How much of it is gone.
@@ -24,7 +22,7 @@ pub struct Frames {
 
 impl Frames {
     /// Says something, control frames between those of the protocol and a close behind them.
-    pub fn say(&mut self, saying: Saying) {
+    pub(super) fn say(&mut self, saying: Saying) {
         match saying {
             Saying::Response(response) => self.bytes.extend_from_slice(&response),
             Saying::Refusal(response) => {
@@ -39,7 +37,7 @@ impl Frames {
     }
 
     /// Bytes beside those of the protocol that wait.
-    pub fn pending_bytes(&self) -> usize {
+    pub(super) fn pending_bytes(&self) -> usize {
         let rest = self.bytes.len() - self.sent;
         if self.is_closed {
             return rest;
@@ -49,18 +47,18 @@ impl Frames {
     }
 
     /// What to send next.
-    pub fn transmit(&self) -> &[u8] {
+    pub(super) fn transmit(&self) -> &[u8] {
         self.bytes.get(self.sent..).unwrap_or_default()
     }
 
     /// That many bytes were sent.
-    pub fn advance(&mut self, count: usize) {
+    pub(super) fn advance(&mut self, count: usize) {
         self.sent = (self.sent + count).min(self.bytes.len());
     }
 
     /// Makes the next frames if those before are gone: of control frames, and of what waits of the
     /// protocol, which is taken out. Returns the credit of that.
-    pub fn fill(&mut self, sending: &mut Sending) -> u64 {
+    pub(super) fn fill(&mut self, sending: &mut Sending) -> u64 {
         if self.sent < self.bytes.len() || self.is_closed {
             return 0;
         }
@@ -97,7 +95,7 @@ impl Frames {
     }
 
     /// An idle connection keeps no buffer.
-    pub fn shrink(&mut self) {
+    pub(super) fn shrink(&mut self) {
         if self.sent == self.bytes.len() {
             self.bytes = Vec::new();
             self.sent = 0;
