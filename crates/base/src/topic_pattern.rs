@@ -4,7 +4,6 @@
 //! `$` filter, and is not scanned for placeholders again.
 
 use bytes::Bytes;
-use menzil_mqtt::codec::{TextPolicy, TopicFilter};
 
 /// See the module.
 #[derive(Clone, Debug)]
@@ -67,7 +66,7 @@ impl Pattern {
                 "{text:?} is a shared subscription: rules apply to topics, so omit $share/NAME/"
             ));
         }
-        if TopicFilter::parse(text.as_bytes(), TextPolicy::Any, u16::MAX).is_err() {
+        if !is_topic_filter(text) {
             return Err(format!(
                 "{text:?} is not a valid topic filter: + must fill a whole level, and # the whole \
                  last level"
@@ -116,6 +115,18 @@ impl Pattern {
     }
 }
 
+/// Whether `text` is a valid topic filter (MQTT 5.0 §4.7) of at most 65,535 levels.
+fn is_topic_filter(text: &str) -> bool {
+    let mut levels = text.rsplit('/');
+    let is_level = |level: &str| level == "+" || !level.contains(['+', '#', '\0']);
+    (1..=usize::from(u16::MAX)).contains(&text.len())
+        && text.split('/').count() <= usize::from(u16::MAX)
+        && levels
+            .next()
+            .is_some_and(|last| last == "#" || is_level(last))
+        && levels.all(is_level)
+}
+
 /// Whether a name would stand for others too, as a part of a binding key.
 pub fn has_wildcard(name: &[u8]) -> bool {
     name.iter().any(|byte| b"#*".contains(byte))
@@ -124,6 +135,17 @@ pub fn has_wildcard(name: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pattern_must_be_a_valid_topic_filter() {
+        for text in ["#", "+", "/", "a//b", "+/a/+/#", "$SYS/#", "a\tb"] {
+            assert!(Pattern::plain(text).is_ok(), "{text:?}");
+        }
+        let too_long = "a".repeat(65_536);
+        for text in ["", "#/", "#/a", "a#", "a/+b", "++", "a\0", &too_long] {
+            assert!(Pattern::plain(text).is_err(), "{text:?}");
+        }
+    }
 
     #[test]
     fn a_name_is_part_of_one_level_or_is_not_filled_in() {

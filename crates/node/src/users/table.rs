@@ -91,7 +91,12 @@ impl UserTable {
             Some(Entry::Own(User {
                 scram_sha_256: Some(keys),
                 ..
-            })) => keys.0.clone(),
+            })) => ScramCredentials {
+                salt: keys.0.salt.clone(),
+                iterations: keys.0.iterations,
+                stored_key: keys.0.stored_key,
+                server_key: keys.0.server_key,
+            },
             _ => made_up,
         })
     }
