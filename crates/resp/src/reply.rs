@@ -1,8 +1,5 @@
 //! Replies, and their encoding in each version of the protocol.
 
-use redis_protocol::resp2::encode::encode_borrowed;
-use redis_protocol::resp2::types::BorrowedFrame;
-
 /// The version of the protocol, which `HELLO` selects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Version {
@@ -47,27 +44,26 @@ impl Reply<'_> {
                 item.encode(version, out);
             }
         };
-        // These scalars are the same in both versions.
-        let frame = match (*self, version) {
-            (Self::Status(text), _) => BorrowedFrame::SimpleString(text.as_bytes()),
-            (Self::Error(text), _) => BorrowedFrame::Error(text),
-            (Self::Integer(number), _) => BorrowedFrame::Integer(number.cast_signed()),
-            (Self::Bulk(bytes), _) => BorrowedFrame::BulkString(bytes),
-            (Self::Null, Version::Resp2) => BorrowedFrame::Null,
-            (Self::Null, Version::Resp3) => return out.extend_from_slice(b"_\r\n"),
-            (Self::Map(items), Version::Resp3) => return aggregate(b'%', items.len() / 2, items),
-            (Self::Array(items) | Self::Map(items), _) => {
-                return aggregate(b'*', items.len(), items);
+        match (*self, version) {
+            (Self::Status(text), _) => write_line(b"+", text.as_bytes(), out),
+            (Self::Error(text), _) => write_line(b"-", text.as_bytes(), out),
+            // The protocol's integers are signed.
+            (Self::Integer(number), _) if number.cast_signed() < 0 => {
+                out.push(b':');
+                write_header(b'-', number.cast_signed().unsigned_abs(), out);
             }
-            (Self::ArrayHeader(count), _) => return aggregate(b'*', count, &[]),
-            (Self::Push(items), _) => return aggregate(b'>', items.len(), items),
-        };
-        let start = out.len();
-        out.resize(start + frame.encode_len(false), 0);
-        let room = out.get_mut(start..).unwrap_or_default();
-        // The only error is a lack of room.
-        let written = encode_borrowed(room, &frame, false).unwrap_or(0);
-        out.truncate(start + written);
+            (Self::Integer(number), _) => write_header(b':', number, out),
+            (Self::Bulk(bytes), _) => {
+                write_header(b'$', bytes.len() as u64, out);
+                write_line(b"", bytes, out);
+            }
+            (Self::Null, Version::Resp2) => out.extend_from_slice(b"$-1\r\n"),
+            (Self::Null, Version::Resp3) => out.extend_from_slice(b"_\r\n"),
+            (Self::Map(items), Version::Resp3) => aggregate(b'%', items.len() / 2, items),
+            (Self::Array(items) | Self::Map(items), _) => aggregate(b'*', items.len(), items),
+            (Self::ArrayHeader(count), _) => aggregate(b'*', count, &[]),
+            (Self::Push(items), _) => aggregate(b'>', items.len(), items),
+        }
     }
 }
 
@@ -90,8 +86,45 @@ pub(crate) fn begin_message(version: Version, words: &[&[u8]], bytes: u64, out: 
     write_header(b'$', bytes, out);
 }
 
-fn write_header(kind: u8, count: u64, out: &mut Vec<u8>) {
-    use std::io::Write as _;
-    // Writing to a vector cannot fail.
-    let _ = write!(out, "{}{count}\r\n", char::from(kind));
+fn write_header(kind: u8, number: u64, out: &mut Vec<u8>) {
+    out.push(kind);
+    write_digits(number, out);
+    out.extend_from_slice(b"\r\n");
+}
+
+/// This runs for each message, and costs less than `write!`.
+fn write_digits(number: u64, out: &mut Vec<u8>) {
+    if number >= 10 {
+        write_digits(number / 10, out);
+    }
+    out.push(b'0' + (number % 10) as u8);
+}
+
+fn write_line(prefix: &[u8], text: &[u8], out: &mut Vec<u8>) {
+    out.extend_from_slice(prefix);
+    out.extend_from_slice(text);
+    out.extend_from_slice(b"\r\n");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scalars_are_encoded_as_in_the_specification() {
+        for (reply, expected) in [
+            (Reply::OK, "+OK\r\n"),
+            (Reply::Error("ERR no"), "-ERR no\r\n"),
+            (Reply::Integer(0), ":0\r\n"),
+            (Reply::Integer(1090), ":1090\r\n"),
+            (Reply::Integer(u64::MAX), ":-1\r\n"),
+            (Reply::Bulk(b""), "$0\r\n\r\n"),
+            (Reply::Bulk(b"0123456789"), "$10\r\n0123456789\r\n"),
+            (Reply::Null, "$-1\r\n"),
+        ] {
+            let mut out = Vec::new();
+            reply.encode(Version::Resp2, &mut out);
+            assert_eq!(out, expected.as_bytes());
+        }
+    }
 }

@@ -9,9 +9,6 @@
 
 use std::borrow::Cow;
 
-use redis_protocol::resp2::decode::decode_range;
-use redis_protocol::resp2::types::RangeFrame;
-
 use crate::inline;
 
 /// The name of a command, or one of its arguments.
@@ -62,7 +59,7 @@ impl Framer {
         };
         *self = Self::default();
         let arguments = if is_array {
-            decode(frame).ok_or(FrameError::Malformed("invalid request"))?
+            decode(frame).ok_or(INVALID_REQUEST)?
         } else {
             inline::split(frame).ok_or(FrameError::Malformed("unbalanced quotes in request"))?
         };
@@ -132,19 +129,19 @@ fn header(input: &[u8], invalid: FrameError) -> Result<Option<(usize, usize)>, F
     Ok(Some((number, end + 2)))
 }
 
+/// Splits an array that the framer has checked into its bulk strings.
 fn decode(frame: &[u8]) -> Option<Vec<Argument<'_>>> {
-    let Ok(Some((RangeFrame::Array(items), _))) = decode_range(frame) else {
-        return None;
-    };
-    let argument = |item: &RangeFrame| {
-        let RangeFrame::BulkString((start, end)) = item else {
-            return None;
-        };
-        frame.get(*start..*end).map(Cow::Borrowed)
-    };
-    items.iter().map(argument).collect()
+    let (count, header_bytes) = header(frame, INVALID_REQUEST).ok()??;
+    let (mut arguments, mut rest) = (Vec::with_capacity(count), frame.get(header_bytes..)?);
+    for _ in 0..count {
+        let (length, start) = header(rest, INVALID_REQUEST).ok()??;
+        arguments.push(Cow::Borrowed(rest.get(start..start + length)?));
+        rest = rest.get(start + length + 2..)?;
+    }
+    Some(arguments)
 }
 
+const INVALID_REQUEST: FrameError = FrameError::Malformed("invalid request");
 const ARGUMENTS_MAX: usize = 16_384;
 const INLINE_BYTES_MAX: usize = 64 << 10;
 const HEADER_BYTES_MAX: usize = 24;
