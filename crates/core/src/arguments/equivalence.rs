@@ -1,10 +1,10 @@
-//! Whether an object that is declared again is the same as it was.
+//! Equivalence checks for a queue or exchange that is declared again.
 
 use menzil_model::{Escaped, Name, Table, Value};
 
 use crate::api::{Given, Object, Refusal};
 
-/// What is being compared.
+/// The queue or exchange that is being compared.
 #[derive(Clone, Copy)]
 pub(crate) struct Compared<'a> {
     pub(crate) object: &'a Object,
@@ -22,7 +22,7 @@ impl Compared<'_> {
     }
 }
 
-/// A flag of the method.
+/// Compares a flag of the declaration, such as `durable`.
 pub(crate) fn compare_flag(
     of: Compared<'_>,
     name: &'static str,
@@ -35,7 +35,7 @@ pub(crate) fn compare_flag(
     Err(of.differs(name, Given::Flag(received), Given::Flag(current)))
 }
 
-/// A text of the method, such as the exchange type.
+/// Compares a string field of the declaration, such as the exchange type.
 pub(crate) fn compare_text(
     of: Compared<'_>,
     name: &'static str,
@@ -45,7 +45,7 @@ pub(crate) fn compare_text(
     if received == current {
         return Ok(());
     }
-    // RabbitMQ prints an Erlang atom, and one with a hyphen has quotes of its own.
+    // RabbitMQ prints an Erlang atom, which is quoted if it contains a hyphen.
     let given = |text: &str| Given::Value {
         text: if text.contains('-') {
             format!("'{text}'")
@@ -57,7 +57,7 @@ pub(crate) fn compare_text(
     Err(of.differs(name, given(received), given(current)))
 }
 
-/// An argument, by name; where it is absent it counts as `default`.
+/// Compares the argument `name`. An absent argument counts as `default`.
 pub(crate) fn compare_argument(
     of: Compared<'_>,
     name: &'static str,
@@ -85,8 +85,8 @@ pub(crate) fn compare_argument(
     Err(of.differs(name, given(received), given(current)))
 }
 
-/// Integers of all widths are one kind with timestamps, and so are floats; else kind and value
-/// decide.
+/// Integers of any width and timestamps are compared by value, as are floats of either width. Other
+/// values must have the same type and content.
 fn same_value(a: &Value<'_>, b: &Value<'_>) -> bool {
     if let (Some(a), Some(b)) = (whole(a), whole(b)) {
         return a == b;
@@ -120,7 +120,7 @@ fn fraction(value: &Value<'_>) -> Option<f64> {
     }
 }
 
-/// A value as RabbitMQ prints it in its texts.
+/// Formats a value as RabbitMQ does in its error messages.
 fn printed(value: &Value<'_>) -> String {
     if let Some(whole) = whole(value) {
         return whole.to_string();

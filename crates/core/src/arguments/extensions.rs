@@ -9,7 +9,7 @@ use menzil_model::{Name, Table, Value};
 use super::shown;
 use crate::api::{Object, Refusal};
 
-/// What arguments are given to.
+/// The kind of object that has the arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Holder {
     Queue,
@@ -18,12 +18,12 @@ pub(crate) enum Holder {
     Consumer,
 }
 
-/// Arguments that begin alike.
+/// A group of arguments with a common prefix.
 struct Family {
     prefix: &'static [u8],
-    /// What they are given to, and their names.
+    /// The argument names for each kind of object.
     known: &'static [(Holder, &'static [&'static str])],
-    /// For people: who has which.
+    /// The list of accepted arguments, for error messages.
     list: &'static str,
 }
 
@@ -158,7 +158,7 @@ pub(crate) fn check_own(holder: Holder, table: &Table, object: &Object) -> Resul
     Ok(())
 }
 
-/// How to deduplicate is nothing without the word that it is to be done.
+/// Refuses deduplication options that are given without `x-deduplication`.
 fn check_switch(table: &Table, object: &Object) -> Result<(), Refusal> {
     if table.find(DEDUPLICATION.as_bytes()).is_some() {
         return Ok(());
@@ -174,7 +174,7 @@ fn check_switch(table: &Table, object: &Object) -> Result<(), Refusal> {
     }
 }
 
-/// The value cannot be: what it is, and what it must be.
+/// Builds the refusal for an invalid argument value, with the expected and the actual value.
 pub(crate) fn mistaken(
     object: Object,
     argument: &'static str,
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn slips_of_the_pen_are_named_with_what_is_known() {
+    fn misspelled_arguments_are_refused_with_the_accepted_names() {
         for (holder, name) in [
             (Holder::Queue, "x-deduplication-heder"),
             (Holder::Queue, "x-group-heading"),
@@ -247,7 +247,7 @@ mod tests {
                 argument, known, ..
             }) = check(holder, &[name])
             else {
-                panic!("{name} was taken")
+                panic!("{name} was accepted")
             };
             assert_eq!(argument, Name::from(name));
             assert!(known.contains(" accept "), "{known}");
@@ -263,12 +263,12 @@ mod tests {
     }
 
     #[test]
-    fn how_to_deduplicate_needs_the_word_to_do_it() {
+    fn deduplication_options_require_x_deduplication() {
         let Err(Refusal::InvalidArgument {
             argument, reason, ..
         }) = check(Holder::Queue, &["x-deduplication-age"])
         else {
-            panic!("it was taken")
+            panic!("it was accepted")
         };
         assert_eq!(argument, Name::from("x-deduplication-age"));
         assert!(reason.contains("x-deduplication=true"), "{reason}");

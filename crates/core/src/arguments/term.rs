@@ -5,7 +5,7 @@ use std::fmt;
 use menzil_model::Value;
 use menzil_model::table::NESTING_MAX;
 
-/// Displays a value as `~tp` prints what RabbitMQ makes of it, save that long lists stay on one
+/// Displays a value as RabbitMQ does with Erlang's `~tp` format, except that long lists stay on one
 /// line and large floats have no exponent.
 pub(crate) struct Term<'a>(pub(crate) Value<'a>);
 
@@ -35,7 +35,7 @@ const SHOWN_CHARS_MAX: usize = 80;
 fn write_term(f: &mut fmt::Formatter<'_>, value: Value<'_>, depth: usize) -> fmt::Result {
     match value {
         Value::Bool(flag) => write!(f, "{flag}"),
-        // Debug keeps the fraction of a whole number, as Erlang does.
+        // `Debug` prints `1.0` rather than `1`, as Erlang does.
         Value::F32(number) => write!(f, "{:?}", f64::from(number)),
         Value::F64(number) => write!(f, "{number:?}"),
         Value::Decimal(places, number) => write!(f, "{{{places},{number}}}"),
@@ -85,7 +85,7 @@ fn write_list<T>(
     f.write_str("]")
 }
 
-/// A text where all of it prints, else numbers.
+/// Writes a binary as a string if all of it is printable, and as byte values otherwise.
 fn write_binary(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
     if bytes.is_empty() {
         return f.write_str("<<>>");
@@ -119,7 +119,7 @@ fn write_binary(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
     }
 }
 
-/// What Erlang's shell calls printable by default: Latin-1.
+/// Whether Erlang's shell treats the character as printable by default (Latin-1 only).
 fn prints(character: char) -> bool {
     matches!(character, ' '..='~' | '\u{a0}'..='\u{ff}' | '\u{8}'..='\r' | '\u{1b}')
 }

@@ -4,16 +4,16 @@ use menzil_model::{Escaped, Name, Value};
 
 use crate::api::Refusal;
 
-/// Ten years in milliseconds: the longest time RabbitMQ takes.
+/// Ten years in milliseconds: the longest TTL that RabbitMQ accepts.
 pub(crate) const TTL_MAX: u64 = 315_360_000_000;
 
-/// An integer in `first..=last`.
+/// Returns the value if it is an integer in `first..=last`.
 pub(crate) fn within(value: Value<'_>, first: u64, last: u64) -> Option<u64> {
     let number = u64::try_from(value.as_integer()?).ok()?;
     (first..=last).contains(&number).then_some(number)
 }
 
-/// Milliseconds above zero, as a number or a text such as `7D`.
+/// Parses a positive duration, given in milliseconds or as an interval such as `7D`.
 pub(crate) fn interval_of(value: Value<'_>) -> Option<u64> {
     if let Value::LongString(text) = value {
         return milliseconds_of(text).filter(|time| (1..=TTL_MAX).contains(time));
@@ -21,7 +21,8 @@ pub(crate) fn interval_of(value: Value<'_>) -> Option<u64> {
     within(value, 1, TTL_MAX)
 }
 
-/// Milliseconds of a text such as `1h`: RabbitMQ's units of `x-max-age`.
+/// Converts an interval such as `1h` to milliseconds. The units are those of RabbitMQ's
+/// `x-max-age`.
 pub(crate) fn milliseconds_of(interval: &[u8]) -> Option<u64> {
     let (unit, digits) = interval.split_last()?;
     let seconds: u64 = match unit {

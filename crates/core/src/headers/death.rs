@@ -1,8 +1,8 @@
-//! What a message says of its deaths: the headers `x-death`, `x-first-death-*` and
-//! `x-last-death-*` of RabbitMQ 4, and the rule that ends cycles.
+//! Dead-letter history: RabbitMQ 4's `x-death`, `x-first-death-*` and `x-last-death-*` headers, and
+//! cycle detection.
 //!
-//! The history is in the headers themselves. That they are the broker's own, and which keys a
-//! `BCC` header had, stands in the message's notes, which no client can write.
+//! The history is stored in the headers. The message's notes (internal metadata that no client can
+//! write) record that the broker wrote those headers, and keep the keys of a removed `BCC` header.
 
 use menzil_model::table::{Fields, write_value};
 use menzil_model::wire::{Reader, Writer};
@@ -18,13 +18,13 @@ pub(crate) const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";
 /// Why a message is dead-lettered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Reason {
-    /// Its time to live ended.
+    /// The message's TTL expired.
     Expired,
-    /// A consumer rejected it.
+    /// A consumer rejected the message.
     Rejected,
-    /// A length limit had no room for it.
+    /// The queue exceeded its length limit.
     MaxLength,
-    /// It came back too often.
+    /// The message exceeded the delivery limit.
     DeliveryLimit,
 }
 
@@ -38,7 +38,7 @@ impl Reason {
         }
     }
 
-    /// The reason of a fact; `None` where nothing is dead-lettered for it.
+    /// Converts the reason stored in a fact. Returns `None` if it does not cause dead-lettering.
     pub(crate) fn of(why: Why) -> Option<Self> {
         Some(match why {
             Why::Expired => Self::Expired,
@@ -49,7 +49,7 @@ impl Reason {
         })
     }
 
-    /// As a fact has it.
+    /// Returns the reason as it is stored in a fact.
     pub(crate) fn why(self) -> Why {
         match self {
             Self::Expired => Why::Expired,
@@ -60,39 +60,39 @@ impl Reason {
     }
 }
 
-/// One death, and where the message goes then.
+/// One dead-lettering event, and where the message is sent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Death<'a> {
-    /// The queue it left.
+    /// The queue that dead-letters the message.
     pub(crate) queue: &'a Name,
     pub(crate) reason: Reason,
     /// Milliseconds since 1970.
     pub(crate) now: u64,
     /// The dead-letter exchange.
     pub(crate) exchange: &'a Name,
-    /// The dead-letter routing key; without one the message's own keys stay.
+    /// The dead-letter routing key. If `None`, the message keeps its routing keys.
     pub(crate) routing_key: Option<&'a Name>,
-    /// A history that a client wrote counts as if the broker had, as before RabbitMQ 4.
+    /// Whether to trust an `x-death` header that a client published, as RabbitMQ did before 4.0.
     pub(crate) counts_client_headers: bool,
 }
 
-/// Deaths that a message tells of; the oldest are forgotten.
+/// Maximum number of `x-death` entries. The oldest are dropped.
 const DEATHS_MAX: usize = 1000;
 
-/// Bytes that they may take.
+/// Maximum total size of the `x-death` entries.
 const DEATHS_BYTES_MAX: usize = 64 << 10;
 
-/// Bytes of flags and properties that fit into a content header of the usual frame size, 128 KiB
-/// with 20 bytes around them. What does not fit can be sent to nobody.
+/// Maximum size of property flags and properties in a content header: the usual frame size of 128
+/// KiB, less 20 bytes of overhead. Larger properties cannot be delivered to any client.
 const PROPERTIES_BYTES_MAX: usize = (128 << 10) - 20;
 
-/// Flags of notes.
+/// Flags in the first byte of a message's notes.
 const HISTORY: u8 = 1;
 const LOST: u8 = 2;
 const LEFT: u8 = 4;
 const TRACE: u8 = 8;
 
-/// Ends the keys where queues follow: no key is as long.
+/// Separates the routing keys from the queue ids that follow. No key can have this length.
 const KEYS_END: [u8; 4] = [0xFF; 4];
 
 const DEATHS: &[u8] = b"x-death";
@@ -100,18 +100,18 @@ const REJECTED: &[u8] = b"rejected";
 const CC: &[u8] = b"CC";
 const BCC: &[u8] = b"BCC";
 
-/// What notes say of a message.
+/// The dead-lettering metadata in a message's notes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Notes<'a> {
-    /// The history in its headers is the broker's.
+    /// Whether the broker wrote the `x-death` history.
     is_history: bool,
-    /// There was no room for a history beside the other headers.
+    /// Whether the history was omitted because the headers were too large.
     is_lost: bool,
-    /// It was a trace before it died.
+    /// Whether the message was a firehose trace before it was dead-lettered.
     is_trace: bool,
-    /// Keys that its `BCC` header had.
+    /// The routing keys of the removed `BCC` header.
     keys: &'a [u8],
-    /// Ids of the queues that are still to get it, of a message that others have.
+    /// Ids of the queues that have yet to receive a partly delivered message.
     left: &'a [u8],
 }
 
@@ -140,13 +140,13 @@ impl<'a> Notes<'a> {
         }
     }
 
-    /// The queues that are still to get it; none of a message that is to be routed.
+    /// Returns the queues that have yet to receive the message. Empty if it has to be routed.
     pub(crate) fn queues_left(&self) -> impl Iterator<Item = QueueId> + use<'a> {
         let (ids, _) = self.left.as_chunks();
         ids.iter().map(|id| QueueId(u64::from_be_bytes(*id)))
     }
 
-    /// The notes, with these queues. No more than fit: 64 KiB.
+    /// Encodes the notes with these pending queues. The caller must keep the list within 64 KiB.
     pub(crate) fn with_queues_left(&self, queues: &[QueueId]) -> Vec<u8> {
         let mut notes = Self::write(self.flags() | LEFT, self.keys);
         notes.put(&KEYS_END);
@@ -158,7 +158,7 @@ impl<'a> Notes<'a> {
         notes
     }
 
-    /// The notes of a message that goes to the queues that were left.
+    /// Encodes the notes without the list of pending queues.
     pub(crate) fn without_queues(&self) -> Vec<u8> {
         match self.flags() {
             0 if self.keys.is_empty() => Vec::new(),
@@ -173,7 +173,7 @@ impl<'a> Notes<'a> {
         history | lost | trace
     }
 
-    /// Routing keys that no header shows.
+    /// Returns the routing keys of the removed `BCC` header.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let mut reader = Reader::new(self.keys);
         std::iter::from_fn(move || reader.long_string().ok())
@@ -184,7 +184,7 @@ impl<'a> Notes<'a> {
         self.is_history
     }
 
-    /// Whether the message has died before and does not say where.
+    /// Whether the message was dead-lettered before, but its history was omitted.
     pub(crate) fn is_lost(&self) -> bool {
         self.is_lost
     }
@@ -196,7 +196,7 @@ impl<'a> Notes<'a> {
     }
 }
 
-/// Keys, their end, ids of queues, and how many these are.
+/// Splits `keys, KEYS_END, queue ids, id count` into the keys and the ids.
 fn split_left(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (rest, count) = bytes.split_last_chunk()?;
     let ids_bytes = usize::from(u16::from_be_bytes(*count)) * size_of::<u64>();
@@ -204,7 +204,7 @@ fn split_left(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((rest.strip_suffix(&KEYS_END)?, ids))
 }
 
-/// Notes of a message whose `BCC` header is taken away.
+/// Returns notes that preserve the keys of a `BCC` header before it is removed.
 pub(crate) fn notes_of_bcc(properties: &[u8]) -> Vec<u8> {
     let properties = Properties::of_stored(properties);
     let mut keys = Vec::new();
@@ -214,7 +214,7 @@ pub(crate) fn notes_of_bcc(properties: &[u8]) -> Vec<u8> {
     Notes::write(0, &keys)
 }
 
-/// The routing keys of a header.
+/// Returns the routing keys in a `CC` or `BCC` header.
 fn keys_of<'a>(properties: &Properties<'a>, header: &[u8]) -> SmallVec<[&'a [u8]; 4]> {
     let found = properties.header_fields().find(|(name, _)| *name == header);
     let Some((_, Value::Array(items))) = found else {
@@ -230,12 +230,12 @@ pub(super) fn text(value: Value<'_>) -> Option<&[u8]> {
     Some(text)
 }
 
-/// Whether the firehose made it, however often it has died since.
+/// Whether the message is a firehose trace, even if it has been dead-lettered since.
 pub(crate) fn is_trace(message: &Message) -> bool {
     message.exchange() == TRACE_EXCHANGE.as_bytes() || Notes::of(message).is_trace
 }
 
-/// The dead letter of a message.
+/// Builds the dead-lettered copy of a message.
 pub(crate) fn letter(message: &Message, death: &Death<'_>) -> Message {
     let mut properties = Properties::of_stored(message.properties());
     let notes = Notes::of(message);
@@ -273,7 +273,7 @@ pub(crate) fn fits(properties: &[u8]) -> bool {
     Properties::split(properties).1.len() <= PROPERTIES_BYTES_MAX
 }
 
-/// The body of a message in another envelope, without notes.
+/// Returns the message with a new exchange, routing key and properties, and without notes.
 pub(crate) fn with_envelope(
     message: &Message,
     exchange: &[u8],
@@ -292,7 +292,8 @@ pub(crate) fn with_envelope(
     )
 }
 
-/// The headers of a letter that tells of at most so many deaths; of none, nothing is added.
+/// Builds the headers of a dead letter with at most `remembered` `x-death` entries. With 0, no
+/// header is added.
 fn headers_of(message: &Message, death: &Death<'_>, counts: bool, remembered: usize) -> Vec<u8> {
     let properties = Properties::of_stored(message.properties());
     let mut ours = Vec::new();
@@ -324,7 +325,7 @@ fn has_first_death(properties: &Properties<'_>) -> bool {
     fields.any(|(name, _)| name == b"x-first-death-reason")
 }
 
-/// The history of a message, the last death first.
+/// Returns the `x-death` entries, newest first.
 pub(super) fn history<'a>(
     properties: &Properties<'a>,
 ) -> impl Iterator<Item = Fields<'a>> + Clone + use<'a> {
@@ -348,8 +349,8 @@ pub(super) fn text_of<'a>(mut fields: Fields<'a>, name: &[u8]) -> Option<&'a [u8
     text(value)
 }
 
-/// Writes the header `x-death` with one more death: that of this queue and reason comes first
-/// and counts, the others follow as they were.
+/// Writes the updated `x-death` header. The entry for this queue and reason comes first, with its
+/// count incremented. The others follow unchanged.
 fn write_deaths<'a>(
     message: &Message,
     properties: &Properties<'_>,
@@ -383,7 +384,7 @@ fn put_table(out: &mut Vec<u8>, content: &[u8]) {
     out.put_long_string(content);
 }
 
-/// The first death in this queue for this reason.
+/// Builds a new `x-death` entry for this queue and reason.
 fn first(message: &Message, properties: &Properties<'_>, death: &Death<'_>) -> Vec<u8> {
     let mut table = Vec::new();
     let mut put = |name: &str, value: Value<'_>| {
@@ -413,7 +414,7 @@ fn first(message: &Message, properties: &Properties<'_>, death: &Death<'_>) -> V
     table
 }
 
-/// A death as it was, with its count one higher.
+/// Copies an `x-death` entry and increments its count.
 fn counted_again(fields: Fields<'_>) -> Vec<u8> {
     let mut table = Vec::new();
     for (name, value) in fields {
@@ -428,7 +429,7 @@ fn counted_again(fields: Fields<'_>) -> Vec<u8> {
     table
 }
 
-/// The properties with these headers as well, which win over others of their names.
+/// Adds headers to stored properties, replacing any with the same names.
 pub(crate) fn with_headers(stored: &[u8], ours: &[u8]) -> Vec<u8> {
     let mut properties = Properties::of_stored(stored);
     let headers = merged(ours, properties.headers.unwrap_or_default(), None);
@@ -436,8 +437,8 @@ pub(crate) fn with_headers(stored: &[u8], ours: &[u8]) -> Vec<u8> {
     properties.replacing(stored)
 }
 
-/// Table content with the fields of both, in the order of their names and each name once, as
-/// RabbitMQ writes tables that it adds to: the first of a name stays.
+/// Merges two tables, sorted by field name, as RabbitMQ does when it adds to a table. Of fields
+/// with the same name, the first is kept.
 pub(crate) fn merged(ours: &[u8], theirs: &[u8], without: Option<&[u8]>) -> Vec<u8> {
     let mut fields: Vec<(&[u8], &[u8])> = Fields::of(ours)
         .encoded()
@@ -453,10 +454,10 @@ pub(crate) fn merged(ours: &[u8], theirs: &[u8], without: Option<&[u8]>) -> Vec<
     table
 }
 
-/// Whether a dead letter would go round in a cycle if it came to that queue: it died there
+/// Whether routing a dead letter to `target` would form a cycle: that queue dead-lettered it
 /// before, and no consumer has rejected it since.
-pub(crate) fn is_cycle(letter: &Properties<'_>, target: &Name) -> bool {
-    for fields in history(letter) {
+pub(crate) fn is_cycle(properties: &Properties<'_>, target: &Name) -> bool {
+    for fields in history(properties) {
         if text_of(fields, b"reason") == Some(REJECTED) {
             return false;
         }
@@ -532,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn a_letter_says_what_rabbitmq_writes_in_its_order() {
+    fn dead_letter_headers_match_rabbitmq_in_content_and_order() {
         let cc = array(&[Value::LongString(b"copy")]);
         let Ok(Value::Array(items)) = menzil_model::table::read_value(&mut Reader::new(&cc)) else {
             panic!("an array")
@@ -576,7 +577,7 @@ mod tests {
     #[test]
     fn deaths_of_one_queue_and_reason_are_counted_and_come_first() {
         let (work, retry, exchange) = (Name::from("work"), Name::from("retry"), Name::from("dlx"));
-        let mut letter_ = message(None, None);
+        let mut dead = message(None, None);
         for (queue, reason, now) in [
             (&work, Reason::Rejected, 1_000),
             (&retry, Reason::Expired, 2_000),
@@ -586,9 +587,9 @@ mod tests {
                 now,
                 ..death(queue, reason, &exchange)
             };
-            letter_ = letter(&letter_, &death);
+            dead = letter(&dead, &death);
         }
-        let found = headers(&letter_);
+        let found = headers(&dead);
         assert_eq!(
             found[0],
             "x-death [{count:2l reason:rejected queue:work time:1T exchange:orders \
@@ -597,14 +598,17 @@ mod tests {
         );
         assert!(found.contains(&"x-first-death-exchange orders".to_owned()));
         assert!(found.contains(&"x-last-death-exchange dlx".to_owned()));
-        let properties = Properties::parse(letter_.properties()).unwrap();
+        let properties = Properties::parse(dead.properties()).unwrap();
         assert!(!is_cycle(&properties, &retry), "it was rejected since");
         assert!(!is_cycle(&properties, &work));
-        assert!(!is_cycle(&properties, &exchange), "it never was there");
+        assert!(
+            !is_cycle(&properties, &exchange),
+            "that queue never dead-lettered it"
+        );
     }
 
     #[test]
-    fn only_a_cycle_without_a_rejection_is_one() {
+    fn a_loop_without_a_rejection_is_a_cycle() {
         let (one, two, exchange) = (Name::from("one"), Name::from("two"), Name::from("dlx"));
         let mut message = message(None, None);
         for (queue, reason) in [
@@ -619,13 +623,13 @@ mod tests {
     }
 
     #[test]
-    fn a_history_of_a_client_counts_only_where_that_is_asked_for() {
+    fn client_x_death_headers_count_only_if_enabled() {
         let (queue, exchange) = (Name::from("work"), Name::from("dlx"));
         let once = letter(
             &message(None, None),
             &death(&queue, Reason::Rejected, &exchange),
         );
-        // A client that publishes what it got carries headers along, and no notes.
+        // A client that republishes a message copies its headers, but not its notes.
         let carried = once.with_notes(b"");
         let anew = letter(&carried, &death(&queue, Reason::Rejected, &exchange));
         assert!(headers(&anew)[0].contains("count:1l"));
@@ -637,7 +641,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_key_takes_the_place_of_all_old_ones() {
+    fn a_dead_letter_routing_key_replaces_all_keys() {
         let (queue, exchange, key) = (Name::from("q"), Name::from("dlx"), Name::from("new"));
         let mut notes = Vec::new();
         notes.put_long_string(b"hidden");
@@ -654,7 +658,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_that_leave_no_room_stay_and_the_history_goes() {
+    fn history_is_omitted_if_the_headers_are_too_large() {
         let (queue, exchange) = (Name::from("q"), Name::from("dlx"));
         let huge = vec![b'v'; PROPERTIES_BYTES_MAX - 40];
         let table = TableBuilder::new()

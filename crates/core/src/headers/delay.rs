@@ -1,7 +1,7 @@
-//! The header `x-delay`: how long an exchange that delays keeps a message, in milliseconds.
+//! The `x-delay` header: how long a delayed exchange holds a message, in milliseconds.
 //!
-//! What goes on later has it negated, so that the next such exchange does not keep it again and
-//! a consumer sees that it waited.
+//! The value is negated on release, so that the next delayed exchange does not hold the message
+//! again and consumers can see that it was delayed.
 
 use menzil_model::fact::ExchangeKind;
 use menzil_model::table::{Fields, write_value};
@@ -14,10 +14,10 @@ use crate::arguments::mistaken;
 
 const HEADER: &[u8] = b"x-delay";
 
-/// The longest delay of the plugin, some 49 days.
+/// The longest delay that RabbitMQ's delayed message plugin accepts, about 49 days.
 const DELAY_MAX: i128 = 4_294_967_295;
 
-/// How long the message is to wait; `None` where it says nothing of it that counts.
+/// Returns the delay, or `None` if the message has no valid positive `x-delay`.
 pub(crate) fn delay_of(properties: &Properties<'_>) -> Option<u64> {
     let delay = delay_in(properties.headers?)?;
     (1..=DELAY_MAX).contains(&delay).then_some(())?;
@@ -39,14 +39,14 @@ fn delay_in(headers: &[u8]) -> Option<i128> {
 }
 
 fn whole(number: f64) -> Option<i128> {
-    // What is no number, or out of range, is no delay.
+    // NaN, infinite and out-of-range values mean no delay.
     let is_near = number.is_finite() && number.abs() < 1e15;
-    #[expect(clippy::cast_possible_truncation, reason = "it was looked at")]
+    #[expect(clippy::cast_possible_truncation, reason = "the range is checked")]
     is_near.then_some(number as i128)
 }
 
-/// The properties of a message that has waited, with its delay negated. `None` where there is
-/// nothing to do.
+/// Returns the properties of a released message, with `x-delay` negated. Returns `None` if there is
+/// nothing to change.
 pub(crate) fn arrived(properties: &[u8]) -> Option<Vec<u8>> {
     let headers = Properties::of_stored(properties).headers?;
     let delay = i64::try_from(-delay_in(headers)?).ok()?;
@@ -61,7 +61,7 @@ pub(crate) fn arrived(properties: &[u8]) -> Option<Vec<u8>> {
     })
 }
 
-/// Checks the arguments by which a new exchange delays. Returns the kind as which it routes.
+/// Validates the delay arguments of a new exchange. Returns the exchange type that it routes as.
 pub(crate) fn check_delayed(
     kind: ExchangeKind,
     arguments: &Table,
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delay_is_a_number_of_milliseconds_up_to_the_plugins_most() {
+    fn a_delay_is_milliseconds_up_to_the_plugin_limit() {
         for (value, expected) in [
             (Value::I8(5), Some(5)),
             (Value::U16(600), Some(600)),
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waited_has_its_delay_negated_and_the_rest_as_it_was() {
+    fn release_negates_the_delay_and_keeps_other_headers() {
         let before = properties(&[
             ("a", Value::Bool(true)),
             ("x-delay", Value::LongString(b"3000")),

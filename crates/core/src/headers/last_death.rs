@@ -62,15 +62,16 @@ impl<'a> LastDeath<'a> {
 
     /// The dead letter with its earlier exchange and keys, and `x-replay-count` one higher.
     /// Headers are added only if they fit in a frame.
-    pub fn restore(&self, letter: &Message) -> Message {
-        let written = death::with_headers(letter.properties(), &self.added_headers());
+    pub fn restore(&self, dead_letter: &Message) -> Message {
+        let written = death::with_headers(dead_letter.properties(), &self.added_headers());
         let properties = if death::fits(&written) {
             &written
         } else {
-            letter.properties()
+            dead_letter.properties()
         };
-        let message = death::with_envelope(letter, self.exchange, self.routing_key, properties);
-        message.with_notes(&Notes::of(letter).without_queues())
+        let message =
+            death::with_envelope(dead_letter, self.exchange, self.routing_key, properties);
+        message.with_notes(&Notes::of(dead_letter).without_queues())
     }
 
     fn added_headers(&self) -> Vec<u8> {

@@ -1,11 +1,11 @@
-//! Headers of a message that are changed, and everything else byte for byte.
+//! Rewrites the headers of a message and preserves all other properties byte for byte.
 
 use menzil_model::Properties;
 use menzil_model::table::Fields;
 use menzil_model::wire::{Reader, Writer};
 
-/// The properties with their headers written anew by `write`, which is given each field: its name
-/// and all its bytes. `None` where there are no headers. A table that is empty then stays.
+/// Rebuilds the headers by calling `write` with the name and encoding of each field. Returns `None`
+/// if there is no headers table. A table that becomes empty is kept.
 pub(crate) fn rewrite_headers(
     properties: &[u8],
     mut write: impl FnMut(&[u8], &[u8], &mut Vec<u8>),
@@ -31,8 +31,8 @@ pub(crate) fn rewrite_headers(
     Some(out)
 }
 
-/// Where the length of the headers table stands: after the flags and the two properties that
-/// come first (AMQP 0-9-1 §4.2.6.1).
+/// Returns the offset of the headers table's length field, which follows the flags, `content-type`
+/// and `content-encoding` (AMQP 0-9-1 §4.2.6.1).
 fn headers_start(properties: &[u8]) -> Option<usize> {
     let mut reader = Reader::new(Properties::split(properties).1);
     let flags = reader.u16().ok()?;

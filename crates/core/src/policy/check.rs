@@ -1,4 +1,4 @@
-//! Whether what somebody asks for is a policy, with RabbitMQ's texts where it is not.
+//! Validation of policy requests, with RabbitMQ's error messages.
 
 use menzil_model::fact::{ApplyTo, PolicyDefinition};
 use menzil_model::{Escaped, Name, Table, TableBuilder, Value};
@@ -8,29 +8,29 @@ use super::mistake::{PolicyMistake, given};
 use super::pattern::{PATTERN_BYTES_MAX, Pattern};
 use crate::arguments::Term;
 
-/// A policy as somebody asks for it: `None` is what is not said.
+/// An unvalidated request to set a policy. Omitted fields are `None`.
 #[derive(Clone, Copy, Debug)]
 pub struct PolicyRequest<'a> {
-    /// Its name.
+    /// The policy name.
     pub name: &'a [u8],
-    /// An operator policy.
+    /// Whether this is an operator policy.
     pub is_operator: bool,
     /// The regular expression.
     pub pattern: Option<Value<'a>>,
-    /// One of `all`, `exchanges`, `queues`, `classic_queues`, `quorum_queues`, `streams`; absent
-    /// it is `all`.
+    /// One of `all` (the default), `exchanges`, `queues`, `classic_queues`, `quorum_queues` and
+    /// `streams`.
     pub apply_to: Option<Value<'a>>,
-    /// A whole number; absent it is 0.
+    /// An integer. The default is 0.
     pub priority: Option<Value<'a>>,
-    /// Keys and values.
+    /// The policy keys and their values.
     pub definition: Option<Value<'a>>,
 }
 
-/// Bytes of all keys and values of a policy.
+/// Maximum total size of a policy's keys and values.
 const DEFINITION_BYTES_MAX: usize = 16 << 10;
 
 impl PolicyRequest<'_> {
-    /// The policy, or what is wrong: a mistake for each part, as RabbitMQ lists them.
+    /// Validates the request. Returns one error for each invalid field, in RabbitMQ's order.
     pub fn check(&self) -> Result<PolicyDefinition, Vec<PolicyMistake>> {
         let long = || {
             PolicyMistake::new(
@@ -213,7 +213,7 @@ impl PolicyRequest<'_> {
     }
 }
 
-/// Whether what is said of delayed retries goes together.
+/// Checks that the delayed retry keys are consistent with each other.
 fn check_delayed_retry(fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyMistake> {
     let find = |name: &str| {
         let mut found = fields.iter().filter(|(field, _)| *field == name.as_bytes());

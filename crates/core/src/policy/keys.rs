@@ -1,6 +1,7 @@
-//! The keys of a policy: which values they take, and who wins where two say something.
+//! Policy keys: their valid values, and precedence when two sources set the same key.
 //!
-//! The rules are RabbitMQ 4.3's, its texts too (`rabbit_policies`, `rabbit_quorum_queue`).
+//! The rules and error messages are those of RabbitMQ 4.3 (`rabbit_policies`,
+//! `rabbit_quorum_queue`).
 
 use menzil_model::{Name, Value};
 
@@ -8,36 +9,38 @@ use super::Subject;
 use crate::arguments::{interval_of, milliseconds_of};
 use crate::queue::{Asked, Overflow, RetryKind};
 
-/// A key.
+/// A policy key and its rules.
 #[derive(Debug)]
 pub(crate) struct Key {
-    /// As in a policy; the argument has `x-` before it, save that of exchanges.
+    /// The name in a policy. The corresponding queue argument has an `x-` prefix.
     pub(crate) name: &'static str,
     pub(super) accepts: fn(Value<'_>) -> bool,
-    /// What RabbitMQ says of a value that it does not take.
+    /// RabbitMQ's error message for an invalid value.
     pub(super) wrong: &'static str,
-    /// What it takes, for people: "it must be …".
+    /// A description of the valid values, which follows "must be" in error messages.
     pub(super) wanted: &'static str,
-    /// Who wins, a policy or an operator policy; `None` where the second cannot have the key.
+    /// Precedence between a policy and an operator policy. `None` if operator policies cannot set
+    /// the key.
     pub(super) operator: Option<Merge>,
-    /// Who wins, the argument or the policy.
+    /// Precedence between a queue argument and a policy.
     argument: Merge,
 }
 
-/// Who wins where something has a value of its own and another is imposed on it.
+/// Precedence between an own value and an imposed one: an argument and a policy, or a policy and an
+/// operator policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Merge {
-    /// The lower one.
+    /// The lower value wins.
     Lower,
-    /// The higher one.
+    /// The higher value wins.
     Higher,
-    /// The lower one, but where one is negative, which is no limit, the higher.
+    /// The lower value wins, but a negative value means unlimited and loses to a higher one.
     Limit,
-    /// What is imposed.
+    /// The imposed value wins.
     Imposed,
-    /// The own one.
+    /// The own value wins.
     Own,
-    /// The own one on a classic queue, what is imposed on a quorum queue.
+    /// The own value wins on a classic queue, and the imposed value on a quorum queue.
     ByType,
 }
 
@@ -60,12 +63,12 @@ impl Merge {
 }
 
 impl Key {
-    /// The key of that name.
+    /// Looks up a key by name.
     pub(crate) fn find(name: &[u8]) -> Option<&'static Self> {
         KEYS.iter().find(|key| key.name.as_bytes() == name)
     }
 
-    /// Whether a queue keeps what its argument says against a policy. A stream never does.
+    /// Whether a queue's argument takes precedence over a policy. Never true for a stream.
     pub(crate) fn keeps_argument(
         &self,
         argument: Value<'_>,
@@ -75,8 +78,8 @@ impl Key {
         subject != Subject::Stream && self.argument.keeps_own(argument, policy, subject)
     }
 
-    /// Whether queues, or exchanges, of that kind have it. A policy with a key that they do not
-    /// have does not apply to them at all, as in RabbitMQ.
+    /// Whether this kind of queue or exchange supports the key. As in RabbitMQ, a policy with an
+    /// unsupported key does not apply to the object at all.
     pub(super) fn suits(&self, subject: Subject) -> bool {
         let unfit: &[&str] = match subject {
             Subject::Exchange => &[],
@@ -114,7 +117,7 @@ impl Key {
         !unfit.contains(&self.name)
     }
 
-    /// The argument of exchanges that says the same, if they act on it.
+    /// Returns the equivalent exchange argument, if the key affects exchanges.
     pub(crate) fn argument_of_exchanges(&self) -> Option<&'static str> {
         match self.name {
             "alternate-exchange" => Some("alternate-exchange"),
@@ -125,7 +128,7 @@ impl Key {
         }
     }
 
-    /// Puts a value in the place that it has in a queue's settings; hints have none.
+    /// Stores a value in a queue's requested settings. Keys that are only hints are ignored.
     pub(crate) fn set(&self, value: Value<'_>, asked: &mut Asked) {
         match self.name {
             "max-length" => asked.length_max = unsigned(value),
@@ -169,7 +172,7 @@ fn unsigned(value: Value<'_>) -> Option<u64> {
     u64::try_from(value.as_integer()?).ok()
 }
 
-/// A number, also of an interval in words.
+/// Returns an integer value, or an interval such as `7D` in milliseconds.
 fn measure(value: Value<'_>) -> Option<i128> {
     let interval = || interval_of(value).map(i128::from);
     value.as_integer().or_else(interval)
@@ -191,7 +194,7 @@ fn is_one_of(value: Value<'_>, known: &[&str]) -> bool {
     text(value).is_some_and(|text| known.iter().any(|known| known.as_bytes() == text))
 }
 
-/// A number above 0 and a unit.
+/// Whether the value is a positive integer followed by a time unit.
 fn is_age(value: Value<'_>) -> bool {
     let Some(text) = text(value) else {
         return false;
@@ -229,15 +232,15 @@ pub(super) const LAST: [&str; 5] = [
     "delayed-retry-max",
 ];
 
-/// What an exchange keeps of the messages that pass: the keys for it.
+/// The keys that configure message retention in an exchange.
 pub(crate) const RETAIN_MESSAGES: &str = "retain-messages";
 pub(crate) const RETAIN_BYTES: &str = "retain-bytes";
 pub(crate) const RETAIN_AGE: &str = "retain-age";
 
-/// The key that lets a policy leave to the one below it what it does not say.
+/// The key that makes a policy inherit unset keys from the next matching policy.
 pub(super) const LAYERED: &str = "layered";
 
-/// All of them.
+/// All policy keys.
 pub(super) static KEYS: [Key; 34] = {
     use Merge::{ByType, Higher, Imposed, Limit, Lower, Own};
     const BYTES: &str = "is not a valid maximum memory in bytes";

@@ -1,16 +1,16 @@
-//! What is wrong with a policy that somebody asks for, said twice.
+//! Policy validation errors, in RabbitMQ's wording and in plain English.
 
 use menzil_model::{Escaped, Value};
 
 use super::keys::{KEYS, Key};
 use crate::arguments::{Term, shown};
 
-/// A part of a policy that is wrong.
+/// An error in one field of a policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PolicyMistake {
-    /// As RabbitMQ says it, for its files and protocols.
+    /// RabbitMQ's wording, for compatible files and protocols.
     pub text: String,
-    /// In plain words, for people: what it is, and what it must be.
+    /// A plain description of the invalid value and of what is expected.
     pub plain: String,
 }
 
@@ -22,7 +22,7 @@ impl PolicyMistake {
         }
     }
 
-    /// The key does not take that value.
+    /// Returns the error for an invalid value of `key`.
     pub(super) fn value(key: &Key, value: Value<'_>) -> Self {
         Self::new(
             format!("{} {}", Term(value), key.wrong),
@@ -30,7 +30,7 @@ impl PolicyMistake {
         )
     }
 
-    /// These are no keys of such policies.
+    /// Returns the error for keys that this kind of policy does not accept.
     pub(super) fn keys(fields: &[&(&[u8], Value<'_>)], is_operator: bool) -> Self {
         let terms = fields.iter().map(|(name, value)| {
             let name = Value::LongString(name);
@@ -46,7 +46,7 @@ impl PolicyMistake {
     }
 }
 
-/// A value as a line of JSON has it, or what it is.
+/// Formats a value for an error message, in JSON terms.
 pub(super) fn given(value: Value<'_>) -> String {
     if matches!(value, Value::Table(_)) {
         return "an object".to_owned();
@@ -67,7 +67,7 @@ fn unknown(name: &[u8], is_operator: bool) -> String {
             "{shown} is not allowed in an operator policy: set it in a policy without --operator"
         );
     }
-    // The argument of a queue that says the same.
+    // The user may have written the queue argument instead of the policy key.
     let bare = name.strip_prefix(b"x-").unwrap_or(name);
     let of_argument = Key::find(bare).filter(|_| bare.len() < name.len());
     let meant = of_argument.or_else(|| KEYS.iter().find(|key| is_near(key.name.as_bytes(), name)));
@@ -80,8 +80,8 @@ fn unknown(name: &[u8], is_operator: bool) -> String {
     }
 }
 
-/// Whether one has a letter too many, too few, another, or two in the wrong order; or other
-/// capitals, or underscores for hyphens.
+/// Whether `name` differs from `key` by at most one inserted, deleted, replaced or transposed
+/// letter. Case is ignored, and underscores count as hyphens.
 fn is_near(key: &[u8], name: &[u8]) -> bool {
     let plain = |byte: &u8| match byte {
         b'_' => b'-',
@@ -106,7 +106,7 @@ fn is_near(key: &[u8], name: &[u8]) -> bool {
     }
 }
 
-/// No key is as long.
+/// Bytes of a name that are compared. Every key is shorter.
 const NAME_MAX: usize = 64;
 
 #[cfg(test)]
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_that_nearly_is_one_is_told() {
+    fn a_misspelled_key_gets_a_suggestion() {
         for (name, meant) in [
             ("max-lenght", "max-length"),
             ("max-length", "max-length"),
@@ -124,15 +124,15 @@ mod tests {
             ("overfloww", "overflow"),
             ("x-overflow", "overflow"),
         ] {
-            let told = unknown(name.as_bytes(), false);
+            let error = unknown(name.as_bytes(), false);
             assert!(
-                told.ends_with(&format!(": did you mean {meant}?")),
-                "{told}"
+                error.ends_with(&format!(": did you mean {meant}?")),
+                "{error}"
             );
         }
         for name in ["ha-mode", "", "x-", "length"] {
-            let told = unknown(name.as_bytes(), false);
-            assert!(told.contains("docs/reference/arguments.md"), "{told}");
+            let error = unknown(name.as_bytes(), false);
+            assert!(error.contains("docs/reference/arguments.md"), "{error}");
         }
         assert_eq!(
             unknown(b"dead-letter-exchange", true),

@@ -1,11 +1,12 @@
 //! Policies: settings for every exchange and queue whose name matches a pattern.
 //!
-//! Of the policies that match an object the one with the highest priority applies, and of equal
-//! ones the first by name; where it is layered, what it does not say is taken from the next, and
-//! so on. The same goes for operator policies, whose values then bound those of policies. What
-//! comes out goes together with the object's arguments, key by key (`keys`).
+//! The matching policy with the highest priority applies, and ties go to the first by name. A
+//! layered policy inherits unset keys from the next matching policy, recursively. Operator policies
+//! are selected in the same way, and their values constrain those of ordinary policies. The result
+//! is merged with the object's arguments, key by key (see `keys`).
 //!
-//! Plain data: nothing here knows a queue. Names of policies are unique in each of the two lists.
+//! This module does not depend on queue state. Names are unique within each of the two policy
+//! kinds.
 
 mod check;
 mod keys;
@@ -33,7 +34,7 @@ pub(crate) use settings::{argument_of, settings_of, settings_or_warn};
 pub use trial::{PolicyOutcome, PolicyTrial};
 pub use view::{Applied, PoliciesView};
 
-/// What a policy may be for.
+/// The kind of object that a policy applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Subject {
     Exchange,
@@ -45,7 +46,7 @@ pub(crate) enum Subject {
 /// All policies of a virtual host.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Policies {
-    /// In the order in which they are asked.
+    /// Ordinary policies, in order of precedence.
     own: Vec<Policy>,
     operators: Vec<Policy>,
 }
@@ -55,14 +56,15 @@ struct Policy {
     definition: PolicyDefinition,
     pattern: Pattern,
     is_layered: bool,
-    /// Whether exchanges, classic queues, quorum queues and streams have all of its keys.
+    /// Whether all of the policy's keys are supported by exchanges, classic queues, quorum queues
+    /// and streams, in that order.
     suits: [bool; 4],
 }
 
-/// Policies of each of the two kinds that one virtual host may have.
+/// Maximum number of policies of each kind in a virtual host.
 pub(crate) const POLICIES_MAX: usize = 1000;
 
-/// A value that policies give, and which one did.
+/// The effective value of a key, and the policy that set it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Given<'a> {
     pub(crate) key: &'static Key,
@@ -93,13 +95,13 @@ impl Policy {
         }
     }
 
-    /// What is asked first comes first.
+    /// Returns the sort key: highest priority first, then by name.
     fn order(&self) -> (std::cmp::Reverse<i64>, &Name) {
         let definition = &self.definition;
         (std::cmp::Reverse(definition.priority), &definition.name)
     }
 
-    /// Whether it is for exchanges, or queues, of that kind.
+    /// Whether the policy can apply to this kind of object.
     fn is_for_kind(&self, subject: Subject) -> bool {
         let (place, wanted) = match subject {
             Subject::Exchange => (0, [ApplyTo::All, ApplyTo::Exchanges, ApplyTo::Exchanges]),
@@ -132,7 +134,7 @@ impl Policies {
         }
     }
 
-    /// Adds a policy, or puts it in the place of the one that has its name.
+    /// Adds a policy, or replaces the one with the same name.
     pub(crate) fn set(&mut self, definition: PolicyDefinition) {
         self.clear(&definition.name, definition.is_operator);
         let list = self.list_mut(definition.is_operator);
@@ -147,7 +149,7 @@ impl Policies {
             .retain(|policy| policy.definition.name != *name);
     }
 
-    /// The policy of that name.
+    /// Looks up a policy by name.
     pub(crate) fn find(&self, name: &Name, is_operator: bool) -> Option<&PolicyDefinition> {
         let mut all = self
             .list(is_operator)
@@ -156,7 +158,7 @@ impl Policies {
         all.find(|policy| policy.name == *name)
     }
 
-    /// How many there are of one kind.
+    /// Returns the number of operator policies or of ordinary policies.
     pub(crate) fn count(&self, is_operator: bool) -> usize {
         self.list(is_operator).len()
     }
@@ -171,13 +173,13 @@ impl Policies {
         all.filter(|policy| policy.pattern.backtracks()).count()
     }
 
-    /// All of them, each kind in the order in which it is asked.
+    /// Returns ordinary policies and then operator policies, each in order of precedence.
     pub(crate) fn all(&self) -> impl Iterator<Item = &PolicyDefinition> {
         let all = self.own.iter().chain(&self.operators);
         all.map(|policy| &policy.definition)
     }
 
-    /// What policies say of an object, each key once.
+    /// Returns the effective policy values for an object, one per key.
     pub(crate) fn given(&self, subject: Subject, name: &[u8]) -> Vec<Given<'_>> {
         self.given_or_warn(subject, name, &mut Warnings::default())
     }
@@ -208,7 +210,7 @@ impl Policies {
     }
 }
 
-/// What the first policy that matches says, and what those below say where it is layered.
+/// Returns the values of the first matching policy, and those that it inherits if it is layered.
 fn layered<'a>(
     policies: &'a [Policy],
     subject: Subject,

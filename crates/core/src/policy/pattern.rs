@@ -48,11 +48,11 @@ pub enum Pattern {
     Pcre(Arc<Engine>),
 }
 
-/// Bytes of a pattern, as in RabbitMQ.
+/// Maximum length of a pattern, as in RabbitMQ.
 pub(crate) const PATTERN_BYTES_MAX: usize = 1024;
 
 impl Pattern {
-    /// Compiles a pattern; the error says what is wrong with it.
+    /// Compiles a pattern, or returns an error message.
     pub fn new(pattern: &[u8]) -> Result<Self, String> {
         Self::compiled(pattern, false)
     }

@@ -1,21 +1,21 @@
-//! Whom a policy can give something at all.
+//! Determines which kinds of object a policy can affect.
 
 use menzil_model::fact::PolicyDefinition;
 
 use super::{Key, Policy, Subject};
 use crate::queue::Asked;
 
-/// Who acts on something that a policy says, if the name matches.
+/// The kinds of object that a policy affects if their name matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reach {
-    /// Exchanges do.
+    /// Whether the policy affects exchanges.
     pub exchanges: bool,
-    /// Queues do, of one type at least.
+    /// Whether the policy affects at least one queue type.
     pub queues: bool,
 }
 
 impl Reach {
-    /// Of that policy. Keys that are hints for clusters are acted on by nobody.
+    /// Computes the reach of a policy. Keys that are only cluster hints affect nothing.
     pub fn of(definition: &PolicyDefinition) -> Self {
         let policy = Policy::new(definition.clone());
         let fields = || {

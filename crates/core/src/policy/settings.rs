@@ -1,4 +1,4 @@
-//! Arguments and policies together.
+//! Merges queue arguments with policies.
 
 use menzil_model::Value;
 use menzil_model::fact::QueueDefinition;
@@ -17,7 +17,7 @@ impl Subject {
     }
 }
 
-/// A queue's settings: its arguments and what policies say, key by key.
+/// Returns a queue's effective settings: its arguments merged with policies, key by key.
 pub(crate) fn settings_of(queue: &QueueDefinition, policies: &Policies) -> Settings {
     settings_or_warn(queue, policies, &mut Warnings::default())
 }
@@ -29,7 +29,7 @@ pub(crate) fn settings_or_warn(
     warnings: &mut Warnings,
 ) -> Settings {
     let subject = Subject::of_queue(queue);
-    // The arguments were checked when it was declared.
+    // The arguments were validated when the queue was declared.
     let asked = Asked::of(&queue.name, &queue.arguments);
     let mut asked = asked.unwrap_or_else(|_| Asked {
         is_quorum: subject == Subject::QuorumQueue,
@@ -46,7 +46,7 @@ pub(crate) fn settings_or_warn(
     asked.resolve()
 }
 
-/// The argument of queues that says the same as a policy's key.
+/// Returns the name of the queue argument that corresponds to a policy key.
 pub(crate) fn argument_of(key: &str) -> Vec<u8> {
     [b"x-", key.as_bytes()].concat()
 }

@@ -1,4 +1,4 @@
-//! Policies against a naive twin, and what is refused with which text.
+//! Tests of policies against a reference model, and of validation errors.
 
 use menzil_model::fact::{ApplyTo, PolicyDefinition, QueueDefinition};
 use menzil_model::{Name, QueueId, Table, TableBuilder, Value};
@@ -180,7 +180,7 @@ fn values_are_refused_with_rabbitmqs_texts() {
 }
 
 #[test]
-fn what_is_no_policy_is_refused_whole() {
+fn an_invalid_policy_is_refused_entirely() {
     assert_eq!(errors(false, &[]), ["no policy provided"]);
     assert_eq!(
         errors(
@@ -193,7 +193,7 @@ fn what_is_no_policy_is_refused_whole() {
         ),
         ["[{<<\"max-priority\">>,5},{<<\"odd\">>,<<\"x\">>}] are not recognised policy settings"]
     );
-    // What operator policies do not have.
+    // Operator policies do not accept this key.
     assert_eq!(
         errors(true, &[("dead-letter-exchange", text("x"))]),
         ["[{<<\"dead-letter-exchange\">>,<<\"x\">>}] are not recognised policy settings"]
@@ -290,7 +290,7 @@ fn a_policy_with_keys_of_another_type_does_not_apply() {
     ));
     assert_eq!(settings_of(&classic, &policies).length_max, None);
     assert_eq!(settings_of(&quorum, &policies).length_max, Some(1));
-    // What works here on every queue does not keep it from one.
+    // Menzil supports `delivery-limit` on classic queues, so the policy applies.
     policies.set(policy(
         "p",
         "",
@@ -306,7 +306,7 @@ fn a_policy_with_keys_of_another_type_does_not_apply() {
     );
 }
 
-/// A policy in the twin's words.
+/// A policy in the reference model.
 #[derive(Clone, Debug)]
 struct Said {
     name: &'static str,
@@ -318,7 +318,7 @@ struct Said {
     values: Values,
 }
 
-/// What arguments or a policy say.
+/// The values set by arguments or by a policy.
 #[derive(Clone, Copy, Debug, Default)]
 struct Values {
     max_length: Option<i64>,
@@ -353,7 +353,7 @@ impl Values {
             .collect()
     }
 
-    /// Itself, and for what it does not say another.
+    /// Fills unset values from `other`.
     fn or(self, other: Self) -> Self {
         Self {
             max_length: self.max_length.or(other.max_length),
@@ -378,7 +378,7 @@ fn limit(a: i64, b: i64) -> i64 {
     if a < 0 || b < 0 { a.max(b) } else { a.min(b) }
 }
 
-/// The one policy, or the layers of it.
+/// Returns the values of the winning policy, including inherited layers.
 fn chosen(said: &[Said], is_operator: bool, queue: &str, is_quorum: bool) -> Values {
     let mut matching: Vec<&Said> = said
         .iter()
@@ -401,7 +401,7 @@ fn chosen(said: &[Said], is_operator: bool, queue: &str, is_quorum: bool) -> Val
     values
 }
 
-/// The rules as they are written down, a line for each key.
+/// The reference model: the documented precedence rules, one line per key.
 fn twin(said: &[Said], arguments: &Values, name: &str, is_quorum: bool) -> Settings {
     let own = chosen(said, false, name, is_quorum);
     let operator = chosen(said, true, name, is_quorum);
@@ -514,7 +514,7 @@ fn said() -> impl Strategy<Value = Said> {
 
 proptest! {
     #[test]
-    fn settings_are_those_of_the_rules(
+    fn settings_match_the_reference_model(
         said in prop::collection::vec(said(), 0..8),
         arguments in values(),
         is_quorum: bool,
@@ -589,7 +589,7 @@ fn retries_follow_the_policys_type_and_the_lower_times() {
 }
 
 #[test]
-fn a_policy_reaches_who_acts_on_one_of_its_keys() {
+fn a_policy_reaches_the_object_kinds_that_use_its_keys() {
     let length = || table(&[("max-length", Value::I32(5))]);
     for (apply_to, definition, exchanges, queues) in [
         (ApplyTo::All, length(), false, true),
@@ -618,7 +618,7 @@ fn a_policy_reaches_who_acts_on_one_of_its_keys() {
             true,
             true,
         ),
-        // Queues that do not have one key of it do not get the others.
+        // A queue type that does not support one key gets none of the keys.
         (
             ApplyTo::All,
             table(&[("max-age", text("7D")), ("max-length", Value::I32(5))]),

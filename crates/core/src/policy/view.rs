@@ -1,4 +1,4 @@
-//! Which policies apply to an object, asked of a copy: patterns are matched while the shard goes on.
+//! A snapshot of the policies, so that patterns can be matched without blocking the shard.
 
 use menzil_model::fact::QueueDefinition;
 use menzil_model::{Name, Table, TableBuilder};
@@ -9,24 +9,24 @@ use super::{Policies, Policy, Subject};
 #[derive(Clone, Debug)]
 pub struct PoliciesView(pub(crate) Policies);
 
-/// What they say of one object.
+/// The policies that apply to one object.
 #[derive(Clone, Debug, Default)]
 pub struct Applied {
     /// The first policy that matches.
     pub policy: Option<Name>,
-    /// The first operator policy that does.
+    /// The first operator policy that matches.
     pub operator_policy: Option<Name>,
-    /// What all say together, before the object's arguments are looked at.
+    /// The effective definition, before it is merged with the object's arguments.
     pub definition: Table,
 }
 
 impl PoliciesView {
-    /// Of a queue.
+    /// Returns the policies that apply to a queue.
     pub fn of_queue(&self, queue: &QueueDefinition) -> Applied {
         self.applied(Subject::of_queue(queue), queue.name.as_bytes())
     }
 
-    /// Of an exchange; none applies to the default one.
+    /// Returns the policies that apply to an exchange. None applies to the default exchange.
     pub fn of_exchange(&self, name: &Name) -> Applied {
         if name.is_empty() {
             return Applied::default();

@@ -1,16 +1,17 @@
-//! Field values as bytes that are equal exactly where RabbitMQ's headers exchange finds the
-//! values equal: by value and not by type octet, so that 1 of any width is one value and 1.0
-//! another, and short floats equal long ones, texts equal binaries. Inside arrays and tables
-//! the types count.
+//! A canonical encoding of field values. Two encodings are equal exactly when RabbitMQ's headers
+//! exchange treats the values as equal.
 //!
-//! A timestamp in a message is compared in milliseconds, one in a binding as it stands. So it
-//! never equals itself across the two, unless it is zero; that is RabbitMQ's way.
+//! Integers of any width compare by value, but 1 differs from 1.0. Floats of both widths compare by
+//! value, and strings equal binaries. Inside arrays and tables, the types must also match.
+//!
+//! As in RabbitMQ, a timestamp in a message is converted to milliseconds and one in a binding is
+//! not, so equal timestamps do not match unless they are zero.
 
 use menzil_model::Value;
 use menzil_model::table::{Items, NESTING_MAX};
 use menzil_model::wire::Writer;
 
-/// Which side of the comparison a value stands on.
+/// Whether a value comes from a binding or from a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
     /// An argument of a binding.
@@ -19,8 +20,8 @@ pub(crate) enum Side {
     Message,
 }
 
-/// Appends the canonical bytes of a value. A void value has none of its own: in a binding it
-/// asks for presence, in a message it equals nothing.
+/// Appends the canonical encoding of a value. Callers handle `Void` separately: in a binding it
+/// tests for presence, and in a message it equals nothing.
 pub(crate) fn put_canonical(out: &mut Vec<u8>, value: Value<'_>, side: Side) {
     match value {
         Value::Timestamp(seconds) => {
@@ -34,7 +35,7 @@ pub(crate) fn put_canonical(out: &mut Vec<u8>, value: Value<'_>, side: Side) {
         Value::F64(number) => tagged(out, b'f', &number.to_bits().to_be_bytes()),
         Value::LongString(bytes) | Value::Binary(bytes) => tagged(out, b's', bytes),
         Value::Array(items) => put_array(out, items, 0),
-        // In RabbitMQ both are the empty list.
+        // RabbitMQ represents both an empty table and an empty array as the empty list.
         Value::Table(fields) if fields.rest().is_empty() => out.put_u8(b'A'),
         Value::Bool(_) | Value::Decimal(..) | Value::Table(_) | Value::Void => {
             put_typed(out, value, 0);
@@ -53,7 +54,7 @@ fn put_integer(out: &mut Vec<u8>, number: i128) {
     tagged(out, b'i', &number.to_be_bytes());
 }
 
-/// A value inside an array or table, with its type.
+/// Appends a value nested in an array or table, including its type.
 fn put_typed(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
     match value {
         Value::Array(items) => put_array(out, items, depth + 1),
@@ -95,7 +96,7 @@ fn put_array(out: &mut Vec<u8>, items: Items<'_>, depth: usize) {
     close(out, start);
 }
 
-/// Starts something whose length comes before it.
+/// Writes a tag and a length placeholder. Returns the offset of the content.
 fn open(out: &mut Vec<u8>, tag: u8) -> usize {
     out.put_u8(tag);
     out.put_u64(0);
@@ -196,7 +197,7 @@ mod tests {
         let in_array = nested(&[value(&empty)]);
         let table_in_array = nested(&[Value::Table(Table::empty().fields())]);
         assert!(!equal(value(&in_array), value(&table_in_array)));
-        // A number as `L` and as `l` is one type to RabbitMQ.
+        // RabbitMQ treats the type octets `L` and `l` as the same type.
         let mut other = long.as_bytes().to_vec();
         let place = other.iter().position(|byte| *byte == b'l').unwrap();
         other[place] = b'L';

@@ -9,19 +9,19 @@ use crate::api::Refusal;
 use crate::arguments::Term;
 use crate::headers::rewrite_headers;
 
-/// The routing key of a message with those of its `CC` and `BCC` headers, which unlike it may
-/// be longer than a short string. Each counts at every exchange of the walk.
+/// A message's routing key and the keys in its `CC` and `BCC` headers, which may be longer than a
+/// short string. Every key applies at every exchange on the route.
 #[derive(Clone, Debug)]
 pub struct RoutingKeys<'a>(SmallVec<[&'a [u8]; 4]>);
 
 impl<'a> RoutingKeys<'a> {
-    /// Only the routing key itself.
+    /// Creates a list with only the routing key.
     pub fn one(routing_key: &'a [u8]) -> Self {
         Self(SmallVec::from_slice(&[routing_key]))
     }
 
-    /// The routing key first, then `CC`, then `BCC`, in their order. Items that are no long
-    /// strings are passed over; a header that is no array is refused.
+    /// Collects the routing key, then the `CC` keys, then the `BCC` keys. Items that are not long
+    /// strings are skipped. A header that is not an array is refused.
     pub fn new(routing_key: &'a [u8], properties: &Properties<'a>) -> Result<Self, Refusal> {
         let mut keys = Self::one(routing_key);
         if let Some(headers) = properties.headers {
@@ -52,7 +52,7 @@ impl<'a> RoutingKeys<'a> {
         }
     }
 
-    /// The same and others, which count likewise.
+    /// Appends more routing keys.
     #[must_use]
     pub(crate) fn and(mut self, others: impl Iterator<Item = &'a [u8]>) -> Self {
         self.0.extend(others);
@@ -64,14 +64,14 @@ impl<'a> RoutingKeys<'a> {
         Self(keys)
     }
 
-    /// The keys, the message's own first; some may be equal.
+    /// Returns the keys, starting with the message's own. There may be duplicates.
     pub fn iter(&self) -> impl Iterator<Item = &'a [u8]> + '_ {
         self.0.iter().copied()
     }
 }
 
-/// The properties without their `BCC` header, everything else byte for byte; `None` where
-/// there is no such header and nothing to do. A headers table that is empty then stays.
+/// Removes the `BCC` header and preserves everything else byte for byte. Returns `None` if there is
+/// no such header. A headers table that becomes empty is kept.
 pub fn strip_bcc(properties: &[u8]) -> Option<Vec<u8>> {
     let headers = Properties::of_stored(properties).headers?;
     Fields::of(headers).find(|(name, _)| *name == BCC)?;
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_that_is_no_array_is_refused_cc_first() {
+    fn non_array_headers_are_refused_cc_first() {
         let headers = TableBuilder::new()
             .field("BCC", Value::Void)
             .field("CC", Value::LongString(b"q2"))
@@ -182,7 +182,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn stripping_takes_the_header_and_leaves_every_other_byte(
+        fn stripping_bcc_preserves_every_other_byte(
             before in prop::collection::vec(("[a-c]{0,3}", any::<u64>()), 0..4),
             after in prop::collection::vec(("[a-c]{0,3}", any::<i64>()), 0..4),
             content_type in prop::option::of("[a-z]{0,9}"),
@@ -221,7 +221,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_stripped_or_left(bytes in prop::collection::vec(any::<u8>(), 0..99)) {
+        fn stripping_arbitrary_bytes_gives_valid_properties_or_none(bytes in prop::collection::vec(any::<u8>(), 0..99)) {
             if let Some(stripped) = strip_bcc(&bytes) {
                 prop_assert!(Properties::parse(&stripped).is_ok());
             }

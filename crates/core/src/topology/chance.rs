@@ -1,17 +1,17 @@
-//! Numbers for exchanges that pick by chance. The core has no randomness: where they begin is an
-//! argument, and the same beginning gives the same numbers.
+//! Pseudo-random numbers for random exchanges. The core is deterministic: the caller provides the
+//! seed, and the same seed gives the same sequence.
 
-/// A counter, and what mixing makes of it.
+/// A `SplitMix64` generator.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Chance(u64);
 
 impl Chance {
-    /// Begins at a number.
+    /// Creates a generator from a seed.
     pub(crate) fn from(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// A number below `count`, each as likely as any other; 0 where there is none below.
+    /// Returns a uniformly distributed number below `count`, or 0 if `count` is 0.
     pub(crate) fn below(&mut self, count: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_number_comes_as_often_as_any_other() {
+    fn numbers_are_uniformly_distributed() {
         let mut chance = Chance::from(7);
         let mut counts = [0_u32; 5];
         for _ in 0..50_000 {
@@ -42,7 +42,7 @@ mod tests {
     }
 
     #[test]
-    fn one_beginning_gives_one_order() {
+    fn the_same_seed_gives_the_same_sequence() {
         let numbers = |seed| {
             let mut chance = Chance::from(seed);
             (0..20).map(|_| chance.below(1000)).collect::<Vec<_>>()

@@ -1,5 +1,5 @@
-//! What a binding of a headers exchange asks of a message, read from its arguments; and what a
-//! new exchange or binding of any kind must be.
+//! The match conditions of headers exchange bindings, and validation of new exchanges and bindings
+//! of every type.
 
 use menzil_model::fact::{Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::{Name, Table, Value};
@@ -13,9 +13,9 @@ use crate::retention;
 /// How many of a binding's conditions must hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// Each.
+    /// Every condition must hold.
     All,
-    /// One at least.
+    /// At least one condition must hold.
     Any,
 }
 
@@ -25,13 +25,13 @@ pub(crate) struct Criteria<'a> {
     pub(crate) mode: Mode,
     /// Whether arguments that start with `x-` are conditions.
     with_x: bool,
-    /// Whether an empty string asks for presence only.
+    /// Whether an empty string matches any value of the header.
     empty_matches_any: bool,
     arguments: &'a Table,
 }
 
 impl<'a> Criteria<'a> {
-    /// Reads a binding's arguments; an `x-match` that is none of the four counts as `all`.
+    /// Parses a binding's arguments. An unknown `x-match` value counts as `all`.
     pub(crate) fn of(arguments: &'a Table, empty_matches_any: bool) -> Self {
         let (mode, with_x) = match arguments.find(MATCH) {
             Some(Value::LongString(b"any")) => (Mode::Any, false),
@@ -47,7 +47,7 @@ impl<'a> Criteria<'a> {
         }
     }
 
-    /// Header names and the values that they must have; `Void` asks for presence only.
+    /// Returns header names and their required values. `Void` only requires the header to exist.
     pub(crate) fn conditions(&self) -> impl Iterator<Item = (&'a [u8], Value<'a>)> + use<'a> {
         let (with_x, empty_matches_any) = (self.with_x, self.empty_matches_any);
         let arguments: &'a Table = self.arguments;
@@ -71,7 +71,7 @@ pub(crate) fn empty_matches_any(exchange: &ExchangeDefinition) -> bool {
     matches!(value, Some(Value::Bool(true)))
 }
 
-/// Checks the arguments that a new exchange has for its kind.
+/// Validates the type-specific arguments of a new exchange.
 pub fn check_exchange(
     kind: ExchangeKind,
     arguments: &Table,
@@ -106,8 +106,8 @@ pub fn check_exchange(
     }
 }
 
-/// Checks a new binding against the kind of its exchange; not whether that keeps what the binding
-/// may ask for.
+/// Validates a new binding against its exchange's type. Does not check that the exchange retains
+/// messages for a requested replay.
 pub fn check_binding(
     exchange: &ExchangeDefinition,
     destination: Destination,
@@ -115,7 +115,7 @@ pub fn check_binding(
     arguments: &Table,
 ) -> Result<(), Refusal> {
     check_key(exchange, destination, key)?;
-    // With x, such names are headers that messages may have.
+    // With `all-with-x` or `any-with-x`, `x-` arguments are header names and can be anything.
     if exchange.routes_as() != ExchangeKind::Headers || !Criteria::of(arguments, false).with_x {
         check_own_of_binding(exchange, arguments)?;
     }
@@ -149,7 +149,7 @@ fn check_match(arguments: &Table) -> Result<(), Refusal> {
 
 const MATCH: &[u8] = b"x-match";
 
-/// Says what a new binding gets, and nothing of what it matches.
+/// Requests a replay for a new binding. It is never a match condition.
 const REPLAY: &[u8] = b"x-replay-from";
 
 #[cfg(test)]
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn other_kinds_do_not_look_at_arguments() {
+    fn only_headers_exchanges_validate_x_match() {
         let arguments = matching(Value::LongString(b"some"));
         for kind in ExchangeKind::ALL {
             let exchange = ExchangeDefinition {

@@ -1,12 +1,12 @@
-//! A list without gaps whose items are removed by their place in one step.
+//! A contiguous list with constant-time removal by position.
 //!
-//! Whoever owns an item keeps the place that `push` gave. Removing one moves the last item into
-//! the gap, and its owner must be told. So order is that of insertion only until the first
-//! removal; it depends on the history alone, never on chance.
+//! The owner of an item stores the position that `push` returned. Removal moves the last item into
+//! the gap, and that item's owner must update its position. Insertion order therefore holds only
+//! until the first removal, but the order is always deterministic.
 
 use smallvec::SmallVec;
 
-/// Copies of small items, one of them inline.
+/// A list of small `Copy` items, with inline storage for one.
 #[derive(Clone, Debug)]
 pub(crate) struct Dense<T: Copy>(SmallVec<[T; 1]>);
 
@@ -17,14 +17,13 @@ impl<T: Copy> Default for Dense<T> {
 }
 
 impl<T: Copy> Dense<T> {
-    /// Adds an item and says its place.
+    /// Appends an item and returns its position.
     pub(crate) fn push(&mut self, item: T) -> usize {
         self.0.push(item);
         self.0.len() - 1
     }
 
-    /// Removes the item at a place; answers with the item that now has this place, if another
-    /// one moved there.
+    /// Removes the item at a position. Returns the item that moved there, if any.
     pub(crate) fn remove(&mut self, place: usize) -> Option<T> {
         if place < self.0.len() {
             self.0.swap_remove(place);

@@ -1,10 +1,10 @@
-//! The bindings of a headers exchange, found by what they ask for (AMQP 0-9-1 §3.1.3.4).
+//! The binding index of a headers exchange (AMQP 0-9-1 §3.1.3.4).
 //!
-//! Each condition of a binding, a header's name with a value or alone, has a number. A message
-//! is read once into the numbers that it fulfils. Bindings for any condition stand in a list
-//! at each of theirs; bindings for all of them are sets of numbers, of which those within the
-//! message's match ([`Subsets`]). A binding that names a header value which the message lacks
-//! is not looked at.
+//! Each distinct condition (a header name, with or without a value) has a number. A message is
+//! converted once into the numbers of the conditions that it satisfies. An `any` binding is listed
+//! under each of its conditions. An `all` binding is a set of numbers, and matches if that is a
+//! subset of the message's set ([`Subsets`]). Bindings that require a header value which the
+//! message does not have are never examined.
 
 use menzil_model::fact::ExchangeDefinition;
 use menzil_model::table::Fields;
@@ -17,7 +17,7 @@ use super::index::End;
 use super::slab::Slab;
 use super::subset::{self, Subsets};
 
-/// See the module.
+/// The bindings of a headers exchange, indexed by condition.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Headers {
     names: Map<Box<[u8]>, Header>,
@@ -27,10 +27,10 @@ pub(crate) struct Headers {
     empty_matches_any: bool,
 }
 
-/// The conditions about one header.
+/// The conditions on one header name.
 #[derive(Clone, Debug, Default)]
 struct Header {
-    /// Tells headers apart in a message that repeats some.
+    /// Identifies the header, to detect duplicates in a message.
     number: u64,
     present: Option<usize>,
     values: Map<Box<[u8]>, usize>,
@@ -38,24 +38,24 @@ struct Header {
 
 #[derive(Clone, Debug, Default)]
 struct Condition {
-    /// Bindings that have it.
+    /// The number of bindings with this condition.
     uses: usize,
-    /// Those that need no other, by their number.
+    /// The `any` bindings with this condition, keyed by binding slot.
     any: Map<usize, End>,
 }
 
-/// What a message is read into, kept between calls.
+/// Buffers for matching, reused between calls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scratch {
     value: Vec<u8>,
     fields: Vec<Field>,
     given: Vec<usize>,
     subsets: subset::Scratch,
-    /// Bindings and nodes looked at since the beginning.
+    /// The total number of bindings and nodes examined.
     pub(crate) visits: u64,
 }
 
-/// A header that some binding asks about.
+/// A message header that at least one binding tests.
 #[derive(Clone, Copy, Debug)]
 struct Field {
     header: u64,
@@ -72,7 +72,7 @@ impl Headers {
         }
     }
 
-    /// Adds a binding by its arguments; says its place.
+    /// Adds a binding and returns its position.
     pub(crate) fn insert(&mut self, arguments: &Table, end: End) -> usize {
         let criteria = Criteria::of(arguments, self.empty_matches_any);
         let mut set = Vec::new();
@@ -95,7 +95,7 @@ impl Headers {
         }
     }
 
-    /// Removes a binding; answers with the one that moved to its place.
+    /// Removes a binding. Returns the binding that moved into its position, if any.
     pub(crate) fn remove(
         &mut self,
         arguments: &Table,
@@ -124,7 +124,7 @@ impl Headers {
         moved
     }
 
-    /// The number of a condition, made if it is not there.
+    /// Returns the number of a condition, creating the condition if needed.
     fn number_of(&mut self, name: &[u8], value: Value<'_>) -> usize {
         if !self.names.contains_key(name) {
             self.names_made += 1;
@@ -151,7 +151,7 @@ impl Headers {
         }
     }
 
-    /// The numbers of a binding that is there, rising.
+    /// Returns the condition numbers of an existing binding, in ascending order.
     fn set_of(&self, criteria: &Criteria<'_>) -> Vec<usize> {
         let mut set: Vec<usize> = criteria
             .conditions()
@@ -162,7 +162,7 @@ impl Headers {
         set
     }
 
-    /// Forgets a condition that no binding has.
+    /// Removes a condition if no binding uses it.
     fn release(&mut self, name: &[u8], value: Value<'_>) {
         let Some(number) = self.find(name, value) else {
             return;
@@ -182,8 +182,8 @@ impl Headers {
         }
     }
 
-    /// Calls `found` for every binding that matches a message's headers; a binding for any
-    /// condition comes once for each.
+    /// Calls `found` for every binding that matches the headers. An `any` binding is reported once
+    /// per satisfied condition.
     pub(crate) fn matches(
         &self,
         headers: Fields<'_>,
@@ -200,8 +200,8 @@ impl Headers {
         scratch.visits += self.all.within(&scratch.given, &mut scratch.subsets, found);
     }
 
-    /// Leaves in `given` the numbers of the conditions that the headers fulfil, rising. Of a
-    /// header that comes twice the last one counts. `BCC` is a secret of the publisher.
+    /// Fills `given` with the numbers of the satisfied conditions, in ascending order. If a header
+    /// is repeated, the last one counts. `BCC` is private to the publisher and never matches.
     fn read(&self, headers: Fields<'_>, scratch: &mut Scratch) {
         let Scratch {
             value: canonical,
@@ -240,7 +240,7 @@ impl Headers {
         given.sort_unstable();
     }
 
-    /// Whether the binding stands where it should.
+    /// Whether the binding is indexed at the expected position.
     pub(crate) fn holds(&self, arguments: &Table, end: End, place: usize) -> bool {
         let criteria = Criteria::of(arguments, self.empty_matches_any);
         let set = self.set_of(&criteria);
@@ -286,7 +286,7 @@ impl Headers {
     }
 }
 
-/// The canonical bytes that a binding's argument asks for; none where presence is enough.
+/// Returns the canonical value that a binding argument requires, or `None` for a presence test.
 fn wanted(value: Value<'_>) -> Option<Box<[u8]>> {
     if matches!(value, Value::Void) {
         return None;

@@ -1,4 +1,4 @@
-//! The bindings of one exchange, ordered for finding by what its kind looks at.
+//! The binding index of one exchange. Each exchange type has its own lookup structure.
 
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::{Map, Name, Properties};
@@ -11,46 +11,46 @@ use super::single::{self, Single};
 use super::slab::Slab;
 use super::trie::{self, Syntax, Trie};
 
-/// A binding as an index holds it.
+/// A binding's entry in an index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct End {
-    /// The binding's number.
+    /// The slot of the binding.
     pub(crate) binding: usize,
-    /// The number of the point that it leads to.
+    /// The slot of the destination node.
     pub(crate) point: usize,
-    /// The same as an id.
+    /// The id of the destination.
     pub(crate) destination: Destination,
 }
 
-/// See the module.
+/// The active bindings of an exchange, indexed for routing.
 #[derive(Clone, Debug)]
 pub(crate) enum Index {
     /// The default exchange: queues by name, no bindings.
     Default,
-    /// By binding key.
+    /// Indexed by binding key.
     Direct(Map<Name, Dense<End>>),
-    /// All of them.
+    /// A plain list, because every binding matches.
     Fanout(Dense<End>),
-    /// By pattern.
+    /// Indexed by topic pattern.
     Topic(Trie<Dense<End>>),
-    /// By arguments.
+    /// Indexed by header conditions.
     Headers(Headers),
-    /// One of them.
+    /// Hash and random exchanges, which choose one destination.
     Single(Box<Single>),
 }
 
-/// Which points a message may go to.
+/// A filter that excludes deleted destinations from routing.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Living<'a> {
-    /// `None` while all of them are.
+    /// `None` if no destination needs to be excluded.
     points: Option<&'a Slab<Point>>,
 }
 
 impl<'a> Living<'a> {
-    /// All points that a binding leads to.
+    /// Accepts every destination.
     pub(crate) const EVERYTHING: Self = Self { points: None };
 
-    /// Those that are declared.
+    /// Accepts only destinations that are currently declared.
     pub(crate) fn declared(points: &'a Slab<Point>) -> Self {
         Self {
             points: Some(points),
@@ -68,7 +68,7 @@ impl<'a> Living<'a> {
     }
 }
 
-/// What finding writes to, kept between calls.
+/// Buffers for matching, reused between calls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scratch {
     pub(crate) trie: trie::Scratch,
@@ -76,8 +76,7 @@ pub(crate) struct Scratch {
     pub(crate) single: single::Scratch,
 }
 
-/// Whether the order of the bindings to one destination says something: of those the first
-/// counts.
+/// Whether the order of bindings to the same destination matters, because only the first counts.
 pub(crate) fn is_ordered(definition: &ExchangeDefinition) -> bool {
     match definition.routes_as() {
         ExchangeKind::ConsistentHash
@@ -95,7 +94,7 @@ pub(crate) fn is_ordered(definition: &ExchangeDefinition) -> bool {
 }
 
 impl Index {
-    /// The empty index of an exchange; the one without a name is the default exchange.
+    /// Creates an empty index. The exchange with the empty name is the default exchange.
     pub(crate) fn new(definition: &ExchangeDefinition) -> Self {
         if definition.name.is_empty() {
             return Self::Default;
@@ -117,7 +116,7 @@ impl Index {
         }
     }
 
-    /// Adds a binding, given the name that it leads to and its age; says its place.
+    /// Adds a binding, given its destination's name and its creation order. Returns its position.
     pub(crate) fn insert(
         &mut self,
         binding: &Binding,
@@ -140,7 +139,7 @@ impl Index {
         }
     }
 
-    /// Removes the binding of that number and place; answers with the one that moved there.
+    /// Removes the binding at a position. Returns the binding that moved there, if any.
     pub(crate) fn remove(&mut self, binding: &Binding, end: End, place: usize) -> Option<End> {
         match self {
             Self::Default => None,
@@ -170,8 +169,8 @@ impl Index {
         }
     }
 
-    /// Calls `found` for every binding that takes the message and leads to a living point, for
-    /// some more than once. The default exchange has none; the walk asks for its queues by name.
+    /// Calls `found` for every matching binding whose destination still exists, possibly more than
+    /// once. The default exchange has no bindings: the caller looks up its queues by name.
     pub(crate) fn matches(
         &self,
         keys: &RoutingKeys<'_>,
@@ -213,7 +212,7 @@ impl Index {
         }
     }
 
-    /// Panics unless the index holds exactly the given bindings, each at its place.
+    /// Panics unless the index holds exactly the given bindings, each at its recorded position.
     pub(crate) fn check_invariants(&self, bindings: &[(&Binding, End, usize)]) {
         let held_at = |ends: &Dense<End>| {
             assert!(!ends.is_empty(), "a key without bindings is forgotten");

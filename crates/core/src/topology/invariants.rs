@@ -1,4 +1,4 @@
-//! That lists, names and indexes say the same as the bindings do.
+//! Checks that the topology's lists, name maps and indexes agree with its bindings.
 
 use menzil_model::Set;
 use menzil_model::fact::{Binding, Destination};

@@ -1,7 +1,7 @@
-//! A set of small numbers that is emptied in one step and never shrinks, so that routing
-//! allocates nothing once it has seen the largest number.
+//! A set of small integers with constant-time clearing. It never shrinks, so routing stops
+//! allocating once it has seen the largest number.
 
-/// See the module.
+/// A number is in the set if its element of `seen` equals `round`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Marks {
     round: u64,
@@ -14,12 +14,12 @@ impl Marks {
         self.round += 1;
     }
 
-    /// Whether a number is there.
+    /// Whether the set contains `number`.
     pub(crate) fn has(&self, number: usize) -> bool {
         self.seen.get(number) == Some(&self.round)
     }
 
-    /// Adds a number; true if it was not there.
+    /// Inserts a number. Returns true if it was not already present.
     #[inline]
     pub(crate) fn add(&mut self, number: usize) -> bool {
         if number >= self.seen.len() {
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_new_once_a_round() {
+    fn a_number_is_new_once_after_each_clear() {
         let mut marks = Marks::default();
         for _ in 0..3 {
             marks.clear();

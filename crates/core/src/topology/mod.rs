@@ -1,15 +1,14 @@
-//! The exchanges, bindings and queue names of one virtual host, and the way of a message
-//! through them.
+//! The exchanges, bindings and queue names of one virtual host, and routing through them.
 //!
-//! Plain data: no messages, no consumers, no rules about who may declare what. Exchanges and
-//! queues are *points*; a binding leads from one to another and acts from the moment when both
-//! are declared. Until then it is kept, since facts may name what is not yet declared. Each
-//! exchange holds its acting bindings in an [`index`] that finds those which take a message
-//! without looking at the others.
+//! The topology holds no messages, consumers or permission rules. Exchanges and queues are nodes of
+//! a graph, and bindings are its edges. Nodes and bindings are identified by their slots in slabs.
+//! A binding is inactive until both ends are declared, because facts may refer to objects that are
+//! not declared yet. Each exchange keeps its active bindings in an [`index`], which finds the
+//! matching ones without scanning the rest.
 //!
-//! Every removal takes time by what is removed, never by what is there: a binding knows its
-//! place in the three lists that name it, and whatever moves into a gap is told. What hangs on a
-//! deleted point acts no more at once and is cleared away in slices ([`removal`]).
+//! The cost of a removal depends only on what is removed: each binding records its position in the
+//! three lists that contain it, and an item that moves into a gap has its position updated. The
+//! bindings of a deleted node stop routing at once and are freed incrementally ([`removal`]).
 
 mod canonical;
 mod carbon_copy;
@@ -64,7 +63,7 @@ use self::removal::Removal;
 use self::shared::{Shared, SharedItems};
 use self::slab::Slab;
 
-/// See the module.
+/// The routing graph of one virtual host.
 #[derive(Clone, Debug, Default)]
 pub struct Topology {
     points: Slab<Point>,
@@ -73,22 +72,22 @@ pub struct Topology {
     queue_names: Map<Name, usize>,
     bindings: Shared<Record>,
     binding_numbers: Numbers,
-    /// Of all bindings' arguments.
+    /// The total size of all binding arguments.
     arguments_bytes: u64,
-    /// Changes that may have changed a way.
+    /// Incremented by every change that may affect a route.
     generation: u64,
-    /// Bindings there ever were.
+    /// The number of bindings ever created.
     ages: u64,
     removal: Removal,
     taps: Taps,
 }
 
-/// All bindings at one moment.
+/// A snapshot of all bindings.
 #[derive(Clone, Debug)]
 pub(crate) struct FrozenBindings(SharedItems<Record>);
 
 impl FrozenBindings {
-    /// Those between `sources` and destinations that are `wanted`, with ranks as of
+    /// Returns the bindings from `sources` to destinations accepted by `is_wanted`, ranked as in
     /// [`Topology::ranked_bindings_from`].
     pub(crate) fn between<'a>(
         &'a self,
@@ -103,26 +102,26 @@ impl FrozenBindings {
     }
 }
 
-/// A binding and where it stands.
+/// A binding and its positions in the lists that contain it.
 #[derive(Clone, Debug)]
 struct Record {
     binding: Binding,
-    /// Number of the source's point.
+    /// The slot of the source node.
     source: usize,
-    /// Number of the destination's point.
+    /// The slot of the destination node.
     target: usize,
-    /// Place among the source's bindings.
+    /// The position in the source's outgoing list.
     outgoing: usize,
-    /// Place among the destination's bindings.
+    /// The position in the destination's incoming list.
     incoming: usize,
-    /// Place in the source's index, while the binding acts.
+    /// The position in the source's index, while the binding is active.
     index: Option<usize>,
-    /// Older bindings have lower ones.
+    /// The creation order. Older bindings have lower values.
     age: u64,
 }
 
 impl Record {
-    /// The binding as an index holds it, under the number that it has.
+    /// Returns the index entry for this binding, given its slot.
     fn end(&self, number: usize) -> End {
         End {
             binding: number,
@@ -133,12 +132,13 @@ impl Record {
 }
 
 impl Topology {
-    /// Grows with every change: while it stays, so does every way of a message.
+    /// Returns a counter that increases with every change. Cached routes are valid while it is
+    /// unchanged.
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// What is kept of ways holds no longer.
+    /// Invalidates all cached routes.
     pub(crate) fn forget_ways(&mut self) {
         self.generation += 1;
     }
@@ -146,8 +146,8 @@ impl Topology {
 
 /// Exchanges.
 impl Topology {
-    /// Adds an exchange; one that is there already stays as it is. The exchange without a name
-    /// is the default exchange: it has every queue by name and no bindings.
+    /// Adds an exchange, unless it already exists. The exchange with the empty name is the default
+    /// exchange, which routes to queues by name and has no bindings.
     pub fn declare_exchange(&mut self, definition: ExchangeDefinition) {
         let number = self.number_of(Destination::Exchange(definition.id));
         let name = definition.name.clone();
@@ -162,7 +162,7 @@ impl Topology {
         self.delete(Destination::Exchange(id));
     }
 
-    /// Says where messages go that an exchange has no destination for, if its arguments do not.
+    /// Sets the alternate exchange from a policy. The exchange's own argument takes precedence.
     pub(crate) fn set_alternate(&mut self, id: ExchangeId, alternate: Option<Name>) {
         let number = self.numbers.get(&Destination::Exchange(id)).copied();
         let point = number.and_then(|number| self.points.get_mut(number));
@@ -173,7 +173,7 @@ impl Topology {
         }
     }
 
-    /// Says whether an exchange keeps what passes.
+    /// Enables or disables message retention for an exchange.
     pub(crate) fn set_store(&mut self, id: ExchangeId, keeps: bool) {
         let number = self.numbers.get(&Destination::Exchange(id)).copied();
         let point = number.and_then(|number| self.points.get_mut(number));
@@ -184,32 +184,32 @@ impl Topology {
         }
     }
 
-    /// Whether an exchange keeps what passes.
+    /// Whether an exchange retains the messages that it routes.
     pub(crate) fn keeps(&self, id: ExchangeId) -> bool {
         let point = self.point(Destination::Exchange(id));
         let exchange = point.and_then(Point::exchange);
         exchange.is_some_and(|exchange| exchange.store.is_some())
     }
 
-    /// The exchange of that name.
+    /// Looks up an exchange by name.
     pub fn exchange(&self, name: &[u8]) -> Option<&ExchangeDefinition> {
         let point = self.points.get(*self.exchange_names.get(name)?)?;
         point.exchange().map(|exchange| &exchange.definition)
     }
 
-    /// The exchange of that id.
+    /// Looks up an exchange by id.
     pub fn exchange_by_id(&self, id: ExchangeId) -> Option<&ExchangeDefinition> {
         let point = self.point(Destination::Exchange(id))?;
         point.exchange().map(|exchange| &exchange.definition)
     }
 
-    /// The name of an exchange's alternate, from its arguments or from elsewhere.
+    /// Returns the name of the alternate exchange, as set by an argument or a policy.
     pub fn alternate_of(&self, id: ExchangeId) -> Option<&Name> {
         let point = self.point(Destination::Exchange(id))?;
         point.exchange()?.alternate.as_ref()
     }
 
-    /// How many exchanges there are.
+    /// Returns the number of exchanges.
     pub fn exchange_count(&self) -> usize {
         self.exchange_names.len()
     }
@@ -223,12 +223,12 @@ impl Topology {
 
 /// Queues.
 impl Topology {
-    /// How many queues have a name.
+    /// Returns the number of named queues.
     pub fn queue_count(&self) -> usize {
         self.queue_names.len()
     }
 
-    /// All queues, by name.
+    /// Returns the name and id of every queue.
     pub fn queues(&self) -> impl Iterator<Item = (&Name, QueueId)> {
         let names = self.queue_names.iter();
         names.filter_map(
@@ -239,7 +239,7 @@ impl Topology {
         )
     }
 
-    /// Adds a queue; one that is there already stays as it is.
+    /// Adds a queue, unless it already exists.
     pub fn declare_queue_name(&mut self, name: Name, id: QueueId) {
         let number = self.number_of(Destination::Queue(id));
         if self.declare(number, Role::Queue(name.clone())) {
@@ -252,7 +252,7 @@ impl Topology {
         self.delete(Destination::Queue(id));
     }
 
-    /// The queue of that name.
+    /// Looks up a queue by name.
     pub fn queue(&self, name: &[u8]) -> Option<QueueId> {
         match self.points.get(*self.queue_names.get(name)?)?.destination {
             Destination::Queue(id) => Some(id),
@@ -263,8 +263,8 @@ impl Topology {
 
 /// Bindings.
 impl Topology {
-    /// Adds a binding; false if it is there already. The order of its arguments is no part of
-    /// it. Whether they suit the exchange is [`check_binding`]'s question.
+    /// Adds a binding. Returns false if it already exists, ignoring the order of its arguments. Use
+    /// [`check_binding`] to validate it first.
     pub fn bind(&mut self, binding: Binding) -> bool {
         let binding = normal(binding);
         match self.binding_numbers.find(&self.bindings, &binding) {
@@ -302,7 +302,7 @@ impl Topology {
         true
     }
 
-    /// Removes a binding; false if it was not there.
+    /// Removes a binding. Returns false if it did not exist.
     pub fn unbind(&mut self, binding: &Binding) -> bool {
         let number = self.number_of_binding(binding);
         number.is_some_and(|number| {
@@ -311,25 +311,25 @@ impl Topology {
         })
     }
 
-    /// The number of that binding, if it is there and both its ends are.
+    /// Returns the slot of a binding, if it exists and neither end is deleted.
     fn number_of_binding(&self, binding: &Binding) -> Option<usize> {
         let binding = normal(binding.clone());
         let number = self.binding_numbers.find(&self.bindings, &binding)?;
         Some(number).filter(|number| !self.is_dead(*number))
     }
 
-    /// Whether that binding is there.
+    /// Whether the binding exists.
     pub fn has_binding(&self, binding: &Binding) -> bool {
         self.number_of_binding(binding).is_some()
     }
 
-    /// How many bindings begin at the exchange.
+    /// Returns the number of bindings from the exchange.
     pub fn count_from(&self, id: ExchangeId) -> usize {
         self.point(Destination::Exchange(id))
             .map_or(0, Point::outgoing_count)
     }
 
-    /// Whether any message could go on from the exchange, or be kept by it.
+    /// Whether the exchange could route or retain any message.
     pub(crate) fn leads_anywhere(&self, id: ExchangeId) -> bool {
         self.point(Destination::Exchange(id)).is_some_and(|point| {
             let exchange = point.exchange();
@@ -340,19 +340,18 @@ impl Topology {
         })
     }
 
-    /// Bytes of the arguments of all bindings.
+    /// Returns the total size of all binding arguments.
     pub fn arguments_bytes(&self) -> u64 {
         self.arguments_bytes
     }
 
-    /// Whether any binding begins at the exchange.
+    /// Whether the exchange is the source of any binding.
     pub fn has_bindings_from(&self, id: ExchangeId) -> bool {
         self.count_from(id) > 0
     }
 
-    /// The bindings that begin at the exchange, each with its rank. Where the order of those to
-    /// the same destination says something, that of their ranks is the one in which they are to
-    /// be bound again.
+    /// Returns the bindings from the exchange, each with a rank. If the order of bindings to the
+    /// same destination matters, they must be restored in rank order.
     pub fn ranked_bindings_from(&self, id: ExchangeId) -> impl Iterator<Item = (u64, &Binding)> {
         let point = self.point(Destination::Exchange(id));
         let exchange = point.and_then(Point::exchange);
@@ -365,30 +364,30 @@ impl Topology {
         })
     }
 
-    /// Every binding as it is now, for who looks at them later.
+    /// Takes a snapshot of all bindings.
     pub(crate) fn freeze_bindings(&self) -> FrozenBindings {
         FrozenBindings(self.bindings.share())
     }
 
-    /// How many bindings there are, those that wait for a point to be declared included.
+    /// Returns the number of bindings, including those with an end that is not declared yet.
     pub fn binding_count(&self) -> usize {
         self.bindings.len() - self.removal.dead
     }
 
-    /// The bindings that end there.
+    /// Returns the bindings to a queue or exchange.
     pub fn bindings_to(&self, destination: Destination) -> impl Iterator<Item = &Binding> {
         let point = self.point(destination);
         let numbers = point.into_iter().flat_map(|point| point.incoming.iter());
         numbers.filter_map(|number| self.binding(number))
     }
 
-    /// The binding of that number, unless it waits to be cleared away.
+    /// Returns the binding in a slot, unless one of its ends is deleted.
     fn binding(&self, number: usize) -> Option<&Binding> {
         let record = self.bindings.get(number)?;
         (!self.is_dead(number)).then_some(&record.binding)
     }
 
-    /// Lets a binding act if both of its ends are declared.
+    /// Adds a binding to its exchange's index if both ends are declared.
     fn activate(&mut self, number: usize) {
         let Some(record) = self.bindings.get_mut(number) else {
             return;
@@ -414,13 +413,13 @@ impl Topology {
     }
 }
 
-/// Points.
+/// Nodes.
 impl Topology {
     fn point(&self, destination: Destination) -> Option<&Point> {
         self.points.get(*self.numbers.get(&destination)?)
     }
 
-    /// The number of a point, made if it is not there.
+    /// Returns the slot of a node, creating an undeclared node if needed.
     fn number_of(&mut self, destination: Destination) -> usize {
         let points = &mut self.points;
         *self
@@ -429,7 +428,7 @@ impl Topology {
             .or_insert_with(|| points.insert(Point::new(destination)))
     }
 
-    /// Gives a point its role and lets its bindings act; false if it had one.
+    /// Declares a node and activates its bindings. Returns false if it was already declared.
     fn declare(&mut self, number: usize, role: Role) -> bool {
         let Some(point) = self.points.get_mut(number) else {
             return false;
@@ -445,7 +444,7 @@ impl Topology {
         true
     }
 
-    /// The numbers of the bindings that begin or end at a point.
+    /// Returns the slots of the bindings from and to a node.
     fn bindings_at(&self, number: usize) -> Vec<usize> {
         let lists = self.points.get(number).into_iter();
         lists
@@ -454,7 +453,7 @@ impl Topology {
     }
 }
 
-/// The binding with its arguments in the order of their names, as RabbitMQ compares them.
+/// Sorts a binding's arguments by name, because RabbitMQ compares them in that order.
 fn normal(binding: Binding) -> Binding {
     let mut fields: Vec<_> = binding.arguments.fields().collect();
     fields.sort_by_key(|(name, _)| *name);

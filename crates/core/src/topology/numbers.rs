@@ -1,7 +1,7 @@
-//! The numbers of bindings, found by what they bind.
+//! Finds the slot of a binding from its content.
 //!
-//! A binding is not kept here, only its hash: a table that grows looks at nothing else, so that
-//! the bind which makes it grow holds nobody up.
+//! The table stores each binding's hash, so resizing it reads no bindings and does not stall the
+//! shard.
 
 use std::hash::BuildHasher;
 
@@ -12,10 +12,10 @@ use menzil_model::fact::Binding;
 use super::Record;
 use super::shared::Shared;
 
-/// See the module.
+/// A hash table from bindings to their slots.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Numbers {
-    /// With the hash of the binding.
+    /// Pairs of a binding's hash and its slot.
     table: HashTable<(u64, usize)>,
     hasher: FixedHasher,
 }
@@ -30,14 +30,14 @@ impl Numbers {
         self.table.find(hash, is_it).map(|(_, number)| *number)
     }
 
-    /// Notes a binding that has no number here.
+    /// Inserts a binding that is not in the table yet.
     pub(super) fn insert(&mut self, binding: &Binding, number: usize) {
         let hash = self.hasher.hash_one(binding);
         self.table
             .insert_unique(hash, (hash, number), |(hash, _)| *hash);
     }
 
-    /// Forgets a binding of that number.
+    /// Removes the binding with this slot.
     pub(super) fn remove(&mut self, binding: &Binding, number: usize) {
         let hash = self.hasher.hash_one(binding);
         let found = self.table.find_entry(hash, |(_, other)| *other == number);

@@ -1,13 +1,13 @@
-//! Which member of a consistent hash exchange gets a key: weighted rendezvous hashing
-//! (ADR 0008).
+//! Destination selection for consistent hash exchanges: weighted rendezvous hashing (ADR 0008).
 //!
-//! Each member draws a number for the key, from nothing but the key and the member's own name and
-//! kind, and the best draw for its weight wins. So the winner depends on who is there and on
-//! nothing else: not on the order of bindings, not on ids, not on the process. A member that comes
-//! takes exactly its share, from all others alike; one that goes leaves exactly its share to them.
+//! Each member gets a pseudo-random draw from the key and the member's name and kind, and the best
+//! weighted draw wins. The winner therefore depends only on the set of members, not on binding
+//! order, ids or the process. A new member takes exactly its share of keys, evenly from the others,
+//! and removing a member moves only its own keys.
 //!
-//! Among members of one weight the highest draw is the best, so only the winners of the weights
-//! are compared by logarithm. Integers throughout: no two machines may differ in a last digit.
+//! Among members of equal weight the highest draw wins, so logarithms are needed only to compare
+//! the winners of different weights. All arithmetic uses integers, so that every machine gets the
+//! same result.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -16,21 +16,21 @@ use twox_hash::XxHash3_64;
 
 use super::dense::Dense;
 
-/// The hash of what a message is placed by.
+/// Hashes the routing key, header or property that selects a destination.
 pub(crate) fn hash_of_key(key: &[u8]) -> u64 {
     XxHash3_64::oneshot_with_seed(KEY_SEED, key)
 }
 
-/// The hash of what a message without it is placed by.
+/// The hash used if a message does not have the hashed header or property.
 pub(crate) const ABSENT: u64 = 0;
 
-/// The hash of several keys, which is that of the only one where there is one.
+/// Hashes several keys. For a single key, the result equals [`hash_of_key`].
 pub(crate) fn hash_of_keys<'a>(mut keys: impl Iterator<Item = &'a [u8]>) -> u64 {
     let first = keys.next().map_or(ABSENT, hash_of_key);
     keys.fold(first, XxHash3_64::oneshot_with_seed)
 }
 
-/// Two kinds of members, whose names may be the same.
+/// Distinguishes a queue from an exchange with the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum MemberKind {
     Queue,
@@ -46,27 +46,27 @@ pub(crate) fn hash_of_member(kind: MemberKind, name: &[u8]) -> u64 {
     XxHash3_64::oneshot_with_seed(seed, name)
 }
 
-/// A member in the order of its weight.
+/// A member's entry in the list for its weight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Spot {
     pub(crate) hash: u64,
-    /// Its number among the members.
+    /// The slot of the member.
     pub(crate) member: usize,
 }
 
-/// See the module.
+/// The members of a consistent hash exchange, grouped by weight.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Placement {
     by_weight: BTreeMap<u16, Dense<Spot>>,
 }
 
 impl Placement {
-    /// Adds a member; says its place.
+    /// Adds a member and returns its position.
     pub(crate) fn insert(&mut self, weight: u16, spot: Spot) -> usize {
         self.by_weight.entry(weight).or_default().push(spot)
     }
 
-    /// Removes the member at a place; answers with the one that moved there.
+    /// Removes the member at a position. Returns the member that moved there, if any.
     pub(crate) fn remove(&mut self, weight: u16, place: usize) -> Option<Spot> {
         let spots = self.by_weight.get_mut(&weight)?;
         let moved = spots.remove(place);
@@ -84,8 +84,7 @@ impl Placement {
         self.by_weight.values().map(Dense::len).sum()
     }
 
-    /// The member for that key, of those that are `there`. `names` orders two members where
-    /// nothing else does.
+    /// Selects the member for a key among those accepted by `there`. `names` breaks ties.
     pub(crate) fn find(
         &self,
         key: u64,
@@ -121,18 +120,18 @@ impl Placement {
     }
 }
 
-/// The best draw of one weight.
+/// The best draw among the members of one weight.
 #[derive(Clone, Copy, Debug)]
 struct Draw {
     number: u64,
     member: usize,
     weight: u16,
-    /// There are others to compare it with.
+    /// Whether there are other weights to compare with.
     is_measured: bool,
 }
 
 impl Draw {
-    /// Lower is better: how far the number is from the highest one, for a unit of weight. A draw of
+    /// Whether this draw beats `other`. The lower `distance` per unit of weight wins, so a draw of
     /// weight w wins as often as the best of w draws would.
     fn is_before(&self, other: &Self, names: impl Fn(usize, usize) -> Ordering) -> bool {
         if !self.is_measured {
@@ -147,7 +146,7 @@ impl Draw {
     }
 }
 
-/// The number that a member draws for a key: all 64 bits of both count in each bit of it.
+/// Returns a member's draw for a key. Every input bit affects every output bit.
 fn drawn(key: u64, member: u64) -> u64 {
     let mixed = key ^ member;
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -160,7 +159,7 @@ fn distance(number: u64) -> u64 {
     let number = number.max(1);
     let zeros = number.leading_zeros();
     let mut whole = u64::from(63 - zeros);
-    // One bit before the point and 63 behind it; squaring doubles the logarithm.
+    // Fixed point with 1 integer bit and 63 fraction bits. Squaring doubles the logarithm.
     let mut rest = number << zeros;
     for _ in 0..FRACTION_BITS {
         let square = (u128::from(rest) * u128::from(rest)) >> 63;
@@ -173,7 +172,7 @@ fn distance(number: u64) -> u64 {
 
 const FRACTION_BITS: u32 = 48;
 
-// They are for ever: another seed places every key anew.
+// These seeds must never change, or every key would be reassigned.
 const KEY_SEED: u64 = 0x6d65_6e7a_696c_0001;
 const QUEUE_SEED: u64 = 0x6d65_6e7a_696c_0002;
 const EXCHANGE_SEED: u64 = 0x6d65_6e7a_696c_0003;

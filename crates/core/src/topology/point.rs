@@ -1,4 +1,4 @@
-//! A queue or exchange as the topology sees it: a place where bindings begin and end.
+//! A node of the topology graph: a queue or exchange with its bindings.
 
 use menzil_model::fact::{Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::{Name, QueueId, StorePurpose, Value};
@@ -8,42 +8,42 @@ use super::index::Index;
 use crate::retention::Retention;
 use crate::statistics::Publishes;
 
-/// See the module.
+/// A queue or exchange, which may be undeclared or deleted.
 #[derive(Clone, Debug)]
 pub(crate) struct Point {
     pub(crate) destination: Destination,
     pub(crate) role: Role,
-    /// Numbers of the bindings that begin here.
+    /// The slots of the outgoing bindings.
     pub(crate) outgoing: Dense<usize>,
-    /// Numbers of the bindings that end here.
+    /// The slots of the incoming bindings.
     pub(crate) incoming: Dense<usize>,
-    /// It is deleted and waits to be cleared away.
+    /// Whether the node is deleted and awaiting cleanup.
     pub(crate) is_gone: bool,
-    /// How many of the outgoing bindings end at what is gone.
+    /// The number of outgoing bindings whose destination is deleted.
     pub(crate) dead_outgoing: usize,
 }
 
-/// What a point is.
+/// What a node is declared as.
 #[derive(Clone, Debug)]
 pub(crate) enum Role {
-    /// Only bindings name it.
+    /// Not declared, but referenced by bindings.
     Undeclared,
-    /// A queue of that name.
+    /// A queue with this name.
     Queue(Name),
     /// An exchange.
     Exchange(Box<Exchange>),
 }
 
-/// An exchange with its bindings in order for finding.
+/// An exchange and its binding index.
 #[derive(Clone, Debug)]
 pub(crate) struct Exchange {
     pub(crate) definition: ExchangeDefinition,
     pub(crate) index: Index,
-    /// The argument `alternate-exchange`, or what a policy says.
+    /// The alternate exchange, from the `alternate-exchange` argument or a policy.
     pub(crate) alternate: Option<Name>,
-    /// Where it keeps what passes.
+    /// The hidden queue for retained messages.
     pub(crate) store: Option<QueueId>,
-    /// Where it keeps what is not due.
+    /// The hidden queue for delayed messages.
     pub(crate) delays: Option<QueueId>,
     pub(crate) publishes: Publishes,
     /// See [`is_broker_only`].
@@ -71,23 +71,23 @@ impl Point {
         !self.is_gone && !matches!(self.role, Role::Undeclared)
     }
 
-    /// Neither declared, nor named by a binding, nor waiting to be cleared away.
+    /// Whether the node is undeclared, has no bindings and is not awaiting cleanup.
     pub(crate) fn is_vacant(&self) -> bool {
         let is_free = self.outgoing.is_empty() && self.incoming.is_empty();
         matches!(self.role, Role::Undeclared) && !self.is_gone && is_free
     }
 
-    /// How many bindings begin here and end at something that is not gone.
+    /// Returns the number of outgoing bindings whose destination is not deleted.
     pub(crate) fn outgoing_count(&self) -> usize {
         self.outgoing.len() - self.dead_outgoing
     }
 
-    /// A binding from it or to it, one that is cheap to remove.
+    /// Returns the last outgoing or incoming binding, which is the cheapest to remove.
     pub(crate) fn last_binding(&self) -> Option<usize> {
         self.outgoing.last().or_else(|| self.incoming.last())
     }
 
-    /// Its name, once it is declared.
+    /// Returns the name, if the node is declared.
     pub(crate) fn name(&self) -> Option<&Name> {
         match &self.role {
             Role::Undeclared => None,
@@ -112,7 +112,7 @@ impl Point {
 }
 
 impl Exchange {
-    /// Whether what it keeps is its recent history.
+    /// Whether this is an `x-recent-history` exchange.
     pub(crate) fn has_history(&self) -> bool {
         self.definition.kind == ExchangeKind::RecentHistory
     }
@@ -136,7 +136,7 @@ impl Exchange {
         exchange
     }
 
-    /// Keeps what passes, or does not. True where that is a change.
+    /// Enables or disables retention. Returns true if the setting changed.
     pub(crate) fn set_store(&mut self, keeps: bool) -> bool {
         let id = self.definition.id;
         let store = keeps.then(|| QueueId::store_of(id, StorePurpose::Retention));
@@ -145,7 +145,8 @@ impl Exchange {
         is_change
     }
 
-    /// Goes to its own alternate exchange or else to this one. True where that is a change.
+    /// Sets the alternate exchange to the `alternate-exchange` argument, or else to `other`.
+    /// Returns true if it changed.
     pub(crate) fn set_alternate(&mut self, other: Option<Name>) -> bool {
         let alternate = match self.definition.arguments.find(b"alternate-exchange") {
             Some(Value::LongString(name)) => Name::new(name),

@@ -1,9 +1,9 @@
-//! Taking bindings and points away.
+//! Removal of bindings, queues and exchanges.
 //!
-//! A point may have any number of bindings, and who deletes it holds everybody else up. So its
-//! name goes at once and with it every way through it: it counts as undeclared, and bindings from
-//! and to it are *dead*: no message takes them and nobody sees them. Their memory is given back in
-//! slices between other work.
+//! A node can have any number of bindings, and freeing them all at once would stall the shard.
+//! Deletion therefore releases the name and marks the node as undeclared. Its bindings become
+//! *dead*: they route nothing and are not listed. Their memory is freed incrementally between other
+//! work.
 
 use std::collections::VecDeque;
 
@@ -13,39 +13,39 @@ use super::Topology;
 use super::index::Living;
 use super::point::{Point, Role};
 
-/// What clearing away may cost at once, as [`cost_of`] counts it; little in tests, so that much
-/// is seen half done.
+/// The budget of one cleanup step, in units of [`cost_of`]. It is small in tests, so that they
+/// exercise partly finished cleanups.
 const COST_AT_ONCE: usize = if cfg!(test) { 3 } else { 500 };
 
-/// What it takes to clear a binding away, in about a microsecond and a half: bindings with long
-/// patterns or many arguments stand in an index at many places, one for each word or argument.
+/// Returns the cost of freeing a binding, in units of about 1.5 microseconds. Long patterns and
+/// many arguments cost more, because each word or argument has its own index entry.
 fn cost_of(binding: &Binding) -> usize {
     let (key, arguments) = (binding.key.as_bytes(), binding.arguments.as_bytes());
     1 + (key.len() + arguments.len()) / BYTES_FOR_ONE
 }
 
-/// What is cleared away when a point is deleted.
+/// The cleanup budget that is spent immediately when a node is deleted.
 const COST_OF_ONE: usize = if cfg!(test) { 2 } else { 16 };
 
-/// Bytes of words or arguments that cost about as much as a binding without any.
+/// The bytes of key or arguments that cost about as much to free as an empty binding.
 const BYTES_FOR_ONE: usize = 16;
 
-/// What is deleted and still takes memory.
+/// Deleted nodes and bindings that have not been freed yet.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Removal {
-    /// Numbers of the points.
+    /// The slots of the deleted nodes.
     pub(super) gone: VecDeque<usize>,
-    /// Bindings with an end that is gone.
+    /// The number of bindings with a deleted end.
     pub(super) dead: usize,
 }
 
 impl Topology {
-    /// Whether there is something for [`Topology::clear_away`].
+    /// Whether [`Topology::clear_away`] has work to do.
     pub fn is_behind(&self) -> bool {
         !self.removal.gone.is_empty()
     }
 
-    /// Gives back the memory of some of what was deleted.
+    /// Frees a bounded number of deleted nodes and bindings.
     pub fn clear_away(&mut self) {
         self.clear_some(COST_AT_ONCE);
     }
@@ -71,7 +71,7 @@ impl Topology {
         }
     }
 
-    /// Where bindings may lead.
+    /// Returns the filter that excludes deleted destinations.
     pub(super) fn living(&self) -> Living<'_> {
         if self.is_behind() {
             Living::declared(&self.points)
@@ -80,7 +80,7 @@ impl Topology {
         }
     }
 
-    /// Whether an end of the binding is gone.
+    /// Whether either end of the binding is deleted.
     pub(super) fn is_dead(&self, number: usize) -> bool {
         let is_gone = |point| self.points.get(point).is_some_and(|point| point.is_gone);
         self.removal.dead > 0
@@ -106,7 +106,7 @@ impl Topology {
                 (Some(&mut self.exchange_names), Some(name))
             }
         };
-        // A younger one may have taken the name.
+        // A newer queue or exchange may already have the name.
         if let (Some(names), Some(name)) = (names, name)
             && names.get(name) == Some(&number)
         {
@@ -114,11 +114,12 @@ impl Topology {
         }
         self.let_die(number);
         self.removal.gone.push_back(number);
-        // One command may delete any number of points. What has few bindings goes at once.
+        // Keep this small, because one command may delete any number of nodes. A node with few
+        // bindings is still freed at once.
         self.clear_some(COST_OF_ONE);
     }
 
-    /// Counts the bindings that end at a point which is gone.
+    /// Counts the incoming bindings of a deleted node as dead.
     fn let_die(&mut self, number: usize) {
         let Some(point) = self.points.get(number) else {
             return;
@@ -176,7 +177,7 @@ impl Topology {
         self.forget_if_vacant(record.target);
     }
 
-    /// Forgets a point that nobody declared and no binding names any more.
+    /// Removes a node that is undeclared and no longer has any bindings.
     fn forget_if_vacant(&mut self, number: usize) {
         if let Some(point) = self.points.get(number)
             && point.is_vacant()

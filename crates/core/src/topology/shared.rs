@@ -1,21 +1,20 @@
-//! Items under small numbers, as in a [`Slab`](super::slab::Slab), of which a copy costs little:
-//! they lie in blocks, which are copied when they change while a copy shares them.
+//! A [`Slab`](super::slab::Slab) with cheap snapshots. Items are stored in copy-on-write blocks.
 
 use std::sync::Arc;
 
 use super::slab::Slab;
 
-/// See the module.
+/// A copy-on-write slab.
 #[derive(Clone, Debug)]
 pub(crate) struct Shared<T> {
     blocks: Vec<Block<T>>,
-    /// Whether a number is given, and which are free.
+    /// Tracks which slots are in use.
     numbers: Slab<()>,
 }
 
 type Block<T> = Arc<Vec<Option<T>>>;
 
-/// Items in a block: what the first change after a copy copies.
+/// Items per block. The first write to a block after a snapshot copies this many.
 const BLOCK_ITEMS: usize = if cfg!(test) { 2 } else { 32 };
 
 impl<T> Default for Shared<T> {
@@ -28,7 +27,7 @@ impl<T> Default for Shared<T> {
 }
 
 impl<T: Clone> Shared<T> {
-    /// Keeps an item and says its number.
+    /// Inserts an item and returns its slot.
     pub(crate) fn insert(&mut self, item: T) -> usize {
         let number = self.numbers.insert(());
         let at = number / BLOCK_ITEMS;
@@ -67,7 +66,7 @@ impl<T: Clone> Shared<T> {
         numbered.filter_map(|(number, item)| Some((number, item.as_ref()?)))
     }
 
-    /// All numbers are below it.
+    /// Returns an exclusive upper bound on the slots in use.
     pub(crate) fn end(&self) -> usize {
         self.numbers.end()
     }
@@ -76,13 +75,13 @@ impl<T: Clone> Shared<T> {
         self.numbers.len()
     }
 
-    /// The items as they are now.
+    /// Takes a snapshot of the items.
     pub(crate) fn share(&self) -> SharedItems<T> {
         SharedItems(self.blocks.clone())
     }
 }
 
-/// Items as they were at one moment.
+/// A snapshot of the items.
 #[derive(Clone, Debug)]
 pub(crate) struct SharedItems<T>(Vec<Block<T>>);
 
@@ -102,7 +101,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_as_a_slab_and_copies_stay_as_they_were(
+        fn behaves_like_a_slab_and_snapshots_do_not_change(
             steps in prop::collection::vec((0..4_u8, 0..12_usize, any::<u16>()), 0..99),
         ) {
             let (mut shared, mut slab) = (Shared::default(), Slab::default());

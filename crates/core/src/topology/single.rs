@@ -1,10 +1,8 @@
-//! The bindings of an exchange that gives each message to one of its destinations: by a hash, or
-//! by chance.
+//! The binding index of exchanges that route each message to one destination, by hash or at random.
 //!
-//! What counts are destinations, each once however many bindings lead to it, in the order of
-//! their names: that is the same after a restart, and after a queue was deleted and declared
-//! again. Of the bindings to one destination of a consistent hash exchange the first one that is
-//! there says the weight.
+//! Each destination counts once, however many bindings lead to it. Destinations are ordered by
+//! name, so the order survives a restart and the redeclaration of a queue. In a consistent hash
+//! exchange, the oldest binding to a destination sets its weight.
 
 use std::cmp::Ordering;
 
@@ -26,28 +24,28 @@ use super::slab::Slab;
 use super::walk::IsLocal;
 use super::weight::{HashOn, HashProperty, weight_max, weight_of};
 
-/// How the one is found.
+/// How the destination is selected.
 #[derive(Clone, Debug)]
 enum Rule {
-    /// By weights, and a hash of a part of the message.
+    /// Weighted rendezvous hashing of a part of the message.
     Consistent { on: HashOn, weight_max: u16 },
-    /// By number, and a hash of the routing keys.
+    /// A hash of the routing keys, modulo the number of destinations.
     Modulus,
-    /// By chance.
+    /// Uniform random selection.
     Random,
 }
 
-/// See the module.
+/// The destinations of a hash or random exchange.
 #[derive(Clone, Debug)]
 pub(crate) struct Single {
     rule: Rule,
     members: Slab<Member>,
-    /// Of the members, by that of their point: a queue may be there a second time while what was
-    /// to the first is being cleared away.
+    /// Maps node slots to member slots. A name may appear twice while a deleted queue with that
+    /// name awaits cleanup.
     numbers: Map<usize, usize>,
-    /// Numbers of the members, by kind and name; unless the rule is of weights.
+    /// Member slots, sorted by kind and name. Not used for consistent hashing.
     order: Vec<usize>,
-    /// The members with a weight, where the rule is of weights.
+    /// The weighted members. Used only for consistent hashing.
     placement: Placement,
 }
 
@@ -57,9 +55,9 @@ struct Member {
     end: End,
     kind: MemberKind,
     name: Name,
-    /// The bindings to it, the oldest first.
+    /// The bindings to this destination, oldest first.
     bindings: SmallVec<[OfMember; 1]>,
-    /// Weight and place in the placement.
+    /// The member's weight and position in the placement.
     spot: Option<(u16, usize)>,
 }
 
@@ -68,24 +66,24 @@ struct Member {
 struct OfMember {
     number: usize,
     age: u64,
-    /// What its key says; 1 where that is nothing.
+    /// The weight from the binding key, or 1 if the exchange does not use weights.
     weight: u16,
 }
 
-/// What choosing writes to, kept between calls.
+/// State for selecting a destination, reused between calls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scratch {
     pub(crate) chance: Chance,
-    /// Chance had a part in what was chosen.
+    /// Whether the route depended on a random choice.
     pub(crate) by_chance: bool,
-    /// More than exchange and routing keys had a part in it.
+    /// Whether the route depended on a header or property.
     pub(crate) by_properties: bool,
     value: Vec<u8>,
     there: Vec<usize>,
 }
 
 impl Single {
-    /// By weights and a hash; the arguments of the exchange say of what.
+    /// Creates the index of a consistent hash exchange. The arguments select what is hashed.
     pub(crate) fn consistent(arguments: &Table) -> Self {
         Self::new(Rule::Consistent {
             on: HashOn::of(arguments),
@@ -93,12 +91,12 @@ impl Single {
         })
     }
 
-    /// By number and a hash of the routing keys.
+    /// Creates the index of a modulus hash exchange.
     pub(crate) fn modulus() -> Self {
         Self::new(Rule::Modulus)
     }
 
-    /// By chance.
+    /// Creates the index of a random exchange.
     pub(crate) fn random() -> Self {
         Self::new(Rule::Random)
     }
@@ -113,7 +111,7 @@ impl Single {
         }
     }
 
-    /// Adds a binding of that age to a destination of that name.
+    /// Adds a binding, given its destination's name and its creation order.
     pub(crate) fn insert(&mut self, binding: &Binding, end: End, name: &Name, age: u64) {
         let Some(weight) = self.weight_of(binding) else {
             return;
@@ -138,8 +136,8 @@ impl Single {
         self.weigh(number);
     }
 
-    /// The weight that a binding says; 1 where weights are nothing. A key that is no weight does
-    /// not act.
+    /// Returns a binding's weight, or 1 if the exchange does not use weights. Returns `None` if the
+    /// key is not a valid weight, in which case the binding is ignored.
     fn weight_of(&self, binding: &Binding) -> Option<u16> {
         match &self.rule {
             Rule::Consistent { weight_max, .. } => {
@@ -170,26 +168,26 @@ impl Single {
         number
     }
 
-    /// Where a member stands in the order, or would.
+    /// Returns a member's position in `order`, or where it would be inserted.
     fn place_of(&self, number: usize) -> usize {
         self.order
             .partition_point(|other| self.by_name(*other, number) == Ordering::Less)
     }
 
-    /// Which of two members comes first.
+    /// Compares two members by kind and name.
     fn by_name(&self, left: usize, right: usize) -> Ordering {
         let key = |number| {
             let member = self.members.get(number)?;
             let End {
                 destination, point, ..
             } = member.end;
-            // Two of one name are there while a deleted one is being cleared away.
+            // Two members can have the same name while a deleted one awaits cleanup.
             Some((member.kind, member.name.as_bytes(), destination, point))
         };
         key(left).cmp(&key(right))
     }
 
-    /// Removes a binding to that point.
+    /// Removes a binding, given its slot and that of its destination.
     pub(crate) fn remove(&mut self, number: usize, point: usize) {
         let Some(at) = self.numbers.get(&point).copied() else {
             return;
@@ -197,7 +195,7 @@ impl Single {
         let Some(member) = self.members.get_mut(at) else {
             return;
         };
-        // What goes in slices goes youngest first, so it is looked for from that end.
+        // Incremental cleanup removes the newest binding first, so search from the end.
         let mut youngest_first = member.bindings.iter().rev();
         if let Some(behind) = youngest_first.position(|other| other.number == number) {
             member.bindings.remove(member.bindings.len() - 1 - behind);
@@ -216,7 +214,7 @@ impl Single {
         }
     }
 
-    /// Puts a member where its first binding says.
+    /// Updates a member's placement to the weight of its oldest binding.
     fn weigh(&mut self, number: usize) {
         if !matches!(self.rule, Rule::Consistent { .. }) {
             return;
@@ -244,7 +242,7 @@ impl Single {
         }
     }
 
-    /// The destination of a message, of those that are `living`.
+    /// Selects the destination of a message among those accepted by `living`.
     pub(crate) fn choose(
         &self,
         keys: &RoutingKeys<'_>,
@@ -303,7 +301,7 @@ impl Single {
         Some(self.members.get(*scratch.there.get(place)?)?.end)
     }
 
-    /// How a message's destination is chosen.
+    /// Describes how a message's destination is chosen.
     pub(crate) fn choice(&self, properties: &Properties<'_>) -> Choice {
         let by = match &self.rule {
             Rule::Consistent { on, .. } => match on {
@@ -333,7 +331,7 @@ impl Single {
         }
     }
 
-    /// All of the destinations that are living, by the number of their first binding.
+    /// Returns every destination accepted by `living`, each with its oldest binding.
     pub(crate) fn ends<'a>(&'a self, living: Living<'a>) -> impl Iterator<Item = End> + 'a {
         let members = self.members.iter().map(|(_, member)| member);
         members.filter_map(move |member| {
@@ -345,7 +343,8 @@ impl Single {
         })
     }
 
-    /// The member of the place that `choose` names, given how many there are.
+    /// Calls `choose` with the number of existing members, and returns the member at the position
+    /// that it picks.
     fn nth_of(
         &self,
         living: Living<'_>,
@@ -408,7 +407,7 @@ impl Single {
     }
 }
 
-/// The hash of what the exchange looks at.
+/// Hashes the part of the message that the exchange is configured to use.
 fn hash_of(
     on: &HashOn,
     keys: &RoutingKeys<'_>,
@@ -432,15 +431,15 @@ fn hash_of(
     }
 }
 
-/// A text counts as its bytes, anything else as what headers exchanges compare. Of a header that
-/// comes twice the last one counts.
+/// Hashes a string header as its bytes, and any other type in its canonical encoding. If the header
+/// is repeated, the last one counts.
 fn hash_of_header(fields: Fields<'_>, name: &[u8], canonical: &mut Vec<u8>) -> u64 {
     match fields.filter(|(other, _)| *other == name).last() {
         None | Some((_, Value::Void)) => ABSENT,
         Some((_, Value::LongString(text) | Value::Binary(text))) => hash_of_key(text),
         Some((_, value)) => {
             canonical.clear();
-            // Apart from every text that looks like it.
+            // The prefix distinguishes the value from a string that looks like its encoding.
             canonical.put_u8(0);
             put_canonical(canonical, value, Side::Message);
             hash_of_key(canonical)

@@ -1,6 +1,6 @@
-//! Items under small numbers that are given again after a removal.
+//! A slab: items are stored in numbered slots, which are reused after removal.
 
-/// See the module.
+/// A vector of slots with a free list.
 #[derive(Clone, Debug)]
 pub(crate) struct Slab<T> {
     items: Vec<Option<T>>,
@@ -17,7 +17,7 @@ impl<T> Default for Slab<T> {
 }
 
 impl<T> Slab<T> {
-    /// Keeps an item and says its number.
+    /// Inserts an item and returns its slot.
     pub(crate) fn insert(&mut self, item: T) -> usize {
         if let Some(number) = self.free.pop()
             && let Some(gap) = self.items.get_mut(number)
@@ -50,7 +50,7 @@ impl<T> Slab<T> {
             .filter_map(|(number, item)| Some((number, item.as_ref()?)))
     }
 
-    /// All numbers are below it.
+    /// Returns an exclusive upper bound on the slots in use.
     pub(crate) fn end(&self) -> usize {
         self.items.len()
     }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_freed_number_is_given_again() {
+    fn a_freed_slot_is_reused() {
         let mut slab = Slab::default();
         let (a, b) = (slab.insert('a'), slab.insert('b'));
         assert_eq!(slab.remove(a), Some('a'));

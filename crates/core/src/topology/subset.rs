@@ -1,15 +1,14 @@
-//! Sets of numbers, and the question which of them lie wholly within a given one.
+//! An index of integer sets that finds all subsets of a given set.
 //!
-//! Each set is a path of its numbers in rising order; paths that begin alike share nodes. The
-//! answer descends only through numbers that are given, so sets that hold another number cost
-//! nothing from that number on, however many they are.
+//! Each set is a path of ascending numbers in a trie. A search follows only numbers in the given
+//! set, so it skips all other branches, however many sets they hold.
 
 use menzil_model::Map;
 
 use super::dense::Dense;
 use super::slab::Slab;
 
-/// Values by set.
+/// Maps sets of numbers to lists of values.
 #[derive(Clone, Debug)]
 pub(crate) struct Subsets<T: Copy> {
     nodes: Slab<Node<T>>,
@@ -31,10 +30,10 @@ impl<T: Copy> Default for Node<T> {
     }
 }
 
-/// What searching writes to, kept between calls.
+/// Buffers for matching, reused between calls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scratch {
-    /// Nodes to look at, and the place in the given numbers from where to go on.
+    /// Nodes to visit, each with the position in the given set at which to continue.
     stack: Vec<(usize, usize)>,
 }
 
@@ -47,7 +46,7 @@ impl<T: Copy> Default for Subsets<T> {
 }
 
 impl<T: Copy> Subsets<T> {
-    /// Adds a value to a set, given in rising order; says the value's place there.
+    /// Adds a value under a set, which must be sorted. Returns the value's position.
     pub(crate) fn insert(&mut self, set: &[usize], value: T) -> usize {
         let mut here = self.root;
         for number in set {
@@ -62,7 +61,7 @@ impl<T: Copy> Subsets<T> {
             .unwrap_or_default()
     }
 
-    /// Removes the value at a place of a set; answers with the value that moved there.
+    /// Removes the value at a position under a set. Returns the value that moved there, if any.
     pub(crate) fn remove(&mut self, set: &[usize], place: usize) -> Option<T> {
         let mut path = Vec::new();
         let mut here = self.root;
@@ -86,7 +85,7 @@ impl<T: Copy> Subsets<T> {
         moved
     }
 
-    /// The value at a place of a set.
+    /// Returns the value at a position under a set.
     pub(crate) fn get(&self, set: &[usize], place: usize) -> Option<T> {
         let here = set
             .iter()
@@ -94,8 +93,8 @@ impl<T: Copy> Subsets<T> {
         self.nodes.get(here)?.values.get(place)
     }
 
-    /// Calls `found` with the values of every set within `given`, which rises. Answers how
-    /// many nodes were looked at.
+    /// Calls `found` with the values of every subset of `given`, which must be sorted. Returns the
+    /// number of nodes visited.
     pub(crate) fn within(
         &self,
         given: &[usize],
@@ -112,8 +111,8 @@ impl<T: Copy> Subsets<T> {
             };
             node.values.iter().for_each(&mut found);
             let rest = given.get(from..).unwrap_or_default();
-            // Whichever of the two is shorter, so that neither a long list of headers nor a
-            // node with many children is paid for in full.
+            // Iterate over the shorter of the two, so that neither many headers nor many children
+            // require a full scan.
             if node.children.len() <= rest.len() {
                 for (number, child) in &node.children {
                     if let Ok(place) = rest.binary_search(number) {
@@ -143,12 +142,12 @@ impl<T: Copy> Subsets<T> {
         child
     }
 
-    /// How many values there are.
+    /// Returns the number of values.
     pub(crate) fn len(&self) -> usize {
         self.nodes.iter().map(|(_, node)| node.values.len()).sum()
     }
 
-    /// Panics if a node serves no set.
+    /// Panics if a node is unused or the tree structure is broken.
     pub(crate) fn check_invariants(&self) {
         let mut children = 0;
         for (number, node) in self.nodes.iter() {
@@ -174,7 +173,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_sets_within_are_found_as_by_a_scan(
+        fn subset_search_matches_a_full_scan(
             sets in prop::collection::vec(set(), 0..60),
             given in prop::collection::vec(set(), 1..6),
         ) {
@@ -183,7 +182,7 @@ mod tests {
             for (value, set) in sets.iter().enumerate() {
                 places.push(index.insert(set, value));
             }
-            // Every third goes again.
+            // Remove every third set.
             let mut left: Vec<usize> = (0..sets.len()).collect();
             for value in (0..sets.len()).step_by(3) {
                 if let Some(moved) = index.remove(&sets[value], places[value]) {

@@ -1,11 +1,11 @@
-//! Patterns of words with wildcards, matched against keys of words.
+//! A trie that matches keys against topic patterns with wildcards.
 //!
-//! A key is matched by walking its words once with the set of nodes that the words so far lead
-//! to. A wildcard for many words stays in that set, so any number of them costs at most
-//! (words + 1) × nodes, and each pattern is found once. Wildcards in a key are plain words.
+//! Matching reads the key's words once and tracks the set of reachable nodes. A multi-word wildcard
+//! stays in that set, so matching costs at most (words + 1) × nodes however many wildcards there
+//! are, and each pattern is found once. Wildcards in a key are ordinary words.
 //!
-//! The separator and the two wildcard words are parameters; AMQP's are [`Syntax::AMQP`]
-//! (AMQP 0-9-1 §3.1.3.3).
+//! The separator and the two wildcards are parameters; AMQP's are [`Syntax::AMQP`] (AMQP 0-9-1
+//! §3.1.3.3).
 
 use menzil_model::Map;
 
@@ -15,16 +15,16 @@ use super::slab::Slab;
 /// How keys and patterns are written.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Syntax {
-    /// Stands between two words.
+    /// The byte that separates words.
     pub(crate) separator: u8,
-    /// The word that stands for exactly one word.
+    /// The wildcard that matches exactly one word.
     pub(crate) one: &'static [u8],
-    /// The word that stands for zero words or more.
+    /// The wildcard that matches zero or more words.
     pub(crate) many: &'static [u8],
 }
 
 impl Syntax {
-    /// Topic exchanges.
+    /// The syntax of topic exchanges.
     pub(crate) const AMQP: Self = Self {
         separator: b'.',
         one: b"*",
@@ -40,7 +40,7 @@ impl Syntax {
     }
 }
 
-/// A value for each pattern.
+/// Maps topic patterns to values.
 #[derive(Clone, Debug)]
 pub(crate) struct Trie<V> {
     syntax: Syntax,
@@ -51,7 +51,7 @@ pub(crate) struct Trie<V> {
 #[derive(Clone, Debug)]
 struct Node<V> {
     value: Option<V>,
-    /// This node was reached by the wildcard for many words.
+    /// Whether this node is a multi-word wildcard.
     repeats: bool,
     words: Map<Box<[u8]>, usize>,
     one: Option<usize>,
@@ -74,14 +74,15 @@ impl<V> Node<V> {
     }
 }
 
-/// What matching writes to, kept between calls.
+/// Buffers for matching, reused between calls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scratch {
     here: Vec<usize>,
     next: Vec<usize>,
-    /// The repeating nodes among `next`; any other node has one way in and cannot come twice.
+    /// The multi-word wildcard nodes in `next`. Other nodes have one incoming edge and cannot be
+    /// added twice.
     marks: Marks,
-    /// Nodes looked at since the beginning.
+    /// The total number of nodes visited.
     pub(crate) visits: u64,
 }
 
@@ -96,7 +97,7 @@ impl<V: Default> Trie<V> {
         }
     }
 
-    /// The value of a pattern, made if it is not there.
+    /// Returns the value of a pattern, inserting a default if needed.
     pub(crate) fn entry(&mut self, pattern: &[u8]) -> Option<&mut V> {
         let syntax = self.syntax;
         let mut here = self.root;
@@ -110,13 +111,13 @@ impl<V: Default> Trie<V> {
         Some(node.value.get_or_insert_default())
     }
 
-    /// The value of a pattern.
+    /// Returns a mutable reference to the value of a pattern.
     pub(crate) fn find_mut(&mut self, pattern: &[u8]) -> Option<&mut V> {
         let here = self.find_node(pattern)?;
         self.nodes.get_mut(here)?.value.as_mut()
     }
 
-    /// See [`Trie::find_mut`].
+    /// Returns the value of a pattern.
     pub(crate) fn find(&self, pattern: &[u8]) -> Option<&V> {
         self.nodes.get(self.find_node(pattern)?)?.value.as_ref()
     }
@@ -203,7 +204,7 @@ impl<V: Default> Trie<V> {
         self.report(scratch, found);
     }
 
-    /// As [`Trie::matches`], but that no wildcard stands for the key's first word.
+    /// As [`Trie::matches`], except that no wildcard may match the key's first word.
     pub(crate) fn matches_by_name<'a>(
         &'a self,
         key: &[u8],
@@ -236,7 +237,7 @@ impl<V: Default> Trie<V> {
         }
     }
 
-    /// Takes the set over one word.
+    /// Advances the set of reachable nodes by one word.
     fn step(&self, word: &[u8], scratch: &mut Scratch) {
         std::mem::swap(&mut scratch.here, &mut scratch.next);
         scratch.next.clear();
@@ -260,7 +261,7 @@ impl<V: Default> Trie<V> {
         }
     }
 
-    /// Adds a node to the set, and those that zero words more lead to.
+    /// Adds a node to the set, with the multi-word wildcards that directly follow it.
     fn step_to(&self, node: usize, scratch: &mut Scratch) {
         let mut next = Some(node);
         while let Some(here) = next
@@ -272,14 +273,14 @@ impl<V: Default> Trie<V> {
         }
     }
 
-    /// Every value, in no order that means anything.
+    /// Returns all values, in no particular order.
     pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
         self.nodes
             .iter()
             .filter_map(|(_, node)| node.value.as_ref())
     }
 
-    /// Panics if a node serves no pattern.
+    /// Panics if a node is unused or the tree structure is broken.
     pub(crate) fn check_invariants(&self) {
         let mut children = 0;
         for (number, node) in self.nodes.iter() {
@@ -303,7 +304,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// The definition, word by word.
+    /// The reference model: recursive matching, word by word.
     fn matches(pattern: &[&[u8]], key: &[&[u8]]) -> bool {
         match (pattern.split_first(), key.split_first()) {
             (None, key) => key.is_none(),
@@ -404,7 +405,7 @@ mod tests {
                 scratch.visits
             );
             visits.push(scratch.visits);
-            // The same, where the last word is what does not match.
+            // Repeat with a last word that does not match.
             let before = scratch.visits;
             assert!(found(&trie, format!("{key}.b").as_bytes(), &mut scratch) == [0]);
             let pattern = "#.a.".repeat(count) + "c";
@@ -412,7 +413,7 @@ mod tests {
             assert!(found(&trie, key.as_bytes(), &mut scratch).is_empty());
             assert!(scratch.visits - before <= 2 * bound as u64 + 2 * trie.nodes.len() as u64);
         }
-        // Twice the words and twice the nodes: four times the visits, no more.
+        // Doubling both words and nodes at most quadruples the visits.
         assert!(visits.windows(2).all(|pair| pair[1] <= pair[0] * 4));
     }
 
@@ -460,7 +461,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_trie_finds_what_the_definition_finds(
+        fn the_trie_matches_the_reference_model(
             patterns in prop::collection::vec(text(), 1..40),
             keys in prop::collection::vec(text(), 1..10),
             removed in prop::collection::vec(any::<prop::sample::Index>(), 0..20),
@@ -471,7 +472,7 @@ mod tests {
                 let pattern = index.get(&patterns);
                 trie.remove(pattern);
                 trie.check_invariants();
-                // What stays keeps its number.
+                // Overwrite removed patterns so that the others keep their indexes.
                 for gone in left.iter_mut().filter(|left| *left == pattern) {
                     *gone = b"never.".repeat(40);
                 }

@@ -1,4 +1,4 @@
-//! Exchanges and bindings as an operator sees them, some at a time.
+//! Paginated views of exchanges and bindings for management tools.
 
 use menzil_model::fact::{Destination, ExchangeDefinition};
 use menzil_model::{ExchangeId, Name, Table};
@@ -14,44 +14,44 @@ pub const VIEWED_AT_ONCE: usize = 1000;
 /// An exchange.
 #[derive(Clone, Debug)]
 pub struct ExchangeView {
-    /// As it was declared.
+    /// The exchange as it was declared.
     pub definition: ExchangeDefinition,
-    /// Bindings that begin there.
+    /// The number of outgoing bindings.
     pub bindings: u64,
-    /// What clients published to it since the process started.
+    /// Counters of client publishes since the process started.
     pub publishes: Publishes,
 }
 
-/// A binding, by names.
+/// A binding, with the names of its source and destination.
 #[derive(Clone, Debug)]
 pub struct BindingView {
-    /// The exchange where it begins.
+    /// The source exchange.
     pub source: Name,
-    /// Where it ends.
+    /// The destination queue or exchange.
     pub destination: Object,
     /// The binding key.
     pub key: Name,
-    /// In the order of their names.
+    /// The arguments, sorted by name.
     pub arguments: Table,
 }
 
-/// Which bindings. Those of the default exchange are never among them.
+/// Selects the bindings to list. The default exchange's implicit bindings are never included.
 #[derive(Clone, Debug)]
 pub enum Bindings {
-    /// All.
+    /// All bindings.
     All,
-    /// Those that begin at that exchange.
+    /// The bindings from this exchange.
     From(Name),
-    /// Those that end there.
+    /// The bindings to this queue or exchange.
     To(Object),
 }
 
-/// Where an exchange lies, while the topology has the same generation.
+/// The slot of an exchange, valid until the topology's generation changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ExchangePlace(u32);
 
 impl Topology {
-    /// The exchange of that name, and where it lies.
+    /// Looks up an exchange and its slot by name.
     pub(crate) fn placed_exchange(
         &self,
         name: &[u8],
@@ -88,18 +88,18 @@ impl Topology {
         Some((number, self.points.get(number)?.exchange()?.publishes))
     }
 
-    /// The exchange of that name.
+    /// Returns a view of the named exchange.
     pub fn view_exchange(&self, name: &[u8]) -> Option<ExchangeView> {
         self.exchange_view(*self.exchange_names.get(name)?)
     }
 
-    /// As [`crate::Shard::view_queues`].
+    /// Returns a page of exchanges. Paging works as in [`crate::Shard::view_queues`].
     pub fn view_exchanges(&self, from: usize) -> Option<Vec<ExchangeView>> {
         let some = (from..from + VIEWED_AT_ONCE).filter_map(|number| self.exchange_view(number));
         (from < self.points.end()).then(|| some.collect())
     }
 
-    /// As [`crate::Shard::view_queues`].
+    /// Returns a page of bindings. Paging works as in [`crate::Shard::view_queues`].
     pub fn view_bindings(&self, which: &Bindings, from: usize) -> Option<Vec<BindingView>> {
         let places = from..from + VIEWED_AT_ONCE;
         let point = |number: Option<&usize>| self.points.get(*number?);

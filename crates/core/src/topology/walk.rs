@@ -1,12 +1,11 @@
-//! One publish through the topology, from its exchange to the set of its queues.
+//! Routes one message from its exchange to a set of queues.
 //!
-//! The walk sees one state of the topology, since nothing else has it meanwhile. Each exchange
-//! is visited once, in the order first reached, so cycles end. The alternate exchange is asked
-//! where an exchange itself has no destination for the message; a destination that is an
-//! exchange counts, whatever becomes of the message there.
+//! The topology cannot change during routing. Each exchange is visited once, in the order first
+//! reached, so cycles terminate. The alternate exchange is used if an exchange has no matching
+//! destination. A matching exchange counts as a destination even if it routes the message nowhere.
 //!
-//! The event and trace exchanges route only the broker's own notices. Any other message ends
-//! there, whether it comes by a binding, as an alternate exchange's, or as a dead letter.
+//! The event and trace exchanges route only messages from the broker itself. Any other message
+//! stops there, whether it arrives through a binding, an alternate exchange or dead-lettering.
 
 use menzil_model::fact::{Destination, ExchangeKind};
 use menzil_model::{ExchangeId, Properties, QueueId, StorePurpose, Value};
@@ -18,32 +17,32 @@ use super::marks::Marks;
 use super::point::{Exchange, Point};
 use super::{Topology, federation};
 
-/// Whether a message found a queue.
+/// Whether a message was routed to a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Routed {
-    /// One at least.
+    /// The message reached at least one queue.
     Somewhere,
-    /// None: it is dropped, or returned if mandatory.
+    /// The message is unroutable: it is dropped, or returned if mandatory.
     Nowhere,
 }
 
-/// What the way of a message depends on, beside the topology.
+/// What a route depends on, besides the topology.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Grounds {
-    /// Its exchange, routing keys and headers.
+    /// The message's exchange, routing keys and headers.
     Keys,
-    /// Its other properties too.
+    /// The message's other properties as well.
     Properties,
-    /// Chance: the next one like it may go elsewhere.
+    /// A random choice: an identical message may be routed differently.
     Chance,
 }
 
 /// Tells whether a queue has a consumer on the publisher's node.
 pub(crate) type IsLocal<'a> = &'a dyn Fn(QueueId) -> bool;
 
-/// Where a message goes, and the room that finding it out needs. Kept by the caller between
-/// publishes, so that routing allocates nothing.
+/// The result of routing a message, with working buffers. The caller reuses it between publishes,
+/// so that routing does not allocate.
 #[derive(Clone, Debug, Default)]
 pub struct Targets {
     reached: Reached,
@@ -54,28 +53,28 @@ pub struct Targets {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Walk {
     Plain,
-    /// It stops at an exchange that delays.
+    /// A message with a delay, which stops at a delayed exchange.
     Delayed,
-    /// It starts at one of the broker's own exchanges.
+    /// An event or trace that the broker publishes to one of its own exchanges.
     Notice,
 }
 
-/// What a walk has come to.
+/// The nodes that routing has reached so far.
 #[derive(Clone, Debug, Default)]
 struct Reached {
-    /// Numbers of the points that were reached.
+    /// The slots of the reached nodes.
     marks: Marks,
     queues: Vec<QueueId>,
-    /// Stores of the exchanges that it passed, each once.
+    /// The retention stores of the visited exchanges, without duplicates.
     stores: Vec<QueueId>,
-    /// Stores of the exchanges that keep it until it is due, each once.
+    /// The delay stores that must hold the message, without duplicates.
     delays: Vec<QueueId>,
-    /// Numbers of the exchanges, in the order first reached.
+    /// The slots of the exchanges, in the order first reached.
     exchanges: Vec<usize>,
 }
 
 impl Targets {
-    /// Without any.
+    /// Creates an empty result.
     pub fn new() -> Self {
         Self::default()
     }
@@ -86,22 +85,22 @@ impl Targets {
         &self.reached.queues
     }
 
-    /// The stores of exchanges that are to keep the last message.
+    /// Returns the hidden queues of the exchanges that must retain the last message.
     pub fn stores(&self) -> &[QueueId] {
         &self.reached.stores
     }
 
-    /// The stores of exchanges that are to keep the last message until it is due.
+    /// Returns the hidden queues of the exchanges that must delay the last message.
     pub fn delays(&self) -> &[QueueId] {
         &self.reached.delays
     }
 
-    /// Numbers of the exchanges that the last message came to, in the order first reached.
+    /// Returns the slots of the exchanges that the last message visited, in order.
     pub(super) fn exchanges(&self) -> &[usize] {
         &self.reached.exchanges
     }
 
-    /// Whether the last message came to that exchange, and does not wait there.
+    /// Whether the last message passed through the exchange without being delayed there.
     pub(crate) fn has_passed(&self, topology: &Topology, exchange: ExchangeId) -> bool {
         let point = topology.numbers.get(&Destination::Exchange(exchange));
         let routes = |point: usize| {
@@ -114,12 +113,12 @@ impl Targets {
                 .contains(&QueueId::store_of(exchange, StorePurpose::Delay))
     }
 
-    /// Lets what goes by chance go by other numbers than another's.
+    /// Seeds the generator that random exchanges use.
     pub fn seed(&mut self, seed: u64) {
         self.scratch.single.chance = Chance::from(seed);
     }
 
-    /// What the way of the last message depends on beside the topology.
+    /// Returns what the last message's route depended on, besides the topology.
     pub fn grounds(&self) -> Grounds {
         let scratch = &self.scratch.single;
         match (scratch.by_chance, scratch.by_properties) {
@@ -129,8 +128,7 @@ impl Targets {
         }
     }
 
-    /// How many bindings and nodes of topic and headers exchanges were looked at, over all
-    /// messages.
+    /// Returns the total number of bindings and nodes examined in topic and headers exchanges.
     pub fn visits(&self) -> u64 {
         self.scratch.trie.visits + self.scratch.headers.visits
     }
@@ -156,8 +154,7 @@ impl Reached {
 }
 
 impl Topology {
-    /// Finds the queues of a message published to an exchange. The `BCC` of its headers is not
-    /// looked at.
+    /// Finds the queues for a message published to an exchange. Headers exchanges ignore `BCC`.
     pub fn route(
         &self,
         from: ExchangeId,
@@ -168,8 +165,7 @@ impl Topology {
         self.walk((from, keys, properties), targets, Walk::Plain, None)
     }
 
-    /// As [`Topology::route`], for a message that is to wait: at an exchange that delays it goes
-    /// no further.
+    /// As [`Topology::route`], for a message with a delay. Routing stops at delayed exchanges.
     pub fn route_delayed(
         &self,
         from: ExchangeId,
@@ -195,7 +191,7 @@ impl Topology {
     /// exchanges prefer the queues that it accepts.
     pub(crate) fn route_published(
         &self,
-        way: (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
+        message: (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
         is_delayed: bool,
         is_local: Option<IsLocal<'_>>,
         targets: &mut Targets,
@@ -205,7 +201,7 @@ impl Topology {
         } else {
             Walk::Plain
         };
-        self.walk(way, targets, walk, is_local)
+        self.walk(message, targets, walk, is_local)
     }
 
     fn walk(
@@ -305,7 +301,7 @@ impl Topology {
     }
 }
 
-/// The message asks recent history not to keep it.
+/// Whether the message has `x-recent-history-no-store` set to true.
 fn is_not_for_history(properties: &Properties<'_>) -> bool {
     let mut headers = properties.header_fields();
     headers.any(|(name, value)| name == NO_STORE && matches!(value, Value::Bool(true)))

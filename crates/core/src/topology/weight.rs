@@ -1,5 +1,4 @@
-//! What an exchange or a binding of the hash and random kinds must say of itself, and the texts'
-//! parts where it does not.
+//! Parsing and validation of the arguments and binding keys of hash and random exchanges.
 
 use menzil_model::fact::{Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::{Name, Table, Value};
@@ -8,12 +7,12 @@ use crate::api::{Object, Refusal};
 use crate::arguments::Term;
 use crate::arguments::mistaken;
 
-/// What of a message a consistent hash exchange hashes.
+/// The part of a message that a consistent hash exchange hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HashOn {
     /// The routing key.
     RoutingKey,
-    /// The header of that name.
+    /// The header with this name.
     Header(Box<[u8]>),
     /// A property.
     Property(HashProperty),
@@ -28,7 +27,7 @@ pub(crate) enum HashProperty {
 }
 
 impl HashOn {
-    /// Reads the arguments of an exchange; those that cannot be ask for the routing key.
+    /// Parses the exchange arguments. Missing or invalid ones select the routing key.
     pub(crate) fn of(arguments: &Table) -> Self {
         match (arguments.find(HEADER), arguments.find(PROPERTY)) {
             (Some(Value::LongString(name)), _) => Self::Header(Box::from(name)),
@@ -41,7 +40,7 @@ impl HashOn {
 }
 
 impl HashProperty {
-    /// As `hash-property` has it.
+    /// Returns the name used in `hash-property`.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::CorrelationId => "correlation_id",
@@ -87,7 +86,7 @@ pub(crate) fn check_hash_arguments(arguments: &Table, object: &Object) -> Result
     }
 }
 
-/// The argument `x-max-weight`: what is above counts as it.
+/// Returns `x-max-weight` or its default. Higher weights are clamped to it.
 pub(crate) fn weight_max(arguments: &Table) -> u16 {
     let given = arguments
         .find(MAX_WEIGHT.as_bytes())
@@ -100,7 +99,7 @@ fn weight_max_of(value: Value<'_>) -> Option<u16> {
     (1..=WEIGHT_MAX).contains(&number).then_some(number)
 }
 
-/// Checks the key and the destination of a new binding of the kinds that ask something of them.
+/// Validates the key and destination of a new binding, for exchange types that restrict them.
 pub(crate) fn check_key(
     exchange: &ExchangeDefinition,
     destination: Destination,
@@ -116,7 +115,7 @@ pub(crate) fn check_key(
     }
 }
 
-/// The weight that a binding key stands for.
+/// Parses a binding key as a weight.
 pub(crate) fn weight_of(key: &[u8]) -> Result<u16, Refusal> {
     let (negative, digits) = match key {
         [b'-', digits @ ..] => (true, digits),
@@ -189,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_exchange_hashes_one_thing_that_it_knows() {
+    fn a_hash_exchange_accepts_one_header_or_known_property() {
         let text = |name: &str, value: &'static str| {
             TableBuilder::new().field(name, Value::LongString(value.as_bytes()))
         };

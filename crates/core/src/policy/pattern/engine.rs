@@ -14,14 +14,14 @@ use super::translate::{TOO_LARGE, translate};
 /// Stands for a newline that is not the last byte of a name.
 pub(super) const INNER_NEWLINE: char = '\u{100}';
 
-/// Backtracking steps for one name. Each look-around, atomic group and backreference that is
-/// tried counts as a step.
+/// Maximum backtracking steps for one name. Each look-around, atomic group and backreference that
+/// is tried counts as a step.
 const STEPS_MAX: usize = 10_000;
 
-/// Bytes of a compiled expression, and of each cache of the backtracking engine.
+/// Maximum size of a compiled expression, and of each cache of the backtracking engine.
 const COMPILED_BYTES_MAX: usize = 128 << 10;
 
-/// Elements of a backtracking pattern, with counted repetitions written out.
+/// Maximum elements in a backtracking pattern, with counted repetitions expanded.
 const ELEMENTS_MAX: usize = 8192;
 
 /// A compiled PCRE expression.

@@ -15,7 +15,7 @@ impl Translator<'_> {
             Some(b'A' | b'G') => Piece::anchor(r"\A"),
             Some(b'z') => Piece::anchor(r"\z"),
             Some(b'Z') => self.end(false),
-            // It moves the start of the match, which no caller asks for.
+            // `\K` only moves the start of the match, which no caller uses.
             Some(b'K') => Piece::anchor(""),
             Some(b'b') => self.boundary("!", "="),
             Some(b'B') => self.boundary("=", "!"),

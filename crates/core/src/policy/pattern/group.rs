@@ -2,7 +2,7 @@
 
 use super::translate::{Flags, Parsed, Piece, RECURSION, Translator};
 
-/// Groups within groups.
+/// Maximum nesting depth of groups.
 const DEPTH_MAX: usize = 50;
 
 /// A capturing group.

@@ -13,10 +13,10 @@ use regex_automata::{Anchored, MatchKind};
 
 use super::translate::translate;
 
-/// Pairs of states that one comparison may visit.
+/// Maximum number of state pairs that one comparison visits.
 const PAIRS_MAX: usize = 4096;
 
-/// Bytes of each automaton.
+/// Maximum size of each automaton.
 const AUTOMATON_BYTES_MAX: usize = 4 << 20;
 
 /// The result of [`Inclusion::of`].

@@ -4,7 +4,7 @@
 use super::Pattern;
 use super::engine::{latin1, linear};
 
-/// `None` if 0.1.0 refused the pattern.
+/// Compiles a pattern as 0.1.0 did. Returns `None` if 0.1.0 refused it.
 pub(super) fn compile(pattern: &[u8], is_caseless: bool) -> Option<Pattern> {
     let compile = |text: &str| linear(text, is_caseless);
     let text = latin1(pattern);
@@ -25,9 +25,9 @@ pub(super) fn compile(pattern: &[u8], is_caseless: bool) -> Option<Pattern> {
     })
 }
 
-/// What a pattern looks ahead for at its beginning, whether it wants it, and what follows. `None`
-/// where it does not begin so, or has alternatives outside of any group: those that come later
-/// do not look.
+/// Splits a pattern that starts with a look-ahead into the look-ahead, whether it is positive, and
+/// the rest. Returns `None` for other patterns, and if there is a top-level `|`, because the
+/// look-ahead would not apply to later alternatives.
 fn look_ahead(text: &str) -> Option<(&str, bool, &str)> {
     let inner = text.strip_prefix("^(?")?;
     let (inner, is_wanted) = match inner.strip_prefix('!') {
@@ -42,7 +42,8 @@ fn look_ahead(text: &str) -> Option<(&str, bool, &str)> {
         .then_some((ahead, is_wanted, rest))
 }
 
-/// Of "does not contain" and "does not end with": what is not to be found, and what is.
+/// Recognizes the "does not contain" and "does not end with" idioms. Returns the expression that
+/// must not match and the one that must.
 fn negation(text: &str) -> Option<(String, &'static str)> {
     let forms = [
         ("^((?!", ").)*$", "", "^.*$"),
@@ -58,7 +59,7 @@ fn negation(text: &str) -> Option<(String, &'static str)> {
     })
 }
 
-/// The first place of a character that stands in no group and no class.
+/// Returns the first position of `wanted` outside any group or character class.
 fn closing(text: &str, wanted: char) -> Option<usize> {
     let (mut depth, mut class) = (0_u32, None);
     let mut characters = text.char_indices();
@@ -67,7 +68,7 @@ fn closing(text: &str, wanted: char) -> Option<usize> {
             ('\\', _) => {
                 characters.next();
             }
-            // A bracket that comes first in a class stands for itself.
+            // A `]` at the start of a class is a literal.
             (']', Some(start)) if place > start => class = None,
             (_, Some(_)) => {}
             ('[', None) => {

@@ -7,7 +7,7 @@ fn matches(pattern: &str, name: &str) -> bool {
 }
 
 #[test]
-fn a_pattern_is_found_anywhere_unless_it_says_where() {
+fn a_pattern_matches_anywhere_unless_anchored() {
     assert!(matches("rder", "orders"));
     assert!(!matches("^rder", "orders"));
     assert!(matches("^orders\\.(eu|us)$", "orders.eu"));
@@ -21,7 +21,7 @@ fn a_pattern_is_found_anywhere_unless_it_says_where() {
 }
 
 #[test]
-fn what_does_not_begin_with_something_may_be_asked_for() {
+fn leading_look_ahead_is_supported() {
     let pattern = "^(?!amq\\.)";
     assert!(matches(pattern, "orders") && !matches(pattern, "amq.gen-1"));
     let pattern = "^(?!amq\\.|tmp[)|]).*\\.work$";
@@ -42,7 +42,7 @@ fn names_are_bytes() {
 }
 
 #[test]
-fn what_is_no_expression_or_too_large_is_refused() {
+fn invalid_or_oversized_patterns_are_refused() {
     for wrong in ["[a", "(a", "a{9999}{9999}", "*", "(?<=a+)b", "\\1"] {
         assert!(Pattern::new(wrong.as_bytes()).is_err(), "{wrong}");
     }

@@ -1,4 +1,4 @@
-//! How near a message's headers come to a binding that does not match them.
+//! Near-miss detection for the bindings of a headers exchange.
 
 use menzil_model::table::Fields;
 use menzil_model::{Name, Value};
@@ -10,7 +10,7 @@ use super::Miss;
 use super::words::{Budget, letters_apart};
 use crate::arguments::shown;
 
-/// What the headers lack for that binding, with what it costs; `None` where it is not near.
+/// Returns the cost of a near miss and the unmet conditions, or `None` if it is not a near miss.
 pub(super) fn near(
     criteria: Criteria<'_>,
     headers: Fields<'_>,
@@ -30,7 +30,7 @@ pub(super) fn near(
     missed.sort_by_key(|(cost, _)| *cost);
     let alone = if met == 0 { COST_ALONE } else { 0 };
     match criteria.mode {
-        // The nearest of them would have been enough.
+        // With `any`, meeting the cheapest condition would be enough.
         Mode::Any => {
             let (cost, miss) = missed.into_iter().next()?;
             (cost < COST_ABSENT).then(|| (cost + alone, vec![miss]))
@@ -44,7 +44,7 @@ pub(super) fn near(
     }
 }
 
-/// Why a condition does not hold, if it does not.
+/// Returns the cost and reason of an unmet condition, or `None` if the condition holds.
 fn missing(
     name: &[u8],
     wanted: Value<'_>,
@@ -84,7 +84,7 @@ fn missing(
         (Value::LongString(wanted), Value::LongString(given)) => {
             letters_apart(wanted, given, budget).is_some()
         }
-        // A number and its digits.
+        // For example, the number 5 and the string "5".
         _ => wanted_text.trim_matches('"') == given_text.trim_matches('"'),
     };
     let cost = if is_close { 1 } else { COST_VALUE };
@@ -106,6 +106,6 @@ fn canonical(value: Value<'_>, side: Side) -> Vec<u8> {
 
 const COST_VALUE: u32 = 2;
 const COST_ABSENT: u32 = 3;
-/// Nothing at all of the binding holds.
+/// Extra cost if none of the binding's conditions holds.
 const COST_ALONE: u32 = 2;
 const COST_SUM_MAX: u32 = 3;

@@ -1,8 +1,8 @@
-//! Where a message would go and why, without publishing it.
+//! Explains where a message would be routed and why, without publishing it.
 //!
-//! What matches is asked of the same indexes that route, so that the answer cannot differ from
-//! what happens. What nearly matches is looked for among the other bindings, within a budget.
-//! Everything listed has a bound; counts are whole.
+//! Matches come from the indexes that do the real routing, so the two cannot disagree. The other
+//! bindings are searched for near misses, within a work budget. Lists may be truncated, but counts
+//! are exact.
 
 mod headers;
 mod probe;
@@ -24,143 +24,143 @@ use crate::headers::delay_of;
 pub use probe::{NearestSearch, Probe};
 use words::{Budget, letters_apart};
 
-/// What would become of a message.
+/// The result of a routing dry run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
-    /// Why it would be refused; nothing of its way is there then.
+    /// Why the publish would be refused. If set, no route is reported.
     pub refusal: Option<Refusal>,
-    /// Exchanges whose names may be meant where there is none of that name, the nearest first.
+    /// Similar exchange names, closest first, if the exchange does not exist.
     pub similar: Vec<Name>,
-    /// The exchanges that it comes to, in the order in which it does.
+    /// The exchanges that the message visits, in order.
     pub visits: Vec<Visit>,
-    /// The queues that it reaches, by name.
+    /// The queues that the message reaches, sorted by name.
     pub queues: Vec<Reach>,
-    /// There were more visits, bindings or queues than are listed.
+    /// Whether the list of visits, bindings or queues was truncated.
     pub is_cut: bool,
 }
 
-/// A queue that is reached.
+/// A queue that the message reaches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reach {
-    /// Its name.
+    /// The queue name.
     pub queue: Name,
-    /// By chance another one may be reached in its place.
+    /// Whether a random exchange may choose another queue instead.
     pub by_chance: bool,
 }
 
-/// An exchange that the message comes to.
+/// An exchange that the message visits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Visit {
-    /// Its name.
+    /// The exchange name.
     pub exchange: Name,
-    /// Its type.
+    /// The exchange type.
     pub kind: ExchangeKind,
-    /// How it routes: of one that delays, as another type does.
+    /// The type that determines routing. For a delayed exchange, this is its `x-delayed-type`.
     pub routes_as: ExchangeKind,
-    /// Whether the message waits here before it goes on; of an exchange that delays.
+    /// Whether the message is delayed here. `None` if this is not a delayed exchange.
     pub wait: Option<Wait>,
-    /// How the message came there.
+    /// How the message reached this exchange.
     pub from: Arrival,
-    /// How many bindings begin there; for the default exchange, how many queues there are.
+    /// The number of outgoing bindings or, for the default exchange, of queues.
     pub bindings: usize,
-    /// How many bindings take the message, those that are not listed too.
+    /// The number of matching bindings, including any that are not listed.
     pub matched_count: usize,
-    /// Bindings that take it. Of an exchange that goes by chance, all it may choose from.
+    /// The matching bindings. For a random exchange, all the candidates.
     pub matched: Vec<Taken>,
-    /// Bindings that nearly take it, the nearest first.
+    /// The bindings that almost match, closest first.
     pub near: Vec<Near>,
-    /// What it chooses one destination by, if it does.
+    /// How the destination is chosen, if the exchange routes to only one.
     pub choice: Option<Choice>,
     /// The alternate exchange, if it has one.
     pub alternate: Option<Alternate>,
 }
 
-/// Whether a message waits in an exchange that delays.
+/// Whether a delayed exchange holds the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// For so many milliseconds, as its header `x-delay` says.
+    /// The message is held for this many milliseconds, as set by `x-delay`.
     For(u64),
-    /// It has no `x-delay` that counts.
+    /// The message has no valid `x-delay` header.
     NotAsked,
-    /// It has waited on its way before.
+    /// An earlier exchange on the route already delayed the message.
     Before,
 }
 
-/// How a message came to an exchange.
+/// How a message reached an exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Arrival {
-    /// It was published there.
+    /// The message was published to the exchange.
     Publisher,
-    /// By a binding from that exchange.
+    /// Through a binding from the named exchange.
     Exchange(Name),
-    /// As the alternate of that exchange.
+    /// As the alternate exchange of the named exchange.
     AlternateOf(Name),
 }
 
-/// A binding and where it leads.
+/// A binding and its destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Taken {
     /// The binding key.
     pub key: Name,
-    /// The arguments.
+    /// The binding arguments.
     pub arguments: Table,
     /// Whether its exchange has `x-empty-matches-any`.
     pub empty_matches_any: bool,
-    /// Where to.
+    /// The destination queue or exchange.
     pub to: Object,
 }
 
-/// A binding that does not take the message and nearly does.
+/// A binding that almost matches the message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Near {
     /// The binding.
     pub binding: Taken,
-    /// What keeps it from taking the message.
+    /// The reasons why the binding does not match.
     pub misses: Vec<Miss>,
 }
 
-/// What keeps a binding from taking a message.
+/// A reason why a binding does not match a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Miss {
-    /// A word of the key is another one.
+    /// One word of the routing key differs.
     Word {
-        /// Which word of the key, from 1.
+        /// The position of the word in the routing key, starting at 1.
         place: usize,
-        /// What the binding has there.
+        /// The word in the binding key.
         wanted: Name,
-        /// What the key has.
+        /// The word in the routing key.
         given: Name,
     },
-    /// The key has a word more.
+    /// The routing key has an extra word.
     WordMore {
-        /// Which, from 1.
+        /// The position of the word in the routing key, starting at 1.
         place: usize,
-        /// The word.
+        /// The extra word.
         given: Name,
     },
-    /// The key has a word less.
+    /// The routing key is missing a word.
     WordLess {
-        /// Where it would be, from 1.
+        /// The position of the missing word, starting at 1.
         place: usize,
-        /// What the binding has there.
+        /// The word in the binding key.
         wanted: Name,
     },
-    /// There is no header of that name.
+    /// A required header is missing.
     HeaderAbsent {
-        /// The name.
+        /// The header name.
         header: Name,
-        /// The value it would have; `None` where any will do.
+        /// The required value, or `None` if any value matches.
         wanted: Option<String>,
-        /// One that there is and that may be meant.
+        /// A header of the message with a similar name.
         similar: Option<Name>,
     },
-    /// A header has another value, or one of another type.
+    /// A header has a different value or type.
     HeaderValue {
-        /// The name.
+        /// The header name.
         header: Name,
-        /// What the binding asks for.
+        /// The value that the binding requires.
         wanted: String,
-        /// What the message has.
+        /// The value in the message.
         given: String,
     },
 }
@@ -168,60 +168,60 @@ pub enum Miss {
 /// How an exchange chooses one of its destinations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Choice {
-    /// Out of how many.
+    /// The number of candidate destinations.
     pub of: usize,
-    /// By what.
+    /// The selection method.
     pub by: ChosenBy,
 }
 
-/// What a destination is chosen by.
+/// The method that selects a destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChosenBy {
-    /// By a hash of the routing key.
+    /// A hash of the routing key.
     RoutingKey,
-    /// By a hash of all routing keys.
+    /// A hash of all routing keys, including `CC` and `BCC`.
     RoutingKeys,
-    /// By a hash of the header of that name.
+    /// A hash of a header.
     Header {
-        /// The name.
+        /// The header name.
         header: Name,
-        /// Without it, all messages go to one queue.
+        /// Whether the header is missing. All messages without it go to the same queue.
         is_absent: bool,
     },
-    /// By a hash of that property.
+    /// A hash of a message property.
     Property {
-        /// The name.
+        /// The property name.
         property: &'static str,
-        /// Without it, all messages go to one queue.
+        /// Whether the property is missing. All messages without it go to the same queue.
         is_absent: bool,
     },
-    /// By chance.
+    /// Random selection.
     Chance,
 }
 
 /// An alternate exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Alternate {
-    /// Its name.
+    /// The exchange name.
     pub exchange: Name,
-    /// There is none of that name.
+    /// Whether the alternate exchange does not exist.
     pub is_missing: bool,
-    /// The message goes there, since nothing takes it here.
+    /// Whether the message goes to the alternate exchange because no binding matched.
     pub is_taken: bool,
 }
 
-/// Where the walk is: what it found, and what follows from what.
+/// The state of the traversal that builds an [`Explanation`].
 struct Walk<'a, 'k, 'p> {
     topology: &'a Topology,
     keys: &'a RoutingKeys<'k>,
     properties: &'a Properties<'p>,
     scratch: Scratch,
     budget: Budget,
-    /// Numbers of the exchanges to come to, how, and whether it has waited by then.
+    /// Nodes to visit: slot, how it was reached, and whether the message was already delayed.
     ahead: Vec<(usize, Arrival, bool)>,
-    /// How long the message waits where it does.
+    /// The message's `x-delay`, in milliseconds.
     delay: Option<u64>,
-    /// From point to point, and whether by chance.
+    /// Traversed edges: source slot, destination slot, and whether the choice was random.
     edges: Vec<(usize, usize, bool)>,
     seen: Set<usize>,
     visits: Vec<Visit>,
@@ -229,7 +229,7 @@ struct Walk<'a, 'k, 'p> {
 }
 
 impl Topology {
-    /// Explains where a message would go that is published to the exchange of that name.
+    /// Explains how a message published to the named exchange would be routed.
     pub fn explain(
         &self,
         exchange: &Name,
@@ -279,7 +279,7 @@ impl Topology {
         walk.explanation(start)
     }
 
-    /// The exchanges whose names are a slip of the pen away from that one.
+    /// Returns the exchange names that differ from `name` by a likely typo.
     fn similar_exchanges(&self, name: &Name) -> Vec<Name> {
         let mut budget = Budget(BUDGET);
         let near = self.exchange_names.keys().filter_map(|other| {
@@ -377,7 +377,7 @@ impl Walk<'_, '_, '_> {
         }
     }
 
-    /// The bindings that take the message, by their number.
+    /// Returns the matching bindings, keyed by binding slot.
     fn ends_of(&mut self, index: &Index) -> BTreeMap<usize, End> {
         let mut ends = BTreeMap::new();
         let living = self.topology.living();
@@ -393,7 +393,7 @@ impl Walk<'_, '_, '_> {
         ends
     }
 
-    /// The queues whose names are routing keys, as if they had bindings.
+    /// Returns the default exchange's implicit bindings to the queues named by the routing keys.
     fn queues_by_name(&self) -> BTreeMap<usize, End> {
         let mut ends = BTreeMap::new();
         for key in self.keys.iter() {
@@ -457,7 +457,7 @@ impl Walk<'_, '_, '_> {
         })
     }
 
-    /// The bindings that nearly take the message, of those that do not.
+    /// Returns the bindings that do not match the message but almost do.
     fn near(
         &mut self,
         number: usize,
@@ -536,7 +536,7 @@ impl Walk<'_, '_, '_> {
         near.collect()
     }
 
-    /// How near the nearest of the routing keys comes to a binding key.
+    /// Returns the closest near miss between a binding key and any of the routing keys.
     fn near_key(&mut self, binding_key: &[u8], is_topic: bool) -> Option<(u32, Miss)> {
         let budget = &mut self.budget;
         let keys = self.keys.iter();
@@ -544,7 +544,7 @@ impl Walk<'_, '_, '_> {
         near.min_by_key(|(cost, _)| *cost)
     }
 
-    /// Whether each queue is reached for certain, or perhaps.
+    /// Builds the result, marking the queues that are reached only through a random choice.
     fn explanation(mut self, start: usize) -> Explanation {
         let mut next: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
         for (from, to, _) in self.edges.iter().filter(|(_, _, by_chance)| !by_chance) {
@@ -585,19 +585,19 @@ impl Walk<'_, '_, '_> {
 }
 
 impl Explanation {
-    /// Whether no queue would have the message.
+    /// Whether the message would reach no queue.
     pub fn is_unroutable(&self) -> bool {
         self.queues.is_empty()
     }
 }
 
-/// Exchanges, and bindings of one of them, that are listed.
+/// Maximum number of listed exchanges, and of listed bindings per exchange.
 const LISTED_MAX: usize = 100;
-/// Queues that are listed.
+/// Maximum number of listed queues.
 const QUEUES_MAX: usize = 10_000;
-/// Near bindings of one exchange that are listed.
+/// Maximum number of listed near misses per exchange.
 const NEAR_MAX: usize = 5;
-/// Names that may be meant.
+/// Maximum number of suggested exchange names.
 const SIMILAR_MAX: usize = 3;
-/// Pairs of words or letters that are compared in all.
+/// Maximum total number of word or letter comparisons.
 const BUDGET: u64 = 20_000_000;

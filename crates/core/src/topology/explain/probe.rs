@@ -1,4 +1,4 @@
-//! Inexpensive questions about a routing key, for views that are refreshed often.
+//! Inexpensive routing queries, for views that are refreshed often.
 
 use menzil_model::{Name, Properties};
 
@@ -12,11 +12,11 @@ use super::words::{self, Budget};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Probe {
-    /// Whether it reaches a queue.
+    /// Whether the message reaches a queue.
     pub is_routed: bool,
-    /// The last exchange that it comes to.
+    /// The last exchange visited.
     pub last: Name,
-    /// The last exchange that it comes to other than as an alternate exchange.
+    /// The last exchange visited that is not an alternate exchange.
     pub last_bound: Name,
 }
 
@@ -89,7 +89,7 @@ impl Default for NearestSearch {
 }
 
 impl NearestSearch {
-    /// The index of the nearest of binding keys that do not match, and how the key differs from it.
+    /// Returns the index of the closest non-matching binding key, and how `key` differs from it.
     pub fn find<'a>(
         &mut self,
         key: &Name,

@@ -1,5 +1,5 @@
-//! How near a key comes to a pattern that does not match it: one word that is misspelt or another,
-//! one word more, or one less. What needs two such changes is not near.
+//! Near-miss detection for routing keys. A key almost matches a pattern if one word is misspelled,
+//! different, extra or missing. A key that needs two such changes is not a near miss.
 
 use std::cmp::Reverse;
 
@@ -7,12 +7,12 @@ use menzil_model::Name;
 
 use super::Miss;
 
-/// What may be spent on looking for what is near, counted in pairs of words or letters.
+/// The remaining work budget of a near-miss search, in word or letter comparisons.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Budget(pub(super) u64);
 
 impl Budget {
-    /// Takes as much; false where it is used up.
+    /// Deducts `pairs` comparisons. Returns false if the budget is exhausted.
     pub(super) fn spend(&mut self, pairs: usize) -> bool {
         let left = self.0.checked_sub(pairs as u64);
         self.0 = left.unwrap_or_default();
@@ -20,12 +20,12 @@ impl Budget {
     }
 }
 
-/// The one change, and what it costs: the nearest has the least.
+/// A single edit and its cost. A lower cost means a closer match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Change {
     cost: u32,
     kind: Kind,
-    /// Places in pattern and key, from 0; of several that are as good the last one.
+    /// Zero-based positions in the pattern and the key. Ties go to the last position.
     place: Reverse<(usize, usize)>,
 }
 
@@ -37,8 +37,8 @@ enum Kind {
     Other,
 }
 
-/// The change that makes the pattern match the key, and its cost; `None` where it is not near, or
-/// where the budget is used up.
+/// Returns the cheapest edit that makes the key match the pattern, and its cost. Returns `None` if
+/// there is no near miss or the budget is exhausted.
 pub(super) fn near(
     pattern: &[u8],
     key: &[u8],
@@ -52,7 +52,7 @@ pub(super) fn near(
     let is_many = |word: &[u8]| has_wildcards && word == b"#";
     let is_one = |word: &[u8]| has_wildcards && word == b"*";
     let is_literal = |word: &[u8]| !is_many(word) && !is_one(word);
-    // Something of the pattern must be left when the change is made: else everything is near.
+    // At least one literal word must remain after the edit, or every key would be a near miss.
     let literals = pattern.iter().filter(|word| is_literal(word)).count();
     let manies = pattern.iter().filter(|word| is_many(word)).count();
     let (least, most) = (
@@ -69,7 +69,8 @@ pub(super) fn near(
     if !budget.spend((pattern.len() + 1) * (key.len() + 1)) {
         return None;
     }
-    // By key words consumed: reached without a change, and reached with the cheapest one.
+    // For each count of key words consumed: whether it is reachable without an edit, and the
+    // cheapest edit that reaches it.
     let mut row: Vec<(bool, Option<Change>)> = vec![(false, None); key.len() + 1];
     if let Some(start) = row.first_mut() {
         start.0 = true;
@@ -86,7 +87,7 @@ pub(super) fn near(
                 }
                 continue;
             }
-            // One word less than the pattern asks for.
+            // The key is missing this word of the pattern.
             let is_left = literals > usize::from(is_literal(word));
             let less = (clean && is_left).then_some(Change {
                 cost: COST_COUNT + u32::from(is_literal(word)),
@@ -147,7 +148,7 @@ fn is_plainly_far(pattern: &[u8], key: &[u8]) -> bool {
     first.is_some_and(differs) && last.is_some_and(differs)
 }
 
-/// One word more than the pattern asks for.
+/// Updates a row with the edits that skip one extra word in the key.
 fn across(row: &mut [(bool, Option<Change>)], at: usize, key: &[&[u8]], literals: usize) {
     if literals == 0 {
         return;
@@ -183,8 +184,8 @@ fn substitution(
     }
 }
 
-/// How many letters two texts are apart, if that is few enough for a slip of the pen: letters that
-/// are missing, too many, others, or two that changed places.
+/// Returns the edit distance of two strings if it is small enough for a typo. Insertions,
+/// deletions, substitutions and transpositions each count as one.
 pub(super) fn letters_apart(left: &[u8], right: &[u8], budget: &mut Budget) -> Option<u32> {
     let longer = left.len().max(right.len());
     if left.eq_ignore_ascii_case(right) {
@@ -219,11 +220,11 @@ pub(super) fn letters_apart(left: &[u8], right: &[u8], budget: &mut Budget) -> O
         before = std::mem::replace(&mut row, next);
     }
     let apart = row.last().copied()?;
-    // Two of four letters are another word.
+    // More than one edit in three letters is a different word, not a typo.
     (apart <= SLIPS_MAX && apart as usize * 3 <= longer).then_some(apart)
 }
 
-/// As topic exchanges see them.
+/// Splits a key into words, as a topic exchange does.
 fn words(text: &[u8]) -> Vec<&[u8]> {
     if text.is_empty() {
         return Vec::new();
@@ -231,9 +232,9 @@ fn words(text: &[u8]) -> Vec<&[u8]> {
     text.split(|byte| *byte == b'.').collect()
 }
 
-/// Slips of the pen in one word.
+/// Maximum number of typos in one word.
 const SLIPS_MAX: u32 = 2;
-/// Longer words are the same or others.
+/// Longer words are not checked for typos.
 const LETTERS_MAX: usize = 64;
 const COST_COUNT: u32 = 3;
 const COST_OTHER: u32 = 5;
@@ -261,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn one_word_may_be_misspelt_other_too_many_or_missing() {
+    fn one_misspelled_different_extra_or_missing_word_is_a_near_miss() {
         for (pattern, key, what) in [
             ("order.created", "orders.created", "1: orders for order"),
             (
@@ -289,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn what_needs_more_than_one_change_is_far() {
+    fn two_edits_are_not_a_near_miss() {
         for (pattern, key) in [
             ("order.#", "invoice.paid"),
             ("order.created", "invoice.paid"),
@@ -308,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn looking_ends_with_the_budget() {
+    fn the_search_stops_when_the_budget_is_exhausted() {
         let pattern = "#.a.".repeat(40);
         let key = "b.".repeat(120);
         let mut budget = Budget(5000);

@@ -1,4 +1,4 @@
-//! Alternate exchanges.
+//! Tests of alternate exchanges.
 
 use menzil_model::{TableBuilder, Value};
 
@@ -26,7 +26,7 @@ fn topology(exchanges: impl IntoIterator<Item = ExchangeDefinition>) -> Topology
 }
 
 #[test]
-fn the_alternate_takes_what_the_exchange_itself_sends_nowhere() {
+fn the_alternate_exchange_receives_unmatched_messages() {
     let mut topology = topology([
         with_alternate(1, "main", ExchangeKind::Direct, "spare"),
         exchange(2, "spare", ExchangeKind::Fanout),
@@ -48,7 +48,7 @@ fn a_bound_exchange_that_routes_nowhere_counts_as_a_destination() {
     assert_eq!(reached(&topology, 1, "", None), [2]);
     topology.bind(to_exchange(1, 3, ""));
     assert!(reached(&topology, 1, "", None).is_empty());
-    // So does the exchange itself, though the walk does not come back to it.
+    // A binding to the exchange itself also counts, although it is not visited again.
     topology.unbind(&to_exchange(1, 3, ""));
     topology.bind(to_exchange(1, 1, ""));
     assert!(reached(&topology, 1, "", None).is_empty());
@@ -81,7 +81,7 @@ fn a_chain_of_alternates_may_end_at_the_default_exchange() {
 }
 
 #[test]
-fn alternates_in_a_circle_end() {
+fn a_cycle_of_alternate_exchanges_terminates() {
     let mut topology = topology([
         with_alternate(1, "a", ExchangeKind::Direct, "b"),
         with_alternate(2, "b", ExchangeKind::Direct, "a"),

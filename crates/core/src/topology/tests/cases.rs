@@ -1,4 +1,4 @@
-//! Rows of the field cases, and bindings that come before what they bind.
+//! Tests of real-world routing cases, and of bindings created before their source or destination.
 
 use menzil_model::table::{read_value, write_value};
 use menzil_model::wire::{Reader, Writer};
@@ -101,7 +101,7 @@ fn a02_every_key_counts_at_every_exchange_and_a_queue_gets_one_copy() {
 }
 
 #[test]
-fn a_binding_acts_once_both_its_ends_are_declared() {
+fn a_binding_is_active_once_both_ends_are_declared() {
     let mut topology = Topology::default();
     assert!(topology.bind(to_exchange(1, 2, "")));
     assert!(topology.bind(to_queue(2, 7, "k", Table::empty())));
@@ -144,11 +144,11 @@ fn a_deleted_name_may_be_taken_by_another_id() {
     assert_eq!(topology.binding_count(), 0);
     topology.declare_queue_name(Name::from("q"), QueueId(2));
     topology.declare_exchange(exchange(3, "x", ExchangeKind::Direct));
-    // The end of the first queue, seen again.
+    // The deletion of the first queue is replayed.
     topology.delete_queue(QueueId(1));
     assert_eq!(topology.queue(b"q"), Some(QueueId(2)));
     assert_eq!(reached(&topology, 0, "q", None), [2]);
-    // A younger queue is seen before the end of the older one.
+    // A newer queue is declared before the older one is deleted.
     topology.declare_queue_name(Name::from("q"), QueueId(4));
     topology.delete_queue(QueueId(2));
     assert_eq!(reached(&topology, 0, "q", None), [4]);
@@ -163,7 +163,7 @@ fn a_deleted_name_may_be_taken_by_another_id() {
 }
 
 #[test]
-fn the_order_of_binding_arguments_is_no_part_of_the_binding() {
+fn binding_identity_ignores_argument_order() {
     let mut topology = Topology::default();
     topology.declare_exchange(exchange(1, "h", ExchangeKind::Headers));
     topology.declare_queue_name(Name::from("q"), QueueId(1));
@@ -194,7 +194,7 @@ fn with(mode: &str, table: &Table) -> Table {
     all.build()
 }
 
-/// Each row was put to RabbitMQ 4.3.6, which answered the same.
+/// Each row was verified against RabbitMQ 4.3.6.
 #[test]
 fn headers_match_as_they_do_in_rabbitmq() {
     let nested = |bytes: &'static [u8]| read_value(&mut Reader::new(bytes)).unwrap();

@@ -1,4 +1,4 @@
-//! Routing and removal cost by what matches, counted and not timed.
+//! Tests that routing and removal cost depends only on what matches. They count steps, not time.
 
 use menzil_model::{TableBuilder, Value};
 
@@ -6,7 +6,8 @@ use super::*;
 
 const SIZES: [u64; 4] = [10, 100, 1000, 10_000];
 
-/// Visits of one message at a headers exchange that has the bindings and one that matches.
+/// Returns the index visits needed to route one message through a headers exchange, where only the
+/// first binding matches.
 fn headers_visits(bindings: impl Iterator<Item = Table>, message: &Table) -> u64 {
     let mut topology = Topology::default();
     topology.declare_exchange(exchange(1, "h", ExchangeKind::Headers));
@@ -35,13 +36,13 @@ fn pairs(mode: &str, pairs: &[(&str, u64)]) -> Table {
 }
 
 #[test]
-fn bindings_for_all_that_share_a_common_pair_are_not_looked_at() {
+fn match_all_bindings_that_share_a_condition_are_not_scanned() {
     let message = pairs("", &[("kind", 1), ("tenant", 0), ("noise", 3)]);
     let visits = SIZES.map(|size| {
         let bindings = (0..size).map(|n| pairs("all", &[("kind", 1), ("tenant", n)]));
         headers_visits(bindings, &message)
     });
-    // The root, the common pair, the tenant.
+    // The root, the shared `kind` condition and the `tenant` condition.
     assert_eq!(visits, [3, 3, 3, 3]);
 }
 
@@ -57,18 +58,18 @@ fn bindings_on_a_grid_are_found_without_a_scan_of_a_row() {
 }
 
 #[test]
-fn bindings_for_any_that_do_not_match_are_not_looked_at() {
+fn unmatched_match_any_bindings_are_not_scanned() {
     let message = pairs("", &[("tenant", 0), ("shop", 0)]);
     let visits = SIZES.map(|size| {
         let bindings = (0..size).map(|n| pairs("any", &[("tenant", n), ("shop", n)]));
         headers_visits(bindings, &message)
     });
-    // One binding at each of its pairs, and the root of those for all.
+    // One visit for each of the binding's two conditions, and one for the root of the `all` index.
     assert_eq!(visits, [3, 3, 3, 3]);
 }
 
 #[test]
-fn headers_that_nobody_asks_for_cost_no_visit() {
+fn headers_that_no_binding_tests_cost_no_visit() {
     let names: Vec<String> = (0..500).map(|n| format!("h{n}")).collect();
     let mut flood: Vec<(&str, u64)> = names.iter().map(|name| (name.as_str(), 1)).collect();
     flood.push(("tenant", 0));
@@ -93,7 +94,7 @@ fn a_topic_exchange_with_many_wildcards_is_bounded_through_the_whole_route() {
 }
 
 #[test]
-fn bindings_of_many_queues_at_one_key_go_one_by_one() {
+fn removing_one_of_many_bindings_with_one_key_needs_no_scan() {
     // A removal that scanned the key's list would look at some 10^9 bindings here.
     let queues = 50_000;
     let mut topology = Topology::default();
@@ -126,7 +127,7 @@ fn bindings_of_many_queues_at_one_key_go_one_by_one() {
 }
 
 #[test]
-fn a_deletion_clears_a_slice_away_and_acts_at_once() {
+fn deletion_takes_effect_at_once_and_frees_incrementally() {
     let bindings = 1000;
     let mut topology = Topology::default();
     for (id, name, kind) in [
@@ -160,7 +161,7 @@ fn a_deletion_clears_a_slice_away_and_acts_at_once() {
     }
     assert_eq!(topology.binding_count(), 1002);
     assert!(!topology.unbind(&to_queue(2, 1, "7", Table::empty())));
-    // Its name is free, and so are the bindings.
+    // The name can be reused and bound again before cleanup ends.
     topology.declare_queue_name(Name::from("q"), QueueId(3));
     topology.bind(to_queue(1, 3, "7", Table::empty()));
     assert_eq!(reached(&topology, 1, "7", None), [2, 3]);
@@ -188,7 +189,7 @@ fn a_deletion_clears_a_slice_away_and_acts_at_once() {
 }
 
 #[test]
-fn bindings_that_stand_at_many_places_are_cleared_away_fewer_at_once() {
+fn cleanup_frees_fewer_long_bindings_per_step() {
     let mut topology = Topology::default();
     topology.declare_exchange(exchange(1, "x", ExchangeKind::Topic));
     topology.declare_queue_name(Name::from("q"), QueueId(1));
@@ -211,7 +212,7 @@ fn bindings_that_stand_at_many_places_are_cleared_away_fewer_at_once() {
 }
 
 #[test]
-fn who_deletes_many_exchanges_at_once_clears_little_of_each_away() {
+fn deleting_many_exchanges_does_bounded_cleanup_for_each() {
     let mut topology = Topology::default();
     topology.declare_queue_name(Name::from("q"), QueueId(1));
     let exchanges = 100;

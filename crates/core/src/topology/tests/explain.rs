@@ -1,4 +1,4 @@
-//! Explanations: each exchange on the way, what matched, what nearly did, and what came of it.
+//! Tests of routing explanations: visited exchanges, matches, near misses and destinations.
 
 use menzil_model::{TableBuilder, Value};
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::api::{Object, Refusal};
 use crate::topology::explain::{Arrival, ChosenBy, Explanation, Miss, Visit};
 
-/// The drawing of the article on routing: a topic exchange, an exchange behind it, an alternate.
+/// A topic exchange with a bound fanout exchange and an alternate exchange.
 fn article() -> Topology {
     let mut topology = Topology::default();
     let alternate = TableBuilder::new().field("alternate-exchange", Value::LongString(b"unrouted"));
@@ -53,7 +53,7 @@ fn matched(visit: &Visit) -> Vec<String> {
         .collect()
 }
 
-/// Binding keys of what nearly matched, each with what is wrong.
+/// Returns the binding key and the reasons of each near miss.
 fn near(visit: &Visit) -> Vec<(String, Vec<Miss>)> {
     let near = visit.near.iter();
     near.map(|near| (near.binding.key.to_string(), near.misses.clone()))
@@ -69,7 +69,7 @@ fn word(place: usize, given: &'static str, wanted: &'static str) -> Miss {
 }
 
 #[test]
-fn every_exchange_on_the_way_is_told_with_what_matched() {
+fn every_visited_exchange_is_reported_with_its_matches() {
     let explanation = explain(&article(), "orders", "order.created.eu", None);
     assert_eq!(
         queues(&explanation),
@@ -97,7 +97,7 @@ fn every_exchange_on_the_way_is_told_with_what_matched() {
 }
 
 #[test]
-fn a_renamed_key_is_told_from_what_nobody_wants() {
+fn a_renamed_key_is_a_near_miss_and_an_unrelated_key_is_not() {
     let topology = article();
     let renamed = explain(&topology, "orders", "orders.created.eu", None);
     assert_eq!(queues(&renamed), ["unrouted-capture"]);
@@ -137,7 +137,7 @@ fn a_renamed_key_is_told_from_what_nobody_wants() {
 }
 
 #[test]
-fn an_alternate_that_is_not_there_is_told() {
+fn a_missing_alternate_exchange_is_reported() {
     let mut topology = article();
     topology.delete_exchange(ExchangeId(3));
     let explanation = explain(&topology, "orders", "invoice.paid", None);
@@ -150,7 +150,7 @@ fn an_alternate_that_is_not_there_is_told() {
 }
 
 #[test]
-fn direct_exchanges_and_queue_names_have_near_ones_too() {
+fn direct_and_default_exchanges_report_near_misses() {
     let mut topology = article();
     topology.declare_exchange(exchange(0, "", ExchangeKind::Direct));
     topology.declare_exchange(exchange(4, "work", ExchangeKind::Direct));
@@ -174,7 +174,7 @@ fn direct_exchanges_and_queue_names_have_near_ones_too() {
 }
 
 #[test]
-fn headers_that_are_absent_misspelt_or_other_are_told() {
+fn missing_misspelled_and_different_headers_are_reported() {
     let text = |text: &'static str| Value::LongString(text.as_bytes());
     let mut topology = Topology::default();
     topology.declare_exchange(exchange(1, "h", ExchangeKind::Headers));
@@ -197,7 +197,7 @@ fn headers_that_are_absent_misspelt_or_other_are_told() {
         topology.declare_queue_name(Name::from(name), QueueId(id));
         topology.bind(to_queue(1, id, "", arguments));
     }
-    let told = |headers: TableBuilder| {
+    let explained = |headers: TableBuilder| {
         let explanation = explain(&topology, "h", "", Some(&headers.build()));
         let near = explanation.visits[0].near.iter();
         let near = near.map(|near| (near.binding.to.clone(), near.misses.clone()));
@@ -215,13 +215,13 @@ fn headers_that_are_absent_misspelt_or_other_are_told() {
         wanted: wanted.to_owned(),
         given: given.to_owned(),
     };
-    let (reached, near) = told(TableBuilder::new().field("type", text("read")));
+    let (reached, near) = explained(TableBuilder::new().field("type", text("read")));
     assert_eq!(reached, ["b"]);
     assert_eq!(
         near[0],
         (queue("a"), vec![absent("resource", "\"group\"", None)])
     );
-    let (reached, near) = told(
+    let (reached, near) = explained(
         TableBuilder::new()
             .field("type", text("read"))
             .field("resuorce", text("group")),
@@ -229,7 +229,7 @@ fn headers_that_are_absent_misspelt_or_other_are_told() {
     assert_eq!(reached, ["b"]);
     let misspelt = absent("resource", "\"group\"", Some("resuorce"));
     assert_eq!(near[0], (queue("a"), vec![misspelt]));
-    let (reached, near) = told(
+    let (reached, near) = explained(
         TableBuilder::new()
             .field("type", text("read"))
             .field("resource", text("groups")),
@@ -242,17 +242,17 @@ fn headers_that_are_absent_misspelt_or_other_are_told() {
             vec![value("resource", "\"group\"", "\"groups\"")]
         )
     );
-    // A number is not its digits.
-    let (reached, near) = told(TableBuilder::new().field("retries", text("5")));
+    // The number 5 does not match the string "5".
+    let (reached, near) = explained(TableBuilder::new().field("retries", text("5")));
     assert!(reached.is_empty());
     assert_eq!(near[0], (queue("n"), vec![value("retries", "5", "\"5\"")]));
-    // Presence is asked for with a void, and an empty text is a value (tests/cases.rs).
-    let (reached, _) = told(TableBuilder::new().field("retries", Value::I8(5)));
+    // Integers of different widths match.
+    let (reached, _) = explained(TableBuilder::new().field("retries", Value::I8(5)));
     assert_eq!(reached, ["n"]);
 }
 
 #[test]
-fn what_is_chosen_by_is_told() {
+fn the_selection_method_is_reported() {
     let mut topology = Topology::default();
     let header = TableBuilder::new().field("hash-header", Value::LongString(b"customer"));
     for (id, name, kind, arguments) in [
@@ -289,7 +289,7 @@ fn what_is_chosen_by_is_told() {
     );
     assert_eq!(queues(&explanation), ["a", "b", "c"]);
     assert!(explanation.queues.iter().all(|reach| reach.by_chance));
-    // What another binding reaches for certain is no matter of chance.
+    // A queue that another binding always reaches is not marked as random.
     topology.declare_exchange(exchange(3, "both", ExchangeKind::Fanout));
     topology.bind(to_exchange(3, 2, ""));
     topology.bind(to_queue(3, 2, "", Table::empty()));
@@ -303,7 +303,7 @@ fn what_is_chosen_by_is_told() {
 }
 
 #[test]
-fn what_would_be_refused_is_told() {
+fn refusals_are_reported() {
     let mut topology = article();
     topology.declare_exchange(ExchangeDefinition {
         internal: true,

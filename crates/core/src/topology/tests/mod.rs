@@ -1,4 +1,4 @@
-//! The topology against a naive twin, and the field cases of routing.
+//! Topology tests, against a reference model and with real-world routing cases.
 
 mod alternate;
 mod cases;

@@ -1,4 +1,4 @@
-//! The rules of routing, written down once more without any index.
+//! A reference model of routing that uses no indexes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use twox_hash::XxHash3_64;
 
 use super::*;
 
-/// Definitions and bindings, and a scan for everything.
+/// Stores definitions and bindings, and answers every query with a full scan.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Naive {
     pub(super) exchanges: BTreeMap<ExchangeId, ExchangeDefinition>,
@@ -139,7 +139,7 @@ impl Naive {
         }
     }
 
-    /// The article of weighted rendezvous hashing with a logarithm: of `-ln(u) / w` the least.
+    /// Textbook weighted rendezvous hashing: the lowest `-ln(u) / w` wins.
     fn by_weight(&self, bindings: &[&Binding], key: Option<&[u8]>) -> Option<Destination> {
         let mut seen = BTreeSet::new();
         let mut best: Option<(f64, Destination)> = None;
@@ -193,7 +193,7 @@ impl Naive {
     }
 }
 
-/// The header of that name, if it is a text.
+/// Returns the value of a header if it is a string.
 fn text_of<'a>(headers: &'a Table, name: &[u8]) -> Option<&'a [u8]> {
     let last = Fields::of(headers.as_bytes())
         .filter(|(other, _)| *other == name)

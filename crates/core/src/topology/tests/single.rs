@@ -1,14 +1,14 @@
-//! Exchanges that give a message to one destination: by hash or by chance.
+//! Tests of hash and random exchanges.
 
 use menzil_model::{TableBuilder, Value};
 
 use super::*;
 use crate::topology::Grounds;
 
-/// What another program makes of the same definition (ADR 0008). A change here moves keys of
-/// brokers that run: there must never be one.
+/// Test vectors from an independent implementation (ADR 0008). They must never change, or keys
+/// would move to other queues in existing deployments.
 #[test]
-fn keys_are_placed_as_the_vectors_say() {
+fn key_placement_matches_the_test_vectors() {
     let placed = hash_exchange(
         ExchangeKind::ConsistentHash,
         &[("a", 1), ("b", 2), ("c", 3)],
@@ -41,7 +41,7 @@ fn keys_are_placed_as_the_vectors_say() {
     assert_eq!(numbered.name(targets.queues()[0]), "a");
 }
 
-/// A hash exchange, number 1, and the queues that are bound to it.
+/// A hash exchange with id 1, and the queues that are bound to it.
 #[derive(Clone)]
 struct Hashing {
     topology: Topology,
@@ -139,7 +139,7 @@ fn count(placed: &[String], name: &str) -> usize {
     placed.iter().filter(|other| *other == name).count()
 }
 
-/// Within a tenth of what is ideal, out of those keys.
+/// Asserts that `count` is within 10% of the fraction `part / of` of all keys.
 fn assert_share(count: usize, part: u64, of: u64) {
     let ideal = KEYS.len() as u64 * part / of;
     let count = count as u64;
@@ -165,7 +165,7 @@ fn shares_follow_the_weights() {
 }
 
 #[test]
-fn a_queue_that_comes_takes_its_share_and_nobody_else_s_keys_move() {
+fn a_new_queue_takes_its_share_and_no_other_keys_move() {
     let mut hashing = hash_exchange(
         ExchangeKind::ConsistentHash,
         &[("a", 1), ("b", 2), ("c", 3), ("d", 4)],
@@ -177,7 +177,7 @@ fn a_queue_that_comes_takes_its_share_and_nobody_else_s_keys_move() {
     let moved: Vec<_> = pairs.filter(|(before, after)| before != after).collect();
     assert!(moved.iter().all(|(_, after)| *after == "e"));
     assert_share(moved.len(), 5, 15);
-    // From all of the others alike.
+    // The new queue takes keys from the others in proportion to their weights.
     for (name, weight) in [("b", 2), ("c", 3), ("d", 4)] {
         let lost = moved.iter().filter(|(before, _)| *before == name).count();
         assert_share(lost * 3, weight, 10);
@@ -212,7 +212,7 @@ fn placement_does_not_depend_on_the_order_of_bindings_nor_on_ids() {
     for kind in [ExchangeKind::ConsistentHash, ExchangeKind::ModulusHash] {
         let placed = hash_exchange(kind, &queues).all();
         assert_eq!(hash_exchange(kind, &backward).all(), placed);
-        // A queue that is deleted and declared again has another id and its old keys.
+        // A redeclared queue has a new id but receives the same keys.
         let mut hashing = hash_exchange(kind, &queues);
         hashing.topology.delete_queue(QueueId(2));
         assert_ne!(hashing.all(), placed);
@@ -259,7 +259,7 @@ fn a04_of_two_bindings_of_a_queue_the_first_counts_and_then_the_second() {
 }
 
 #[test]
-fn a_binding_that_is_no_weight_does_not_act() {
+fn a_binding_with_an_invalid_weight_is_ignored() {
     let mut hashing = hash_exchange(ExchangeKind::ConsistentHash, &[("a", 1), ("b", 1)]);
     let before = hashing.all();
     assert!(hashing.bind(0, "none") && hashing.bind(0, "0"));
@@ -271,7 +271,7 @@ fn a_binding_that_is_no_weight_does_not_act() {
 }
 
 #[test]
-fn the_highest_weight_that_counts_may_be_lowered() {
+fn weights_are_clamped_to_x_max_weight() {
     let arguments = TableBuilder::new().field("x-max-weight", Value::I32(20));
     let definition = ExchangeDefinition {
         arguments: arguments.build(),
@@ -299,7 +299,7 @@ fn a_header_is_hashed_in_place_of_the_routing_key() {
     for number in 0..200_i64 {
         let text = number.to_string();
         let by_text = placed(&hashing, Value::LongString(text.as_bytes()), "k");
-        // A text counts as its bytes, whatever the routing key.
+        // A string header is hashed as its bytes, regardless of the routing key.
         assert_eq!(by_text, plain.of(&text));
         assert_eq!(
             by_text,
@@ -313,7 +313,7 @@ fn a_header_is_hashed_in_place_of_the_routing_key() {
         reached.extend([by_text, by_number]);
     }
     assert_eq!(reached.len(), 10);
-    // Without it all go to one queue.
+    // All messages without the header go to one queue.
     let absent = hashing.of("k").to_owned();
     for key in ["", "a", "b", "c", "d", "e", "f"] {
         assert_eq!(hashing.of(key), absent);
@@ -356,7 +356,7 @@ fn a_property_is_hashed_in_place_of_the_routing_key() {
 }
 
 #[test]
-fn only_the_routing_key_itself_is_hashed_consistently_and_all_keys_by_number() {
+fn consistent_hash_ignores_cc_keys_and_modulus_hash_uses_them() {
     let copied = |hashing: &Hashing, keys: &[&'static [u8]]| {
         let keys = RoutingKeys::of(keys.iter().copied().collect());
         let mut targets = Targets::new();
@@ -405,7 +405,7 @@ fn every_queue_is_as_likely_as_any_other_however_often_it_is_bound() {
 }
 
 #[test]
-fn what_a_way_depends_on_is_told() {
+fn route_dependencies_are_reported() {
     let header = TableBuilder::new().field("hash-header", Value::LongString(b"h"));
     let one = |kind| hash_exchange(kind, &[("a", 1)]);
     let two = |kind| hash_exchange(kind, &[("a", 1), ("b", 1)]);

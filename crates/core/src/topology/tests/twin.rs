@@ -1,5 +1,5 @@
-//! Random histories: the topology answers as the naive twin does, and as one that was built
-//! afresh from what is left.
+//! Property tests: after random changes, the topology routes like the reference model and like a
+//! topology rebuilt from the final state.
 
 use std::collections::BTreeSet;
 
@@ -56,7 +56,7 @@ fn definition() -> impl Strategy<Value = ExchangeDefinition> {
     let alternate = prop::option::of(prop::sample::select(vec![
         "", "d1", "f1", "t1", "h1", "t2", "c1", "m1", "missing",
     ]));
-    // What a deleted id was is what it is again: only its argument varies.
+    // An id always has the same name and type. Only the alternate exchange varies.
     (id(EXCHANGES.len()), alternate).prop_map(|(id, alternate)| {
         let (name, kind) = EXCHANGES[usize::try_from(id).unwrap()];
         let mut arguments = TableBuilder::new();
@@ -192,8 +192,8 @@ fn take(topology: &mut Topology, naive: &mut Naive, step: &Step) {
 
 fn rebuilt(naive: &Naive) -> Topology {
     let mut topology = Topology::default();
-    // Bindings first: the order of facts about different objects does not matter. That of bindings
-    // between the same two does at a consistent hash exchange.
+    // Bind first: the order of facts about different objects does not matter. The order of bindings
+    // to the same destination matters for a consistent hash exchange.
     let ordered = |binding: &&Binding| {
         let source = naive.exchanges.get(&binding.source);
         source.is_some_and(|source| source.kind == ExchangeKind::ConsistentHash)
@@ -252,7 +252,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn any_history_routes_as_the_naive_twin_and_as_a_rebuilt_topology(
+    fn routing_matches_the_reference_model_and_a_rebuilt_topology(
         steps in prop::collection::vec(step(), 1..120),
         publishes in prop::collection::vec(publish(), 1..20),
     ) {
@@ -315,7 +315,7 @@ proptest! {
     }
 
     #[test]
-    fn one_history_gives_one_order_of_queues(
+    fn queue_order_is_deterministic(
         steps in prop::collection::vec(step(), 1..60),
         publish in publish(),
     ) {
