@@ -1,5 +1,5 @@
-//! Names of things by number. Ids are never reused within the life of a data folder, so a fact
-//! may name an object that was deleted, or is not yet declared, without meaning another one.
+//! Numeric identifiers. Ids are never reused within a data directory, so a fact can refer
+//! unambiguously to an object that is deleted or not yet declared.
 
 use std::fmt;
 use std::num::NonZeroU16;
@@ -19,7 +19,7 @@ macro_rules! id {
 }
 
 id! {
-    /// One virtual host's state, the unit of concurrency and, later, of replication.
+    /// Identifies a shard: one virtual host's state, and the unit of concurrency and replication.
     ShardId(u32)
 }
 id! {
@@ -36,7 +36,8 @@ id! {
 }
 
 impl ConnectionId {
-    /// Sockets count up from 1, and the HTTP API's in-process clients down from the maximum.
+    /// Whether this is an in-process client of the HTTP API. Their ids count down from the maximum,
+    /// and those of sockets count up from 1.
     pub fn is_in_process(self) -> bool {
         self.0 > u64::MAX / 2
     }
@@ -47,28 +48,27 @@ id! {
     DeliveryTag(u64)
 }
 id! {
-    /// Place of an entry in its queue's one order: counts from 1, gaps allowed.
+    /// The position of an entry in its queue's order. Sequences start at 1 and may have gaps.
     Sequence(u64)
 }
 
-/// What an exchange keeps messages for.
+/// Why an exchange stores messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum StorePurpose {
-    /// To give them to later bindings.
+    /// To replay them to later bindings.
     Retention,
-    /// Until they are due.
+    /// To hold them until their delay ends.
     Delay,
 }
 
 impl ShardId {
-    /// Holds the node's catalog. Those of virtual hosts begin at 1.
+    /// The shard that holds the node's catalog. Shards of virtual hosts start at 1.
     pub const CATALOG: Self = Self(0);
 }
 
 impl QueueId {
-    /// The hidden queue in which an exchange keeps messages. Its number is a function of the
-    /// exchange's, so that no fact has to name it before it is used; numbers that are given out
-    /// to queues do not come so far.
+    /// Returns the id of the hidden queue in which an exchange stores messages. It is derived from
+    /// the exchange id, so no fact has to declare it. Ordinary queue ids never reach this range.
     pub fn store_of(exchange: ExchangeId, purpose: StorePurpose) -> Self {
         let purpose = match purpose {
             StorePurpose::Retention => 0,
@@ -77,29 +77,30 @@ impl QueueId {
         Self(STORE | purpose | exchange.0 & EXCHANGE)
     }
 
-    /// Whether it is the hidden queue of an exchange.
+    /// Whether this is the hidden queue of an exchange.
     #[inline]
     pub fn is_store(self) -> bool {
         self.0 & STORE != 0
     }
 
-    /// The hidden queue of a collection, from a number that no other queue has.
+    /// Returns the id of a collection's hidden queue. No other queue may have the same `number`.
     pub fn backlog(number: u64) -> Self {
         Self(BACKLOG | number)
     }
 
-    /// Whether it is the hidden queue of a collection.
+    /// Whether this is the hidden queue of a collection.
     #[inline]
     pub fn is_backlog(self) -> bool {
         self.0 & (STORE | BACKLOG) == BACKLOG
     }
 
-    /// The number that it was made from, unless it is the hidden queue of an exchange.
+    /// Returns the allocated number, without the backlog flag. Not meaningful for an exchange's
+    /// hidden queue.
     pub fn number(self) -> u64 {
         self.0 & !BACKLOG
     }
 
-    /// The exchange whose hidden queue it is, and what for.
+    /// If this is the hidden queue of an exchange, returns the exchange and the queue's purpose.
     pub fn store(self) -> Option<(ExchangeId, StorePurpose)> {
         let purpose = if self.0 & STORE_OF_DELAYS == 0 {
             StorePurpose::Retention
@@ -113,35 +114,35 @@ impl QueueId {
 
 const STORE: u64 = 1 << 63;
 const STORE_OF_DELAYS: u64 = 1 << 62;
-/// Without [`STORE`].
+/// Marks a collection's backlog if [`STORE`] is not set.
 const BACKLOG: u64 = 1 << 62;
 const EXCHANGE: u64 = STORE_OF_DELAYS - 1;
 
-/// An AMQP channel number. Zero is the connection itself and is not a channel
-/// (AMQP 0-9-1 §4.2.3), so it cannot be written here.
+/// An AMQP channel number. Zero denotes the connection itself (AMQP 0-9-1 §4.2.3) and cannot be
+/// represented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ChannelId(pub NonZeroU16);
 
 impl ChannelId {
-    /// The channel of that number, `None` for zero.
+    /// Creates a channel id. Returns `None` for zero.
     pub fn new(number: u16) -> Option<Self> {
         NonZeroU16::new(number).map(Self)
     }
 
-    /// The number as it stands in a frame.
+    /// Returns the channel number as it appears in a frame.
     pub fn number(self) -> u16 {
         self.0.get()
     }
 }
 
-/// The name of a journal record for ever: its shard and its place in that shard's one order.
-/// Where the bytes lie is a local matter of the journal. Indexes count from 1 without gaps;
-/// index 0 stands for "before the first record".
+/// The permanent identifier of a journal record: its shard and its index in that shard. Only the
+/// journal knows the file position. Indexes start at 1 and have no gaps; index 0 means "before the
+/// first record".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
-    /// The shard whose order this is.
+    /// The shard that the record belongs to.
     pub shard: ShardId,
-    /// The place in that order.
+    /// The record's index in the shard.
     pub index: u64,
 }
 
@@ -151,8 +152,8 @@ impl fmt::Display for Position {
     }
 }
 
-/// What a record is about. It decides what a damaged one means: a damaged message is
-/// quarantined, a damaged topology fact refuses the start.
+/// The category of a record, which determines how damage is handled: a damaged message is
+/// quarantined, and a damaged topology fact prevents startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Class {
@@ -165,7 +166,7 @@ pub enum Class {
 }
 
 impl Class {
-    /// The class written as that byte.
+    /// Decodes a class from its stored byte.
     pub fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             1 => Some(Self::Topology),
@@ -181,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_store_of_an_exchange_is_named_by_it_alone() {
+    fn a_store_id_encodes_its_exchange_and_purpose() {
         let stores = [StorePurpose::Retention, StorePurpose::Delay]
             .map(|purpose| (purpose, QueueId::store_of(ExchangeId(7), purpose)));
         assert_ne!(stores[0].1, stores[1].1);

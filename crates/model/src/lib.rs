@@ -1,4 +1,4 @@
-//! Names, ids, messages, field tables and facts: the words every other crate speaks.
+//! Names, ids, messages, field tables and facts: the types that all other crates share.
 //!
 //! No IO, no clock, no threads, no randomness.
 
@@ -25,8 +25,8 @@ pub use name::{Escaped, Name, text_of};
 pub use properties::{Properties, PropertiesError};
 pub use table::{Table, TableBuilder, TableError, Value};
 
-/// Hash map with a fixed seed, for state that must be deterministic. Keys that a client
-/// chooses come through a login first, so flooding one bucket gains nobody anything.
+/// Hash map with a fixed seed, for state that must be deterministic. Hash flooding is an accepted
+/// risk, because only authenticated clients can choose keys.
 pub type Map<K, V> = std::collections::HashMap<K, V, FixedHasher>;
 
 /// Hash set with a fixed seed; see [`Map`].

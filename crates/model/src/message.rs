@@ -6,33 +6,33 @@ use bytes::Bytes;
 
 use crate::name::Name;
 
-/// What a publisher handed in: envelope, properties and body. Cheap to share behind an `Arc`.
+/// A published message: envelope, properties and body. Cheap to share behind an `Arc`.
 ///
-/// Exchange, routing key, properties and a small body lie in one allocation of their own, with
-/// the other fields where they are short, so that a queued message of sixteen bytes never pins a
+/// The exchange, routing key, properties and a small body are copied into one allocation, or into
+/// the struct itself if they are short. A queued message of sixteen bytes therefore never pins a
 /// read buffer.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Message {
     data: Data,
     lengths: Lengths,
-    /// The body's parts after the inline one; each at most one journal chunk.
+    /// The chunks of a body that is not inline. Each fits in one journal chunk.
     chunks: Vec<Bytes>,
     body_bytes: u64,
 }
 
-/// Bytes of a message that lie beside its other fields, in one allocation with them.
+/// Maximum bytes that are stored in the struct itself, without a separate allocation.
 const SHORT_BYTES_MAX: usize = 134;
 
-/// Bytes of the parts that lie before the inline body, in one word: exchange 8 bits, routing key 8,
-/// properties 24, notes 24.
+/// The lengths of the fields before the inline body, packed into one word: 8 bits for the exchange,
+/// 8 for the routing key, 24 for the properties and 24 for the notes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Lengths(u64);
 
 const PART_BYTES_MAX: usize = (1 << 24) - 1;
 
 impl Lengths {
-    /// Of exchange and routing key 255 bytes count. `None` where another part is too long, which
-    /// no frame that a client may send has room for.
+    /// Caps the exchange and routing key lengths at 255. Returns `None` if the properties or notes
+    /// are too long, which cannot happen with a valid frame.
     #[inline]
     fn new(exchange: usize, routing_key: usize, properties: usize, notes: usize) -> Option<Self> {
         if properties > PART_BYTES_MAX || notes > PART_BYTES_MAX {
@@ -69,7 +69,7 @@ impl Lengths {
 /// exchange ++ routing key ++ properties ++ notes ++ inline body
 #[derive(Clone)]
 enum Data {
-    /// Anything after the length.
+    /// Stored in place. Bytes beyond `length` are unspecified.
     Short {
         length: u8,
         bytes: [u8; SHORT_BYTES_MAX],
@@ -98,8 +98,8 @@ impl Data {
         Self::Short { length, bytes }
     }
 
-    /// Takes in other parts. A longer one takes only what is just as long: then its memory is
-    /// that of one that was made for it.
+    /// Overwrites the content, or returns false if that is not possible. A `Long` buffer is reused
+    /// only for the same length, so that it takes no more memory than a new one would.
     fn refill(&mut self, parts: [&[u8]; 4], new_length: usize) -> bool {
         match self {
             Self::Short { length, bytes } => {
@@ -138,7 +138,7 @@ impl Data {
     }
 }
 
-/// Copies the parts to the beginning, one after the other, as far as there is room.
+/// Concatenates the parts into `bytes`, truncating what does not fit.
 #[inline]
 fn fill(bytes: &mut [u8], parts: [&[u8]; 4]) {
     let mut rest = bytes;
@@ -155,8 +155,8 @@ fn fill(bytes: &mut [u8], parts: [&[u8]; 4]) {
     }
 }
 
-/// The properties, and the lengths of a message with them; none where they are too long, which
-/// nothing that comes out of a frame is.
+/// Returns the properties and the packed lengths. Oversized properties, which no valid frame can
+/// carry, are dropped.
 #[inline]
 fn measured<'a>(exchange: &[u8], routing_key: &[u8], properties: &'a [u8]) -> (&'a [u8], Lengths) {
     let lengths = |properties| Lengths::new(exchange.len(), routing_key.len(), properties, 0);
@@ -167,8 +167,8 @@ fn measured<'a>(exchange: &[u8], routing_key: &[u8], properties: &'a [u8]) -> (&
 }
 
 impl Message {
-    /// A message whose body lies in `parts`. Bodies up to `inline_bytes_max` are copied beside
-    /// the envelope; larger ones stay in the parts as they are.
+    /// Creates a message whose body is in `parts`. A body of up to `inline_bytes_max` is copied
+    /// inline, and a larger one keeps the parts as chunks.
     pub fn new(
         exchange: &Name,
         routing_key: &Name,
@@ -209,8 +209,8 @@ impl Message {
         }
     }
 
-    /// A message whose body lies beside the envelope. Of exchange and routing key 255 bytes
-    /// count.
+    /// Creates a message with an inline body. The exchange and routing key are truncated to 255
+    /// bytes.
     pub fn copied(exchange: &[u8], routing_key: &[u8], properties: &[u8], body: &[u8]) -> Self {
         let exchange = exchange.get(..Name::BYTES_MAX).unwrap_or(exchange);
         let routing_key = routing_key.get(..Name::BYTES_MAX).unwrap_or(routing_key);
@@ -223,8 +223,8 @@ impl Message {
         }
     }
 
-    /// Becomes what [`Message::copied`] makes, in the memory that it has. False, and nothing has
-    /// happened, where that is not of the size.
+    /// As [`Message::copied`], but overwrites this message and reuses its memory. Returns false and
+    /// changes nothing if the memory cannot be reused.
     pub fn become_copied(
         &mut self,
         exchange: &[u8],
@@ -247,8 +247,7 @@ impl Message {
         true
     }
 
-    /// As [`Message::copied`], in the memory of a message that nobody else holds, where it is of
-    /// the size.
+    /// As [`Message::copied`], but reuses `spare` if it is unshared and has a suitable size.
     pub fn copied_into(
         spare: Option<Arc<Self>>,
         exchange: &[u8],
@@ -265,9 +264,9 @@ impl Message {
         Arc::new(Self::copied(exchange, routing_key, properties, body))
     }
 
-    /// As [`Message::copied_into`], of one that has notes and no envelope.
+    /// As [`Message::copied_into`], for a message with notes and no envelope.
     pub fn noted_into(spare: Option<Arc<Self>>, notes: &[u8], body: &[u8]) -> Arc<Self> {
-        // Notes lie where properties would.
+        // Copy the notes as if they were properties, then correct the lengths.
         let mut message = Self::copied_into(spare, b"", b"", notes, body);
         let own = Arc::make_mut(&mut message);
         own.lengths = Lengths::new(0, 0, 0, own.lengths.properties()).unwrap_or(own.lengths);
@@ -289,8 +288,8 @@ impl Message {
         self.properties_end() + self.lengths.notes()
     }
 
-    /// The same with what the broker notes of it, which no AMQP client sees; more than 16 MiB of
-    /// it is nothing.
+    /// Sets the message's notes: broker metadata that no AMQP client sees. Notes of 16 MiB or more
+    /// are dropped.
     #[must_use]
     pub fn with_notes(mut self, notes: &[u8]) -> Self {
         let [exchange, routing_key, properties] = self.envelope_lengths();
@@ -302,7 +301,7 @@ impl Message {
         self
     }
 
-    /// What [`Message::with_notes`] took.
+    /// Returns the broker metadata set by [`Message::with_notes`].
     pub fn notes(&self) -> &[u8] {
         self.data
             .as_slice()
@@ -310,7 +309,7 @@ impl Message {
             .unwrap_or_default()
     }
 
-    /// The exchange it was published to; empty is the default exchange.
+    /// Returns the exchange that the message was published to. Empty means the default exchange.
     pub fn exchange(&self) -> &[u8] {
         self.data
             .as_slice()
@@ -318,7 +317,7 @@ impl Message {
             .unwrap_or_default()
     }
 
-    /// The routing key it was published with.
+    /// Returns the routing key that the message was published with.
     pub fn routing_key(&self) -> &[u8] {
         self.data
             .as_slice()
@@ -326,7 +325,7 @@ impl Message {
             .unwrap_or_default()
     }
 
-    /// Property flags and list, as they came; see [`crate::Properties`].
+    /// Returns the encoded property flags and list; see [`crate::Properties`].
     pub fn properties(&self) -> &[u8] {
         self.data
             .as_slice()
@@ -334,7 +333,7 @@ impl Message {
             .unwrap_or_default()
     }
 
-    /// Exchange, routing key and properties, one after the other.
+    /// Returns the exchange, routing key and properties, concatenated.
     #[inline]
     pub fn envelope(&self) -> &[u8] {
         self.data
@@ -353,7 +352,7 @@ impl Message {
         ]
     }
 
-    /// The part of the body that lies beside the envelope; empty where the body is in chunks.
+    /// Returns the inline body, which is empty if the body is chunked.
     #[inline]
     pub fn inline_body(&self) -> &[u8] {
         self.data
@@ -362,13 +361,14 @@ impl Message {
             .unwrap_or_default()
     }
 
-    /// The parts of a large body, in order; empty where it lies beside the envelope.
+    /// Returns the chunks of a large body in order, or nothing if the body is inline.
     #[inline]
     pub fn chunks(&self) -> &[Bytes] {
         &self.chunks
     }
 
-    /// The body as parts that share this message's memory, in order, none of them empty.
+    /// Returns the body as non-empty parts, in order. They share the message's memory where
+    /// possible.
     pub fn body_parts(&self) -> impl Iterator<Item = Bytes> + '_ {
         let inline = match &self.data {
             Data::Short { .. } => Bytes::copy_from_slice(self.inline_body()),
@@ -379,12 +379,13 @@ impl Message {
             .filter(|part| !part.is_empty())
     }
 
-    /// Bytes of the body.
+    /// Returns the size of the body.
     pub fn body_bytes(&self) -> u64 {
         self.body_bytes
     }
 
-    /// Whether it is one piece of memory, so that one of any such length fits where it was.
+    /// Whether the message has no separate allocation, so that any other short message can reuse
+    /// it.
     #[inline]
     pub fn is_one_piece(&self) -> bool {
         matches!(self.data, Data::Short { .. }) && self.chunks.is_empty()
@@ -415,7 +416,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_body_lies_beside_the_envelope_and_a_large_one_stays_in_parts() {
+    fn a_small_body_is_inline_and_a_large_one_is_chunked() {
         let parts = || vec![Bytes::from_static(b"one"), Bytes::from_static(b"two")];
         let (x, k) = (Name::from("x"), Name::from("key"));
         let small = Message::new(&x, &k, b"\0\0", parts(), 6);
@@ -430,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn notes_lie_between_properties_and_body_and_show_in_neither() {
+    fn notes_do_not_affect_properties_or_body() {
         for body in [&b"body"[..], &[7; SHORT_BYTES_MAX]] {
             let plain = Message::copied(b"x", b"key", b"\0\0", body);
             let mut noted = plain.clone().with_notes(b"noted");
@@ -450,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_in_the_memory_of_another_is_as_one_of_its_own() {
+    fn a_reused_message_equals_a_new_one() {
         let long = [7; SHORT_BYTES_MAX];
         let mut message = Message::copied(b"exchange", b"key", b"\0\0", &long[..100]);
         for body in [&b"short"[..], b"", b"a bit longer", &long[..120]] {
@@ -464,7 +465,11 @@ mod tests {
         assert!(!message.become_copied(b"", b"", b"", b""));
         let part = message.body_parts().next();
         assert!(!message.become_copied(b"y", b"", b"", &[8; SHORT_BYTES_MAX]));
-        assert_eq!(part.as_deref(), Some(&long[..]), "it is held here still");
+        assert_eq!(
+            part.as_deref(),
+            Some(&long[..]),
+            "the shared part is unchanged"
+        );
         drop(part);
         assert!(message.become_copied(b"y", b"", b"", &[8; SHORT_BYTES_MAX]));
         assert_eq!(

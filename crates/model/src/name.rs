@@ -12,15 +12,15 @@ use std::sync::Arc;
 pub struct Name(Arc<[u8]>);
 
 impl Name {
-    /// Most bytes of a short string.
+    /// Maximum length of a short string.
     pub const BYTES_MAX: usize = 255;
 
-    /// The name of these bytes, `None` where they are more than 255.
+    /// Creates a name. Returns `None` if `bytes` is longer than 255.
     pub fn new(bytes: &[u8]) -> Option<Self> {
         (bytes.len() <= Self::BYTES_MAX).then(|| Self(Arc::from(bytes)))
     }
 
-    /// The first 255 bytes as a name: for texts of our own that are known to fit.
+    /// Creates a name from the first 255 bytes. Intended for text that is known to fit.
     pub fn cut(bytes: &[u8]) -> Self {
         Self(Arc::from(bytes.get(..Self::BYTES_MAX).unwrap_or(bytes)))
     }
@@ -35,7 +35,7 @@ impl Name {
         &self.0
     }
 
-    /// Whether both are clones of one name: true only where they are equal, and cheaper to ask.
+    /// Whether both names share one allocation. This implies equality and is cheaper to test.
     pub fn is_clone_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -47,7 +47,7 @@ impl Name {
 }
 
 impl From<&'static str> for Name {
-    /// For names written in this program; longer ones are cut at 255 bytes.
+    /// For string literals. Longer ones are truncated to 255 bytes.
     fn from(text: &'static str) -> Self {
         Self::cut(text.as_bytes())
     }
@@ -77,8 +77,8 @@ impl fmt::Debug for Name {
     }
 }
 
-/// Bytes a client chose, made safe for a log line: valid UTF-8 without controls or line breaks is
-/// shown as it is, everything else as `\xNN`.
+/// Displays client-supplied bytes safely in a log line. Control characters, line breaks and
+/// backslashes are escaped, and invalid UTF-8 is shown as `\xNN`.
 pub struct Escaped<'a>(pub &'a [u8]);
 
 impl fmt::Display for Escaped<'_> {
@@ -99,8 +99,8 @@ impl fmt::Display for Escaped<'_> {
     }
 }
 
-/// Bytes a client chose as the text that they are, for formats that escape by themselves (JSON);
-/// what is not valid UTF-8 has no text and is escaped as [`Escaped`] does.
+/// Converts client-supplied bytes to a string for formats that do their own escaping, such as JSON.
+/// Input that is not valid UTF-8 is escaped as by [`Escaped`].
 pub fn text_of(bytes: &[u8]) -> String {
     std::str::from_utf8(bytes).map_or_else(|_| Escaped(bytes).to_string(), str::to_owned)
 }
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_as_it_is_and_bytes_without_text_are_escaped() {
+    fn text_of_keeps_valid_utf8_and_escapes_invalid_input() {
         assert_eq!(text_of(b"a\\d\tb"), "a\\d\tb");
         assert_eq!(text_of(b"a\\\xff"), "a\\\\\\xff");
     }

@@ -1,8 +1,8 @@
-//! The property list of a `basic` content header (AMQP 0-9-1 §4.2.6.1, class 60), read in
-//! place. Stored messages keep these bytes as they came, whatever protocol wrote them.
+//! Zero-copy parsing of the property list of a `basic` content header (AMQP 0-9-1 §4.2.6.1, class
+//! 60). Stored messages keep these bytes unchanged, whichever protocol wrote them.
 //!
-//! A message in the AMQP 1.0 format has an extension before the list, which no client of
-//! AMQP 0-9-1 can send or receive (ADR 0032):
+//! A message in the AMQP 1.0 format has an extension before the list, which no AMQP 0-9-1 client
+//! can send or receive (ADR 0032):
 //!
 //! ```text
 //! stored properties := [0x00 0x02  size:u32  extension]  flags  list
@@ -11,16 +11,16 @@
 use crate::table::{Fields, TableError, check_table};
 use crate::wire::{Reader, Truncated, Writer};
 
-/// Why bytes are not a property list.
+/// An error in parsing a property list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PropertiesError {
     /// A value runs past the end.
     Truncated,
     /// Bytes are left over after the last property.
     Trailing,
-    /// The continuation bit, or a flag of no `basic` property, is set.
+    /// The continuation bit or an undefined property flag is set.
     UnknownFlag,
-    /// The headers table does not read.
+    /// The headers table is invalid.
     Headers(TableError),
 }
 
@@ -37,27 +37,27 @@ pub struct Properties<'a> {
     pub content_type: Option<&'a [u8]>,
     /// MIME encoding.
     pub content_encoding: Option<&'a [u8]>,
-    /// Content of the headers table, checked.
+    /// The validated content of the headers table.
     pub headers: Option<&'a [u8]>,
     /// 2 is persistent, anything else transient.
     pub delivery_mode: Option<u8>,
-    /// 0 to 255.
+    /// The priority, from 0 to 255.
     pub priority: Option<u8>,
-    /// Application correlation.
+    /// The application's correlation id.
     pub correlation_id: Option<&'a [u8]>,
-    /// Where to answer.
+    /// The address to reply to.
     pub reply_to: Option<&'a [u8]>,
-    /// Time to live in ms as text.
+    /// The TTL in milliseconds, as a decimal string.
     pub expiration: Option<&'a [u8]>,
-    /// Application id of the message.
+    /// The application's message id.
     pub message_id: Option<&'a [u8]>,
     /// Seconds since 1970.
     pub timestamp: Option<u64>,
-    /// Application type.
+    /// The application's message type (the `type` property).
     pub kind: Option<&'a [u8]>,
-    /// Creating user.
+    /// The user who published the message.
     pub user_id: Option<&'a [u8]>,
-    /// Creating application.
+    /// The application that published the message.
     pub app_id: Option<&'a [u8]>,
     /// Deprecated.
     pub cluster_id: Option<&'a [u8]>,
@@ -66,7 +66,7 @@ pub struct Properties<'a> {
 const FLAGS_UNKNOWN: u16 = 0b11;
 
 impl<'a> Properties<'a> {
-    /// What an extension begins with. As flags, these bytes are invalid.
+    /// The marker that starts an extension. These bytes are not valid property flags.
     pub const EXTENSION: [u8; 2] = [0x00, 0x02];
 
     /// Splits stored properties into their extension with its marker and size, and the rest.
@@ -87,7 +87,8 @@ impl<'a> Properties<'a> {
         Self::parse(Self::split(stored).1).unwrap_or_default()
     }
 
-    /// These properties with the extension of the stored ones that they replace.
+    /// Encodes these properties, keeping the extension of the `stored` properties that they
+    /// replace.
     pub fn replacing(&self, stored: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(stored.len() + 64);
         out.put(Self::split(stored).0);
@@ -95,7 +96,7 @@ impl<'a> Properties<'a> {
         out
     }
 
-    /// Reads flags and list; checks all of it.
+    /// Parses and validates the property flags and list.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, PropertiesError> {
         let mut reader = Reader::new(bytes);
         let flags = reader.u16()?;
@@ -160,12 +161,12 @@ impl<'a> Properties<'a> {
         self.delivery_mode == Some(2)
     }
 
-    /// The header fields, none where the property is absent.
+    /// Returns the header fields, which are empty if there is no headers table.
     pub fn header_fields(&self) -> Fields<'a> {
         Fields::of(self.headers.unwrap_or_default())
     }
 
-    /// Flags and list as bytes again.
+    /// Appends the encoded property flags and list.
     pub fn write(&self, out: &mut Vec<u8>) {
         let mut flags = 0_u16;
         let mut set = |bit: u16, present: bool| flags |= u16::from(present) << bit;
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_list_comes_back() {
+    fn a_full_property_list_round_trips() {
         let text: &[u8] = b"text";
         let properties = Properties {
             content_type: Some(text),

@@ -1,23 +1,23 @@
-//! AMQP field tables (§4.2.5.5, in RabbitMQ's dialect), kept as the bytes they came in.
+//! AMQP field tables (§4.2.5.5, in RabbitMQ's dialect), stored in their wire encoding.
 //!
-//! A [`Table`] is checked once and then read in place: nothing is decoded ahead, every field
-//! type survives, and what goes out is byte for byte what came in.
+//! A [`Table`] is validated once and then read in place. Nothing is decoded in advance, so every
+//! field type is preserved and the output is byte for byte the input.
 
 use bytes::Bytes;
 
 use crate::Escaped;
 use crate::wire::{Reader, Truncated, Writer};
 
-/// Tables and arrays may nest this deep. RabbitMQ has no bound of its own; a frame would
-/// otherwise hold some twenty thousand levels.
+/// Maximum nesting depth of tables and arrays. RabbitMQ has no limit, but one frame could otherwise
+/// hold about twenty thousand levels.
 pub const NESTING_MAX: usize = 64;
 
-/// Why bytes are not a field table.
+/// An error in parsing a field table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TableError {
     /// A value runs past the end.
     Truncated,
-    /// A type octet that nobody defines.
+    /// An undefined type octet.
     UnknownType(u8),
     /// More than [`NESTING_MAX`] levels.
     TooDeep,
@@ -29,7 +29,7 @@ impl From<Truncated> for TableError {
     }
 }
 
-/// A checked field table without its length prefix.
+/// A validated field table without its length prefix.
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
 pub struct Table(Bytes);
 
@@ -39,33 +39,33 @@ impl Table {
         Self(Bytes::new())
     }
 
-    /// Checks the content of a table (without its length prefix) and keeps it.
+    /// Validates the content of a table (without its length prefix) and takes ownership of it.
     pub fn new(content: Bytes) -> Result<Self, TableError> {
         check_table(&content, 0)?;
         Ok(Self(content))
     }
 
-    /// A copy of what was read; see [`Table::new`].
+    /// As [`Table::new`], but copies the content.
     pub fn copy_from(content: &[u8]) -> Result<Self, TableError> {
         check_table(content, 0)?;
         Ok(Self(Bytes::copy_from_slice(content)))
     }
 
-    /// The fields in the order they came.
+    /// Returns the fields in wire order.
     pub fn fields(&self) -> Fields<'_> {
         Fields {
             reader: Reader::new(&self.0),
         }
     }
 
-    /// The first field of that name.
+    /// Returns the value of the first field with this name.
     pub fn find(&self, name: &[u8]) -> Option<Value<'_>> {
         self.fields()
             .find(|(field, _)| *field == name)
             .map(|(_, value)| value)
     }
 
-    /// The table without the fields of that name.
+    /// Returns a copy without the fields that have this name.
     #[must_use]
     pub fn without(&self, name: &[u8]) -> Self {
         let mut content = Vec::with_capacity(self.0.len());
@@ -81,7 +81,7 @@ impl Table {
         &self.0
     }
 
-    /// True without fields.
+    /// Whether the table has no fields.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -96,7 +96,7 @@ impl std::fmt::Debug for Table {
     }
 }
 
-/// Checks table content where it lies, for a header table that is not kept apart.
+/// Validates table content in place, without creating a [`Table`].
 pub fn check_table(content: &[u8], depth: usize) -> Result<(), TableError> {
     let mut reader = Reader::new(content);
     while !reader.is_empty() {
@@ -135,8 +135,8 @@ fn check_value(reader: &mut Reader<'_>, depth: usize) -> Result<(), TableError> 
     }
 }
 
-/// The fields of a checked table. Ends early at a byte that does not read, which a checked
-/// table has nowhere.
+/// An iterator over the fields of a table. It stops at malformed input, which a validated table
+/// does not contain.
 #[derive(Clone, Copy, Debug)]
 pub struct Fields<'a> {
     reader: Reader<'a>,
@@ -152,7 +152,7 @@ impl<'a> Fields<'a> {
         })
     }
 
-    /// Reads table content in place; fields after a malformed one do not come.
+    /// Reads table content in place. Iteration stops at the first malformed field.
     pub fn of(content: &'a [u8]) -> Self {
         Self {
             reader: Reader::new(content),
@@ -189,7 +189,7 @@ pub struct Items<'a> {
 }
 
 impl<'a> Items<'a> {
-    /// The array's content as it stands.
+    /// Returns the encoded items that have not been read yet.
     pub fn as_bytes(&self) -> &'a [u8] {
         self.reader.rest()
     }
@@ -213,44 +213,44 @@ impl<'a> Iterator for Items<'a> {
 /// One field value, by RabbitMQ's type octets.
 #[derive(Clone, Copy, Debug)]
 pub enum Value<'a> {
-    /// `t`
+    /// A boolean (`t`).
     Bool(bool),
-    /// `b`
+    /// A signed 8-bit integer (`b`).
     I8(i8),
-    /// `B`
+    /// An unsigned 8-bit integer (`B`).
     U8(u8),
-    /// `s`
+    /// A signed 16-bit integer (`s`).
     I16(i16),
-    /// `u`
+    /// An unsigned 16-bit integer (`u`).
     U16(u16),
-    /// `I`
+    /// A signed 32-bit integer (`I`).
     I32(i32),
-    /// `i`
+    /// An unsigned 32-bit integer (`i`).
     U32(u32),
-    /// `l`, and `L` which RabbitMQ reads alike
+    /// A signed 64-bit integer (`l`, or `L`, which RabbitMQ reads in the same way).
     I64(i64),
-    /// `f`
+    /// A single-precision float (`f`).
     F32(f32),
-    /// `d`
+    /// A double-precision float (`d`).
     F64(f64),
-    /// `D`: decimal places and the unscaled number
+    /// A decimal (`D`): the number of decimal places and the unscaled value.
     Decimal(u8, u32),
-    /// `S`
+    /// A long string (`S`).
     LongString(&'a [u8]),
-    /// `A`
+    /// An array (`A`).
     Array(Items<'a>),
-    /// `T`, seconds since 1970
+    /// A timestamp (`T`), in seconds since 1970.
     Timestamp(u64),
-    /// `F`
+    /// A nested table (`F`).
     Table(Fields<'a>),
-    /// `V`
+    /// No value (`V`).
     Void,
-    /// `x`
+    /// A byte array (`x`).
     Binary(&'a [u8]),
 }
 
 impl Value<'_> {
-    /// The number where the value is an integer of any width.
+    /// Returns the value if it is an integer of any width.
     pub fn as_integer(&self) -> Option<i128> {
         match *self {
             Self::I8(n) => Some(n.into()),
@@ -273,7 +273,7 @@ impl Value<'_> {
         }
     }
 
-    /// RabbitMQ's word for the type, as its error texts have it.
+    /// Returns the type name that RabbitMQ uses in error messages.
     pub fn type_name(&self) -> &'static str {
         match self {
             Self::Bool(_) => "bool",
@@ -297,7 +297,7 @@ impl Value<'_> {
     }
 }
 
-/// Reads one value with its type octet. Nested content is sliced, not looked into.
+/// Reads one value with its type octet. Nested content is not validated.
 pub fn read_value<'a>(reader: &mut Reader<'a>) -> Result<Value<'a>, TableError> {
     Ok(match reader.u8()? {
         b't' => Value::Bool(reader.u8()? != 0),
@@ -343,7 +343,7 @@ impl TableBuilder {
         self
     }
 
-    /// Adds a field that is an array of texts.
+    /// Adds a field that is an array of long strings.
     #[must_use]
     pub fn texts<'a>(self, name: &str, texts: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut items = Vec::new();
@@ -354,12 +354,12 @@ impl TableBuilder {
         self.field(name, Value::Array(Items { reader }))
     }
 
-    /// Bytes of the content so far.
+    /// Returns the size of the content so far.
     pub fn bytes(&self) -> usize {
         self.0.len()
     }
 
-    /// The table.
+    /// Finishes the table.
     pub fn build(self) -> Table {
         Table(Bytes::from(self.0))
     }
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_nested_without_end_are_refused() {
+    fn tables_nested_too_deeply_are_refused() {
         let mut table = Table::empty();
         for _ in 0..NESTING_MAX {
             table = TableBuilder::new()

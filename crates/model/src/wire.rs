@@ -1,6 +1,5 @@
-//! Reading and writing of plain big-endian values in byte slices, shared by field tables,
-//! properties, facts and the protocol codecs. A reader never panics and never allocates by a
-//! length that it has not checked against what is there.
+//! Big-endian reading and writing of byte slices, shared by field tables, properties, facts and the
+//! protocol codecs. A reader never panics, and never allocates based on an unchecked length.
 
 /// Input ended before the value did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,12 +27,12 @@ impl<'a> Reader<'a> {
         Self { rest: bytes }
     }
 
-    /// What has not been read.
+    /// Returns the unread bytes.
     pub fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// True at the end.
+    /// Whether all bytes have been read.
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
@@ -105,7 +104,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Appending of plain values to a buffer.
+/// Appends big-endian values to a buffer.
 pub trait Writer {
     /// Appends bytes as they are.
     fn put(&mut self, bytes: &[u8]);
@@ -134,7 +133,7 @@ pub trait Writer {
         self.put(&value.to_be_bytes());
     }
 
-    /// A short string; what is past 255 bytes is cut.
+    /// Appends a short string, truncated to 255 bytes.
     #[inline]
     fn put_short_string(&mut self, bytes: &[u8]) {
         let bytes = bytes.get(..255).unwrap_or(bytes);
@@ -142,7 +141,7 @@ pub trait Writer {
         self.put(bytes);
     }
 
-    /// A long string; what is past 4 GiB is cut.
+    /// Appends a long string, truncated to 4 GiB.
     #[inline]
     fn put_long_string(&mut self, bytes: &[u8]) {
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
@@ -168,8 +167,8 @@ impl Writer for Vec<u8> {
     }
 }
 
-/// Whether two slices are equal, where they are often empty. `==` hands the address of an empty
-/// `Vec`, which is in no page, to `memcmp`, whose masked load then takes some 150 ns with AVX-512.
+/// Compares slices that are often empty. `==` would pass the dangling pointer of an empty `Vec` to
+/// `memcmp`, whose masked load of an unmapped page takes about 150 ns with AVX-512.
 #[inline]
 pub fn is_same<T: PartialEq>(one: &[T], other: &[T]) -> bool {
     one.len() == other.len() && (one.is_empty() || one == other)
@@ -182,7 +181,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_varint_comes_back(value: u64) {
+        fn a_varint_round_trips(value: u64) {
             let mut bytes = Vec::new();
             bytes.put_varint(value);
             let mut reader = Reader::new(&bytes);

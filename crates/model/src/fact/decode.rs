@@ -1,5 +1,5 @@
-//! Bytes as facts: of any bytes a fact or an error, never a panic, and never an allocation by a
-//! length that is not there.
+//! Decoding of facts. Any input yields a fact or an error: decoding never panics, and never
+//! allocates based on an unchecked length.
 
 use std::sync::Arc;
 
@@ -15,21 +15,21 @@ use crate::table::TableError;
 use crate::wire::{Reader, Truncated};
 use crate::{ExchangeId, Message, Name, QueueId, Sequence, Table};
 
-/// Groups inside groups do not occur; a decoder that met them would have to bound them.
+/// Groups are never nested. The limit bounds recursion on corrupt input.
 const GROUP_DEPTH_MAX: u8 = 1;
 
-/// Why bytes are not a fact.
+/// An error in decoding a fact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FactError {
-    /// Bytes end early.
+    /// The input ends too early.
     Truncated,
-    /// Bytes are left over.
+    /// The input has trailing bytes.
     Trailing,
-    /// Written by another version of this program.
+    /// The record has an unsupported format version.
     Version(u8),
     /// A tag that this version does not know.
     UnknownTag(u8),
-    /// A field holds what cannot be.
+    /// A field has an invalid value.
     Invalid(&'static str),
 }
 
@@ -69,7 +69,7 @@ impl From<TableError> for FactError {
 }
 
 impl Fact {
-    /// Reads one fact that fills `bytes`.
+    /// Decodes one fact, which must fill all of `bytes`.
     pub fn decode(bytes: &[u8], content: Content) -> Result<Self, FactError> {
         let mut reader = Reader::new(bytes);
         match reader.u8()? {
@@ -210,7 +210,7 @@ fn decode_body(mut reader: Reader<'_>, content: Content, depth: u8) -> Result<Fa
     }
 }
 
-/// A message with what the broker noted of it.
+/// Decodes a published message that is preceded by its notes.
 fn decode_noted(mut reader: Reader<'_>, content: Content) -> Result<Fact, FactError> {
     let length = length(&mut reader)?;
     let notes = reader.bytes(length)?;
@@ -226,7 +226,7 @@ fn decode_noted(mut reader: Reader<'_>, content: Content) -> Result<Fact, FactEr
     Ok(Fact::Published(published))
 }
 
-/// Entries of a queue, and why they leave it.
+/// Decodes a queue id, a removal reason and the ranges of entries.
 fn decode_why(reader: &mut Reader<'_>) -> Result<(QueueId, Why, Ranges), FactError> {
     let queue = QueueId(reader.varint()?);
     let why = Why::from_byte(reader.u8()?).ok_or(FactError::Invalid("settle reason"))?;
@@ -418,9 +418,9 @@ fn decode_ranges(reader: &mut Reader<'_>) -> Result<Ranges, FactError> {
     Ok(ranges)
 }
 
-/// The message of a record that was read back: the `part`-th fact of a group, or the record's
-/// only one. A body in chunks comes from `chunks`, the contents of the records that
-/// [`Extent::chunks`] names, in order; see [`read_chunk`].
+/// Decodes the message in a record. `part` selects a fact within a group, and is 0 otherwise. For a
+/// chunked body, `chunks` holds the contents of the records in [`Extent::chunks`], in order; see
+/// [`read_chunk`].
 pub fn read_message(
     record: &[u8],
     part: u32,
@@ -441,7 +441,7 @@ pub fn read_message(
     Ok(Arc::new(whole.with_notes(message.notes())))
 }
 
-/// The message of a record without a body that is in chunks, and how long it is.
+/// Decodes a record's message and its extent. A chunked body is not included.
 fn published_in(record: &[u8], part: u32) -> Result<(Arc<Message>, Extent), FactError> {
     let missing = FactError::Invalid("no message in the record");
     let mut fact = Fact::decode(record, Content::Keep)?;
@@ -454,7 +454,7 @@ fn published_in(record: &[u8], part: u32) -> Result<(Arc<Message>, Extent), Fact
     Ok((published.message.ok_or(missing)?, published.extent))
 }
 
-/// What [`read_without_chunks`] would read for each part of a record, which is decoded only once.
+/// Returns the result of [`read_without_chunks`] for every part of a record, decoding it only once.
 pub fn read_parts(record: &[u8]) -> Result<Vec<Option<Arc<Message>>>, FactError> {
     let message = |fact: &Fact| {
         let Fact::Published(published) = fact else {
@@ -466,19 +466,19 @@ pub fn read_parts(record: &[u8]) -> Result<Vec<Option<Arc<Message>>>, FactError>
     Ok(fact.parts().iter().map(message).collect())
 }
 
-/// The message that [`read_message`] would read. A body that is in chunks is left out.
+/// As [`read_message`], but omits a chunked body.
 pub fn read_without_chunks(record: &[u8], part: u32) -> Result<Arc<Message>, FactError> {
     Ok(published_in(record, part)?.0)
 }
 
-/// The routing key of the message that [`read_message`] would read, without its chunks.
+/// Returns only the routing key of the message that [`read_message`] would decode.
 pub fn read_routing_key(record: &[u8], part: u32) -> Result<Name, FactError> {
     let (message, _) = published_in(record, part)?;
     Name::new(message.routing_key()).ok_or(FactError::Invalid("name"))
 }
 
-/// As [`read_message`] of one whose body is in the record, which mostly is the only fact there.
-/// It takes the memory of `spare` where that can be.
+/// As [`read_message`], for a message with an inline body. It is fastest for a record with a single
+/// fact, and reuses the allocation of `spare` if possible.
 pub fn read_short_message(
     record: &[u8],
     part: u32,

@@ -1,4 +1,4 @@
-//! Facts as bytes. The layout of each stands in its function, in the order of writing.
+//! Encoding of facts. Each function writes its fields in the order of the stored layout.
 
 use super::{
     Binding, Destination, Entries, ExchangeDefinition, Extent, FORMAT_VERSION, Fact, Packed,
@@ -220,7 +220,7 @@ fn encode_binding(binding: &Binding, out: &mut Vec<u8>) {
 }
 
 impl PublishedRef<'_> {
-    /// Appends the same bytes as the fact.
+    /// Appends the same bytes as [`Fact::encode`] would for [`Self::to_fact`].
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u8(FORMAT_VERSION);
         put_notes(self.notes, out);
@@ -233,7 +233,7 @@ impl PublishedRef<'_> {
         out.put(self.body);
     }
 
-    /// The same as a fact that owns its content.
+    /// Converts to a fact that owns its content.
     pub fn to_fact(&self) -> Fact {
         let (exchange, routing_key) = (self.exchange, self.routing_key);
         let message = Message::copied(exchange, routing_key, self.properties, self.body);
@@ -250,7 +250,7 @@ impl PublishedRef<'_> {
     }
 }
 
-/// What the broker noted of the message goes before it, as a tag of its own.
+/// Writes the message's notes, if any, under their own tag. They precede the message.
 fn encode_notes(published: &Published, out: &mut Vec<u8>) {
     let notes = published.message.as_ref().map(|message| message.notes());
     put_notes(notes.unwrap_or_default(), out);
@@ -283,7 +283,7 @@ fn encode_published(published: &Published, out: &mut Vec<u8>) {
     }
 }
 
-/// The tag, and behind it the keys where there are some: time, then queue and key of each.
+/// Writes the tag and any deduplication keys: the time, then the queue and key of each.
 fn encode_keys(published: &Published, out: &mut Vec<u8>) {
     let keys = published.keys.as_deref();
     let durable = keys.map(|keys| keys.durable(&published.entries));
@@ -330,7 +330,7 @@ pub(super) fn encode_time(at: Option<u64>, out: &mut Vec<u8>) {
     }
 }
 
-/// Ranges as gap from the end of the last one, and length less one.
+/// Encodes each range as its distance from the end of the previous one, and its length minus one.
 fn encode_ranges(ranges: &Ranges, out: &mut Vec<u8>) {
     out.put_varint(ranges.len() as u64);
     let mut last = 0;
@@ -341,7 +341,7 @@ fn encode_ranges(ranges: &Ranges, out: &mut Vec<u8>) {
     }
 }
 
-/// Each key with its time, which is told from that of the last one.
+/// Encodes each key with its time, as a difference from the previous time.
 fn encode_seen(keys: &[SeenKey], out: &mut Vec<u8>) {
     out.put_varint(keys.len() as u64);
     let mut last = 0;

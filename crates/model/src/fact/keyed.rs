@@ -1,31 +1,31 @@
-//! What a message is known by in the queues that deduplicate, and when.
+//! Deduplication keys and their timestamps.
 
 use smallvec::SmallVec;
 
 use super::Entries;
 use crate::QueueId;
 
-/// A hash of 128 bits that stands for what tells a message from others.
+/// A 128-bit hash of the value that identifies a message for deduplication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MessageKey(pub u128);
 
-/// The keys of one message, each in one of the queues that it entered.
+/// The deduplication keys of one message, by queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys {
-    /// Milliseconds since 1970 at which the message entered.
+    /// When the message was enqueued, in milliseconds since 1970.
     pub at: u64,
-    /// The key that each queue knows it by; not every queue has one.
+    /// The message's key in each queue that has one for it.
     pub of: SmallVec<[(QueueId, MessageKey); 1]>,
 }
 
 impl Keys {
-    /// The key in that queue.
+    /// Returns the message's key in a queue.
     pub fn in_queue(&self, queue: QueueId) -> Option<MessageKey> {
         let mut all = self.of.iter();
         all.find(|(of, _)| *of == queue).map(|(_, key)| *key)
     }
 
-    /// Those of entries that the journal has.
+    /// Returns the keys for queues in which the message is durable.
     pub(super) fn durable<'a>(
         &'a self,
         entries: &'a Entries,
@@ -41,11 +41,11 @@ impl Keys {
     }
 }
 
-/// A key that a queue remembers.
+/// A key in a queue's deduplication window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SeenKey {
     /// The key.
     pub key: MessageKey,
-    /// As [`Keys::at`].
+    /// When the message was enqueued, in milliseconds since 1970.
     pub at: u64,
 }

@@ -1,13 +1,12 @@
-//! Facts: what happened to durable state, as the journal records it.
+//! Facts: changes to durable state, as the journal records them.
 //!
-//! A fact states an outcome with every number in it (ids, sequences, expiry times); applying
-//! one counts nothing and decides nothing, so that a later version of the rules cannot change
-//! the past (ADR 0002). It may name an object that is deleted or
-//! not yet declared. Where a record's bytes lie is never in a fact; other records are named by
-//! their index in the same shard.
+//! A fact states an outcome in full, including ids, sequences and expiry times. Applying it
+//! involves no decisions, so rule changes in later versions cannot alter recovered state (ADR
+//! 0002). A fact may refer to an object that is deleted or not yet declared. It never contains a
+//! file position: it refers to other records by their index in the same shard.
 //!
 //! ```text
-//! fact := version:u8 tag:u8 fields        numbers are varints unless said
+//! fact := version:u8 tag:u8 fields        numbers are varints unless noted
 //! name := short string   table := long string   option := 0 | 1 value
 //! ```
 
@@ -46,31 +45,31 @@ use crate::{Class, ExchangeId, Message, Name, QueueId, Sequence, Table, Value};
 /// The version that [`Fact::encode`] writes.
 pub const FORMAT_VERSION: u8 = 2;
 
-/// How an exchange routes.
+/// The type of an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum ExchangeKind {
-    /// Binding key equals routing key.
+    /// Routes to bindings whose key equals the routing key.
     Direct = 1,
-    /// Every binding.
+    /// Routes to every binding.
     Fanout = 2,
-    /// Words and wildcards.
+    /// Routes by matching the routing key against patterns with wildcards.
     Topic = 3,
-    /// Header names and values.
+    /// Routes by header names and values.
     Headers = 4,
-    /// One destination, by a hash of the message and by weights.
+    /// Routes to one destination, by weighted consistent hashing.
     ConsistentHash = 5,
-    /// One destination, by a hash of the routing keys and by their number.
+    /// Routes to one destination, by a hash of the routing keys modulo the number of destinations.
     ModulusHash = 6,
-    /// One destination by chance.
+    /// Routes to one random destination.
     Random = 7,
-    /// One queue of this node by chance.
+    /// Routes to one random queue, preferring those with a consumer on the publisher's node.
     LocalRandom = 8,
-    /// Every binding, and to each new one what passed of late.
+    /// Routes to every binding, and replays recent messages to new bindings.
     RecentHistory = 9,
-    /// As another kind, when the time has come that the message asks for.
+    /// Holds a message for its `x-delay`, then routes it as the type in `x-delayed-type`.
     Delayed = 10,
-    /// Every binding, unless the message has made its last federation hop.
+    /// Routes to every binding, unless the message has made its last federation hop.
     FederationUpstream = 11,
 }
 
@@ -89,7 +88,7 @@ impl ExchangeKind {
         Self::Delayed,
     ];
 
-    /// The kind of that type name, as in `exchange.declare`.
+    /// Parses a type name, as used in `exchange.declare`.
     pub fn from_name(name: &[u8]) -> Option<Self> {
         Some(match name {
             b"direct" => Self::Direct,
@@ -133,24 +132,25 @@ impl ExchangeKind {
 /// An exchange as declared.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExchangeDefinition {
-    /// Its number for ever.
+    /// The id, which is never reused.
     pub id: ExchangeId,
-    /// Unique among the living exchanges of the virtual host.
+    /// The name, unique among the existing exchanges of the virtual host.
     pub name: Name,
-    /// How it routes.
+    /// The exchange type.
     pub kind: ExchangeKind,
-    /// Survives a restart.
+    /// Whether the exchange survives a restart.
     pub durable: bool,
-    /// Goes when its last outgoing binding goes.
+    /// Whether the exchange is deleted when its last outgoing binding is removed.
     pub auto_delete: bool,
-    /// Takes messages from exchanges only.
+    /// Whether the exchange accepts messages only from other exchanges.
     pub internal: bool,
     /// Declared arguments.
     pub arguments: Table,
 }
 
 impl ExchangeDefinition {
-    /// How it routes: of one that delays, what the argument `x-delayed-type` says.
+    /// Returns the type that determines routing: `x-delayed-type` for a delayed exchange, and
+    /// otherwise the exchange's own type.
     pub fn routes_as(&self) -> ExchangeKind {
         if self.kind != ExchangeKind::Delayed {
             return self.kind;
@@ -162,7 +162,7 @@ impl ExchangeDefinition {
         .unwrap_or(ExchangeKind::Direct)
     }
 
-    /// Whether it keeps messages that ask for it until they are due.
+    /// Whether the exchange holds messages that have an `x-delay` header until they are due.
     pub fn delays(&self) -> bool {
         self.kind == ExchangeKind::Delayed
             || matches!(self.arguments.find(b"x-delayed"), Some(Value::Bool(true)))
@@ -172,21 +172,21 @@ impl ExchangeDefinition {
 /// A queue as declared.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueDefinition {
-    /// Its number for ever.
+    /// The id, which is never reused.
     pub id: QueueId,
-    /// Unique among the living queues of the virtual host.
+    /// The name, unique among the existing queues of the virtual host.
     pub name: Name,
-    /// Survives a restart.
+    /// Whether the queue survives a restart.
     pub durable: bool,
-    /// Belongs to one connection. Never durable, so never in the journal.
+    /// Whether the queue belongs to one connection. Such a queue is never durable or journaled.
     pub exclusive: bool,
-    /// Goes when its last consumer goes.
+    /// Whether the queue is deleted when its last consumer is removed.
     pub auto_delete: bool,
     /// Declared arguments.
     pub arguments: Table,
 }
 
-/// What a binding points to.
+/// The destination of a binding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Destination {
     /// A queue.
@@ -195,12 +195,12 @@ pub enum Destination {
     Exchange(ExchangeId),
 }
 
-/// A binding; two with equal fields are the same one.
+/// A binding. Two bindings with equal fields are the same binding.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Binding {
-    /// The exchange that routes.
+    /// The source exchange.
     pub source: ExchangeId,
-    /// Where to.
+    /// The destination queue or exchange.
     pub destination: Destination,
     /// The binding key.
     pub key: Name,
@@ -208,75 +208,75 @@ pub struct Binding {
     pub arguments: Table,
 }
 
-/// The place of a message in one queue.
+/// A message's entry in one queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// The queue.
     pub queue: QueueId,
-    /// The place in its order.
+    /// The entry's position in the queue's order.
     pub sequence: Sequence,
-    /// Milliseconds since 1970 at which the entry leaves the queue by itself.
+    /// When the entry expires, in milliseconds since 1970.
     pub expires_at: Option<u64>,
-    /// Whether the entry is in the journal. Transient ones are not written: a transient
-    /// message, or a transient queue, beside a durable one.
+    /// Whether the entry is written to the journal. It is not if the message or the queue is
+    /// transient, even if the message has durable entries in other queues.
     pub durable: bool,
 }
 
 /// The entries of one message; most have one or two.
 pub type Entries = SmallVec<[Entry; 2]>;
 
-/// The records that hold a large body in parts: consecutive ones.
+/// The consecutive records that hold the chunks of a large body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Chunks {
-    /// Index of the first; 0 where there is none.
+    /// The index of the first chunk record, or 0 if there is none.
     pub first: u64,
-    /// How many; 0 where the body is in the message's own record.
+    /// The number of chunks, or 0 if the body is in the message's own record.
     pub count: u32,
 }
 
 impl Chunks {
-    /// Their indexes, in the order of the body.
+    /// Returns the indexes of the chunk records, in body order.
     pub fn indexes(self) -> impl Iterator<Item = u64> {
         (self.first..).take(self.count as usize)
     }
 }
 
-/// How large a message is and where its large body lies.
+/// The size of a message, and the location of a chunked body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Extent {
-    /// Bytes of the body alone, which length limits count.
+    /// The size of the body alone, which counts towards queue length limits.
     pub body_bytes: u64,
-    /// Bytes of envelope, properties and body.
+    /// The total size of envelope, properties and body.
     pub total_bytes: u64,
-    /// The chunk records that hold the body; none where it is in the `Published` record itself.
+    /// The chunk records that hold the body. Empty if the body is in the `Published` record.
     pub chunks: Chunks,
 }
 
-/// Names a published message for ever: the record that it is in and, where that record is a
-/// group, which fact of it.
+/// The permanent identifier of a published message: its fact's index and, for a group, its position
+/// in the group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Origin {
-    /// Index of the fact; 0 is none. In a cluster it is not the index of the journal's record.
+    /// The index of the fact, or 0 for none. In a cluster it differs from the journal record's
+    /// index.
     pub index: u64,
-    /// Place in the group, from 0; 0 where the record is no group.
+    /// The zero-based position in the group, or 0 if the record is not a group.
     pub part: u32,
 }
 
 /// A message and all the queues that it reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Published {
-    /// The content; `None` where only the index was read.
+    /// The message, or `None` if it was decoded with [`Content::Skip`].
     pub message: Option<Arc<Message>>,
-    /// Its size.
+    /// The message's size.
     pub extent: Extent,
-    /// Its places.
+    /// The message's queue entries.
     pub entries: Entries,
-    /// What it is known by in those of its queues that deduplicate.
+    /// The message's keys in queues that deduplicate.
     pub keys: Option<Box<Keys>>,
 }
 
-/// A message and all the queues that it reached, where it lies: what is written of it needs no
-/// copy.
+/// A borrowed form of [`Published`], which is encoded without first copying the message.
 #[derive(Clone, Copy, Debug)]
 pub struct PublishedRef<'a> {
     /// As in [`Message::exchange`].
@@ -287,11 +287,11 @@ pub struct PublishedRef<'a> {
     pub properties: &'a [u8],
     /// As in [`Message::notes`].
     pub notes: &'a [u8],
-    /// The whole body, which is in no chunks.
+    /// The whole body, which is never chunked.
     pub body: &'a [u8],
-    /// Its size.
+    /// The message's size.
     pub extent: Extent,
-    /// Its places.
+    /// The message's queue entries.
     pub entries: &'a Entries,
 }
 
@@ -299,19 +299,19 @@ pub struct PublishedRef<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Why {
-    /// Acknowledged, or delivered where no acknowledgement is wanted.
+    /// Acknowledged, or delivered with automatic acknowledgement.
     Acknowledged = 1,
     /// Rejected without requeue.
     Rejected = 2,
-    /// Time to live ended.
+    /// The TTL expired.
     Expired = 3,
-    /// A length limit dropped the oldest.
+    /// Dropped from the head of the queue by a length limit.
     Overflow = 4,
-    /// `queue.purge`.
+    /// Removed by `queue.purge`.
     Purged = 5,
-    /// The record that held the content cannot be read any more.
+    /// The record that held the message is unreadable.
     Damaged = 6,
-    /// It came back more often than the queue's delivery limit allows.
+    /// Requeued more often than the queue's delivery limit allows.
     DeliveryLimit = 7,
 }
 
@@ -331,7 +331,7 @@ impl Why {
     }
 }
 
-/// Sequences `first..=last`, all of which that are in the queue.
+/// The entries of a queue with sequences in `first..=last`. The range may contain gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Range {
     /// First sequence.
@@ -340,187 +340,189 @@ pub struct Range {
     pub last: Sequence,
 }
 
-/// Ranges, ascending and apart.
+/// Disjoint ranges in ascending order.
 pub type Ranges = SmallVec<[Range; 1]>;
 
-/// An entry that was out and came back.
+/// An entry that was delivered and then requeued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Returned {
-    /// Which.
+    /// The entry's sequence.
     pub sequence: Sequence,
-    /// How often its delivery failed.
+    /// The number of failed deliveries.
     pub failed: u16,
-    /// How often it was out.
+    /// The number of times the entry was delivered.
     pub acquired: u16,
-    /// Milliseconds since 1970 until which it is not delivered again.
+    /// The earliest time of redelivery, in milliseconds since 1970.
     pub ready_at: Option<u64>,
-    /// The group that waits for it until then, where its queue has groups.
+    /// The message group that is blocked until then, if the queue uses groups.
     pub group: Option<u64>,
 }
 
-/// One thing that happened to durable state.
+/// One change to durable state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fact {
-    /// The shard is the state of the virtual host of that name. First record of each shard.
+    /// The shard now holds the named virtual host. This is the first record of each shard.
     VirtualHostCreated {
         /// The virtual host's name.
         name: Name,
     },
-    /// The virtual host and all that it had are gone; another may be created in the shard.
+    /// The virtual host was deleted with all its contents. The shard may be reused for another.
     VirtualHostDeleted,
-    /// An entry of the node's catalog has another value, or none. In [`crate::ShardId::CATALOG`]
-    /// and its checkpoints. A virtual host uses it for notes that earlier releases may ignore.
+    /// An entry of the node's catalog was set or removed. Appears in [`crate::ShardId::CATALOG`]
+    /// and its checkpoints. A virtual host uses it for metadata that earlier releases may ignore.
     Catalogued {
-        /// Such as `user`.
+        /// The catalog section, such as `user`.
         section: Name,
-        /// What it is known by there.
+        /// The entry's key within the section.
         key: Vec<Name>,
-        /// JSON; `None` where the entry is gone.
+        /// The value as JSON, or `None` if the entry was removed.
         value: Option<Bytes>,
     },
-    /// An exchange is there.
+    /// An exchange was declared.
     ExchangeDeclared(ExchangeDefinition),
-    /// The exchange and every binding from or to it are gone.
+    /// An exchange was deleted, with every binding from or to it.
     ExchangeDeleted {
-        /// Which.
+        /// The exchange.
         id: ExchangeId,
     },
-    /// A queue is there.
+    /// A queue was declared.
     QueueDeclared(QueueDefinition),
-    /// The queue, its entries and every binding to it are gone.
+    /// A queue was deleted, with its entries and every binding to it.
     QueueDeleted {
-        /// Which.
+        /// The queue.
         id: QueueId,
     },
-    /// A binding is there.
+    /// A binding was added.
     Bound(Binding),
-    /// A binding is gone.
+    /// A binding was removed.
     Unbound(Binding),
-    /// A policy is there, in the place of the one that had its name.
+    /// A policy was set, replacing any with the same name.
     PolicySet(PolicyDefinition),
-    /// A policy is gone.
+    /// A policy was removed.
     PolicyCleared {
-        /// Which.
+        /// The policy name.
         name: Name,
-        /// Among operator policies.
+        /// Whether it was an operator policy.
         is_operator: bool,
     },
-    /// A part of a large body; named by the `Published` record that follows it.
+    /// A chunk of a large body. The `Published` record that follows refers to it.
     Chunk(Bytes),
-    /// A message entered queues.
+    /// A message was added to queues.
     Published(Published),
-    /// Entries left a queue.
+    /// Entries were removed from a queue.
     Settled {
-        /// Which queue.
+        /// The queue.
         queue: QueueId,
-        /// Which entries.
+        /// The sequences of the entries.
         ranges: Ranges,
-        /// Why.
+        /// The reason for the removal.
         why: Why,
     },
-    /// Entries below that sequence may have been delivered.
+    /// Entries with a sequence lower than `below` may have been delivered.
     Delivering {
-        /// Which queue.
+        /// The queue.
         queue: QueueId,
         /// The first sequence that was certainly not delivered.
         below: Sequence,
     },
-    /// Messages that earlier records hold entered a queue: entries by reference, no content.
+    /// Messages stored in earlier records were added to a queue by reference.
     Copied {
-        /// Which queue.
+        /// The queue.
         queue: QueueId,
         /// The entries.
         entries: Packed,
     },
-    /// Entries that were out came back; what it says of an entry is all that holds of it. In
-    /// checkpoints too.
+    /// Delivered entries were requeued. The fact replaces any earlier delivery state of these
+    /// entries. Also written in checkpoints.
     Returned {
-        /// Which queue.
+        /// The queue.
         queue: QueueId,
         /// The entries.
         entries: Vec<Returned>,
     },
-    /// Entries are to be dead-lettered, in this order behind those that were before, and are still
-    /// in the queue: nobody gets them any more. Written of those that have to wait. In checkpoints
-    /// too.
+    /// Entries are waiting to be dead-lettered, in this order and after any earlier ones. They
+    /// remain in the queue but are no longer delivered. Written only if dead-lettering cannot
+    /// finish at once, and in checkpoints.
     Dying {
-        /// Which queue.
+        /// The queue.
         queue: QueueId,
-        /// Why they are.
+        /// The reason for dead-lettering.
         why: Why,
-        /// Which entries.
+        /// The sequences of the entries.
         ranges: Ranges,
     },
-    /// A consumer has added headers to an entry. In checkpoints too.
+    /// A consumer added headers to an entry. Also written in checkpoints.
     Annotated {
-        /// Which queue.
+        /// The queue.
         queue: QueueId,
-        /// Which entry.
+        /// The entry's sequence.
         sequence: Sequence,
-        /// All that were added to it so far.
+        /// All headers added to the entry so far.
         headers: Table,
     },
-    /// An MQTT session is there, or changed, or is gone. In checkpoints too.
+    /// An MQTT session was created, changed or ended. Also written in checkpoints.
     Session {
-        /// Its queue, which stands for it.
+        /// The id of the session's queue, which identifies the session.
         session: QueueId,
-        /// What happened.
+        /// The change.
         change: SessionChange,
     },
-    /// A topic has another retained message, or none. In checkpoints too.
+    /// A topic's retained message was set or removed. Also written in checkpoints.
     Retained {
         /// The topic.
         topic: Bytes,
-        /// The message; `None` where there is none any more.
+        /// The retained message, or `None` if it was removed.
         kept: Option<Kept>,
     },
-    /// A stream has changed, apart from its entries. In checkpoints too.
+    /// A stream's state changed, apart from its entries. Also written in checkpoints.
     Stream {
-        /// Which stream.
+        /// The stream.
         queue: QueueId,
-        /// What happened.
+        /// The change.
         change: StreamChange,
     },
-    /// The random number that makes the message identifiers of this virtual host unique. In
-    /// checkpoints too.
+    /// The random number that makes the message identifiers of this virtual host unique. Also
+    /// written in checkpoints.
     Identity(u64),
-    /// Messages of a shovel or federation link are stored, in the same record. In checkpoints too.
+    /// Messages from a shovel or federation link were stored in the same record. Also written in
+    /// checkpoints.
     Forwarded {
         /// The link.
         link: u64,
-        /// How many of its identifiers are kept.
+        /// How many of the link's message identifiers are kept.
         keep: u32,
         /// The identifiers, the oldest first.
         ids: SmallVec<[u64; 1]>,
     },
-    /// Facts that hold together or not at all.
+    /// Facts that are applied atomically.
     Group(Vec<Self>),
-    /// The next ids to give out: in a checkpoint, and before a message names a transient queue.
+    /// The next ids to allocate. Written in checkpoints, and before a message refers to a transient
+    /// queue.
     Numbering {
-        /// The next exchange.
+        /// The next exchange id.
         exchange: u64,
-        /// The next queue.
+        /// The next queue id.
         queue: u64,
     },
-    /// Checkpoint: where a queue's order stands.
+    /// Checkpoint: a queue's sequence counters.
     QueueState {
-        /// Which queue.
+        /// The queue.
         queue: QueueId,
-        /// The next sequence to give out.
+        /// The next sequence to allocate.
         next: Sequence,
         /// As in `Delivering`.
         below: Sequence,
     },
-    /// Checkpoint: entries of a queue, of messages that earlier records hold.
+    /// Checkpoint: entries of a queue, which refer to messages in earlier records.
     Page {
-        /// Which queue.
+        /// The queue.
         queue: QueueId,
         /// The entries.
         entries: Packed,
     },
-    /// Checkpoint: keys that a queue remembers, the oldest first; there may be more in the next.
+    /// Checkpoint: a queue's deduplication keys, oldest first. Further facts may continue the list.
     Seen {
-        /// Which queue.
+        /// The queue.
         queue: QueueId,
         /// The keys.
         keys: Vec<SeenKey>,
@@ -530,14 +532,14 @@ pub enum Fact {
 /// Whether [`Fact::decode`] copies message contents out or only their sizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// `Published` gets its message. A body in chunks stays behind; see [`Extent::chunks`].
+    /// `Published` includes its message, except for a chunked body; see [`Extent::chunks`].
     Keep,
     /// `Published` has no message, only its size.
     Skip,
 }
 
 impl Fact {
-    /// The facts of a group, or else the fact alone.
+    /// Returns the facts of a group, or otherwise this fact alone.
     pub fn parts(&self) -> &[Self] {
         if let Self::Group(facts) = self {
             return facts;
@@ -545,7 +547,7 @@ impl Fact {
         std::slice::from_ref(self)
     }
 
-    /// What a damaged record of it would mean.
+    /// Returns the record class, which determines how a damaged record is handled.
     pub fn class(&self) -> Class {
         match self {
             Self::VirtualHostCreated { .. }

@@ -1,13 +1,13 @@
-//! Many entries of one queue in few bytes: what the middle of a long queue is kept as, in
-//! memory and in checkpoints.
+//! A compact encoding of many entries of one queue. It holds the middle of a long queue, in memory
+//! and in checkpoints.
 //!
-//! Each field is a column of its own, as differences, so that what is regular (consecutive
-//! records, one size, one time to live) takes a few bytes whatever the count, and the records
-//! that entries need can be told without reading their sizes.
+//! Each field is a separate column of differences. Regular data (consecutive records, equal sizes,
+//! one TTL) therefore takes a few bytes regardless of the count, and the referenced records can be
+//! listed without reading the sizes.
 //!
 //! ```text
 //! packed := count flags:u8 column*       column := length bytes, see `runs`
-//! columns: sequence, record, body bytes, bytes around the body,
+//! columns: sequence, record, body bytes, total bytes minus body bytes,
 //!          part (flag 1), chunk count and first chunk (flag 2), expiry (flag 4)
 //! ```
 //!
@@ -27,44 +27,44 @@ const HAS_PARTS: u8 = 1;
 const HAS_CHUNKS: u8 = 2;
 const HAS_EXPIRY: u8 = 4;
 
-/// Entries that packed bytes of a stranger may claim to hold.
+/// Maximum entry count that is accepted from untrusted input.
 const COUNT_MAX: u64 = 1 << 20;
 
 /// An entry whose message is in the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredEntry {
-    /// The place in its queue's order.
+    /// The entry's position in the queue's order.
     pub sequence: Sequence,
-    /// Where the message was published.
+    /// The record that holds the message.
     pub origin: Origin,
-    /// Its size, and where its large body lies.
+    /// The message's size, and the location of a chunked body.
     pub extent: Extent,
-    /// Milliseconds since 1970 at which the entry leaves the queue by itself.
+    /// When the entry expires, in milliseconds since 1970.
     pub expires_at: Option<u64>,
 }
 
-/// See the module. Cheap to clone.
+/// Queue entries in a compact columnar encoding. Cheap to clone.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Packed(Arc<[u8]>);
 
-/// What packed entries are together.
+/// Totals over a set of packed entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PackedSummary {
-    /// How many they are.
+    /// The number of entries.
     pub count: u64,
     /// The first sequence.
     pub first: Sequence,
     /// The last sequence.
     pub last: Sequence,
-    /// Bytes of their bodies.
+    /// The total size of the bodies.
     pub body_bytes: u64,
-    /// Bytes of their whole messages.
+    /// The total size of the messages.
     pub total_bytes: u64,
-    /// When the first of them expires.
+    /// The earliest expiry time.
     pub expires_first: Option<u64>,
 }
 
-/// The columns of packed entries, each at its start.
+/// A cursor for each column of packed entries.
 struct Columns<'a> {
     count: u64,
     sequences: Column<'a>,
@@ -106,21 +106,21 @@ impl<'a> Columns<'a> {
 }
 
 impl Packed {
-    /// Packs entries whose sequences ascend; `None` of none.
+    /// Packs entries with ascending sequences. Returns `None` if there are no entries.
     pub fn pack(entries: impl Iterator<Item = StoredEntry>) -> Option<Self> {
         let mut writer = PackWriter::default();
         entries.for_each(|entry| writer.add(&entry));
         writer.packed()
     }
 
-    /// Takes in bytes that [`Packed::as_bytes`] gave, and tells what is in them.
+    /// Validates bytes from [`Packed::as_bytes`], and returns the entries with their summary.
     pub fn read(bytes: &[u8]) -> Result<(Self, PackedSummary), FactError> {
         let packed = Self(bytes.into());
         let summary = packed.check()?;
         Ok((packed, summary))
     }
 
-    /// What the entries are together; looks at runs, not at entries.
+    /// Computes the summary. The cost depends on the number of runs, not of entries.
     pub fn summary(&self) -> PackedSummary {
         self.check().unwrap_or(PackedSummary {
             count: 0,
@@ -173,7 +173,7 @@ impl Packed {
         if let Some(column) = columns.expiries {
             let mut expiry = Expiry::default();
             runs_of(column, count, |symbol, times| {
-                // A step taken many times goes one way, so one of its ends is the least.
+                // A run of equal steps is monotonic, so its minimum is at one end.
                 let ends = [expiry.next(symbol), expiry.skip(symbol, times - 1)];
                 for at in ends.into_iter().flatten() {
                     expires_first = Some(expires_first.map_or(at, |least: u64| least.min(at)));
@@ -190,7 +190,7 @@ impl Packed {
         })
     }
 
-    /// The same entries, each with a sequence that is `by` higher.
+    /// Returns the same entries with `by` added to every sequence.
     #[must_use]
     pub fn shifted(&self, by: u64) -> Self {
         self.try_shifted(by).unwrap_or_else(|| self.clone())
@@ -204,7 +204,7 @@ impl Packed {
         let mut sequences = Runs::default();
         let mut is_first = true;
         while let Some((step, times)) = column.next_run() {
-            // Only the first step is from nowhere.
+            // Only the first step is absolute. The others are differences and do not change.
             let first = u64::from(std::mem::take(&mut is_first));
             if first > 0 {
                 sequences.push(step.checked_add(by)?);
@@ -225,7 +225,7 @@ impl Packed {
         Some(Self(out.into()))
     }
 
-    /// The bytes.
+    /// Returns the encoded bytes.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -240,8 +240,8 @@ impl Packed {
         }
     }
 
-    /// The records that the entries need, as runs of consecutive indexes, each run once for
-    /// one entry of each: their own, and those with chunks of their bodies.
+    /// Calls `each` with the first index and length of every run of records that the entries refer
+    /// to, including body chunks. A record is reported once per entry that refers to it.
     pub fn needs(&self, each: &mut dyn FnMut(u64, u64)) {
         let Ok(columns) = Columns::read(&self.0) else {
             return;
@@ -279,7 +279,7 @@ impl Packed {
     }
 }
 
-/// The difference to the record just behind.
+/// The zigzag encoding of +1: the next consecutive record.
 const ONE_ON: u64 = 2;
 
 impl std::fmt::Debug for Packed {
@@ -312,21 +312,22 @@ fn runs_of(
     }
 }
 
-/// Expiry times as symbols: 0 for none, else one more than the difference to the last one.
+/// Encodes expiry times as symbols: 0 for none, otherwise 1 plus the zigzag difference from the
+/// previous time.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Expiry {
     last: u64,
 }
 
 impl Expiry {
-    /// The symbol of the next one, and then it is the last.
+    /// Encodes an expiry time and makes it the base for the next one.
     pub(super) fn symbol(&mut self, at: Option<u64>) -> u64 {
         let symbol = self.peek(at);
         self.last = at.unwrap_or(self.last);
         symbol
     }
 
-    /// The symbol that the next one would have.
+    /// Encodes an expiry time without changing the base.
     pub(super) fn peek(self, at: Option<u64>) -> u64 {
         at.map_or(0, |at| zigzag(self.last, at).wrapping_add(1))
     }
@@ -339,7 +340,7 @@ impl Expiry {
         Some(self.last)
     }
 
-    /// The last of `times` symbols that are equal to the last one.
+    /// Decodes `symbol` `times` times and returns the final expiry time.
     pub(super) fn skip(&mut self, symbol: u64, times: u64) -> Option<u64> {
         if symbol == 0 {
             return None;
@@ -350,7 +351,7 @@ impl Expiry {
     }
 }
 
-/// See [`Packed::entries`].
+/// The iterator returned by [`Packed::entries`].
 pub struct PackedEntries<'a> {
     columns: Option<Columns<'a>>,
     sequence: u64,
@@ -407,7 +408,7 @@ impl Iterator for PackedEntries<'_> {
     }
 }
 
-/// Gathers columns, as runs.
+/// Builds the run-length encoded columns of [`Packed`].
 #[derive(Default)]
 pub(super) struct PackWriter {
     sequences: Runs,
@@ -456,7 +457,7 @@ impl PackWriter {
         self.flags |= if expires_at.is_some() { HAS_EXPIRY } else { 0 };
     }
 
-    /// Adds entries that every column tells as it told the last one.
+    /// Adds `times` entries by repeating the last symbol of every column.
     pub(super) fn repeat(&mut self, times: u64) {
         self.count += times;
         let step = self.sequences.repeat(times);
@@ -475,7 +476,7 @@ impl PackWriter {
         }
     }
 
-    /// All of it; `None` of none.
+    /// Returns the packed entries, or `None` if there are none.
     pub(super) fn packed(&self) -> Option<Packed> {
         (self.count > 0).then(|| Packed(self.finish().into()))
     }
@@ -508,5 +509,5 @@ impl PackWriter {
     }
 }
 
-/// Room for what regular entries take, and some more.
+/// Initial buffer capacity, which is enough for regular entries.
 const WRITTEN_BYTES: usize = 64;

@@ -1,18 +1,18 @@
-//! Entries on their way into a page: the end of a queue that only grows, or what was put between
-//! the entries of a page.
+//! An append buffer for entries that will be packed into a page: the tail of a growing queue, or
+//! entries inserted into an existing page.
 //!
-//! They are told one after the other by what is new of each. One of which nothing is new (the
-//! next sequence, as many records on as the last one, of the same size) is only counted, so that
-//! an entry takes a few bytes or none, and adding it touches next to no memory.
+//! Each row stores only how an entry differs from the previous one. A fully predictable entry (next
+//! sequence, same record step, same size) is only counted. An entry therefore takes a few bytes or
+//! none, and adding one touches very little memory.
 //!
 //! ```text
 //! rows := row*
-//! row  := flags:u8 what the flags say, in their order
-//!       | REPEAT varint(count)          rows of which nothing is new
+//! row  := flags:u8 the fields that the flags select, in flag order
+//!       | REPEAT varint(count)          fully predictable rows
 //! ```
 //!
-//! They may come in any order; in that of their sequences they are a page. The bytes are of this
-//! process alone.
+//! Entries may be added in any order, but must be in sequence order to be packed. The encoding is
+//! never stored or sent.
 
 use super::packed::{Expiry, PackWriter};
 use super::runs::{unzigzag, zigzag};
@@ -20,39 +20,39 @@ use super::{Chunks, Extent, Origin, Packed, StoredEntry};
 use crate::Sequence;
 use crate::wire::{Reader, Writer};
 
-/// The sequence is not the next one: by how many it is on, or back.
+/// The sequence is not consecutive. The row has the signed difference.
 const SEQUENCE: u8 = 1;
-/// The record is not as many on as the last one was: by how many it is.
+/// The step between record indexes changed. The row has the new step.
 const RECORD: u8 = 2;
-/// Another size of the body.
+/// The body size changed.
 const BODY: u8 = 4;
-/// Another difference between both sizes.
+/// The difference between total size and body size changed.
 const AROUND: u8 = 8;
-/// A part of a group.
+/// The message is not the first fact of its group. The row has its position.
 const PART: u8 = 16;
-/// Chunks: how many, and where the first lies.
+/// The body is chunked. The row has the chunk count and the first chunk's index.
 const CHUNKS: u8 = 32;
-/// Expiry that is not as much later as the last one was.
+/// The step between expiry times changed.
 const EXPIRY: u8 = 64;
-/// See the module.
+/// Marks a count of fully predictable rows.
 const REPEAT: u8 = 128;
 
-/// See the module.
+/// A delta-encoded list of entries that have not been packed yet.
 #[derive(Clone, Debug, Default)]
 pub struct Packing {
     rows: Vec<u8>,
-    /// Rows behind these of which nothing is new.
+    /// The number of fully predictable entries that follow `rows`.
     repeated: u32,
     count: u32,
     last: Last,
 }
 
-/// What the next row is told by.
+/// The previous entry's values, against which the next row is encoded.
 #[derive(Clone, Copy, Debug, Default)]
 struct Last {
     sequence: u64,
     record: u64,
-    /// How the columns of [`Packed`] tell it.
+    /// The last record step, encoded as in the columns of [`Packed`].
     record_symbol: u64,
     body_bytes: u64,
     around_symbol: u64,
@@ -81,7 +81,7 @@ impl Packing {
         last.expiry_symbol = last.expiry.symbol(entry.expires_at);
     }
 
-    /// What is new of it, as flags.
+    /// Returns the flags of the fields that differ from their predicted values.
     #[inline]
     fn news(&self, entry: &StoredEntry) -> u8 {
         let (last, extent) = (&self.last, &entry.extent);
@@ -129,32 +129,32 @@ impl Packing {
         }
     }
 
-    /// How many entries there are.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.count as usize
     }
 
-    /// Whether there is none.
+    /// Whether there are no entries.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// The sequence of the last one.
+    /// Returns the sequence of the last entry added.
     pub fn last(&self) -> Option<Sequence> {
         (!self.is_empty()).then_some(Sequence(self.last.sequence))
     }
 
-    /// Bytes that they take.
+    /// Returns the size of the encoded rows.
     pub fn bytes(&self) -> u64 {
         self.rows.len() as u64
     }
 
-    /// Room that it keeps, in bytes.
+    /// Returns the allocated capacity in bytes.
     pub fn capacity(&self) -> usize {
         self.rows.capacity()
     }
 
-    /// Removes all entries; the room stays.
+    /// Removes all entries and keeps the allocation.
     pub fn clear(&mut self) {
         self.rows.clear();
         self.repeated = 0;
@@ -176,7 +176,7 @@ impl Packing {
         })
     }
 
-    /// All of them, whose sequences ascend, as a page; `None` of none.
+    /// Packs the entries, whose sequences must ascend. Returns `None` if there are none.
     pub fn pack(&self) -> Option<Packed> {
         let mut writer = PackWriter::default();
         let mut rows = Rows::of(self);
@@ -189,10 +189,10 @@ impl Packing {
     }
 }
 
-/// What is new of an entry.
+/// The decoded fields of a row that do not carry over to the next one.
 #[derive(Clone, Copy, Debug)]
 struct Row {
-    /// As [`zigzag`] tells it.
+    /// The sequence difference, encoded by [`zigzag`].
     sequence_step: u64,
     part: u32,
     chunks: (u32, u64),
@@ -208,7 +208,7 @@ impl Default for Row {
     }
 }
 
-/// The step to the next sequence.
+/// The zigzag encoding of +1: the next consecutive sequence.
 const NEXT: u64 = 2;
 
 /// Reads rows.
@@ -227,7 +227,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// The next row, and how often it stands there.
+    /// Returns the next row and its repeat count.
     fn next(&mut self) -> Option<(Row, u64)> {
         let mut row = Row::default();
         if self.reader.is_empty() {
@@ -259,7 +259,7 @@ impl<'a> Rows<'a> {
         Some((row, 1))
     }
 
-    /// The next entry, of which no more is new than the row says.
+    /// Reconstructs the next entry from a row and the previous values.
     fn entry(&mut self, row: Row) -> StoredEntry {
         let last = &mut self.last;
         last.sequence = unzigzag(last.sequence, row.sequence_step);
@@ -286,7 +286,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Passes over entries of which nothing is new.
+    /// Skips `times` fully predictable entries.
     fn skip(&mut self, times: u64) {
         let last = &mut self.last;
         last.sequence = last.sequence.wrapping_add(times);

@@ -14,9 +14,9 @@ pub enum ApplyTo {
     Exchanges = 2,
     /// Queues of every type.
     Queues = 3,
-    /// Queues that were declared as classic ones.
+    /// Classic queues.
     ClassicQueues = 4,
-    /// Queues that were declared as quorum queues.
+    /// Quorum queues.
     QuorumQueues = 5,
     /// Streams.
     Streams = 6,
@@ -32,7 +32,7 @@ impl ApplyTo {
         Self::Streams,
     ];
 
-    /// RabbitMQ's word for it.
+    /// Returns RabbitMQ's name for this value.
     pub fn name(self) -> &'static str {
         match self {
             Self::All => "all",
@@ -44,7 +44,7 @@ impl ApplyTo {
         }
     }
 
-    /// The one of that name.
+    /// Parses RabbitMQ's name for a value.
     pub fn from_name(name: &[u8]) -> Option<Self> {
         let mut all = Self::ALL.into_iter();
         all.find(|one| one.name().as_bytes() == name)
@@ -55,18 +55,18 @@ impl ApplyTo {
     }
 }
 
-/// A policy as it was set. It was checked then; what it means is the core's business.
+/// A policy as it was set. The core validates it beforehand and interprets it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PolicyDefinition {
-    /// Unique among policies, or among operator policies, of the virtual host.
+    /// The name, unique among the virtual host's policies of the same kind.
     pub name: Name,
-    /// An operator policy: it bounds what other policies say.
+    /// Whether this is an operator policy, which constrains ordinary policies.
     pub is_operator: bool,
-    /// A regular expression that names match.
+    /// The regular expression that selects queue and exchange names.
     pub pattern: Vec<u8>,
-    /// What kinds of objects it may apply to.
+    /// The kinds of object that the policy can apply to.
     pub apply_to: ApplyTo,
-    /// The highest one that matches applies.
+    /// The priority. The matching policy with the highest one applies.
     pub priority: i64,
     /// Keys and values.
     pub definition: Table,

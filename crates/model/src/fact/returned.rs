@@ -1,7 +1,8 @@
-//! Entries that came back, as bytes.
+//! Encoding of requeued entries.
 //!
-//! A consumer that goes gives back all that it has at once, and asks nobody for room: entries that
-//! are alike and evenly apart are written as one run.
+//! When a consumer disconnects, all its unacknowledged entries are requeued at once, without
+//! reserving journal space. To keep the fact small, entries with equal state and evenly spaced
+//! sequences are written as one run.
 
 use super::decode::decode_time;
 use super::encode::encode_time;
@@ -9,10 +10,10 @@ use super::{FactError, Returned, tag};
 use crate::wire::{Reader, Writer};
 use crate::{QueueId, Sequence};
 
-/// Entries of a fact in runs, so that a few bytes never ask for much memory.
+/// Maximum entries in a run-encoded fact, so that a few bytes cannot cause a large allocation.
 const IN_RUNS_MAX: usize = 1024;
 
-/// With its tag. Groups are written only where an entry has one.
+/// Encodes the fact with its tag. Message groups are written only if an entry has one.
 pub(super) fn encode(queue: QueueId, entries: &[Returned], out: &mut Vec<u8>) {
     let found = if entries.iter().any(|entry| entry.group.is_some()) {
         tag::RETURNED_GROUPED
@@ -40,7 +41,7 @@ pub(super) fn encode(queue: QueueId, entries: &[Returned], out: &mut Vec<u8>) {
     }
 }
 
-/// What follows that tag and the queue.
+/// Decodes the entries that follow the tag `found` and the queue id.
 pub(super) fn decode(reader: &mut Reader<'_>, found: u8) -> Result<Vec<Returned>, FactError> {
     let count = reader.varint()?;
     let mut entries = Vec::new();
@@ -61,7 +62,7 @@ pub(super) fn decode(reader: &mut Reader<'_>, found: u8) -> Result<Vec<Returned>
     Ok(entries)
 }
 
-/// The first of each run, how many follow it, and how far apart.
+/// Splits entries into runs: the first entry, the number that follow, and the sequence step.
 fn runs(mut entries: &[Returned]) -> impl Iterator<Item = (&Returned, usize, u64)> {
     std::iter::from_fn(move || {
         let (first, rest) = entries.split_first()?;
@@ -110,7 +111,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn runs_come_back_and_take_the_room_of_a_few_entries(
+        fn runs_round_trip_and_encode_compactly(
             runs in prop::collection::vec((any::<u64>(), -3..4_i64, 1..300_u64, 0..2_u16), 0..6)
         ) {
             let mut entries = Vec::new();
@@ -130,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_no_longer_than_its_fact() {
+    fn a_run_longer_than_the_entry_count_is_refused() {
         let decoded = |more| {
             decode(
                 &mut Reader::new(&[3, 7, 0, 1, 0, more, 1]),

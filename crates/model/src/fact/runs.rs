@@ -1,4 +1,4 @@
-//! Columns of numbers in which neighbours are often equal.
+//! Run-length encoded columns of numbers.
 //!
 //! ```text
 //! column := group*
@@ -9,10 +9,10 @@
 use crate::wire::{Reader, Writer};
 use smallvec::SmallVec;
 
-/// Equal neighbours that are worth a group of their own.
+/// The shortest run that is encoded as a repeat rather than as literals.
 const RUN_LEAST: u64 = 3;
 
-/// A column that is being gathered.
+/// A column under construction, as pairs of symbol and count.
 #[derive(Debug, Default)]
 pub(super) struct Runs(SmallVec<[(u64, u64); 4]>);
 
@@ -26,7 +26,7 @@ impl Runs {
         }
     }
 
-    /// Adds the last symbol again, and says which it is.
+    /// Repeats the last symbol `times` more times, and returns it.
     pub(super) fn repeat(&mut self, times: u64) -> u64 {
         self.0.last_mut().map_or(0, |(symbol, count)| {
             *count += times;
@@ -45,7 +45,7 @@ impl Runs {
                 out.put_varint(*symbol);
                 literals = &[];
             } else {
-                // `literals` and this one lie side by side.
+                // This run directly follows `literals`, so extend that slice.
                 let end = self.0.len() - behind.len();
                 let start = end - 1 - literals.len();
                 literals = self.0.get(start..end).unwrap_or_default();
@@ -69,7 +69,7 @@ fn write_literals(runs: &[(u64, u64)], out: &mut Vec<u8>) {
     }
 }
 
-/// A place in a column.
+/// A cursor over an encoded column.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Column<'a> {
     reader: Reader<'a>,
@@ -88,8 +88,8 @@ impl<'a> Column<'a> {
         }
     }
 
-    /// The next symbol and how often it follows, once for each of literal ones; `None` at the
-    /// end, or where the bytes are no column.
+    /// Returns the next symbol and its repeat count, which is 1 for a literal. Returns `None` at
+    /// the end or on invalid input.
     #[inline]
     pub(super) fn next_run(&mut self) -> Option<(u64, u64)> {
         self.fill()?;
@@ -106,7 +106,7 @@ impl<'a> Column<'a> {
         Some(self.symbol)
     }
 
-    /// Has a symbol that is not used up.
+    /// Loads the next symbol, reading a new group header if needed.
     #[inline]
     fn fill(&mut self) -> Option<()> {
         if self.left == 0 {
@@ -126,13 +126,13 @@ impl<'a> Column<'a> {
         Some(())
     }
 
-    /// Nothing follows.
+    /// Whether the whole column has been read.
     pub(super) fn is_at_end(&self) -> bool {
         self.left == 0 && self.reader.is_empty()
     }
 }
 
-/// A signed difference as a small number.
+/// Encodes the signed difference `to - from` so that small magnitudes give small numbers.
 #[inline]
 pub(super) fn zigzag(from: u64, to: u64) -> u64 {
     let difference = to.wrapping_sub(from);
@@ -140,7 +140,7 @@ pub(super) fn zigzag(from: u64, to: u64) -> u64 {
     (difference << 1) ^ sign
 }
 
-/// What [`zigzag`] was of, added to `from`.
+/// Decodes a [`zigzag`] difference and adds it to `from`.
 #[inline]
 pub(super) fn unzigzag(from: u64, symbol: u64) -> u64 {
     let sign = (symbol & 1).wrapping_neg();
@@ -166,7 +166,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_column_comes_back(symbols in prop::collection::vec(symbol(), 0..60)) {
+        fn a_column_round_trips(symbols in prop::collection::vec(symbol(), 0..60)) {
             let mut bytes = Vec::new();
             column(&symbols).write(&mut bytes);
             let mut one_by_one = Column::new(&bytes);
@@ -182,7 +182,7 @@ mod tests {
         }
 
         #[test]
-        fn a_difference_comes_back(from: u64, to: u64) {
+        fn zigzag_round_trips(from: u64, to: u64) {
             prop_assert_eq!(unzigzag(from, zigzag(from, to)), to);
         }
     }

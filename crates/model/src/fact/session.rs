@@ -1,7 +1,7 @@
-//! What happens to MQTT sessions, as the journal records it.
+//! Changes to MQTT sessions, as the journal records them.
 //!
-//! A session is a queue without a name, and that queue's id is its number. What its clients wait
-//! for is in its entries like those of any other queue; what else it knows stands here.
+//! A session is an unnamed queue, and is identified by that queue's id. Its pending messages are
+//! ordinary queue entries. This module covers the rest of its state.
 
 use std::sync::Arc;
 
@@ -15,129 +15,131 @@ use super::{Extent, FactError, Origin};
 use crate::wire::{Reader, Writer};
 use crate::{Message, Name, QueueId, Sequence};
 
-/// A change of a stored session.
+/// A change to a stored session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionChange {
-    /// It is there.
+    /// The session was created.
     Opened {
         /// The client's identifier, of at most 65,535 bytes.
         client_id: Bytes,
-        /// The user that it belongs to.
+        /// The user who owns the session.
         user: Name,
-        /// It outlives its connection: what waits for it is recorded.
+        /// Whether the session outlives its connection, so that its pending messages are journaled.
         durable: bool,
     },
-    /// It is gone, with all that it has.
+    /// The session ended, and all its state was discarded.
     Ended,
-    /// Its client came or went.
+    /// The client connected or disconnected.
     State(SessionState),
-    /// It has a subscription, in the place of the one that had its filter.
+    /// A subscription was added, replacing any with the same topic filter.
     Subscribed(Subscription),
-    /// A subscription is gone.
+    /// A subscription was removed.
     Unsubscribed {
-        /// Its topic filter as the client wrote it.
+        /// The topic filter as the client wrote it.
         filter: Bytes,
     },
-    /// A message of QoS 2 came in: another with its packet identifier is the same one.
+    /// The client published a QoS 2 message. Another with the same packet identifier is a
+    /// duplicate.
     PacketReceived {
         /// The packet identifier.
         packet_id: u16,
     },
-    /// The client released a packet identifier: the next message with it is another one.
+    /// The client released a packet identifier (PUBREL), which may now be used for a new message.
     PacketReleased {
         /// The packet identifier.
         packet_id: u16,
     },
-    /// The client has a message of QoS 2 that was sent to it: it gets the release, and never the
-    /// message again.
+    /// The client received a QoS 2 delivery (PUBREC). From now on the broker sends only PUBREL,
+    /// never the message.
     DeliveryReceived {
-        /// The entry of its queue.
+        /// The entry's sequence in the session's queue.
         sequence: Sequence,
     },
-    /// Entries of the queue of a group came to the session: they are out there, and leave that
-    /// queue when they leave the session's.
+    /// Entries of a shared subscription's queue were assigned to the session. They stay
+    /// unacknowledged in the shared queue, and are removed from it when they leave the session's
+    /// queue.
     Lent {
-        /// The group's queue.
+        /// The shared subscription's queue.
         group: QueueId,
-        /// Which entries.
+        /// The assigned entries.
         entries: Vec<Lent>,
     },
-    /// Entries that came from groups are in their queues again, and not in the session's.
+    /// Assigned entries were removed from the session and requeued in their shared subscriptions.
     GivenBack {
-        /// Which entries.
+        /// The requeued entries.
         entries: Vec<GivenBack>,
     },
-    /// Retained messages are on their way to a subscription, in the order of their topics.
+    /// Retained messages are still being sent to a subscription, in topic order.
     RetainedBehind {
         /// The topic filter.
         filter: Bytes,
-        /// The options that they are sent with.
+        /// The subscription options for sending them.
         options: u8,
-        /// The last topic that came; empty where none did.
+        /// The last topic that was enqueued, or empty if there was none.
         topic: Bytes,
     },
-    /// All retained messages came that were on their way to a subscription.
+    /// All retained messages for a subscription have been enqueued.
     RetainedCame {
         /// The topic filter.
         filter: Bytes,
     },
-    /// Packet identifiers were skipped, since entries that are still out have them.
+    /// Packet identifiers were skipped because unacknowledged entries still use them.
     Renumbered {
-        /// All that still matter, ascending; they replace those of before.
+        /// The offsets that are still needed, in ascending order. They replace the previous list.
         shifts: Vec<Shift>,
     },
 }
 
-/// How far the packet identifiers of a session's entries are ahead of their counters.
+/// The offset between the counters of a session's entries and their packet identifiers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shift {
-    /// It holds from this place on, up to that of the next.
+    /// The first sequence that the offset applies to. It applies until the next shift.
     pub from: Sequence,
-    /// By how many, modulo 65,535.
+    /// The offset, modulo 65,535.
     pub by: u16,
 }
 
-/// An entry of a group's queue that came to a session.
+/// An entry of a shared subscription's queue that is assigned to a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lent {
-    /// Its place in the session's queue.
+    /// The sequence in the session's queue.
     pub here: Sequence,
-    /// Its place in the group's queue.
+    /// The sequence in the shared subscription's queue.
     pub there: Sequence,
 }
 
-/// An entry of a session that goes back to the queue of its group.
+/// An assigned entry that is requeued in its shared subscription's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GivenBack {
-    /// Its place in the session's queue.
+    /// The sequence in the session's queue.
     pub sequence: Sequence,
-    /// The client may have got it.
+    /// Whether the client may have received the message.
     pub was_sent: bool,
 }
 
 /// A retained message, by reference.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Kept {
-    /// The record that has it; index 0 is that which says so, of which it is that part.
+    /// The record that holds the message. Index 0 means the record that contains this fact.
     pub origin: Origin,
-    /// Its size.
+    /// The message's size.
     pub extent: Extent,
-    /// Milliseconds since 1970 at which it is no longer retained.
+    /// When the retained message expires, in milliseconds since 1970.
     pub expires_at: Option<u64>,
-    /// As which it was published.
+    /// The QoS that the message was published with.
     pub qos: u8,
 }
 
-/// What comes and goes with the client's connections.
+/// The session state that changes when the client connects or disconnects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SessionState {
-    /// Seconds that the session outlives its connection; `u32::MAX` is for ever.
+    /// The session expiry interval in seconds. `u32::MAX` means that it never expires.
     pub expiry: u32,
-    /// When its connection ended, in milliseconds since 1970; `None` while it has one.
+    /// When the client disconnected, in milliseconds since 1970. `None` while it is connected.
     pub left_at: Option<u64>,
-    /// What is to be published when the client is gone.
+    /// The will message, which is published if the connection is lost.
     pub will: Option<Box<Will>>,
-    /// The exchange at which it meets AMQP, where that is not the usual one.
+    /// The exchange that connects the session to AMQP, if it is not the default one for MQTT.
     pub exchange: Option<Name>,
 }
 
@@ -146,13 +148,13 @@ pub struct SessionState {
 pub struct Will {
     /// The message, with its topic in its notes.
     pub message: Arc<Message>,
-    /// As which it is published.
+    /// The QoS to publish with.
     pub qos: u8,
-    /// Whether it is retained.
+    /// Whether the will is published as a retained message.
     pub retain: bool,
-    /// Seconds that it waits for the client to come back.
+    /// The will delay interval in seconds.
     pub delay: u32,
-    /// Seconds that it lives once it is published.
+    /// The message expiry interval in seconds, counted from publication.
     pub expiry: Option<u32>,
 }
 
@@ -161,9 +163,9 @@ pub struct Will {
 pub struct Subscription {
     /// The topic filter as the client wrote it.
     pub filter: Bytes,
-    /// Its options as on the wire (MQTT 5.0 §3.8.3.1).
+    /// The subscription options as on the wire (MQTT 5.0 §3.8.3.1).
     pub options: u8,
-    /// Its subscription identifier; 0 is none.
+    /// The subscription identifier, or 0 for none.
     pub id: u32,
 }
 
@@ -179,7 +181,7 @@ const LENT: u8 = 9;
 const GIVEN_BACK: u8 = 10;
 const RETAINED_BEHIND: u8 = 11;
 const RETAINED_CAME: u8 = 12;
-/// The name of an exchange, then as `STATE`.
+/// Followed by an exchange name and then the fields of `STATE`.
 const STATE_WITH_EXCHANGE: u8 = 13;
 const RENUMBERED: u8 = 14;
 
@@ -423,7 +425,7 @@ impl Kept {
     }
 }
 
-/// A list, of which each takes two bytes at the least.
+/// Decodes a counted list. Each item takes at least two bytes, which bounds the allocation.
 fn several<T>(
     reader: &mut Reader<'_>,
     mut one: impl FnMut(&mut Reader<'_>) -> Result<T, FactError>,

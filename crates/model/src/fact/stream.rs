@@ -9,28 +9,28 @@ use crate::wire::{Reader, Writer as _};
 pub enum StreamChange {
     /// Checkpoint: offsets that cannot be derived from the entries.
     Offsets {
-        /// The first that is retained.
+        /// The first retained offset.
         first: u64,
-        /// The first of the newest entry.
+        /// The first offset of the newest entry.
         last_entry: u64,
     },
-    /// A named publisher has stored messages, in the same record, or is forgotten.
+    /// A named publisher stored messages in the same record, or its state was removed.
     Publisher {
-        /// Its name.
+        /// The publisher's name.
         name: Name,
-        /// Its last message.
+        /// The publisher's last message, or `None` if its state was removed.
         last: Option<LastPublish>,
     },
     /// The stored offset of a named consumer is set or removed.
     Consumer {
-        /// Its name.
+        /// The consumer's name.
         name: Name,
-        /// The last offset that it has processed.
+        /// The last offset that the consumer processed, or `None` if it was removed.
         offset: Option<u64>,
     },
-    /// The newest entries are removed, and the rest of this record has them again.
+    /// The newest entries were removed, and the rest of this record adds them again.
     Regrouped {
-        /// The first offset of the oldest of them.
+        /// The first offset of the oldest removed entry.
         from: u64,
     },
 }
@@ -38,9 +38,9 @@ pub enum StreamChange {
 /// The last message of a named publisher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LastPublish {
-    /// Its publishing identifier.
+    /// The message's publishing id.
     pub id: u64,
-    /// Its offset.
+    /// The message's offset.
     pub offset: u64,
 }
 

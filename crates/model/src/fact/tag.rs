@@ -1,4 +1,4 @@
-//! The octet that says which fact follows. A number is never used again for another.
+//! The tag byte that identifies each type of fact. A number is never reused.
 
 pub(super) const VIRTUAL_HOST_CREATED: u8 = 1;
 pub(super) const EXCHANGE_DECLARED: u8 = 2;
@@ -17,21 +17,21 @@ pub(super) const SETTLED: u8 = 18;
 pub(super) const DELIVERING: u8 = 19;
 pub(super) const GROUP: u8 = 20;
 pub(super) const COPIED: u8 = 22;
-/// As [`PUBLISHED`], of a message with keys.
+/// As [`PUBLISHED`], with deduplication keys.
 pub(super) const PUBLISHED_KEYED: u8 = 23;
-/// Entries that came back, and how often.
+/// Requeued entries with their delivery counts.
 pub(super) const RETURNED: u8 = 21;
 pub(super) const NOTED: u8 = 24;
 pub(super) const DYING: u8 = 25;
-/// As [`RETURNED`], of entries in groups.
+/// As [`RETURNED`], with message groups.
 pub(super) const RETURNED_GROUPED: u8 = 26;
-/// As [`RETURNED`], in runs of entries that are alike.
+/// As [`RETURNED`], run-length encoded.
 pub(super) const RETURNED_RUNS: u8 = 27;
 pub(super) const ANNOTATED: u8 = 28;
 pub(super) const FORWARDED: u8 = 29;
 pub(super) const NUMBERING: u8 = 32;
 pub(super) const QUEUE_STATE: u8 = 33;
-// 34 was a message that queues still hold, in format version 1.
+// Tag 34 is reserved: format version 1 used it for a message that queues still hold.
 pub(super) const PAGE: u8 = 35;
 pub(super) const SEEN: u8 = 36;
 pub(super) const IDENTITY: u8 = 37;

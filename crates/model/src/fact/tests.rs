@@ -1,4 +1,4 @@
-//! Facts there and back.
+//! Round-trip tests of fact encoding.
 
 use super::*;
 use crate::TableBuilder;
@@ -341,7 +341,7 @@ fn of_sessions() -> Vec<Fact> {
 }
 
 #[test]
-fn every_fact_comes_back() {
+fn every_fact_round_trips() {
     for fact in samples() {
         let mut bytes = Vec::new();
         fact.encode(&mut bytes);
@@ -424,7 +424,7 @@ fn entry() -> impl Strategy<Value = Entry> {
 
 proptest! {
     #[test]
-    fn a_message_is_written_the_same_from_where_it_lies(
+    fn borrowed_and_owned_messages_encode_identically(
         exchange in prop::collection::vec(any::<u8>(), 0..=255),
         routing_key in prop::collection::vec(any::<u8>(), 0..=255),
         properties in prop::collection::vec(any::<u8>(), 0..99),
@@ -447,14 +447,14 @@ proptest! {
             },
             entries: &entries,
         };
-        let (mut lying, mut owned) = (Vec::new(), Vec::new());
-        published.encode(&mut lying);
+        let (mut borrowed, mut owned) = (Vec::new(), Vec::new());
+        published.encode(&mut borrowed);
         published.to_fact().encode(&mut owned);
-        prop_assert_eq!(lying, owned);
+        prop_assert_eq!(borrowed, owned);
     }
 }
 
-/// Read with memory to reuse and without, the message or the error is that of the long way.
+/// Asserts that `read_short_message` agrees with `read_message`, with and without a spare message.
 fn reads_the_same(record: &[u8], part: u32) {
     let long = read_message(record, part, Vec::new());
     assert_eq!(read_short_message(record, part, None), long);
@@ -468,7 +468,7 @@ fn reads_the_same(record: &[u8], part: u32) {
 }
 
 #[test]
-fn a_message_is_read_the_same_into_memory_that_was_another_s() {
+fn decoding_into_a_spare_message_gives_the_same_result() {
     let mut records = samples();
     records.push(Fact::Group(samples().into_iter().take(20).collect()));
     for fact in records {
@@ -484,7 +484,7 @@ fn a_message_is_read_the_same_into_memory_that_was_another_s() {
 }
 
 #[test]
-fn memory_that_somebody_holds_is_left_alone() {
+fn a_shared_spare_message_is_not_overwritten() {
     let held = Arc::new(Message::copied(b"x", b"k", b"\0\0", b"held"));
     let fact = samples()
         .into_iter()

@@ -1,4 +1,4 @@
-//! Entries there and back, and bytes that are none.
+//! Tests of packed entries: round trips and invalid input.
 
 use super::*;
 use crate::fact::Packing;
@@ -30,7 +30,7 @@ fn regular_entries_take_a_few_bytes_whatever_their_number() {
 }
 
 #[test]
-fn regular_entries_that_are_added_take_no_memory() {
+fn adding_regular_entries_takes_constant_memory() {
     let mut packing = Packing::default();
     for n in 1..=100_000 {
         packing.add(&entry(n, 70 * n, 100));
@@ -76,7 +76,7 @@ fn entries() -> impl Strategy<Value = Vec<StoredEntry>> {
     })
 }
 
-/// Entries most of which are as the one before.
+/// Generates entries that mostly follow the pattern of the previous one.
 fn regular() -> impl Strategy<Value = Vec<StoredEntry>> {
     let mostly = |usual: u64, other: u64| prop_oneof![20 => Just(usual), 1 => Just(other)];
     let sparse = || prop_oneof![30 => Just(0_u32), 1 => 1..3_u32];
@@ -104,7 +104,7 @@ fn regular() -> impl Strategy<Value = Vec<StoredEntry>> {
 
 proptest! {
     #[test]
-    fn entries_that_were_added_one_by_one_are_packed_all_the_same(
+    fn incremental_packing_equals_packing_at_once(
         entries in prop_oneof![entries(), regular()]
     ) {
         let mut packing = Packing::default();
@@ -123,7 +123,7 @@ proptest! {
     }
 
     #[test]
-    fn entries_that_are_added_in_any_order_come_back(
+    fn entries_added_in_any_order_round_trip(
         entries in entries().prop_shuffle(),
     ) {
         let mut packing = Packing::default();
@@ -134,7 +134,7 @@ proptest! {
     }
 
     #[test]
-    fn entries_come_back(entries in entries()) {
+    fn packed_entries_round_trip(entries in entries()) {
         let packed = Packed::pack(entries.iter().copied()).unwrap();
         prop_assert_eq!(packed.entries().collect::<Vec<_>>(), entries.clone());
         let (read, summary) = Packed::read(packed.as_bytes()).unwrap();
