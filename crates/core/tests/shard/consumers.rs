@@ -1,4 +1,4 @@
-//! Who gets what: priorities of consumers, a single active one.
+//! Consumer priorities, single active consumer and consumer timeouts.
 
 use menzil_core::{Refusal, Reply, Request, ShardSettings};
 use menzil_model::{ConnectionId, DeliveryTag, Value};
@@ -21,7 +21,7 @@ fn delivered(seen: &[Seen]) -> Vec<(u64, &str)> {
 }
 
 #[test]
-fn a_higher_priority_gets_messages_while_it_has_room() {
+fn a_higher_priority_consumer_gets_messages_until_its_prefetch_is_full() {
     let mut world = World::new();
     world.declare("q");
     world.open(key(1, 2));
@@ -44,7 +44,7 @@ fn a_higher_priority_gets_messages_while_it_has_room() {
 }
 
 #[test]
-fn a_priority_that_is_no_integer_is_refused_and_leaves_nothing() {
+fn a_non_integer_priority_is_refused_and_creates_no_consumer() {
     let mut world = World::new();
     world.declare("q");
     let text = arguments(&[("x-priority", Value::LongString(b"5"))]);
@@ -95,7 +95,7 @@ fn a_single_active_consumer_hands_over_by_priority_then_age() {
 
 /// Case A18, second half: rabbitmq-server#14141.
 #[test]
-fn a_higher_priority_takes_over_once_the_active_one_holds_nothing() {
+fn a_higher_priority_consumer_becomes_active_once_all_deliveries_are_acknowledged() {
     let mut world = World::new();
     declare_single(&mut world, "quorum");
     world.open(key(1, 2));
@@ -114,7 +114,7 @@ fn a_higher_priority_takes_over_once_the_active_one_holds_nothing() {
 }
 
 #[test]
-fn an_exclusive_consumer_of_a_single_active_queue_is_answered_as_its_type_answers() {
+fn only_a_classic_single_active_queue_refuses_an_exclusive_consumer() {
     for (kind, is_refused) in [("classic", true), ("quorum", false)] {
         let mut world = World::new();
         declare_single(&mut world, kind);
@@ -133,7 +133,7 @@ fn an_exclusive_consumer_of_a_single_active_queue_is_answered_as_its_type_answer
 }
 
 #[test]
-fn a_single_active_quorum_queue_has_no_get() {
+fn a_single_active_quorum_queue_refuses_basic_get() {
     let mut world = World::new();
     declare_single(&mut world, "quorum");
     assert_eq!(
@@ -151,7 +151,7 @@ fn declare_impatient(world: &mut World, timeout: i64) {
 }
 
 #[test]
-fn a_consumer_that_settles_nothing_in_time_is_cancelled_and_no_other() {
+fn a_timeout_cancels_only_the_late_consumer() {
     let mut world = World::new();
     declare_impatient(&mut world, 1000);
     world.open(key(1, 2));
@@ -189,7 +189,7 @@ fn a_consumer_that_settles_nothing_in_time_is_cancelled_and_no_other() {
 }
 
 #[test]
-fn the_consumers_own_timeout_goes_before_the_queues_and_zero_is_none() {
+fn a_consumer_timeout_overrides_the_queue_timeout_and_zero_disables_it() {
     let mut world = World::new();
     declare_impatient(&mut world, 1000);
     let timeout = |time| arguments(&[("x-consumer-timeout", Value::I32(time))]);
@@ -212,7 +212,7 @@ fn the_consumers_own_timeout_goes_before_the_queues_and_zero_is_none() {
 }
 
 #[test]
-fn a_client_that_could_not_be_told_has_its_channel_closed() {
+fn a_timeout_closes_the_channel_of_a_client_without_cancel_notification() {
     let mut world = World::new();
     declare_impatient(&mut world, 100);
     world.execute(menzil_core::Command::ConnectionOpened {
@@ -232,7 +232,7 @@ fn a_client_that_could_not_be_told_has_its_channel_closed() {
 }
 
 #[test]
-fn what_a_transaction_settles_too_late_goes_back_all_the_same() {
+fn an_uncommitted_acknowledgement_does_not_prevent_the_timeout() {
     let mut world = World::new();
     declare_impatient(&mut world, 100);
     world.open(key(1, 2));
@@ -247,7 +247,7 @@ fn what_a_transaction_settles_too_late_goes_back_all_the_same() {
 }
 
 #[test]
-fn what_may_be_settled_late_is_bounded() {
+fn too_many_timed_out_deliveries_close_the_channel() {
     let mut world = World::with(ShardSettings {
         credit_bytes: 1 << 30,
         ..ShardSettings::default()
@@ -261,7 +261,7 @@ fn what_may_be_settled_late_is_bounded() {
         body: Vec::new(),
     };
     for _ in 0..40_000 {
-        // The invariants are looked at less often than otherwise: that would take minutes.
+        // Bypasses `World::execute`: checking invariants after each publish would take minutes.
         world.shard.execute(
             world.now,
             menzil_core::Command::Request {
@@ -287,7 +287,7 @@ fn what_may_be_settled_late_is_bounded() {
     assert_eq!(world.shard.queues()[0].ready, 40_000);
 }
 
-/// Small bounds, so that reading from the journal takes part.
+/// Small limits, so that messages are also read from the journal.
 fn small(content_bytes_max: u64) -> ShardSettings {
     ShardSettings {
         content_bytes_max,
@@ -298,7 +298,7 @@ fn small(content_bytes_max: u64) -> ShardSettings {
 
 proptest! {
     #[test]
-    fn consumers_with_priorities_get_what_a_naive_queue_gives(
+    fn consumer_priorities_match_the_reference_model(
         single_active in any::<bool>(),
         timeout in prop::option::of(10..30_u64),
         content in prop_oneof![Just(0_u64), Just(1 << 20)],

@@ -1,4 +1,5 @@
-//! Dead letters: what leaves a queue unacknowledged goes through an exchange to others, once.
+//! Dead-lettering: a rejected, expired or dropped message is republished to an exchange exactly
+//! once.
 
 use bytes::Bytes;
 use menzil_core::{ChannelKey, Effect, Output, Publish, Rejection, Request, ShardSettings};
@@ -8,7 +9,7 @@ use menzil_model::{DeliveryTag, Escaped, Properties, Table, Value};
 
 use crate::support::{Seen, World, arguments, body_of, key, name};
 
-/// What a test looks at of a dead letter.
+/// The parts of a dead letter that tests compare.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Letter {
     pub(crate) body: String,
@@ -142,7 +143,7 @@ impl World {
         assert_eq!(seen, []);
     }
 
-    /// Until all that was asked for has come and all that is due is done.
+    /// Runs enough timer ticks to finish all pending reads and due work.
     pub(crate) fn tick_until_still(&mut self) -> Vec<Seen> {
         let mut seen = Vec::new();
         for _ in 0..20 {
@@ -167,7 +168,7 @@ impl World {
 const MAX_ONE: (&str, Value<'_>) = ("x-max-length", Value::I32(1));
 
 #[test]
-fn what_is_rejected_expired_or_over_the_limit_says_why() {
+fn dead_letters_record_their_reason() {
     let mut world = World::new();
     world.declare("dead");
     world.declare_dead_lettering("work", "dead", &[]);
@@ -194,7 +195,7 @@ fn what_is_rejected_expired_or_over_the_limit_says_why() {
 }
 
 #[test]
-fn a_move_is_one_record_wherever_the_journal_ends() {
+fn dead_lettering_is_atomic_wherever_the_journal_is_truncated() {
     let mut world = World::new();
     world.declare("dead");
     world.declare_dead_lettering("work", "dead", &[]);
@@ -226,7 +227,7 @@ fn a_move_is_one_record_wherever_the_journal_ends() {
 }
 
 #[test]
-fn a_rejected_message_that_must_be_read_back_first_keeps_its_place_in_line() {
+fn rejected_messages_read_from_disk_are_dead_lettered_in_order() {
     let mut world = World::with(ShardSettings {
         content_bytes_max: 0,
         index_page_entries: 4,
@@ -253,7 +254,7 @@ fn a_rejected_message_that_must_be_read_back_first_keeps_its_place_in_line() {
 }
 
 #[test]
-fn a_crash_while_entries_wait_for_their_message_loses_and_doubles_none() {
+fn a_crash_during_dead_letter_reads_neither_loses_nor_duplicates_messages() {
     let mut world = World::with(ShardSettings {
         content_bytes_max: 0,
         ..ShardSettings::default()
@@ -276,7 +277,7 @@ fn a_crash_while_entries_wait_for_their_message_loses_and_doubles_none() {
 }
 
 #[test]
-fn what_has_expired_is_never_delivered_while_it_waits() {
+fn an_expired_message_is_not_delivered_while_it_awaits_dead_lettering() {
     let mut world = World::with(ShardSettings {
         content_bytes_max: 0,
         ..ShardSettings::default()
@@ -295,7 +296,7 @@ fn what_has_expired_is_never_delivered_while_it_waits() {
         "only consume-ok"
     );
     world.answer_fetches = true;
-    // The answers were lost with the test's patience: a restart asks again.
+    // The test discarded the reads, and a restart requests them again.
     world.restart();
     let mut seen = world.consume(key(1, 1), "work", "c");
     seen.extend(world.tick_until_still());
@@ -311,7 +312,7 @@ fn what_has_expired_is_never_delivered_while_it_waits() {
 }
 
 #[test]
-fn a12_two_limited_queues_in_a_ring_end_their_cycle() {
+fn a12_a_dead_letter_cycle_between_two_full_queues_ends() {
     let mut world = World::new();
     world.confirm_select();
     world.declare_dead_lettering("a", "b", &[MAX_ONE]);
@@ -345,7 +346,7 @@ fn a12_a_refused_publish_is_nacked_and_a_copy_is_dead_lettered() {
 }
 
 #[test]
-fn a_chain_of_queues_is_worked_off_without_recursion() {
+fn a_long_dead_letter_chain_is_processed_without_recursion() {
     let mut world = World::new();
     world.declare("end");
     for number in (0..300).rev() {
@@ -396,7 +397,7 @@ fn a13_rejections_keep_a_cycle_going_and_expiry_alone_ends_it() {
 }
 
 #[test]
-fn without_an_exchange_or_a_queue_a_letter_is_dropped_and_counted() {
+fn an_unroutable_dead_letter_is_dropped_and_counted() {
     let mut world = World::new();
     let fields = [("x-dead-letter-exchange", Value::LongString(b"missing"))];
     world.declare_with("work", true, arguments(&fields));
@@ -413,7 +414,7 @@ fn without_an_exchange_or_a_queue_a_letter_is_dropped_and_counted() {
 }
 
 #[test]
-fn a_letter_goes_again_by_cc_and_bcc_and_its_history_hides_bcc() {
+fn a_dead_letter_is_routed_by_cc_and_bcc() {
     let mut world = World::new();
     world.declare_exchange("x", "direct", Table::empty());
     for (queue, routing_key) in [("dead", "work"), ("copied", "cc"), ("hidden", "bcc")] {
@@ -444,7 +445,7 @@ fn a_letter_goes_again_by_cc_and_bcc_and_its_history_hides_bcc() {
 }
 
 #[test]
-fn at_least_once_keeps_what_is_refused_until_there_is_room() {
+fn at_least_once_keeps_refused_dead_letters_until_there_is_room() {
     let mut world = World::new();
     let full = ("x-overflow", Value::LongString(b"reject-publish"));
     world.declare_with("dead", true, arguments(&[MAX_ONE, full]));
@@ -471,7 +472,7 @@ fn at_least_once_keeps_what_is_refused_until_there_is_room() {
 }
 
 #[test]
-fn at_most_once_drops_what_is_refused_and_counts_it() {
+fn at_most_once_drops_and_counts_refused_dead_letters() {
     let mut world = World::new();
     let full = ("x-overflow", Value::LongString(b"reject-publish"));
     world.declare_with("dead", true, arguments(&[MAX_ONE, full]));
@@ -487,7 +488,7 @@ fn at_most_once_drops_what_is_refused_and_counts_it() {
 }
 
 #[test]
-fn at_least_once_waits_for_an_exchange_and_tries_again_by_the_clock() {
+fn at_least_once_retries_until_the_dead_letter_exchange_exists() {
     let mut world = World::new();
     let fields = [
         ("x-dead-letter-exchange", Value::LongString(b"later")),
@@ -533,7 +534,7 @@ fn a_rejection_of_a_transaction_is_dead_lettered_at_commit() {
 }
 
 #[test]
-fn large_and_transient_messages_move_as_they_are() {
+fn large_and_transient_messages_are_dead_lettered_unchanged() {
     let mut world = World::with(ShardSettings {
         chunk_bytes: 10,
         content_bytes_max: 0,

@@ -1,5 +1,5 @@
-//! A queue that deduplicates stores each message once, remembers that as long as it was asked to,
-//! and says so to who sends again.
+//! Deduplication: a queue stores each message once, remembers its key for the configured time, and
+//! confirms duplicates.
 
 use bytes::Bytes;
 use menzil_core::{
@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use crate::stores::check_references;
 use crate::support::{Seen, World, arguments, key, name, references_of};
 
-/// What a message is published with.
+/// The options of a test publish.
 #[derive(Clone, Copy, Debug)]
 struct Mail<'a> {
     id: Option<&'a str>,
@@ -99,7 +99,7 @@ fn send(world: &mut World, mail: Mail<'_>, body: &str) -> Vec<Seen> {
     world.request(key(1, 1), mail.publish("", "once", body))
 }
 
-/// The verdict, and the index that it waits for.
+/// Publishes, and returns whether the confirm is an ack and the journal index that it waits for.
 fn verdict(world: &mut World, mail: Mail<'_>, routing: (&str, &str), body: &str) -> (bool, u64) {
     let request = mail.publish(routing.0, routing.1, body);
     let channel = key(1, 1);
@@ -121,7 +121,7 @@ fn counters(world: &World, queue: &str) -> QueueCounters {
     queue.unwrap().counters
 }
 
-/// As a restart from a checkpoint with nothing behind it.
+/// Restarts from a checkpoint with no later records.
 fn restart_from_checkpoint(world: &mut World) {
     let mut shard = Shard::new(world.settings.clone());
     let index = world.log.records.len() as u64;
@@ -158,7 +158,7 @@ fn a_duplicate_is_counted_and_confirmed_when_its_original_is_committed() {
 }
 
 #[test]
-fn a_message_without_a_key_is_nobodys_duplicate() {
+fn a_message_without_a_key_is_never_a_duplicate() {
     let mut world = world(&[]);
     let none = Mail {
         id: None,
@@ -167,7 +167,7 @@ fn a_message_without_a_key_is_nobodys_duplicate() {
     for body in ["1", "2"] {
         send(&mut world, none, body);
     }
-    // An empty id is one.
+    // An empty message ID is a valid key.
     for body in ["3", "4"] {
         send(&mut world, Mail::id(""), body);
     }
@@ -195,7 +195,7 @@ fn the_header_is_compared_with_its_type() {
 }
 
 #[test]
-fn a_queue_without_it_takes_all() {
+fn a_queue_without_deduplication_stores_duplicates() {
     let mut world = world(&[]);
     world.declare("plain");
     world.declare_with(
@@ -216,7 +216,7 @@ fn a_queue_without_it_takes_all() {
 }
 
 #[test]
-fn sent_again_after_a_partial_nack_it_reaches_only_the_queue_that_refused() {
+fn a_retry_after_a_partial_nack_reaches_only_the_queue_that_refused() {
     let mut world = world(&[]);
     let small = [
         ("x-max-length", Value::I32(1)),
@@ -232,7 +232,7 @@ fn sent_again_after_a_partial_nack_it_reaches_only_the_queue_that_refused() {
     assert!(!verdict(&mut world, Mail::id("a"), to, "message").0);
     assert_eq!(world.drain("small"), ["fills it"]);
     assert!(verdict(&mut world, Mail::id("a"), to, "message").0);
-    // The small queue is full again, and knows the message.
+    // The small queue is full again, but recognizes the duplicate.
     assert!(verdict(&mut world, Mail::id("a"), to, "message").0);
     assert_eq!(world.drain("once"), ["message"]);
     assert_eq!(world.drain("small"), ["message"]);
@@ -241,7 +241,7 @@ fn sent_again_after_a_partial_nack_it_reaches_only_the_queue_that_refused() {
 }
 
 #[test]
-fn all_or_none_is_still_all_or_none() {
+fn a_refused_atomic_publish_records_no_key() {
     let mut world = world(&[]);
     let atomic = arguments(&[("atomic-routing", Value::Bool(true))]);
     world.declare_exchange("x", "fanout", atomic);
@@ -270,7 +270,7 @@ fn a_duplicate_is_not_returned() {
 }
 
 #[test]
-fn what_is_consumed_or_purged_is_still_remembered() {
+fn keys_of_consumed_and_purged_messages_are_remembered() {
     let mut world = world(&[]);
     send(&mut world, Mail::id("a"), "1");
     assert_eq!(world.drain("once"), ["1"]);
@@ -287,17 +287,17 @@ fn what_is_consumed_or_purged_is_still_remembered() {
 }
 
 #[test]
-fn the_oldest_key_leaves_when_the_size_is_passed() {
+fn the_oldest_key_is_evicted_at_the_size_limit() {
     let mut world = world(&[("x-deduplication-size", Value::I32(2))]);
     for id in ["a", "b", "a", "c", "b", "a"] {
         send(&mut world, Mail::id(id), id);
     }
-    // The second a and b were duplicates, which changes nothing of the order.
+    // Duplicates do not change the eviction order.
     assert_eq!(world.drain("once"), ["a", "b", "c", "a"]);
 }
 
 #[test]
-fn a_key_leaves_when_its_time_is_over() {
+fn a_key_expires_at_the_age_limit() {
     let mut world = world(&[("x-deduplication-age", Value::I32(100))]);
     send(&mut world, Mail::id("a"), "1");
     world.tick(99);
@@ -310,7 +310,7 @@ fn a_key_leaves_when_its_time_is_over() {
 }
 
 #[test]
-fn it_remembers_over_a_crash_and_a_checkpoint() {
+fn keys_survive_a_crash_and_a_checkpoint() {
     let extra = [
         ("x-deduplication-size", Value::I32(2)),
         ("x-deduplication-age", Value::I32(100)),
@@ -337,7 +337,7 @@ fn it_remembers_over_a_crash_and_a_checkpoint() {
 }
 
 #[test]
-fn transient_messages_are_stored_once_too_and_their_keys_end_with_them() {
+fn transient_messages_are_deduplicated_until_a_restart() {
     let mut world = world(&[]);
     world.declare_with("memory", false, once(&[]));
     for body in ["1", "2"] {
@@ -347,7 +347,7 @@ fn transient_messages_are_stored_once_too_and_their_keys_end_with_them() {
     }
     assert_eq!(world.drain("once"), ["1"]);
     assert_eq!(world.drain("memory"), ["1"]);
-    // What is to last is no duplicate of what does not; the other way it is.
+    // A persistent message is not a duplicate of a transient one, but the reverse holds.
     assert!(verdict(&mut world, Mail::id("a"), ("", "once"), "3").1 > 0);
     send(&mut world, Mail::id("a").transient(), "4");
     send(&mut world, Mail::id("b").transient(), "5");
@@ -360,7 +360,7 @@ fn transient_messages_are_stored_once_too_and_their_keys_end_with_them() {
 }
 
 #[test]
-fn a_transaction_knows_what_it_is_about_to_store() {
+fn duplicates_within_a_transaction_are_detected() {
     let mut world = world(&[("x-deduplication-size", Value::I32(2))]);
     send(&mut world, Mail::id("before"), "before");
     let tx = key(1, 2);
@@ -375,7 +375,7 @@ fn a_transaction_knows_what_it_is_about_to_store() {
     assert_eq!(world.log.records.len(), records + 1);
     assert_eq!(world.drain("once"), ["before", "a", "b", "c", "a"]);
     assert_eq!(counters(&world, "once").deduplicated, 2);
-    // Nothing of one that is rolled back is remembered.
+    // A rolled-back transaction records no keys.
     world.request(tx, Mail::id("d").publish("", "once", "d"));
     world.request(tx, Request::TxRollback);
     world.request(tx, Mail::id("d").publish("", "once", "d"));
@@ -423,7 +423,7 @@ fn a_message_that_comes_back_through_a_retry_queue_is_no_duplicate_of_itself() {
     assert_eq!(counters(&world, "once").deduplicated, 1);
 }
 
-/// The next message of `once` is taken and rejected.
+/// Gets and rejects the next message of the queue `once`.
 fn reject_next(world: &mut World) {
     let tag = match world.get("once")[..] {
         [Seen::Got { tag, .. }] => tag,
@@ -438,7 +438,7 @@ fn reject_next(world: &mut World) {
     world.request(key(1, 1), reject);
 }
 
-/// An exchange `later` that delays what goes to the queue `once`.
+/// Declares a delayed exchange `later` that is bound to the queue `once`.
 fn declare_later(world: &mut World) {
     let delays = arguments(&[("x-delayed", Value::Bool(true))]);
     world.declare_exchange("later", "fanout", delays);
@@ -446,7 +446,7 @@ fn declare_later(world: &mut World) {
 }
 
 #[test]
-fn a_delayed_publish_is_compared_when_it_is_due() {
+fn a_delayed_message_is_deduplicated_when_it_is_due() {
     let mut world = world(&[]);
     declare_later(&mut world);
     for (milliseconds, body) in [(10, "first"), (20, "sent again")] {
@@ -468,7 +468,7 @@ fn a_delayed_publish_is_compared_when_it_is_due() {
 }
 
 #[test]
-fn a_dead_letter_that_waits_on_its_way_back_is_not_its_own_duplicate() {
+fn a_delayed_dead_letter_is_not_a_duplicate_of_itself() {
     let mut world = world(&[("x-dead-letter-exchange", Value::LongString(b"later"))]);
     declare_later(&mut world);
     send(&mut world, Mail::id("a").delayed(10), "a");
@@ -477,7 +477,7 @@ fn a_dead_letter_that_waits_on_its_way_back_is_not_its_own_duplicate() {
     world.restart();
     world.confirm_select();
     world.tick(10);
-    // Its delay is over: this time it comes back at once.
+    // The delay has passed, so this time the message returns at once.
     reject_next(&mut world);
     send(&mut world, Mail::id("a"), "again");
     assert_eq!(world.drain("once"), ["a"]);
@@ -486,7 +486,7 @@ fn a_dead_letter_that_waits_on_its_way_back_is_not_its_own_duplicate() {
 }
 
 #[test]
-fn a_deleted_queue_forgets() {
+fn deleting_a_queue_deletes_its_keys() {
     let mut world = world(&[]);
     send(&mut world, Mail::id("a"), "1");
     let delete = Request::QueueDelete {
@@ -524,7 +524,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The naive twin of a durable queue: all that it ever stored.
+/// The reference model of a durable queue, which lists every key ever stored.
 struct Twin {
     size: usize,
     age: u64,
@@ -558,7 +558,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
     #[test]
-    fn it_stores_what_a_naive_twin_stores(
+    fn deduplication_matches_the_reference_model(
         steps in prop::collection::vec(step(), 1..90),
         sizes in (1..7_u8, 1..7_u8),
         ages in (1..60_u8, 1..60_u8),

@@ -1,4 +1,4 @@
-//! Exchanges that keep messages until they are due, against a list that is sorted by that time.
+//! Delayed exchanges, compared with a list sorted by due time.
 
 use std::collections::BTreeSet;
 
@@ -62,7 +62,7 @@ pub(crate) fn delay(milliseconds: i64) -> Table {
 }
 
 #[test]
-fn a_message_comes_when_it_is_due_and_its_delay_is_negated() {
+fn a_message_is_routed_when_due_with_its_delay_header_negated() {
     let mut world = World::new();
     world.declare("q");
     delayed(&mut world, "direct");
@@ -102,7 +102,7 @@ fn a_message_comes_when_it_is_due_and_its_delay_is_negated() {
 }
 
 #[test]
-fn downtime_counts_and_what_was_due_meanwhile_comes_at_once() {
+fn downtime_counts_towards_the_delay() {
     let mut world = World::new();
     world.declare("q");
     delayed(&mut world, "fanout");
@@ -124,7 +124,7 @@ fn downtime_counts_and_what_was_due_meanwhile_comes_at_once() {
 }
 
 #[test]
-fn mandatory_asks_as_if_it_were_due_now() {
+fn mandatory_is_checked_against_the_bindings_at_publish_time() {
     let mut world = World::new();
     world.declare("q");
     delayed(&mut world, "topic");
@@ -143,7 +143,7 @@ fn mandatory_asks_as_if_it_were_due_now() {
 }
 
 #[test]
-fn what_finds_no_queue_when_due_goes_to_the_alternate_or_is_remembered() {
+fn an_unroutable_due_message_goes_to_the_alternate_exchange_or_is_reported() {
     let mut world = World::new();
     world.declare("q");
     let inner = arguments(&[
@@ -165,7 +165,7 @@ fn what_finds_no_queue_when_due_goes_to_the_alternate_or_is_remembered() {
 }
 
 #[test]
-fn any_exchange_delays_that_says_so_and_one_behind_another_does_too() {
+fn x_delayed_also_delays_messages_routed_from_another_exchange() {
     let mut world = World::new();
     for queue in ["now", "then"] {
         world.declare(queue);
@@ -193,7 +193,7 @@ fn any_exchange_delays_that_says_so_and_one_behind_another_does_too() {
 }
 
 #[test]
-fn what_is_due_together_finds_the_consumers_that_wait() {
+fn messages_due_together_reach_waiting_consumers_despite_a_length_limit() {
     for overflow in ["drop-head", "reject-publish"] {
         let mut world = World::new();
         let limited = arguments(&[
@@ -216,7 +216,7 @@ fn what_is_due_together_finds_the_consumers_that_wait() {
 }
 
 #[test]
-fn waiting_messages_are_listed_counted_and_taken_back() {
+fn delayed_messages_can_be_listed_and_cancelled() {
     let mut world = World::new();
     world.declare("q");
     delayed(&mut world, "fanout");
@@ -260,7 +260,7 @@ fn a_large_body_is_not_written_again() {
 }
 
 #[test]
-fn what_an_exchange_is_declared_with_is_checked() {
+fn invalid_delayed_exchange_arguments_are_refused() {
     let mut world = World::new();
     let text = |text: &'static str| Value::LongString(text.as_bytes());
     for (kind, fields, expected) in [
@@ -322,7 +322,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 #[derive(Default)]
 struct Naive {
-    /// By the time that they are due and then as they came.
+    /// Due time and publish number of each delayed message.
     waiting: BTreeSet<(u64, u64)>,
     arrived: Vec<String>,
     published: u64,
@@ -410,7 +410,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
     #[test]
-    fn behaves_as_a_list_sorted_by_the_time_that_is_due(
+    fn delays_match_a_list_sorted_by_due_time(
         page in prop::sample::select(&[1_usize, 4, 64][..]),
         content_bytes_max in prop::sample::select(&[0, 3000, u64::MAX][..]),
         steps in prop::collection::vec(step(), 0..60),

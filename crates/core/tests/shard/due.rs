@@ -1,4 +1,4 @@
-//! Delayed messages that a queue refuses when they are due: they wait, and come once.
+//! Delayed messages that a queue refuses when they are due wait for room and arrive exactly once.
 
 use crate::delays::{delay, delayed};
 use crate::stores::check_references;
@@ -8,7 +8,7 @@ use menzil_core::{Effect, ExchangeBind, Output, Request, ShardSettings};
 use menzil_model::{Properties, Sequence, Table, Value};
 use proptest::prelude::*;
 
-/// A queue that refuses what is over a length.
+/// Declares a queue with a length limit and `reject-publish`.
 fn limited(world: &mut World, queue: &str, length: i64) {
     let fields = [
         ("x-max-length", Value::I64(length)),
@@ -21,7 +21,7 @@ fn publish(world: &mut World, key: &str, milliseconds: i64, body: &str) {
     world.publish_delayed(("x", key), &delay(milliseconds), body, false);
 }
 
-/// A queue of one message behind an exchange that delays.
+/// Creates a queue of length 1 bound to a delayed exchange.
 fn behind_a_delay(settings: ShardSettings) -> World {
     let mut world = World::with(settings);
     limited(&mut world, "q", 1);
@@ -30,8 +30,8 @@ fn behind_a_delay(settings: ShardSettings) -> World {
     world
 }
 
-/// A queue that takes all, and one that is full of "first"; what is published to the exchange,
-/// which is declared between, goes to both.
+/// Creates an unlimited queue and a full one, binds both to the exchange that `declare` creates,
+/// and lets one delayed message become due.
 fn one_of_two_full(declare: impl FnOnce(&mut World)) -> World {
     let mut world = World::new();
     world.declare("all");
@@ -54,14 +54,14 @@ fn start_again(world: &mut World, from_checkpoint: bool) {
     }
 }
 
-/// Waiting, and of these refused.
+/// Returns the number of delayed messages, and how many of them were refused.
 fn waiting(world: &World) -> (u64, u64) {
     let delays = world.shard.delays();
     (delays[0].count, delays[0].refused)
 }
 
 #[test]
-fn what_a_full_queue_refuses_waits_and_comes_in_its_order_when_there_is_room() {
+fn refused_messages_wait_and_arrive_in_order_when_there_is_room() {
     let mut world = behind_a_delay(ShardSettings::default());
     for (milliseconds, body) in [(30, "c"), (10, "a"), (20, "b"), (5000, "d")] {
         publish(&mut world, "k", milliseconds, body);
@@ -75,7 +75,7 @@ fn what_a_full_queue_refuses_waits_and_comes_in_its_order_when_there_is_room() {
     let list = world.shard.list_delays(b"x", Sequence(0), 9).unwrap();
     let listed: Vec<_> = list.iter().map(|d| (d.due_at - 1000, d.refused)).collect();
     assert_eq!(listed, [(20, true), (30, true), (5000, false)]);
-    // Each time one is taken the next comes at once.
+    // Each get makes room for the next message at once.
     assert_eq!(world.drain("q"), ["a", "b", "c"]);
     assert_eq!(waiting(&world), (1, 0));
     world.tick(5000);
@@ -85,7 +85,7 @@ fn what_a_full_queue_refuses_waits_and_comes_in_its_order_when_there_is_room() {
 }
 
 #[test]
-fn what_was_refused_survives_a_crash_and_a_checkpoint() {
+fn refused_messages_survive_a_crash_and_a_checkpoint() {
     for from_checkpoint in [false, true] {
         let mut world = behind_a_delay(ShardSettings {
             content_bytes_max: 0,
@@ -107,7 +107,7 @@ fn what_was_refused_survives_a_crash_and_a_checkpoint() {
 }
 
 #[test]
-fn queues_that_took_it_do_not_get_it_twice() {
+fn queues_that_accepted_a_message_do_not_get_it_again_on_retry() {
     for from_checkpoint in [false, true] {
         let mut world = World::with(ShardSettings {
             chunk_bytes: 16,
@@ -128,13 +128,13 @@ fn queues_that_took_it_do_not_get_it_twice() {
         world.tick(10);
         assert_eq!(world.drain("all"), [body]);
         assert_eq!(waiting(&world), (1, 1));
-        // It is no longer than its retry is away that a queue gets what is left to it.
+        // A queue with room gets its pending message by the next retry at the latest.
         assert!(world.get("one").len() == 1);
         start_again(&mut world, from_checkpoint);
         world.tick(0);
         check_references(&world);
         assert_eq!(world.drain("one"), ["first", body]);
-        // Who is bound only now is none of those that it was for.
+        // A queue bound after the message was routed does not get it.
         world.declare("late");
         world.bind("late", "x", "");
         world.restart();
@@ -149,7 +149,7 @@ fn queues_that_took_it_do_not_get_it_twice() {
     }
 }
 
-/// Time passes, and the reads that this asks for are not answered.
+/// Advances time and returns the resulting read requests unanswered.
 fn reads_after(world: &mut World, milliseconds: u64) -> Vec<Effect> {
     world.answer_fetches = false;
     let reads = world.pass_time(milliseconds);
@@ -158,7 +158,7 @@ fn reads_after(world: &mut World, milliseconds: u64) -> Vec<Effect> {
 }
 
 #[test]
-fn a_later_message_does_not_pass_one_that_is_read_again_for_a_full_queue() {
+fn a_later_message_does_not_overtake_one_that_is_reread_for_a_full_queue() {
     let mut world = behind_a_delay(ShardSettings {
         content_bytes_max: 0,
         ..ShardSettings::default()
@@ -189,7 +189,7 @@ fn a_later_message_does_not_pass_one_that_is_read_again_for_a_full_queue() {
 }
 
 #[test]
-fn a_message_that_other_queues_took_keeps_its_place_through_a_crash() {
+fn a_partly_routed_message_keeps_its_position_after_a_crash() {
     for from_checkpoint in [false, true] {
         let mut world = World::with(ShardSettings {
             content_bytes_max: 0,
@@ -206,7 +206,7 @@ fn a_message_that_other_queues_took_keeps_its_place_through_a_crash() {
             publish(&mut world, "", 10, body);
         }
         world.restart();
-        // Only the first is sent on before the crash.
+        // Only the first message is routed before the crash.
         let reads = reads_after(&mut world, 10);
         world.answer_fetches = false;
         world.answer(&reads);
@@ -267,7 +267,7 @@ fn the_delay_is_negated_once() {
 }
 
 #[test]
-fn a_queue_that_is_deleted_is_waited_for_no_longer() {
+fn a_message_stops_waiting_for_a_deleted_queue() {
     let mut world = one_of_two_full(|world| delayed(world, "fanout"));
     let delete = Request::QueueDelete {
         queue: name("full"),
@@ -283,7 +283,7 @@ fn a_queue_that_is_deleted_is_waited_for_no_longer() {
 }
 
 #[test]
-fn one_full_queue_holds_back_nothing_that_goes_elsewhere() {
+fn a_full_queue_does_not_block_messages_for_other_queues() {
     let mut world = World::new();
     for queue in ["a", "b"] {
         limited(&mut world, queue, 1);
@@ -306,7 +306,7 @@ fn one_full_queue_holds_back_nothing_that_goes_elsewhere() {
 }
 
 #[test]
-fn with_atomic_routing_all_get_it_at_one_time_or_none() {
+fn atomic_routing_waits_until_all_queues_have_room() {
     let fields = [
         ("x-delayed-type", Value::LongString(b"fanout")),
         ("atomic-routing", Value::Bool(true)),
@@ -326,7 +326,7 @@ fn with_atomic_routing_all_get_it_at_one_time_or_none() {
 }
 
 #[test]
-fn what_is_dead_lettered_for_a_queue_does_not_wait_for_it() {
+fn reject_publish_dlx_dead_letters_a_due_message_instead_of_retrying() {
     let mut world = World::new();
     world.declare("dead");
     let fields = [
@@ -349,7 +349,7 @@ fn what_is_dead_lettered_for_a_queue_does_not_wait_for_it() {
 }
 
 #[test]
-fn what_was_refused_can_be_taken_back() {
+fn a_refused_message_can_be_cancelled() {
     let mut world = behind_a_delay(ShardSettings::default());
     for body in ["a", "b", "c"] {
         publish(&mut world, "k", 10, body);
@@ -364,7 +364,7 @@ fn what_was_refused_can_be_taken_back() {
 }
 
 #[test]
-fn what_an_atomic_exchange_refuses_is_not_counted_as_delayed() {
+fn a_publish_refused_by_an_atomic_exchange_is_not_counted_as_delayed() {
     let mut world = World::new();
     limited(&mut world, "full", 1);
     world.publish("", "full", "first");
@@ -478,7 +478,7 @@ proptest! {
 }
 
 #[test]
-fn what_waited_for_a_queue_that_a_crash_ended_goes_to_no_new_one() {
+fn a_message_for_a_queue_lost_in_a_crash_does_not_go_to_a_new_queue() {
     let mut world = one_of_two_full(|world| {
         delayed(world, "fanout");
         let fields = [

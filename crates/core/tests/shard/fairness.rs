@@ -24,7 +24,7 @@ fn fill(world: &mut World, queue: &str, count: usize, delivery_mode: u8) {
     }
 }
 
-/// The queue of each delivery, one letter each.
+/// Returns the queue name of each delivery, one character each.
 fn queues(seen: &[Seen]) -> String {
     let letters = seen.iter().filter_map(|one| match one {
         Seen::Delivered { body, .. } | Seen::Got { body, .. } => body.chars().next(),
@@ -40,7 +40,8 @@ fn drain(world: &mut World) -> Vec<Effect> {
     })
 }
 
-/// With no memory for bodies, work on queue `a` drops those of other queues.
+/// Evicts cached bodies: with no memory for bodies, any work on queue `a` evicts those of other
+/// queues.
 fn evict(world: &mut World) {
     world.declare("a");
 }
@@ -114,7 +115,7 @@ fn a_get_keeps_its_turn_while_its_message_is_read() {
 }
 
 #[test]
-fn reserved_credit_comes_back_when_the_queue_is_deleted() {
+fn reserved_credit_is_released_when_the_queue_is_deleted() {
     let mut world = saturated(0);
     world.declare("b");
     world.publish("", "b", &"b".repeat(5000));

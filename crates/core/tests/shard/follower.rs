@@ -1,4 +1,4 @@
-//! A follower that applies the encoded log of a test's shard, and checks it as it goes.
+//! A follower that applies the encoded log of a test's shard and checks each step.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,7 +84,7 @@ impl Follower {
         }
     }
 
-    /// Follows the records of the last command. Releases are told as early as they can be.
+    /// Applies the records of the last command, and releases references as early as possible.
     pub(crate) fn catch_up(&mut self, log: &Records) {
         let followed = self.counts.references.len();
         for (index, record) in (1..).zip(&log.records).skip(followed) {
@@ -144,7 +144,7 @@ impl Follower {
         }
     }
 
-    /// Another shard leads, which was recovered from `log` or from a checkpoint of the last leader.
+    /// Handles a new leader, recovered from `log` or from a checkpoint of the previous leader.
     pub(crate) fn leader_changed(&mut self, leader: &Shard, log: &Records) {
         if log.records.len() < self.counts.references.len() {
             let mut records = std::mem::take(&mut self.records);
@@ -156,8 +156,8 @@ impl Follower {
         assert_eq!(entries_of(leader), entries_of(&self.shard));
     }
 
-    /// The follower has the leader's durable entries. When it is promoted, or a shard that was
-    /// loaded from its checkpoint, it equals a shard that was recovered from the log.
+    /// Checks that the follower has the leader's durable entries, and that both the promoted
+    /// follower and a shard loaded from its checkpoint equal a shard recovered from the log.
     pub(crate) fn check_promotion(mut self, leader: &Shard, log: &Records, now: u64) {
         self.leader_changed(leader, log);
         let mut loaded = Shard::new(self.settings.clone());
@@ -204,7 +204,7 @@ fn entries_of(shard: &Shard) -> Vec<(QueueId, StoredEntry)> {
     all
 }
 
-/// What a shard has after its start.
+/// The state of a shard after it starts.
 #[derive(Debug, PartialEq)]
 struct Started {
     entries: Vec<(QueueId, StoredEntry)>,

@@ -55,7 +55,7 @@ impl Site {
         self.committed = self.world.log.records.len();
     }
 
-    /// On connection 2.
+    /// Starts the link's consumer on connection 2.
     fn consume(&mut self) -> Vec<Delivery> {
         self.world.connect(2);
         self.world.open(key(2, 1));
@@ -118,7 +118,7 @@ fn deliveries(effects: &[Effect]) -> Vec<Delivery> {
 }
 
 proptest! {
-    /// The bodies differ only behind the part that identifiers depend on.
+    /// The bodies differ only after the prefix that identifiers depend on.
     #[test]
     fn each_message_arrives_once_and_in_order(
         kind in prop::sample::select(&["classic", "stream"]),
@@ -127,7 +127,7 @@ proptest! {
         let (mut source, mut destination) = (Site::of_type(kind.as_bytes()), Site::new());
         source.world.restart();
         let mut window = VecDeque::from(source.consume());
-        // With the count of records that the source needs for each.
+        // Each body, with the number of records that the source must commit to keep it.
         let mut published: Vec<(usize, String)> = Vec::new();
         let drain = std::iter::repeat_n(4, 240);
         for (number, step) in steps.into_iter().chain(drain).enumerate() {
@@ -144,7 +144,7 @@ proptest! {
                     prop_assert!(matches!(answer[..], [Seen::Acked(_)]));
                     first.id |= RESENT;
                     if step == 7 {
-                        // The confirm has not left.
+                        // The confirm has not been sent yet.
                         destination.committed = committed;
                     } else {
                         let tag = first.tag;
@@ -199,7 +199,7 @@ fn a_source_forgets_fewer_acknowledgements_than_a_destination_remembers() {
 }
 
 #[test]
-fn a_stream_marks_only_what_the_link_may_have_had() {
+fn a_stream_marks_as_resent_only_messages_that_the_link_may_have_received() {
     let mut source = Site::of_type(b"stream");
     source.world.restart();
     source.consume();
@@ -264,7 +264,7 @@ fn the_identifier_of_a_transient_message_is_lost_with_it() {
 }
 
 #[test]
-fn a_message_that_is_refused_or_returned_leaves_nothing() {
+fn a_refused_or_returned_message_records_no_identifier() {
     let mut site = Site::new();
     let limit = [
         ("x-max-length", Value::I32(1)),
@@ -298,7 +298,7 @@ fn too_many_identifiers_are_refused() {
 }
 
 #[test]
-fn a_lost_end_of_the_journal_does_not_repeat_identifiers() {
+fn identifiers_are_not_reused_after_the_journal_tail_is_lost() {
     for kind in ["classic", "stream"] {
         let mut source = Site::of_type(kind.as_bytes());
         source.world.restart();

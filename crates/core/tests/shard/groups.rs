@@ -24,7 +24,7 @@ fn world(settings: ShardSettings, channels: u16, prefetch: u16) -> World {
     world
 }
 
-/// Deliveries: channel and body.
+/// Returns the channel and body of each delivery.
 fn given(effects: &[Effect]) -> Vec<(u16, String)> {
     let deliveries = effects.iter().filter_map(|effect| match effect {
         Effect::Channel {
@@ -55,7 +55,7 @@ fn to(channel: u16, body: &str) -> (u16, String) {
 }
 
 #[test]
-fn a_group_stays_with_its_consumer_and_others_go_on() {
+fn a_group_stays_with_its_consumer_and_does_not_block_other_groups() {
     let mut world = world(ShardSettings::default(), 2, 1);
     assert_eq!(publish(&mut world, 1, "a1"), [to(2, "a1")]);
     assert_eq!(publish(&mut world, 1, "a2"), [], "its consumer has no room");
@@ -70,7 +70,7 @@ fn a_group_stays_with_its_consumer_and_others_go_on() {
 }
 
 #[test]
-fn what_a_consumer_leaves_behind_goes_out_again_in_order() {
+fn messages_of_a_closed_consumer_are_redelivered_in_order() {
     let mut world = world(ShardSettings::default(), 1, 10);
     for body in ["1", "2", "3"] {
         publish(&mut world, 1, body);
@@ -98,7 +98,7 @@ fn a_cancelled_consumer_keeps_its_group_until_it_has_settled() {
 }
 
 #[test]
-fn get_takes_the_first_whose_group_is_free() {
+fn get_returns_the_first_message_whose_group_is_free() {
     let mut world = world(ShardSettings::default(), 1, 1);
     for (group, body) in [(1, "a1"), (1, "a2"), (2, "b1"), (2, "b2"), (0, "-")] {
         publish(&mut world, group, body);
@@ -116,7 +116,7 @@ fn get_takes_the_first_whose_group_is_free() {
 }
 
 #[test]
-fn a_purge_and_an_expiry_make_room_for_others() {
+fn purge_and_expiry_remove_skipped_messages() {
     let mut world = World::new();
     world.declare_with("q", true, grouped(&[("x-message-ttl", Value::I32(50))]));
     for channel in 2..4 {
@@ -141,7 +141,7 @@ fn a_purge_and_an_expiry_make_room_for_others() {
 }
 
 #[test]
-fn a_full_queue_drops_what_is_set_aside_first() {
+fn a_full_queue_drops_skipped_messages_first() {
     let mut world = World::new();
     world.declare_with("q", true, grouped(&[("x-max-length", Value::I32(2))]));
     for channel in 2..4 {
@@ -173,7 +173,7 @@ fn backlog(groups: impl Iterator<Item = u8>) -> World {
     world
 }
 
-/// A consumer with a prefetch of 1, and what it gets.
+/// Starts a consumer with a prefetch of 1 and returns its deliveries.
 fn join(world: &mut World, channel: u16) -> Vec<(u16, String)> {
     world.open(key(1, channel));
     world.qos(key(1, channel), 1);
@@ -182,7 +182,7 @@ fn join(world: &mut World, channel: u16) -> Vec<(u16, String)> {
     run(world, Command::Request { channel, request })
 }
 
-/// Carries out a command and the turns that its search takes. Returns the deliveries.
+/// Executes a command and finishes any search for a free group. Returns the deliveries.
 fn run(world: &mut World, command: Command) -> Vec<(u16, String)> {
     let mut all = world.execute(command);
     while world.shard.deadline().is_some_and(|at| at <= world.now) {
@@ -296,7 +296,7 @@ fn a_restart_keeps_the_order() {
 
 proptest! {
     #[test]
-    fn groups_are_given_as_a_naive_queue_gives_them(
+    fn groups_match_the_reference_model(
         single_active in prop::bool::weighted(0.2),
         timeout in prop::option::weighted(0.2, 10..30_u64),
         content in prop_oneof![Just(0_u64), Just(300), Just(1 << 20)],

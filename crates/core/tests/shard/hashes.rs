@@ -1,5 +1,4 @@
-//! Hash and random exchanges in a shard: what a restart keeps, what no way may be kept of, and
-//! what is refused.
+//! Hash and random exchanges: stability across restarts, route caching and invalid arguments.
 
 use crate::support::{Seen, World, arguments, key, name};
 use menzil_core::{ExchangeBind, QueueBind, Refusal, Reply, Request};
@@ -19,7 +18,7 @@ fn world(kind: &str, key: &str, exchange_arguments: Table) -> World {
     world
 }
 
-/// What each queue has got, taken out of it.
+/// Drains each queue and returns its bodies.
 fn drained(world: &mut World) -> [Vec<String>; 4] {
     QUEUES.map(|queue| world.drain(queue))
 }
@@ -33,7 +32,7 @@ fn publish_keys(world: &mut World) -> [Vec<String>; 4] {
 }
 
 #[test]
-fn a_restart_keeps_every_key_where_it_was() {
+fn keys_map_to_the_same_queues_after_a_restart() {
     for kind in ["x-consistent-hash", "x-modulus-hash"] {
         let mut world = world(kind, "3", Table::empty());
         let before = publish_keys(&mut world);
@@ -47,7 +46,7 @@ fn a_restart_keeps_every_key_where_it_was() {
 
 #[test]
 fn a04_a_restart_keeps_which_binding_of_a_queue_was_the_first() {
-    // In the order of their keys the heavier ones would come first.
+    // Sorted by binding key, the higher weights would come first.
     let mut world = world("x-consistent-hash", "9", Table::empty());
     for queue in QUEUES {
         world.bind(queue, "x", "1000");
@@ -81,7 +80,7 @@ fn a04_a_restart_keeps_which_binding_of_a_queue_was_the_first() {
 }
 
 #[test]
-fn no_way_is_kept_of_what_goes_by_chance() {
+fn random_routes_are_not_cached() {
     for kind in ["x-random", "x-local-random"] {
         let mut world = world(kind, "", Table::empty());
         for _ in 0..200 {
@@ -97,7 +96,7 @@ fn no_way_is_kept_of_what_goes_by_chance() {
 }
 
 #[test]
-fn no_way_is_kept_of_what_goes_by_a_property() {
+fn routes_hashed_by_a_property_are_not_cached() {
     let property = arguments(&[("hash-property", Value::LongString(b"message_id"))]);
     let mut world = world("x-consistent-hash", "1", property);
     for round in 0..2 {
@@ -107,7 +106,7 @@ fn no_way_is_kept_of_what_goes_by_a_property() {
                 message_id: Some(id.as_bytes()),
                 ..Properties::default()
             };
-            // In the second round every message is the twin of the one before it.
+            // In the second round each message is published twice in a row.
             for _ in 0..=round {
                 assert_eq!(world.publish_with("x", "same", &id, false, &properties), []);
             }
@@ -127,7 +126,7 @@ fn no_way_is_kept_of_what_goes_by_a_property() {
 }
 
 #[test]
-fn what_is_refused_leaves_nothing_behind() {
+fn invalid_bindings_and_arguments_are_refused_and_change_nothing() {
     let mut world = world("x-consistent-hash", "1", Table::empty());
     world.declare_exchange("local", "x-local-random", Table::empty());
     world.declare_exchange("to", "fanout", Table::empty());
@@ -178,7 +177,7 @@ fn what_is_refused_leaves_nothing_behind() {
         let seen = world.declare_exchange("new", "x-consistent-hash", arguments.clone());
         assert_eq!(seen, [Seen::Refused(refusal)]);
         world.open(key(1, 1));
-        // To other kinds these arguments are nothing.
+        // Other exchange types ignore these arguments.
         let seen = world.declare_exchange("to", "fanout", arguments);
         assert_eq!(seen, [Seen::Reply(Reply::ExchangeDeclareOk)]);
     }

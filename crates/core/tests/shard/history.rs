@@ -1,5 +1,4 @@
-//! Any history of commands leaves a state that recovery makes again, and queues that behave as
-//! a naive list.
+//! Recovery rebuilds the durable state after any sequence of commands.
 
 use crate::support::{Seen, World, arguments, key, name, references_of};
 use menzil_core::{Command, Request, Shard, ShardSettings};
@@ -103,7 +102,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Tiny bounds, so that fetching, chunks, pages and credit take part.
+/// Tiny limits, to exercise fetching, chunks, pages and credit.
 fn settings(content_bytes_max: u64, index_page_entries: usize) -> ShardSettings {
     ShardSettings {
         content_bytes_max,
@@ -278,7 +277,7 @@ fn run(world: &mut World, step: &Step, count: &mut u64) {
             world.request(key(1, 1), purge);
         }
         Step::Delete { queue } => {
-            // What waited behind a get may have ended the connection meanwhile.
+            // A request queued behind a get may have closed the connection meanwhile.
             if delete(world, queue).is_empty() {
                 reconnect(world);
                 delete(world, queue);
@@ -307,7 +306,7 @@ fn run(world: &mut World, step: &Step, count: &mut u64) {
     }
 }
 
-/// A binding that is not there yet gets some of what is kept.
+/// Adds a binding that replays some of the exchange's retained messages.
 fn replay(world: &mut World, history: bool, queue: &str, from: u8, count: u64) {
     let exchange = if history { "history" } else { "kept" };
     let from = match from {
@@ -380,7 +379,7 @@ fn checkpoint_of(shard: &Shard) -> Vec<Fact> {
     facts
 }
 
-/// The facts as a recovering shard reads them: from their bytes.
+/// Rebuilds a shard from encoded facts, as recovery does.
 fn rebuilt(settings: &ShardSettings, facts: impl IntoIterator<Item = (u64, Vec<u8>)>) -> Shard {
     let mut shard = Shard::new(settings.clone());
     for (index, bytes) in facts {
@@ -394,7 +393,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
     #[test]
-    fn recovery_makes_the_durable_state_again(
+    fn recovery_rebuilds_the_durable_state(
         steps in prop::collection::vec(step(), 1..120),
         cache in prop::sample::select(&[0, 1000, 1 << 20][..]),
         page in prop::sample::select(&[1, 4, 256][..]),
@@ -432,7 +431,7 @@ proptest! {
         let from_checkpoint = rebuilt(&settings, encoded);
         same(&expanded(&live), &expanded(&checkpoint_of(&from_checkpoint)))?;
 
-        // What is released is exactly what nobody needs.
+        // Exactly the unneeded records are released.
         let needed = references_of(&world.shard, world.log.records.len());
         prop_assert_eq!(&world.log.references, &needed);
     }
@@ -459,7 +458,7 @@ proptest! {
 }
 
 #[test]
-fn a_checkpoint_of_many_queues_is_copied_in_turns() {
+fn a_checkpoint_of_many_queues_is_copied_in_steps() {
     let mut world = World::new();
     world.checks_each = false;
     for queue in 0..1700 {
@@ -492,7 +491,7 @@ fn a_checkpoint_of_many_queues_is_copied_in_turns() {
 }
 
 #[test]
-fn a_draft_ends_where_queues_change_as_fast_as_they_are_copied() {
+fn a_checkpoint_draft_finishes_although_queues_keep_changing() {
     let mut world = World::new();
     world.checks_each = false;
     let queues: Vec<String> = (0..1100).map(|queue| queue.to_string()).collect();
@@ -528,7 +527,7 @@ fn delete(world: &mut World, queue: u8) -> Vec<Seen> {
     )
 }
 
-/// A fact, or one entry of a page: where pages end is nobody's concern.
+/// A fact, or one entry of a page, so that comparisons ignore page boundaries.
 #[derive(Clone, Debug, PartialEq)]
 enum Known {
     Fact(Fact),
@@ -546,7 +545,7 @@ fn expanded(facts: &[Fact]) -> Vec<Known> {
     facts.iter().flat_map(each).collect()
 }
 
-/// Equal, or the first facts that differ.
+/// Asserts equality and reports the first facts that differ.
 fn same(left: &[Known], right: &[Known]) -> Result<(), TestCaseError> {
     for (left, right) in left.iter().zip(right) {
         prop_assert_eq!(left, right);
@@ -555,7 +554,7 @@ fn same(left: &[Known], right: &[Known]) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// Ids and sequences of transient things are never written, so the next ones differ.
+/// Removes the next IDs and sequences, which differ because transient ones are never written.
 fn without_numbers(facts: &[Fact]) -> Vec<Known> {
     let facts: Vec<Fact> = facts
         .iter()

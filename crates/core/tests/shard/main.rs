@@ -1,4 +1,4 @@
-//! A shard as its driver sees it: commands in, records and effects out.
+//! Tests of a shard through its public interface: commands in, records and effects out.
 
 #![expect(
     clippy::cast_possible_truncation,

@@ -1,4 +1,4 @@
-//! What becomes of a publish: every cell of the table of outcomes.
+//! Tests every cell of the table of publish outcomes.
 
 use crate::support::{Seen, World, arguments, key, name};
 use menzil_core::{Object, Refusal, Request};
@@ -10,8 +10,8 @@ enum Flag {
     Mandatory,
 }
 
-/// A world in confirm mode with a topic exchange `x`; `full` is bound to it and refuses, `open`
-/// takes.
+/// A world in confirm mode with a topic exchange `x`. Queue `full` refuses messages and `open`
+/// accepts them.
 fn world(exchange_arguments: Table) -> World {
     let mut world = World::new();
     world.declare_exchange("x", "topic", exchange_arguments);
@@ -47,7 +47,7 @@ fn with_alternate() -> Table {
 }
 
 #[test]
-fn routed_to_all_is_acked_whatever_the_flags() {
+fn a_routed_publish_is_acked_with_or_without_mandatory() {
     for flag in [Flag::None, Flag::Mandatory] {
         for exchange in [Table::empty(), with_alternate()] {
             let mut world = world(exchange);
@@ -79,7 +79,7 @@ fn a_mandatory_publish_that_matches_nothing_is_returned_before_its_ack() {
 }
 
 #[test]
-fn the_alternate_exchange_takes_what_matches_nothing() {
+fn the_alternate_exchange_gets_unmatched_messages() {
     for flag in [Flag::None, Flag::Mandatory] {
         let mut world = world(with_alternate());
         assert_eq!(publish(&mut world, "nowhere", flag), [Seen::Acked(1)]);
@@ -89,7 +89,7 @@ fn the_alternate_exchange_takes_what_matches_nothing() {
 }
 
 #[test]
-fn a_missing_exchange_closes_the_channel_and_leaves_later_publishes_unknown() {
+fn a_missing_exchange_closes_the_channel_and_later_publishes_are_ignored() {
     for mandatory in [false, true] {
         let mut world = world(Table::empty());
         let seen = world.publish_as("missing", "k", "m", mandatory, Some(2), None);
@@ -106,7 +106,7 @@ fn a_missing_exchange_closes_the_channel_and_leaves_later_publishes_unknown() {
 }
 
 #[test]
-fn where_one_queue_refuses_the_others_keep_it_and_the_publisher_gets_a_nack() {
+fn one_refusing_queue_causes_a_nack_and_the_others_keep_the_message() {
     for flag in [Flag::None, Flag::Mandatory] {
         for exchange in [Table::empty(), with_alternate()] {
             let mut world = world(exchange);
@@ -119,7 +119,7 @@ fn where_one_queue_refuses_the_others_keep_it_and_the_publisher_gets_a_nack() {
 }
 
 #[test]
-fn on_an_atomic_exchange_one_refusal_keeps_it_from_all() {
+fn an_atomic_exchange_stores_nothing_if_one_queue_refuses() {
     for flag in [Flag::None, Flag::Mandatory] {
         let mut world = world(arguments(&[("atomic-routing", Value::Bool(true))]));
         assert_eq!(publish(&mut world, "both", flag), [Seen::Nacked(1)]);
@@ -130,7 +130,7 @@ fn on_an_atomic_exchange_one_refusal_keeps_it_from_all() {
 }
 
 #[test]
-fn an_ack_names_the_one_record_of_all_durable_queues() {
+fn a_publish_to_several_durable_queues_writes_one_record() {
     let mut world = World::new();
     for queue in ["a", "b", "c"] {
         world.declare(queue);
@@ -172,9 +172,9 @@ fn transient_traffic_never_touches_the_log() {
     assert_eq!(world.log.records.len(), before);
 }
 
-/// The ways of messages are kept, and by exchange and routing key alone.
+/// Routes are cached by exchange and routing key only.
 #[test]
-fn messages_to_many_queues_in_turn_reach_those_that_are_meant() {
+fn alternating_cached_routes_reach_the_correct_queues() {
     let mut world = World::new();
     world.declare_exchange("x", "direct", Table::empty());
     for queue in ["a", "b", "xa"] {
@@ -190,7 +190,7 @@ fn messages_to_many_queues_in_turn_reach_those_that_are_meant() {
     };
     in_turn(&mut world, "1");
     in_turn(&mut world, "2");
-    // Another life, another delivery mode, by a way that is known.
+    // A cached route with a different expiration and delivery mode.
     world.publish_as("", "a", "3", false, Some(1), Some("50"));
     world.publish_as("", "b", "3", false, Some(2), None);
     world.tick(60);

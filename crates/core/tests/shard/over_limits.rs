@@ -1,5 +1,5 @@
-//! Refused publishes that are dead-lettered before their publisher hears of it, and what comes
-//! back to a queue over its length limit: it goes before anybody gets a message.
+//! Length limits. A refused publish is dead-lettered before its nack is sent, and requeued messages
+//! over the limit are removed before the next delivery.
 
 use menzil_core::{ChannelKey, Command, Effect, Output, Rejection, Request, ShardSettings};
 use menzil_model::fact::Content;
@@ -11,7 +11,7 @@ const MAX_ONE: (&str, Value<'_>) = ("x-max-length", Value::I32(1));
 const REFUSES_AND_KEEPS: (&str, Value<'_>) =
     ("x-overflow", Value::LongString(b"reject-publish-dlx"));
 
-/// What has never to be read.
+/// Properties of a transient message, which never has to be read from disk.
 fn urgent(priority: u8, expiration: Option<&str>) -> Properties<'_> {
     Properties {
         delivery_mode: Some(1),
@@ -61,7 +61,8 @@ fn last_published(world: &World, queue: u64) -> Option<u64> {
     last.map(|at| at as u64 + 1)
 }
 
-/// Queue 1 takes letters, 2 refuses into 1, 3 refuses into 2; 2 and 3 are full.
+/// Queue 1 receives dead letters. Queues 2 and 3 are full and dead-letter refused messages into 1
+/// and 2.
 fn refusing_chain() -> World {
     let mut world = World::new();
     world.declare("dead");
@@ -80,7 +81,7 @@ fn publish(world: &mut World, queue: &str, body: &str) -> Vec<Effect> {
 }
 
 #[test]
-fn a_nack_waits_for_the_copy_and_for_the_copy_of_that() {
+fn a_nack_waits_for_every_dead_letter_copy_in_a_chain() {
     for queue in ["near", "far"] {
         let mut world = refusing_chain();
         let effects = publish(&mut world, queue, "refused");
@@ -92,9 +93,9 @@ fn a_nack_waits_for_the_copy_and_for_the_copy_of_that() {
 }
 
 #[test]
-fn a_nack_comes_when_a_later_turn_wrote_the_copy() {
+fn a_nack_is_sent_after_a_later_call_writes_the_dead_letter() {
     let mut world = refusing_chain();
-    // More than one turn moves: the copy of the copy is the next one's.
+    // The body exceeds what one call moves, so the next call writes the second copy.
     let large = "x".repeat(5 << 20);
     let effects = publish(&mut world, "far", &large);
     assert_eq!(nacked_after(&effects), None);
@@ -104,7 +105,7 @@ fn a_nack_comes_when_a_later_turn_wrote_the_copy() {
 }
 
 #[test]
-fn a_channel_that_is_closed_hears_no_late_nack() {
+fn a_closed_channel_gets_no_late_nack() {
     let mut world = refusing_chain();
     publish(&mut world, "far", &"x".repeat(5 << 20));
     world.execute(Command::ChannelClosed(key(1, 1)));
@@ -115,7 +116,7 @@ fn a_channel_that_is_closed_hears_no_late_nack() {
 }
 
 #[test]
-fn a_refusal_without_a_copy_is_told_at_once() {
+fn a_refusal_without_a_dead_letter_is_nacked_at_once() {
     let mut world = World::new();
     world.declare_dead_lettering("full", "nowhere", &[MAX_ONE, REFUSES_AND_KEEPS]);
     world.publish("", "full", "first");
@@ -125,7 +126,7 @@ fn a_refusal_without_a_copy_is_told_at_once() {
 }
 
 #[test]
-fn what_comes_back_over_a_limit_is_dead_lettered_and_not_delivered() {
+fn requeued_messages_over_the_limit_are_dead_lettered_and_not_delivered() {
     let mut world = World::new();
     world.declare("dead");
     let max = ("x-max-length", Value::I32(2));
@@ -143,7 +144,7 @@ fn what_comes_back_over_a_limit_is_dead_lettered_and_not_delivered() {
     assert_eq!(dead, ["1", "2", "3", "4", "5"]);
 }
 
-/// Fills a queue of that limit, all of which goes out, and fills it again.
+/// Delivers `count` messages without acknowledgement, then fills the queue to its limit `max`.
 fn overfilled(dead_letters: bool, count: usize, max: i32) -> World {
     let mut world = World::with(ShardSettings {
         credit_bytes: 1 << 30,
@@ -177,10 +178,10 @@ fn overfilled(dead_letters: bool, count: usize, max: i32) -> World {
 }
 
 #[test]
-fn a_turn_drops_no_more_than_a_slice_of_what_came_back() {
+fn requeued_messages_over_the_limit_are_dropped_in_slices() {
     let mut world = overfilled(false, 10_400, 200);
     world.execute(Command::ChannelClosed(key(1, 2)));
-    // They come back in slices too, and none is dropped before the last is back.
+    // Requeuing is also sliced, and nothing is dropped until it is complete.
     for back in [4096, 6144, 8192, 10_240] {
         assert_eq!(world.ready("work"), 200 + back);
         (world.shard).expire(world.now, &mut world.log, &mut Vec::new());
@@ -195,7 +196,7 @@ fn a_turn_drops_no_more_than_a_slice_of_what_came_back() {
 }
 
 #[test]
-fn nobody_gets_what_is_over_the_limit_while_it_waits_to_be_dead_lettered() {
+fn messages_over_the_limit_are_not_delivered_while_they_await_dead_lettering() {
     let mut world = overfilled(true, 1_300, 20);
     world.answer_fetches = false;
     let asked = world.execute(Command::ChannelClosed(key(1, 2)));
@@ -232,7 +233,7 @@ fn nobody_gets_what_is_over_the_limit_while_it_waits_to_be_dead_lettered() {
 }
 
 #[test]
-fn what_is_past_its_time_is_in_the_way_of_nothing_that_comes_back() {
+fn expired_messages_do_not_count_against_the_limit_on_requeue() {
     let mut world = World::new();
     world.declare_with("q", true, arguments(&[MAX_ONE]));
     world.publish("", "q", "stays");
@@ -245,7 +246,7 @@ fn what_is_past_its_time_is_in_the_way_of_nothing_that_comes_back() {
 }
 
 #[test]
-fn what_rests_lets_nothing_be_dropped_that_a_consumer_takes() {
+fn a_pending_retry_does_not_cause_deliverable_messages_to_be_dropped() {
     let mut world = World::new();
     let rests = [
         MAX_ONE,
@@ -269,7 +270,7 @@ fn what_rests_lets_nothing_be_dropped_that_a_consumer_takes() {
 }
 
 #[test]
-fn a_letter_finds_the_consumer_that_what_came_back_leaves_room_for() {
+fn a_dead_letter_reaches_a_consumer_after_a_requeue_frees_its_prefetch() {
     for dead_letters in [true, false] {
         let mut world = World::new();
         let limits = [MAX_ONE, ("x-max-priority", Value::U8(5))];
@@ -286,7 +287,7 @@ fn a_letter_finds_the_consumer_that_what_came_back_leaves_room_for() {
         world.publish_with("", "work", "first", false, &urgent(3, None));
         world.publish_with("", "work", "second", false, &urgent(0, None));
         world.tick(10);
-        // The letter is on its way before the queue was looked at to which two come back.
+        // The dead letter is routed before the target queue handles its two requeued messages.
         let recover = Request::Recover {
             requeue: true,
             reply: true,

@@ -20,7 +20,7 @@ pub(crate) fn paging_scratch() -> Arc<dyn Scratch> {
     Arc::new(PagingScratch::default())
 }
 
-/// `None` after the last release.
+/// Returns a paged message, or `None` after its last release.
 pub(crate) fn paged_message(origin: Origin) -> Option<Arc<Message>> {
     STORED.with_borrow(|stored| Some(Arc::clone(&stored.get(&origin)?.0)))
 }

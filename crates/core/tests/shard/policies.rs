@@ -1,4 +1,4 @@
-//! Policies act on what is there, at once and without being declared again.
+//! Policies apply to existing objects at once, without a redeclaration.
 
 use crate::support::{Seen, World, arguments, key, name};
 use menzil_core::{
@@ -31,7 +31,7 @@ fn policy(
 }
 
 impl World {
-    /// Sets a policy and leaves objects as they are.
+    /// Sets a policy without applying it to existing objects yet.
     fn begin_policy(&mut self, policy: PolicyDefinition) -> Result<u64, Refusal> {
         let mut effects = Vec::new();
         let done = self
@@ -76,7 +76,7 @@ impl World {
         }
     }
 
-    /// Many publishes, and the state is looked at once.
+    /// Publishes many messages and checks the invariants only once.
     fn publish_many(&mut self, queue: &str, count: u64) {
         let mut properties = Vec::new();
         let persistent = Properties {
@@ -110,7 +110,7 @@ impl World {
 }
 
 #[test]
-fn a_length_limit_drops_what_is_over_it_at_once() {
+fn a_length_limit_drops_excess_messages_at_once() {
     let mut world = World::new();
     world.declare("q");
     world.declare("other");
@@ -132,7 +132,7 @@ fn a_length_limit_drops_what_is_over_it_at_once() {
 }
 
 #[test]
-fn the_way_of_a_publish_does_not_outlive_a_limit() {
+fn a_cached_route_follows_a_changed_length_limit() {
     let mut world = World::new();
     world.declare("q");
     world.confirm_select();
@@ -152,7 +152,7 @@ fn the_way_of_a_publish_does_not_outlive_a_limit() {
 }
 
 #[test]
-fn a_time_to_live_is_that_of_messages_that_come() {
+fn a_ttl_policy_applies_only_to_new_messages() {
     let mut world = World::new();
     world.declare("q");
     world.publish_each("q", &["before"]);
@@ -167,7 +167,7 @@ fn a_time_to_live_is_that_of_messages_that_come() {
 }
 
 #[test]
-fn a_lease_begins_when_a_policy_says_so_and_ends_with_it() {
+fn queue_expiry_starts_and_stops_with_its_policy() {
     let mut world = World::new();
     world.declare("q");
     world.declare("kept");
@@ -178,7 +178,7 @@ fn a_lease_begins_when_a_policy_says_so_and_ends_with_it() {
     world.set("a-longer", "^kept", &[("expires", Value::I64(1_000_000))]);
     world.clear("a-longer");
     world.tick(1);
-    // What was changed back began anew.
+    // Changing the policy of `kept` restarted its expiry timer.
     assert_eq!(world.shard.queues().len(), 1);
     assert_eq!(world.shard.queues()[0].name, name("kept"));
     world.clear("lease");
@@ -187,7 +187,7 @@ fn a_lease_begins_when_a_policy_says_so_and_ends_with_it() {
 }
 
 #[test]
-fn an_exchange_gets_an_alternate_one() {
+fn a_policy_sets_an_alternate_exchange() {
     let mut world = World::new();
     world.declare("spill");
     world.declare("own");
@@ -202,7 +202,7 @@ fn an_exchange_gets_an_alternate_one() {
     world.set("rest", "^in", &[("alternate-exchange", text("rest"))]);
     world.publish("in", "k", "1");
     world.publish("in-own", "k", "2");
-    // One that is declared later has it from its first message on, and so after a restart.
+    // An exchange declared later has the policy from its first message, also after a restart.
     world.declare_exchange("in-new", "direct", Table::empty());
     world.publish("in-new", "k", "3");
     world.restart();
@@ -217,7 +217,7 @@ fn an_exchange_gets_an_alternate_one() {
 }
 
 #[test]
-fn an_operator_policy_bounds_what_others_say() {
+fn an_operator_policy_caps_arguments_and_user_policies() {
     let mut world = World::new();
     world.declare_with("q", true, arguments(&[("x-max-length", Value::I32(4))]));
     world.set("high", "q", &[("max-length", Value::I64(10))]);
@@ -227,12 +227,12 @@ fn an_operator_policy_bounds_what_others_say() {
     assert_eq!(world.ready_in("q"), 2);
     world.set("high", "q", &[("max-length", Value::I64(1))]);
     assert_eq!(world.ready_in("q"), 1);
-    // The same name is another policy among those of operators.
+    // Operator policies have their own namespace.
     assert_eq!(world.shard.policies().count(), 2);
 }
 
 #[test]
-fn many_objects_are_reached_by_turns() {
+fn a_policy_is_applied_to_many_objects_in_steps() {
     let mut world = World::new();
     for number in 0..1200 {
         let queue = format!("q{number:04}");
@@ -247,7 +247,7 @@ fn many_objects_are_reached_by_turns() {
         queues.iter().map(|queue| queue.ready).sum::<u64>()
     };
     assert_eq!(ready(&world), 2400);
-    // What is declared meanwhile has its settings from the start.
+    // A queue declared meanwhile gets the policy at once.
     world.declare("q-new");
     world.publish_each("q-new", &["1", "2"]);
     assert_eq!(world.ready_in("q-new"), 1);
@@ -265,7 +265,7 @@ fn many_objects_are_reached_by_turns() {
 }
 
 #[test]
-fn a_long_queue_is_cut_in_slices_and_after_a_crash_too() {
+fn a_long_queue_is_trimmed_in_slices_also_after_a_crash() {
     let mut world = World::new();
     world.declare("q");
     world.publish_many("q", 25_000);
@@ -274,7 +274,7 @@ fn a_long_queue_is_cut_in_slices_and_after_a_crash_too() {
     let mut effects = Vec::new();
     world.shard.expire(world.now, &mut world.log, &mut effects);
     assert_eq!(world.ready_in("q"), 15_000);
-    // A publish in between pays for itself and no more than a slice.
+    // A publish meanwhile drops one message for itself and at most one slice.
     world.publish_each("q", &["new"]);
     assert_eq!(world.ready_in("q"), 5_000);
     world.restart();
@@ -287,7 +287,7 @@ fn a_long_queue_is_cut_in_slices_and_after_a_crash_too() {
 }
 
 #[test]
-fn what_cannot_be_set_changes_nothing() {
+fn a_refused_policy_changes_nothing() {
     let mut world = World::new();
     world.declare("q");
     let one = || policy(("p", false), "q", &[("max-length", Value::I64(5))]);
@@ -328,7 +328,7 @@ fn what_cannot_be_set_changes_nothing() {
 }
 
 #[test]
-fn the_origin_of_each_setting_is_told() {
+fn the_origin_of_each_setting_is_reported() {
     let mut world = World::new();
     let own = arguments(&[
         ("x-max-length", Value::I32(5)),
@@ -433,10 +433,10 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
-    /// Once a change is through, every queue keeps within what the policies say, also across
-    /// restarts in the middle of one.
+    /// Once a change is applied, every queue is within its policy's limits, even after a restart
+    /// during the change.
     #[test]
-    fn queues_keep_to_the_policies_that_are_set(steps in prop::collection::vec(step(), 1..60)) {
+    fn queues_stay_within_their_policy_limits(steps in prop::collection::vec(step(), 1..60)) {
         let mut world = World::new();
         let mut lengths = [None; 4];
         for step in steps {
@@ -495,5 +495,5 @@ proptest! {
 
 #[test]
 fn a_follower_agrees_with_its_leader() {
-    crate::follower::replicated(queues_keep_to_the_policies_that_are_set);
+    crate::follower::replicated(queues_stay_within_their_policy_limits);
 }

@@ -43,7 +43,7 @@ fn declare(world: &mut World, max: u8, others: &[(&str, Value<'_>)]) {
 
 /// Case A16.
 #[test]
-fn the_highest_goes_first_and_what_comes_back_to_the_front_of_its_own() {
+fn the_highest_priority_is_first_and_a_requeue_keeps_its_position() {
     let mut world = World::new();
     declare(&mut world, 5, &[]);
     for priority in [Some(1), Some(2), Some(3), Some(5), Some(9), None] {
@@ -73,7 +73,7 @@ fn the_highest_goes_first_and_what_comes_back_to_the_front_of_its_own() {
 }
 
 #[test]
-fn a_consumer_gets_what_comes_as_it_comes() {
+fn a_waiting_consumer_gets_messages_in_publish_order() {
     let mut world = World::new();
     declare(&mut world, 255, &[]);
     world.consume(key(1, 1), "q", "t");
@@ -84,7 +84,7 @@ fn a_consumer_gets_what_comes_as_it_comes() {
 }
 
 #[test]
-fn after_a_crash_only_priorities_that_went_out_count_as_redelivered() {
+fn after_a_crash_only_delivered_priorities_are_marked_redelivered() {
     let mut world = World::new();
     declare(&mut world, 10, &[]);
     for _ in 0..3 {
@@ -145,7 +145,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What a message is known by, where it stands, and whether it went out.
+/// The reference model: ready messages by priority and number, each with a delivered flag.
 #[derive(Default)]
 struct Naive {
     max: u8,
@@ -178,7 +178,8 @@ impl Naive {
                 Some((place, went_out)),
             ) => {
                 prop_assert_eq!(body, &place.1.to_string());
-                // After a restart it may be flagged although it never went out.
+                // After a restart a message may be marked redelivered although it was never
+                // delivered.
                 prop_assert!(*redelivered || !went_out);
                 prop_assert_eq!(*left as usize, self.ready.len());
                 self.out.push((*tag, place));

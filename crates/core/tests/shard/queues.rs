@@ -1,4 +1,4 @@
-//! Queues: order, redelivery, limits, time to live, leases, exclusivity.
+//! Queues: order, redelivery, limits, time to live, expiry and exclusivity.
 
 use crate::support::{Seen, World, arguments, delivered, key, name};
 use menzil_core::{
@@ -7,7 +7,7 @@ use menzil_core::{
 use menzil_model::{ConnectionId, Table, Value};
 
 #[test]
-fn consumers_take_turns_and_prefetch_holds() {
+fn consumers_alternate_within_their_prefetch() {
     let mut world = World::new();
     world.declare("q");
     world.open(key(1, 2));
@@ -27,7 +27,7 @@ fn consumers_take_turns_and_prefetch_holds() {
 }
 
 #[test]
-fn a_requeued_entry_stands_where_it_stood() {
+fn a_requeued_entry_keeps_its_position() {
     let mut world = World::new();
     world.declare("q");
     for body in ["1", "2", "3"] {
@@ -55,7 +55,7 @@ fn a_requeued_entry_stands_where_it_stood() {
 }
 
 #[test]
-fn what_was_out_comes_back_when_its_connection_goes() {
+fn unacknowledged_messages_are_requeued_when_the_connection_closes() {
     let mut world = World::new();
     world.declare("q");
     world.connect(2);
@@ -74,7 +74,7 @@ fn what_was_out_comes_back_when_its_connection_goes() {
 }
 
 #[test]
-fn after_a_crash_only_what_may_have_gone_out_is_flagged() {
+fn after_a_crash_only_possibly_delivered_messages_are_marked_redelivered() {
     let mut world = World::new();
     world.declare("never");
     world.declare("consumed");
@@ -99,7 +99,7 @@ fn after_a_crash_only_what_may_have_gone_out_is_flagged() {
 }
 
 #[test]
-fn a_clean_stop_writes_exactly_how_far_deliveries_went() {
+fn after_a_clean_stop_redelivered_flags_are_exact() {
     let mut world = World::new();
     world.declare("q");
     for body in ["1", "2"] {
@@ -145,7 +145,7 @@ fn a_byte_limit_counts_bodies() {
 }
 
 #[test]
-fn what_was_out_counts_against_the_limit_after_a_restart() {
+fn unacknowledged_messages_count_against_the_limit_after_a_restart() {
     let mut world = World::new();
     world.declare_with("q", true, arguments(&[("x-max-length", Value::I32(1))]));
     world.publish("", "q", "a");
@@ -157,7 +157,7 @@ fn what_was_out_counts_against_the_limit_after_a_restart() {
 }
 
 #[test]
-fn a_waiting_consumer_takes_what_a_limit_of_zero_would_drop() {
+fn a_waiting_consumer_gets_messages_despite_a_length_limit_of_zero() {
     let mut world = World::new();
     world.declare_with("q", true, arguments(&[("x-max-length", Value::I32(0))]));
     world.consume(key(1, 1), "q", "t");
@@ -165,7 +165,7 @@ fn a_waiting_consumer_takes_what_a_limit_of_zero_would_drop() {
 }
 
 #[test]
-fn each_message_leaves_on_time_even_behind_one_that_stays() {
+fn a_message_expires_on_time_behind_an_unexpired_one() {
     let mut world = World::new();
     world.declare("q");
     world.publish("", "q", "stays");
@@ -205,7 +205,7 @@ fn an_expiration_of_zero_reaches_only_a_waiting_consumer() {
 }
 
 #[test]
-fn a_lease_is_renewed_by_redeclare_get_and_consumers() {
+fn queue_expiry_is_reset_by_redeclare_get_and_consumers() {
     let mut world = World::new();
     let lease = arguments(&[("x-expires", Value::I32(1500))]);
     world.declare_with("q", true, lease.clone());
@@ -235,7 +235,7 @@ fn a_lease_is_renewed_by_redeclare_get_and_consumers() {
 }
 
 #[test]
-fn an_exclusive_queue_is_its_connections_own_and_goes_with_it() {
+fn an_exclusive_queue_is_locked_and_deleted_with_its_connection() {
     let mut world = World::new();
     world.connect(2);
     world.open(key(2, 1));
@@ -281,7 +281,7 @@ fn an_exclusive_queue_is_its_connections_own_and_goes_with_it() {
 }
 
 #[test]
-fn consumers_of_a_deleted_queue_are_told() {
+fn consumers_of_a_deleted_queue_are_cancelled() {
     let mut world = World::new();
     world.declare("q");
     world.connect(2);
@@ -345,7 +345,7 @@ fn a_slow_reader_gets_only_its_credit() {
 }
 
 #[test]
-fn a_purge_holds_and_leaves_what_is_out() {
+fn a_purge_is_durable_and_keeps_unacknowledged_messages() {
     let mut world = World::new();
     world.declare("q");
     for body in ["1", "2", "3"] {
@@ -368,7 +368,7 @@ fn a_purge_holds_and_leaves_what_is_out() {
 }
 
 #[test]
-fn gets_that_nobody_reads_wait_for_credit_in_their_order() {
+fn gets_wait_in_order_for_connection_credit() {
     let settings = ShardSettings {
         credit_bytes: 150,
         ..ShardSettings::default()
@@ -435,10 +435,10 @@ fn a_commit_to_a_queue_that_was_deleted_since_is_refused_as_a_whole() {
     assert_eq!(world.drain("there"), Vec::<String>::new());
 }
 
-/// Otherwise every message would have every queue looked through, and what is stored would have
-/// no room beside a backlog that is not.
+/// Otherwise each publish would scan every queue, and a transient backlog would leave no cache for
+/// persistent messages.
 #[test]
-fn messages_that_are_nowhere_else_take_no_room_from_those_that_can_be_read_again() {
+fn transient_messages_do_not_evict_cached_persistent_messages() {
     let settings = ShardSettings {
         content_bytes_max: 2000,
         ..ShardSettings::default()
@@ -457,9 +457,9 @@ fn messages_that_are_nowhere_else_take_no_room_from_those_that_can_be_read_again
     assert_eq!(world.shard.counters().fetched, 0);
 }
 
-/// A thousand queues that only wait would take the memory that those in use have need of.
+/// Otherwise a thousand idle queues would use the memory that active queues need.
 #[test]
-fn a_queue_without_consumers_has_its_next_message_in_memory_and_no_other() {
+fn a_queue_without_consumers_caches_only_its_next_message() {
     let mut world = World::new();
     world.declare("idle");
     world.publish("", "idle", "1");
@@ -480,7 +480,7 @@ fn a_queue_without_consumers_has_its_next_message_in_memory_and_no_other() {
 }
 
 #[test]
-fn a_deletion_with_many_bindings_is_one_record_and_clears_up_in_slices() {
+fn deleting_a_queue_with_many_bindings_writes_one_record_and_cleans_up_in_slices() {
     let bindings = 700;
     let mut world = World::new();
     world.declare_exchange("x", "topic", Table::empty());
@@ -501,7 +501,7 @@ fn a_deletion_with_many_bindings_is_one_record_and_clears_up_in_slices() {
     assert_eq!(world.log.records.len(), records + 1);
     assert_eq!(world.shard.summary().bindings, 1);
     assert_eq!(world.shard.deadline(), Some(0), "there is more to do");
-    // Meanwhile everything works, and no message finds the dead.
+    // Routing works meanwhile, and no message reaches the deleted queue.
     assert_eq!(world.publish("x", "7", "m"), []);
     assert_eq!(world.publish("x", "8", "lost"), []);
     world.declare("q");
@@ -569,7 +569,7 @@ fn queues_are_counted_in_steps_and_none_is_left_out() {
 }
 
 #[test]
-fn a_virtual_host_and_its_queues_count_from_the_start() {
+fn counters_are_reset_by_a_restart() {
     let mut world = World::new();
     world.declare("q");
     world.publish("", "q", "1");

@@ -1,6 +1,7 @@
-//! Whatever a client got before a crash comes with `redelivered` after it, from the same queue:
-//! for random work on priorities, delays, dead letters, groups and retries, and a crash that leaves
-//! any part of the journal that was not committed. And whatever happened: who has room gets it all.
+//! A message delivered before a crash is marked `redelivered` when the same queue delivers it
+//! again, and consumers with free prefetch eventually get every message. Tested with random
+//! priorities, delays, dead letters, groups and retries, and crashes that keep any part of the
+//! uncommitted journal.
 
 use std::collections::BTreeSet;
 
@@ -13,13 +14,13 @@ use proptest::prelude::*;
 
 use crate::support::{Crash, Seen, World, arguments, body_of, key, name};
 
-/// Messages go from one to the next as dead letters, so each is in each of them once.
+/// Each queue dead-letters into the next, so a message enters each queue at most once.
 const QUEUES: [&str; 3] = ["a", "b", "c"];
 
 #[derive(Clone, Debug)]
 enum Step {
     Publish {
-        /// To the first queue, or to the exchange that keeps it for a while.
+        /// The `x-delay` header. Messages with an even delay are published to the delayed exchange.
         delay: Option<u8>,
         priority: u8,
         group: u8,
@@ -48,7 +49,7 @@ enum Step {
     /// The journal is committed up to here.
     Commit,
     Checkpoint,
-    /// So much of what was not committed is left, in parts of 256.
+    /// A crash that keeps `left` / 256 of the uncommitted records.
     Crash {
         left: u8,
     },
@@ -100,7 +101,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What went to a client.
+/// A message delivered to a client.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Handed {
     queue: usize,
@@ -113,11 +114,11 @@ struct Run {
     checkpoint: Option<(usize, Vec<Vec<u8>>)>,
     published: u64,
     consumers: u64,
-    /// Channel and tag.
+    /// Channel and delivery tag of each unacknowledged message.
     held: Vec<(u16, u64)>,
-    /// What is to leave once so much is committed.
+    /// Deliveries that wait for a journal index to be committed.
     waiting: Vec<(u64, Handed)>,
-    /// What clients got since the last start, and before.
+    /// Messages delivered since the last start; `before` has the earlier ones.
     live: BTreeSet<Handed>,
     before: BTreeSet<Handed>,
 }
@@ -145,7 +146,7 @@ fn declare(world: &mut World, more: &[(&str, Value<'_>)]) {
         ));
     }
     world.bind("a", "later", "");
-    // A letter that has `x-delay` waits once more.
+    // A dead letter with `x-delay` is delayed again.
     world.declare_exchange(
         "slow",
         "x-delayed-message",
@@ -261,7 +262,7 @@ impl Run {
                 };
                 let effects = self.request(channel, qos);
                 self.look(&effects, None)?;
-                // The tag tells the queue, and whether there is something to settle.
+                // The consumer tag encodes the queue and the no-ack flag.
                 let tag = format!("{queue} {} {no_ack}", self.consumers);
                 let mut consume = self.world.consume_of(QUEUES[*queue], &tag);
                 consume.no_ack = *no_ack;
@@ -321,7 +322,7 @@ impl Run {
     fn crash(&mut self, left: usize) {
         let records = self.world.log.records.len();
         let kept = self.committed + (records - self.committed) * left / 256;
-        // Until now anything up to there may have left.
+        // Any delivery that waited for a kept record may have been sent.
         self.commit(kept);
         let usable = |checkpoint: &(usize, Vec<Vec<u8>>)| checkpoint.0 <= kept;
         let checkpoint = self.checkpoint.take().filter(usable);
@@ -332,12 +333,12 @@ impl Run {
         self.open();
     }
 
-    /// All that is left goes to consumers with room for it.
+    /// Consumes all remaining messages and checks that no queue is stalled.
     fn take_all(&mut self) -> Result<(), TestCaseError> {
         for channel in 1..5 {
             self.take(&Step::Close { channel })?;
         }
-        // What expires now may be delayed once more on its way.
+        // A message that expires now may be delayed again as a dead letter.
         for milliseconds in [5000, 100, 100] {
             self.take(&Step::Wait { milliseconds })?;
         }
@@ -355,7 +356,7 @@ impl Run {
         Ok(())
     }
 
-    /// Notes what goes to clients, and what is to be flagged.
+    /// Records deliveries and checks their `redelivered` flags.
     fn look(&mut self, effects: &[Effect], got: Option<usize>) -> Result<(), TestCaseError> {
         for effect in effects {
             let Effect::Channel { to, after, output } = effect else {
@@ -363,7 +364,7 @@ impl Run {
             };
             let (queue, held, redelivered, message) = match output {
                 Output::Refused { .. } => {
-                    // It held for too long what it got.
+                    // A consumer timeout closed the channel.
                     self.held.retain(|(of, _)| *of != to.channel.number());
                     self.world.open(*to);
                     continue;
@@ -453,7 +454,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn what_a_client_got_before_a_crash_comes_redelivered(
+    fn messages_delivered_before_a_crash_are_marked_redelivered(
         content_bytes_max in prop_oneof![Just(0), Just(1 << 20)],
         index_page_entries in prop_oneof![Just(2), Just(256)],
         features in 0..64_u8,

@@ -1,4 +1,4 @@
-//! New bindings that get what their exchange kept.
+//! Replay of an exchange's retained messages to new bindings.
 
 use crate::stores::{check_references, keeping, retaining};
 use crate::support::{Seen, World, arguments, key, name, seen};
@@ -6,7 +6,7 @@ use menzil_core::{Command, Effect, ExchangeBind, Object, Refusal, Reply, Request
 use menzil_model::{ConnectionId, Name, Properties, Table, Value};
 use proptest::prelude::*;
 
-/// Nothing stays in memory that can be read, and pages are short.
+/// A world with no body cache and small pages, so that replays must read from disk.
 fn reading() -> World {
     World::with(ShardSettings {
         content_bytes_max: 0,
@@ -41,7 +41,7 @@ fn numbers(range: std::ops::Range<u32>) -> Vec<String> {
 }
 
 #[test]
-fn recent_history_goes_to_each_new_binding_in_order_and_before_what_comes() {
+fn recent_history_is_replayed_in_order_before_new_messages() {
     let mut world = World::new();
     retaining(
         &mut world,
@@ -65,7 +65,7 @@ fn recent_history_goes_to_each_new_binding_in_order_and_before_what_comes() {
 }
 
 #[test]
-fn a_replay_takes_what_matches_of_every_kind() {
+fn a_replay_selects_matching_messages_for_every_exchange_type() {
     for new_world in [World::new, reading] {
         let mut world = new_world();
         for kind in ["direct", "topic", "fanout", "headers"] {
@@ -123,7 +123,7 @@ fn publish_with_headers(world: &mut World, exchange: &str, headers: &Table, body
 }
 
 #[test]
-fn headers_match_and_where_to_begin_is_no_header() {
+fn x_replay_from_is_ignored_in_header_matching() {
     let mut world = reading();
     keep_all(&mut world, "x", "headers");
     for (body, value) in [("1", "eu"), ("2", "us"), ("3", "eu")] {
@@ -144,7 +144,7 @@ fn headers_match_and_where_to_begin_is_no_header() {
 }
 
 #[test]
-fn a_hash_exchange_replays_what_it_would_send_there() {
+fn a_hash_exchange_replays_only_the_keys_of_the_new_queue() {
     let mut world = reading();
     keep_all(&mut world, "x", "x-consistent-hash");
     for number in numbers(0..40) {
@@ -164,7 +164,7 @@ fn a_hash_exchange_replays_what_it_would_send_there() {
 }
 
 #[test]
-fn times_are_those_of_passing() {
+fn a_replay_by_time_uses_the_time_of_routing() {
     let mut world = reading();
     world.tick(100_000);
     keep_all(&mut world, "x", "direct");
@@ -187,7 +187,7 @@ fn times_are_those_of_passing() {
     }
 }
 
-/// What is asked of the driver, carried out until nothing is.
+/// Answers read requests until none are left.
 fn answer_all(world: &mut World, mut effects: Vec<Effect>) -> Vec<Seen> {
     let mut all = Vec::new();
     while !effects.is_empty() {
@@ -210,7 +210,7 @@ fn bind_request(queue: &str, exchange: &str, routing_key: &str, table: Table) ->
     }
 }
 
-/// All bodies, as one consumer gets them.
+/// Consumes the queue with one consumer and returns all bodies.
 fn consume_all(world: &mut World, queue: &str) -> Vec<String> {
     world.open(key(1, 9));
     let delivered = world.consume(key(1, 9), queue, "all");
@@ -222,7 +222,7 @@ fn consume_all(world: &mut World, queue: &str) -> Vec<String> {
 }
 
 #[test]
-fn what_is_published_meanwhile_comes_behind_once() {
+fn messages_published_during_a_replay_follow_it_exactly_once() {
     let mut world = reading();
     world.open(key(1, 2));
     keep_all(&mut world, "x", "direct");
@@ -254,7 +254,7 @@ fn what_is_published_meanwhile_comes_behind_once() {
 }
 
 #[test]
-fn while_one_reads_another_gets_no_more_than_is_kept() {
+fn a_slow_replay_does_not_extend_retention_for_another_replay() {
     let mut world = reading();
     world.open(key(1, 2));
     keeping(&mut world, "x", "direct", 3);
@@ -299,7 +299,7 @@ fn a_long_replay_is_sliced() {
 }
 
 #[test]
-fn what_is_asked_behind_a_replay_waits_for_it() {
+fn later_requests_on_the_channel_wait_for_a_replay() {
     let mut world = reading();
     world.open(key(1, 2));
     keep_all(&mut world, "x", "direct");
@@ -320,7 +320,7 @@ fn what_is_asked_behind_a_replay_waits_for_it() {
 }
 
 #[test]
-fn a_replay_goes_on_without_its_channel_and_ends_without_its_ends() {
+fn a_replay_survives_its_channel_but_not_its_queue_or_exchange() {
     for case in 0..4 {
         let mut world = reading();
         world.open(key(1, 2));
@@ -366,7 +366,7 @@ fn a_replay_goes_on_without_its_channel_and_ends_without_its_ends() {
         world.answer_fetches = true;
         world.tick(0);
         if let Some(gone) = gone {
-            // Deleting the exchange tells at once, and not with what was read.
+            // Deleting the exchange reports the error at once, not after the read.
             assert!(answers.is_empty() || answers == [Seen::Refused(Refusal::NotFound(gone))]);
             assert_eq!(world.shard.summary().bindings, 0);
         } else {
@@ -382,7 +382,7 @@ fn a_replay_goes_on_without_its_channel_and_ends_without_its_ends() {
 }
 
 #[test]
-fn a_binding_to_an_exchange_routes_through_it() {
+fn a_replay_to_an_exchange_is_routed_through_it() {
     let mut world = reading();
     retaining(&mut world, "h", "x-recent-history", &[]);
     for (body, routing_key) in [("1", "a"), ("2", "b"), ("3", "a")] {
@@ -404,7 +404,7 @@ fn a_binding_to_an_exchange_routes_through_it() {
     assert_eq!(seen, [Seen::Reply(Reply::ExchangeBindOk)]);
     assert_eq!(world.drain("qa"), ["1", "3"]);
     assert_eq!(world.drain("qb"), ["2"]);
-    // They passed through the second exchange too, and it keeps them.
+    // The second exchange also retained the replayed messages.
     world.declare("late");
     replay(&mut world, ("late", "x", "a"), FIRST);
     world.restart();
@@ -413,7 +413,7 @@ fn a_binding_to_an_exchange_routes_through_it() {
 }
 
 #[test]
-fn limits_and_times_to_live_of_the_queue_hold() {
+fn a_replay_respects_the_length_limit_and_ttl_of_the_queue() {
     let mut world = reading();
     keep_all(&mut world, "x", "direct");
     for body in numbers(0..10) {
@@ -447,7 +447,7 @@ fn limits_and_times_to_live_of_the_queue_hold() {
 }
 
 #[test]
-fn groups_hold_for_what_comes_before_what_was_looked_at() {
+fn message_groups_apply_to_replayed_messages_of_higher_priority() {
     let mut world = World::new();
     keep_all(&mut world, "x", "fanout");
     for (priority, body) in [(1, "1"), (0, "2"), (1, "3")] {
@@ -489,7 +489,7 @@ fn groups_hold_for_what_comes_before_what_was_looked_at() {
 }
 
 #[test]
-fn a_message_lives_as_long_as_it_would_have_but_history_lives_anew() {
+fn a_replay_keeps_the_expiry_time_but_recent_history_restarts_it() {
     let mut world = World::new();
     keep_all(&mut world, "x", "fanout");
     retaining(&mut world, "h", "x-recent-history", &[]);
@@ -510,7 +510,7 @@ fn a_message_lives_as_long_as_it_would_have_but_history_lives_anew() {
 }
 
 #[test]
-fn what_is_not_in_the_journal_is_replayed_from_memory() {
+fn transient_messages_are_replayed_from_memory() {
     let mut world = reading();
     keep_all(&mut world, "x", "direct");
     for (number, mode) in [1, 2, 1, 1, 2, 2].into_iter().enumerate() {
@@ -528,7 +528,7 @@ fn what_is_not_in_the_journal_is_replayed_from_memory() {
 }
 
 #[test]
-fn a_crash_leaves_the_binding_with_all_it_got_or_neither() {
+fn a_binding_and_its_replay_are_atomic_in_a_crash() {
     let mut world = reading();
     keep_all(&mut world, "x", "direct");
     for body in numbers(0..20) {
@@ -554,7 +554,7 @@ fn a_crash_leaves_the_binding_with_all_it_got_or_neither() {
 }
 
 #[test]
-fn entries_outlive_what_the_exchange_keeps() {
+fn replayed_entries_outlive_the_retention_of_the_exchange() {
     let mut world = reading();
     keeping(&mut world, "x", "fanout", 3);
     for body in numbers(0..3) {
@@ -571,7 +571,7 @@ fn entries_outlive_what_the_exchange_keeps() {
 }
 
 #[test]
-fn where_to_begin_is_checked_and_nothing_changes() {
+fn an_invalid_x_replay_from_is_refused_and_changes_nothing() {
     let mut world = World::new();
     world.declare("q");
     keep_all(&mut world, "x", "fanout");
@@ -602,7 +602,7 @@ fn where_to_begin_is_checked_and_nothing_changes() {
 }
 
 #[test]
-fn a_full_disk_takes_no_replay() {
+fn a_replay_is_refused_on_a_full_disk() {
     let mut world = reading();
     keep_all(&mut world, "x", "direct");
     world.publish("x", "k", "1");
@@ -616,7 +616,7 @@ fn a_full_disk_takes_no_replay() {
     assert_eq!(world.drain("q"), ["1"]);
 }
 
-/// What is done in a random life.
+/// One operation of a random test.
 #[derive(Clone, Debug)]
 enum Step {
     Publish {
@@ -649,7 +649,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A message that a naive exchange keeps.
+/// A message that the reference model retains.
 #[derive(Clone, Debug)]
 struct Kept {
     at: u64,
@@ -662,7 +662,7 @@ struct Kept {
 const KEYS: [&str; 2] = ["a.x", "b.x"];
 const PATTERNS: [&str; 3] = ["a.x", "*.x", "nothing"];
 
-/// What a new binding gets, by looking at everything.
+/// Returns the messages that a new binding should get, by a full scan.
 fn naive(kept: &[Kept], pattern: &str, from: u8, now: u64, priorities: bool) -> Vec<Kept> {
     let matches = |one: &&Kept| pattern == "*.x" || pattern == one.routing_key;
     let since = |time: u64| move |one: &&Kept| one.at >= time;
@@ -688,7 +688,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn replays_are_those_of_a_naive_exchange(
+    fn replays_match_the_reference_model(
         steps in prop::collection::vec(step(), 1..80),
         cache in prop::sample::select(&[0, 1 << 20][..]),
         page in prop::sample::select(&[1, 3, 256][..]),

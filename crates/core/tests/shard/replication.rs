@@ -17,7 +17,7 @@ use crate::support::{Records, World, arguments, key, name, references_of};
 
 const LARGE: &str = "a body that takes several chunks";
 
-/// The same `cases` in every run. `PROPTEST_CASES` asks for more.
+/// Runs the same `cases` every time. Set `PROPTEST_CASES` for more.
 pub(crate) fn seeded(cases: u32) -> Config {
     Config {
         cases,
@@ -136,7 +136,7 @@ fn a_replayed_message_waits_for_the_record_of_the_replay() {
         let keeps = arguments(&[("x-retain-messages", Value::I32(5))]);
         world.declare_exchange("kept", "fanout", keeps);
         world.declare("q");
-        // These deliveries move the mark of deliveries ahead, so the next one writes none.
+        // These deliveries advance the delivery mark, so the next delivery writes no record.
         for body in ["1", "2", "3", "4", "5"] {
             world.publish("", "q", body);
         }

@@ -1,4 +1,4 @@
-//! Direct reply-to: requests that name the channel, replies that go straight to it.
+//! Direct reply-to: a request names its channel, and replies go straight to that channel.
 
 use bytes::Bytes;
 use menzil_core::{
@@ -35,8 +35,8 @@ fn consume_replies(world: &mut World, channel: ChannelKey, tag: &str) -> Vec<See
     world.request(channel, Request::Consume(consume))
 }
 
-/// A world with a queue, and the name under which the first channel gets replies, as whoever
-/// takes its request reads it.
+/// Returns a world with a request queue, and the first channel's reply-to name as a responder sees
+/// it.
 fn requester() -> (World, String) {
     let mut world = World::with(ShardSettings {
         credit_bytes: 1000,
@@ -128,7 +128,7 @@ fn answer(world: &mut World, reply_to: &str, body: &str) -> Vec<Effect> {
 }
 
 #[test]
-fn a_reply_goes_straight_to_who_asked() {
+fn a_reply_goes_directly_to_the_requester() {
     let (mut world, reply_to) = requester();
     assert!(reply_to.starts_with("amq.rabbitmq.reply-to."));
     for (tag, body) in [(2, "one"), (3, "two")] {
@@ -147,7 +147,7 @@ fn a_reply_goes_straight_to_who_asked() {
 }
 
 #[test]
-fn two_channels_have_names_of_their_own_and_a_channel_one_each_time() {
+fn each_reply_consumer_gets_a_new_reply_to_name() {
     let (mut world, first) = requester();
     world.request(
         key(1, 1),
@@ -167,7 +167,7 @@ fn two_channels_have_names_of_their_own_and_a_channel_one_each_time() {
 }
 
 #[test]
-fn nobody_waits_any_more_once_the_channel_or_connection_is_closed() {
+fn a_reply_is_returned_after_the_channel_or_connection_closes() {
     for close in [
         Command::ChannelClosed(key(1, 1)),
         Command::ConnectionClosed {
@@ -209,7 +209,7 @@ fn not_found(queue: &str) -> Vec<Seen> {
 }
 
 #[test]
-fn a_declare_tells_whether_somebody_waits_and_makes_nothing() {
+fn declaring_a_reply_queue_reports_its_consumer_and_creates_nothing() {
     let (mut world, reply_to) = requester();
     for queue in [PSEUDO, &reply_to] {
         let reply = Reply::QueueDeclareOk {
@@ -225,7 +225,7 @@ fn a_declare_tells_whether_somebody_waits_and_makes_nothing() {
 }
 
 #[test]
-fn it_is_no_queue_to_bind_or_get_from() {
+fn a_reply_queue_refuses_bind_consume_and_get() {
     let (mut world, reply_to) = requester();
     let bind = QueueBind {
         queue: name(&reply_to),
@@ -247,7 +247,7 @@ fn it_is_no_queue_to_bind_or_get_from() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_and_leaves_nothing() {
+fn invalid_uses_of_direct_reply_to_are_refused() {
     let mut world = World::new();
     let properties = Properties {
         reply_to: Some(PSEUDO.as_bytes()),
@@ -266,7 +266,7 @@ fn what_cannot_be_is_refused_and_leaves_nothing() {
 }
 
 #[test]
-fn replies_that_nobody_reads_have_an_end() {
+fn unread_replies_are_limited() {
     let (mut world, reply_to) = requester();
     let body = "x".repeat(500);
     let mut sent = 0;
@@ -298,7 +298,7 @@ fn a_transaction_replies_at_commit() {
 }
 
 #[test]
-fn a_carbon_copy_may_be_a_reply_and_a_confirm_follows() {
+fn a_cc_key_can_address_a_reply_and_the_publish_is_confirmed() {
     let (mut world, reply_to) = requester();
     world.request(key(1, 2), Request::ConfirmSelect { nowait: true });
     let mut item = Vec::new();

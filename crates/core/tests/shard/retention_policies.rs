@@ -1,4 +1,5 @@
-//! What an exchange keeps by policy: at once where it is there, until the policy goes.
+//! Exchange retention set by a policy applies to existing exchanges at once, until the policy is
+//! cleared.
 
 use crate::policies::text;
 use crate::stores::{check_references, retained, retaining};
@@ -18,7 +19,7 @@ fn publish_each(world: &mut World, exchange: &str, bodies: &[&str]) {
     }
 }
 
-/// What a new binding gets of it.
+/// Returns the messages replayed to a new binding.
 fn replayed(world: &mut World, queue: &str, exchange: &str) -> Vec<String> {
     world.declare(queue);
     let from = arguments(&[("x-replay-from", FIRST)]);
@@ -40,7 +41,7 @@ fn keeps_nothing(world: &mut World, queue: &str, exchange: &str) -> bool {
 }
 
 #[test]
-fn an_exchange_that_is_there_keeps_from_the_policy_on() {
+fn an_existing_exchange_retains_messages_once_the_policy_is_set() {
     let mut world = World::new();
     exchange(&mut world, "x");
     publish_each(&mut world, "x", &["0"]);
@@ -67,7 +68,7 @@ fn an_exchange_that_is_there_keeps_from_the_policy_on() {
 }
 
 #[test]
-fn what_a_policy_kept_goes_with_it() {
+fn clearing_the_policy_drops_the_retained_messages() {
     let mut world = World::new();
     exchange(&mut world, "x");
     world.set("keep", "^x$", &[("retain-bytes", Value::I64(9))]);
@@ -85,14 +86,14 @@ fn what_a_policy_kept_goes_with_it() {
         check_references(&world);
         assert!(keeps_nothing(&mut world, "q", "x"));
     }
-    // Its place is taken again.
+    // Setting the policy again reuses the store.
     world.set("keep", "^x$", &[("retain-bytes", Value::I64(9))]);
     publish_each(&mut world, "x", &["5"]);
     assert_eq!(replayed(&mut world, "later", "x"), ["5"]);
 }
 
 #[test]
-fn a_crash_before_all_has_gone_does_not_bring_it_back() {
+fn a_crash_after_clearing_the_policy_does_not_restore_retained_messages() {
     let mut world = World::new();
     exchange(&mut world, "x");
     world.set("keep", "^x$", &[("retain-messages", Value::I64(100))]);
@@ -115,7 +116,7 @@ fn a_crash_before_all_has_gone_does_not_bring_it_back() {
 }
 
 #[test]
-fn of_argument_policy_and_operator_policy_the_lowest_holds_and_says_so() {
+fn the_lowest_retention_limit_applies_and_its_origin_is_reported() {
     let mut world = World::new();
     retaining(
         &mut world,
@@ -172,7 +173,7 @@ fn of_argument_policy_and_operator_policy_the_lowest_holds_and_says_so() {
 }
 
 #[test]
-fn an_exchange_that_comes_later_keeps_too_and_one_that_goes_keeps_nothing() {
+fn a_policy_applies_to_a_new_exchange_until_it_is_deleted() {
     let mut world = World::new();
     world.set("keep", "^x", &[("retain-age", text("1h"))]);
     retaining(&mut world, "x-1", "fanout", &[]);

@@ -1,5 +1,5 @@
-//! Delayed retry: while an entry waits to be tried again it expires on time, and its group waits
-//! for it. What `basic.get` took is given back in time, too.
+//! Delayed retry: an entry that awaits a retry expires on time and blocks its group. Also tests the
+//! timeout of `basic.get` deliveries.
 
 use menzil_core::{Command, Effect, Output, Refusal, Rejection, Request, ShardSettings};
 use menzil_model::{ChannelId, DeliveryTag, Value};
@@ -78,7 +78,7 @@ fn delivered_bodies(effects: &[Effect]) -> Vec<String> {
 }
 
 #[test]
-fn an_entry_that_waits_expires_on_time() {
+fn an_entry_awaiting_retry_expires_on_time() {
     for how in RESTARTS {
         let mut world = World::new();
         let fields = [DELAYED[0], DELAYED[1], DELAYED[2], TTL];
@@ -106,7 +106,7 @@ fn an_entry_that_waits_expires_on_time() {
 }
 
 #[test]
-fn an_entry_that_waits_is_dead_lettered_on_time() {
+fn an_entry_awaiting_retry_is_dead_lettered_on_time() {
     for (how, persistent) in [
         (Restart::None, false),
         (Restart::None, true),
@@ -136,7 +136,7 @@ fn an_entry_that_waits_is_dead_lettered_on_time() {
 }
 
 #[test]
-fn a_group_waits_for_the_one_that_is_tried_again() {
+fn a_group_waits_for_its_retried_message() {
     for how in RESTARTS {
         let mut world = World::new();
         world.declare_grouped(&[]);
@@ -159,7 +159,7 @@ fn a_group_waits_for_the_one_that_is_tried_again() {
 }
 
 #[test]
-fn later_failures_of_a_group_do_not_pass_earlier_ones() {
+fn retries_within_a_group_keep_their_order() {
     let mut world = World::new();
     world.declare_grouped(&[]);
     for body in ["1", "2", "3"] {
@@ -188,7 +188,7 @@ fn later_failures_of_a_group_do_not_pass_earlier_ones() {
 }
 
 #[test]
-fn a_group_goes_on_when_the_one_it_waits_for_expires() {
+fn a_group_resumes_when_its_retried_message_expires() {
     for how in RESTARTS {
         let mut world = World::new();
         world.declare_grouped(&[]);
@@ -220,7 +220,7 @@ fn impatient() -> World {
 }
 
 #[test]
-fn what_was_got_and_not_settled_in_time_closes_the_channel() {
+fn an_unacknowledged_get_times_out_and_closes_the_channel() {
     let mut world = impatient();
     world.open(key(1, 2));
     let get = |no_ack| Request::Get {
@@ -241,7 +241,7 @@ fn what_was_got_and_not_settled_in_time_closes_the_channel() {
 }
 
 #[test]
-fn what_was_got_and_settled_in_time_is_no_trouble() {
+fn a_get_acknowledged_in_time_does_not_time_out() {
     let mut world = impatient();
     let (first, _) = world.take_body("q", false).unwrap();
     world.tick(600);
@@ -275,7 +275,7 @@ fn a_channel_that_is_closed_has_no_timeout_left() {
 }
 
 #[test]
-fn a_dead_letter_names_the_records_of_a_large_body() {
+fn a_dead_letter_references_a_large_body_without_copying_it() {
     let mut world = World::with(ShardSettings {
         chunk_bytes: 10,
         content_bytes_max: 0,

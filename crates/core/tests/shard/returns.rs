@@ -1,11 +1,11 @@
-//! Entries that come back: counted, limited, delayed, whatever the queue's type.
+//! Requeued entries: delivery counts, delivery limits and delayed retry, for every queue type.
 
 use menzil_core::{ChannelKey, Command, Effect, Output, Rejection, Request};
 use menzil_model::{ConnectionId, DeliveryTag, Escaped, Properties, Value};
 
 use crate::support::{Seen, World, arguments, body_of, key, name};
 
-/// A message and the counts that came with it: failures, and how often it was out.
+/// A message with its `x-delivery-count` and `x-acquired-count`.
 #[derive(Debug, PartialEq)]
 struct Counted {
     tag: u64,
@@ -61,7 +61,7 @@ impl World {
         )
     }
 
-    /// Takes the next message and fails it.
+    /// Gets the next message and requeues it with `basic.reject`. Returns its counts.
     fn fail(&mut self, queue: &str) -> Option<(i128, i128)> {
         let counted = self.take_counted(queue).unwrap();
         self.give_back(key(1, 1), counted.tag, Rejection::Reject);
@@ -78,7 +78,7 @@ const LIMIT: (&str, Value<'_>) = ("x-delivery-limit", Value::I32(2));
 const QUORUM: (&str, Value<'_>) = ("x-queue-type", Value::LongString(b"quorum"));
 
 #[test]
-fn a18_the_third_return_is_the_last_on_every_type() {
+fn a18_the_third_failure_exceeds_a_delivery_limit_of_two_on_every_queue_type() {
     for kind in [&[QUORUM, LIMIT][..], &[LIMIT]] {
         let mut world = World::new();
         world.declare("dead");
@@ -98,7 +98,7 @@ fn a18_the_third_return_is_the_last_on_every_type() {
 }
 
 #[test]
-fn without_a_dead_letter_exchange_the_last_return_drops() {
+fn the_delivery_limit_drops_a_message_without_a_dead_letter_exchange() {
     let mut world = World::new();
     world.declare_counting("work", &[LIMIT]);
     world.publish("", "work", "poison");
@@ -112,7 +112,7 @@ fn without_a_dead_letter_exchange_the_last_return_drops() {
 }
 
 #[test]
-fn a_nack_is_told_and_does_not_count_against_the_limit() {
+fn a_nack_is_reported_but_does_not_count_against_the_limit() {
     let mut world = World::new();
     world.declare_counting("work", &[LIMIT]);
     world.publish("", "work", "patient");
@@ -191,7 +191,7 @@ fn delayed(kind: &'static [u8], min: i32, max: i32) -> [(&'static str, Value<'st
 }
 
 #[test]
-fn a_failed_message_waits_longer_each_time_and_others_pass() {
+fn the_retry_delay_grows_and_does_not_block_other_messages() {
     let mut world = World::new();
     world.declare_counting("work", &delayed(b"all", 100, 250));
     world.publish("", "work", "1");
@@ -213,7 +213,7 @@ fn a_failed_message_waits_longer_each_time_and_others_pass() {
 }
 
 #[test]
-fn a_delay_goes_on_through_a_restart_and_a_checkpoint() {
+fn a_retry_delay_survives_a_restart_and_a_checkpoint() {
     for is_checkpoint in [false, true] {
         let mut world = World::new();
         world.declare_counting("work", &delayed(b"failed", 1_000, 1_000));
@@ -237,7 +237,7 @@ fn a_delay_goes_on_through_a_restart_and_a_checkpoint() {
 }
 
 #[test]
-fn only_the_returns_that_are_meant_are_delayed() {
+fn the_retry_type_selects_which_requeues_are_delayed() {
     for (kind, method, waits) in [
         (&b"failed"[..], Rejection::Nack, 0),
         (b"failed", Rejection::Reject, 1),
@@ -256,7 +256,7 @@ fn only_the_returns_that_are_meant_are_delayed() {
 }
 
 #[test]
-fn a_purge_leaves_what_waits_between_ready_entries() {
+fn a_purge_keeps_an_entry_awaiting_retry_between_ready_entries() {
     let mut world = World::new();
     world.declare_counting("work", &delayed(b"all", 50, 50));
     for body in ["first", "waits", "last"] {
@@ -282,7 +282,7 @@ fn a_purge_leaves_what_waits_between_ready_entries() {
 }
 
 #[test]
-fn a_waiting_entry_goes_with_its_queue_and_is_not_purged() {
+fn an_entry_awaiting_retry_survives_a_purge_but_not_a_queue_deletion() {
     let mut world = World::new();
     world.declare_counting("work", &delayed(b"all", 1_000, 1_000));
     world.publish("", "work", "m");

@@ -1,4 +1,4 @@
-//! Acknowledgements that arrive together are as those that arrive one by one.
+//! A batch of acknowledgements has the same effect as single acknowledgements.
 
 use std::collections::BTreeSet;
 
@@ -7,14 +7,14 @@ use menzil_core::{QueueSummary, Refusal, Request, ShardSettings};
 use menzil_model::{DeliveryTag, Fact, Table, fact::Content};
 use proptest::prelude::*;
 
-/// What there is of a queue and its consumer.
+/// The setup of the queues and consumers in one test case.
 #[derive(Clone, Debug)]
 struct Scene {
     durable: bool,
-    /// Of each message.
+    /// Whether each message is persistent.
     persistent: Vec<bool>,
     prefetch: u16,
-    /// Several queues and consumers on the channel: who gets what next is then not the same.
+    /// Whether the channel has several queues and consumers. Delivery order may then differ.
     is_crowded: bool,
     is_transaction: bool,
     global_prefetch: bool,
@@ -88,7 +88,7 @@ fn tags(seen: &[Seen]) -> impl Iterator<Item = u64> + '_ {
     })
 }
 
-/// One after the other, until one is refused.
+/// Acknowledges each tag with a separate command.
 fn one_by_one(world: &mut World, tags: &[u64]) -> Vec<Seen> {
     tags.iter()
         .flat_map(|tag| world.ack(key(1, 2), *tag))
@@ -103,7 +103,7 @@ fn refusals(seen: &[Seen]) -> Vec<Refusal> {
     seen.iter().filter_map(refusal).collect()
 }
 
-/// Sequences that are settled by facts, by how often: 1 each.
+/// Returns the sequences in `Settled` facts, sorted and including any duplicates.
 fn settled(world: &World) -> Vec<u64> {
     let facts = world.log.records.iter();
     let facts = facts.map(|record| Fact::decode(record, Content::Skip).unwrap());
@@ -119,7 +119,7 @@ fn settled(world: &World) -> Vec<u64> {
     settled
 }
 
-/// Entries that are there, and acknowledgements that counted.
+/// Returns the number of remaining entries and of acknowledgements.
 fn counted(queues: &[QueueSummary]) -> (u64, u64) {
     let there = queues.iter().map(|queue| queue.ready + queue.unsettled);
     let acknowledged = queues.iter().map(|queue| queue.counters.acknowledged);
@@ -128,7 +128,7 @@ fn counted(queues: &[QueueSummary]) -> (u64, u64) {
 
 proptest! {
     #[test]
-    fn a_run_of_acknowledgements_is_as_one_after_the_other(
+    fn batched_acknowledgements_equal_single_acknowledgements(
         scene in scene(),
         steps in prop::collection::vec((0..9_usize, 1..9_usize, prop::option::weighted(0.1, 990..999_u64)), 1..16),
         cache in prop::sample::select(&[0, 300, 1 << 20][..]),
@@ -149,7 +149,7 @@ proptest! {
             let seen_run = run.acknowledge_each(key(1, 2), &tags_now);
             prop_assert_eq!(refusals(&seen_one), refusals(&seen_run));
             if !refusals(&seen_one).is_empty() {
-                // The channel is closed; who got something before that does not matter.
+                // The channel is closed, so earlier deliveries are not compared.
                 break;
             }
             if !scene.is_crowded {
@@ -172,7 +172,7 @@ proptest! {
 }
 
 #[test]
-fn what_comes_behind_an_unknown_delivery_tag_counts_for_nothing() {
+fn acknowledgements_after_an_unknown_delivery_tag_are_ignored() {
     let scene = Scene {
         durable: true,
         persistent: vec![true; 5],
@@ -192,7 +192,7 @@ fn what_comes_behind_an_unknown_delivery_tag_counts_for_nothing() {
 }
 
 #[test]
-fn what_was_not_sent_before_the_run_came_is_not_acknowledged_by_it() {
+fn a_batch_cannot_acknowledge_a_message_that_was_not_yet_delivered() {
     let scene = Scene {
         durable: true,
         persistent: vec![true; 3],
@@ -211,7 +211,7 @@ fn what_was_not_sent_before_the_run_came_is_not_acknowledged_by_it() {
 }
 
 #[test]
-fn acknowledgements_wait_behind_a_get_that_waits() {
+fn acknowledgements_wait_behind_a_pending_get() {
     let scene = Scene {
         durable: true,
         persistent: vec![true; 6],

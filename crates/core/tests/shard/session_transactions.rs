@@ -1,4 +1,4 @@
-//! Transactions and confirms of AMQP whose messages go to MQTT.
+//! AMQP transactions and confirms for messages routed to MQTT sessions.
 
 use menzil_core::{Command, Request, ShardSettings};
 
@@ -11,7 +11,7 @@ fn ask(clients: &mut Clients, request: Request) -> Vec<String> {
 }
 
 #[test]
-fn each_message_of_a_transaction_has_a_place_of_its_own() {
+fn each_message_of_a_transaction_gets_its_own_packet_identifier() {
     for filter in ["t", "$share/g/t"] {
         let mut clients = Clients::new();
         clients.connect(2, lasting().receives(2));
@@ -54,7 +54,7 @@ fn a_transaction_sets_retained_messages_with_its_commit() {
 }
 
 #[test]
-fn what_cannot_be_retained_is_not_confirmed() {
+fn a_message_over_the_retained_limit_is_nacked() {
     let mut settings = ShardSettings::default();
     settings.sessions.retained_max = 1;
     let mut clients = Clients::with(settings);

@@ -1,8 +1,8 @@
-//! A naive twin of MQTT sessions: clients that connect, subscribe alone and in groups, get and
-//! acknowledge, and a process that dies. It says what each of them is to get.
+//! A reference model of MQTT sessions. It predicts what each client receives as clients connect,
+//! subscribe (also to shared subscriptions) and acknowledge, and as the broker crashes.
 //!
-//! What the last command before a crash changed may be lost with its records: of that it says
-//! only what can never happen.
+//! A crash may lose the changes of the last command. For those, the model checks only that nothing
+//! impossible happens.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ const CLIENTS: u64 = 4;
 const PUBLISHER: u64 = 90;
 const FILTERS: [&str; 5] = ["a/+", "a/b", "#", "$share/g/a/#", "$share/h/a/b"];
 const TOPICS: [&str; 3] = ["a/b", "a/c", "c"];
-/// Subscription identifiers of filters that are shared begin here.
+/// The index of the first shared filter in `FILTERS`.
 const SHARED: usize = 3;
 
 #[derive(Clone, Debug)]
@@ -98,7 +98,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A message on its way to a session.
+/// A message that a session is expected to deliver.
 #[derive(Clone, Debug, PartialEq)]
 struct Expected {
     number: u64,
@@ -106,19 +106,19 @@ struct Expected {
     qos: u8,
     retain: bool,
     expires_at: Option<u64>,
-    /// It is there after a crash.
+    /// Whether the entry survives a crash.
     durable: bool,
-    /// The group that it came from, and whether that has it after a crash.
+    /// The group that the message came from, and whether it survives a crash in that group.
     shared: Option<(usize, bool)>,
     packet_id: u16,
-    /// The client has it or had it on this connection.
+    /// Whether the message was sent on the current connection.
     is_out: bool,
     was_sent: bool,
-    /// Its PUBREC came.
+    /// Whether the client sent PUBREC.
     is_received: bool,
-    /// What is known of it may not be so.
+    /// Whether a crash made the state of this entry uncertain.
     is_unsure: bool,
-    /// The identifier of the subscription that asked for it as a retained message.
+    /// For a retained message, the identifier of the subscription that requested it.
     asked_by: Option<u32>,
 }
 
@@ -131,11 +131,11 @@ struct Session {
     subscriptions: BTreeMap<usize, u8>,
     /// Filters and options that were replaced. A message that was assigned then keeps them.
     replaced: Vec<(usize, u8)>,
-    /// In order.
+    /// The expected messages, in delivery order.
     entries: Vec<Expected>,
 }
 
-/// What waits for a group, by number.
+/// The backlog of a group, by message number.
 type Waiting = BTreeMap<u64, Expected>;
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -147,41 +147,43 @@ struct Model {
     retained: BTreeMap<usize, Expected>,
 }
 
-/// What a client's application knows.
+/// The state that a client application keeps.
 #[derive(Clone, Debug, Default)]
 struct App {
-    /// Sessions that it had.
+    /// The number of sessions that the client has had.
     sessions: u64,
-    /// Packet identifiers of QoS 2 that are not released, and of which message: another one with
-    /// the same is taken for that.
+    /// The message number of each unreleased QoS 2 packet identifier. The client treats another
+    /// message with that identifier as a duplicate.
     received: BTreeMap<u16, u64>,
-    /// What it is to answer: packet identifier, quality of service, and whether that is released.
+    /// Packets to acknowledge: packet identifier, QoS, and whether PUBREL has arrived.
     to_answer: Vec<(u16, u8, bool)>,
 }
 
 struct Twin {
     world: World,
     model: Model,
-    /// Before the last step.
+    /// The model before the last step.
     before: Model,
     records_before: usize,
-    /// What may be lost of it with a crash changes no subscription and nothing that is retained.
+    /// Whether a crash may lose the last step, which then changed no subscription or retained
+    /// message.
     may_lose: bool,
     apps: BTreeMap<u64, App>,
-    /// What the last step sent: the index that each waits for.
+    /// The outputs of the last step, each with the journal index that it waits for and its
+    /// connection.
     sent: Vec<(u64, u64, SessionOutput)>,
     connections: u64,
     number: u64,
     checkpoint: Option<(usize, Vec<Vec<u8>>)>,
-    /// Messages of QoS 2 that applications got, by session or group.
+    /// QoS 2 messages that applications received, by session or group.
     got: BTreeSet<(u64, u64)>,
-    /// All that may go out does at once.
+    /// Whether credit is ample, so that every deliverable message is sent at once.
     is_strict: bool,
-    /// The publish of QoS 2 in the last step, until the publisher hears that it is taken.
+    /// The QoS 2 publish of the last step, until the publisher gets PUBREC.
     unanswered: Option<Step>,
-    /// What came from groups in the last step with QoS 0, and is gone.
+    /// Group messages that the last step delivered with QoS 0 and removed.
     passed: Vec<(usize, Expected)>,
-    /// The numbers that were published again after a crash, behind the next number.
+    /// Message numbers that were republished after a crash, following the next number.
     republished: BTreeSet<u64>,
 }
 
@@ -197,7 +199,7 @@ impl Model {
         sessions.filter(move |session| session.subscriptions.contains_key(&group))
     }
 
-    /// Groups without members are gone.
+    /// Removes groups without members.
     fn end_groups(&mut self) {
         let alone: Vec<usize> = (SHARED..FILTERS.len())
             .filter(|group| self.members(*group).next().is_none() && !self.kept.contains(group))
@@ -207,7 +209,7 @@ impl Model {
         }
     }
 
-    /// A session is gone: what it has from groups goes back, but for what was sent with QoS 2.
+    /// Ends a session. Its group messages return to their groups, except those sent with QoS 2.
     fn end(&mut self, client: u64, by_crash: bool) {
         let Some(session) = self.sessions.remove(&client) else {
             return;
@@ -248,7 +250,7 @@ impl Model {
         }
     }
 
-    /// What is left after a crash.
+    /// Discards the state that does not survive a crash.
     fn crash(&mut self) {
         self.kept = self.groups.keys().copied().collect();
         let clients: Vec<u64> = self.sessions.keys().copied().collect();
@@ -275,7 +277,7 @@ impl Model {
             .collect();
     }
 
-    /// What differs from before may be so or not.
+    /// Marks every entry that differs from `before` as uncertain.
     fn doubt(&mut self, before: &Self) {
         for (client, session) in &mut self.sessions {
             let earlier = before.sessions.get(client);
@@ -300,7 +302,7 @@ impl Model {
         }
         for (client, session) in &before.sessions {
             if !self.sessions.contains_key(client) && session.lasts {
-                // It may be there still.
+                // The session may still exist.
                 let mut session = session.clone();
                 session.entries.iter_mut().for_each(|e| e.is_unsure = true);
                 self.sessions.insert(*client, session);
@@ -332,7 +334,7 @@ impl Expected {
             == (other.number, other.retain, other.shared.map(|s| s.0))
     }
 
-    /// Whether it may be gone without having been seen.
+    /// Whether the message may have been removed without a delivery.
     fn may_be_gone(&self, now: u64) -> bool {
         self.is_unsure || !self.was_sent && self.expires_at.is_some_and(|at| at <= now)
     }
@@ -623,7 +625,8 @@ impl Twin {
         }
     }
 
-    /// The client answers the first of what it is to answer.
+    /// Makes the client acknowledge its oldest unacknowledged packet. Returns false if there is
+    /// none.
     fn acknowledge(&mut self, client: u64) -> bool {
         let Some(connection) = self.connection(client) else {
             return false;
@@ -667,7 +670,7 @@ impl Twin {
         }
     }
 
-    /// Looks at what was sent.
+    /// Checks the shard's outputs against the model.
     fn see(&mut self, effects: Vec<Effect>) {
         let mut last = BTreeMap::new();
         for effect in effects {
@@ -717,7 +720,7 @@ impl Twin {
         let is_it = |entry: &Expected| {
             let is_shared = match of_group {
                 Some(group) => entry.shared.is_some_and(|shared| shared.0 == group),
-                // It may have unsubscribed since.
+                // The client may have unsubscribed since.
                 None => entry.shared.is_none() || entry.was_sent || entry.is_unsure,
             };
             entry.number == number && is_shared && entry.qos == copy.qos
@@ -743,7 +746,7 @@ impl Twin {
             .iter()
             .take(at)
             .filter(|entry| !entry.is_out);
-        // QoS 0 does not wait for answers, but for its own kind and for what was retained.
+        // QoS 0 does not wait for acknowledgements, only for earlier QoS 0 and retained messages.
         let out = session.entries.iter().filter(|entry| entry.is_out);
         let overtakes = copy.qos == 0 && out.count() == session.receive_max;
         let before =
@@ -776,7 +779,7 @@ impl Twin {
         }
         entry.packet_id = copy.packet_id;
         (entry.is_out, entry.was_sent, entry.is_unsure) = (true, true, false);
-        // If its PUBREC had come, a crash lost the record.
+        // If PUBREC had arrived, a crash lost its record.
         entry.is_received = false;
         let shared = entry.shared;
         if copy.qos == 0 {
@@ -788,7 +791,7 @@ impl Twin {
         self.check_out(client);
     }
 
-    /// A copy that came from a group and was not in the session.
+    /// Checks a message from a group that was not yet in the session.
     fn see_shared(&mut self, client: u64, group: usize, copy: &OwnedCopy, number: u64) {
         let waiting = self.model.groups.get_mut(&group).unwrap();
         // A crash can keep the record of a publish and lose that of its assignment to a member.
@@ -849,7 +852,7 @@ impl Twin {
         self.check_out(client);
     }
 
-    /// Of a group's message it is known now who has it.
+    /// Removes a group message from the group and all other sessions, once its receiver is known.
     fn forget_elsewhere(&mut self, client: u64, group: usize, number: u64) {
         if let Some(waiting) = self.model.groups.get_mut(&group) {
             waiting.remove(&number);
@@ -874,7 +877,8 @@ impl Twin {
         (entry.is_out, entry.is_received, entry.is_unsure) = (true, true, false);
     }
 
-    /// No more is out than the client takes, and no packet identifier twice.
+    /// Checks that in-flight messages are within Receive Maximum and have distinct packet
+    /// identifiers.
     fn check_out(&self, client: u64) {
         let session = &self.model.sessions[&client];
         let out = session.entries.iter().filter(|entry| entry.is_out);
@@ -884,7 +888,8 @@ impl Twin {
         assert_eq!(ids.len(), different.len(), "{session:#?}");
     }
 
-    /// What was sent and is in the journal arrives. True where something did.
+    /// Passes to the clients the outputs whose records are among the first `kept`. Returns whether
+    /// any were pending.
     fn take_in(&mut self, kept: usize) -> bool {
         let sent = std::mem::take(&mut self.sent);
         let arrives = !sent.is_empty();
@@ -964,7 +969,7 @@ impl Twin {
         self.publish_again();
     }
 
-    /// The publisher sends once more what it has no answer to.
+    /// Resends the publisher's unacknowledged message.
     fn publish_again(&mut self) {
         let Some(Step::Publish {
             topic,
@@ -991,7 +996,7 @@ impl Twin {
         self.number = next;
     }
 
-    /// Everybody comes and takes everything.
+    /// Reconnects every client, receives all messages and checks that none remain.
     fn end(&mut self) {
         self.take_in(usize::MAX);
         for client in 2..2 + CLIENTS {
@@ -1070,7 +1075,7 @@ fn a_group_whose_members_end_in_a_crash_keeps_its_backlog() {
 }
 
 #[test]
-fn a_message_in_the_place_of_a_lost_one_is_no_duplicate() {
+fn a_message_that_reuses_a_lost_sequence_is_not_a_duplicate() {
     let publish = |qos, retain| Step::Publish {
         topic: 0,
         qos,
@@ -1130,7 +1135,7 @@ proptest! {
     })]
 
     #[test]
-    fn clients_get_what_the_twin_says(
+    fn sessions_match_the_reference_model(
         is_strict in prop::bool::weighted(0.7),
         from_disk in prop::bool::weighted(0.3),
         steps in prop::collection::vec(step(), 1..120),

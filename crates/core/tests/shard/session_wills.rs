@@ -3,7 +3,8 @@
 use crate::sessions::{Clients, Connect, clean, lasting};
 use crate::support::Crash;
 
-/// Crashes behind each record of what `ends` does to client 2.
+/// Crashes after each record that `ends` writes for client 2, and checks that the will arrives
+/// once.
 fn comes_once(connect: &Connect, ends: fn(&mut Clients)) {
     for more in 0.. {
         let mut clients = Clients::new();
@@ -29,7 +30,7 @@ fn comes_once(connect: &Connect, ends: fn(&mut Clients)) {
 }
 
 #[test]
-fn when_the_connection_is_lost() {
+fn a_will_is_published_once_when_the_connection_is_lost() {
     for (connect, delay) in [(clean(), 0), (lasting(), 0), (lasting(), 5)] {
         comes_once(&connect.will("gone", delay), |clients| {
             clients.leave(2, true);
@@ -39,7 +40,7 @@ fn when_the_connection_is_lost() {
 }
 
 #[test]
-fn when_a_clean_start_ends_the_session() {
+fn a_will_is_published_once_when_a_clean_start_ends_the_session() {
     comes_once(&lasting().will("gone", 5), |clients| {
         clients.connect(102, clean());
     });

@@ -1,4 +1,4 @@
-//! Clients that leave what they got unanswered (case M12).
+//! Clients that leave messages unacknowledged (case M12).
 
 use menzil_core::{Body, Effect, SessionOutput, ShardSettings, TopicPublish};
 use menzil_model::ConnectionId;
@@ -6,7 +6,7 @@ use menzil_model::ConnectionId;
 use crate::sessions::{Clients, clean, lasting};
 
 #[test]
-fn a_packet_identifier_in_use_is_skipped_and_all_stay_over_a_crash() {
+fn packet_identifiers_in_use_are_skipped_and_survive_a_crash() {
     let mut clients = Clients::with(ShardSettings {
         credit_bytes: 1 << 30,
         ..ShardSettings::default()
@@ -15,7 +15,7 @@ fn a_packet_identifier_in_use_is_skipped_and_all_stay_over_a_crash() {
     clients.subscribe(2, "t", 1);
     clients.connect(3, clean());
     clients.world.checks_each = false;
-    // All have their places before anybody knows which will be left unanswered.
+    // All messages are queued before the broker knows which will stay unacknowledged.
     for number in 1..=65_537 {
         clients.publish(3, 1, "t", &number.to_string());
     }
@@ -35,7 +35,7 @@ fn a_packet_identifier_in_use_is_skipped_and_all_stay_over_a_crash() {
 }
 
 #[test]
-fn quality_zero_flows_while_the_window_is_full_but_not_past_a_retained_message() {
+fn qos_0_bypasses_a_full_window_but_not_a_retained_message() {
     let mut clients = Clients::new();
     clients.connect(2, lasting().receives(1));
     clients.subscribe(2, "t", 1);

@@ -1,4 +1,4 @@
-//! MQTT sessions: what clients see, and what is left of it after a crash.
+//! MQTT sessions: what clients receive, and which state survives a crash.
 
 use std::fmt::Write as _;
 
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use crate::support::{Crash, Seen, World, arguments, body_of, name};
 
-/// Clients of a world, each with a connection of the number that it is named by.
+/// MQTT test clients, each identified by its connection number.
 pub(crate) struct Clients {
     pub(crate) world: World,
 }
@@ -76,7 +76,7 @@ impl Connect {
     }
 }
 
-/// What a client, by the number of its connection, gets, in one line.
+/// Formats a session effect as one line, prefixed with its connection number.
 fn line(effect: &Effect) -> Option<String> {
     let Effect::Session { to, output, .. } = effect else {
         return None;
@@ -166,7 +166,7 @@ impl Clients {
         lines(&effects)
     }
 
-    /// The client's identifier is `c` and its number, less hundreds.
+    /// Connects a client. Its client identifier is `c` followed by `client % 100`.
     pub(crate) fn connect(&mut self, client: u64, connect: Connect) -> Vec<String> {
         let open = SessionOpen {
             repeats_refused: false,
@@ -286,7 +286,7 @@ impl Clients {
         lines(&self.world.pass_time(milliseconds))
     }
 
-    /// Kills the process after everything was synced, with and without a checkpoint before.
+    /// Restarts after a full sync: from the log in round 0, otherwise from a checkpoint.
     pub(crate) fn each_restart(&mut self, round: usize) {
         if round == 0 {
             self.world.restart();
@@ -297,7 +297,7 @@ impl Clients {
 }
 
 #[test]
-fn a_message_comes_with_the_lower_quality_of_service() {
+fn a_message_is_delivered_with_the_lower_qos() {
     let mut clients = Clients::new();
     assert_eq!(clients.connect(2, clean()), ["2: open false"]);
     clients.connect(3, clean());
@@ -360,7 +360,7 @@ fn overlapping_subscriptions_bring_one_copy_with_the_highest_quality_and_all_ide
 }
 
 #[test]
-fn what_waits_comes_after_a_crash_in_order_and_only_what_went_out_is_flagged() {
+fn queued_messages_survive_a_crash_in_order_and_only_sent_ones_have_dup() {
     for round in 0..2 {
         let mut clients = Clients::new();
         clients.connect(2, lasting().receives(2));
@@ -383,7 +383,7 @@ fn what_waits_comes_after_a_crash_in_order_and_only_what_went_out_is_flagged() {
             seen.iter().map(String::as_str).collect::<Vec<_>>(),
             fixed(&seen, &expected)
         );
-        // The third went out now; the fourth never did.
+        // The third message has now been sent; the fourth has not.
         clients.each_restart(round);
         let seen = clients.connect(202, lasting());
         let flags: Vec<bool> = seen[1..].iter().map(|line| line.ends_with("dup")).collect();
@@ -391,7 +391,8 @@ fn what_waits_comes_after_a_crash_in_order_and_only_what_went_out_is_flagged() {
     }
 }
 
-/// The expected lines with packet identifiers as seen: that they stay the same is another test.
+/// Asserts that the lines match apart from packet identifiers, which another test covers, and
+/// returns `seen`.
 fn fixed<'a>(seen: &'a [String], expected: &[&str]) -> Vec<&'a str> {
     let without = |line: &str| -> String {
         line.split(' ')
@@ -409,7 +410,7 @@ fn fixed<'a>(seen: &'a [String], expected: &[&str]) -> Vec<&'a str> {
 }
 
 #[test]
-fn packet_identifiers_stay_over_a_restart() {
+fn packet_identifiers_survive_a_restart() {
     let mut clients = Clients::new();
     clients.connect(2, lasting());
     clients.subscribe(2, "#", 2);
@@ -424,7 +425,7 @@ fn packet_identifiers_stay_over_a_restart() {
         .map(|line| packet(std::slice::from_ref(line)))
         .collect();
     assert_eq!(after, before);
-    // And over one of the connection alone.
+    // They also survive a reconnection.
     clients.puback(102, after[1]);
     clients.leave(102, false);
     let seen = clients.connect(202, lasting());
@@ -437,7 +438,7 @@ fn packet_identifiers_stay_over_a_restart() {
 }
 
 #[test]
-fn a_message_of_quality_two_comes_once_whatever_crashes_between() {
+fn a_qos_2_message_arrives_once_despite_a_crash_at_each_step() {
     for round in 0..2 {
         let mut clients = Clients::new();
         clients.connect(2, lasting());
@@ -446,7 +447,7 @@ fn a_message_of_quality_two_comes_once_whatever_crashes_between() {
         let seen = clients.publish(3, 2, "t", "x");
         let id = packet(&seen);
         clients.each_restart(round);
-        // The publisher did not hear of it, and says it again.
+        // The publisher got no PUBREC and resends.
         clients.connect(103, lasting());
         assert_eq!(clients.publish(103, 2, "t", "x"), ["103: pubrec 7"]);
         clients.each_restart(round);
@@ -455,7 +456,7 @@ fn a_message_of_quality_two_comes_once_whatever_crashes_between() {
         clients.each_restart(round);
         clients.connect(303, lasting());
         assert_eq!(clients.pubrel(303, 7), ["303: pubcomp 7 unknown"]);
-        // The subscriber has it, and then only the release.
+        // The subscriber gets the message, and after its PUBREC only PUBREL.
         let seen = clients.connect(102, lasting());
         assert_eq!(
             seen,
@@ -474,7 +475,7 @@ fn a_message_of_quality_two_comes_once_whatever_crashes_between() {
         clients.pubcomp(202, id);
         clients.each_restart(round);
         assert_eq!(clients.connect(302, lasting()), ["302: open true"]);
-        // Its identifier is free for another message.
+        // The packet identifier is free for another message.
         clients.connect(403, lasting());
         assert_eq!(clients.publish(403, 2, "t", "y").len(), 2);
     }
@@ -490,7 +491,7 @@ fn one_record_holds_the_message_and_its_packet_identifier() {
     let before = clients.world.log.records.len();
     clients.publish(3, 2, "t", "x");
     assert_eq!(clients.world.log.records.len(), before + 1);
-    // Whatever the crash leaves: both, or none.
+    // A crash keeps both the message and its identifier, or neither.
     for kept in [before, before + 1] {
         let mut again = Clients::new();
         again.world.log = clients.world.log.clone();
@@ -505,7 +506,7 @@ fn one_record_holds_the_message_and_its_packet_identifier() {
 }
 
 #[test]
-fn a_session_ends_when_its_time_is_over_and_not_before_also_through_a_restart() {
+fn a_session_expires_on_time_across_a_restart() {
     for round in 0..2 {
         let mut clients = Clients::new();
         clients.connect(2, lasting());
@@ -524,7 +525,7 @@ fn a_session_ends_when_its_time_is_over_and_not_before_also_through_a_restart() 
 }
 
 #[test]
-fn a_client_that_comes_again_takes_its_session_over() {
+fn a_reconnecting_client_takes_over_its_session() {
     let mut clients = Clients::new();
     clients.connect(2, lasting());
     clients.subscribe(2, "t", 1);
@@ -542,7 +543,7 @@ fn a_client_that_comes_again_takes_its_session_over() {
 }
 
 #[test]
-fn a_will_is_published_where_the_client_is_lost_and_when_its_delay_is_over() {
+fn a_will_is_published_after_a_lost_connection_and_its_delay() {
     let mut clients = Clients::new();
     clients.connect(3, clean());
     clients.subscribe(3, "w/#", 1);
@@ -560,7 +561,7 @@ fn a_will_is_published_where_the_client_is_lost_and_when_its_delay_is_over() {
     clients.connect(2, clean().will("w/1", 0));
     let seen = clients.leave(2, true);
     assert!(gone(&mut clients, seen));
-    // A delay: the end of the session comes first, or the client.
+    // The will delay is cut short by the end of the session, and cancelled by a reconnection.
     clients.connect(2, clean().will("w/1", 10));
     let seen = clients.leave(2, true);
     assert!(gone(&mut clients, seen), "its session ended");
@@ -576,7 +577,7 @@ fn a_will_is_published_where_the_client_is_lost_and_when_its_delay_is_over() {
 }
 
 #[test]
-fn a_will_survives_a_crash_also_of_a_session_that_does_not() {
+fn a_will_survives_a_crash_even_if_its_session_does_not() {
     for round in 0..2 {
         for (connect, later) in [(clean(), 0), (lasting(), 5_000)] {
             let mut clients = Clients::new();
@@ -596,7 +597,7 @@ fn a_will_survives_a_crash_also_of_a_session_that_does_not() {
 }
 
 #[test]
-fn retained_messages_come_at_a_subscription_also_after_a_restart() {
+fn retained_messages_are_sent_on_subscribe_also_after_a_restart() {
     for round in 0..2 {
         let mut clients = Clients::new();
         clients.connect(3, clean());
@@ -622,10 +623,10 @@ fn retained_messages_come_at_a_subscription_also_after_a_restart() {
             .map(|line| seen.iter().find(|other| same(other, line)).unwrap().clone())
         );
         assert_eq!(clients.world.shard.retained_count(), 3);
-        // Only if it is new, and never.
+        // Retain Handling 1 (only for a new subscription) and 2 (never).
         assert_eq!(clients.subscribe_as(2, "r/#", 0x12, 0), ["2: suback 1 [2]"]);
         assert_eq!(clients.subscribe_as(2, "q", 0x22, 0), ["2: suback 1 [2]"]);
-        // What is published while it is subscribed has no flag, unless it asks for it.
+        // A live message has the retain flag only with Retain As Published.
         clients.connect(103, clean());
         let seen = clients.publish_as(103, (0, 0), "q", "5", (true, None));
         assert_eq!(seen, ["2: copy q0 #0 q 5"]);
@@ -646,7 +647,7 @@ fn same(a: &str, b: &str) -> bool {
 }
 
 #[test]
-fn a_subscription_to_all_gets_every_retained_message_as_its_client_takes_them() {
+fn a_wildcard_subscription_gets_all_retained_messages_with_flow_control() {
     let mut clients = Clients::new();
     clients.world.checks_each = false;
     clients.connect(3, clean());
@@ -680,7 +681,7 @@ fn a_subscription_to_all_gets_every_retained_message_as_its_client_takes_them() 
 }
 
 #[test]
-fn a_message_ends_by_its_expiry_and_what_is_left_of_it_goes_with_the_copy() {
+fn messages_expire_and_deliveries_carry_the_remaining_expiry_interval() {
     let mut clients = Clients::new();
     clients.connect(2, lasting());
     clients.subscribe(2, "t", 1);
@@ -698,7 +699,7 @@ fn a_message_ends_by_its_expiry_and_what_is_left_of_it_goes_with_the_copy() {
 }
 
 #[test]
-fn a_session_has_no_more_than_its_limit_and_keeps_the_newest_also_after_a_crash() {
+fn a_full_session_keeps_the_newest_messages_also_after_a_crash() {
     let mut settings = ShardSettings::default();
     settings.sessions.messages_max = 3;
     for round in 0..2 {
@@ -742,7 +743,7 @@ fn queues_of_amqp_and_sessions_share_a_record() {
     assert_eq!(clients.connect(102, lasting()).len(), 2);
 }
 
-/// Publishes to the exchange that MQTT meets AMQP at, with a header or without.
+/// Publishes over AMQP to `amq.topic`, the MQTT exchange, with an optional header.
 pub(crate) fn publish_amqp(
     clients: &mut Clients,
     key: &str,
@@ -782,7 +783,7 @@ fn key_of_amqp() -> menzil_core::ChannelKey {
 }
 
 #[test]
-fn what_amqp_publishes_reaches_subscribers_and_counts_as_routed() {
+fn an_amqp_publish_reaches_subscribers_and_counts_as_routed() {
     let mut clients = Clients::new();
     clients.connect(2, lasting());
     clients.subscribe(2, "a/+/c", 2);
@@ -792,7 +793,7 @@ fn what_amqp_publishes_reaches_subscribers_and_counts_as_routed() {
     );
     let returned = publish_amqp(&mut clients, "a.b", "x", None);
     assert!(returned[0].contains("Returned"), "{returned:?}");
-    // With a queue beside, in one record; the same after a crash.
+    // A queue and a session share one record, and both recover the message.
     clients.world.declare("q");
     clients.world.bind("q", "amq.topic", "#");
     clients.leave(2, false);
@@ -817,7 +818,7 @@ fn what_amqp_publishes_reaches_subscribers_and_counts_as_routed() {
 }
 
 #[test]
-fn a_header_sets_a_message_of_amqp_as_the_retained_one() {
+fn x_mqtt_retain_makes_an_amqp_message_retained() {
     let mut clients = Clients::new();
     let seen = publish_amqp(&mut clients, "r.s", "x", Some("x-mqtt-retain"));
     assert!(
@@ -851,7 +852,7 @@ fn dead_letters_and_due_messages_reach_subscribers() {
     let seen = clients.pass(60);
     assert_eq!(seen.len(), 1, "{seen:?}");
     assert!(seen[0].contains("dead/letter x"), "{seen:?}");
-    // Through an exchange that delays, bound to the bridge's.
+    // Publishes through a delayed exchange that is bound to `amq.topic`.
     let delayed = arguments(&[("x-delayed-type", Value::LongString(b"topic"))]);
     clients
         .world
@@ -893,7 +894,7 @@ fn dead_letters_and_due_messages_reach_subscribers() {
 }
 
 #[test]
-fn a_message_for_queues_has_its_properties_in_their_words() {
+fn an_mqtt_message_gets_amqp_properties_in_a_queue() {
     let mut clients = Clients::new();
     clients.world.declare("q");
     clients.world.bind("q", "amq.topic", "v1%2E0.x");
@@ -924,7 +925,7 @@ fn a_message_for_queues_has_its_properties_in_their_words() {
     let properties = Properties::parse(message.properties()).unwrap();
     assert_eq!(properties.delivery_mode, Some(2));
     assert_eq!(properties.expiration, Some(&b"60000"[..]));
-    // A topic that no routing key can hold goes to sessions only, and is counted.
+    // A topic too long for a routing key reaches only sessions, and is counted.
     clients.subscribe(2, "#", 1);
     let long = "x".repeat(300);
     assert_eq!(clients.publish(3, 0, &long, "x").len(), 1);
@@ -932,7 +933,7 @@ fn a_message_for_queues_has_its_properties_in_their_words() {
 }
 
 #[test]
-fn a_queue_that_refuses_is_told_to_the_publisher_and_others_have_the_message() {
+fn a_full_queue_is_reported_to_the_publisher_and_subscribers_still_get_the_message() {
     let mut clients = Clients::new();
     let full = arguments(&[
         ("x-max-length", Value::I32(0)),
@@ -945,16 +946,16 @@ fn a_queue_that_refuses_is_told_to_the_publisher_and_others_have_the_message() {
     clients.connect(3, lasting());
     let seen = clients.publish(3, 2, "t", "x");
     assert_eq!(seen, ["3: pubrec 7 full", "2: copy q2 #1 t x"]);
-    // Its identifier is free at once.
+    // The packet identifier is free at once.
     assert_eq!(clients.pubrel(3, 7), ["3: pubcomp 7 unknown"]);
     clients.world.log.full = true;
     assert_eq!(clients.publish(3, 1, "t", "x"), ["3: puback 7 full"]);
-    // What needs no record goes on.
+    // Messages that need no record are still delivered.
     assert_eq!(clients.publish(3, 0, "t", "x"), ["2: copy q0 #0 t x"]);
 }
 
 #[test]
-fn retained_messages_on_their_way_to_a_subscription_go_on_after_a_crash_each_once() {
+fn delivery_of_retained_messages_resumes_after_a_crash_without_duplicates() {
     let mut clients = Clients::new();
     clients.world.checks_each = false;
     clients.connect(3, clean());
@@ -974,7 +975,7 @@ fn retained_messages_on_their_way_to_a_subscription_go_on_after_a_crash_each_onc
     out.extend(ids(&clients.subscribe_as(2, "t/+", 2, 0)));
     let mut done = 0;
     for round in 0..4_u64 {
-        // Some are received, and then the process dies.
+        // The client receives some messages, and then the broker crashes.
         for _ in 0..150 {
             let Some(id) = out.pop() else {
                 break;
@@ -997,7 +998,7 @@ fn retained_messages_on_their_way_to_a_subscription_go_on_after_a_crash_each_onc
 }
 
 #[test]
-fn messages_of_quality_0_for_a_client_that_is_away_are_dropped_and_counted_or_kept() {
+fn qos_0_messages_for_an_offline_client_are_dropped_or_queued_as_configured() {
     for keeps in [false, true] {
         let mut settings = ShardSettings::default();
         settings.sessions.queue_qos0 = keeps;
@@ -1017,7 +1018,7 @@ fn messages_of_quality_0_for_a_client_that_is_away_are_dropped_and_counted_or_ke
 }
 
 #[test]
-fn what_was_sent_stays_until_it_is_acknowledged_past_its_time_and_any_limit() {
+fn in_flight_messages_are_exempt_from_expiry_and_limits() {
     for round in 0..2 {
         let mut settings = ShardSettings::default();
         settings.sessions.messages_max = 2;
@@ -1039,7 +1040,7 @@ fn what_was_sent_stays_until_it_is_acknowledged_past_its_time_and_any_limit() {
             clients.pubrel(103, 7);
         }
         let seen = clients.connect(102, lasting());
-        // The first was received, the second may have been; the third never started.
+        // The first two messages were in flight; the third was never sent.
         assert!(seen[1].starts_with("102: copy q2 #1 t 0"), "{seen:?}");
         assert_eq!(seen[2], "102: pubrel 2");
         assert!(!seen.iter().any(|line| line.contains("t 2")), "{seen:?}");
@@ -1047,7 +1048,7 @@ fn what_was_sent_stays_until_it_is_acknowledged_past_its_time_and_any_limit() {
 }
 
 #[test]
-fn a_copy_of_quality_two_does_not_leave_before_its_record() {
+fn a_qos_2_delivery_waits_for_its_record() {
     let mut clients = Clients::new();
     clients.connect(2, lasting());
     clients.subscribe(2, "t", 2);
@@ -1078,12 +1079,12 @@ fn a_copy_of_quality_two_does_not_leave_before_its_record() {
 }
 
 #[test]
-fn a_copy_of_quality_zero_does_not_come_again_after_a_crash() {
+fn a_qos_0_delivery_is_not_repeated_after_a_crash() {
     for filter in ["t", "$share/g/t"] {
         let mut clients = Clients::new();
         clients.connect(2, lasting());
         clients.subscribe(2, filter, 0);
-        // It is in the journal for this one.
+        // This QoS 1 subscriber causes the message to be written to the journal.
         clients.connect(4, lasting());
         clients.subscribe(4, "t", 1);
         clients.connect(3, clean());
@@ -1095,7 +1096,7 @@ fn a_copy_of_quality_zero_does_not_come_again_after_a_crash() {
             let checkpoint = None;
             again.world.crash(Crash { kept, checkpoint });
             let seen = again.connect(102, lasting());
-            // What went out of the group waited for the record that says so.
+            // A delivery from the group waits for the record that removes the message.
             let may_come = filter != "t" && kept == before + 1;
             assert_eq!(seen.len(), 1 + usize::from(may_come), "{filter} {kept}");
         }
@@ -1103,7 +1104,7 @@ fn a_copy_of_quality_zero_does_not_come_again_after_a_crash() {
 }
 
 #[test]
-fn a_session_goes_on_when_its_connection_has_room_again() {
+fn a_session_resumes_when_its_connection_has_credit() {
     let settings = ShardSettings {
         credit_bytes: 100,
         ..ShardSettings::default()
@@ -1129,7 +1130,7 @@ fn a_session_goes_on_when_its_connection_has_room_again() {
 }
 
 #[test]
-fn a_full_disk_refuses_only_subscriptions_that_are_new_and_would_be_kept() {
+fn a_full_disk_refuses_only_new_durable_subscriptions() {
     let mut clients = Clients::new();
     clients.connect(2, lasting());
     clients.subscribe(2, "old", 1);
@@ -1141,7 +1142,7 @@ fn a_full_disk_refuses_only_subscriptions_that_are_new_and_would_be_kept() {
 }
 
 #[test]
-fn a_retained_message_that_the_disk_has_no_room_for_is_not_acknowledged_as_kept() {
+fn a_retained_message_is_refused_on_a_full_disk() {
     let mut clients = Clients::new();
     clients.connect(3, clean());
     let publish =
@@ -1150,7 +1151,7 @@ fn a_retained_message_that_the_disk_has_no_room_for_is_not_acknowledged_as_kept(
     clients.world.log.full = true;
     assert_eq!(publish(&mut clients, "after"), ["3: puback 7 full"]);
     assert_eq!(clients.world.shard.retained_count(), 1);
-    // Taking one away is what the reserve is for.
+    // Deleting a retained message uses the disk reserve.
     assert_eq!(publish(&mut clients, ""), ["3: puback 7"]);
     let (kept, checkpoint) = (clients.world.log.records.len(), None);
     clients.world.crash(Crash { kept, checkpoint });
@@ -1158,7 +1159,7 @@ fn a_retained_message_that_the_disk_has_no_room_for_is_not_acknowledged_as_kept(
 }
 
 #[test]
-fn a_packet_identifier_released_behind_a_checkpoint_is_free_after_a_crash() {
+fn a_packet_identifier_released_after_a_checkpoint_is_free_after_a_crash() {
     let mut clients = Clients::new();
     clients.connect(3, lasting());
     assert_eq!(clients.publish(3, 2, "t", "x"), ["3: pubrec 7 no match"]);

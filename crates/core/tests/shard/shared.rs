@@ -6,7 +6,8 @@ use menzil_model::{ConnectionId, Table};
 use crate::sessions::{Clients, clean, lasting, packet};
 use crate::support::{Crash, Seen, key};
 
-/// Members 2 and on, and client 1 hundred that publishes.
+/// Connects publisher 50 and one member per flag, numbered from 2. A true flag makes the session
+/// persistent.
 fn members(connects: &[bool]) -> Clients {
     let mut clients = Clients::new();
     clients.connect(50, clean());
@@ -46,7 +47,7 @@ fn each_message_goes_to_one_member_in_turn() {
 }
 
 #[test]
-fn a_session_has_its_own_copy_beside_that_of_its_group_with_the_identifier_of_each() {
+fn a_session_gets_separate_copies_for_shared_and_ordinary_subscriptions() {
     let mut clients = members(&[]);
     clients.connect(2, clean());
     clients.subscribe_as(2, "$share/g/t", 1, 5);
@@ -77,8 +78,8 @@ fn the_groups_of_one_member_take_turns() {
     assert_eq!(order, "abc".repeat(4));
 }
 
-/// Client 2 takes one message at a time. It has 100 of its own, of which one is out, and then its
-/// group gets `shared` ones. Returns what it has seen.
+/// Gives client 2, with Receive Maximum 1, a backlog of 100 messages, then publishes `shared` to
+/// its group. Returns the deliveries so far.
 fn member_with_a_backlog(qos: u8, shared: &[&str]) -> (Clients, Vec<String>) {
     let mut clients = members(&[]);
     clients.connect(2, lasting().receives(1));
@@ -116,7 +117,7 @@ fn qos_0_of_a_shared_subscription_is_sent_ahead_of_a_backlog() {
 }
 
 #[test]
-fn what_was_sent_ahead_returns_to_its_group_after_a_disconnect_or_a_crash() {
+fn a_shared_message_sent_ahead_of_a_backlog_returns_to_its_group_after_a_disconnect_or_crash() {
     for round in 0..3 {
         let (mut clients, seen) = member_with_a_backlog(1, &["a"]);
         assert_eq!(copies(&clients.puback(2, packet(&seen))), [(2, "a".into())]);
@@ -132,7 +133,7 @@ fn what_was_sent_ahead_returns_to_its_group_after_a_disconnect_or_a_crash() {
 }
 
 #[test]
-fn a_member_that_takes_nothing_does_not_hoard() {
+fn a_slow_member_gets_no_more_than_its_receive_maximum() {
     let mut clients = members(&[]);
     for number in [2, 3] {
         clients.connect(number, clean().receives(2));
@@ -159,7 +160,7 @@ fn a_member_that_takes_nothing_does_not_hoard() {
 }
 
 #[test]
-fn what_nobody_takes_waits_for_whoever_comes_first_also_through_a_crash() {
+fn a_group_backlog_survives_a_crash_and_goes_to_the_first_member_to_connect() {
     for round in 0..2 {
         let mut clients = members(&[true, true]);
         clients.leave(2, false);
@@ -180,7 +181,7 @@ fn what_nobody_takes_waits_for_whoever_comes_first_also_through_a_crash() {
 }
 
 #[test]
-fn packet_identifiers_of_what_was_lent_stay_over_a_restart_and_nobody_else_gets_it() {
+fn assigned_messages_keep_their_member_and_packet_identifier_across_a_restart() {
     for round in 0..2 {
         let mut clients = members(&[true, true]);
         let mut before = Vec::new();
@@ -216,7 +217,7 @@ fn packet_identifiers_of_what_was_lent_stay_over_a_restart_and_nobody_else_gets_
 }
 
 #[test]
-fn when_a_session_ends_the_others_get_what_it_did_not_acknowledge_first() {
+fn unacknowledged_messages_of_an_ended_session_go_to_other_members_first() {
     for (lasts, round) in [(false, 0), (true, 0), (true, 1)] {
         let mut clients = members(&[]);
         clients.connect(2, if lasts { lasting() } else { clean() });
@@ -254,13 +255,13 @@ fn when_a_session_ends_the_others_get_what_it_did_not_acknowledge_first() {
             got.push(body);
             id = packet(&seen);
         }
-        // Without the one of QoS 2, which was sent (MQTT-4.8.2-5).
+        // The QoS 2 message was already sent, so it is not reassigned (MQTT-4.8.2-5).
         assert_eq!(got, ["0", "1", "3", "5"]);
     }
 }
 
 #[test]
-fn a_group_ends_with_its_last_member_and_its_queue_with_what_is_in_it() {
+fn a_group_and_its_queue_are_deleted_with_the_last_member() {
     for round in 0..2 {
         let mut clients = members(&[true, false]);
         clients.leave(2, false);
@@ -282,7 +283,7 @@ fn a_group_ends_with_its_last_member_and_its_queue_with_what_is_in_it() {
             clients.publish(150, 1, "t/x", "0"),
             ["150: puback 7 no match"]
         );
-        // One that only sessions had which a crash ends goes with them.
+        // An empty group whose sessions all end in a crash is deleted too.
         clients.subscribe(102, "$share/g/t/#", 1);
         assert!(clients.world.shard.queue_summary(queue()).is_some());
         clients.each_restart(round);
@@ -291,7 +292,7 @@ fn a_group_ends_with_its_last_member_and_its_queue_with_what_is_in_it() {
 }
 
 #[test]
-fn consumers_of_amqp_share_what_waits_and_nobody_else_may_touch_the_queue() {
+fn amqp_clients_can_consume_a_group_queue_but_not_modify_it() {
     let mut clients = members(&[true]);
     clients.leave(2, false);
     clients.publish(50, 1, "t/x", "0");
@@ -328,7 +329,7 @@ fn consumers_of_amqp_share_what_waits_and_nobody_else_may_touch_the_queue() {
 }
 
 #[test]
-fn a_session_that_no_crash_outlives_loses_nothing_of_qos_1_for_the_others() {
+fn qos_1_messages_of_a_session_lost_in_a_crash_go_to_other_members() {
     for round in 0..2 {
         let mut clients = members(&[false, true]);
         clients.leave(3, false);
@@ -339,7 +340,7 @@ fn a_session_that_no_crash_outlives_loses_nothing_of_qos_1_for_the_others() {
         }
         clients.each_restart(round);
         let seen = clients.connect(103, lasting());
-        // That of QoS 2 was sent, and its session is gone.
+        // The QoS 2 message was sent, and its session has ended.
         let bodies = copies(&seen).into_iter().map(|(_, body)| body);
         assert_eq!(bodies.collect::<Vec<_>>(), ["0", "2"]);
     }
@@ -384,7 +385,7 @@ fn every_prefix_of_the_journal_has_each_message_once() {
 }
 
 #[test]
-fn a_backlog_that_is_on_disk_is_shared_out() {
+fn a_backlog_on_disk_is_distributed_to_the_members() {
     let settings = ShardSettings {
         content_bytes_max: 1,
         scratch: Some(crate::pager::paging_scratch()),

@@ -1,4 +1,4 @@
-//! What exchanges keep of the messages that pass.
+//! Message retention in exchanges.
 
 use crate::support::{Seen, World, arguments, key, name, references_of};
 use menzil_core::{Object, Refusal, Reply, Request};
@@ -14,7 +14,7 @@ pub(crate) fn retaining(
     assert_eq!(seen, [Seen::Reply(Reply::ExchangeDeclareOk)]);
 }
 
-/// An exchange that keeps so many messages.
+/// Declares an exchange that retains the last `messages` messages.
 pub(crate) fn keeping(world: &mut World, exchange: &str, kind: &str, messages: i32) {
     let kept = [("x-retain-messages", Value::I32(messages))];
     retaining(world, exchange, kind, &kept);
@@ -24,14 +24,14 @@ pub(crate) fn retained(world: &World) -> u64 {
     world.shard.summary().retained
 }
 
-/// The journal is told exactly what is needed.
+/// Asserts that the journal's reference counts match the shard's entries.
 pub(crate) fn check_references(world: &World) {
     let needed = references_of(&world.shard, world.log.records.len());
     assert_eq!(world.log.references, needed);
 }
 
 #[test]
-fn an_exchange_keeps_the_last_of_what_passes_in_the_same_record() {
+fn an_exchange_retains_its_latest_messages_without_extra_records() {
     let mut world = World::new();
     keeping(&mut world, "x", "topic", 3);
     world.declare("q");
@@ -56,7 +56,7 @@ fn an_exchange_keeps_the_last_of_what_passes_in_the_same_record() {
 }
 
 #[test]
-fn what_only_a_store_takes_is_unroutable_and_kept() {
+fn a_message_that_is_only_retained_counts_as_unroutable() {
     let mut world = World::new();
     keeping(&mut world, "x", "fanout", 3);
     world.confirm_select();
@@ -73,7 +73,7 @@ fn what_only_a_store_takes_is_unroutable_and_kept() {
         (1, 1, 0)
     );
     assert_eq!(retained(&world), 2);
-    // In turn, so that the way is not the channel's last one.
+    // Alternates keys, so that the channel's cached route is not used.
     for (number, routing_key) in (3..).zip(["a", "b", "a"]) {
         assert_eq!(world.publish("x", routing_key, ""), [Seen::Acked(number)]);
     }
@@ -85,7 +85,7 @@ fn what_only_a_store_takes_is_unroutable_and_kept() {
 }
 
 #[test]
-fn an_alternate_exchange_gets_what_only_a_store_takes() {
+fn a_message_that_is_only_retained_goes_to_the_alternate_exchange() {
     let mut world = World::new();
     let alternate = ("alternate-exchange", Value::LongString(b"other"));
     retaining(
@@ -108,7 +108,7 @@ fn an_alternate_exchange_gets_what_only_a_store_takes() {
 }
 
 #[test]
-fn bytes_and_age_are_limits_too() {
+fn retention_is_limited_by_bytes_and_age() {
     let mut world = World::new();
     retaining(
         &mut world,
@@ -146,7 +146,7 @@ fn bytes_and_age_are_limits_too() {
 }
 
 #[test]
-fn a_message_is_kept_no_longer_than_it_lives() {
+fn a_retained_message_expires_with_its_ttl() {
     let mut world = World::new();
     keeping(&mut world, "x", "fanout", 5);
     retaining(&mut world, "h", "x-recent-history", &[]);
@@ -164,7 +164,7 @@ fn a_message_is_kept_no_longer_than_it_lives() {
 }
 
 #[test]
-fn history_keeps_twenty_and_not_what_asks_not_to_be_kept() {
+fn recent_history_keeps_twenty_messages_and_honours_no_store() {
     let mut world = World::new();
     retaining(&mut world, "h", "x-recent-history", &[]);
     for number in 0..25 {
@@ -195,7 +195,7 @@ fn history_keeps_twenty_and_not_what_asks_not_to_be_kept() {
 }
 
 #[test]
-fn a_store_goes_with_its_exchange() {
+fn a_store_is_deleted_with_its_exchange() {
     let mut world = World::new();
     keeping(&mut world, "x", "fanout", 5);
     world.publish("x", "", "1");
@@ -235,7 +235,7 @@ fn a_transaction_stores_what_it_commits() {
 }
 
 #[test]
-fn bad_arguments_change_nothing_and_are_named() {
+fn invalid_retention_arguments_are_refused_by_name() {
     let mut world = World::new();
     let object = Object::Exchange(Name::from("x"));
     let declare = |world: &mut World, kind: &str, name, value| {
@@ -305,7 +305,7 @@ fn bad_arguments_change_nothing_and_are_named() {
 }
 
 #[test]
-fn a_dead_letter_is_kept_on_its_way_to_a_queue() {
+fn a_dead_letter_is_retained_only_if_it_reaches_a_queue() {
     let mut world = World::new();
     keeping(&mut world, "x", "fanout", 5);
     let source = [

@@ -1,4 +1,4 @@
-//! A shard with a log in memory, and short words for what tests ask of it.
+//! A shard with an in-memory log, and helpers for common requests.
 
 use std::sync::Arc;
 
@@ -15,11 +15,11 @@ use menzil_model::{
 
 use crate::follower::Follower;
 
-/// The journal's stand-in: encoded facts, the first has index 1.
+/// An in-memory journal of encoded facts, indexed from 1.
 #[derive(Clone, Default)]
 pub(crate) struct Records {
     pub(crate) records: Vec<Vec<u8>>,
-    /// How many entries need each record, by what the shard says.
+    /// The reference count of each record, as the shard reports it.
     pub(crate) references: Vec<u32>,
     pub(crate) full: bool,
 }
@@ -29,8 +29,8 @@ impl Records {
         &self.records[index as usize - 1]
     }
 
-    /// Reads a message back as the driver does: `None` where a record of it may be gone, because
-    /// the entry went after it was asked for.
+    /// Reads a message as the driver does. Returns `None` if one of its records was released
+    /// because the entry was removed after the read was requested.
     pub(crate) fn message(
         &self,
         wanted: &Wanted,
@@ -91,7 +91,7 @@ impl Log for Records {
     }
 }
 
-/// How many entries need each of so many records.
+/// Computes the reference counts of the first `records` records from the shard's entries.
 pub(crate) fn references_of(shard: &Shard, records: usize) -> Vec<u32> {
     let mut references = vec![0; records];
     shard.needs(&mut |first, count, by| {
@@ -102,11 +102,11 @@ pub(crate) fn references_of(shard: &Shard, records: usize) -> Vec<u32> {
     references
 }
 
-/// What a crash leaves.
+/// The data that survives a crash.
 pub(crate) struct Crash {
-    /// Records, the first so many.
+    /// The number of records that survive.
     pub(crate) kept: usize,
-    /// As [`World::checkpoint`] made it.
+    /// A result of [`World::checkpoint`].
     pub(crate) checkpoint: Option<(usize, Vec<Vec<u8>>)>,
 }
 
@@ -120,7 +120,7 @@ pub(crate) struct World {
     /// Invariants are checked after each command; a test with thousands of objects checks once.
     pub(crate) checks_each: bool,
     entropy: u128,
-    /// Inside [`crate::follower::replicated`].
+    /// Set only inside [`crate::follower::replicated`].
     follower: Option<Follower>,
 }
 
@@ -153,7 +153,7 @@ pub(crate) fn arguments(fields: &[(&str, Value<'_>)]) -> Table {
         .build()
 }
 
-/// What a test looks at of the effects: confirms, deliveries, replies, in order.
+/// An effect in the form that tests compare: a confirm, delivery or reply.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Seen {
     Delivered {
@@ -232,8 +232,8 @@ impl World {
         self.execute_all(vec![(command, false)])
     }
 
-    /// With each command whether it is what was read for the shard: then nobody misses what was
-    /// not there.
+    /// Executes commands. The flag marks a read result, which must not lack a message that the
+    /// shard needs.
     fn execute_all(&mut self, mut commands: Vec<(Command, bool)>) -> Vec<Effect> {
         let mut all = Vec::new();
         while let Some((command, is_read)) = commands.pop() {
@@ -253,7 +253,7 @@ impl World {
         all
     }
 
-    /// As a driver does: a message whose body is in one piece is published where it lies.
+    /// Executes a command as the driver does: a body in one piece is published in place.
     fn carry_out(&mut self, command: Command, effects: &mut Vec<Effect>) {
         let (now, log) = (self.now, &mut self.log);
         match command {
@@ -268,7 +268,7 @@ impl World {
         }
     }
 
-    /// Puts effects where all are, and for those that ask for messages the answers.
+    /// Appends the results of fetch effects to `answers`, and all other effects to `all`.
     fn sort_out(
         &mut self,
         effects: Vec<Effect>,
@@ -293,7 +293,7 @@ impl World {
         }
     }
 
-    /// Carries out what was asked of the driver, one fetch after the other.
+    /// Answers the fetch effects, one after the other.
     pub(crate) fn answer(&mut self, effects: &[Effect]) -> Vec<Effect> {
         let mut all = Vec::new();
         for effect in effects {
@@ -320,7 +320,7 @@ impl World {
         seen(&effects)
     }
 
-    /// The client acknowledges deliveries one after the other, and all of it arrives at once.
+    /// Acknowledges several deliveries in one batch.
     pub(crate) fn acknowledge_each(&mut self, channel: ChannelKey, tags: &[u64]) -> Vec<Seen> {
         let tags: Vec<DeliveryTag> = tags.iter().copied().map(DeliveryTag).collect();
         let mut effects = Vec::new();
@@ -335,7 +335,7 @@ impl World {
         seen(&self.pass_time(milliseconds))
     }
 
-    /// Time passes, and what is due then happens.
+    /// Advances the clock and runs all due timers.
     pub(crate) fn pass_time(&mut self, milliseconds: u64) -> Vec<Effect> {
         self.now += milliseconds;
         let mut effects = Vec::new();
@@ -346,7 +346,7 @@ impl World {
         self.answered(effects)
     }
 
-    /// Effects, and behind them what comes of those that ask for messages.
+    /// Answers any fetch effects, and returns the other effects followed by the resulting ones.
     pub(crate) fn answered(&mut self, effects: Vec<Effect>) -> Vec<Effect> {
         let (mut all, mut fetched) = (Vec::new(), Vec::new());
         self.sort_out(effects, &mut all, &mut fetched);
@@ -354,7 +354,7 @@ impl World {
         all
     }
 
-    /// As [`World::restart`], from a checkpoint of the moment.
+    /// Like [`World::restart`], but from a new checkpoint.
     pub(crate) fn restart_from_checkpoint(&mut self) {
         let mut shard = Shard::new(self.settings.clone());
         let mut apply = |fact: &Fact| {
@@ -366,7 +366,7 @@ impl World {
         self.take_over(shard);
     }
 
-    /// kill -9 after everything appended so far was synced.
+    /// Simulates `kill -9` after all records were synced.
     pub(crate) fn restart(&mut self) {
         let mut shard = Shard::new(self.settings.clone());
         for (at, record) in self.log.records.iter().enumerate() {
@@ -387,7 +387,7 @@ impl World {
         (self.log.records.len(), facts)
     }
 
-    /// kill -9 after which the journal has only some of what was appended.
+    /// Simulates `kill -9` with the loss of the journal's tail.
     pub(crate) fn crash(&mut self, crash: Crash) {
         self.log.records.truncate(crash.kept);
         self.log.references.truncate(crash.kept);
@@ -403,7 +403,7 @@ impl World {
         self.take_over(shard);
     }
 
-    /// Puts a recovered shard in place of the one that died.
+    /// Replaces the crashed shard with a recovered one.
     pub(crate) fn take_over(&mut self, mut shard: Shard) {
         if let Some(follower) = &mut self.follower {
             follower.leader_changed(&shard, &self.log);
@@ -479,7 +479,7 @@ impl World {
         assert_eq!(seen, [Seen::Reply(Reply::QueueBindOk)]);
     }
 
-    /// Binds, and tells what was seen of it.
+    /// Binds a queue and returns the replies.
     pub(crate) fn bind_with(
         &mut self,
         channel: ChannelKey,
@@ -563,7 +563,7 @@ impl World {
         })
     }
 
-    /// Publishes durable messages with these bodies, of which nobody is to see anything.
+    /// Publishes persistent messages with these bodies and asserts that they cause no output.
     pub(crate) fn fill(&mut self, exchange: &str, routing_key: &str, bodies: &[String]) {
         let durable = Properties {
             delivery_mode: Some(2),
@@ -586,7 +586,7 @@ impl World {
         }
     }
 
-    /// A message with the header `group`, if that is not 0.
+    /// Publishes a message with the header `group`, or without it if `group` is 0.
     pub(crate) fn publish_to_group(
         &mut self,
         queue: &str,
@@ -626,7 +626,7 @@ impl World {
         )
     }
 
-    /// Every body that is ready, taken without acknowledgement.
+    /// Gets all ready messages in no-ack mode and returns their bodies.
     pub(crate) fn drain(&mut self, queue: &str) -> Vec<String> {
         let mut bodies = Vec::new();
         loop {

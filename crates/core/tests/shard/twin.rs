@@ -1,5 +1,5 @@
-//! A naive queue with consumers: everything is looked at anew for every message. What it expects
-//! is compared with what a shard does.
+//! A reference model of a queue with consumers, to compare with a shard. It scans its whole state
+//! for every message.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use crate::support::{World, arguments, body_of, key, name};
 
-/// Groups that messages are of; 0 is none.
+/// The number of group values; 0 means no group.
 pub(crate) const GROUPS: u8 = 5;
 
 #[derive(Clone, Debug)]
@@ -64,7 +64,7 @@ pub(crate) fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A delivery: to which channel, consumer and tag, of which message.
+/// A delivery: its channel, consumer, tag and body.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Given {
     channel: u16,
@@ -81,7 +81,7 @@ struct Consumer {
     priority: i64,
     prefetch: usize,
     no_ack: bool,
-    /// Those with lower numbers have the earlier turn.
+    /// The position in the round robin; the lowest is next.
     turn: u64,
 }
 
@@ -92,12 +92,12 @@ struct Held {
     sequence: u64,
     group: u8,
     persistent: bool,
-    /// Age of the consumer; `None` where it was got.
+    /// The `age` of the consumer, or `None` for `basic.get`.
     consumer: Option<u64>,
     since: u64,
 }
 
-/// See the module.
+/// The reference model of one queue.
 #[derive(Debug, Default)]
 pub(crate) struct Twin {
     single_active: bool,
@@ -137,7 +137,7 @@ impl Twin {
         consumer.no_ack || self.holds(consumer.age) < consumer.prefetch
     }
 
-    /// Who may take messages, in the order of their turns.
+    /// Returns the eligible consumers in dispatch order.
     fn line(&mut self) -> Vec<Consumer> {
         let mut line = self.consumers.clone();
         if !self.single_active {
@@ -163,7 +163,7 @@ impl Twin {
         }
     }
 
-    /// The next message and who gets it.
+    /// Returns the next message to deliver and its consumer.
     fn next(&mut self) -> Option<(u64, Consumer)> {
         let line = self.line();
         let able: Vec<_> = line.into_iter().filter(|one| self.has_room(one)).collect();
@@ -182,7 +182,7 @@ impl Twin {
         None
     }
 
-    /// A message of that group that is out, where groups matter.
+    /// Returns an unacknowledged message of the group, if the queue uses groups.
     fn out_of(&self, group: u8) -> Option<&Held> {
         let is_group = self.grouped && group != 0;
         let mut held = self.held.iter();
@@ -222,7 +222,7 @@ impl Twin {
         }
     }
 
-    /// It goes behind its equals, with those before it that could not take theirs.
+    /// Moves the consumer, and those skipped before it, to the end of their priority's round robin.
     fn has_turn(&mut self, taker: &Consumer) {
         let (priority, turn) = (taker.priority, taker.turn);
         let mut passed: Vec<&mut Consumer> = (self.consumers.iter_mut())
@@ -252,7 +252,7 @@ impl Twin {
         self.tags.remove(&channel);
     }
 
-    /// Those who left something out for too long go, and what they hold goes back.
+    /// Cancels timed-out consumers, requeues their messages and returns their tags.
     fn time_out(&mut self) -> Vec<String> {
         let Some(timeout) = self.timeout else {
             return Vec::new();
@@ -277,7 +277,7 @@ impl Twin {
         late.into_iter().map(|one| one.tag).collect()
     }
 
-    /// What was got and is out for too long closes its channel.
+    /// Closes the channel if a `basic.get` delivery has timed out. Returns whether it did.
     fn time_out_gets(&mut self) -> bool {
         let is_due = |held: &Held| {
             let timeout = self.timeout.filter(|_| held.consumer.is_none());
@@ -290,7 +290,7 @@ impl Twin {
         is_late
     }
 
-    /// Takes a step on both and compares what they do.
+    /// Applies a step to the model and the shard, and compares their deliveries.
     pub(crate) fn take(&mut self, world: &mut World, step: &Step) {
         let effects = match step {
             Step::Publish { group, persistent } => {
@@ -445,7 +445,7 @@ impl Twin {
     }
 }
 
-/// Plays steps on a queue with these arguments.
+/// Runs the steps on a queue with these arguments.
 pub(crate) fn play(mut world: World, mut twin: Twin, queue: Table, steps: &[Step]) {
     world.declare_with("q", true, queue);
     for channel in 2..5 {

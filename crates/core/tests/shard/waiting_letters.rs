@@ -1,5 +1,5 @@
-//! Dead letters that have to wait, and what comes back over a limit: through restarts, and never
-//! to a consumer again.
+//! Dead letters that wait for their target queue survive restarts and are never redelivered from
+//! their source queue.
 
 use menzil_core::{Rejection, Request};
 use menzil_model::fact::Content;
@@ -15,7 +15,7 @@ const AT_LEAST_ONCE: (&str, Value<'_>) = (
     Value::LongString(b"at-least-once"),
 );
 
-/// What the process does between two of its lives.
+/// The kind of restart.
 #[derive(Clone, Copy, Debug)]
 enum Restart {
     Crash,
@@ -38,7 +38,7 @@ impl World {
         self.tick_until_still();
     }
 
-    /// A queue that holds one message and refuses others.
+    /// Declares a queue of length 1 with `reject-publish`, and fills it.
     fn declare_full(&mut self, queue: &str) {
         self.declare_with(queue, true, arguments(&[MAX_ONE, REFUSES]));
         self.publish("", queue, "first");
@@ -50,7 +50,7 @@ impl World {
         }
     }
 
-    /// Facts that tell of entries that wait.
+    /// Counts the facts that record entries awaiting dead-lettering.
     fn waiting_facts(&self) -> usize {
         let facts = self.log.records.iter();
         facts
@@ -61,7 +61,7 @@ impl World {
 }
 
 #[test]
-fn what_waits_after_a_rejection_waits_again_after_a_restart() {
+fn pending_rejected_dead_letters_survive_a_restart() {
     for how in RESTARTS {
         let mut world = World::new();
         world.declare_full("dead");
@@ -120,7 +120,7 @@ fn what_waits_after_a_rejection_waits_again_after_a_restart() {
 }
 
 #[test]
-fn what_expired_and_waits_behind_many_waits_again_after_a_restart() {
+fn many_pending_expired_dead_letters_survive_a_restart() {
     for how in RESTARTS {
         let mut world = World::new();
         world.declare_full("dead");
@@ -147,7 +147,7 @@ fn what_expired_and_waits_behind_many_waits_again_after_a_restart() {
 }
 
 #[test]
-fn a_clean_stop_notes_what_waits_to_be_read() {
+fn a_clean_stop_records_dead_letters_that_await_a_read() {
     let mut world = World::with(menzil_core::ShardSettings {
         content_bytes_max: 0,
         ..Default::default()
@@ -178,7 +178,7 @@ fn a_clean_stop_notes_what_waits_to_be_read() {
 }
 
 #[test]
-fn only_what_waits_is_written_and_once() {
+fn only_blocked_dead_letters_are_recorded_as_pending_and_only_once() {
     let mut world = World::new();
     world.declare("open");
     world.declare_dead_lettering("work", "open", &[AT_LEAST_ONCE]);
@@ -206,8 +206,8 @@ fn only_what_waits_is_written_and_once() {
     assert_eq!(world.waiting_facts(), 50, "and not at each trial");
 }
 
-/// A full disk is no queue's verdict: what is to be dead-lettered keeps its place until there is
-/// room, whatever its strategy and reason, and through a restart.
+/// A full disk is not a refusal by a queue: dead letters wait for disk space, whatever their
+/// strategy and reason, also across a restart.
 #[test]
 fn on_a_full_disk_dead_letters_wait() {
     let ways: [(&str, (&str, Value<'_>)); 3] = [
@@ -256,10 +256,10 @@ fn on_a_full_disk_dead_letters_wait() {
     }
 }
 
-/// As in RabbitMQ, at-least-once has no exception for a message that would go round: it waits in
-/// the queue that it cannot leave, and goes once there is a way.
+/// As in RabbitMQ, at-least-once does not drop a message in a dead-letter cycle. The message waits
+/// in its queue until it has a route.
 #[test]
-fn at_least_once_a_message_that_would_go_round_waits() {
+fn at_least_once_keeps_a_message_in_a_dead_letter_cycle() {
     for how in RESTARTS {
         let mut world = World::new();
         let ttl = ("x-message-ttl", Value::I32(10));
@@ -278,7 +278,7 @@ fn at_least_once_a_message_that_would_go_round_waits() {
 }
 
 #[test]
-fn a_queue_without_bytes_for_its_own_letter_comes_to_rest() {
+fn a_queue_too_full_for_its_own_dead_letter_does_not_retry_in_a_busy_loop() {
     let mut world = World::new();
     let five_bytes = ("x-max-length-bytes", Value::I32(5));
     world.declare_dead_lettering("work", "work", &[REFUSES, five_bytes]);
@@ -293,7 +293,7 @@ fn a_queue_without_bytes_for_its_own_letter_comes_to_rest() {
 }
 
 #[test]
-fn a_small_dead_letter_does_not_pass_a_large_one_that_waits() {
+fn a_small_dead_letter_does_not_overtake_a_blocked_large_one() {
     for how in RESTARTS {
         let mut world = World::new();
         let limit = ("x-max-length-bytes", Value::I32(10));

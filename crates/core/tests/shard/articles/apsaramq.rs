@@ -98,10 +98,10 @@ fn headers_example() {
     assert!(of(&[write, group]).is_empty());
 }
 
-/// Section "Exchanges Headers", how matching works: an argument that is empty asks for the
-/// header's name alone. Empty is void; an empty text is a value (docs/guides/exchanges.md).
+/// Section "Exchanges Headers": an empty argument matches on the header name alone. Here "empty"
+/// means void; an empty string is a value (docs/guides/exchanges.md).
 #[test]
-fn an_empty_argument_is_a_void_one_and_an_empty_text_is_a_value() {
+fn a_void_argument_matches_any_value_and_an_empty_string_matches_only_itself() {
     let mut world = world("x", "headers", &[]);
     bind_headers(&mut world, "A", "x", &[("h", Value::Void)]);
     bind_headers(&mut world, "B", "x", &[("h", text(""))]);
@@ -113,7 +113,7 @@ fn an_empty_argument_is_a_void_one_and_an_empty_text_is_a_value() {
     assert!(reached_with(&mut world, "x", "", &[("other", text(""))], &AB).is_empty());
 }
 
-/// How many of a thousand keys each of the queues gets.
+/// Publishes 1,000 keys and returns the number of messages in each queue.
 fn shares(world: &mut World, publish: impl Fn(&mut World, &str), queues: &[&str]) -> Vec<usize> {
     for number in 1..=1000 {
         publish(world, &format!("cn.hz.{number}"));
@@ -146,9 +146,9 @@ fn consistent_hash_example_gives_a_third_and_two_thirds() {
     }
 }
 
-/// Section "Regras de roteamento": what is hashed, and a header before the routing key.
+/// Section "Regras de roteamento": a hash header takes precedence over the routing key.
 #[test]
-fn hash_header_counts_in_place_of_the_routing_key_and_without_it_all_go_to_one_queue() {
+fn hash_header_replaces_the_routing_key_and_messages_without_it_go_to_one_queue() {
     let mut world = World::new();
     let header = arguments(&[("hash-header", text("h"))]);
     world.declare_exchange("x", "x-consistent-hash", header);
@@ -172,9 +172,9 @@ fn hash_header_counts_in_place_of_the_routing_key_and_without_it_all_go_to_one_q
     }
 }
 
-/// Section "Regras de roteamento": weights from 1 to 20, above 20 as 20. Here by an argument.
+/// Section "Regras de roteamento": weights above 20 count as 20. Here that needs `x-max-weight`.
 #[test]
-fn a_weight_above_20_counts_as_20_where_the_exchange_says_so() {
+fn x_max_weight_caps_binding_weights() {
     let mut world = World::new();
     let clamp = arguments(&[("x-max-weight", Value::I32(20))]);
     world.declare_exchange("x", "x-consistent-hash", clamp);
@@ -186,10 +186,10 @@ fn a_weight_above_20_counts_as_20_where_the_exchange_says_so() {
     assert!((430..570).contains(&counts[0]), "{counts:?}");
 }
 
-/// Section "Regras de roteamento": of several bindings of a queue the first one counts; who
-/// changes a weight deletes the binding first.
+/// Section "Regras de roteamento": only a queue's first binding counts, so changing a weight
+/// requires an unbind.
 #[test]
-fn of_several_bindings_of_a_queue_the_first_one_counts() {
+fn only_the_first_binding_of_a_queue_sets_its_weight() {
     let mut world = world(
         "x",
         "x-consistent-hash",

@@ -1,5 +1,5 @@
-//! "RabbitMQ: exchange types and routing": what it claims of dead letters, overflow, policies and
-//! of publishing again, by section.
+//! Tests the claims of the article "RabbitMQ: exchange types and routing" about dead-lettering,
+//! overflow, policies and republishing.
 
 use menzil_core::{PolicyRequest, Rejection, Request};
 use menzil_model::{DeliveryTag, Table, Value};
@@ -54,10 +54,10 @@ fn listing() -> World {
     world
 }
 
-/// Section "Configuration": what is rejected, expires or is over the limit goes to the exchange
-/// that the policy names.
+/// Section "Configuration": rejected, expired and overflowing messages go to the policy's
+/// dead-letter exchange.
 #[test]
-fn the_policies_of_the_listing_catch_what_is_dead_and_what_is_unroutable() {
+fn the_example_policies_capture_dead_letters_and_unroutable_messages() {
     let mut world = listing();
     world.publish("biz.orders", "unknown", "stray");
     assert_eq!(world.drain("capture"), ["stray"]);
@@ -82,9 +82,9 @@ fn the_policies_of_the_listing_catch_what_is_dead_and_what_is_unroutable() {
     assert_eq!(world.drain("biz.q"), ["stays"]);
 }
 
-/// Section "Configuration": where both say something, the argument holds.
+/// Section "Configuration": a queue argument takes precedence over a policy.
 #[test]
-fn the_dead_letter_argument_goes_before_the_policy() {
+fn the_dead_letter_argument_overrides_the_policy() {
     let mut world = listing();
     world.declare("own");
     world.declare_dead_lettering("biz.q.own", "own", &[]);
@@ -94,10 +94,10 @@ fn the_dead_letter_argument_goes_before_the_policy() {
     assert_eq!(world.letters("dead"), []);
 }
 
-/// Section "Configuration": of policies that overlap only the highest applies, and their keys do
-/// not add up, so the queue has a limit or an exchange for what is dropped.
+/// Section "Configuration": only the matching policy with the highest priority applies, so the
+/// queue gets either the length limit or the dead-letter exchange.
 #[test]
-fn overlapping_policies_do_not_add_up() {
+fn overlapping_policies_are_not_merged() {
     let mut world = listing();
     let limit = arguments(&[("max-length", Value::I32(1))]);
     set_policy(&mut world, "biz-max", 11, r"^biz\.q", &limit);
@@ -123,10 +123,10 @@ fn overlapping_policies_do_not_add_up() {
     );
 }
 
-/// Section "Configuration": a policy acts on what is there, what it has waiting too, and a queue
-/// need not be declared again.
+/// Section "Configuration": a policy applies to existing queues and their messages without a
+/// redeclaration.
 #[test]
-fn a_dead_letter_policy_acts_on_what_a_queue_holds_already() {
+fn a_dead_letter_policy_applies_to_existing_messages() {
     let mut world = listing();
     world.declare("late");
     world.publish("", "late", "waits");
@@ -138,8 +138,7 @@ fn a_dead_letter_policy_acts_on_what_a_queue_holds_already() {
     assert_eq!(world.letters("dead"), expected);
 }
 
-/// Section "Configuration": with the delivery limit, what fails again and again is dead-lettered
-/// and not tried for ever.
+/// Section "Configuration": a delivery limit dead-letters a message that keeps failing.
 #[test]
 fn a_delivery_limit_and_an_exchange_end_the_retries() {
     let mut world = listing();
@@ -164,10 +163,10 @@ fn a_delivery_limit_and_an_exchange_end_the_retries() {
     assert_eq!(world.letters("dead"), expected);
 }
 
-/// Section "Partial routing and copies on retry": the queue that is full drops its oldest, or
-/// dead-letters it, and the publisher has no reason to publish again.
+/// Section "Partial routing and copies on retry": a full queue drops or dead-letters its oldest
+/// message, so the publisher need not retry.
 #[test]
-fn drop_head_and_dead_letters_keep_a_full_queue_from_making_copies_elsewhere() {
+fn drop_head_and_dead_lettering_avoid_duplicates_from_publisher_retries() {
     let mut world = world("x", "fanout", &[("open", &[""])]);
     world.declare("dead");
     let limit = ("x-max-length", Value::I32(1));
@@ -187,8 +186,8 @@ fn drop_head_and_dead_letters_keep_a_full_queue_from_making_copies_elsewhere() {
     assert_eq!(dead, ["1", "2"]);
 }
 
-/// Section "Partial routing and copies on retry": with the producer's message id a queue that
-/// deduplicates makes no second copy. Here the queue does what the article asks of consumers.
+/// Section "Partial routing and copies on retry": a deduplicating queue drops a retry with the same
+/// message ID. The article leaves this to consumers.
 #[test]
 fn a_retry_with_the_producers_id_makes_no_copy_where_the_queue_deduplicates() {
     let mut world = World::new();
@@ -221,10 +220,10 @@ fn a_retry_with_the_producers_id_makes_no_copy_where_the_queue_deduplicates() {
     assert_eq!(world.drain("full"), ["2"]);
 }
 
-/// Section "Configuration": what is transient does not survive a restart, queues as well as
-/// messages; bindings and policies of what is durable do.
+/// Section "Configuration": transient queues and messages do not survive a restart; bindings and
+/// policies of durable objects do.
 #[test]
-fn transient_queues_and_messages_end_with_the_process() {
+fn transient_queues_and_messages_do_not_survive_a_restart() {
     let mut world = listing();
     world.declare_with("brief", false, Table::empty());
     world.publish("", "brief", "m");
@@ -243,10 +242,10 @@ fn transient_queues_and_messages_end_with_the_process() {
     assert_eq!(world.letters("dead"), expected);
 }
 
-/// Section "Silent loss on deploys or renamed keys": what the alternate's queue caught is
-/// published again to the right exchange once the binding is there.
+/// Section "Silent loss on deploys or renamed keys": messages captured by the alternate exchange
+/// can be republished once the binding exists.
 #[test]
-fn what_was_captured_can_be_published_again() {
+fn captured_messages_can_be_republished() {
     let mut world = listing();
     for body in ["1", "2"] {
         world.publish("biz.orders", "renamed", body);

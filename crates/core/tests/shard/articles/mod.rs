@@ -9,7 +9,7 @@ use crate::support::{Seen, World, arguments, key, name};
 use menzil_core::{ExchangeBind, QueueBind, Reply, Request};
 use menzil_model::{Properties, Table, Value};
 
-/// Queues by these names, each bound to the exchange with its binding keys.
+/// Creates an exchange and the named queues, each bound with its binding keys.
 fn world(exchange: &str, kind: &str, bindings: &[(&str, &[&str])]) -> World {
     let mut world = World::new();
     let declared = world.declare_exchange(exchange, kind, Table::empty());
@@ -48,7 +48,7 @@ fn bind_exchange(world: &mut World, source: &str, destination: &str, routing_key
     assert_eq!(seen, [Seen::Reply(Reply::ExchangeBindOk)]);
 }
 
-/// Publishes and tells which of the queues got it, each copy once.
+/// Publishes a message and returns the queues that received it. Asserts that none got two copies.
 fn reached(world: &mut World, exchange: &str, routing_key: &str, queues: &[&str]) -> Vec<String> {
     reached_with(world, exchange, routing_key, &[], queues)
 }

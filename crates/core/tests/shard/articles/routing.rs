@@ -1,5 +1,5 @@
-//! "RabbitMQ: exchange types and routing": its claims on exchanges, by section. The table of
-//! outcomes is in `outcomes.rs`; the costs are counted in `topology/tests/cost.rs`.
+//! Tests the claims of the article "RabbitMQ: exchange types and routing" about exchanges. Its
+//! table of outcomes is tested in `outcomes.rs`, and routing costs in `topology/tests/cost.rs`.
 
 use super::{bind_exchange, bind_headers, reached, reached_with, text, world};
 use crate::support::{Seen, World, arguments, body_of, key, name};
@@ -10,7 +10,7 @@ use menzil_model::{Properties, Table, Value};
 
 const QUEUES: [&str; 5] = ["audit", "email", "eu-billing", "push", "unrouted-capture"];
 
-/// The drawing of section "The routing path".
+/// Builds the topology in the diagram of section "The routing path".
 fn drawing() -> World {
     let mut world = World::new();
     let alternate = arguments(&[("alternate-exchange", text("unrouted"))]);
@@ -31,7 +31,7 @@ fn drawing() -> World {
 
 /// Section "The routing path".
 #[test]
-fn the_target_set_joins_direct_bindings_and_those_of_bound_exchanges() {
+fn routing_follows_both_queue_bindings_and_exchange_bindings() {
     let mut world = drawing();
     let reached_by = reached(&mut world, "orders", "order.created.eu", &QUEUES);
     assert_eq!(reached_by, ["audit", "email", "eu-billing", "push"]);
@@ -41,7 +41,7 @@ fn the_target_set_joins_direct_bindings_and_those_of_bound_exchanges() {
 
 /// Section "The routing path": the first of the three properties.
 #[test]
-fn a_queue_gets_one_copy_however_many_ways_lead_to_it() {
+fn a_queue_gets_one_copy_however_many_routes_match() {
     let mut world = world("x", "topic", &[("q", &["order.*", "order.#"])]);
     world.declare_exchange("y", "fanout", Table::empty());
     bind_exchange(&mut world, "x", "y", "#");
@@ -51,7 +51,7 @@ fn a_queue_gets_one_copy_however_many_ways_lead_to_it() {
 
 /// Section "The routing path": the second property.
 #[test]
-fn circles_of_exchanges_and_of_alternates_end() {
+fn routing_terminates_on_cycles_of_exchanges_and_alternate_exchanges() {
     let mut world = world("a", "fanout", &[("q", &[""])]);
     world.declare_exchange("b", "fanout", Table::empty());
     for (source, destination) in [("a", "b"), ("b", "a"), ("a", "a")] {
@@ -66,10 +66,10 @@ fn circles_of_exchanges_and_of_alternates_end() {
     assert_eq!(world.shard.counters().unroutable_dropped, 1);
 }
 
-/// Section "The routing path": the third property, an empty set is unroutable; and nothing is
-/// kept for a binding that comes later.
+/// Section "The routing path", third property: a message without a match is unroutable and is not
+/// kept for a later binding.
 #[test]
-fn what_no_binding_takes_is_not_kept_for_one_that_comes_later() {
+fn an_unroutable_message_is_not_kept_for_a_later_binding() {
     let mut world = world("x", "direct", &[("q", &["other"])]);
     assert_eq!(world.publish("x", "k", "early"), []);
     assert_eq!(world.shard.counters().unroutable_dropped, 1);
@@ -80,7 +80,7 @@ fn what_no_binding_takes_is_not_kept_for_one_that_comes_later() {
 
 /// Section "The routing path": not atomic across queues, in order within each.
 #[test]
-fn a_queue_has_its_messages_in_the_order_of_their_publishes() {
+fn each_queue_keeps_publish_order() {
     let mut world = world("x", "fanout", &[("a", &[""]), ("b", &[""])]);
     let bodies: Vec<String> = (0..50).map(|number| number.to_string()).collect();
     for body in &bodies {
@@ -102,7 +102,7 @@ fn list(keys: &[&str]) -> Vec<u8> {
 
 /// Section "The routing path": CC and BCC.
 #[test]
-fn cc_and_bcc_add_keys_and_nobody_sees_bcc() {
+fn cc_and_bcc_add_routing_keys_and_bcc_is_removed() {
     let queues = ["a", "b", "c"];
     let mut world = world(
         "x",
@@ -145,7 +145,7 @@ fn cc_and_bcc_add_keys_and_nobody_sees_bcc() {
 
 /// Section "Exchange types": direct.
 #[test]
-fn direct_takes_the_equal_key_for_many_queues_and_many_keys_for_a_queue() {
+fn direct_matches_equal_keys_with_many_to_many_bindings() {
     let bindings = [("a", &["k", "l"][..]), ("b", &["k"])];
     let mut world = world("x", "direct", &bindings);
     assert_eq!(reached(&mut world, "x", "k", &["a", "b"]), ["a", "b"]);
@@ -181,7 +181,7 @@ fn the_default_exchange_has_every_queue_by_name_and_no_bindings() {
 
 /// Section "Exchange types": fanout, "Routing does not look at the key".
 #[test]
-fn fanout_does_not_look_at_keys() {
+fn fanout_ignores_the_routing_key() {
     let mut world = world("x", "fanout", &[("a", &["k"]), ("b", &["l"])]);
     for key in ["", "k", "anything.at.all"] {
         assert_eq!(reached(&mut world, "x", key, &["a", "b"]), ["a", "b"]);
@@ -214,7 +214,7 @@ fn topic_patterns_match_whole_segments() {
 
 /// Section "Topic: segments on a trie": the drawing.
 #[test]
-fn the_trie_of_the_drawing_finds_four_destinations() {
+fn the_example_topic_trie_finds_four_destinations() {
     let bindings = [
         ("audit", &["order.#"][..]),
         ("audit-all", &["#"]),
@@ -239,7 +239,7 @@ fn the_trie_of_the_drawing_finds_four_destinations() {
 
 /// Section "Exchange types": headers.
 #[test]
-fn headers_modes_and_what_starts_with_x() {
+fn headers_match_modes_and_x_prefixed_headers() {
     let mut world = world("x", "headers", &[]);
     for (queue, mode) in [
         ("all", "all"),
@@ -289,10 +289,10 @@ fn a_hash_exchange_gives_each_key_one_queue_as_long_as_nothing_changes() {
     }
 }
 
-/// Section "Exchange types": a changed number of bindings moves nearly every key of a modulus
-/// hash exchange, and of a consistent one only those of the queue that came.
+/// Section "Exchange types": adding a queue moves nearly every key of a modulus hash exchange, but
+/// only the new queue's keys of a consistent hash exchange.
 #[test]
-fn what_a_further_queue_moves() {
+fn adding_a_queue_moves_fewer_keys_with_consistent_hashing_than_with_modulus() {
     let queues = ["a", "b", "c", "d", "e"];
     let moved = |kind: &str| {
         let bindings: Vec<_> = queues[..4]
@@ -321,7 +321,7 @@ fn what_a_further_queue_moves() {
 
 /// Section "Exchange types": local random, and its failure mode.
 #[test]
-fn local_random_drops_what_finds_no_queue() {
+fn local_random_drops_a_message_when_no_queue_is_bound() {
     let mut world = world("x", "x-local-random", &[]);
     assert_eq!(world.publish("x", "k", "m"), []);
     assert_eq!(world.shard.counters().unroutable_dropped, 1);
@@ -330,10 +330,10 @@ fn local_random_drops_what_finds_no_queue() {
     assert_eq!(reached(&mut world, "x", "whatever", &["q"]), ["q"]);
 }
 
-/// Section "What the publisher learns": a message that the alternate takes is routed; one that
-/// nothing takes is acknowledged all the same, after its return.
+/// Section "What the publisher learns": a message that the alternate exchange routes counts as
+/// routed. An unroutable message is still confirmed, after its return.
 #[test]
-fn an_acknowledgement_alone_does_not_say_that_anybody_has_it() {
+fn a_confirm_does_not_imply_that_the_message_was_routed() {
     let mut world = drawing();
     world.declare_exchange("bare", "topic", Table::empty());
     world.confirm_select();
@@ -351,7 +351,7 @@ fn an_acknowledgement_alone_does_not_say_that_anybody_has_it() {
 
 /// Sections "What the publisher learns" and "Partial routing and copies on retry".
 #[test]
-fn who_publishes_again_after_a_nack_makes_a_copy_where_it_was_taken() {
+fn a_retry_after_a_nack_duplicates_the_message_in_queues_that_accepted_it() {
     let mut world = world("x", "fanout", &[("open", &[""])]);
     let limits = [
         ("x-max-length", Value::I32(1)),
@@ -367,10 +367,10 @@ fn who_publishes_again_after_a_nack_makes_a_copy_where_it_was_taken() {
     assert_eq!(world.drain("full"), ["1"]);
 }
 
-/// Section "Silent loss on deploys or renamed keys": nothing but the counter shows it, and an
-/// alternate exchange keeps all of it.
+/// Section "Silent loss on deploys or renamed keys": only a counter shows the loss, and an
+/// alternate exchange prevents it.
 #[test]
-fn a_renamed_key_is_lost_in_silence_unless_an_alternate_takes_it() {
+fn a_renamed_key_loses_messages_silently_without_an_alternate_exchange() {
     let mut world = world("orders", "topic", &[("billing", &["order.created"])]);
     world.confirm_select();
     for number in 1..=42 {
@@ -413,8 +413,8 @@ fn one_key_goes_to_one_queue_whether_there_are_10_queues_or_100() {
     }
 }
 
-/// Section "Configuration": an argument stays as it was declared; of a redeclared one RabbitMQ
-/// says which differs.
+/// Section "Configuration": arguments cannot change, and a redeclaration error names the one that
+/// differs.
 #[test]
 fn the_argument_of_an_exchange_is_fixed_by_its_declaration() {
     let mut world = drawing();
