@@ -1,4 +1,5 @@
-//! What a long backlog costs: memory per entry, and the time of what is done with all of it.
+//! Measures the cost of a long backlog: memory per entry, and the time to publish, checkpoint,
+//! recover and purge it.
 //!
 //! `cargo run --release -p menzil-core --example footprint [MESSAGES]`
 
@@ -16,7 +17,7 @@ use bytes::Bytes;
 use menzil_core::{ChannelKey, Command, Effect, Log, Publish, QueueDeclare, Request, Shard};
 use menzil_model::{ChannelId, ConnectionId, Fact, Name, Properties, Table};
 
-/// Counts, and keeps nothing.
+/// A log that counts records and stores nothing.
 #[derive(Default)]
 struct Nowhere {
     index: u64,

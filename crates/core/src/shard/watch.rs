@@ -47,7 +47,7 @@ pub(super) struct Watch {
     /// The lowest backlog of each queue at the time of a publish, since `is_tight` was set.
     floors: Map<QueueId, u64>,
     retained_floor: u64,
-    /// See [`Shard::take_growth_bytes`].
+    /// Growth measured since the last call of [`Shard::take_growth_bytes`].
     growth_bytes: u64,
     costs: Map<ExchangeId, RoutingCost>,
     cost_of_all: RoutingCost,
@@ -55,11 +55,11 @@ pub(super) struct Watch {
     pub(super) deleted: Map<usize, Traffic>,
     /// The connection whose command is being executed.
     pub(super) actor: Option<ConnectionId>,
-    /// See [`Shard::routing_changes`].
+    /// The number of exchanges and bindings added, and the number removed explicitly.
     pub(super) routing_changes: (u64, u64),
     notices: Vec<Notice>,
     pub(super) warnings: Warnings,
-    /// See [`Shard::take_discards`].
+    /// Discarded messages by source and reason, since the last call of [`Shard::take_discards`].
     discards: Map<(DiscardSource, DiscardReason), u64>,
     unroutable: unroutable::Unroutable,
 }
@@ -82,7 +82,7 @@ impl Watch {
 }
 
 impl Shard {
-    /// How many exchanges and bindings were added, and how many were removed explicitly.
+    /// Returns the number of exchanges and bindings added, and the number removed explicitly.
     pub fn routing_changes(&self) -> (u64, u64) {
         self.watch.routing_changes
     }

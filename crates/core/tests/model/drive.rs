@@ -1,4 +1,4 @@
-//! The same steps for the shard, with a log that a crash cuts short.
+//! Runs each step on a real shard and on the reference model, with a log that a crash can truncate.
 
 mod policies;
 
@@ -19,26 +19,26 @@ use crate::plan::{
 };
 use crate::support::{Seen, World, arguments, body_of, key, name};
 
-/// Steps that a crash may lose.
+/// The number of recent steps kept for simulating a crash.
 const LOST_MAX: usize = 6;
 
-/// Twins that are followed at once; where it may be more the case is over.
+/// The maximum number of candidate model states. Above it, the case is abandoned.
 const HOSTS_MAX: usize = 128;
 
-/// How often letters that can go on are waited for at the end.
+/// The maximum number of retry intervals to wait for pending dead letters at the end of a case.
 const TRIES: usize = 8;
 
-/// The shard beside its twin.
+/// A shard and its reference model.
 pub(crate) struct Pair {
     world: World,
-    /// What the twin may be: it does not say which of several queues goes first in which messages
-    /// die at once.
+    /// The candidate model states. There are several because the order in which queues dead-letter
+    /// simultaneously is unspecified.
     hosts: Vec<Host>,
-    /// After each of the last steps: how long the log was, and the twins.
+    /// The log length and candidate states after each recent step.
     history: VecDeque<(usize, Vec<Host>)>,
-    /// The log's length, and the state then.
+    /// The log length at the last checkpoint, and its encoded facts.
     checkpoint: Option<(usize, Vec<Vec<u8>>)>,
-    /// There is too much that may have happened, and nothing is compared any more.
+    /// Whether the case was abandoned because it has too many candidate states.
     is_lost: bool,
 }
 
@@ -77,7 +77,8 @@ impl Pair {
             .push_back((self.world.log.records.len(), self.hosts.clone()));
     }
 
-    /// Does one step on both sides and compares. What makes no sense is left out.
+    /// Runs one step on the shard and the model, and compares them. Skips a step that does not
+    /// apply.
     pub(crate) fn step(&mut self, step: &Step) -> Result<(), String> {
         if self.is_lost || !self.host().can(step) {
             return Ok(());
@@ -136,7 +137,7 @@ impl Pair {
         Ok(())
     }
 
-    /// A transaction that is refused costs its channel.
+    /// Reopens the transactional channel if a refused transaction closed it.
     fn reopened(&mut self, effects: &[Effect]) -> Vec<Effect> {
         let is_refused = |effect: &Effect| matches!(effect, Effect::Channel { output: Output::Refused { .. }, to, .. } if *to == key(1, CHANNELS));
         if !effects.iter().any(is_refused) {
@@ -198,7 +199,7 @@ impl Pair {
         counts
     }
 
-    /// What waits in the exchanges that delay.
+    /// Lists the messages waiting in delayed exchanges.
     fn delays(&self) -> Vec<(Exchange, Delay)> {
         let all = Exchange::DELAYING.into_iter().flat_map(|exchange| {
             let name = exchange_name(exchange).as_bytes();
@@ -253,7 +254,8 @@ impl Pair {
         self.history.clear();
     }
 
-    /// kill -9, with the last steps not on disk; a start from the checkpoint and what follows it.
+    /// Simulates `kill -9` that loses the last steps, then recovers from the checkpoint and later
+    /// records.
     fn crash(&mut self, lost: usize, step: &Step) -> Result<(), String> {
         let at = self.history.len() - 1 - lost.min(self.history.len() - 1);
         let (length, hosts) = self.history[at].clone();
@@ -489,7 +491,7 @@ impl Pair {
         })
     }
 
-    /// Letters that nobody took are tried again each second.
+    /// Waits for blocked dead letters, which are retried every second.
     fn wait_for_letters(&mut self) -> Result<(), String> {
         for _ in 0..TRIES {
             if !self.host().has_forgotten() {
@@ -504,9 +506,9 @@ impl Pair {
         Ok(())
     }
 
-    /// Takes what is left, and compares it. False where the case was not followed to its end.
+    /// Drains the queues and compares their contents. Returns false if the case was abandoned.
     pub(crate) fn end(mut self) -> Result<bool, String> {
-        // What is out goes back where it was; consumers are gone.
+        // The restart requeues unacknowledged messages and removes the consumers.
         self.step(&Step::Stop)?;
         if self.is_lost {
             return Ok(false);
@@ -528,7 +530,7 @@ impl Pair {
     }
 }
 
-/// What this shard can do.
+/// Detects which queue features the shard supports.
 pub(crate) fn features() -> Features {
     let declares = |field: (&str, Value<'_>)| {
         let mut world = World::new();
@@ -589,7 +591,7 @@ fn exchange_name(exchange: Exchange) -> &'static str {
     }
 }
 
-/// The exchanges that delay. They outlive every restart.
+/// Declares the durable delayed exchanges.
 fn declare_exchanges(world: &mut World) {
     let later = arguments(&[
         ("x-delayed-type", Value::LongString(b"direct")),
@@ -708,7 +710,7 @@ fn events(effects: &[Effect]) -> Vec<Event> {
     events
 }
 
-/// The body, and what the headers say of its delay and its deaths.
+/// Formats a message's body with its `x-delay` and `x-death` headers.
 fn text_of(message: &Message) -> String {
     let mut text = body_of(message);
     let properties = Properties::parse(message.properties()).unwrap();
@@ -750,7 +752,7 @@ fn text_of(message: &Message) -> String {
     text
 }
 
-/// What is said of an entry that came back.
+/// Formats the delivery count headers of a requeued message.
 fn returns_of(properties: Option<&[u8]>) -> String {
     let Some(properties) = properties else {
         return String::new();

@@ -1,8 +1,8 @@
-//! All features of queues together, against a naive twin, under random operations, crashes and
-//! restarts.
+//! Compares all queue features together with a reference model, under random operations, crashes
+//! and restarts.
 //!
-//! `MENZIL_MODEL_OPERATIONS` says how many operations, `MENZIL_MODEL_SEED` the seed of the first
-//! case; a failure prints both, and the fewest operations that still fail.
+//! `MENZIL_MODEL_OPERATIONS` sets the number of operations and `MENZIL_MODEL_SEED` the seed of the
+//! first case. A failure prints both, and the shortest failing sequence found.
 
 #![expect(
     clippy::cast_possible_truncation,
@@ -30,10 +30,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use crate::drive::{Pair, features};
 use crate::plan::{Features, Step, plan};
 
-/// Operations of one case: few enough to be looked at, enough for much to have happened.
+/// Operations per case: few enough to read, and enough for features to interact.
 const CASE: usize = 250;
 
-/// Whether it was followed to its end, or what went wrong, and at which step.
+/// Runs one case. Returns whether it was checked to its end, or the failing step and the error.
 fn run(seed: u64, steps: &[Step]) -> Result<bool, (usize, String)> {
     let mut at = 0;
     let done = catch_unwind(AssertUnwindSafe(|| {
@@ -53,7 +53,7 @@ fn run(seed: u64, steps: &[Step]) -> Result<bool, (usize, String)> {
     done.map_err(|why| (at, why))
 }
 
-/// The fewest steps found that fail.
+/// Shrinks a failing sequence by removing steps.
 fn shrunk(seed: u64, mut steps: Vec<Step>) -> Vec<Step> {
     let mut size = steps.len() / 2;
     while size > 0 {
@@ -96,12 +96,12 @@ fn setting(name: &str, default: u64) -> u64 {
 }
 
 #[test]
-fn what_is_over_a_limit_goes_before_the_next_due_message_comes() {
+fn excess_messages_are_dropped_before_the_next_delayed_message_is_routed() {
     check(1393, features());
 }
 
 #[test]
-fn a_virtual_host_does_what_its_naive_twin_does() {
+fn a_virtual_host_matches_the_reference_model() {
     let operations = setting("MENZIL_MODEL_OPERATIONS", 8_000);
     let first = setting("MENZIL_MODEL_SEED", 1);
     let cases = operations.div_ceil(CASE as u64);
@@ -110,7 +110,7 @@ fn a_virtual_host_does_what_its_naive_twin_does() {
     let followed = (first..first + cases).filter(|seed| check(*seed, features));
     let followed = followed.count() as u64;
     println!("{cases} cases of {CASE} operations, {followed} of them to their ends");
-    // The others come to more that may have happened than can be followed.
+    // The other cases were abandoned because they had too many candidate states.
     assert!(followed * 10 >= cases * 9);
 }
 

@@ -1,8 +1,7 @@
-//! One virtual host as plain lists: obviously right, and slow.
+//! The reference model of a virtual host: plain lists, simple and slow.
 //!
-//! What the host decides by itself it is asked for: what came out of it is compared with what this
-//! says, delivery by delivery. Which of several consumers has its turn is not said, only which
-//! ones may have it.
+//! The model checks the shard's output delivery by delivery. Where the shard has a choice, such as
+//! which of several eligible consumers is next, the model accepts any permitted result.
 
 mod delays;
 mod letter;
@@ -18,10 +17,10 @@ use self::letter::{Letter, Reason};
 use self::policies::Settings;
 use crate::plan::{Arguments, CHANNELS, Exchange, Mail, Overflow, Policy, Step, Verdict};
 
-/// States on the way through a step that are looked at.
+/// The maximum number of intermediate states explored in one step.
 const ORDERS_MAX: usize = 2000;
 
-/// What came out, as far as it is looked at.
+/// An output of the shard, reduced to the parts that are compared.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     Delivered {
@@ -38,7 +37,7 @@ pub(crate) enum Event {
         body: String,
         left: u64,
     },
-    /// Anything else in words.
+    /// Any other output, as text.
     Said { channel: u16, what: String },
 }
 
@@ -48,17 +47,17 @@ pub(crate) struct Entry {
     letter: Letter,
     durable: bool,
     expires_at: Option<u64>,
-    /// `None` where it may be either.
+    /// The expected `redelivered` flag; `None` if either value is allowed.
     redelivered: Option<bool>,
-    /// How often it was given back as failed, where that is counted.
+    /// The number of failed deliveries, if the queue counts them.
     failed: u64,
-    /// How often it came back, where that is counted.
+    /// The number of requeues, if the queue counts them.
     acquired: u64,
-    /// The consumer that has it, if it is out with one.
+    /// The consumer that holds the entry unacknowledged, if any.
     holder: Option<u64>,
 }
 
-/// Place in a queue: the highest priority first, then who came first.
+/// A position in a queue: highest priority first, then by arrival.
 type Place = (u8, u64);
 
 #[derive(Clone, Debug)]
@@ -69,7 +68,7 @@ struct Consumer {
     no_ack: bool,
     prefetch: u16,
     priority: i8,
-    /// How long it may leave a delivery unsettled.
+    /// The consumer timeout in milliseconds.
     timeout: Option<u64>,
     unsettled: u64,
 }
@@ -79,20 +78,20 @@ pub(crate) struct Queue {
     pub(crate) number: u64,
     pub(crate) durable: bool,
     pub(crate) arguments: Arguments,
-    /// What comes of them and of policies.
+    /// The effective settings, from arguments and policies.
     settings: Settings,
     pub(crate) ready: BTreeMap<Place, Entry>,
     pub(crate) out: BTreeMap<Place, Entry>,
-    /// What came back and is ready again later, with the time.
+    /// Entries awaiting a delayed retry, each with its due time.
     resting: BTreeMap<Place, (u64, Entry)>,
     consumers: Vec<Consumer>,
-    /// Of a queue with a single active consumer the one.
+    /// The active consumer of a single-active-consumer queue.
     active: Option<u64>,
-    /// Key, time, whether it is durable.
+    /// Deduplication keys, each with its time and whether it is durable.
     seen: Vec<(u8, u64, bool)>,
     used_at: u64,
     dying: VecDeque<(Entry, Reason)>,
-    /// What died and has nowhere to go.
+    /// Dead letters that no queue accepts yet.
     stuck: Vec<(Entry, Reason)>,
 }
 
@@ -114,7 +113,7 @@ struct Channel {
     out: BTreeMap<u64, Out>,
 }
 
-/// See the module.
+/// One possible state of the modelled virtual host.
 #[derive(Clone, Debug)]
 pub(crate) struct Host {
     pub(crate) now: u64,
@@ -123,36 +122,36 @@ pub(crate) struct Host {
     bindings: BTreeSet<(Exchange, u8, u8)>,
     channels: BTreeMap<u16, Channel>,
     next: u64,
-    /// Messages and queues so far: the same in all hosts that went through the same steps.
+    /// The number of messages and queues created so far, equal in all candidate states.
     made: u64,
-    /// What is left to be seen of a step.
+    /// The shard's outputs for the current step that are not matched yet.
     events: VecDeque<Event>,
-    /// Queues in which entries die, in the order in which that began.
+    /// Queues with pending dead letters, in the order in which they got their first.
     dying: VecDeque<u8>,
     /// Messages that a queue refused and dead-letters.
     refused: VecDeque<(u8, Letter)>,
     waiting: Vec<Waiting>,
-    /// Time passed, and leases that are over are to end.
+    /// Whether time has passed and queues are due to be deleted by `x-expires`.
     leases_end: bool,
     policies: Vec<Policy>,
-    /// Queues to which something came back.
+    /// Queues with newly requeued messages.
     back: BTreeSet<u8>,
 }
 
-/// From where a message is to be sent on.
+/// A source of pending work within a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Source {
-    /// A queue in which it died.
+    /// A queue with a pending dead letter.
     Queue(u8),
-    /// The queue that refused it.
+    /// A refused message that must be dead-lettered.
     Refused,
-    /// An exchange in which it waited until now.
+    /// A delayed exchange with a due message.
     Delay(Exchange),
-    /// A queue that it came back to, where it is ready again.
+    /// A queue with a due retry.
     Rest(u8),
-    /// Consumers that hold something for too long.
+    /// Consumers that have timed out.
     Late,
-    /// Queues that nobody used for too long: what is due may come before they go, or after.
+    /// Queues expired by `x-expires`. Due messages may arrive before or after their deletion.
     Leases,
 }
 
@@ -200,14 +199,14 @@ impl Host {
         format!("{}:{}", self.made + 1, "x".repeat(padding.into()))
     }
 
-    /// As [`Host::next_body`], for several.
+    /// Returns [`Host::next_body`] and advances the message counter.
     pub(crate) fn take_body(&mut self, padding: u8) -> String {
         let body = self.next_body(padding);
         self.made += 1;
         body
     }
 
-    /// The consumer that a number stands for.
+    /// Returns the channel and tag of consumer `nth`, modulo the number of consumers.
     pub(crate) fn nth_consumer(&self, nth: u64) -> Option<(u16, String)> {
         let all: Vec<_> = self
             .queues
@@ -219,14 +218,14 @@ impl Host {
             .map(|one| (one.channel, one.tag.clone()))
     }
 
-    /// The delivery tag that a number stands for.
+    /// Returns the channel's unacknowledged delivery tag `nth`, modulo their number.
     pub(crate) fn nth_tag(&self, channel: u16, nth: u64) -> Option<u64> {
         let out = &self.channels[&channel].out;
         let at = nth.checked_rem(out.len() as u64)?;
         out.keys().nth(at as usize).copied()
     }
 
-    /// Whether it may be done, as things are.
+    /// Whether the step is valid in the current state.
     pub(crate) fn can(&self, step: &Step) -> bool {
         let is_there = |queue: &u8| self.queues.contains_key(queue);
         match step {
@@ -264,9 +263,8 @@ impl Host {
         }
     }
 
-    /// Does it, and compares what came of it. Which of several messages dies first is not said:
-    /// what may have become of the host is all that fits, `None` where that is too much to be
-    /// followed.
+    /// Applies a step and returns every resulting state that is consistent with `events`; the order
+    /// of dead-lettering is unspecified. Returns `None` if there are too many states to explore.
     pub(crate) fn outcomes(
         &self,
         step: &Step,
@@ -285,15 +283,15 @@ impl Host {
             if begun.len() > 2 * ORDERS_MAX {
                 return Ok(None);
             }
-            // What has nowhere to go is tried again when it pleases, and goes if it can.
+            // A blocked message may be retried at any time.
             open.extend(host.unstuck());
-            // What a consumer is to get may have to be read first, and others die meanwhile.
+            // Other messages may be dead-lettered while a delivery waits for a disk read.
             let reads = host
                 .events
                 .iter()
                 .any(|event| matches!(event, Event::Delivered { .. }));
             let early = if reads { host.pending() } else { Vec::new() };
-            // The same of groups: what is over the limit goes while the next one is read.
+            // With groups, messages over the limit may also be dropped during that read.
             let may_shed = |queue: &Queue| queue.arguments.groups && queue.settings.dead.is_some();
             if reads && host.queues.values().any(may_shed) {
                 let mut next = host.clone();
@@ -302,7 +300,7 @@ impl Host {
                     open.push(next);
                 }
             }
-            // And what has no consumer that gets more goes when its time is over.
+            // Messages may also expire in queues that have no further deliveries.
             if reads {
                 let mut next = host.clone();
                 for queue in next.idle() {
@@ -546,7 +544,7 @@ impl Host {
             .map(drop)
     }
 
-    /// The first event that is one like that.
+    /// Removes and returns the first matching event.
     fn see(
         &mut self,
         is_it: impl Fn(&Event) -> bool,
@@ -620,7 +618,7 @@ impl Host {
         self.said(channel, &text)
     }
 
-    /// Puts a message into queues. False where one refuses it.
+    /// Enqueues a message in the target queues. Returns false if any refuses it.
     fn put(&mut self, targets: &[u8], letter: &Letter) -> bool {
         let verdicts = targets
             .iter()
@@ -643,7 +641,7 @@ impl Host {
         accepted
     }
 
-    /// What the queue does with it, behind others of the same transaction.
+    /// Decides how the queue handles a message that follows `before` in the same transaction.
     fn verdict(&self, queue: u8, letter: &Letter, before: &[Letter]) -> Taken {
         let (mail, body) = (&letter.mail, &letter.body);
         let of = &self.queues[&queue];
@@ -675,7 +673,7 @@ impl Host {
         Taken::Stored
     }
 
-    /// How many more the consumers of the queue would take now.
+    /// Returns how many more messages the queue's consumers can accept now.
     fn appetite(&self, queue: u8) -> u64 {
         let queue = &self.queues[&queue];
         if !queue.ready.is_empty() {
@@ -708,8 +706,8 @@ impl Host {
         }
     }
 
-    /// Messages take their places together; what is over the limit then goes from the head. What
-    /// consumers take at once never was in the queue.
+    /// Enqueues messages together, then drops the excess from the head. Messages that consumers
+    /// accept at once do not count against the limit.
     fn enter(&mut self, queue: u8, letters: Vec<Letter>) {
         let appetite = self.appetite(queue);
         let now = self.now;
@@ -740,7 +738,7 @@ impl Host {
             of.ready.insert(place, entry);
             places.insert(place);
         }
-        // Those that are dead-lettered go when consumers had theirs.
+        // A queue with a dead-letter exchange drops its excess later, after dispatch.
         if self.queue(queue).settings.dead.is_none() {
             let taken = places.into_iter().take(appetite.min(1 << 20) as usize);
             let taken: BTreeSet<Place> = taken.collect();
@@ -867,7 +865,7 @@ impl Host {
         }
     }
 
-    /// Entries leave their queue unacknowledged.
+    /// Dead-letters removed entries, or drops them if the queue has no dead-letter exchange.
     fn end(&mut self, queue: u8, entries: Vec<Entry>, reason: Reason) {
         let of = self.queue(queue);
         if of.settings.dead.is_none() || entries.is_empty() {
@@ -888,7 +886,7 @@ impl Host {
         self.trim();
     }
 
-    /// What is over a limit goes, after more came back; what is past its time goes first.
+    /// Enforces length limits after a requeue. Expired messages are removed first.
     fn trim(&mut self) {
         for queue in std::mem::take(&mut self.back) {
             let of = self.queue(queue);
@@ -905,7 +903,7 @@ impl Host {
         }
     }
 
-    /// What is over the limit of a queue that dead-letters it goes from the head.
+    /// Dead-letters messages from the head while the queue is over its limit.
     fn shed(&mut self, queue: u8) {
         let of = self.queue(queue);
         let mut over = Vec::new();
@@ -931,7 +929,7 @@ impl Host {
         }
     }
 
-    /// What is past its time goes, and of queues that dead-letter what is over the limit.
+    /// Removes expired messages, and dead-letters those over a length limit.
     fn expire(&mut self) {
         let queues: Vec<u8> = self.queues.keys().copied().collect();
         for queue in queues {
@@ -958,7 +956,7 @@ impl Host {
         self.shed(queue);
     }
 
-    /// Queues whose consumers get no more.
+    /// Returns the queues with no unmatched deliveries in this step.
     fn idle(&self) -> Vec<u8> {
         let gets = |one: &Consumer| {
             self.events.iter().any(|event| match event {
@@ -973,7 +971,7 @@ impl Host {
         all.map(|(id, _)| *id).collect()
     }
 
-    /// One message goes on from there.
+    /// Performs one item of pending work from `source`.
     fn bury(&mut self, source: Source) -> Checked {
         match source {
             Source::Refused => {
@@ -1015,14 +1013,14 @@ impl Host {
         }
     }
 
-    /// Consumers take what they can, and what is past its time goes. Tells what may be next.
+    /// Matches deliveries and expires messages, then returns the sources of pending work.
     fn advance(&mut self) -> Vec<Source> {
         self.deliver_all();
         self.expire();
         self.pending()
     }
 
-    /// From where something is to be dead-lettered.
+    /// Returns the sources of pending work.
     fn pending(&mut self) -> Vec<Source> {
         let queues = &self.queues;
         (self.dying).retain(|queue| queues.get(queue).is_some_and(|of| !of.dying.is_empty()));
@@ -1036,7 +1034,7 @@ impl Host {
         all.chain(late).chain(leases).collect()
     }
 
-    /// Nothing came but what had to, and nothing is left undone.
+    /// Checks that no event is unexpected and no delivery is missing.
     fn finish(&mut self) -> Checked {
         self.all_delivered()?;
         match self.events.pop_front() {
@@ -1061,14 +1059,14 @@ impl Host {
         }
     }
 
-    /// Whether it could take one more.
+    /// Whether the consumer can accept another message.
     fn has_room(&self, queue: &Queue, one: &Consumer) -> bool {
         let own = one.prefetch == 0 || one.unsettled < one.prefetch.into();
         own && self.room_of_channel(one.channel) > 0 && queue.may_be_active(one)
     }
 
-    /// Who may take the entry now: the highest of those who have room; of a group that somebody
-    /// has some of, nobody else.
+    /// Returns the consumers eligible for the entry: those of the highest priority with free
+    /// prefetch. If the entry's group is held, only its holder is eligible.
     fn takers<'a>(&self, queue: &'a Queue, entry: &Entry) -> Vec<&'a Consumer> {
         let held = queue.held(entry);
         let is_free = |one: &&Consumer| held.is_none_or(|other| other.holder == Some(one.number));
@@ -1083,7 +1081,7 @@ impl Host {
             .collect()
     }
 
-    /// All that came and can be delivered as things are, in the order in which it came.
+    /// Matches, in order, all deliveries that are valid in the current state.
     fn deliver_all(&mut self) {
         let mut at = 0;
         while let Some(event) = self.events.get(at).cloned() {
@@ -1096,7 +1094,7 @@ impl Host {
         }
     }
 
-    /// Takes one delivery to be right, or says why not, and then nothing has happened.
+    /// Applies one delivery, or returns why it is invalid and changes nothing.
     fn deliver(&mut self, event: &Event) -> Checked {
         let Event::Delivered {
             channel,
@@ -1127,8 +1125,8 @@ impl Host {
                 self.channels[channel].last_tag
             ));
         }
-        // What came back after its time, or just at it, is never head; what ends just now may be
-        // gone already.
+        // A message requeued at or after its expiry time is never delivered. One that expires
+        // exactly now may be gone already.
         let is_it = |entry: &Entry| {
             entry.text() == *body
                 && entry.redelivered.is_none_or(|known| known == *redelivered)
@@ -1192,7 +1190,7 @@ impl Host {
         Ok(())
     }
 
-    /// What a restart leaves.
+    /// Discards the state that does not survive a restart.
     fn restart(&mut self) {
         let now = self.now;
         self.queues.retain(|_, queue| queue.durable);
@@ -1206,7 +1204,7 @@ impl Host {
             queue.resting.retain(|_, (_, entry)| entry.durable);
             queue.stuck.retain(|(entry, _)| entry.durable);
             for entry in queue.ready.values_mut() {
-                // What went out is flagged; what did not may be.
+                // Delivered messages are marked redelivered; others may be.
                 entry.redelivered = entry.redelivered.filter(|went_out| *went_out);
             }
             queue.consumers.clear();
@@ -1214,7 +1212,7 @@ impl Host {
             queue.seen.retain(|one| one.2);
             queue.used_at = now;
         }
-        // What was out counts again, if its time is not over.
+        // Requeued messages count against the limits again, unless they have expired.
         for queue in self.rested() {
             self.end_rest(queue);
         }
@@ -1227,7 +1225,7 @@ impl Host {
         self.open_channels();
     }
 
-    /// All that can be told apart of two hosts that made the same of all they saw.
+    /// Returns a string that distinguishes candidate states which matched the same events.
     pub(crate) fn signature(&self) -> String {
         let entry = |entry: &Entry| {
             (
@@ -1254,7 +1252,7 @@ impl Host {
                 .iter()
                 .map(|(one, why)| (one.letter.text(), *why))
                 .collect();
-            // Any of them may be the next.
+            // Sorted, because blocked dead letters may be retried in any order.
             let mut stuck: Vec<_> = queue
                 .stuck
                 .iter()
@@ -1280,7 +1278,7 @@ impl Host {
             )
     }
 
-    /// The queues that one can get messages from.
+    /// Returns the queues that allow `basic.get`.
     pub(crate) fn drained(&self) -> Vec<u8> {
         let all = self
             .queues
@@ -1289,7 +1287,7 @@ impl Host {
         all.map(|(id, _)| *id).collect()
     }
 
-    /// Whether somebody who takes these one by one gets them: what is stuck may come between.
+    /// Whether the drained bodies match the ready ones. Blocked messages may arrive between them.
     pub(crate) fn is_left(&self, left: &BTreeMap<u8, Vec<String>>) -> bool {
         let is_stuck =
             self.queues.values().any(|queue| !queue.stuck.is_empty()) || self.has_overdue();
@@ -1302,7 +1300,7 @@ impl Host {
         })
     }
 
-    /// Every ready body of these, in order.
+    /// Returns the ready bodies, in order, of the queues that allow `basic.get`.
     pub(crate) fn all_ready(&self) -> BTreeMap<u8, Vec<String>> {
         let ready = |queue: &Queue| {
             queue
@@ -1315,7 +1313,7 @@ impl Host {
         all.map(|id| (id, ready(&self.queues[&id]))).collect()
     }
 
-    /// Number of the queue, ready, out or not ready again, consumers.
+    /// Returns each queue's number and its counts of ready messages, other messages and consumers.
     pub(crate) fn counts(&self) -> Vec<(u8, u64, u64, u64)> {
         let counts = self.queues.iter().map(|(id, queue)| {
             let (ready, out) = (queue.ready.len(), queue.out.len() + queue.resting.len());
@@ -1327,7 +1325,7 @@ impl Host {
     }
 }
 
-/// What a queue says of a message.
+/// How a queue handles a published message.
 enum Taken {
     Stored,
     Duplicate,
@@ -1335,7 +1333,7 @@ enum Taken {
 }
 
 impl Queue {
-    /// Another of the entry's group that is out.
+    /// Returns an entry of the same group that is unacknowledged or awaits a retry.
     fn held(&self, entry: &Entry) -> Option<&Entry> {
         let group = entry.letter.mail.group.filter(|_| self.arguments.groups)?;
         let resting = self.resting.values().map(|(_, other)| other);
@@ -1355,7 +1353,7 @@ impl Queue {
         over(self.settings.length, count) || over(self.settings.bytes, bytes)
     }
 
-    /// Drops from the head what is over the limit; some do not count.
+    /// Drops messages from the head while the queue is over its limit, ignoring those in `apart`.
     fn drop_head(&mut self, apart: &BTreeSet<Place>) {
         if self.settings.overflow != Overflow::DropHead {
             return;
@@ -1379,7 +1377,7 @@ impl Queue {
         }
     }
 
-    /// Whether nothing but room keeps it from taking entries.
+    /// Whether the single-active-consumer rule lets this consumer receive messages.
     fn may_be_active(&self, one: &Consumer) -> bool {
         let a_higher_waits = self
             .consumers
@@ -1389,8 +1387,8 @@ impl Queue {
         !self.arguments.single_active || is_active
     }
 
-    /// With a single active consumer: the highest of those that wait, the oldest of equal ones,
-    /// takes over when the active one is gone, or holds nothing any more and is lower.
+    /// Chooses the single active consumer. The oldest consumer of the highest priority takes over
+    /// when the active one is gone, or has a lower priority and no unacknowledged messages.
     fn choose_active(&mut self) {
         let current = self
             .consumers

@@ -1,5 +1,5 @@
-//! What is done to the virtual host: random operations that mean something whatever went before,
-//! so that some can be left out of a list that fails.
+//! Generates random operations on a virtual host. Each is meaningful whatever preceded it, so a
+//! failing sequence can be shrunk by removing steps.
 
 /// `SplitMix64`.
 #[derive(Clone, Debug)]
@@ -26,13 +26,13 @@ impl Random {
         all[self.below(all.len() as u64) as usize]
     }
 
-    /// Mostly nothing.
+    /// Returns a random element with probability 1 / `one_in`, otherwise `None`.
     fn some<T: Copy>(&mut self, one_in: u64, all: &[T]) -> Option<T> {
         self.one_in(one_in).then(|| self.pick(all))
     }
 }
 
-/// What a queue does with what is over its limit.
+/// The `x-overflow` mode of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) enum Overflow {
     #[default]
@@ -46,7 +46,7 @@ impl Overflow {
     const EVERY: [Self; 3] = [Self::DropHead, Self::Reject, Self::RejectDead];
 }
 
-/// Which of what comes back rests before it is delivered again.
+/// Which requeued messages are delayed before redelivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) enum Retry {
     #[default]
@@ -67,20 +67,21 @@ pub(crate) enum Exchange {
     Fanout,
     Direct,
     Missing,
-    /// A direct exchange of the type that delays, with the fanout exchange as its alternate.
+    /// An `x-delayed-message` exchange that routes as direct, with the fanout exchange as its
+    /// alternate.
     Later,
-    /// A fanout exchange that was asked to delay.
+    /// A fanout exchange with `x-delayed` set.
     Slow,
 }
 
 impl Exchange {
-    /// Those that queues are bound to.
+    /// The exchanges that queues are bound to.
     pub(crate) const BOUND: [Self; 4] = [Self::Fanout, Self::Direct, Self::Later, Self::Slow];
 
-    /// Those that keep what says so until it is due.
+    /// The exchanges that delay messages with `x-delay`.
     pub(crate) const DELAYING: [Self; 2] = [Self::Later, Self::Slow];
 
-    /// The key that stands for a number where it routes.
+    /// Converts a number to a routing key for this exchange.
     pub(crate) fn key(self, number: u8) -> String {
         match self {
             Self::Default => format!("q{number}"),
@@ -91,12 +92,12 @@ impl Exchange {
     }
 }
 
-/// Where what dies goes. The key is that of a queue, or of the direct exchange.
+/// A dead-letter target. The key is a queue number or a binding key of the direct exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Dead {
     pub(crate) exchange: Exchange,
     pub(crate) key: Option<u8>,
-    /// What no queue takes stays.
+    /// Whether dead letters that no queue accepts stay in their source queue.
     pub(crate) at_least_once: Option<bool>,
 }
 
@@ -110,17 +111,17 @@ pub(crate) struct Arguments {
     pub(crate) expires: Option<u64>,
     pub(crate) priorities: Option<u8>,
     pub(crate) single_active: bool,
-    /// Size and age.
+    /// The deduplication size and age.
     pub(crate) once: Option<(u64, u64)>,
     pub(crate) dead: Option<Dead>,
     pub(crate) groups: bool,
-    /// Failures that are allowed.
+    /// The delivery limit.
     pub(crate) failures: Option<u64>,
-    /// How long consumers may leave a delivery unsettled; 0 is for ever.
+    /// The consumer timeout in milliseconds; 0 disables it.
     pub(crate) timeout: Option<u64>,
     pub(crate) retry: Option<Retry>,
     pub(crate) retry_min: Option<u64>,
-    /// Not below the least.
+    /// The longest retry delay; never below `retry_min`.
     pub(crate) retry_max: Option<u64>,
 }
 
@@ -128,7 +129,7 @@ pub(crate) struct Arguments {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pattern {
     All,
-    /// Those below 3.
+    /// Queues 0 to 2.
     Low,
     One(u8),
 }
@@ -145,7 +146,7 @@ pub(crate) struct Policy {
     pub(crate) says: Says,
 }
 
-/// What a policy says.
+/// The definition of a policy.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(crate) struct Says {
     pub(crate) length: Option<u64>,
@@ -156,13 +157,13 @@ pub(crate) struct Says {
     pub(crate) dead_exchange: Option<Exchange>,
     pub(crate) dead_key: Option<&'static str>,
     pub(crate) at_least_once: Option<bool>,
-    /// Below 0 is no limit.
+    /// The delivery limit; a negative value means unlimited.
     pub(crate) failures: Option<i64>,
-    /// How long consumers may leave a delivery unsettled; 0 is for ever.
+    /// The consumer timeout in milliseconds; 0 disables it.
     pub(crate) timeout: Option<u64>,
     pub(crate) retry: Option<Retry>,
     pub(crate) retry_min: Option<u64>,
-    /// Not below the least.
+    /// The longest retry delay; never below `retry_min`.
     pub(crate) retry_max: Option<u64>,
 }
 
@@ -212,7 +213,7 @@ impl Policy {
     }
 }
 
-/// The features that take part.
+/// The queue features that the test uses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Features {
     pub(crate) priorities: bool,
@@ -227,7 +228,7 @@ impl Arguments {
     fn random(random: &mut Random, features: Features) -> Self {
         let mut arguments = Self::of_any(random, features);
         if arguments.groups {
-            // A group waits for what rests of it, which is not followed here.
+            // The model does not cover groups that wait for a delayed retry.
             arguments.retry = None;
         }
         if features.dead_letters && random.one_in(3) {
@@ -276,7 +277,7 @@ impl Arguments {
                 .failures
                 .then(|| random.some(3, &[0, 1, 2]))
                 .flatten(),
-            // What `basic.get` took has that of the queue too, and costs its channel.
+            // A queue's timeout also applies to `basic.get`, and would close the channel.
             timeout: None,
             retry: random.some(4, &Retry::EVERY),
             retry_min: random.some(2, &[1, 4]),
@@ -306,7 +307,7 @@ pub(crate) struct Mail {
     pub(crate) expiration: Option<u64>,
     pub(crate) id: Option<u8>,
     pub(crate) group: Option<u8>,
-    /// How long exchanges that delay are to keep it.
+    /// The `x-delay` header, in milliseconds.
     pub(crate) delay: Option<u8>,
 }
 
@@ -332,17 +333,17 @@ impl Mail {
     }
 }
 
-/// What becomes of deliveries.
+/// How a client settles a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Acknowledge,
     Requeue,
-    /// Given back, which counts.
+    /// Requeues the message and counts a failed delivery.
     Fail,
     Reject,
 }
 
-/// One thing that is done. Numbers that name something that is there are taken modulo how much is.
+/// One operation. Each `nth` is taken modulo the number of existing objects.
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
     Declare {
@@ -410,7 +411,7 @@ pub(crate) enum Step {
     Wait {
         milliseconds: u64,
     },
-    /// One of those that wait in an exchange is taken back.
+    /// Cancels a message waiting in a delayed exchange.
     CancelDelay {
         nth: u64,
     },
@@ -420,17 +421,17 @@ pub(crate) enum Step {
         is_operator: bool,
     },
     Checkpoint,
-    /// So many steps are lost.
+    /// A crash that loses the last `lost` steps.
     Crash {
         lost: u64,
     },
     Stop,
 }
 
-/// Queues that may be there.
+/// The number of distinct queue names.
 pub(crate) const QUEUES: u8 = 5;
 
-/// Channels that are open; the last one is transactional, the first one confirms.
+/// The number of open channels. The first is in confirm mode and the last is transactional.
 pub(crate) const CHANNELS: u16 = 4;
 
 pub(crate) fn plan(seed: u64, steps: usize, features: Features) -> Vec<Step> {

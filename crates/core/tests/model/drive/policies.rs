@@ -1,4 +1,4 @@
-//! Policies as the shard takes them.
+//! Converts the model's policies to policy definitions for the shard.
 
 use menzil_core::PolicyRequest;
 use menzil_model::fact::PolicyDefinition;

@@ -1,20 +1,20 @@
-//! What waits in exchanges, as one list.
+//! The model of delayed exchanges, as one list.
 
 use super::letter::Letter;
 use super::{Host, Taken};
 use crate::plan::{Exchange, Overflow, To};
 
-/// A message that an exchange keeps until it is due. It is on disk, whatever it says.
+/// A message that an exchange holds until it is due. It is durable whatever its delivery mode.
 #[derive(Clone, Debug)]
 pub(super) struct Waiting {
     exchange: Exchange,
     due_at: u64,
     number: u64,
     letter: Letter,
-    /// The numbers of the queues that are still to get it, once others have it.
+    /// The queues that still need the message, once others have accepted it.
     left: Option<Vec<u64>>,
-    /// The numbers of the queues that it waits for since it was due. Later messages for these wait
-    /// behind it. When it is tried again is not said.
+    /// The queues that the due message is waiting for. Later messages for them wait behind it. The
+    /// retry time is unspecified.
     lines: Vec<u64>,
 }
 
@@ -37,7 +37,7 @@ impl Exchange {
 }
 
 impl Letter {
-    /// Whether it is to wait there.
+    /// Whether the exchange delays this message.
     pub(super) fn waits_in(&self, exchange: Exchange) -> bool {
         Exchange::DELAYING.contains(&exchange) && self.delay.is_some_and(|delay| delay > 0)
     }
@@ -60,7 +60,7 @@ impl Host {
             .sort_by_key(|one| (one.exchange, one.due_at, one.number));
     }
 
-    /// Exchanges with something that is due.
+    /// Returns the exchanges that have a due message.
     pub(super) fn due(&self) -> Vec<Exchange> {
         let is_due = |exchange: &Exchange| {
             let mut waiting = self.waiting.iter().filter(|one| !one.is_overdue());
@@ -69,14 +69,14 @@ impl Host {
         Exchange::DELAYING.into_iter().filter(is_due).collect()
     }
 
-    /// The first one goes where a publish would go now.
+    /// Routes the exchange's first due message by the current bindings.
     pub(super) fn send_due(&mut self, exchange: Exchange) {
         let is_it = |one: &Waiting| one.exchange == exchange && !one.is_overdue();
         let at = self.waiting.iter().position(is_it).unwrap();
         self.try_waiting(at);
     }
 
-    /// It goes to the queues that take it, and waits in its place for the others.
+    /// Enqueues a due message in the queues that accept it, and keeps it waiting for the others.
     fn try_waiting(&mut self, at: usize) {
         let one = self.waiting[at].clone();
         let targets = self.targets_of(&one);
@@ -114,7 +114,7 @@ impl Host {
             .collect()
     }
 
-    /// What may come of one more try of any that is the first of a line.
+    /// Returns the states that result from retrying any refused message that is next for a queue.
     pub(super) fn overdue_tried(&self) -> Vec<Self> {
         let is_first = |at: &usize| {
             let mut lines = self.waiting[*at].lines.iter();
@@ -131,7 +131,7 @@ impl Host {
             .collect()
     }
 
-    /// After a restart they are due as before.
+    /// Clears the refusals, because after a restart refused messages are simply due again.
     pub(super) fn forget_refusals(&mut self) {
         for one in &mut self.waiting {
             one.lines.clear();
@@ -142,7 +142,7 @@ impl Host {
         self.waiting.iter().any(Waiting::is_overdue)
     }
 
-    /// Whether a queue refuses it, and it waits for that one.
+    /// Whether the queue refuses the message and the message must wait for it.
     fn leaves(&self, queue: u8, letter: &Letter) -> bool {
         let settings = &self.queues[&queue].settings;
         let dies = settings.overflow == Overflow::RejectDead && settings.dead.is_some();
@@ -154,7 +154,7 @@ impl Host {
         self.waiting.remove(at as usize);
     }
 
-    /// When each exchange sends on what it keeps.
+    /// Returns the exchange and due time of each delayed message.
     pub(crate) fn waiting(&self) -> Vec<(Exchange, u64)> {
         let all = self.waiting.iter();
         all.map(|one| (one.exchange, one.due_at)).collect()

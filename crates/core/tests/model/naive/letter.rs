@@ -1,17 +1,17 @@
-//! A message with what became of it.
+//! A message and its dead-letter history.
 
 use crate::plan::{Mail, To};
 
-/// A message as it is published, or dead-lettered.
+/// A published or dead-lettered message.
 #[derive(Clone, Debug)]
 pub(super) struct Letter {
     pub(super) mail: Mail,
     pub(super) body: String,
     pub(super) key: String,
-    /// The header, which is negative of what has waited.
+    /// The `x-delay` header, negated once the delay has passed.
     pub(super) delay: Option<i64>,
     pub(super) deaths: Vec<Death>,
-    /// Its last place was on disk.
+    /// Whether the last queue or exchange that held the message stored it on disk.
     pub(super) is_stored: bool,
 }
 
@@ -47,12 +47,12 @@ impl Letter {
         }
     }
 
-    /// Whether a durable queue keeps it on disk.
+    /// Whether a durable queue stores the message on disk.
     pub(super) fn persists(&self) -> bool {
         self.mail.persistent || self.is_stored
     }
 
-    /// Dies in that queue, once more.
+    /// Records a dead-lettering from `queue` in the history.
     pub(super) fn die(&mut self, queue: u8, reason: Reason) {
         let same = self
             .deaths
@@ -69,7 +69,7 @@ impl Letter {
         );
     }
 
-    /// Whether it went round to that queue without anybody's doing.
+    /// Whether routing to `queue` would complete a dead-letter cycle without a rejection.
     pub(super) fn is_cycle(&self, queue: u8) -> bool {
         let Some(at) = self.deaths.iter().position(|death| death.queue == queue) else {
             return false;
@@ -80,7 +80,7 @@ impl Letter {
                 .all(|death| death.reason != Reason::Rejected)
     }
 
-    /// The body, and what the headers say of its delay and its deaths.
+    /// Formats the body with its `x-delay` and `x-death` headers.
     pub(super) fn text(&self) -> String {
         let word = |reason| match reason {
             Reason::Expired => "expired",

@@ -1,4 +1,4 @@
-//! What policies make of a queue, key by key.
+//! Computes a queue's effective settings from its arguments and policies.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::Host;
 use crate::plan::{Arguments, Exchange, Overflow, Pattern, Policy, Retry, Says};
 
-/// What a queue is set to.
+/// The effective settings of a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Settings {
     pub(super) length: Option<u64>,
@@ -22,7 +22,7 @@ pub(super) struct Settings {
     pub(super) retry_max: Option<u64>,
 }
 
-/// Where what dies goes.
+/// The dead-letter target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Dead {
     pub(super) exchange: Exchange,
@@ -30,11 +30,11 @@ pub(super) struct Dead {
     pub(super) at_least_once: bool,
 }
 
-/// Policies of one kind that are for a queue, in the order in which they are asked.
+/// The user or operator policies that match a queue, in order of precedence.
 struct Asked<'a>(Vec<&'a Policy>);
 
 impl Asked<'_> {
-    /// The first of them says it, or the next where that leaves it to others.
+    /// Returns the first policy's value for a key, falling through layered policies that lack it.
     fn say<T>(&self, key: impl Fn(&Says) -> Option<T>) -> Option<T> {
         for policy in &self.0 {
             let said = key(&policy.says);
@@ -120,7 +120,7 @@ impl Host {
         host
     }
 
-    /// Policies act on what is there.
+    /// Applies the current policies to existing queues.
     pub(super) fn apply_policies(&mut self) {
         let settings =
             |(id, queue): (&u8, &super::Queue)| (*id, self.settings_of(*id, &queue.arguments));
@@ -139,7 +139,7 @@ impl Host {
     }
 }
 
-/// The lower of two limits; but one below 0 is none, and then the higher.
+/// Returns the stricter of two limits. A negative value means unlimited.
 fn stricter(one: Option<i64>, other: Option<i64>) -> Option<i64> {
     match (one, other) {
         (Some(one), Some(other)) if one < 0 || other < 0 => Some(one.max(other)),

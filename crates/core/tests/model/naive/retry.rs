@@ -1,4 +1,4 @@
-//! What comes back: how often, how often is too much, and how long it waits.
+//! Requeued messages: delivery counts, delivery limits and delayed retry.
 
 use super::letter::Reason;
 use super::policies::Settings;
@@ -6,7 +6,7 @@ use super::{Entry, Host, Place};
 use crate::plan::Retry;
 
 impl Settings {
-    /// How long an entry waits that came back after so many failures.
+    /// Returns the retry delay after `failed` failures, if this requeue is delayed.
     fn rest(&self, failed: u64, has_failed: bool) -> Option<u64> {
         let waits = match self.retry {
             Retry::Disabled => false,
@@ -26,7 +26,7 @@ impl Settings {
 }
 
 impl Entry {
-    /// What is delivered, with what is said of its returns.
+    /// Formats the message with its delivery counts.
     pub(super) fn text(&self) -> String {
         let mut text = self.letter.text();
         if self.acquired > 0 {
@@ -59,7 +59,7 @@ impl Host {
         self.back.insert(id);
     }
 
-    /// What rests expires too.
+    /// Expires entries that await a retry.
     pub(super) fn expire_resting(&mut self, id: u8) {
         let now = self.now;
         let queue = self.queue(id);
@@ -75,7 +75,7 @@ impl Host {
         self.end(id, ended, Reason::Expired);
     }
 
-    /// Queues in which entries are to be ready again.
+    /// Returns the queues that have a due retry.
     pub(super) fn rested(&self) -> Vec<u8> {
         let now = self.now;
         let mut all = Vec::new();
@@ -87,7 +87,7 @@ impl Host {
         all
     }
 
-    /// They stand where they stood, and count.
+    /// Makes due retries ready at their original positions, and enforces the length limits.
     pub(super) fn end_rest(&mut self, id: u8) {
         let now = self.now;
         let queue = self.queue(id);

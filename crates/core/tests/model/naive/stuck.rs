@@ -1,11 +1,11 @@
-//! Dead letters on their way, and those that stay because no queue takes them.
+//! Routing of dead letters, including those blocked because no queue accepts them.
 
 use super::letter::{Letter, Reason};
 use super::{Host, Source, Taken};
 use crate::plan::Overflow;
 
 impl Host {
-    /// Sends on what died in a queue. False where it is to stay there.
+    /// Routes a dead letter from `queue`. Returns false if it must stay there.
     pub(super) fn send_on(
         &mut self,
         queue: u8,
@@ -19,7 +19,7 @@ impl Host {
         let Some(dead) = of.settings.dead.clone() else {
             return true;
         };
-        // What a length limit drops has no place to stay.
+        // A message dropped by a length limit cannot stay in its queue.
         let may_stay = may_stay && reason != Reason::MaxLength;
         let is_strict = may_stay && dead.at_least_once;
         let stays = is_strict || (may_stay && of.settings.overflow == Overflow::Reject);
@@ -45,7 +45,8 @@ impl Host {
         true
     }
 
-    /// Where some are stuck the next may wait for the next try with them.
+    /// Returns the state in which the next dead letter waits behind the blocked ones, if there are
+    /// any.
     pub(super) fn waiting_behind(&self, source: Source) -> Option<Self> {
         let Source::Queue(id) = source else {
             return None;
@@ -60,7 +61,8 @@ impl Host {
         Some(next)
     }
 
-    /// What may come of one more try of any that is stuck, or overdue.
+    /// Returns the states that result from retrying any blocked dead letter or refused delayed
+    /// message.
     pub(super) fn unstuck(&self) -> Vec<Self> {
         let mut all = self.overdue_tried();
         for (id, queue) in &self.queues {
@@ -75,7 +77,7 @@ impl Host {
         all
     }
 
-    /// Whether a queue has letters that could all go on, and still has them.
+    /// Whether a queue still holds blocked dead letters that could all be routed now.
     pub(crate) fn has_forgotten(&self) -> bool {
         self.queues.iter().any(|(id, queue)| {
             let goes = |(entry, reason): &(super::Entry, Reason)| {

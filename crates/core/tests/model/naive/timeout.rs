@@ -1,12 +1,13 @@
-//! Consumers that leave deliveries unsettled for too long.
+//! Consumer timeouts.
 
 use super::{Checked, Host};
 
-/// The number of no queue.
+/// A queue number that no queue has.
 const NONE: u64 = 0;
 
 impl Host {
-    /// They are cancelled, and what they hold goes back; settling it later has no effect.
+    /// Cancels timed-out consumers and requeues their messages. A late acknowledgement has no
+    /// effect.
     pub(super) fn time_out(&mut self) -> Checked {
         let late = self.late();
         for (number, channel, tag) in &late {
@@ -33,7 +34,7 @@ impl Host {
         Ok(())
     }
 
-    /// Number, channel and tag of each.
+    /// Returns the number, channel and tag of each timed-out consumer.
     pub(super) fn late(&self) -> Vec<(u64, u16, String)> {
         let consumers = self.queues.values().flat_map(|queue| &queue.consumers);
         let is_late = |one: &&super::Consumer| {
