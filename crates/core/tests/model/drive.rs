@@ -12,11 +12,11 @@ use menzil_core::{
 use menzil_model::fact::Content;
 use menzil_model::{DeliveryTag, Fact, Message, Name, Properties, Sequence, Table, Value};
 
-use crate::naive::{Event, Host};
 use crate::plan::{
     Arguments, CHANNELS, Exchange, Features, Mail, Overflow, Policy, Random, Retry, Step, To,
     Verdict,
 };
+use crate::reference::{Event, Host};
 use crate::support::{Seen, World, arguments, body_of, key, name};
 
 /// The number of recent steps kept for simulating a crash.

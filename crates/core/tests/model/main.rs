@@ -17,10 +17,10 @@
 mod drive;
 #[path = "../shard/follower.rs"]
 mod follower;
-mod naive;
 #[path = "../shard/pager.rs"]
 mod pager;
 mod plan;
+mod reference;
 #[expect(dead_code, reason = "more is in it than this test asks for")]
 #[path = "../shard/support.rs"]
 mod support;
