@@ -4,8 +4,8 @@ use menzil_core::{Refusal, Reply, Request, ShardSettings};
 use menzil_model::{ConnectionId, DeliveryTag, Value};
 use proptest::prelude::*;
 
+use crate::reference::{Twin, play, step};
 use crate::support::{Seen, World, arguments, key, name};
-use crate::twin::{Twin, play, step};
 
 fn priority(priority: i64) -> menzil_model::Table {
     arguments(&[("x-priority", Value::I64(priority))])

@@ -4,8 +4,8 @@ use menzil_core::{Command, Effect, Output, Reply, Request, ShardSettings};
 use menzil_model::{Table, Value};
 use proptest::prelude::*;
 
+use crate::reference::{Twin, play, step};
 use crate::support::{Seen, World, arguments, body_of, key, name};
-use crate::twin::{Twin, play, step};
 
 fn grouped(extra: &[(&str, Value<'_>)]) -> Table {
     let mut all = vec![("x-group-header", Value::LongString(b"group"))];
