@@ -8,7 +8,7 @@
     clippy::disallowed_methods,
     clippy::disallowed_types,
     clippy::cast_precision_loss,
-    reason = "it measures and tells"
+    reason = "the example measures and prints"
 )]
 
 use std::time::Instant;
@@ -19,12 +19,12 @@ use menzil_model::{ChannelId, ConnectionId, Fact, Name, Properties, Table};
 
 /// A log that counts records and stores nothing.
 #[derive(Default)]
-struct Nowhere {
+struct CountingLog {
     index: u64,
     released: u64,
 }
 
-impl Log for Nowhere {
+impl Log for CountingLog {
     fn append(&mut self, _: &Fact, _: u32) -> u64 {
         self.index += 1;
         self.index
@@ -51,7 +51,7 @@ impl Log for Nowhere {
 
 struct World {
     shard: Shard,
-    log: Nowhere,
+    log: CountingLog,
     effects: Vec<Effect>,
     key: ChannelKey,
 }
@@ -61,7 +61,7 @@ impl World {
         let connection = ConnectionId(1);
         let mut world = Self {
             shard: Shard::new(menzil_core::ShardSettings::default()),
-            log: Nowhere::default(),
+            log: CountingLog::default(),
             effects: Vec::new(),
             key: ChannelKey {
                 connection,

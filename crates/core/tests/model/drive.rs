@@ -13,7 +13,7 @@ use menzil_model::fact::Content;
 use menzil_model::{DeliveryTag, Fact, Message, Name, Properties, Sequence, Table, Value};
 
 use crate::plan::{
-    Arguments, CHANNELS, Exchange, Features, Mail, Overflow, Policy, Random, Retry, Step, To,
+    Arguments, CHANNELS, Exchange, Features, Input, Overflow, Policy, Random, Retry, Step, To,
     Verdict,
 };
 use crate::reference::{Event, Host};
@@ -322,17 +322,21 @@ impl Pair {
             } => {
                 vec![on(1, Request::QueueUnbind(bind(*queue, *exchange, *key)))]
             }
-            Step::Publish { channel, mail } => {
+            Step::Publish { channel, input } => {
                 vec![on(
                     *channel,
-                    self.publish(mail, &self.host().next_body(mail.padding)),
+                    self.publish(input, &self.host().next_body(input.padding)),
                 )]
             }
-            Step::Transaction { mails, commit } => {
+            Step::Transaction { inputs, commit } => {
                 let mut host = self.host().clone();
-                let publish =
-                    |mail: &Mail| on(CHANNELS, self.publish(mail, &host.take_body(mail.padding)));
-                let mut commands: Vec<_> = mails.iter().map(publish).collect();
+                let publish = |input: &Input| {
+                    on(
+                        CHANNELS,
+                        self.publish(input, &host.take_body(input.padding)),
+                    )
+                };
+                let mut commands: Vec<_> = inputs.iter().map(publish).collect();
                 commands.push(on(
                     CHANNELS,
                     if *commit {
@@ -457,23 +461,23 @@ impl Pair {
         }
     }
 
-    fn publish(&self, mail: &Mail, body: &str) -> Request {
-        let (exchange, routing_key) = match mail.to {
+    fn publish(&self, input: &Input, body: &str) -> Request {
+        let (exchange, routing_key) = match input.to {
             To::Queue(queue) => (Exchange::Default, queue_name(queue)),
             To::Fanout => (Exchange::Fanout, Name::empty()),
             To::Direct(key) => (Exchange::Direct, name(&key.to_string())),
             To::Later(key) => (Exchange::Later, name(&key.to_string())),
             To::Slow => (Exchange::Slow, Name::empty()),
         };
-        let id = mail.id.map(|id| id.to_string());
-        let group = mail.group.map(|group| ("group", Value::U8(group)));
-        let delay = mail.delay.map(|delay| ("x-delay", Value::U8(delay)));
+        let id = input.id.map(|id| id.to_string());
+        let group = input.group.map(|group| ("group", Value::U8(group)));
+        let delay = input.delay.map(|delay| ("x-delay", Value::U8(delay)));
         let fields: Vec<_> = group.into_iter().chain(delay).collect();
         let headers = (!fields.is_empty()).then(|| arguments(&fields));
-        let expiration = mail.expiration.map(|time| time.to_string());
+        let expiration = input.expiration.map(|time| time.to_string());
         let properties = Properties {
-            delivery_mode: Some(if mail.persistent { 2 } else { 1 }),
-            priority: mail.priority,
+            delivery_mode: Some(if input.persistent { 2 } else { 1 }),
+            priority: input.priority,
             expiration: expiration.as_deref().map(str::as_bytes),
             message_id: id.as_deref().map(str::as_bytes),
             headers: headers.as_ref().map(Table::as_bytes),
@@ -485,23 +489,23 @@ impl Pair {
         Request::Publish(Publish {
             exchange: name(exchange_name(exchange)),
             routing_key,
-            mandatory: mail.mandatory,
+            mandatory: input.mandatory,
             properties: Bytes::from(bytes),
             body: parts.map(Bytes::copy_from_slice).collect(),
         })
     }
 
     /// Waits for blocked dead letters, which are retried every second.
-    fn wait_for_letters(&mut self) -> Result<(), String> {
+    fn wait_for_dead_letters(&mut self) -> Result<(), String> {
         for _ in 0..TRIES {
-            if !self.host().has_forgotten() {
+            if !self.host().has_stalled_letters() {
                 break;
             }
             self.step(&Step::Wait { milliseconds: 1000 })?;
         }
-        self.hosts.retain(|host| !host.has_forgotten());
+        self.hosts.retain(|host| !host.has_stalled_letters());
         if self.hosts.is_empty() && !self.is_lost {
-            return Err("letters stay that could go on".to_owned());
+            return Err("routable dead letters are still blocked".to_owned());
         }
         Ok(())
     }
@@ -513,7 +517,7 @@ impl Pair {
         if self.is_lost {
             return Ok(false);
         }
-        self.wait_for_letters()?;
+        self.wait_for_dead_letters()?;
         if self.is_lost {
             return Ok(false);
         }

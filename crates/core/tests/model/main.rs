@@ -11,7 +11,7 @@
     clippy::print_stdout,
     clippy::unwrap_used,
     clippy::wildcard_enum_match_arm,
-    reason = "a test may fail where it stands"
+    reason = "tests may panic"
 )]
 
 mod drive;
@@ -21,7 +21,7 @@ mod follower;
 mod pager;
 mod plan;
 mod reference;
-#[expect(dead_code, reason = "more is in it than this test asks for")]
+#[expect(dead_code, reason = "this test uses only some of the helpers")]
 #[path = "../shard/support.rs"]
 mod support;
 

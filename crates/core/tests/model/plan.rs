@@ -143,12 +143,12 @@ pub(crate) struct Policy {
     pub(crate) apply_to: &'static str,
     pub(crate) priority: i8,
     pub(crate) is_layered: bool,
-    pub(crate) says: Says,
+    pub(crate) says: Definition,
 }
 
 /// The definition of a policy.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub(crate) struct Says {
+pub(crate) struct Definition {
     pub(crate) length: Option<u64>,
     pub(crate) bytes: Option<u64>,
     pub(crate) overflow: Option<Overflow>,
@@ -167,7 +167,7 @@ pub(crate) struct Says {
     pub(crate) retry_max: Option<u64>,
 }
 
-impl Says {
+impl Definition {
     fn random(random: &mut Random, is_operator: bool) -> Self {
         let mut says = Self::default();
         for _ in 0..=random.below(3) {
@@ -208,7 +208,7 @@ impl Policy {
             apply_to: random.pick(&["all", "queues", "classic_queues", "quorum_queues"]),
             priority: random.pick(&[0, 0, 1, 2]),
             is_layered: random.one_in(3),
-            says: Says::random(random, is_operator),
+            says: Definition::random(random, is_operator),
         }
     }
 }
@@ -298,7 +298,7 @@ pub(crate) enum To {
 
 /// A message to be published.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Mail {
+pub(crate) struct Input {
     pub(crate) to: To,
     pub(crate) persistent: bool,
     pub(crate) mandatory: bool,
@@ -311,7 +311,7 @@ pub(crate) struct Mail {
     pub(crate) delay: Option<u8>,
 }
 
-impl Mail {
+impl Input {
     fn random(random: &mut Random) -> Self {
         Self {
             to: match random.below(12) {
@@ -369,10 +369,10 @@ pub(crate) enum Step {
     },
     Publish {
         channel: u16,
-        mail: Mail,
+        input: Input,
     },
     Transaction {
-        mails: Vec<Mail>,
+        inputs: Vec<Input>,
         commit: bool,
     },
     Consume {
@@ -464,11 +464,11 @@ fn step(random: &mut Random, features: Features) -> Step {
         },
         16..46 => Step::Publish {
             channel,
-            mail: Mail::random(random),
+            input: Input::random(random),
         },
         46..49 => Step::Transaction {
-            mails: (0..=random.below(5))
-                .map(|_| Mail::random(random))
+            inputs: (0..=random.below(5))
+                .map(|_| Input::random(random))
                 .collect(),
             commit: !random.one_in(4),
         },

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use self::delays::Waiting;
 use self::letter::{Letter, Reason};
 use self::policies::Settings;
-use crate::plan::{Arguments, CHANNELS, Exchange, Mail, Overflow, Policy, Step, Verdict};
+use crate::plan::{Arguments, CHANNELS, Exchange, Input, Overflow, Policy, Step, Verdict};
 
 /// The maximum number of intermediate states explored in one step.
 const ORDERS_MAX: usize = 2000;
@@ -272,7 +272,7 @@ impl Host {
     ) -> Result<Option<Vec<Self>>, String> {
         let mut start = self.clone();
         start.events = events.to_vec().into();
-        start.carry_out(step)?;
+        start.apply_step(step)?;
         let (mut open, mut done) = (vec![start], Vec::new());
         let (mut known, mut why) = (BTreeSet::new(), String::new());
         let mut begun = BTreeSet::new();
@@ -284,7 +284,7 @@ impl Host {
                 return Ok(None);
             }
             // A blocked message may be retried at any time.
-            open.extend(host.unstuck());
+            open.extend(host.retry_blocked());
             // Other messages may be dead-lettered while a delivery waits for a disk read.
             let reads = host
                 .events
@@ -313,7 +313,7 @@ impl Host {
             for source in early {
                 open.extend(host.waiting_behind(source));
                 let mut next = host.clone();
-                match next.bury(source) {
+                match next.process(source) {
                     Ok(()) => open.push(next),
                     Err(text) => why = text,
                 }
@@ -322,7 +322,7 @@ impl Host {
             if !known.insert(host.signature()) {
                 continue;
             }
-            open.extend(host.unstuck());
+            open.extend(host.retry_blocked());
             if pending.is_empty() {
                 match host.finish() {
                     Ok(()) => done.push(host),
@@ -336,7 +336,7 @@ impl Host {
             for source in pending {
                 open.extend(host.waiting_behind(source));
                 let mut next = host.clone();
-                match next.bury(source) {
+                match next.process(source) {
                     Ok(()) => open.push(next),
                     Err(text) => why = text,
                 }
@@ -349,7 +349,7 @@ impl Host {
         }
     }
 
-    fn carry_out(&mut self, step: &Step) -> Checked {
+    fn apply_step(&mut self, step: &Step) -> Checked {
         match step {
             Step::Declare {
                 queue,
@@ -400,8 +400,8 @@ impl Host {
                 self.bindings.remove(&(*exchange, *key, *queue));
                 self.said(1, "QueueUnbindOk")
             }
-            Step::Publish { channel, mail } => self.publish(*channel, mail),
-            Step::Transaction { mails, commit } => self.transaction(mails, *commit),
+            Step::Publish { channel, input } => self.publish(*channel, input),
+            Step::Transaction { inputs, commit } => self.transaction(inputs, *commit),
             Step::Consume {
                 channel,
                 queue,
@@ -484,13 +484,13 @@ impl Host {
                 Ok(())
             }
             Step::Recover { channel } => {
-                self.give_back_all(*channel, Verdict::Requeue);
+                self.requeue_all(*channel, Verdict::Requeue);
                 self.said(*channel, "RecoverOk")
             }
             Step::Reopen { channel } => {
                 let number = *channel;
                 self.remove_consumers(|one| one.channel == number);
-                self.give_back_all(number, Verdict::Fail);
+                self.requeue_all(number, Verdict::Fail);
                 let confirms = self.channel(number).confirms.map(|_| 0);
                 *self.channel(number) = Channel {
                     confirms,
@@ -506,7 +506,7 @@ impl Host {
             Step::Wait { milliseconds } => {
                 self.now += milliseconds;
                 self.expire();
-                self.leases_end = !self.ended_leases().is_empty();
+                self.leases_end = !self.expired_queues().is_empty();
                 Ok(())
             }
             Step::CancelDelay { nth } => {
@@ -593,12 +593,12 @@ impl Host {
         }
     }
 
-    fn publish(&mut self, channel: u16, mail: &Mail) -> Checked {
-        let body = self.take_body(mail.padding);
-        let letter = Letter::new(mail, &body);
-        let exchange = Exchange::of(mail.to);
+    fn publish(&mut self, channel: u16, input: &Input) -> Checked {
+        let body = self.take_body(input.padding);
+        let letter = Letter::new(input, &body);
+        let exchange = Exchange::of(input.to);
         let targets = self.route(exchange, &letter.key);
-        let is_returned = targets.is_empty() && mail.mandatory;
+        let is_returned = targets.is_empty() && input.mandatory;
         if is_returned {
             self.said(channel, &format!("Return {body}"))?;
         }
@@ -627,31 +627,31 @@ impl Host {
         let mut accepted = true;
         for (queue, verdict) in verdicts {
             match verdict {
-                Taken::Duplicate => {}
-                Taken::Refused => {
+                Admission::Duplicate => {}
+                Admission::Refused => {
                     accepted = false;
                     let settings = &self.queues[&queue].settings;
                     if settings.overflow == Overflow::RejectDead && settings.dead.is_some() {
                         self.refused.push_back((queue, letter.clone()));
                     }
                 }
-                Taken::Stored => self.enter(queue, vec![letter.clone()]),
+                Admission::Stored => self.enter(queue, vec![letter.clone()]),
             }
         }
         accepted
     }
 
     /// Decides how the queue handles a message that follows `before` in the same transaction.
-    fn verdict(&self, queue: u8, letter: &Letter, before: &[Letter]) -> Taken {
-        let (mail, body) = (&letter.mail, &letter.body);
+    fn verdict(&self, queue: u8, letter: &Letter, before: &[Letter]) -> Admission {
+        let (input, body) = (&letter.input, &letter.body);
         let of = &self.queues[&queue];
         let durable = |letter: &Letter| letter.persists() && of.durable;
         if let (Some((size, age)), Some(id), true) =
-            (of.arguments.once, mail.id, letter.deaths.is_empty())
+            (of.arguments.once, input.id, letter.deaths.is_empty())
         {
             let before = before
                 .iter()
-                .filter_map(|one| Some((one.mail.id?, self.now, durable(one))));
+                .filter_map(|one| Some((one.input.id?, self.now, durable(one))));
             let seen: Vec<_> = of.seen.iter().copied().chain(before).collect();
             let known = |kind: bool| {
                 let kind = seen.iter().rev().filter(|one| one.2 == kind);
@@ -659,22 +659,22 @@ impl Host {
                 last.any(|one| one.0 == id && self.now < one.1 + age)
             };
             if known(true) || (!durable(letter) && known(false)) {
-                return Taken::Duplicate;
+                return Admission::Duplicate;
             }
         }
         if of.settings.overflow != Overflow::DropHead {
             let all = before.iter().map(|one| one.body.len()).sum::<usize>() + body.len();
             let count = before.len() as u64 + 1;
             let is_over = of.is_over(of.ready.len() as u64 + count, of.bytes() + all as u64);
-            if is_over && self.appetite(queue) < count {
-                return Taken::Refused;
+            if is_over && self.capacity(queue) < count {
+                return Admission::Refused;
             }
         }
-        Taken::Stored
+        Admission::Stored
     }
 
     /// Returns how many more messages the queue's consumers can accept now.
-    fn appetite(&self, queue: u8) -> u64 {
+    fn capacity(&self, queue: u8) -> u64 {
         let queue = &self.queues[&queue];
         if !queue.ready.is_empty() {
             return 0;
@@ -709,19 +709,19 @@ impl Host {
     /// Enqueues messages together, then drops the excess from the head. Messages that consumers
     /// accept at once do not count against the limit.
     fn enter(&mut self, queue: u8, letters: Vec<Letter>) {
-        let appetite = self.appetite(queue);
+        let capacity = self.capacity(queue);
         let now = self.now;
         let mut places = BTreeSet::new();
         for mut letter in letters {
-            let mail = letter.mail;
+            let input = letter.input;
             let is_new = letter.deaths.is_empty();
             let number = self.number();
             let of = self.queue(queue);
-            let own = mail.expiration.filter(|_| is_new);
+            let own = input.expiration.filter(|_| is_new);
             let ttl = [own, of.settings.ttl].into_iter().flatten().min();
             let durable = letter.persists() && of.durable;
             letter.is_stored = durable;
-            if let (Some(_), Some(id), true) = (of.arguments.once, mail.id, is_new) {
+            if let (Some(_), Some(id), true) = (of.arguments.once, input.id, is_new) {
                 of.seen.push((id, now, durable));
             }
             let entry = Entry {
@@ -734,29 +734,29 @@ impl Host {
                 holder: None,
             };
             let highest = of.arguments.priorities.unwrap_or(0);
-            let place = (255 - mail.priority.unwrap_or(0).min(highest), number);
+            let place = (255 - input.priority.unwrap_or(0).min(highest), number);
             of.ready.insert(place, entry);
             places.insert(place);
         }
         // A queue with a dead-letter exchange drops its excess later, after dispatch.
         if self.queue(queue).settings.dead.is_none() {
-            let taken = places.into_iter().take(appetite.min(1 << 20) as usize);
+            let taken = places.into_iter().take(capacity.min(1 << 20) as usize);
             let taken: BTreeSet<Place> = taken.collect();
             self.queue(queue).drop_head(&taken);
         }
     }
 
-    fn transaction(&mut self, mails: &[Mail], commit: bool) -> Checked {
+    fn transaction(&mut self, inputs: &[Input], commit: bool) -> Checked {
         let channel = CHANNELS;
         let mut entering: BTreeMap<u8, Vec<Letter>> = BTreeMap::new();
         let mut kept: Vec<(Exchange, Letter)> = Vec::new();
         let (mut returned, mut refused) = (Vec::new(), false);
-        for mail in mails {
-            let body = self.take_body(mail.padding);
-            let letter = Letter::new(mail, &body);
-            let exchange = Exchange::of(mail.to);
+        for input in inputs {
+            let body = self.take_body(input.padding);
+            let letter = Letter::new(input, &body);
+            let exchange = Exchange::of(input.to);
             let targets = self.route(exchange, &letter.key);
-            if targets.is_empty() && mail.mandatory {
+            if targets.is_empty() && input.mandatory {
                 returned.push(format!("Return {body}"));
                 continue;
             }
@@ -767,9 +767,9 @@ impl Host {
             for queue in targets {
                 let before = entering.entry(queue).or_default();
                 match self.verdict(queue, &letter, before) {
-                    Taken::Duplicate => {}
-                    Taken::Refused => refused = true,
-                    Taken::Stored => before.push(letter.clone()),
+                    Admission::Duplicate => {}
+                    Admission::Refused => refused = true,
+                    Admission::Stored => before.push(letter.clone()),
                 }
             }
         }
@@ -860,8 +860,8 @@ impl Host {
         match verdict {
             Verdict::Acknowledge => {}
             Verdict::Reject => self.end(out.queue, vec![entry], Reason::Rejected),
-            Verdict::Requeue => self.give_back(out.queue, out.place, entry, false),
-            Verdict::Fail => self.give_back(out.queue, out.place, entry, true),
+            Verdict::Requeue => self.requeue_entry(out.queue, out.place, entry, false),
+            Verdict::Fail => self.requeue_entry(out.queue, out.place, entry, true),
         }
     }
 
@@ -878,7 +878,7 @@ impl Host {
         }
     }
 
-    fn give_back_all(&mut self, channel: u16, verdict: Verdict) {
+    fn requeue_all(&mut self, channel: u16, verdict: Verdict) {
         let tags: Vec<u64> = self.channel(channel).out.keys().copied().collect();
         for tag in tags {
             self.settle(channel, tag, verdict);
@@ -898,13 +898,13 @@ impl Host {
             if of.settings.dead.is_none() {
                 of.drop_head(&BTreeSet::new());
             } else {
-                self.shed(queue);
+                self.drop_excess(queue);
             }
         }
     }
 
     /// Dead-letters messages from the head while the queue is over its limit.
-    fn shed(&mut self, queue: u8) {
+    fn drop_excess(&mut self, queue: u8) {
         let of = self.queue(queue);
         let mut over = Vec::new();
         while of.settings.overflow == Overflow::DropHead
@@ -952,8 +952,8 @@ impl Host {
             .map(|place| of.ready.remove(place).unwrap())
             .collect();
         self.end(queue, ended, Reason::Expired);
-        self.expire_resting(queue);
-        self.shed(queue);
+        self.expire_retrying(queue);
+        self.drop_excess(queue);
     }
 
     /// Returns the queues with no unmatched deliveries in this step.
@@ -972,27 +972,27 @@ impl Host {
     }
 
     /// Performs one item of pending work from `source`.
-    fn bury(&mut self, source: Source) -> Checked {
+    fn process(&mut self, source: Source) -> Checked {
         match source {
             Source::Refused => {
                 let (queue, letter) = self.refused.pop_front().unwrap();
-                self.send_on(queue, letter, Reason::MaxLength, false);
+                self.dead_letter(queue, letter, Reason::MaxLength, false);
             }
             Source::Queue(queue) => {
                 let (entry, reason) = self.queue(queue).dying.pop_front().unwrap();
-                if !self.send_on(queue, entry.letter.clone(), reason, true) {
+                if !self.dead_letter(queue, entry.letter.clone(), reason, true) {
                     self.queue(queue).stuck.push((entry, reason));
                 }
             }
             Source::Delay(exchange) => self.send_due(exchange),
-            Source::Rest(queue) => self.end_rest(queue),
+            Source::Rest(queue) => self.end_retry(queue),
             Source::Late => return self.time_out(),
-            Source::Leases => self.end_leases(),
+            Source::Leases => self.delete_expired_queues(),
         }
         Ok(())
     }
 
-    fn ended_leases(&self) -> Vec<u8> {
+    fn expired_queues(&self) -> Vec<u8> {
         let now = self.now;
         let ended = |queue: &Queue| {
             let lease = queue.settings.expires;
@@ -1005,9 +1005,9 @@ impl Host {
             .collect()
     }
 
-    fn end_leases(&mut self) {
+    fn delete_expired_queues(&mut self) {
         self.leases_end = false;
-        for queue in self.ended_leases() {
+        for queue in self.expired_queues() {
             self.queues.remove(&queue);
             self.bindings.retain(|(_, _, to)| *to != queue);
         }
@@ -1027,10 +1027,10 @@ impl Host {
         let dying = self.dying.iter().copied().map(Source::Queue);
         let refused = (!self.refused.is_empty()).then_some(Source::Refused);
         let due = self.due().into_iter().map(Source::Delay);
-        let rested = self.rested().into_iter().map(Source::Rest);
+        let due_retries = self.due_retries().into_iter().map(Source::Rest);
         let late = (!self.late().is_empty()).then_some(Source::Late);
         let leases = self.leases_end.then_some(Source::Leases);
-        let all = dying.chain(refused).chain(due).chain(rested);
+        let all = dying.chain(refused).chain(due).chain(due_retries);
         all.chain(late).chain(leases).collect()
     }
 
@@ -1107,13 +1107,13 @@ impl Host {
             return Ok(());
         };
         let now = self.now;
-        let is_taker = |one: &Consumer| one.tag == *consumer && one.channel == *channel;
+        let is_target = |one: &Consumer| one.tag == *consumer && one.channel == *channel;
         let mut queues = self.queues.iter();
         let found = queues.find_map(|(id, queue)| {
             Some((
                 *id,
                 queue,
-                queue.consumers.iter().find(|one| is_taker(one))?,
+                queue.consumers.iter().find(|one| is_target(one))?,
             ))
         });
         let Some((id, queue, one)) = found else {
@@ -1147,7 +1147,7 @@ impl Host {
             if takers.is_empty() {
                 continue;
             }
-            if is_it(entry) && takers.iter().any(|one| is_taker(one)) {
+            if is_it(entry) && takers.iter().any(|one| is_target(one)) {
                 found = Some(*place);
                 break;
             }
@@ -1156,7 +1156,7 @@ impl Host {
         let Some(place) = found else {
             return Err(format!("{event:?}: nobody may take more of {queue:?}"));
         };
-        let (no_ack, number, taker) = (one.no_ack, queue.number, one.number);
+        let (no_ack, number, chosen) = (one.no_ack, queue.number, one.number);
         let queue = self.queue(id);
         let ended = before
             .iter()
@@ -1165,12 +1165,12 @@ impl Host {
         let mut entry = queue.ready.remove(&place).unwrap();
         if !no_ack {
             entry.redelivered = Some(true);
-            entry.holder = Some(taker);
+            entry.holder = Some(chosen);
             queue.out.insert(place, entry);
             queue
                 .consumers
                 .iter_mut()
-                .find(|one| is_taker(one))
+                .find(|one| is_target(one))
                 .unwrap()
                 .unsettled += 1;
         }
@@ -1182,7 +1182,7 @@ impl Host {
                 queue: id,
                 number,
                 place,
-                consumer: Some(taker),
+                consumer: Some(chosen),
                 since: now,
             };
             state.out.insert(*tag, out);
@@ -1213,8 +1213,8 @@ impl Host {
             queue.used_at = now;
         }
         // Requeued messages count against the limits again, unless they have expired.
-        for queue in self.rested() {
-            self.end_rest(queue);
+        for queue in self.due_retries() {
+            self.end_retry(queue);
         }
         self.expire();
         for queue in self.queues.values_mut() {
@@ -1326,7 +1326,7 @@ impl Host {
 }
 
 /// How a queue handles a published message.
-enum Taken {
+enum Admission {
     Stored,
     Duplicate,
     Refused,
@@ -1335,10 +1335,10 @@ enum Taken {
 impl Queue {
     /// Returns an entry of the same group that is unacknowledged or awaits a retry.
     fn held(&self, entry: &Entry) -> Option<&Entry> {
-        let group = entry.letter.mail.group.filter(|_| self.arguments.groups)?;
+        let group = entry.letter.input.group.filter(|_| self.arguments.groups)?;
         let resting = self.resting.values().map(|(_, other)| other);
         let mut away = self.out.values().chain(resting);
-        away.find(|other| other.letter.mail.group == Some(group))
+        away.find(|other| other.letter.input.group == Some(group))
     }
 
     fn bytes(&self) -> u64 {

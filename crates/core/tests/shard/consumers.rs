@@ -4,7 +4,7 @@ use menzil_core::{Refusal, Reply, Request, ShardSettings};
 use menzil_model::{ConnectionId, DeliveryTag, Value};
 use proptest::prelude::*;
 
-use crate::reference::{Twin, play, step};
+use crate::reference::{Reference, play, step};
 use crate::support::{Seen, World, arguments, key, name};
 
 fn priority(priority: i64) -> menzil_model::Table {
@@ -83,7 +83,11 @@ fn a_single_active_consumer_hands_over_by_priority_then_age() {
     let close = |channel| menzil_core::Command::ChannelClosed(key(1, channel));
     let effects = world.execute(close(2));
     let given = crate::support::seen(&effects);
-    assert_eq!(delivered(&given), [(1, "1")], "the young one has it now");
+    assert_eq!(
+        delivered(&given),
+        [(1, "1")],
+        "the second consumer is active"
+    );
     world.publish("", "q", "2");
     let effects = world.execute(close(3));
     assert_eq!(
@@ -105,12 +109,16 @@ fn a_higher_priority_consumer_becomes_active_once_all_deliveries_are_acknowledge
     let seen = world.consume_with(key(1, 3), "q", "second", priority(100));
     assert_eq!(delivered(&seen), []);
     let seen = world.publish("", "q", "2");
-    assert_eq!(delivered(&seen), [], "nobody gets more meanwhile");
+    assert_eq!(delivered(&seen), [], "no deliveries during the handover");
     let seen = world.ack(key(1, 2), 1);
     assert_eq!(delivered(&seen), [(1, "2")]);
     let seen = world.publish("", "q", "3");
     assert_eq!(delivered(&seen), [(2, "3")], "deliveries go on");
-    assert_eq!(world.ack(key(1, 3), 1), [], "and it was the second one's");
+    assert_eq!(
+        world.ack(key(1, 3), 1),
+        [],
+        "the second consumer had the delivery"
+    );
 }
 
 #[test]
@@ -145,7 +153,7 @@ fn a_single_active_quorum_queue_refuses_basic_get() {
     assert_eq!(world.get("q"), [Seen::Reply(Reply::GetEmpty)]);
 }
 
-fn declare_impatient(world: &mut World, timeout: i64) {
+fn declare_with_timeout(world: &mut World, timeout: i64) {
     let table = arguments(&[("x-consumer-timeout", Value::I64(timeout))]);
     world.declare_with("q", true, table);
 }
@@ -153,7 +161,7 @@ fn declare_impatient(world: &mut World, timeout: i64) {
 #[test]
 fn a_timeout_cancels_only_the_late_consumer() {
     let mut world = World::new();
-    declare_impatient(&mut world, 1000);
+    declare_with_timeout(&mut world, 1000);
     world.open(key(1, 2));
     world.qos(key(1, 1), 2);
     world.consume(key(1, 1), "q", "slow");
@@ -184,14 +192,18 @@ fn a_timeout_cancels_only_the_late_consumer() {
     );
     assert_eq!(world.ack(key(1, 2), 1), []);
     assert_eq!(world.ack(key(1, 2), 2), []);
-    assert_eq!(world.tick(10_000), [], "who has settled is not late");
+    assert_eq!(
+        world.tick(10_000),
+        [],
+        "no timeout after the acknowledgements"
+    );
     assert_eq!(world.shard.queues()[0].unsettled, 0);
 }
 
 #[test]
 fn a_consumer_timeout_overrides_the_queue_timeout_and_zero_disables_it() {
     let mut world = World::new();
-    declare_impatient(&mut world, 1000);
+    declare_with_timeout(&mut world, 1000);
     let timeout = |time| arguments(&[("x-consumer-timeout", Value::I32(time))]);
     for (channel, tag, time) in [(2, "short", 100), (3, "none", 0)] {
         world.open(key(1, channel));
@@ -214,7 +226,7 @@ fn a_consumer_timeout_overrides_the_queue_timeout_and_zero_disables_it() {
 #[test]
 fn a_timeout_closes_the_channel_of_a_client_without_cancel_notification() {
     let mut world = World::new();
-    declare_impatient(&mut world, 100);
+    declare_with_timeout(&mut world, 100);
     world.execute(menzil_core::Command::ConnectionOpened {
         connection: ConnectionId(2),
         user: name("guest"),
@@ -234,7 +246,7 @@ fn a_timeout_closes_the_channel_of_a_client_without_cancel_notification() {
 #[test]
 fn an_uncommitted_acknowledgement_does_not_prevent_the_timeout() {
     let mut world = World::new();
-    declare_impatient(&mut world, 100);
+    declare_with_timeout(&mut world, 100);
     world.open(key(1, 2));
     world.request(key(1, 2), Request::TxSelect);
     world.consume(key(1, 2), "q", "t");
@@ -252,7 +264,7 @@ fn too_many_timed_out_deliveries_close_the_channel() {
         credit_bytes: 1 << 30,
         ..ShardSettings::default()
     });
-    declare_impatient(&mut world, 100);
+    declare_with_timeout(&mut world, 100);
     let publish = menzil_core::Publish {
         exchange: name(""),
         routing_key: name("q"),
@@ -308,7 +320,7 @@ proptest! {
             ("x-single-active-consumer", Value::Bool(single_active)),
             ("x-consumer-timeout", Value::I64(timeout.unwrap_or_default().cast_signed())),
         ]);
-        let twin = Twin::new(single_active, false).with_timeout(timeout);
+        let twin = Reference::new(single_active, false).with_timeout(timeout);
         play(World::with(small(content)), twin, queue, &steps);
     }
 }

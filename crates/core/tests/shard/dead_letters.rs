@@ -359,7 +359,7 @@ fn a_long_dead_letter_chain_is_processed_without_recursion() {
     assert_eq!(
         world.ready("end"),
         0,
-        "a turn makes so many moves and no more"
+        "one call makes a limited number of moves"
     );
     world.tick(0);
     let letters = world.letters("end");

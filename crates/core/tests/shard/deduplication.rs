@@ -14,7 +14,7 @@ use crate::support::{Seen, World, arguments, key, name, references_of};
 
 /// The options of a test publish.
 #[derive(Clone, Copy, Debug)]
-struct Mail<'a> {
+struct Input<'a> {
     id: Option<&'a str>,
     header: Option<Value<'a>>,
     delay: Option<i32>,
@@ -22,7 +22,7 @@ struct Mail<'a> {
     mandatory: bool,
 }
 
-impl<'a> Mail<'a> {
+impl<'a> Input<'a> {
     fn id(id: &'a str) -> Self {
         Self {
             id: Some(id),
@@ -95,13 +95,13 @@ fn world(extra: &[(&str, Value<'_>)]) -> World {
     world
 }
 
-fn send(world: &mut World, mail: Mail<'_>, body: &str) -> Vec<Seen> {
-    world.request(key(1, 1), mail.publish("", "once", body))
+fn send(world: &mut World, input: Input<'_>, body: &str) -> Vec<Seen> {
+    world.request(key(1, 1), input.publish("", "once", body))
 }
 
 /// Publishes, and returns whether the confirm is an ack and the journal index that it waits for.
-fn verdict(world: &mut World, mail: Mail<'_>, routing: (&str, &str), body: &str) -> (bool, u64) {
-    let request = mail.publish(routing.0, routing.1, body);
+fn verdict(world: &mut World, input: Input<'_>, routing: (&str, &str), body: &str) -> (bool, u64) {
+    let request = input.publish(routing.0, routing.1, body);
     let channel = key(1, 1);
     let effects = world.execute(Command::Request { channel, request });
     let mut verdicts = effects.iter().filter_map(|effect| match effect {
@@ -142,10 +142,10 @@ fn restart_from_checkpoint(world: &mut World) {
 #[test]
 fn a_duplicate_is_counted_and_confirmed_when_its_original_is_committed() {
     let mut world = world(&[]);
-    let original = verdict(&mut world, Mail::id("a"), ("", "once"), "first");
-    let other = verdict(&mut world, Mail::id("b"), ("", "once"), "other");
+    let original = verdict(&mut world, Input::id("a"), ("", "once"), "first");
+    let other = verdict(&mut world, Input::id("b"), ("", "once"), "other");
     let records = world.log.records.len();
-    let again = verdict(&mut world, Mail::id("a"), ("", "once"), "second");
+    let again = verdict(&mut world, Input::id("a"), ("", "once"), "second");
     assert_eq!(again, original);
     assert!(other.1 > original.1 && original.1 > 0);
     assert_eq!(world.log.records.len(), records, "nothing is written of it");
@@ -160,16 +160,16 @@ fn a_duplicate_is_counted_and_confirmed_when_its_original_is_committed() {
 #[test]
 fn a_message_without_a_key_is_never_a_duplicate() {
     let mut world = world(&[]);
-    let none = Mail {
+    let none = Input {
         id: None,
-        ..Mail::id("")
+        ..Input::id("")
     };
     for body in ["1", "2"] {
         send(&mut world, none, body);
     }
     // An empty message ID is a valid key.
     for body in ["3", "4"] {
-        send(&mut world, Mail::id(""), body);
+        send(&mut world, Input::id(""), body);
     }
     assert_eq!(world.drain("once"), ["1", "2", "3"]);
 }
@@ -187,10 +187,10 @@ fn the_header_is_compared_with_its_type() {
         Value::Void,
     ];
     for (body, value) in ["1", "2", "3", "4", "5", "6", "7"].iter().zip(values) {
-        send(&mut world, Mail::header(value), body);
+        send(&mut world, Input::header(value), body);
     }
-    send(&mut world, Mail::id("same"), "8");
-    send(&mut world, Mail::id("same"), "9");
+    send(&mut world, Input::id("same"), "8");
+    send(&mut world, Input::id("same"), "9");
     assert_eq!(world.drain("once"), ["1", "3", "4", "6", "7", "8", "9"]);
 }
 
@@ -207,7 +207,7 @@ fn a_queue_without_deduplication_stores_duplicates() {
         world.bind(queue, "amq.fanout", "");
     }
     for body in ["1", "2"] {
-        let publish = Mail::id("a").publish("amq.fanout", "", body);
+        let publish = Input::id("a").publish("amq.fanout", "", body);
         world.request(key(1, 1), publish);
     }
     assert_eq!(world.drain("once"), ["1"]);
@@ -226,14 +226,14 @@ fn a_retry_after_a_partial_nack_reaches_only_the_queue_that_refused() {
     for queue in ["once", "small"] {
         world.bind(queue, "amq.fanout", "");
     }
-    world.request(key(1, 1), Mail::id("z").publish("", "small", "fills it"));
+    world.request(key(1, 1), Input::id("z").publish("", "small", "fills it"));
     let to = ("amq.fanout", "");
-    assert!(!verdict(&mut world, Mail::id("a"), to, "message").0);
-    assert!(!verdict(&mut world, Mail::id("a"), to, "message").0);
+    assert!(!verdict(&mut world, Input::id("a"), to, "message").0);
+    assert!(!verdict(&mut world, Input::id("a"), to, "message").0);
     assert_eq!(world.drain("small"), ["fills it"]);
-    assert!(verdict(&mut world, Mail::id("a"), to, "message").0);
+    assert!(verdict(&mut world, Input::id("a"), to, "message").0);
     // The small queue is full again, but recognizes the duplicate.
-    assert!(verdict(&mut world, Mail::id("a"), to, "message").0);
+    assert!(verdict(&mut world, Input::id("a"), to, "message").0);
     assert_eq!(world.drain("once"), ["message"]);
     assert_eq!(world.drain("small"), ["message"]);
     assert_eq!(counters(&world, "once").deduplicated, 3);
@@ -253,17 +253,21 @@ fn a_refused_atomic_publish_records_no_key() {
     for queue in ["once", "full"] {
         world.bind(queue, "x", "");
     }
-    assert!(!verdict(&mut world, Mail::id("a"), ("x", ""), "no").0);
-    assert!(verdict(&mut world, Mail::id("a"), ("", "once"), "yes").0);
-    assert_eq!(world.drain("once"), ["yes"], "the first left no key behind");
+    assert!(!verdict(&mut world, Input::id("a"), ("x", ""), "no").0);
+    assert!(verdict(&mut world, Input::id("a"), ("", "once"), "yes").0);
+    assert_eq!(
+        world.drain("once"),
+        ["yes"],
+        "the refused publish recorded no key"
+    );
 }
 
 #[test]
 fn a_duplicate_is_not_returned() {
     let mut world = world(&[]);
-    let mandatory = Mail {
+    let mandatory = Input {
         mandatory: true,
-        ..Mail::id("a")
+        ..Input::id("a")
     };
     assert_eq!(send(&mut world, mandatory, "1"), [Seen::Acked(1)]);
     assert_eq!(send(&mut world, mandatory, "2"), [Seen::Acked(2)]);
@@ -272,16 +276,16 @@ fn a_duplicate_is_not_returned() {
 #[test]
 fn keys_of_consumed_and_purged_messages_are_remembered() {
     let mut world = world(&[]);
-    send(&mut world, Mail::id("a"), "1");
+    send(&mut world, Input::id("a"), "1");
     assert_eq!(world.drain("once"), ["1"]);
-    send(&mut world, Mail::id("b"), "2");
+    send(&mut world, Input::id("b"), "2");
     let purge = Request::QueuePurge {
         queue: name("once"),
         nowait: false,
     };
     world.request(key(1, 1), purge);
     for id in ["a", "b", "c"] {
-        send(&mut world, Mail::id(id), id);
+        send(&mut world, Input::id(id), id);
     }
     assert_eq!(world.drain("once"), ["c"]);
 }
@@ -290,7 +294,7 @@ fn keys_of_consumed_and_purged_messages_are_remembered() {
 fn the_oldest_key_is_evicted_at_the_size_limit() {
     let mut world = world(&[("x-deduplication-size", Value::I32(2))]);
     for id in ["a", "b", "a", "c", "b", "a"] {
-        send(&mut world, Mail::id(id), id);
+        send(&mut world, Input::id(id), id);
     }
     // Duplicates do not change the eviction order.
     assert_eq!(world.drain("once"), ["a", "b", "c", "a"]);
@@ -299,13 +303,13 @@ fn the_oldest_key_is_evicted_at_the_size_limit() {
 #[test]
 fn a_key_expires_at_the_age_limit() {
     let mut world = world(&[("x-deduplication-age", Value::I32(100))]);
-    send(&mut world, Mail::id("a"), "1");
+    send(&mut world, Input::id("a"), "1");
     world.tick(99);
-    send(&mut world, Mail::id("a"), "2");
+    send(&mut world, Input::id("a"), "2");
     world.tick(1);
-    send(&mut world, Mail::id("a"), "3");
+    send(&mut world, Input::id("a"), "3");
     world.tick(99);
-    send(&mut world, Mail::id("a"), "4");
+    send(&mut world, Input::id("a"), "4");
     assert_eq!(world.drain("once"), ["1", "3"]);
 }
 
@@ -318,21 +322,21 @@ fn keys_survive_a_crash_and_a_checkpoint() {
     for restart in [World::restart, restart_from_checkpoint] {
         let mut world = world(&extra);
         for id in ["x", "a"] {
-            send(&mut world, Mail::id(id), id);
+            send(&mut world, Input::id(id), id);
         }
         world.tick(50);
-        send(&mut world, Mail::id("b"), "b");
+        send(&mut world, Input::id("b"), "b");
         restart(&mut world);
         for id in ["a", "b"] {
-            send(&mut world, Mail::id(id), "again");
+            send(&mut world, Input::id(id), "again");
         }
         assert_eq!(world.drain("once"), ["x", "a", "b"]);
         world.tick(50);
         restart(&mut world);
         for id in ["b", "a"] {
-            send(&mut world, Mail::id(id), id);
+            send(&mut world, Input::id(id), id);
         }
-        assert_eq!(world.drain("once"), ["a"], "the time of a is over");
+        assert_eq!(world.drain("once"), ["a"], "the key of a has expired");
     }
 }
 
@@ -341,20 +345,20 @@ fn transient_messages_are_deduplicated_until_a_restart() {
     let mut world = world(&[]);
     world.declare_with("memory", false, once(&[]));
     for body in ["1", "2"] {
-        send(&mut world, Mail::id("a").transient(), body);
-        let persistent = Mail::id("a").publish("", "memory", body);
+        send(&mut world, Input::id("a").transient(), body);
+        let persistent = Input::id("a").publish("", "memory", body);
         world.request(key(1, 1), persistent);
     }
     assert_eq!(world.drain("once"), ["1"]);
     assert_eq!(world.drain("memory"), ["1"]);
     // A persistent message is not a duplicate of a transient one, but the reverse holds.
-    assert!(verdict(&mut world, Mail::id("a"), ("", "once"), "3").1 > 0);
-    send(&mut world, Mail::id("a").transient(), "4");
-    send(&mut world, Mail::id("b").transient(), "5");
+    assert!(verdict(&mut world, Input::id("a"), ("", "once"), "3").1 > 0);
+    send(&mut world, Input::id("a").transient(), "4");
+    send(&mut world, Input::id("b").transient(), "5");
     assert_eq!(world.drain("once"), ["3", "5"]);
     world.restart();
     for id in ["a", "b"] {
-        send(&mut world, Mail::id(id).transient(), id);
+        send(&mut world, Input::id(id).transient(), id);
     }
     assert_eq!(world.drain("once"), ["b"]);
 }
@@ -362,12 +366,12 @@ fn transient_messages_are_deduplicated_until_a_restart() {
 #[test]
 fn duplicates_within_a_transaction_are_detected() {
     let mut world = world(&[("x-deduplication-size", Value::I32(2))]);
-    send(&mut world, Mail::id("before"), "before");
+    send(&mut world, Input::id("before"), "before");
     let tx = key(1, 2);
     world.open(tx);
     world.request(tx, Request::TxSelect);
     for id in ["before", "a", "a", "b", "c", "a"] {
-        world.request(tx, Mail::id(id).publish("", "once", id));
+        world.request(tx, Input::id(id).publish("", "once", id));
     }
     let records = world.log.records.len();
     let done = world.request(tx, Request::TxCommit);
@@ -376,9 +380,9 @@ fn duplicates_within_a_transaction_are_detected() {
     assert_eq!(world.drain("once"), ["before", "a", "b", "c", "a"]);
     assert_eq!(counters(&world, "once").deduplicated, 2);
     // A rolled-back transaction records no keys.
-    world.request(tx, Mail::id("d").publish("", "once", "d"));
+    world.request(tx, Input::id("d").publish("", "once", "d"));
     world.request(tx, Request::TxRollback);
-    world.request(tx, Mail::id("d").publish("", "once", "d"));
+    world.request(tx, Input::id("d").publish("", "once", "d"));
     world.request(tx, Request::TxCommit);
     assert_eq!(world.drain("once"), ["d"]);
 }
@@ -389,8 +393,8 @@ fn a_transaction_of_duplicates_waits_for_the_originals() {
     let tx = key(1, 2);
     world.open(tx);
     world.request(tx, Request::TxSelect);
-    let (_, original) = verdict(&mut world, Mail::id("a"), ("", "once"), "a");
-    world.request(tx, Mail::id("a").publish("", "once", "a"));
+    let (_, original) = verdict(&mut world, Input::id("a"), ("", "once"), "a");
+    world.request(tx, Input::id("a").publish("", "once", "a"));
     let effects = world.execute(Command::Request {
         channel: tx,
         request: Request::TxCommit,
@@ -415,10 +419,10 @@ fn a_message_that_comes_back_through_a_retry_queue_is_no_duplicate_of_itself() {
         ("x-message-ttl", Value::I32(10)),
     ]);
     world.declare_with("retry", true, retry);
-    send(&mut world, Mail::id("a"), "a");
+    send(&mut world, Input::id("a"), "a");
     reject_next(&mut world);
     world.tick(10);
-    send(&mut world, Mail::id("a"), "again");
+    send(&mut world, Input::id("a"), "again");
     assert_eq!(world.drain("once"), ["a"]);
     assert_eq!(counters(&world, "once").deduplicated, 1);
 }
@@ -450,13 +454,13 @@ fn a_delayed_message_is_deduplicated_when_it_is_due() {
     let mut world = world(&[]);
     declare_later(&mut world);
     for (milliseconds, body) in [(10, "first"), (20, "sent again")] {
-        let mail = Mail::id("a").delayed(milliseconds);
-        world.request(key(1, 1), mail.publish("later", "", body));
+        let input = Input::id("a").delayed(milliseconds);
+        world.request(key(1, 1), input.publish("later", "", body));
     }
     world.tick(9);
     assert_eq!(counters(&world, "once").deduplicated, 0);
     world.tick(1);
-    send(&mut world, Mail::id("a"), "again at once");
+    send(&mut world, Input::id("a"), "again at once");
     assert_eq!(counters(&world, "once").deduplicated, 1);
     world.restart();
     world.confirm_select();
@@ -471,7 +475,7 @@ fn a_delayed_message_is_deduplicated_when_it_is_due() {
 fn a_delayed_dead_letter_is_not_a_duplicate_of_itself() {
     let mut world = world(&[("x-dead-letter-exchange", Value::LongString(b"later"))]);
     declare_later(&mut world);
-    send(&mut world, Mail::id("a").delayed(10), "a");
+    send(&mut world, Input::id("a").delayed(10), "a");
     reject_next(&mut world);
     assert_eq!(world.shard.delays()[0].count, 1);
     world.restart();
@@ -479,7 +483,7 @@ fn a_delayed_dead_letter_is_not_a_duplicate_of_itself() {
     world.tick(10);
     // The delay has passed, so this time the message returns at once.
     reject_next(&mut world);
-    send(&mut world, Mail::id("a"), "again");
+    send(&mut world, Input::id("a"), "again");
     assert_eq!(world.drain("once"), ["a"]);
     assert_eq!(counters(&world, "once").deduplicated, 1);
     check_references(&world);
@@ -488,7 +492,7 @@ fn a_delayed_dead_letter_is_not_a_duplicate_of_itself() {
 #[test]
 fn deleting_a_queue_deletes_its_keys() {
     let mut world = world(&[]);
-    send(&mut world, Mail::id("a"), "1");
+    send(&mut world, Input::id("a"), "1");
     let delete = Request::QueueDelete {
         queue: name("once"),
         if_unused: false,
@@ -497,7 +501,7 @@ fn deleting_a_queue_deletes_its_keys() {
     };
     world.request(key(1, 1), delete);
     world.declare_with("once", true, once(&[]));
-    send(&mut world, Mail::id("a"), "2");
+    send(&mut world, Input::id("a"), "2");
     assert_eq!(world.drain("once"), ["2"]);
 }
 
@@ -525,14 +529,14 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// The reference model of a durable queue, which lists every key ever stored.
-struct Twin {
+struct Reference {
     size: usize,
     age: u64,
     stored: Vec<(u8, u64, bool)>,
     bodies: Vec<(String, bool)>,
 }
 
-impl Twin {
+impl Reference {
     fn publish(&mut self, now: u64, id: u8, persistent: bool, body: &str) {
         let known = |durable| {
             let of_kind = self.stored.iter().filter(move |one| one.2 == durable);
@@ -564,7 +568,7 @@ proptest! {
         ages in (1..60_u8, 1..60_u8),
     ) {
         let mut world = World::with(ShardSettings { content_bytes_max: 100, ..ShardSettings::default() });
-        let mut twins = Vec::new();
+        let mut models = Vec::new();
         for (queue, size, age) in [("q0", sizes.0, ages.0), ("q1", sizes.1, ages.1)] {
             let rule = [
                 ("x-deduplication-size", Value::U8(size)),
@@ -573,13 +577,13 @@ proptest! {
             world.declare_with(queue, true, once(&rule));
             world.bind(queue, "amq.fanout", "");
             let (size, age) = (size.into(), age.into());
-            twins.push(Twin { size, age, stored: Vec::new(), bodies: Vec::new() });
+            models.push(Reference { size, age, stored: Vec::new(), bodies: Vec::new() });
         }
         let ids: Vec<String> = (0..9).map(|id| id.to_string()).collect();
-        let mail = |id: u8, persistent| Mail {
+        let input = |id: u8, persistent| Input {
             id: (id > 0).then(|| ids[usize::from(id)].as_str()),
             persistent,
-            ..Mail::id("")
+            ..Input::id("")
         };
         let mut count = 0;
         for step in steps {
@@ -588,12 +592,12 @@ proptest! {
             let now = world.now;
             match step {
                 Step::Publish { id, persistent } => {
-                    world.request(key(1, 1), mail(id, persistent).publish("", "q0", &body));
-                    twins[0].publish(now, id, persistent, &body);
+                    world.request(key(1, 1), input(id, persistent).publish("", "q0", &body));
+                    models[0].publish(now, id, persistent, &body);
                 }
                 Step::Fanout { id, persistent } => {
-                    world.request(key(1, 1), mail(id, persistent).publish("amq.fanout", "", &body));
-                    for twin in &mut twins {
+                    world.request(key(1, 1), input(id, persistent).publish("amq.fanout", "", &body));
+                    for twin in &mut models {
                         twin.publish(now, id, persistent, &body);
                     }
                 }
@@ -601,9 +605,9 @@ proptest! {
                     world.open(key(1, 2));
                     world.request(key(1, 2), Request::TxSelect);
                     for id in ids {
-                        let publish = mail(id, persistent).publish("amq.fanout", "", &body);
+                        let publish = input(id, persistent).publish("amq.fanout", "", &body);
                         world.request(key(1, 2), publish);
-                        for twin in &mut twins {
+                        for twin in &mut models {
                             twin.publish(now, id, persistent, &body);
                         }
                     }
@@ -612,7 +616,7 @@ proptest! {
                 }
                 Step::Wait { milliseconds } => drop(world.tick(milliseconds)),
                 Step::Drain => {
-                    for (queue, twin) in ["q0", "q1"].iter().zip(&mut twins) {
+                    for (queue, twin) in ["q0", "q1"].iter().zip(&mut models) {
                         let expected = twin.bodies.drain(..).map(|one| one.0);
                         prop_assert_eq!(world.drain(queue), expected.collect::<Vec<_>>());
                     }
@@ -623,11 +627,11 @@ proptest! {
                     } else {
                         world.restart();
                     }
-                    twins.iter_mut().for_each(Twin::restart);
+                    models.iter_mut().for_each(Reference::restart);
                 }
             }
         }
-        for (queue, twin) in ["q0", "q1"].iter().zip(&twins) {
+        for (queue, twin) in ["q0", "q1"].iter().zip(&models) {
             let expected = twin.bodies.iter().map(|one| one.0.clone());
             prop_assert_eq!(world.drain(queue), expected.collect::<Vec<_>>());
         }

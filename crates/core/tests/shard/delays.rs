@@ -321,14 +321,14 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 #[derive(Default)]
-struct Naive {
+struct Reference {
     /// Due time and publish number of each delayed message.
     waiting: BTreeSet<(u64, u64)>,
     arrived: Vec<String>,
     published: u64,
 }
 
-impl Naive {
+impl Reference {
     fn publish(&mut self, world: &mut World, milliseconds: u64) {
         let number = self.published;
         self.published += 1;
@@ -363,19 +363,19 @@ fn run(page: usize, content_bytes_max: u64, steps: Vec<Step>) -> Result<(), Test
     world.declare("q");
     delayed(&mut world, "fanout");
     world.bind("q", "x", "");
-    let mut naive = Naive::default();
+    let mut model = Reference::default();
     for step in steps {
         match step {
-            Step::Publish(milliseconds) => naive.publish(&mut world, milliseconds.into()),
+            Step::Publish(milliseconds) => model.publish(&mut world, milliseconds.into()),
             Step::PublishMany(apart, count) => {
                 for at in 0..count {
                     let milliseconds = u64::from(at) * 37 % u64::from(count) * u64::from(apart);
-                    naive.publish(&mut world, milliseconds);
+                    model.publish(&mut world, milliseconds);
                 }
             }
             Step::Wait(milliseconds) => {
                 world.tick(milliseconds.into());
-                naive.pass(world.now);
+                model.pass(world.now);
             }
             Step::GoBack(milliseconds) => {
                 world.now = world.now.saturating_sub(milliseconds.into());
@@ -384,22 +384,22 @@ fn run(page: usize, content_bytes_max: u64, steps: Vec<Step>) -> Result<(), Test
             Step::Cancel(nth) => {
                 let all = world.shard.list_delays(b"x", Sequence(0), 300).unwrap();
                 let due: Vec<u64> = all.iter().map(|delay| delay.due_at).collect();
-                let expected: Vec<u64> = naive.waiting.iter().map(|(at, _)| *at).collect();
+                let expected: Vec<u64> = model.waiting.iter().map(|(at, _)| *at).collect();
                 prop_assert_eq!(due, expected.into_iter().take(300).collect::<Vec<_>>());
                 let nth = usize::from(nth);
                 if let Some(delay) = all.get(nth) {
                     prop_assert!(world.cancel_delay(delay.id));
-                    let gone = naive.waiting.iter().nth(nth).copied().unwrap();
-                    naive.waiting.remove(&gone);
+                    let gone = model.waiting.iter().nth(nth).copied().unwrap();
+                    model.waiting.remove(&gone);
                 }
             }
             Step::Restart => {
                 world.restart();
                 world.tick(0);
-                naive.pass(world.now);
+                model.pass(world.now);
             }
         }
-        prop_assert_eq!(world.drain("q"), std::mem::take(&mut naive.arrived));
+        prop_assert_eq!(world.drain("q"), std::mem::take(&mut model.arrived));
         let needed = references_of(&world.shard, world.log.records.len());
         prop_assert_eq!(&world.log.references, &needed);
     }

@@ -4,7 +4,7 @@ use menzil_core::{Command, Effect, Output, Reply, Request, ShardSettings};
 use menzil_model::{Table, Value};
 use proptest::prelude::*;
 
-use crate::reference::{Twin, play, step};
+use crate::reference::{Reference, play, step};
 use crate::support::{Seen, World, arguments, body_of, key, name};
 
 fn grouped(extra: &[(&str, Value<'_>)]) -> Table {
@@ -64,7 +64,7 @@ fn a_group_stays_with_its_consumer_and_does_not_block_other_groups() {
     assert_eq!(
         publish(&mut world, 0, "-"),
         [to(3, "-")],
-        "no group is free"
+        "a message without a group is not blocked"
     );
     assert_eq!(ack(&mut world, 2, 1), [to(2, "a2")]);
 }
@@ -311,7 +311,7 @@ proptest! {
             index_page_entries: 3,
             ..ShardSettings::default()
         };
-        let twin = Twin::new(single_active, true).with_timeout(timeout);
+        let twin = Reference::new(single_active, true).with_timeout(timeout);
         play(World::with(settings), twin, queue, &steps);
     }
 }

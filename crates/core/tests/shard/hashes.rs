@@ -65,7 +65,7 @@ fn a04_a_restart_keeps_which_binding_of_a_queue_was_the_first() {
     };
     unbind(&mut world, "d", "9");
     let before = publish_keys(&mut world);
-    assert!(before[3].len() > 150, "the heavier one of d is its first");
+    assert!(before[3].len() > 150, "d now uses its higher weight");
     for _ in 0..2 {
         world.restart_from_checkpoint();
         assert_eq!(publish_keys(&mut world), before);

@@ -417,7 +417,7 @@ proptest! {
             let mut facts = Vec::new();
             let frozen = world.shard.freeze_draft(draft);
             frozen.write(&mut |fact| facts.push(fact.clone()));
-            prop_assert_eq!(&facts, &live, "what changed since is copied again");
+            prop_assert_eq!(&facts, &live, "changed queues are copied again");
         }
         let records = world.log.records.iter().cloned();
         let replayed = rebuilt(&settings, (1_u64..).zip(records));
@@ -481,7 +481,7 @@ fn a_checkpoint_of_many_queues_is_copied_in_steps() {
         );
         world.declare(&format!("new {turns}"));
     }
-    assert_eq!(turns, 3, "the rest is copied with all held");
+    assert_eq!(turns, 3, "the rest is copied under the lock");
     let live = checkpoint_of(&world.shard);
     let mut facts = Vec::new();
     let frozen = world.shard.freeze_draft(draft);

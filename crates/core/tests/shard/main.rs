@@ -5,7 +5,7 @@
     clippy::indexing_slicing,
     clippy::unwrap_used,
     clippy::wildcard_enum_match_arm,
-    reason = "a test may fail where it stands"
+    reason = "tests may panic"
 )]
 
 mod articles;

@@ -56,7 +56,7 @@ fn a_routed_publish_is_acked_with_or_without_mandatory() {
             assert_eq!(
                 world.drain("spare"),
                 Vec::<String>::new(),
-                "the alternate is not asked"
+                "the alternate exchange is not used"
             );
         }
     }

@@ -207,11 +207,7 @@ fn messages_over_the_limit_are_not_delivered_while_they_await_dead_lettering() {
     let consumed = world.consume(key(1, 3), "work", "c");
     let is_delivery = |seen: &Seen| matches!(seen, Seen::Delivered { .. });
     assert!(!consumed.iter().any(is_delivery), "{consumed:?}");
-    assert_eq!(
-        world.take("work", true),
-        None,
-        "it waits, and answers later"
-    );
+    assert_eq!(world.take("work", true), None, "the get is answered later");
     world.answer_fetches = true;
     let mut seen_later = seen(&world.answer(&asked));
     seen_later.extend(world.tick_until_still());

@@ -147,14 +147,14 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// The reference model: ready messages by priority and number, each with a delivered flag.
 #[derive(Default)]
-struct Naive {
+struct Reference {
     max: u8,
     ready: BTreeMap<(u8, u64), bool>,
     out: Vec<(u64, (u8, u64))>,
     published: u64,
 }
 
-impl Naive {
+impl Reference {
     fn publish(&mut self, world: &mut World, priority: Option<u8>) {
         let counts = priority.unwrap_or(0).min(self.max);
         let number = self.published;
@@ -203,27 +203,27 @@ fn run(
         ..ShardSettings::default()
     });
     declare(&mut world, max, &[]);
-    let mut naive = Naive {
+    let mut model = Reference {
         max,
-        ..Naive::default()
+        ..Reference::default()
     };
     for step in steps {
         match step {
-            Step::Publish(priority) => naive.publish(&mut world, priority),
+            Step::Publish(priority) => model.publish(&mut world, priority),
             Step::PublishMany(step, count) => {
                 for at in 0..count {
-                    naive.publish(&mut world, Some(at.wrapping_mul(step)));
+                    model.publish(&mut world, Some(at.wrapping_mul(step)));
                 }
             }
-            Step::Get => naive.get(&mut world)?,
-            Step::Ack(at) if usize::from(at) < naive.out.len() => {
-                let (tag, _) = naive.out.remove(at.into());
+            Step::Get => model.get(&mut world)?,
+            Step::Ack(at) if usize::from(at) < model.out.len() => {
+                let (tag, _) = model.out.remove(at.into());
                 world.ack(key(1, 1), tag);
             }
-            Step::Requeue(at) if usize::from(at) < naive.out.len() => {
-                let (tag, place) = naive.out.remove(at.into());
+            Step::Requeue(at) if usize::from(at) < model.out.len() => {
+                let (tag, place) = model.out.remove(at.into());
                 world.requeue(key(1, 1), tag);
-                naive.ready.insert(place, true);
+                model.ready.insert(place, true);
             }
             Step::Ack(_) | Step::Requeue(_) => {}
             Step::Purge => {
@@ -235,17 +235,17 @@ fn run(
                         nowait: false,
                     },
                 );
-                naive.ready.clear();
+                model.ready.clear();
             }
             Step::Restart => {
                 world.restart();
-                let out = naive.out.drain(..).map(|(_, place)| (place, true));
-                naive.ready.extend(out);
+                let out = model.out.drain(..).map(|(_, place)| (place, true));
+                model.ready.extend(out);
             }
         }
     }
-    while !naive.ready.is_empty() {
-        naive.get(&mut world)?;
+    while !model.ready.is_empty() {
+        model.get(&mut world)?;
     }
     Ok(())
 }

@@ -398,7 +398,7 @@ fn gets_wait_in_order_for_connection_credit() {
     assert_eq!(
         world.shard.queues()[0].ready,
         1,
-        "what came behind them is there"
+        "the later publish was stored"
     );
 }
 
@@ -512,7 +512,7 @@ fn deleting_a_queue_with_many_bindings_writes_one_record_and_cleans_up_in_slices
     assert_eq!(
         world.shard.deadline(),
         None,
-        "a checkpoint has only what lives"
+        "a checkpoint omits deleted bindings"
     );
     world.restart();
     assert_eq!(world.shard.summary().bindings, 1);

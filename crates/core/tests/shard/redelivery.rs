@@ -103,7 +103,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// A message delivered to a client.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Handed {
+struct Delivery {
     queue: usize,
     body: String,
 }
@@ -117,10 +117,10 @@ struct Run {
     /// Channel and delivery tag of each unacknowledged message.
     held: Vec<(u16, u64)>,
     /// Deliveries that wait for a journal index to be committed.
-    waiting: Vec<(u64, Handed)>,
+    waiting: Vec<(u64, Delivery)>,
     /// Messages delivered since the last start; `before` has the earlier ones.
-    live: BTreeSet<Handed>,
-    before: BTreeSet<Handed>,
+    live: BTreeSet<Delivery>,
+    before: BTreeSet<Delivery>,
 }
 
 fn declare(world: &mut World, more: &[(&str, Value<'_>)]) {
@@ -261,7 +261,7 @@ impl Run {
                     global: false,
                 };
                 let effects = self.request(channel, qos);
-                self.look(&effects, None)?;
+                self.observe(&effects, None)?;
                 // The consumer tag encodes the queue and the no-ack flag.
                 let tag = format!("{queue} {} {no_ack}", self.consumers);
                 let mut consume = self.world.consume_of(QUEUES[*queue], &tag);
@@ -274,7 +274,7 @@ impl Run {
                     no_ack: false,
                 };
                 let effects = self.request(1, get);
-                return self.look(&effects, Some(*queue));
+                return self.observe(&effects, Some(*queue));
             }
             Step::Settle { held, how } if !self.held.is_empty() => {
                 let (channel, tag) = self.held.remove(usize::from(*held) % self.held.len());
@@ -305,17 +305,17 @@ impl Run {
                 Vec::new()
             }
         };
-        self.look(&effects, None)
+        self.observe(&effects, None)
     }
 
     fn commit(&mut self, committed: usize) {
         self.committed = self.committed.max(committed);
-        let leaves = |waiting: &(u64, Handed)| waiting.0 <= self.committed as u64;
+        let leaves = |waiting: &(u64, Delivery)| waiting.0 <= self.committed as u64;
         let (left, kept) = std::mem::take(&mut self.waiting)
             .into_iter()
             .partition(leaves);
         self.waiting = kept;
-        let left: Vec<(u64, Handed)> = left;
+        let left: Vec<(u64, Delivery)> = left;
         self.live.extend(left.into_iter().map(|(_, handed)| handed));
     }
 
@@ -351,13 +351,13 @@ impl Run {
         }
         prop_assert!(self.world.shard.delays().iter().all(|of| of.count == 0));
         for queue in self.world.shard.queues() {
-            prop_assert_eq!((queue.ready, queue.delayed), (0, 0), "a queue stands still");
+            prop_assert_eq!((queue.ready, queue.delayed), (0, 0), "a queue is stalled");
         }
         Ok(())
     }
 
     /// Records deliveries and checks their `redelivered` flags.
-    fn look(&mut self, effects: &[Effect], got: Option<usize>) -> Result<(), TestCaseError> {
+    fn observe(&mut self, effects: &[Effect], got: Option<usize>) -> Result<(), TestCaseError> {
         for effect in effects {
             let Effect::Channel { to, after, output } = effect else {
                 continue;
@@ -390,7 +390,7 @@ impl Run {
                 _ => continue,
             };
             let body = body_of(message);
-            let handed = Handed { queue, body };
+            let handed = Delivery { queue, body };
             prop_assert!(
                 *redelivered || !self.before.contains(&handed) && !self.live.contains(&handed),
                 "{handed:?} came again as if for the first time"

@@ -66,7 +66,7 @@ pub(crate) fn step() -> impl Strategy<Value = Step> {
 
 /// A delivery: its channel, consumer, tag and body.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Given {
+pub(crate) struct Delivery {
     channel: u16,
     consumer: String,
     tag: u64,
@@ -99,7 +99,7 @@ struct Held {
 
 /// The reference model of one queue.
 #[derive(Debug, Default)]
-pub(crate) struct Twin {
+pub(crate) struct Reference {
     single_active: bool,
     grouped: bool,
     ready: BTreeMap<u64, (u8, bool)>,
@@ -110,13 +110,13 @@ pub(crate) struct Twin {
     published: u64,
     ages: u64,
     turns: u64,
-    given: Vec<Given>,
+    given: Vec<Delivery>,
     /// `x-consumer-timeout`, short enough to be kept to the millisecond.
     timeout: Option<u64>,
     now: u64,
 }
 
-impl Twin {
+impl Reference {
     pub(crate) fn new(single_active: bool, grouped: bool) -> Self {
         Self {
             single_active,
@@ -168,12 +168,12 @@ impl Twin {
         let line = self.line();
         let able: Vec<_> = line.into_iter().filter(|one| self.has_room(one)).collect();
         for (sequence, (group, _)) in &self.ready {
-            let taker = match self.out_of(*group) {
+            let chosen = match self.held_in(*group) {
                 None => able.first(),
                 Some(held) => able.iter().find(|one| Some(one.age) == held.consumer),
             };
-            if let Some(taker) = taker {
-                return Some((*sequence, taker.clone()));
+            if let Some(chosen) = chosen {
+                return Some((*sequence, chosen.clone()));
             }
             if !self.grouped {
                 return None;
@@ -183,7 +183,7 @@ impl Twin {
     }
 
     /// Returns an unacknowledged message of the group, if the queue uses groups.
-    fn out_of(&self, group: u8) -> Option<&Held> {
+    fn held_in(&self, group: u8) -> Option<&Held> {
         let is_group = self.grouped && group != 0;
         let mut held = self.held.iter();
         held.find(|held| is_group && held.group == group)
@@ -196,26 +196,26 @@ impl Twin {
     }
 
     fn deliver(&mut self) {
-        while let Some((sequence, taker)) = self.next() {
+        while let Some((sequence, chosen)) = self.next() {
             let (group, persistent) = self.ready.remove(&sequence).unwrap();
-            let tag = self.next_tag(taker.channel);
-            if !self.single_active && self.out_of(group).is_none() {
-                self.has_turn(&taker);
+            let tag = self.next_tag(chosen.channel);
+            if !self.single_active && self.held_in(group).is_none() {
+                self.rotate(&chosen);
             }
-            self.given.push(Given {
-                channel: taker.channel,
-                consumer: taker.tag.clone(),
+            self.given.push(Delivery {
+                channel: chosen.channel,
+                consumer: chosen.tag.clone(),
                 tag,
                 body: sequence.to_string(),
             });
-            if !taker.no_ack {
+            if !chosen.no_ack {
                 self.held.push(Held {
-                    channel: taker.channel,
+                    channel: chosen.channel,
                     tag,
                     sequence,
                     group,
                     persistent,
-                    consumer: Some(taker.age),
+                    consumer: Some(chosen.age),
                     since: self.now,
                 });
             }
@@ -223,8 +223,8 @@ impl Twin {
     }
 
     /// Moves the consumer, and those skipped before it, to the end of their priority's round robin.
-    fn has_turn(&mut self, taker: &Consumer) {
-        let (priority, turn) = (taker.priority, taker.turn);
+    fn rotate(&mut self, chosen: &Consumer) {
+        let (priority, turn) = (chosen.priority, chosen.turn);
         let mut passed: Vec<&mut Consumer> = (self.consumers.iter_mut())
             .filter(|one| one.priority == priority && one.turn <= turn)
             .collect();
@@ -235,7 +235,7 @@ impl Twin {
         }
     }
 
-    fn put_back(&mut self, held: &Held) {
+    fn requeue_held(&mut self, held: &Held) {
         let entry = (held.group, held.persistent);
         self.ready.insert(held.sequence, entry);
     }
@@ -247,7 +247,7 @@ impl Twin {
             .partition(|held| held.channel == channel);
         self.held = kept;
         for held in gone {
-            self.put_back(&held);
+            self.requeue_held(&held);
         }
         self.tags.remove(&channel);
     }
@@ -271,7 +271,7 @@ impl Twin {
                 .partition(|held| held.consumer == Some(one.age));
             self.held = kept;
             for held in back {
-                self.put_back(&held);
+                self.requeue_held(&held);
             }
         }
         late.into_iter().map(|one| one.tag).collect()
@@ -336,7 +336,7 @@ impl Twin {
                 let at = usize::from(*held) % self.held.len();
                 let held = self.held.remove(at);
                 if *requeue {
-                    self.put_back(&held);
+                    self.requeue_held(&held);
                 }
                 let tag = DeliveryTag(held.tag);
                 request(world, held.channel, settle(tag, *requeue))
@@ -411,7 +411,7 @@ impl Twin {
 
     /// Takes the first message whose group is free.
     fn get(&mut self, world: &mut World) -> Vec<Effect> {
-        let free = |(_, (group, _)): &(&u64, &(u8, bool))| self.out_of(*group).is_none();
+        let free = |(_, (group, _)): &(&u64, &(u8, bool))| self.held_in(*group).is_none();
         let expected = self.ready.iter().find(free).map(|(s, entry)| (*s, *entry));
         let queue = name("q");
         let effects = request(
@@ -446,7 +446,7 @@ impl Twin {
 }
 
 /// Runs the steps on a queue with these arguments.
-pub(crate) fn play(mut world: World, mut twin: Twin, queue: Table, steps: &[Step]) {
+pub(crate) fn play(mut world: World, mut twin: Reference, queue: Table, steps: &[Step]) {
     world.declare_with("q", true, queue);
     for channel in 2..5 {
         world.open(key(1, channel));
@@ -457,7 +457,7 @@ pub(crate) fn play(mut world: World, mut twin: Twin, queue: Table, steps: &[Step
     world.restart();
     twin.take(&mut world, &Step::Restart);
     let ready: Vec<String> = twin.ready.keys().map(u64::to_string).collect();
-    assert_eq!(world.drain("q"), ready, "order and all of it");
+    assert_eq!(world.drain("q"), ready, "all messages remain, in order");
 }
 
 fn request(world: &mut World, channel: u16, request: Request) -> Vec<Effect> {
@@ -480,7 +480,7 @@ fn settle(delivery_tag: DeliveryTag, requeue: bool) -> Request {
     }
 }
 
-pub(crate) fn given(effects: &[Effect]) -> Vec<Given> {
+pub(crate) fn given(effects: &[Effect]) -> Vec<Delivery> {
     let channel = |to: &ChannelKey| ChannelId::number(to.channel);
     let deliveries = effects.iter().filter_map(|effect| match effect {
         Effect::Channel {
@@ -493,7 +493,7 @@ pub(crate) fn given(effects: &[Effect]) -> Vec<Given> {
                     ..
                 },
             ..
-        } => Some(Given {
+        } => Some(Delivery {
             channel: channel(to),
             consumer: consumer_tag.to_string(),
             tag: delivery_tag.0,

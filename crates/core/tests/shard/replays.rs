@@ -160,7 +160,7 @@ fn a_hash_exchange_replays_only_the_keys_of_the_new_queue() {
     for number in numbers(0..40) {
         world.publish("x", &number, &number);
     }
-    assert_eq!(world.drain("b"), of_b, "as live ones go");
+    assert_eq!(world.drain("b"), of_b, "routed like live messages");
 }
 
 #[test]
@@ -663,7 +663,13 @@ const KEYS: [&str; 2] = ["a.x", "b.x"];
 const PATTERNS: [&str; 3] = ["a.x", "*.x", "nothing"];
 
 /// Returns the messages that a new binding should get, by a full scan.
-fn naive(kept: &[Kept], pattern: &str, from: u8, now: u64, priorities: bool) -> Vec<Kept> {
+fn expected_replay(
+    kept: &[Kept],
+    pattern: &str,
+    from: u8,
+    now: u64,
+    priorities: bool,
+) -> Vec<Kept> {
     let matches = |one: &&Kept| pattern == "*.x" || pattern == one.routing_key;
     let since = |time: u64| move |one: &&Kept| one.at >= time;
     let all: Vec<Kept> = kept.iter().filter(matches).cloned().collect();
@@ -736,7 +742,7 @@ proptest! {
                     let pattern = PATTERNS[routing_key];
                     replay(&mut world, (&queue, "x", pattern), value);
                     check_references(&world);
-                    let expected = naive(&kept, pattern, begin, world.now, priorities);
+                    let expected = expected_replay(&kept, pattern, begin, world.now, priorities);
                     let is_there = |one: &&Kept| !durable || one.persistent;
                     let mut expected: Vec<&Kept> = expected.iter().collect();
                     // Half of the durable ones are looked at after a crash.

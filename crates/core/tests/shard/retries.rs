@@ -174,7 +174,7 @@ fn retries_within_a_group_keep_their_order() {
     assert_eq!(
         delivered_bodies(&world.pass_time(1)),
         ["1"],
-        "to who has the second"
+        "to the consumer that holds message 2"
     );
     let effects = world.fail_tag(2, 2);
     assert_eq!(delivered_bodies(&effects), [""; 0]);
@@ -209,7 +209,7 @@ fn a_group_resumes_when_its_retried_message_expires() {
     }
 }
 
-fn impatient() -> World {
+fn world_with_timeout() -> World {
     let mut world = World::new();
     let fields = [("x-consumer-timeout", Value::I32(1_000))];
     world.declare_with("q", true, arguments(&fields));
@@ -221,7 +221,7 @@ fn impatient() -> World {
 
 #[test]
 fn an_unacknowledged_get_times_out_and_closes_the_channel() {
-    let mut world = impatient();
+    let mut world = world_with_timeout();
     world.open(key(1, 2));
     let get = |no_ack| Request::Get {
         queue: name("q"),
@@ -242,7 +242,7 @@ fn an_unacknowledged_get_times_out_and_closes_the_channel() {
 
 #[test]
 fn a_get_acknowledged_in_time_does_not_time_out() {
-    let mut world = impatient();
+    let mut world = world_with_timeout();
     let (first, _) = world.take_body("q", false).unwrap();
     world.tick(600);
     let (second, _) = world.take_body("q", false).unwrap();
@@ -268,7 +268,7 @@ fn a_get_acknowledged_in_time_does_not_time_out() {
 
 #[test]
 fn a_channel_that_is_closed_has_no_timeout_left() {
-    let mut world = impatient();
+    let mut world = world_with_timeout();
     world.take_body("q", false).unwrap();
     world.execute(Command::ChannelClosed(key(1, 1)));
     assert_eq!(world.shard.deadline(), None);

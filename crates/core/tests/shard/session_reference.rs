@@ -159,7 +159,7 @@ struct App {
     to_answer: Vec<(u16, u8, bool)>,
 }
 
-struct Twin {
+struct Reference {
     world: World,
     model: Model,
     /// The model before the last step.
@@ -278,7 +278,7 @@ impl Model {
     }
 
     /// Marks every entry that differs from `before` as uncertain.
-    fn doubt(&mut self, before: &Self) {
+    fn mark_uncertain(&mut self, before: &Self) {
         for (client, session) in &mut self.sessions {
             let earlier = before.sessions.get(client);
             let earlier = earlier.map_or(&[][..], |session| &session.entries);
@@ -340,7 +340,7 @@ impl Expected {
     }
 }
 
-impl Twin {
+impl Reference {
     fn new(is_strict: bool, from_disk: bool) -> Self {
         let mut settings = ShardSettings {
             index_page_entries: 3,
@@ -379,7 +379,7 @@ impl Twin {
             self.crash(checkpoint, lost);
             return;
         }
-        self.take_in(usize::MAX);
+        self.receive(usize::MAX);
         self.before = self.model.clone();
         self.records_before = self.world.log.records.len();
         self.passed.clear();
@@ -413,7 +413,7 @@ impl Twin {
             }
             Step::Acknowledge { client, all } => {
                 self.acknowledge(client);
-                while all && self.take_in(usize::MAX) {
+                while all && self.receive(usize::MAX) {
                     self.before = self.model.clone();
                     self.records_before = self.world.log.records.len();
                     if !self.acknowledge(client) {
@@ -679,11 +679,11 @@ impl Twin {
             };
             if let Some(client) = self.model.session_of(to.0) {
                 match &output {
-                    SessionOutput::Copy(copy) => self.see_copy(client, copy, &mut last),
+                    SessionOutput::Copy(copy) => self.check_copy(client, copy, &mut last),
                     SessionOutput::Release {
                         packet_id,
                         is_known: true,
-                    } => self.see_release(client, *packet_id),
+                    } => self.check_release(client, *packet_id),
                     _ => {}
                 }
                 self.sent.push((after, to.0, output));
@@ -704,7 +704,7 @@ impl Twin {
         }
     }
 
-    fn see_copy(&mut self, client: u64, copy: &OwnedCopy, last: &mut BTreeMap<usize, u64>) {
+    fn check_copy(&mut self, client: u64, copy: &OwnedCopy, last: &mut BTreeMap<usize, u64>) {
         let number: u64 = body_of(&copy.message).parse().unwrap();
         let topic = TopicNotes::read(copy.message.notes())
             .unwrap()
@@ -737,7 +737,7 @@ impl Twin {
             let Some(group) = of_group else {
                 panic!("{client} got {number} {copy:?}: {session:#?}");
             };
-            self.see_shared(client, group, copy, number);
+            self.check_shared(client, group, copy, number);
             last.insert(group, number.max(last.get(&group).copied().unwrap_or(0)));
             return;
         };
@@ -788,11 +788,11 @@ impl Twin {
         if let Some((group, _)) = shared {
             self.forget_elsewhere(client, group, number);
         }
-        self.check_out(client);
+        self.check_in_flight(client);
     }
 
     /// Checks a message from a group that was not yet in the session.
-    fn see_shared(&mut self, client: u64, group: usize, copy: &OwnedCopy, number: u64) {
+    fn check_shared(&mut self, client: u64, group: usize, copy: &OwnedCopy, number: u64) {
         let waiting = self.model.groups.get_mut(&group).unwrap();
         // A crash can keep the record of a publish and lose that of its assignment to a member.
         let mut entries = self.model.sessions.values().flat_map(|one| &one.entries);
@@ -849,7 +849,7 @@ impl Twin {
             let at = at.unwrap_or(entries.len());
             session.entries.insert(at, entry);
         }
-        self.check_out(client);
+        self.check_in_flight(client);
     }
 
     /// Removes a group message from the group and all other sessions, once its receiver is known.
@@ -866,7 +866,7 @@ impl Twin {
         }
     }
 
-    fn see_release(&mut self, client: u64, packet_id: u16) {
+    fn check_release(&mut self, client: u64, packet_id: u16) {
         let session = self.model.sessions.get_mut(&client).unwrap();
         let entries = &mut session.entries;
         let received = |entry: &Expected| entry.packet_id == packet_id && entry.is_received;
@@ -879,7 +879,7 @@ impl Twin {
 
     /// Checks that in-flight messages are within Receive Maximum and have distinct packet
     /// identifiers.
-    fn check_out(&self, client: u64) {
+    fn check_in_flight(&self, client: u64) {
         let session = &self.model.sessions[&client];
         let out = session.entries.iter().filter(|entry| entry.is_out);
         let ids: Vec<u16> = out.map(|entry| entry.packet_id).collect();
@@ -890,7 +890,7 @@ impl Twin {
 
     /// Passes to the clients the outputs whose records are among the first `kept`. Returns whether
     /// any were pending.
-    fn take_in(&mut self, kept: usize) -> bool {
+    fn receive(&mut self, kept: usize) -> bool {
         let sent = std::mem::take(&mut self.sent);
         let arrives = !sent.is_empty();
         for (after, connection, output) in sent {
@@ -942,10 +942,10 @@ impl Twin {
         let kept = all.saturating_sub(lost).max(self.records_before);
         let covered = self.checkpoint.take();
         let covered = covered.filter(|(covered, _)| *covered <= kept);
-        self.take_in(kept);
+        self.receive(kept);
         if kept < all {
             let before = self.before.clone();
-            self.model.doubt(&before);
+            self.model.mark_uncertain(&before);
             for (group, entry) in self.passed.drain(..) {
                 if let Some(waiting) = self.model.groups.get_mut(&group) {
                     waiting.insert(entry.number, entry);
@@ -990,7 +990,7 @@ impl Twin {
         self.may_lose = false;
         self.republished.insert(number);
         self.publish(topic, qos, false, None);
-        self.take_in(usize::MAX);
+        self.receive(usize::MAX);
         let next = std::mem::replace(&mut self.number, number - 1);
         self.publish(topic, qos, retain, expiry);
         self.number = next;
@@ -998,7 +998,7 @@ impl Twin {
 
     /// Reconnects every client, receives all messages and checks that none remain.
     fn end(&mut self) {
-        self.take_in(usize::MAX);
+        self.receive(usize::MAX);
         for client in 2..2 + CLIENTS {
             let session = self.model.sessions.get(&client);
             if session.is_some_and(|session| session.connection.is_none()) {
@@ -1006,11 +1006,11 @@ impl Twin {
             }
         }
         loop {
-            let mut any = self.take_in(usize::MAX);
+            let mut any = self.receive(usize::MAX);
             for client in 2..2 + CLIENTS {
                 self.drain(client);
                 any |= self.acknowledge(client);
-                any |= self.take_in(usize::MAX);
+                any |= self.receive(usize::MAX);
             }
             if !any {
                 break;
@@ -1053,7 +1053,7 @@ fn a_group_whose_members_end_in_a_crash_keeps_its_backlog() {
         retain: false,
         expiry: None,
     };
-    let mut twin = Twin::new(true, false);
+    let mut twin = Reference::new(true, false);
     for step in [
         connect(2, true),
         subscribe(2, 0),
@@ -1098,7 +1098,7 @@ fn a_message_that_reuses_a_lost_sequence_is_not_a_duplicate() {
         checkpoint,
         lost: 0,
     };
-    let mut twin = Twin::new(true, false);
+    let mut twin = Reference::new(true, false);
     for step in [
         connect(4, true),
         subscribe(4, 0, 1, 0),
@@ -1140,7 +1140,7 @@ proptest! {
         from_disk in prop::bool::weighted(0.3),
         steps in prop::collection::vec(step(), 1..120),
     ) {
-        let mut twin = Twin::new(is_strict, from_disk);
+        let mut twin = Reference::new(is_strict, from_disk);
         for step in &steps {
             twin.step(step);
         }
@@ -1157,7 +1157,7 @@ proptest! {
         steps in prop::collection::vec(step(), 1..120),
     ) {
         crate::follower::replicated(|| {
-            let mut twin = Twin::new(false, from_disk);
+            let mut twin = Reference::new(false, from_disk);
             for step in &steps {
                 twin.step(step);
             }

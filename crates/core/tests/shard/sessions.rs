@@ -535,7 +535,7 @@ fn a_reconnecting_client_takes_over_its_session() {
     assert_eq!(clients.publish(3, 0, "t", "x"), ["102: copy q0 #0 t x"]);
     assert!(
         clients.publish(2, 1, "t", "x").is_empty(),
-        "the old one goes nowhere"
+        "the old connection is ignored"
     );
     let seen = clients.connect(202, clean());
     assert_eq!(seen, ["102: ended TakenOver", "202: open false"]);

@@ -156,11 +156,7 @@ fn a_retained_message_expires_with_its_ttl() {
     }
     assert_eq!(retained(&world), 4);
     world.tick(20);
-    assert_eq!(
-        retained(&world),
-        3,
-        "history is kept whatever lives how long"
-    );
+    assert_eq!(retained(&world), 3, "recent history ignores expiration");
 }
 
 #[test]

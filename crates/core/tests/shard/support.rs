@@ -239,7 +239,7 @@ impl World {
         while let Some((command, is_read)) = commands.pop() {
             let mut effects = Vec::new();
             let damaged = self.shard.counters().damaged;
-            self.carry_out(command, &mut effects);
+            self.execute_one(command, &mut effects);
             if is_read {
                 let lost = self.shard.counters().damaged - damaged;
                 assert_eq!(lost, 0, "a record is gone that was needed");
@@ -248,13 +248,13 @@ impl World {
             if self.checks_each {
                 self.shard.check_invariants();
             }
-            self.sort_out(effects, &mut all, &mut commands);
+            self.split_effects(effects, &mut all, &mut commands);
         }
         all
     }
 
     /// Executes a command as the driver does: a body in one piece is published in place.
-    fn carry_out(&mut self, command: Command, effects: &mut Vec<Effect>) {
+    fn execute_one(&mut self, command: Command, effects: &mut Vec<Effect>) {
         let (now, log) = (self.now, &mut self.log);
         match command {
             Command::Request {
@@ -269,7 +269,7 @@ impl World {
     }
 
     /// Appends the results of fetch effects to `answers`, and all other effects to `all`.
-    fn sort_out(
+    fn split_effects(
         &mut self,
         effects: Vec<Effect>,
         all: &mut Vec<Effect>,
@@ -349,7 +349,7 @@ impl World {
     /// Answers any fetch effects, and returns the other effects followed by the resulting ones.
     pub(crate) fn answered(&mut self, effects: Vec<Effect>) -> Vec<Effect> {
         let (mut all, mut fetched) = (Vec::new(), Vec::new());
-        self.sort_out(effects, &mut all, &mut fetched);
+        self.split_effects(effects, &mut all, &mut fetched);
         all.extend(self.execute_all(fetched));
         all
     }

@@ -173,7 +173,7 @@ fn a_clean_stop_records_dead_letters_that_await_a_read() {
     assert_eq!(
         world.drain("work"),
         ["1", "2"],
-        "as an acknowledgement under way"
+        "the rejections are lost, like uncommitted acks"
     );
 }
 
@@ -190,7 +190,7 @@ fn only_blocked_dead_letters_are_recorded_as_pending_and_only_once() {
     assert_eq!(
         world.waiting_facts(),
         0,
-        "what goes on at once is written as gone"
+        "unblocked dead letters are not recorded as pending"
     );
     world.declare_full("full");
     world.declare_dead_lettering("held", "full", &[AT_LEAST_ONCE]);
@@ -203,7 +203,7 @@ fn only_blocked_dead_letters_are_recorded_as_pending_and_only_once() {
     for _ in 0..20 {
         world.tick(1_000);
     }
-    assert_eq!(world.waiting_facts(), 50, "and not at each trial");
+    assert_eq!(world.waiting_facts(), 50, "retries write no records");
 }
 
 /// A full disk is not a refusal by a queue: dead letters wait for disk space, whatever their
@@ -287,7 +287,11 @@ fn a_queue_too_full_for_its_own_dead_letter_does_not_retry_in_a_busy_loop() {
     world.publish("", "work", "two");
     world.reject(key(1, 1), tag);
     assert_eq!((world.ready("work"), world.dying("work")), (1, 1));
-    assert_ne!(world.shard.deadline(), Some(0), "it tries without a pause");
+    assert_ne!(
+        world.shard.deadline(),
+        Some(0),
+        "retries must not busy-loop"
+    );
     world.take("work", true).unwrap();
     assert_eq!((world.ready("work"), world.dying("work")), (1, 0));
 }

@@ -1,7 +1,7 @@
 //! The model of delayed exchanges, as one list.
 
 use super::letter::Letter;
-use super::{Host, Taken};
+use super::{Admission, Host};
 use crate::plan::{Exchange, Overflow, To};
 
 /// A message that an exchange holds until it is due. It is durable whatever its delivery mode.
@@ -115,7 +115,7 @@ impl Host {
     }
 
     /// Returns the states that result from retrying any refused message that is next for a queue.
-    pub(super) fn overdue_tried(&self) -> Vec<Self> {
+    pub(super) fn retry_overdue(&self) -> Vec<Self> {
         let is_first = |at: &usize| {
             let mut lines = self.waiting[*at].lines.iter();
             lines.any(|queue| !self.is_behind(*at, *queue))
@@ -146,7 +146,7 @@ impl Host {
     fn leaves(&self, queue: u8, letter: &Letter) -> bool {
         let settings = &self.queues[&queue].settings;
         let dies = settings.overflow == Overflow::RejectDead && settings.dead.is_some();
-        !dies && matches!(self.verdict(queue, letter, &[]), Taken::Refused)
+        !dies && matches!(self.verdict(queue, letter, &[]), Admission::Refused)
     }
 
     pub(super) fn cancel_delay(&mut self, nth: u64) {

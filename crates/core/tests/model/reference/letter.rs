@@ -1,11 +1,11 @@
 //! A message and its dead-letter history.
 
-use crate::plan::{Mail, To};
+use crate::plan::{Input, To};
 
 /// A published or dead-lettered message.
 #[derive(Clone, Debug)]
 pub(super) struct Letter {
-    pub(super) mail: Mail,
+    pub(super) input: Input,
     pub(super) body: String,
     pub(super) key: String,
     /// The `x-delay` header, negated once the delay has passed.
@@ -31,17 +31,17 @@ pub(super) enum Reason {
 }
 
 impl Letter {
-    pub(super) fn new(mail: &Mail, body: &str) -> Self {
-        let key = match mail.to {
+    pub(super) fn new(input: &Input, body: &str) -> Self {
+        let key = match input.to {
             To::Queue(queue) => format!("q{queue}"),
             To::Fanout | To::Slow => String::new(),
             To::Direct(key) | To::Later(key) => key.to_string(),
         };
         Self {
-            mail: *mail,
+            input: *input,
             body: body.to_owned(),
             key,
-            delay: mail.delay.map(i64::from),
+            delay: input.delay.map(i64::from),
             deaths: Vec::new(),
             is_stored: false,
         }
@@ -49,11 +49,11 @@ impl Letter {
 
     /// Whether a durable queue stores the message on disk.
     pub(super) fn persists(&self) -> bool {
-        self.mail.persistent || self.is_stored
+        self.input.persistent || self.is_stored
     }
 
     /// Records a dead-lettering from `queue` in the history.
-    pub(super) fn die(&mut self, queue: u8, reason: Reason) {
+    pub(super) fn record_death(&mut self, queue: u8, reason: Reason) {
         let same = self
             .deaths
             .iter()

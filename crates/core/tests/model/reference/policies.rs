@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use super::Host;
-use crate::plan::{Arguments, Exchange, Overflow, Pattern, Policy, Retry, Says};
+use crate::plan::{Arguments, Definition, Exchange, Overflow, Pattern, Policy, Retry};
 
 /// The effective settings of a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,11 +31,11 @@ pub(super) struct Dead {
 }
 
 /// The user or operator policies that match a queue, in order of precedence.
-struct Asked<'a>(Vec<&'a Policy>);
+struct Matching<'a>(Vec<&'a Policy>);
 
-impl Asked<'_> {
+impl Matching<'_> {
     /// Returns the first policy's value for a key, falling through layered policies that lack it.
-    fn say<T>(&self, key: impl Fn(&Says) -> Option<T>) -> Option<T> {
+    fn say<T>(&self, key: impl Fn(&Definition) -> Option<T>) -> Option<T> {
         for policy in &self.0 {
             let said = key(&policy.says);
             if said.is_some() || !policy.is_layered {
@@ -47,7 +47,7 @@ impl Asked<'_> {
 }
 
 impl Host {
-    fn asked(&self, queue: u8, of_operators: bool) -> Asked<'_> {
+    fn matching(&self, queue: u8, of_operators: bool) -> Matching<'_> {
         let is_for = |policy: &&Policy| {
             let is_it = match policy.pattern {
                 Pattern::All => true,
@@ -58,12 +58,12 @@ impl Host {
         };
         let mut all: Vec<_> = self.policies.iter().filter(is_for).collect();
         all.sort_by_key(|policy| (Reverse(policy.priority), policy.name));
-        Asked(all)
+        Matching(all)
     }
 
     pub(super) fn settings_of(&self, queue: u8, own: &Arguments) -> Settings {
-        let (users, operators) = (self.asked(queue, false), self.asked(queue, true));
-        let lowest = |own: Option<u64>, key: fn(&Says) -> Option<u64>| {
+        let (users, operators) = (self.matching(queue, false), self.matching(queue, true));
+        let lowest = |own: Option<u64>, key: fn(&Definition) -> Option<u64>| {
             let all = [own, users.say(key), operators.say(key)];
             all.into_iter().flatten().min()
         };

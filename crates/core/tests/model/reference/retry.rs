@@ -38,7 +38,13 @@ impl Entry {
 }
 
 impl Host {
-    pub(super) fn give_back(&mut self, id: u8, place: Place, mut entry: Entry, has_failed: bool) {
+    pub(super) fn requeue_entry(
+        &mut self,
+        id: u8,
+        place: Place,
+        mut entry: Entry,
+        has_failed: bool,
+    ) {
         let now = self.now;
         let queue = self.queue(id);
         let settings = &queue.settings;
@@ -60,7 +66,7 @@ impl Host {
     }
 
     /// Expires entries that await a retry.
-    pub(super) fn expire_resting(&mut self, id: u8) {
+    pub(super) fn expire_retrying(&mut self, id: u8) {
         let now = self.now;
         let queue = self.queue(id);
         let (mut ended, mut left) = (Vec::new(), std::mem::take(&mut queue.resting));
@@ -76,7 +82,7 @@ impl Host {
     }
 
     /// Returns the queues that have a due retry.
-    pub(super) fn rested(&self) -> Vec<u8> {
+    pub(super) fn due_retries(&self) -> Vec<u8> {
         let now = self.now;
         let mut all = Vec::new();
         for (id, queue) in &self.queues {
@@ -88,16 +94,16 @@ impl Host {
     }
 
     /// Makes due retries ready at their original positions, and enforces the length limits.
-    pub(super) fn end_rest(&mut self, id: u8) {
+    pub(super) fn end_retry(&mut self, id: u8) {
         let now = self.now;
         let queue = self.queue(id);
-        let rested: Vec<Place> = queue
+        let due_retries: Vec<Place> = queue
             .resting
             .iter()
             .filter(|(_, (at, _))| *at <= now)
             .map(|(place, _)| *place)
             .collect();
-        for place in rested {
+        for place in due_retries {
             let (_, entry) = queue.resting.remove(&place).unwrap();
             queue.ready.insert(place, entry);
         }

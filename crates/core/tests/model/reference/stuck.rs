@@ -1,12 +1,12 @@
 //! Routing of dead letters, including those blocked because no queue accepts them.
 
 use super::letter::{Letter, Reason};
-use super::{Host, Source, Taken};
+use super::{Admission, Host, Source};
 use crate::plan::Overflow;
 
 impl Host {
     /// Routes a dead letter from `queue`. Returns false if it must stay there.
-    pub(super) fn send_on(
+    pub(super) fn dead_letter(
         &mut self,
         queue: u8,
         mut letter: Letter,
@@ -23,7 +23,7 @@ impl Host {
         let may_stay = may_stay && reason != Reason::MaxLength;
         let is_strict = may_stay && dead.at_least_once;
         let stays = is_strict || (may_stay && of.settings.overflow == Overflow::Reject);
-        letter.die(queue, reason);
+        letter.record_death(queue, reason);
         if let Some(key) = dead.key {
             letter.key = key;
         }
@@ -37,7 +37,7 @@ impl Host {
             return false;
         }
         let is_refused =
-            |target: &u8| matches!(self.verdict(*target, &letter, &[]), Taken::Refused);
+            |target: &u8| matches!(self.verdict(*target, &letter, &[]), Admission::Refused);
         if stays && targets.iter().any(is_refused) {
             return false;
         }
@@ -63,12 +63,12 @@ impl Host {
 
     /// Returns the states that result from retrying any blocked dead letter or refused delayed
     /// message.
-    pub(super) fn unstuck(&self) -> Vec<Self> {
-        let mut all = self.overdue_tried();
+    pub(super) fn retry_blocked(&self) -> Vec<Self> {
+        let mut all = self.retry_overdue();
         for (id, queue) in &self.queues {
             for (at, (entry, reason)) in queue.stuck.iter().enumerate() {
                 let mut next = self.clone();
-                if next.send_on(*id, entry.letter.clone(), *reason, true) {
+                if next.dead_letter(*id, entry.letter.clone(), *reason, true) {
                     next.queue(*id).stuck.remove(at);
                     all.push(next);
                 }
@@ -78,11 +78,11 @@ impl Host {
     }
 
     /// Whether a queue still holds blocked dead letters that could all be routed now.
-    pub(crate) fn has_forgotten(&self) -> bool {
+    pub(crate) fn has_stalled_letters(&self) -> bool {
         self.queues.iter().any(|(id, queue)| {
             let goes = |(entry, reason): &(super::Entry, Reason)| {
                 let mut host = self.clone();
-                host.send_on(*id, entry.letter.clone(), *reason, true)
+                host.dead_letter(*id, entry.letter.clone(), *reason, true)
             };
             !queue.stuck.is_empty() && queue.stuck.iter().all(goes)
         })

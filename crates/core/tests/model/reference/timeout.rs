@@ -26,7 +26,7 @@ impl Host {
                 let is_it = |queue: &&mut super::Queue| queue.number == queue_number;
                 if let Some(of) = self.queues.get_mut(&queue).filter(is_it) {
                     let entry = of.out.remove(&place).unwrap();
-                    self.give_back(queue, place, entry, false);
+                    self.requeue_entry(queue, place, entry, false);
                 }
             }
         }

@@ -107,7 +107,7 @@ fn overlapping_policies_are_not_merged() {
     assert_eq!(
         world.letters("dead"),
         [],
-        "the limit drops, nobody catches it"
+        "the dropped message is not dead-lettered"
     );
     let layered = arguments(&[
         ("max-length", Value::I32(1)),
@@ -119,7 +119,7 @@ fn overlapping_policies_are_not_merged() {
     assert_eq!(
         world.letters("dead"),
         expected,
-        "here a policy can let the next one speak"
+        "a layered policy falls through to the next"
     );
 }
 

@@ -159,7 +159,7 @@ fn the_default_exchange_has_every_queue_by_name_and_no_bindings() {
     let mut world = World::new();
     world.declare("q");
     assert_eq!(reached(&mut world, "", "q", &["q"]), ["q"]);
-    assert_eq!(world.publish("", "none", "m"), [], "dropped without a word");
+    assert_eq!(world.publish("", "none", "m"), [], "dropped silently");
     assert_eq!(world.shard.counters().unroutable_dropped, 1);
     assert_eq!(
         world.publish_as("", "none", "back", true, None, None),
