@@ -2,7 +2,6 @@
 
 mod connection;
 mod executor;
-pub(crate) mod sasl;
 
 pub(crate) use connection::{Connection, NEAR_LIMIT_TEXT, log_refusal, why_not_opened};
 pub(crate) use executor::log_denial;

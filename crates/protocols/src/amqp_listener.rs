@@ -6,8 +6,9 @@ use menzil_amqp::SessionConfig;
 use menzil_base::config::{Protocol, Settings};
 use menzil_node::driver::outbound::Outbound;
 
-use crate::amqp::{Connection, sasl};
+use crate::amqp::Connection;
 use crate::connection::spawn;
+use crate::sasl;
 use crate::service::{self, Incoming};
 
 const PROTOCOL_HEADER_BYTES: usize = 8;

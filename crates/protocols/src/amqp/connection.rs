@@ -19,11 +19,11 @@ use menzil_node::driver::Node;
 use menzil_node::driver::link::Refused;
 
 use crate::amqp::executor::{AuthRequest, Executor};
-use crate::amqp::sasl::{self, Response};
 use crate::connection::{
     self, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, Route, ServerClose,
     await_catalog, await_login, isolation,
 };
+use crate::sasl::{self, Response};
 
 use authorization::Authorization;
 pub(crate) use authorization::{log_refusal, why_not_opened};

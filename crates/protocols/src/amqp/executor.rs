@@ -12,8 +12,8 @@ use menzil_node::driver::shard_driver::Batch;
 use menzil_node::slot::ConnectionSlot;
 
 use crate::amqp::connection::log_refusal;
-use crate::amqp::sasl::Response;
 use crate::connection::LazyBatch;
+use crate::sasl::Response;
 
 pub(crate) struct Executor<'a> {
     batch: LazyBatch<'a>,

@@ -16,9 +16,9 @@ use menzil_node::driver::link::Link;
 use menzil_node::slot::{ConnectionSlot, is_led_elsewhere, lost_leader_text};
 
 use super::connection::{Connection, Stage, Wait};
-use crate::amqp::sasl::{self, Response};
 use crate::amqp::{log_refusal, why_not_opened};
 use crate::connection::{Route, ServerClose, await_catalog, await_login};
+use crate::sasl::{self, Response};
 
 /// RabbitMQ's limit for the frames of the handshake, unless `initial_frame_max` is higher.
 const INITIAL_FRAME_BYTES_LEAST: u32 = 8192;

@@ -17,9 +17,9 @@ use menzil_stream::{Code, Command, Outgoing, Tag};
 
 use super::connection::{Connection, Wait};
 use super::executor::Stop;
-use crate::amqp::sasl::{self, OTHER_USER, Response};
 use crate::amqp::{log_refusal, why_not_opened};
 use crate::connection::{LazyBatch, Route, await_catalog, await_login};
+use crate::sasl::{self, OTHER_USER, Response};
 
 /// A smaller frame could not hold the replies of the handshake.
 const FRAME_BYTES_LEAST: u32 = 1024;

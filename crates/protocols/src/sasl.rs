@@ -98,7 +98,7 @@ pub(crate) fn offered(settings: &Settings, has_certificate: bool) -> Vec<Mechani
 }
 
 /// The listener's configuration, with the mechanisms offered on this connection.
-pub(super) fn session_config(
+pub(crate) fn session_config(
     node: &Node,
     common: &Arc<SessionConfig>,
     link: &Link,
