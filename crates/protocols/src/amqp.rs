@@ -3,5 +3,4 @@
 mod connection;
 mod executor;
 
-pub(crate) use connection::{Connection, NEAR_LIMIT_TEXT, log_refusal, why_not_opened};
-pub(crate) use executor::log_denial;
+pub(crate) use connection::{Connection, NEAR_LIMIT_TEXT};

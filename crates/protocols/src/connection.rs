@@ -2,19 +2,23 @@
 //!
 //! Each connection is one task. It wakes for input, for room in a full socket, for its timer and for
 //! a notification on its link, but never for a message: the thread that produces
-//! output writes it. A protocol supplies the decisions by implementing [`Handler`].
+//! output writes it. A protocol supplies the decisions by implementing [`Handler`] or the smaller
+//! [`FrameHandler`].
 //!
 //! Invariant: the shard is never locked across an await.
 
 mod batch;
 mod blocked;
 mod boundary;
+mod framed;
 mod gathering;
 pub(crate) mod isolation;
+mod permissions;
 mod pipe;
 mod route;
 mod state;
 mod tunnel;
+mod virtual_host;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -30,8 +34,11 @@ use tokio::time::{Instant, Sleep};
 
 pub(crate) use batch::LazyBatch;
 pub(crate) use blocked::{CloseCause, probe};
+pub(crate) use framed::{FrameHandler, Framed, Wait};
+pub(crate) use permissions::{Permissions, Revocation};
 pub(crate) use route::{Route, await_catalog};
 pub(crate) use state::{ConnectionState, discard_uncommitted};
+pub(crate) use virtual_host::{NotOpened, log_denial, why_not_opened};
 
 /// The protocol's part of a connection. Any method may end it by setting [`ConnectionState::end`].
 pub(crate) trait Handler: Send + Sized + 'static {
@@ -63,6 +70,9 @@ pub(crate) trait Handler: Send + Sized + 'static {
     /// Decides on a login or on access to a virtual host.
     fn authenticate(&mut self) -> impl Future<Output = ()> + Send;
 
+    /// The server has delayed the handshake, which does not count against its timeout.
+    fn restart_handshake_timer(&mut self, now_ms: u64);
+
     /// Applies changes to the user or its permissions, if there are any.
     fn review_permissions(&mut self);
 
@@ -73,10 +83,10 @@ pub(crate) trait Handler: Send + Sized + 'static {
     fn handle_alarms(&mut self) -> bool;
 
     /// The shard has closed a channel, the session or the connection.
-    fn on_refusal(&mut self, refused: Refused);
+    fn on_refusal(&mut self, _refused: Refused) {}
 
     /// Closes the connection if its outbound has met something that it cannot send.
-    fn check_outbound(&mut self);
+    fn check_outbound(&mut self) {}
 
     /// When [`Handler::on_timer`] is due, in the node's milliseconds.
     fn deadline_ms(&self) -> Option<u64>;
@@ -148,9 +158,8 @@ pub(crate) fn spawn(handler: impl Handler, first: &mut [u8]) {
 
 /// Waits for a login check while timers keep running; `None` if the connection ends first. The
 /// wait is the server's delay, so it does not count against the handshake timeout.
-pub(crate) async fn await_login<H: Handler, T>(
-    handler: &mut H,
-    restart_handshake_timer: fn(&mut H, u64),
+pub(crate) async fn await_login<T>(
+    handler: &mut impl Handler,
     is_renewal: bool,
     mut login: Pin<&mut impl Future<Output = T>>,
 ) -> Option<T> {
@@ -164,7 +173,7 @@ pub(crate) async fn await_login<H: Handler, T>(
             state.abort(state::CLOSED_BY_PEER);
         } else {
             let now_ms = state.now_ms();
-            restart_handshake_timer(handler, now_ms);
+            handler.restart_handshake_timer(now_ms);
             on_timer(handler);
         }
     }

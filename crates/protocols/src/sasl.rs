@@ -1,17 +1,21 @@
 //! SASL for AMQP and streams: the mechanisms offered to a client, and authentication with one.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use menzil_amqp::{Mechanism, SessionConfig};
 use menzil_base::Secret;
 use menzil_base::config::{Protocol, Settings};
 use menzil_base::login::{Attempt, LoginRefused};
+use menzil_model::{Escaped, Name};
 use menzil_node::access::{Ask, Identity};
 use menzil_node::driver::Node;
 use menzil_node::driver::link::Link;
 use menzil_node::login::{login, login_certified, login_proved};
 
-/// The credentials from `connection.start-ok` or `connection.update-secret`.
+use crate::connection::{Handler, await_login};
+
+/// The credentials of a login, or of the renewal of a secret.
 #[derive(Debug)]
 pub(crate) struct Response {
     pub(crate) mechanism: Mechanism,
@@ -33,8 +37,30 @@ impl Response {
         }
     }
 
-    /// Authenticates the client.
-    pub(crate) async fn check(self, node: &Node, link: &Link) -> Result<Identity, LoginRefused> {
+    /// Authenticates the client, gives the link its identity, and returns its user name. A refusal
+    /// is logged. `None` if the connection ended meanwhile.
+    pub(crate) async fn log_in(
+        self,
+        handler: &mut impl Handler,
+        is_renewal: bool,
+    ) -> Option<Result<Name, LoginRefused>> {
+        let state = handler.state();
+        let (node, link) = (Arc::clone(&state.node), Arc::clone(&state.link));
+        let user = self.user(&node, &link);
+        let verdict = await_login(handler, is_renewal, pin!(self.check(&node, &link))).await?;
+        if let Err(refused) = verdict {
+            let (user, why) = (Escaped(&user), refused.advice());
+            let fields = link.fields(&[("user", &user), ("why", &why)]);
+            node.logins.log_refusal(node.clock.uptime_ms(), &fields);
+        }
+        Some(verdict.map(|identity| {
+            let name = identity.name.clone();
+            link.set_identity(identity);
+            name
+        }))
+    }
+
+    async fn check(self, node: &Node, link: &Link) -> Result<Identity, LoginRefused> {
         // Only a token can be renewed. As in RabbitMQ, `connection.update-secret` succeeds for any
         // other login and changes nothing.
         if let Some(identity) = link.identity().filter(|now| now.expires_at_ms.is_none())

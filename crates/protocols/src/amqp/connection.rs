@@ -1,39 +1,34 @@
 //! The AMQP 0-9-1 side of the connection loop.
 
-mod authorization;
+mod handshake;
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use menzil_amqp::{
-    Action, AuthError, CloseReason, Code, Inbound, Outgoing, SessionConfig, Sink as _, Violation,
+    Action, CloseReason, Code, Inbound, Outgoing, SessionConfig, Sink as _, Violation,
 };
 use menzil_base::entropy::entropy;
 use menzil_base::log;
-use menzil_base::login::LoginRefused;
 use menzil_core::Command;
-use menzil_model::{Escaped, Name, text_of};
+use menzil_model::{Name, text_of};
 use menzil_node::access::Guard;
 use menzil_node::driver::Node;
 use menzil_node::driver::link::Refused;
 
 use crate::amqp::executor::{AuthRequest, Executor};
 use crate::connection::{
-    self, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, Route, ServerClose,
-    await_catalog, await_login, isolation,
+    self, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, Permissions, ServerClose,
+    isolation,
 };
-use crate::sasl::{self, Response};
-
-use authorization::Authorization;
-pub(crate) use authorization::{log_refusal, why_not_opened};
+use crate::sasl;
 
 /// One AMQP connection.
 pub(crate) struct Connection {
     state: ConnectionState<CloseReason>,
     inbound: Inbound,
     user: Name,
-    access: Authorization,
+    permissions: Permissions,
     /// Actions that were decoded but not executed yet, in order.
     actions: Vec<Action>,
     auth_request: Option<AuthRequest>,
@@ -52,7 +47,7 @@ impl Handler for Connection {
     }
 
     fn guard(&mut self) -> Option<&mut Guard> {
-        self.access.guard.as_deref_mut()
+        self.permissions.guard.as_deref_mut()
     }
 
     fn wants_input(&self) -> bool {
@@ -88,21 +83,7 @@ impl Handler for Connection {
     async fn authenticate(&mut self) {
         match self.auth_request.take() {
             Some(AuthRequest::Login(response)) => self.log_in(response).await,
-            Some(AuthRequest::Open { .. }) if self.state.node.refuses(&self.state.link) => {
-                // The client may disconnect without a `close-ok`, which would hide the cause.
-                let why = "the node is in maintenance mode";
-                log::info(
-                    "connection refused",
-                    &self.state.link.fields(&[("why", &why)]),
-                );
-                self.refuse_for_now(ServerClose::Maintenance.text());
-            }
-            Some(AuthRequest::Open { virtual_host }) => match self.state.route(&virtual_host).await
-            {
-                Route::Here => self.open(&virtual_host).await,
-                Route::Tunnel => return,
-                Route::Refused(why) => self.refuse_for_now(&why),
-            },
+            Some(AuthRequest::Open { virtual_host }) => self.open(&virtual_host).await,
             None => return,
         }
         if self.state.end.is_some() {
@@ -113,6 +94,10 @@ impl Handler for Connection {
         self.decode(&[]);
     }
 
+    fn restart_handshake_timer(&mut self, now_ms: u64) {
+        self.inbound.restart_handshake_timer(now_ms);
+    }
+
     fn review_permissions(&mut self) {
         if self.state.link.take_review() {
             self.review();
@@ -120,7 +105,7 @@ impl Handler for Connection {
     }
 
     fn on_permissions_known(&mut self) {
-        self.review_consumers();
+        self.permissions.apply(&mut self.state);
     }
 
     fn handle_alarms(&mut self) -> bool {
@@ -172,14 +157,13 @@ impl Handler for Connection {
         let all = [
             self.inbound.deadline(),
             heartbeat,
-            self.access.expires_at_ms,
+            self.permissions.expires_at_ms,
         ];
         all.into_iter().flatten().min()
     }
 
     fn on_timer(&mut self, now_ms: u64) {
-        let expires_at_ms = self.access.expires_at_ms;
-        if expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
+        if self.permissions.have_expired(now_ms) {
             self.review();
         }
         let deferred = self.actions.len();
@@ -236,7 +220,7 @@ impl Connection {
             inbound,
             state,
             user: Name::empty(),
-            access: Authorization::default(),
+            permissions: Permissions::default(),
             actions: Vec::new(),
             auth_request: None,
             is_closing: false,
@@ -292,7 +276,11 @@ impl Connection {
     fn in_batch(&mut self, work: impl FnOnce(&mut Inbound, &mut Executor<'_>)) {
         let state = &mut self.state;
         let batch = LazyBatch::new(&state.node, &state.link, &mut state.touched);
-        let mut executor = Executor::new(batch, &mut state.slot, self.access.guard.as_deref_mut());
+        let mut executor = Executor::new(
+            batch,
+            &mut state.slot,
+            self.permissions.guard.as_deref_mut(),
+        );
         let survived = isolation::survives(&state.link, || work(&mut self.inbound, &mut executor));
         let done = executor.finish();
         state.node.flush(&mut state.touched);
@@ -366,51 +354,12 @@ impl Connection {
         self.in_batch(|_, executor| executor.action(Action::Send(outgoing)));
     }
 
-    fn refuse_for_now(&mut self, text: &str) {
-        let now_ms = self.state.now_ms();
-        self.inbound.refuse_for_now(now_ms, text, &mut self.actions);
-    }
-
-    async fn log_in(&mut self, response: Response) {
-        let ConnectionState { node, link, .. } = &self.state;
-        if link.identity().is_none()
-            && let Err(why) = await_catalog(node, link).await
-        {
-            return self.refuse_for_now(&why);
+    /// Gives the connection the permissions that a new login would get, or closes it.
+    fn review(&mut self) {
+        match self.permissions.reload(&self.state) {
+            Ok(()) => self.permissions.apply(&mut self.state),
+            Err(revocation) => self.force_close(&revocation.text),
         }
-        let Some(verdict) = self.check_login(response).await else {
-            return;
-        };
-        let now_ms = self.state.now_ms();
-        self.inbound.restart_handshake_timer(now_ms);
-        match verdict {
-            Err(refused) if refused.is_temporary() => self.refuse_for_now(refused.retry_text()),
-            verdict => {
-                let verdict = verdict.map_err(auth_error);
-                (self.inbound).authenticated(now_ms, verdict, &mut self.actions);
-            }
-        }
-    }
-
-    /// `None` if the connection ended meanwhile.
-    async fn check_login(&mut self, response: Response) -> Option<Result<Name, LoginRefused>> {
-        let node = Arc::clone(&self.state.node);
-        let link = Arc::clone(&self.state.link);
-        let user = &response.user(&node, &link);
-        let login = pin!(response.check(&node, &link));
-        let restart = |this: &mut Self, now_ms| this.inbound.restart_handshake_timer(now_ms);
-        let verdict = await_login(self, restart, link.identity().is_some(), login).await?;
-        self.user = Name::cut(user);
-        if let Err(refused) = verdict {
-            let (user, why) = (Escaped(user), refused.advice());
-            let fields = link.fields(&[("user", &user), ("why", &why)]);
-            node.logins.log_refusal(node.clock.uptime_ms(), &fields);
-        }
-        Some(verdict.map(|identity| {
-            self.user = identity.name.clone();
-            self.state.link.set_identity(identity);
-            self.user.clone()
-        }))
     }
 }
 
@@ -492,14 +441,6 @@ fn describe_header(header: [u8; 8]) -> String {
 
 pub(crate) const NEAR_LIMIT_TEXT: &str = "an alarm blocks publishers and the remaining connections are reserved for consumers; try \
      again later";
-
-fn auth_error(refused: LoginRefused) -> AuthError {
-    if refused == LoginRefused::NotLoopback {
-        AuthError::NotLocal
-    } else {
-        AuthError::Refused
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -5,14 +5,12 @@ use std::sync::atomic::Ordering;
 use menzil_amqp::{Action, CloseReason, Code, Outgoing, Sink, Violation};
 use menzil_base::Secret;
 use menzil_core::{ChannelKey, Command, PublishRef, Refusal, Request, Shard, Subject};
-use menzil_model::{DeliveryTag, Name, text_of};
+use menzil_model::{DeliveryTag, Name};
 use menzil_node::access::Guard;
-use menzil_node::driver::link::Link;
 use menzil_node::driver::shard_driver::Batch;
 use menzil_node::slot::ConnectionSlot;
 
-use crate::amqp::connection::log_refusal;
-use crate::connection::LazyBatch;
+use crate::connection::{LazyBatch, log_denial};
 use crate::sasl::Response;
 
 pub(crate) struct Executor<'a> {
@@ -250,14 +248,6 @@ impl Sink for Executor<'_> {
         if let Some(batch) = &self.batch.locked {
             batch.foresee(keys);
         }
-    }
-}
-
-#[cold]
-pub(crate) fn log_denial(link: &Link, refusal: &Refusal) {
-    if let Some(shard) = link.shard() {
-        let told = menzil_amqp::refusal::violation(refusal, shard.name.as_bytes());
-        log_refusal(link, &shard.name, &text_of(&told.detail));
     }
 }
 

@@ -1,6 +1,4 @@
 //! The AMQP 1.0 side of the connection loop.
-//!
-//! Invariant: a frame stays in the input until it is executed.
 
 use std::sync::atomic::Ordering;
 
@@ -8,20 +6,14 @@ use menzil_amqp1::{Endpoint, Fault, Handshake, Scratch, condition, write_close};
 use menzil_base::log;
 use menzil_core::Command;
 use menzil_model::Name;
-use menzil_node::access::Guard;
-use menzil_node::driver::link::Refused;
-use menzil_node::slot::close_reason;
-use menzil_node::users::Tag;
 
 use super::executor::{Executor, Held, Stop};
-use super::opening::{self, Question};
+use super::opening::{self, AuthRequest};
 use crate::amqp::NEAR_LIMIT_TEXT;
 use crate::connection::{
-    self, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, ServerClose, isolation,
+    self, CloseCause, ConnectionState, End, FrameHandler, Framed, LazyBatch, Logger, Revocation,
+    ServerClose, Wait, isolation,
 };
-
-/// How often an idle connection without heartbeats frees its buffers.
-const REST_INTERVAL_MS: u64 = 60_000;
 
 /// The state is created for AMQP 0-9-1, before the client has chosen. This protocol ends with
 /// [`End::Described`] instead.
@@ -33,16 +25,7 @@ pub(crate) struct Connection {
     pub(super) stage: Stage,
     pub(super) user: Name,
     pub(super) mechanism: &'static str,
-    pub(super) wait: Option<Wait>,
-    /// When the handshake began, and after it when input last came.
-    pub(super) heard_at_ms: u64,
-    is_paused: bool,
-    /// `None` if the user may do everything.
-    guard: Option<Box<Guard>>,
-    expires_at_ms: Option<u64>,
-    is_impersonator: bool,
-    /// Input that is not executed yet.
-    pub(super) input: Vec<u8>,
+    pub(super) framed: Framed<Box<AuthRequest>>,
     work: Work,
 }
 
@@ -62,112 +45,92 @@ pub(super) struct Work {
     pub(super) alarm_bytes: Option<u64>,
 }
 
-/// Why no input is processed.
-pub(super) enum Wait {
-    Question(Box<Question>),
-    Permissions,
-    /// An alarm, the journal, or output that the client has not read.
-    Room,
-}
-
-impl Handler for Connection {
+impl FrameHandler for Connection {
     type CloseReason = CloseReason;
+    type AuthRequest = Box<AuthRequest>;
 
-    const READS_AFTER_WRITE_ERROR: bool = false;
-
-    fn state(&mut self) -> &mut ConnectionState<CloseReason> {
-        &mut self.state
+    fn parts(&self) -> (&ConnectionState<CloseReason>, &Framed<Box<AuthRequest>>) {
+        (&self.state, &self.framed)
     }
 
-    fn guard(&mut self) -> Option<&mut Guard> {
-        self.guard.as_deref_mut()
+    fn parts_mut(
+        &mut self,
+    ) -> (
+        &mut ConnectionState<CloseReason>,
+        &mut Framed<Box<AuthRequest>>,
+    ) {
+        (&mut self.state, &mut self.framed)
     }
 
-    fn wants_input(&self) -> bool {
-        self.wait.is_none() && self.state.has_room()
+    fn is_open(&self) -> bool {
+        matches!(self.stage, Stage::Open)
     }
 
-    fn set_paused(&mut self, now_ms: u64, is_paused: bool) {
-        self.is_paused = is_paused && self.is_open();
-        self.hear(now_ms);
+    fn mark_ended(&mut self) -> bool {
+        matches!(
+            std::mem::replace(&mut self.stage, Stage::Ended),
+            Stage::Open
+        )
     }
 
-    fn receive(&mut self, bytes: &mut [u8]) {
-        self.hear(self.state.now_ms());
-        if self.is_open() && self.input.is_empty() {
-            let used = self.execute(bytes);
-            self.input
-                .extend_from_slice(bytes.get(used..).unwrap_or_default());
+    fn execute_input(&mut self) {
+        let mut input = std::mem::take(&mut self.framed.input);
+        let used = if self.is_open() {
+            self.execute(&input)
         } else {
-            self.input.extend_from_slice(bytes);
+            self.shake_hands(&input)
+        };
+        input.drain(..used);
+        self.framed.input = input;
+    }
+
+    /// Complete frames are executed in the read buffer, without a copy.
+    fn on_input(&mut self, bytes: &[u8]) {
+        if self.is_open() && self.framed.input.is_empty() {
+            let used = self.execute(bytes);
+            (self.framed.input).extend_from_slice(bytes.get(used..).unwrap_or_default());
+        } else {
+            self.framed.input.extend_from_slice(bytes);
             self.execute_input();
         }
     }
 
-    /// The loop has looked up all open permissions before it calls this.
-    fn resume(&mut self) -> bool {
-        let may_continue = match self.wait {
-            Some(Wait::Permissions) => true,
-            Some(Wait::Room) => self.state.has_room(),
-            Some(Wait::Question(_)) | None => false,
-        };
-        if may_continue {
-            self.continue_after_wait();
+    async fn answer(&mut self, request: Box<AuthRequest>) {
+        match *request {
+            AuthRequest::Login(response) => self.log_in(response).await,
+            AuthRequest::Token(token) => self.renew(token).await,
+            AuthRequest::Open(open) => self.open(open).await,
         }
-        may_continue
     }
 
-    fn wants_authentication(&self) -> bool {
-        matches!(self.wait, Some(Wait::Question(_)))
-    }
-
-    async fn authenticate(&mut self) {
-        if let Some(Wait::Question(question)) = self.wait.take() {
-            self.answer(*question).await;
-        }
-        self.continue_after_wait();
-    }
-
-    /// Gives the connection the permissions that a new login would get, or closes it.
-    fn review_permissions(&mut self) {
-        let (node, link) = (&self.state.node, &self.state.link);
-        let shard = link.shard().filter(|_| link.take_review());
-        let Some((shard, identity)) = shard.and_then(|shard| Some((shard, link.identity()?)))
-        else {
-            return;
-        };
-        self.guard = Guard::of(&identity, &shard.name, None, node.clock.now_ms());
-        self.expires_at_ms = identity.expires_at_ms;
-        self.is_impersonator = identity.tags_now().has(Tag::Impersonator);
-        let condition = if identity.has_expired(&node.clock) {
+    fn on_revocation(&mut self, revocation: Revocation) {
+        let condition = if revocation.has_expired {
             condition::UNAUTHORIZED_ACCESS
         } else {
             condition::CONNECTION_FORCED
         };
-        match close_reason(node, link, &identity) {
-            Some(why) => self.fail(condition, &why),
-            None => self.on_permissions_known(),
-        }
+        self.fail(condition, &revocation.text);
     }
 
-    /// Links that await the backend's answer stay.
-    fn on_permissions_known(&mut self) {
-        let ConnectionState {
-            node,
-            link,
-            touched,
-            ..
-        } = &mut self.state;
-        if let Some(shard) = link.shard() {
-            let guard = &mut self.guard;
-            let may = &mut |subject: menzil_core::Subject<'_>| {
-                guard.as_mut().and_then(|guard| guard.may(subject)) != Some(false)
-            };
-            shard
-                .batch(node)
-                .review_connection((link.id, self.is_impersonator), may, touched);
-            node.flush(touched);
-        }
+    fn heartbeat_seconds(&self) -> u64 {
+        self.state.node.settings.heartbeat_seconds.into()
+    }
+
+    fn heartbeat_due_ms(&self) -> Option<u64> {
+        self.endpoint(|one| one.heartbeat_due()).flatten()
+    }
+
+    fn on_timeout(&mut self) {
+        let why = if self.is_open() {
+            "no frame came within the idle timeout"
+        } else {
+            "the handshake timed out"
+        };
+        self.fail(condition::RESOURCE_LIMIT_EXCEEDED, why);
+    }
+
+    fn free_buffers(&mut self) {
+        self.work.scratch = Scratch::default();
     }
 
     fn handle_alarms(&mut self) -> bool {
@@ -182,11 +145,9 @@ impl Handler for Connection {
         true
     }
 
-    fn on_refusal(&mut self, _refused: Refused) {}
-
     /// An effect may have ended a link or a session. That is completed even while input waits.
     fn check_outbound(&mut self) {
-        let is_free = matches!(self.wait, None | Some(Wait::Room));
+        let is_free = matches!(self.framed.wait, None | Some(Wait::Room));
         if is_free
             && self.is_open()
             && self.state.end.is_none()
@@ -196,47 +157,8 @@ impl Handler for Connection {
         }
     }
 
-    fn deadline_ms(&self) -> Option<u64> {
-        let heartbeat = self.endpoint(|one| one.heartbeat_due()).flatten();
-        let rest = Some(self.state.now_ms() + REST_INTERVAL_MS);
-        [self.silence_ends_ms(), heartbeat, self.expires_at_ms, rest]
-            .into_iter()
-            .flatten()
-            .min()
-    }
-
-    fn on_timer(&mut self, now_ms: u64) {
-        if self.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
-            self.state.link.ask_for_review();
-            self.review_permissions();
-        }
-        if self.silence_ends_ms().is_some_and(|at_ms| at_ms <= now_ms) {
-            let why = if self.is_open() {
-                "no frame came within the idle timeout"
-            } else {
-                "the handshake timed out"
-            };
-            return self.fail(condition::RESOURCE_LIMIT_EXCEEDED, why);
-        }
-        self.input.shrink_to_fit();
-        self.work.scratch = Scratch::default();
-        self.state.link.rest(now_ms);
-    }
-
     fn close(&mut self, cause: ServerClose<'_>) {
         self.fail(condition::CONNECTION_FORCED, cause.text());
-    }
-
-    fn leave(&mut self) {
-        self.state.release_limits();
-        if matches!(
-            std::mem::replace(&mut self.stage, Stage::Ended),
-            Stage::Open
-        ) {
-            let connection = self.state.link.id;
-            self.state
-                .leave_shard(Some(Command::ConnectionClosed { connection }));
-        }
     }
 
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8> {
@@ -269,44 +191,14 @@ impl Connection {
             state,
             user: Name::empty(),
             mechanism: "",
-            wait: None,
-            heard_at_ms: since_ms,
-            is_paused: false,
-            guard: None,
-            expires_at_ms: None,
-            is_impersonator: false,
-            input: Vec::new(),
+            framed: Framed::new(since_ms),
             work: Work::default(),
         }
-    }
-
-    pub(super) fn is_open(&self) -> bool {
-        matches!(self.stage, Stage::Open)
     }
 
     /// Not to be called within a batch.
     pub(super) fn endpoint<T>(&self, work: impl FnOnce(&mut Endpoint) -> T) -> Option<T> {
         self.state.link.outbound().amqp1().map(work)
-    }
-
-    /// Input does not extend the time for the handshake.
-    fn hear(&mut self, now_ms: u64) {
-        if self.is_open() {
-            self.heard_at_ms = now_ms;
-        }
-    }
-
-    fn silence_ends_ms(&self) -> Option<u64> {
-        let settings = &self.state.node.settings;
-        let seconds = if self.is_open() {
-            2 * u64::from(settings.heartbeat_seconds)
-        } else {
-            settings.handshake_timeout_seconds
-        };
-        (seconds > 0 && !self.is_paused).then(|| {
-            self.heard_at_ms
-                .saturating_add(seconds.saturating_mul(1000))
-        })
     }
 
     fn announce_alarm(&mut self) {
@@ -369,26 +261,6 @@ impl Connection {
         self.endpoint(|one| one.close(fault));
     }
 
-    /// Continues under the current permissions.
-    fn continue_after_wait(&mut self) {
-        self.wait = None;
-        connection::catch_up(self);
-        if self.state.end.is_none() {
-            self.execute_input();
-        }
-    }
-
-    fn execute_input(&mut self) {
-        let mut input = std::mem::take(&mut self.input);
-        let used = if self.is_open() {
-            self.execute(&input)
-        } else {
-            self.shake_hands(&input)
-        };
-        input.drain(..used);
-        self.input = input;
-    }
-
     /// Executes the waiting actions and the complete frames in one batch. Returns the bytes used.
     fn execute(&mut self, input: &[u8]) -> usize {
         let ConnectionState {
@@ -399,7 +271,8 @@ impl Connection {
             ..
         } = &mut self.state;
         let batch = LazyBatch::new(node, link, touched);
-        let mut executor = Executor::new(batch, slot, self.guard.as_deref_mut(), &mut self.work);
+        let guard = self.framed.permissions.guard.as_deref_mut();
+        let mut executor = Executor::new(batch, slot, guard, &mut self.work);
         let (mut rest, mut stop) = (input, None);
         let has_survived = isolation::survives(link, || stop = executor.run(&mut rest).err());
         let assembling = executor.finish();
@@ -408,7 +281,7 @@ impl Connection {
         match stop {
             _ if !has_survived => self.state.abort("internal error"),
             None => {}
-            Some(Stop::Wait(wait)) => self.wait = Some(wait),
+            Some(Stop::Wait(wait)) => self.framed.wait = Some(wait),
             Some(Stop::Close(fault)) => self.finish(
                 fault.as_ref(),
                 if fault.is_some() {

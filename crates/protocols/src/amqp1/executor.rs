@@ -8,10 +8,9 @@ use menzil_core::{ChannelKey, Command, Publish, Refusal, Request, Shard, Subject
 use menzil_node::access::Guard;
 use menzil_node::slot::ConnectionSlot;
 
-use super::connection::{Wait, Work};
-use super::opening::Question;
-use crate::amqp::log_denial;
-use crate::connection::LazyBatch;
+use super::connection::Work;
+use super::opening::AuthRequest;
+use crate::connection::{LazyBatch, Wait, log_denial};
 
 /// What a client may still publish after an alarm has closed its windows, because that may have
 /// been on its way. Beyond it the socket is no longer read.
@@ -34,7 +33,7 @@ pub(super) enum Held {
 
 /// Why the rest of the input is not executed now.
 pub(super) enum Stop {
-    Wait(Wait),
+    Wait(Wait<Box<AuthRequest>>),
     Close(Option<Fault>),
 }
 
@@ -141,9 +140,8 @@ impl<'a> Executor<'a> {
                 (Action::End(session), Some(slot)) => slot.close_channel(session),
                 (Action::Begin(_) | Action::End(_), None) => {}
                 (Action::Token(token), _) => {
-                    return Err(Stop::Wait(Wait::Question(Box::new(Question::Token(
-                        Secret::new(token),
-                    )))));
+                    let request = AuthRequest::Token(Secret::new(token));
+                    return Err(Stop::Wait(Wait::Auth(Box::new(request))));
                 }
                 (Action::Close(fault), _) => return Err(Stop::Close(fault)),
             }

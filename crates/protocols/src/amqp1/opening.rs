@@ -1,30 +1,25 @@
 //! The decisions of the handshake: the login and the virtual host. A token can be renewed later.
 
-use std::pin::pin;
-use std::sync::Arc;
-
 use menzil_amqp::{Mechanism, OpenError};
 use menzil_amqp1::{Fault, Handshake, Login, Open, Progress, Terms, condition};
 use menzil_base::login::LoginRefused;
 use menzil_base::{Secret, host, log};
 use menzil_core::{Command, Refusal};
-use menzil_model::{Escaped, Name, text_of};
-use menzil_node::access::Ask;
+use menzil_model::{Name, text_of};
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::{self, ChannelHandshake, ClientInfo};
 use menzil_node::driver::link::Link;
-use menzil_node::slot::{ConnectionSlot, is_led_elsewhere, lost_leader_text};
+use menzil_node::slot::lost_leader_text;
 
-use super::connection::{Connection, Stage, Wait};
-use crate::amqp::{log_refusal, why_not_opened};
-use crate::connection::{Route, ServerClose, await_catalog, await_login};
+use super::connection::{Connection, Stage};
+use crate::connection::{NotOpened, ServerClose, Wait, await_catalog, why_not_opened};
 use crate::sasl::{self, Response};
 
 /// RabbitMQ's limit for the frames of the handshake, unless `initial_frame_max` is higher.
 const INITIAL_FRAME_BYTES_LEAST: u32 = 8192;
 
 /// A request whose answer takes time.
-pub(super) enum Question {
+pub(crate) enum AuthRequest {
     /// `None` if the response is malformed.
     Login(Option<Response>),
     Open(Open),
@@ -68,30 +63,30 @@ fn describe(refusal: &Refusal, virtual_host: &Name) -> (u16, String) {
 }
 
 impl Connection {
-    /// Reads the handshake up to its next question. Returns the bytes used.
+    /// Reads the handshake up to its next request. Returns the bytes used.
     pub(super) fn shake_hands(&mut self, input: &[u8]) -> usize {
         let (mut rest, mut replies) = (input, Vec::new());
-        let question = loop {
+        let request = loop {
             let Stage::Opening(handshake) = &mut self.stage else {
                 return 0;
             };
             match handshake.step(&mut rest, &mut replies) {
                 Ok(Progress::Continue) => {}
                 Ok(Progress::Incomplete) => break Ok(None),
-                Ok(Progress::Open(open)) => break Ok(Some(Question::Open(open))),
+                Ok(Progress::Open(open)) => break Ok(Some(AuthRequest::Open(open))),
                 Ok(Progress::Login {
                     mechanism,
                     response,
                 }) => {
                     self.mechanism = mechanism;
-                    break Ok(Some(Question::Login(read_response(mechanism, response))));
+                    break Ok(Some(AuthRequest::Login(read_response(mechanism, response))));
                 }
                 Err(fault) => break Err(fault),
             }
         };
         self.reply(&replies);
-        match question {
-            Ok(question) => self.wait = question.map(|question| Wait::Question(Box::new(question))),
+        match request {
+            Ok(request) => self.framed.wait = request.map(|request| Wait::Auth(Box::new(request))),
             Err(fault) => self.finish(Some(&fault), log::info),
         }
         input.len() - rest.len()
@@ -105,45 +100,21 @@ impl Connection {
         }
     }
 
-    pub(super) async fn answer(&mut self, question: Question) {
-        match question {
-            Question::Login(response) => self.log_in(response).await,
-            Question::Token(token) => self.renew(token).await,
-            Question::Open(_) if self.state.node.refuses(&self.state.link) => {
-                self.fail(
-                    condition::CONNECTION_FORCED,
-                    ServerClose::Maintenance.text(),
-                );
-            }
-            Question::Open(open) => {
-                let default =
-                    Some(&*self.state.node.settings.default_vhost).filter(|name| !name.is_empty());
-                let virtual_host = open
-                    .virtual_host
-                    .clone()
-                    .unwrap_or_else(|| Name::cut(default.unwrap_or("/").as_bytes()));
-                match self.state.route(&virtual_host).await {
-                    Route::Here => self.open(open, &virtual_host).await,
-                    Route::Tunnel => {}
-                    Route::Refused(why) => self.fail(condition::CONNECTION_FORCED, &why),
-                }
-            }
-        }
-        self.heard_at_ms = self.state.now_ms();
-    }
-
-    async fn log_in(&mut self, response: Option<Response>) {
+    pub(super) async fn log_in(&mut self, response: Option<Response>) {
         let is_ready = await_catalog(&self.state.node, &self.state.link)
             .await
             .is_ok();
         let verdict = match response {
             _ if !is_ready => Some(Err(LoginRefused::Unreachable)),
-            Some(response) => self.check(response).await,
+            Some(response) => response.log_in(self, false).await,
             None => Some(Err(LoginRefused::Credentials)),
         };
         let login = match verdict {
             None => return,
-            Some(Ok(())) => Login::Accepted,
+            Some(Ok(user)) => {
+                self.user = user;
+                Login::Accepted
+            }
             Some(Err(refused)) if refused.is_temporary() => Login::Later,
             Some(Err(_)) => Login::Refused,
         };
@@ -159,18 +130,18 @@ impl Connection {
         }
     }
 
-    async fn renew(&mut self, password: Secret) {
-        let user = self.user.as_bytes().to_vec();
-        match self
-            .check(Response {
-                mechanism: Mechanism::Plain,
-                user,
-                password,
-            })
-            .await
-        {
+    pub(super) async fn renew(&mut self, password: Secret) {
+        let response = Response {
+            mechanism: Mechanism::Plain,
+            user: self.user.as_bytes().to_vec(),
+            password,
+        };
+        match response.log_in(self, true).await {
             None => {}
-            Some(Ok(())) => drop(self.endpoint(menzil_amqp1::Endpoint::accept_token)),
+            Some(Ok(user)) => {
+                self.user = user;
+                self.endpoint(menzil_amqp1::Endpoint::accept_token);
+            }
             Some(Err(refused)) if refused.is_temporary() => {
                 self.fail(condition::CONNECTION_FORCED, refused.retry_text());
             }
@@ -181,60 +152,24 @@ impl Connection {
         }
     }
 
-    /// `None` if the connection ended meanwhile.
-    async fn check(&mut self, response: Response) -> Option<Result<(), LoginRefused>> {
-        let (node, link) = (Arc::clone(&self.state.node), Arc::clone(&self.state.link));
-        let user = response.user(&node, &link);
-        let login = pin!(response.check(&node, &link));
-        let restart = |this: &mut Self, now_ms| this.heard_at_ms = now_ms;
-        let verdict = await_login(self, restart, self.is_open(), login).await?;
-        if let Err(refused) = verdict {
-            let (user, why) = (Escaped(&user), refused.advice());
-            node.logins.log_refusal(
-                node.clock.uptime_ms(),
-                &link.fields(&[("user", &user), ("why", &why)]),
-            );
-        }
-        Some(verdict.map(|identity| {
-            self.user = identity.name.clone();
-            link.set_identity(identity);
-        }))
-    }
-
-    async fn open(&mut self, open: Open, virtual_host: &Name) {
-        let (node, link) = (Arc::clone(&self.state.node), Arc::clone(&self.state.link));
-        let slot = match link.identity() {
-            Some(identity) => {
-                ConnectionSlot::take(
-                    &node,
-                    &link,
-                    &identity,
-                    Ask::virtual_host(virtual_host.as_bytes()),
-                )
-                .await
-            }
-            None => Err(OpenError::Refused),
-        };
-        match slot {
-            Ok(slot) => self.state.slot = Some(slot),
-            Err(_) if is_led_elsewhere(&node, virtual_host) => {
-                return self.fail(
-                    condition::CONNECTION_FORCED,
-                    &lost_leader_text(virtual_host),
-                );
-            }
-            Err(error) => {
-                if node.refusals_logged.take(node.clock.uptime_ms()) {
-                    log_refusal(&link, virtual_host, why_not_opened(error));
-                }
-                let why = format!(
-                    "cannot open virtual host '{virtual_host}': {}",
-                    why_not_opened(error)
-                );
+    pub(super) async fn open(&mut self, open: Open) {
+        let default =
+            Some(&*self.state.node.settings.default_vhost).filter(|name| !name.is_empty());
+        let virtual_host = (open.virtual_host.clone())
+            .unwrap_or_else(|| Name::cut(default.unwrap_or("/").as_bytes()));
+        let why = match self.state.open_virtual_host(&virtual_host).await {
+            Ok(()) => return self.enter_shard(&open, &virtual_host),
+            Err(NotOpened::Tunnelled) => return,
+            Err(NotOpened::Refused(error)) => {
+                let why = why_not_opened(error);
+                let why = format!("cannot open virtual host '{virtual_host}': {why}");
                 return self.finish(Some(&Fault::new(condition_of(error), why)), log::debug);
             }
-        }
-        self.enter_shard(&open, virtual_host);
+            Err(NotOpened::Maintenance) => ServerClose::Maintenance.text().to_owned(),
+            Err(NotOpened::Unavailable(why)) => why,
+            Err(NotOpened::LostLeader(_)) => lost_leader_text(&virtual_host),
+        };
+        self.fail(condition::CONNECTION_FORCED, &why);
     }
 
     fn enter_shard(&mut self, open: &Open, virtual_host: &Name) {

@@ -100,6 +100,10 @@ impl Handler for Connection {
         }
     }
 
+    fn restart_handshake_timer(&mut self, now_ms: u64) {
+        self.inbound.restart_connect_timer(now_ms);
+    }
+
     fn review_permissions(&mut self) {
         self.review();
     }

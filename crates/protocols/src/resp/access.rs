@@ -70,10 +70,7 @@ impl Connection {
         }
         let from = (link.peer.ip(), link.certificate());
         let admitted = pin!(login::admit(&node, &service, (login, None), from, None));
-        let restart = |this: &mut Self, now_ms: u64| {
-            this.timer_at_ms = now_ms.saturating_add(this.client.service.config.connect_ms);
-        };
-        match connection::await_login(self, restart, false, admitted).await? {
+        match connection::await_login(self, false, admitted).await? {
             Ok(Progress::Proved(identity, _)) => Some(Ok(identity)),
             Ok(Progress::Challenged(..)) => Some(Err(unavailable("SCRAM is not supported"))),
             Err(refused) => Some(Err(refused)),

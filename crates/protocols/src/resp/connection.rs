@@ -138,6 +138,10 @@ impl Handler for Connection {
         }
     }
 
+    fn restart_handshake_timer(&mut self, now_ms: u64) {
+        self.timer_at_ms = now_ms.saturating_add(self.client.service.config.connect_ms);
+    }
+
     fn review_permissions(&mut self) {
         self.review();
     }
@@ -162,8 +166,6 @@ impl Handler for Connection {
             self.end(log::info, &format!("session ended: {reason:?}"));
         }
     }
-
-    fn check_outbound(&mut self) {}
 
     fn deadline_ms(&self) -> Option<u64> {
         let expires_at_ms = self.client.access.identity.expires_at_ms;

@@ -8,9 +8,8 @@ use menzil_model::text_of;
 use menzil_node::access::Guard;
 use menzil_stream::{Code, Command, FrameError, Outgoing, Publishes, Tag, split_frame};
 
-use super::connection::Wait;
-use super::handshake::Handshake;
-use crate::connection::LazyBatch;
+use super::handshake::{AuthRequest, Handshake};
+use crate::connection::{LazyBatch, Wait};
 
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
@@ -22,7 +21,7 @@ pub(super) struct Executor<'a> {
 
 /// Why the rest of the input is not executed now.
 pub(super) enum Stop {
-    Wait(Wait),
+    Wait(Wait<AuthRequest>),
     /// The client has asked to close.
     Closed(Tag),
     /// A request of the handshake is refused, for this reason.

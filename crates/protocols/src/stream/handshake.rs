@@ -1,24 +1,18 @@
 //! The handshake: properties, SASL, `Tune` and `Open`. SASL may be repeated later, with a new secret.
 
-use std::pin::pin;
-use std::sync::Arc;
-
 use menzil_amqp::{Mechanism, OpenError};
 use menzil_base::config::{Protocol, Settings};
 use menzil_base::login::LoginRefused;
 use menzil_base::{Secret, host};
-use menzil_model::{Escaped, Name, Table};
-use menzil_node::access::Ask;
+use menzil_model::{Name, Table};
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::{self, ChannelHandshake, ClientInfo};
 use menzil_node::driver::link::Link;
-use menzil_node::slot::ConnectionSlot;
 use menzil_stream::{Code, Command, Outgoing, Tag};
 
-use super::connection::{Connection, Wait};
+use super::connection::Connection;
 use super::executor::Stop;
-use crate::amqp::{log_refusal, why_not_opened};
-use crate::connection::{LazyBatch, Route, await_catalog, await_login};
+use crate::connection::{LazyBatch, NotOpened, Wait, await_catalog, why_not_opened};
 use crate::sasl::{self, OTHER_USER, Response};
 
 /// A smaller frame could not hold the replies of the handshake.
@@ -51,7 +45,7 @@ enum Stage {
 }
 
 /// A request whose answer takes time.
-pub(super) enum Question {
+pub(super) enum AuthRequest {
     Login(Tag, Response),
     Open(Tag, Name),
 }
@@ -141,7 +135,7 @@ impl Handshake {
             (Command::Tune { .. }, Stage::Tuned | Stage::Open) => {}
             (Command::Open { tag, virtual_host }, Stage::Tune | Stage::Tuned) => {
                 let name = Name::new(virtual_host).unwrap_or_else(Name::empty);
-                return Err(Stop::Wait(Wait::Question(Question::Open(tag, name))));
+                return Err(Stop::Wait(Wait::Auth(AuthRequest::Open(tag, name))));
             }
             _ => return Err(Stop::OutOfOrder),
         }
@@ -168,7 +162,7 @@ impl Handshake {
         };
         self.mechanism = mechanism;
         let password = Secret::new(password.as_bytes());
-        Stop::Wait(Wait::Question(Question::Login(
+        Stop::Wait(Wait::Auth(AuthRequest::Login(
             tag,
             Response {
                 mechanism,
@@ -180,43 +174,18 @@ impl Handshake {
 }
 
 impl Connection {
-    pub(super) async fn answer(&mut self, question: Question) {
-        match question {
-            Question::Login(tag, response) => self.log_in(tag, response).await,
-            Question::Open(tag, _) if self.state.node.refuses(&self.state.link) => {
-                self.refuse(tag, Code::InternalError, "the node is in maintenance mode");
-            }
-            Question::Open(tag, virtual_host) => match self.state.route(&virtual_host).await {
-                Route::Here => self.open(tag, &virtual_host).await,
-                Route::Tunnel => {}
-                Route::Refused(why) => self.refuse(tag, Code::InternalError, &why),
-            },
-        }
-        self.heard_at_ms = self.state.now_ms();
-    }
-
-    async fn log_in(&mut self, tag: Tag, response: Response) {
-        let (node, link) = (Arc::clone(&self.state.node), Arc::clone(&self.state.link));
+    pub(super) async fn log_in(&mut self, tag: Tag, response: Response) {
         let is_renewal = self.handshake.is_open();
-        if !is_renewal && let Err(why) = await_catalog(&node, &link).await {
+        if !is_renewal && let Err(why) = await_catalog(&self.state.node, &self.state.link).await {
             return self.refuse(tag, Code::InternalError, &why);
         }
-        let user = response.user(&node, &link);
-        let login = pin!(response.check(&node, &link));
-        let restart = |this: &mut Self, now_ms| this.heard_at_ms = now_ms;
-        match await_login(self, restart, is_renewal, login).await {
+        match response.log_in(self, is_renewal).await {
             None => {}
-            Some(Ok(identity)) => {
-                self.handshake.user = identity.name.clone();
-                link.set_identity(identity);
+            Some(Ok(user)) => {
+                self.handshake.user = user;
                 self.accept_login(tag, is_renewal);
             }
-            Some(Err(refused)) => {
-                let (user, why) = (Escaped(&user), refused.advice());
-                let fields = link.fields(&[("user", &user), ("why", &why)]);
-                node.logins.log_refusal(node.clock.uptime_ms(), &fields);
-                self.refuse(tag, code_of(refused), "login refused");
-            }
+            Some(Err(refused)) => self.refuse(tag, code_of(refused), "login refused"),
         }
     }
 
@@ -237,41 +206,36 @@ impl Connection {
         }
     }
 
-    async fn open(&mut self, tag: Tag, virtual_host: &Name) {
-        let (node, link) = (Arc::clone(&self.state.node), Arc::clone(&self.state.link));
-        let slot = match link.identity() {
-            Some(identity) => {
-                ConnectionSlot::take(
-                    &node,
-                    &link,
-                    &identity,
-                    Ask::virtual_host(virtual_host.as_bytes()),
-                )
-                .await
+    pub(super) async fn open(&mut self, tag: Tag, virtual_host: &Name) {
+        let error = match self.state.open_virtual_host(virtual_host).await {
+            Ok(()) => return self.accept_open(tag),
+            Err(NotOpened::Tunnelled) => return,
+            Err(NotOpened::Maintenance) => {
+                return self.refuse(tag, Code::InternalError, "the node is in maintenance mode");
             }
-            None => Err(OpenError::Refused),
+            Err(NotOpened::Unavailable(why)) => return self.refuse(tag, Code::InternalError, &why),
+            Err(NotOpened::LostLeader(error)) => {
+                self.state.log_open_error(virtual_host, error);
+                error
+            }
+            Err(NotOpened::Refused(error)) => error,
         };
-        match slot {
-            Ok(slot) => self.state.slot = Some(slot),
-            Err(error) => {
-                if node.refusals_logged.take(node.clock.uptime_ms()) {
-                    log_refusal(&link, virtual_host, why_not_opened(error));
-                }
-                let code = if error == OpenError::Down {
-                    Code::InternalError
-                } else {
-                    Code::VirtualHostAccessFailure
-                };
-                return self.refuse(tag, code, why_not_opened(error));
-            }
-        }
+        let code = if error == OpenError::Down {
+            Code::InternalError
+        } else {
+            Code::VirtualHostAccessFailure
+        };
+        self.refuse(tag, code, why_not_opened(error));
+    }
+
+    fn accept_open(&mut self, tag: Tag) {
         self.enter_shard();
-        let (host, port) = endpoint(&node, &link);
+        let (host, port) = endpoint(&self.state.node, &self.state.link);
         let properties = [
             ("advertised_host", host.as_str()),
             ("advertised_port", &port.to_string()),
         ];
-        if let Some(outbound) = link.outbound().stream() {
+        if let Some(outbound) = self.state.link.outbound().stream() {
             outbound.endpoint = (host.clone(), port);
             outbound.frame_max = self.handshake.frame_max;
             outbound.heartbeat_ms = self.handshake.heartbeat_seconds * 1000;

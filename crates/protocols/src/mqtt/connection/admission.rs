@@ -165,8 +165,7 @@ impl Connection {
         let session = Some(Session { client_id, vhost });
         let admitted = login::admit(&node, &service, (login, challenge), from, session);
         let admitted = pin!(admitted);
-        let restart = |this: &mut Self, now_ms| this.inbound.restart_connect_timer(now_ms);
-        connection::await_login(self, restart, login.is_renewal, admitted).await
+        connection::await_login(self, login.is_renewal, admitted).await
     }
 
     /// After a reload or a change to its user, treats the client as a new login would be treated.

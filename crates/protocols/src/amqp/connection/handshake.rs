@@ -1,0 +1,96 @@
+//! The decisions of the handshake: the login and the virtual host.
+
+use menzil_amqp::{AuthError, Negotiated, OpenError};
+use menzil_base::log;
+use menzil_base::login::LoginRefused;
+use menzil_model::Name;
+use menzil_node::driver::connection_view::{ChannelHandshake, ClientInfo, Handshake};
+use menzil_node::slot::lost_leader_text;
+
+use super::Connection;
+use crate::connection::{ConnectionState, NotOpened, ServerClose, await_catalog};
+use crate::sasl::Response;
+
+impl Connection {
+    /// Answers `connection.start-ok` or `connection.update-secret`.
+    pub(super) async fn log_in(&mut self, response: Response) {
+        let ConnectionState { node, link, .. } = &self.state;
+        let is_renewal = link.identity().is_some();
+        if !is_renewal && let Err(why) = await_catalog(node, link).await {
+            return self.refuse_for_now(&why);
+        }
+        let claimed = Name::cut(&response.user(node, link));
+        let Some(verdict) = response.log_in(self, is_renewal).await else {
+            return;
+        };
+        self.user = verdict.clone().unwrap_or(claimed);
+        let now_ms = self.state.now_ms();
+        self.inbound.restart_handshake_timer(now_ms);
+        match verdict {
+            Err(refused) if refused.is_temporary() => self.refuse_for_now(refused.retry_text()),
+            verdict => {
+                let verdict = verdict.map_err(auth_error);
+                (self.inbound).authenticated(now_ms, verdict, &mut self.actions);
+            }
+        }
+    }
+
+    /// Answers `connection.open`. No later input is processed before the guard is in place.
+    pub(super) async fn open(&mut self, virtual_host: &Name) {
+        let verdict = match self.state.open_virtual_host(virtual_host).await {
+            Ok(()) => {
+                let handshake = handshake(self.inbound.negotiated());
+                self.state.set_open(self.user.clone(), handshake);
+                Ok(())
+            }
+            Err(NotOpened::Refused(error)) => Err(error),
+            Err(NotOpened::Tunnelled) => return,
+            Err(NotOpened::Unavailable(why)) => return self.refuse_for_now(&why),
+            Err(NotOpened::LostLeader(_)) => {
+                return self.refuse_for_now(&lost_leader_text(virtual_host));
+            }
+            Err(NotOpened::Maintenance) => {
+                // The client may disconnect without a `close-ok`, which would hide the cause.
+                let why = "the node is in maintenance mode";
+                log::info(
+                    "connection refused",
+                    &self.state.link.fields(&[("why", &why)]),
+                );
+                return self.refuse_for_now(ServerClose::Maintenance.text());
+            }
+        };
+        if verdict == Err(OpenError::Down) {
+            self.refuse_for_now(LoginRefused::Unreachable.retry_text());
+        } else {
+            (self.inbound).opened(self.state.now_ms(), verdict, &mut self.actions);
+        }
+        self.execute_actions();
+        self.review();
+    }
+
+    fn refuse_for_now(&mut self, text: &str) {
+        let now_ms = self.state.now_ms();
+        self.inbound.refuse_for_now(now_ms, text, &mut self.actions);
+    }
+}
+
+fn auth_error(refused: LoginRefused) -> AuthError {
+    if refused == LoginRefused::NotLoopback {
+        AuthError::NotLocal
+    } else {
+        AuthError::Refused
+    }
+}
+
+fn handshake(negotiated: Negotiated) -> Handshake {
+    Handshake {
+        protocol: "AMQP 0-9-1",
+        timeout_seconds: negotiated.heartbeat_seconds,
+        client: ClientInfo::Properties(negotiated.client_properties),
+        channels: Some(Box::new(ChannelHandshake {
+            auth_mechanism: negotiated.mechanism.name(),
+            channel_max: negotiated.channel_max,
+            frame_max: negotiated.frame_max,
+        })),
+    }
+}

@@ -1,0 +1,278 @@
+//! The common part of protocols that execute their input frame by frame: waiting, timeouts and
+//! permission review. Such a protocol implements [`FrameHandler`] instead of [`Handler`].
+//!
+//! Invariant: a frame stays in the input until it is executed. One that needs a backend's answer
+//! or the end of an alarm stops the reading, and is then executed again.
+
+use menzil_core::Command;
+use menzil_node::access::Guard;
+
+use super::{ConnectionState, End, Handler, Permissions, Revocation, ServerClose, catch_up};
+
+/// How often an idle connection without heartbeats frees its buffers.
+const REST_INTERVAL_MS: u64 = 60_000;
+
+/// The protocol's part of such a connection.
+pub(crate) trait FrameHandler: Send + Sized + 'static {
+    /// As [`Handler::CloseReason`].
+    type CloseReason: Send;
+    /// A request whose answer takes time: a login, or the opening of a virtual host.
+    type AuthRequest: Send;
+
+    fn parts(
+        &self,
+    ) -> (
+        &ConnectionState<Self::CloseReason>,
+        &Framed<Self::AuthRequest>,
+    );
+
+    fn parts_mut(
+        &mut self,
+    ) -> (
+        &mut ConnectionState<Self::CloseReason>,
+        &mut Framed<Self::AuthRequest>,
+    );
+
+    /// Whether the handshake is complete and the connection has not ended.
+    fn is_open(&self) -> bool;
+
+    /// Makes [`Self::is_open`] false for good, and returns its previous value.
+    fn mark_ended(&mut self) -> bool;
+
+    /// Executes the complete frames of [`Framed::input`], and sets [`Framed::wait`] if one must wait.
+    fn execute_input(&mut self);
+
+    /// Executes new input, after any that is buffered.
+    fn on_input(&mut self, bytes: &[u8]) {
+        self.parts_mut().1.input.extend_from_slice(bytes);
+        self.execute_input();
+    }
+
+    fn answer(&mut self, request: Self::AuthRequest) -> impl Future<Output = ()> + Send;
+
+    /// Applies changed permissions to what the connection holds in its shard.
+    fn apply_permissions(&mut self) {
+        let (state, framed) = self.parts_mut();
+        framed.permissions.apply(state);
+    }
+
+    /// Closes a connection whose login is no longer valid.
+    fn on_revocation(&mut self, revocation: Revocation);
+
+    /// An open connection times out after twice this time without input; 0 turns that off.
+    fn heartbeat_seconds(&self) -> u64;
+
+    /// When the server must send its next heartbeat.
+    fn heartbeat_due_ms(&self) -> Option<u64>;
+
+    /// Closes a connection whose handshake or heartbeats have timed out.
+    fn on_timeout(&mut self);
+
+    /// Frees the protocol's own buffers when the timer fires.
+    fn free_buffers(&mut self) {}
+
+    /// As [`Handler::handle_alarms`].
+    fn handle_alarms(&mut self) -> bool;
+
+    /// As [`Handler::check_outbound`].
+    fn check_outbound(&mut self) {}
+
+    /// As [`Handler::close`].
+    fn close(&mut self, cause: ServerClose<'_>);
+
+    /// As [`Handler::closing_bytes`].
+    fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8>;
+
+    fn log_end(&self, end: &End<Self::CloseReason>);
+}
+
+/// The state that every [`FrameHandler`] has. `A` is its [`FrameHandler::AuthRequest`].
+pub(crate) struct Framed<A> {
+    /// Frames that are not executed yet; the last may be incomplete.
+    pub(crate) input: Vec<u8>,
+    pub(crate) wait: Option<Wait<A>>,
+    pub(crate) permissions: Permissions,
+    /// When the handshake began, and after it when input last came.
+    active_at_ms: u64,
+    is_paused: bool,
+}
+
+/// Why no input is processed.
+pub(crate) enum Wait<A> {
+    Auth(A),
+    /// A backend has yet to decide on a permission.
+    Permissions,
+    /// An alarm, the journal, or output that the client has not read.
+    Room,
+}
+
+impl<A> Framed<A> {
+    /// For a handshake that began at that time.
+    pub(crate) fn new(since_ms: u64) -> Self {
+        Self {
+            input: Vec::new(),
+            wait: None,
+            permissions: Permissions::default(),
+            active_at_ms: since_ms,
+            is_paused: false,
+        }
+    }
+}
+
+impl<P: FrameHandler> Handler for P {
+    type CloseReason = P::CloseReason;
+
+    const READS_AFTER_WRITE_ERROR: bool = false;
+
+    fn state(&mut self) -> &mut ConnectionState<P::CloseReason> {
+        self.parts_mut().0
+    }
+
+    fn guard(&mut self) -> Option<&mut Guard> {
+        self.parts_mut().1.permissions.guard.as_deref_mut()
+    }
+
+    fn wants_input(&self) -> bool {
+        let (state, framed) = self.parts();
+        framed.wait.is_none() && state.has_room()
+    }
+
+    fn set_paused(&mut self, now_ms: u64, is_paused: bool) {
+        self.parts_mut().1.is_paused = is_paused && self.is_open();
+        restart_idle_timer(self, now_ms);
+    }
+
+    fn receive(&mut self, bytes: &mut [u8]) {
+        let now_ms = self.state().now_ms();
+        restart_idle_timer(self, now_ms);
+        self.on_input(bytes);
+    }
+
+    /// The loop has looked up all open permissions before it calls this.
+    fn resume(&mut self) -> bool {
+        let (state, framed) = self.parts();
+        let may_continue = match framed.wait {
+            Some(Wait::Permissions) => true,
+            Some(Wait::Room) => state.has_room(),
+            Some(Wait::Auth(_)) | None => false,
+        };
+        if may_continue {
+            continue_after_wait(self);
+        }
+        may_continue
+    }
+
+    fn wants_authentication(&self) -> bool {
+        matches!(self.parts().1.wait, Some(Wait::Auth(_)))
+    }
+
+    async fn authenticate(&mut self) {
+        if let Some(Wait::Auth(request)) = self.parts_mut().1.wait.take() {
+            self.answer(request).await;
+            let now_ms = self.state().now_ms();
+            self.restart_handshake_timer(now_ms);
+        }
+        continue_after_wait(self);
+    }
+
+    fn restart_handshake_timer(&mut self, now_ms: u64) {
+        self.parts_mut().1.active_at_ms = now_ms;
+    }
+
+    fn review_permissions(&mut self) {
+        let (state, framed) = self.parts_mut();
+        if state.link.shard().is_some() && state.link.take_review() {
+            match framed.permissions.reload(state) {
+                Ok(()) => self.apply_permissions(),
+                Err(revocation) => self.on_revocation(revocation),
+            }
+        }
+    }
+
+    fn on_permissions_known(&mut self) {
+        self.apply_permissions();
+    }
+
+    fn handle_alarms(&mut self) -> bool {
+        FrameHandler::handle_alarms(self)
+    }
+
+    fn check_outbound(&mut self) {
+        FrameHandler::check_outbound(self);
+    }
+
+    fn deadline_ms(&self) -> Option<u64> {
+        let (state, framed) = self.parts();
+        let all = [
+            timeout_at_ms(self),
+            self.heartbeat_due_ms(),
+            framed.permissions.expires_at_ms,
+            Some(state.now_ms() + REST_INTERVAL_MS),
+        ];
+        all.into_iter().flatten().min()
+    }
+
+    fn on_timer(&mut self, now_ms: u64) {
+        let (state, framed) = self.parts();
+        if framed.permissions.have_expired(now_ms) {
+            state.link.ask_for_review();
+            self.review_permissions();
+        }
+        if timeout_at_ms(self).is_some_and(|at_ms| at_ms <= now_ms) {
+            return self.on_timeout();
+        }
+        self.parts_mut().1.input.shrink_to_fit();
+        self.free_buffers();
+        self.state().link.rest(now_ms);
+    }
+
+    fn close(&mut self, cause: ServerClose<'_>) {
+        FrameHandler::close(self, cause);
+    }
+
+    fn leave(&mut self) {
+        self.state().release_limits();
+        if self.mark_ended() {
+            let connection = self.state().link.id;
+            (self.state()).leave_shard(Some(Command::ConnectionClosed { connection }));
+        }
+    }
+
+    fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8> {
+        FrameHandler::closing_bytes(self, is_open, text)
+    }
+
+    fn log_end(&self, end: &End<P::CloseReason>) {
+        FrameHandler::log_end(self, end);
+    }
+}
+
+/// Continues under the current permissions.
+fn continue_after_wait(handler: &mut impl FrameHandler) {
+    handler.parts_mut().1.wait = None;
+    catch_up(handler);
+    if handler.state().end.is_none() {
+        handler.execute_input();
+    }
+}
+
+/// Input does not extend the time for the handshake.
+fn restart_idle_timer(handler: &mut impl FrameHandler, now_ms: u64) {
+    if handler.is_open() {
+        handler.parts_mut().1.active_at_ms = now_ms;
+    }
+}
+
+/// When the handshake or the client's heartbeats time out.
+fn timeout_at_ms(handler: &impl FrameHandler) -> Option<u64> {
+    let (state, framed) = handler.parts();
+    let seconds = if handler.is_open() {
+        2 * handler.heartbeat_seconds()
+    } else {
+        state.node.settings.handshake_timeout_seconds
+    };
+    let at_ms = framed
+        .active_at_ms
+        .saturating_add(seconds.saturating_mul(1000));
+    (seconds > 0 && !framed.is_paused).then_some(at_ms)
+}

@@ -1,0 +1,65 @@
+//! A connection's permissions in its virtual host, and their review after a change.
+//!
+//! Connections with an MQTT session use [`crate::mqtt::Authorization`] instead.
+
+use menzil_node::access::Guard;
+use menzil_node::slot::close_reason;
+use menzil_node::users::Tag;
+
+use super::ConnectionState;
+
+/// What a connection may do in its virtual host.
+#[derive(Default)]
+pub(crate) struct Permissions {
+    /// `None` if the user may do everything.
+    pub(crate) guard: Option<Box<Guard>>,
+    /// When the credentials expire.
+    pub(crate) expires_at_ms: Option<u64>,
+    pub(crate) is_impersonator: bool,
+}
+
+/// The user or the virtual host is gone, or the credentials have expired.
+pub(crate) struct Revocation {
+    /// The reason in RabbitMQ's words.
+    pub(crate) text: String,
+    pub(crate) has_expired: bool,
+}
+
+impl Permissions {
+    /// Loads the permissions that a new login would get, once a virtual host is open. The caller
+    /// then calls [`Self::apply`], or closes the connection after an error.
+    pub(crate) fn reload<R>(&mut self, state: &ConnectionState<R>) -> Result<(), Revocation> {
+        let (node, link) = (&state.node, &state.link);
+        let Some((identity, shard)) = link.identity().zip(link.shard()) else {
+            return Ok(());
+        };
+        self.guard = Guard::of(&identity, &shard.name, None, node.clock.now_ms());
+        let has_expired = identity.has_expired(&node.clock);
+        if let Some(text) = close_reason(node, link, &identity) {
+            self.expires_at_ms = None;
+            return Err(Revocation { text, has_expired });
+        }
+        self.expires_at_ms = identity.expires_at_ms;
+        self.is_impersonator = identity.tags_now().has(Tag::Impersonator);
+        Ok(())
+    }
+
+    /// Cancels the consumers, links and stream publishers that have lost their permission. Those
+    /// that await the backend's answer stay.
+    pub(crate) fn apply<R>(&mut self, state: &mut ConnectionState<R>) {
+        let Some(shard) = state.link.shard() else {
+            return;
+        };
+        let guard = &mut self.guard;
+        shard.batch(&state.node).review_connection(
+            (state.link.id, self.is_impersonator),
+            &mut |subject| guard.as_mut().and_then(|guard| guard.may(subject)) != Some(false),
+            &mut state.touched,
+        );
+        state.node.flush(&mut state.touched);
+    }
+
+    pub(crate) fn have_expired(&self, now_ms: u64) -> bool {
+        self.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms)
+    }
+}

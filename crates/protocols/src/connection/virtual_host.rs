@@ -1,0 +1,94 @@
+//! Opens a virtual host for a client that has logged in, and logs refused access.
+
+use menzil_amqp::OpenError;
+use menzil_base::log;
+use menzil_core::Refusal;
+use menzil_model::{Name, text_of};
+use menzil_node::access::Ask;
+use menzil_node::driver::link::Link;
+use menzil_node::slot::{ConnectionSlot, is_led_elsewhere};
+
+use super::{ConnectionState, Route};
+
+/// Why a virtual host was not opened on this node.
+pub(crate) enum NotOpened {
+    Maintenance,
+    /// The leader serves the client. The connection's end is set, and nothing more may be sent.
+    Tunnelled,
+    /// No node can serve the client now, for that reason. It is already logged.
+    Unavailable(String),
+    /// This node stopped leading the virtual host during the checks. Nothing is logged.
+    LostLeader(OpenError),
+    /// The refusal is already logged.
+    Refused(OpenError),
+}
+
+impl<R> ConnectionState<R> {
+    /// Finds the node that serves the client. If it is this one, checks the user's access and the
+    /// connection limits, and attaches the link to the shard.
+    pub(crate) async fn open_virtual_host(&mut self, vhost: &Name) -> Result<(), NotOpened> {
+        if self.node.refuses(&self.link) {
+            return Err(NotOpened::Maintenance);
+        }
+        match self.route(vhost).await {
+            Route::Here => {}
+            Route::Tunnel => return Err(NotOpened::Tunnelled),
+            Route::Refused(why) => return Err(NotOpened::Unavailable(why)),
+        }
+        let ask = Ask::virtual_host(vhost.as_bytes());
+        let slot = match self.link.identity() {
+            Some(identity) => ConnectionSlot::take(&self.node, &self.link, &identity, ask).await,
+            None => Err(OpenError::Refused),
+        };
+        match slot {
+            Ok(slot) => {
+                self.slot = Some(slot);
+                Ok(())
+            }
+            Err(error) if is_led_elsewhere(&self.node, vhost) => Err(NotOpened::LostLeader(error)),
+            Err(error) => {
+                // Logged now, because many clients disconnect without a closing handshake.
+                self.log_open_error(vhost, error);
+                Err(NotOpened::Refused(error))
+            }
+        }
+    }
+
+    /// Logs why the virtual host was not opened, subject to a rate limit.
+    pub(crate) fn log_open_error(&self, vhost: &Name, error: OpenError) {
+        if self.node.refusals_logged.take(self.node.clock.uptime_ms()) {
+            log_refusal(&self.link, vhost, why_not_opened(error));
+        }
+    }
+}
+
+pub(crate) fn why_not_opened(error: OpenError) -> &'static str {
+    match error {
+        OpenError::NotFound => "virtual host not found",
+        OpenError::Refused => "the user has no permissions in this virtual host",
+        OpenError::Down => "the authentication backend is unreachable",
+        OpenError::VhostLimit(_) => "the virtual host has reached its connection limit",
+        OpenError::UserLimit(_) => "the user has reached its connection limit",
+        OpenError::NodeLimit(_) => "the node has reached its connection limit",
+    }
+}
+
+/// Logs a request that lacked a permission. The caller applies the log rate limit, and must not
+/// hold the shard.
+#[cold]
+pub(crate) fn log_denial(link: &Link, refusal: &Refusal) {
+    if let Some(shard) = link.shard() {
+        let violation = menzil_amqp::refusal::violation(refusal, shard.name.as_bytes());
+        log_refusal(link, &shard.name, &text_of(&violation.detail));
+    }
+}
+
+fn log_refusal(link: &Link, vhost: &Name, why: &str) {
+    let user = link
+        .identity()
+        .map_or_else(Name::empty, |identity| identity.name.clone());
+    log::warn(
+        "access refused",
+        &link.fields(&[("user", &user), ("virtual_host", vhost), ("why", &why)]),
+    );
+}
