@@ -2,5 +2,6 @@
 
 mod connection;
 mod executor;
+mod framing;
 
 pub(crate) use connection::{Connection, NEAR_LIMIT_TEXT};

@@ -2,6 +2,7 @@
 
 mod connection;
 mod executor;
+mod framing;
 mod opening;
 
 pub(crate) use connection::Connection;

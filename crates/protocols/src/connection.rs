@@ -34,6 +34,7 @@ use tokio::time::{Instant, Sleep};
 
 pub(crate) use batch::LazyBatch;
 pub(crate) use blocked::{CloseCause, probe};
+pub(crate) use boundary::{Boundary, big_endian};
 pub(crate) use framed::{FrameHandler, Framed, Wait};
 pub(crate) use permissions::{Permissions, Revocation};
 pub(crate) use route::{Route, await_catalog};
@@ -41,7 +42,7 @@ pub(crate) use state::{ConnectionState, discard_uncommitted};
 pub(crate) use virtual_host::{NotOpened, log_denial, why_not_opened};
 
 /// The protocol's part of a connection. Any method may end it by setting [`ConnectionState::end`].
-pub(crate) trait Handler: Send + Sized + 'static {
+pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// Why the protocol session closed the connection.
     type CloseReason: Send;
 
@@ -102,6 +103,10 @@ pub(crate) trait Handler: Send + Sized + 'static {
 
     /// Queues output that follows the session's last.
     fn before_linger(&mut self) {}
+
+    /// In a tunnel, this is called for each byte of the head of a frame from the leader. Once
+    /// [`Boundary::head`] is complete, it returns how many bytes of the frame follow.
+    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize>;
 
     /// The bytes that close a client whose connection is tunnelled to another node. `is_open` says
     /// whether that has answered the last frame of the handshake.

@@ -3,6 +3,7 @@
 mod authorization;
 mod connection;
 mod executor;
+mod framing;
 pub(crate) mod login;
 mod service;
 

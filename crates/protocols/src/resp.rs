@@ -3,6 +3,7 @@
 mod access;
 mod connection;
 mod executor;
+mod framing;
 mod names;
 
 use std::sync::Arc;

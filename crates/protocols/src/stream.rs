@@ -2,6 +2,7 @@
 
 mod connection;
 mod executor;
+mod framing;
 mod handshake;
 
 use std::sync::Arc;

@@ -109,6 +109,16 @@ impl Outbound {
         each!(self, outbound => outbound.committed(index));
     }
 
+    /// Drops the output that waits for a commit. AMQP 0-9-1 and MQTT do so with their last frame.
+    pub fn discard_waiting(&mut self) {
+        match self {
+            Self::Amqp(_) | Self::Mqtt(_) => {}
+            Self::Amqp1(endpoint) => endpoint.discard_waiting(),
+            Self::Resp(outbound) => outbound.discard_waiting(),
+            Self::Stream(outbound) => outbound.discard_waiting(),
+        }
+    }
+
     /// Encodes what is due.
     pub(crate) fn flush(&mut self) {
         each!(self, outbound => outbound.flush());

@@ -18,8 +18,8 @@ use menzil_node::driver::link::Refused;
 
 use crate::amqp::executor::{AuthRequest, Executor};
 use crate::connection::{
-    self, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, Permissions, ServerClose,
-    isolation,
+    self, Boundary, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, Permissions,
+    ServerClose, isolation,
 };
 use crate::sasl;
 
@@ -190,6 +190,10 @@ impl Handler for Connection {
         if let Some(command) = self.inbound.disconnected().or(deferred) {
             self.state.leave_shard(Some(command));
         }
+    }
+
+    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
+        super::framing::read_head(boundary)
     }
 
     fn closing_bytes(&self, _is_open: bool, text: &str) -> Vec<u8> {

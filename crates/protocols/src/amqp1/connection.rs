@@ -11,8 +11,8 @@ use super::executor::{Executor, Held, Stop};
 use super::opening::{self, AuthRequest};
 use crate::amqp::NEAR_LIMIT_TEXT;
 use crate::connection::{
-    self, CloseCause, ConnectionState, End, FrameHandler, Framed, LazyBatch, Logger, Revocation,
-    ServerClose, Wait, isolation,
+    self, Boundary, CloseCause, ConnectionState, End, FrameHandler, Framed, LazyBatch, Logger,
+    Revocation, ServerClose, Wait, isolation,
 };
 
 /// The state is created for AMQP 0-9-1, before the client has chosen. This protocol ends with
@@ -159,6 +159,10 @@ impl FrameHandler for Connection {
 
     fn close(&mut self, cause: ServerClose<'_>) {
         self.fail(condition::CONNECTION_FORCED, cause.text());
+    }
+
+    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
+        super::framing::read_head(boundary)
     }
 
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8> {

@@ -7,13 +7,15 @@
 use menzil_core::Command;
 use menzil_node::access::Guard;
 
-use super::{ConnectionState, End, Handler, Permissions, Revocation, ServerClose, catch_up};
+use super::{
+    Boundary, ConnectionState, End, Handler, Permissions, Revocation, ServerClose, catch_up,
+};
 
 /// How often an idle connection without heartbeats frees its buffers.
 const REST_INTERVAL_MS: u64 = 60_000;
 
 /// The protocol's part of such a connection.
-pub(crate) trait FrameHandler: Send + Sized + 'static {
+pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
     /// As [`Handler::CloseReason`].
     type CloseReason: Send;
     /// A request whose answer takes time: a login, or the opening of a virtual host.
@@ -79,6 +81,9 @@ pub(crate) trait FrameHandler: Send + Sized + 'static {
 
     /// As [`Handler::close`].
     fn close(&mut self, cause: ServerClose<'_>);
+
+    /// As [`Handler::read_frame_head`].
+    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize>;
 
     /// As [`Handler::closing_bytes`].
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8>;
@@ -236,6 +241,10 @@ impl<P: FrameHandler> Handler for P {
             let connection = self.state().link.id;
             (self.state()).leave_shard(Some(Command::ConnectionClosed { connection }));
         }
+    }
+
+    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
+        FrameHandler::read_frame_head(self, boundary)
     }
 
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8> {

@@ -334,18 +334,10 @@ impl<R> Drop for ConnectionState<R> {
     }
 }
 
-/// Sends what is committed, after the shard's last commit, and drops what still waits. AMQP 0-9-1
-/// and MQTT drop that with their last frame.
+/// Sends what is committed, after the shard's last commit, and drops what still waits.
 pub(crate) fn discard_uncommitted(node: &Node, link: &Arc<Link>) {
     link.flush(node);
-    let mut outbound = link.outbound();
-    if let Some(outbound) = outbound.resp() {
-        outbound.discard_waiting();
-    } else if let Some(outbound) = outbound.stream() {
-        outbound.discard_waiting();
-    } else if let Some(endpoint) = outbound.amqp1() {
-        endpoint.discard_waiting();
-    }
+    link.outbound().discard_waiting();
 }
 
 pub(super) const CLOSED_BY_PEER: &str = "closed by the peer";

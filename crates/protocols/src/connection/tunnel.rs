@@ -65,7 +65,7 @@ impl Tunnel {
         link.is_forwarded.store(true, Ordering::Release);
         // Not every protocol has heartbeats, and the leader cannot probe this socket.
         let _ = blocked::probe(link.socket().as_ref());
-        let Some(why) = self.copy(handler.state()).await else {
+        let Some(why) = self.copy(handler).await else {
             let why = if self.has_client_left {
                 CLOSED_BY_PEER
             } else {
@@ -73,7 +73,7 @@ impl Tunnel {
             };
             return why.to_owned();
         };
-        let _ = timeout(CLOSE_PATIENCE, self.finish_frame(&link)).await;
+        let _ = timeout(CLOSE_PATIENCE, self.finish_frame(handler, &link)).await;
         if self.boundary.is_reached() && !self.boundary.is_closed && self.to_client.is_empty() {
             let close = handler.closing_bytes(self.boundary.is_open, &why);
             self.to_client.push(link.writer(), &close);
@@ -83,7 +83,8 @@ impl Tunnel {
     }
 
     /// Returns the reason if it is up to this node to close the client.
-    async fn copy<R>(&mut self, state: &mut ConnectionState<R>) -> Option<String> {
+    async fn copy(&mut self, handler: &mut impl Handler) -> Option<String> {
+        let state = handler.state();
         let (node, link) = (Arc::clone(&state.node), Arc::clone(&state.link));
         let cluster = node.cluster.as_ref()?;
         while !cluster.has_replaced(self.vhost.as_bytes(), self.leader) {
@@ -91,7 +92,7 @@ impl Tunnel {
                 return Some(ServerClose::Maintenance.text().to_owned());
             }
             tokio::select! {
-                () = poll_fn(|cx| self.poll_copy(cx, state)) => break,
+                () = poll_fn(|cx| self.poll_copy(cx, handler, &link)) => break,
                 () = link.wake.notified() => {}
                 () = node.stopped() => return Some(ServerClose::Shutdown.text().to_owned()),
             }
@@ -103,12 +104,17 @@ impl Tunnel {
 
     /// Ready when the leader has closed, or the client has left a stalled tunnel. The directions
     /// take turns, so that neither starves the other.
-    fn poll_copy<R>(&mut self, cx: &mut Context<'_>, state: &mut ConnectionState<R>) -> Poll<()> {
+    fn poll_copy(
+        &mut self,
+        cx: &mut Context<'_>,
+        handler: &mut impl Handler,
+        link: &Link,
+    ) -> Poll<()> {
         loop {
-            let sent = self.poll_client(cx, state);
-            match self.poll_leader(cx, &state.link, false) {
+            let sent = self.poll_client(cx, handler.state());
+            match self.poll_leader(cx, handler, link, false) {
                 Poll::Ready(false) => return Poll::Ready(()),
-                Poll::Pending if sent.is_pending() => return self.poll_stall(cx, state),
+                Poll::Pending if sent.is_pending() => return self.poll_stall(cx, handler.state()),
                 Poll::Ready(true) | Poll::Pending => {}
             }
         }
@@ -140,7 +146,13 @@ impl Tunnel {
     }
 
     /// Passes on one read from the leader, with `stops` only up to a frame's end. False at its close.
-    fn poll_leader(&mut self, cx: &mut Context<'_>, link: &Link, stops: bool) -> Poll<bool> {
+    fn poll_leader(
+        &mut self,
+        cx: &mut Context<'_>,
+        handler: &impl Handler,
+        link: &Link,
+        stops: bool,
+    ) -> Poll<bool> {
         ready!(self.to_client.poll_flush(cx, link.writer()));
         let Some(records) = &self.writer.records else {
             return Poll::Ready(false);
@@ -148,7 +160,8 @@ impl Tunnel {
         with_buffer(|buffer| {
             let count = ready!(records.poll_read(cx, &mut self.reader, READ_BYTES, buffer));
             let bytes = buffer.get(..count.unwrap_or(0)).unwrap_or_default();
-            let passed = self.boundary.pass(link.client_protocol(), bytes, stops);
+            let read_head = |boundary: &mut Boundary| handler.read_frame_head(boundary);
+            let passed = self.boundary.pass(read_head, bytes, stops);
             (self.to_client).push(link.writer(), bytes.get(..passed).unwrap_or_default());
             link.bytes_out.fetch_add(passed as u64, Ordering::Relaxed);
             Poll::Ready(!bytes.is_empty())
@@ -170,13 +183,13 @@ impl Tunnel {
     }
 
     /// Sends the client the rest of the current frame, if the leader supplies it.
-    async fn finish_frame(&mut self, link: &Link) {
+    async fn finish_frame(&mut self, handler: &impl Handler, link: &Link) {
         loop {
             self.flush(link).await;
             if self.boundary.is_reached() {
                 return;
             }
-            let read = poll_fn(|cx| self.poll_leader(cx, link, true));
+            let read = poll_fn(|cx| self.poll_leader(cx, handler, link, true));
             if timeout(FRAME_PATIENCE, read).await != Ok(true) {
                 return;
             }

@@ -22,7 +22,8 @@ use super::authorization::Authorization;
 use super::executor::Executor;
 use super::login::Challenge;
 use crate::connection::{
-    self, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, ServerClose, isolation,
+    self, Boundary, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, ServerClose,
+    isolation,
 };
 
 /// A WebSocket close frame with status 1001. Unlike DISCONNECT, it may interrupt a packet.
@@ -189,6 +190,14 @@ impl Handler for Connection {
     fn before_linger(&mut self) {
         if self.websocket.as_deref().is_some_and(WebSocket::is_open) {
             self.send_control([Saying::Close(NORMAL)]);
+        }
+    }
+
+    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
+        if self.websocket.is_some() {
+            super::framing::read_websocket_head(boundary)
+        } else {
+            super::framing::read_head(boundary)
         }
     }
 

@@ -16,8 +16,8 @@ use menzil_resp::{Framer, Reply, Transaction};
 
 use super::executor::Executor;
 use crate::connection::{
-    self, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, Route, ServerClose,
-    await_catalog, isolation,
+    self, Boundary, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, Route,
+    ServerClose, await_catalog, isolation,
 };
 use crate::mqtt::{Authorization, Service};
 
@@ -213,6 +213,10 @@ impl Handler for Connection {
                 request,
             }));
         }
+    }
+
+    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
+        super::framing::read_head(boundary)
     }
 
     fn closing_bytes(&self, _is_open: bool, text: &str) -> Vec<u8> {

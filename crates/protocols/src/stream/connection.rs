@@ -8,8 +8,8 @@ use menzil_stream::{Code, FrameError, Outgoing};
 use super::executor::{Executor, Stop};
 use super::handshake::{AuthRequest, Handshake};
 use crate::connection::{
-    self, CloseCause, ConnectionState, End, FrameHandler, Framed, Handler as _, LazyBatch, Logger,
-    Revocation, ServerClose, isolation,
+    self, Boundary, CloseCause, ConnectionState, End, FrameHandler, Framed, Handler as _,
+    LazyBatch, Logger, Revocation, ServerClose, isolation,
 };
 
 /// The level and the text for the log.
@@ -127,6 +127,10 @@ impl FrameHandler for Connection {
 
     fn close(&mut self, cause: ServerClose<'_>) {
         self.force_close(None, cause.text());
+    }
+
+    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
+        super::framing::read_head(boundary)
     }
 
     fn closing_bytes(&self, _is_open: bool, _text: &str) -> Vec<u8> {
