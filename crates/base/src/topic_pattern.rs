@@ -120,7 +120,7 @@ fn is_topic_filter(text: &str) -> bool {
     let mut levels = text.rsplit('/');
     let is_level = |level: &str| level == "+" || !level.contains(['+', '#', '\0']);
     (1..=usize::from(u16::MAX)).contains(&text.len())
-        && text.split('/').count() <= usize::from(u16::MAX)
+        && u16::try_from(text.split('/').count()).is_ok()
         && levels
             .next()
             .is_some_and(|last| last == "#" || is_level(last))
