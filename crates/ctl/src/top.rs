@@ -6,6 +6,7 @@
 mod cell;
 mod columns;
 mod fetch;
+mod line;
 mod screen;
 mod terminal;
 mod view;

@@ -1,7 +1,7 @@
 //! Values as terminal text. Invariant: the result has no control or text direction characters.
 
-use ratatui::text::Span;
 use serde_json::Value;
+use unicode_width::UnicodeWidthStr as _;
 
 use crate::output::{safe, text};
 
@@ -42,7 +42,7 @@ impl Format {
 
 /// The number of terminal cells that the text takes.
 pub(super) fn width(text: &str) -> usize {
-    Span::raw(text).width()
+    text.width()
 }
 
 /// Cuts the text to that many cells, with an ellipsis if it was longer.

@@ -3,12 +3,12 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use ratatui::style::Stylize as _;
-use ratatui::text::{Line, Span};
+use crossterm::style::Stylize as _;
 use serde_json::Value;
 
 use super::cell::{Format, clipped, width};
 use super::columns::{Column, Tab};
+use super::line::Line;
 use super::view::View;
 use crate::output::{field, joined, safe, text};
 
@@ -57,12 +57,7 @@ pub(super) fn rows(height: usize) -> usize {
 }
 
 /// The whole screen. `waited` is the age of the request in flight.
-pub(super) fn screen(
-    view: &View,
-    cells: usize,
-    height: usize,
-    waited: Duration,
-) -> Vec<Line<'static>> {
+pub(super) fn screen(view: &View, cells: usize, height: usize, waited: Duration) -> Vec<Line> {
     let mut lines = vec![status(view, waited)];
     if height >= SUMMARY_FROM_HEIGHT {
         lines.extend(summary(view));
@@ -76,7 +71,7 @@ pub(super) fn screen(
 }
 
 /// The same figures, with all columns and no text cut.
-pub(super) fn snapshot(view: &View) -> Vec<Line<'static>> {
+pub(super) fn snapshot(view: &View) -> Vec<Line> {
     let widest = |column: &'static Column| {
         let values = view.snapshot.rows.iter().map(|row| width(&column.of(row)));
         (column, values.fold(column.title.len() + 1, usize::max) + 1)
@@ -91,40 +86,40 @@ pub(super) fn snapshot(view: &View) -> Vec<Line<'static>> {
     lines
 }
 
-fn status(view: &View, waited: Duration) -> Line<'static> {
+fn status(view: &View, waited: Duration) -> Line {
     let age = view.snapshot.taken_at.elapsed().as_secs();
     if let Some(error) = &view.error {
         let error = safe(&error.to_string());
         return format!("No update for {age} s, retrying: {error}")
-            .red()
+            .dark_red()
             .bold()
             .into();
     }
     if waited > SLOW {
         return format!("No update for {age} s: waiting for the server")
-            .yellow()
+            .dark_yellow()
             .bold()
             .into();
     }
     if let Some(missing) = &view.snapshot.missing {
         let missing = safe(missing);
         return format!("Unknown: no answer from the {missing}; see `menzil ctl cluster_status`")
-            .red()
+            .dark_red()
             .bold()
             .into();
     }
     let part = |name| safe(&text(field(&view.snapshot.overview, name)));
     let product = format!("{} {}", part("product_name"), part("product_version"));
     let paused = if view.is_paused { "Paused  " } else { "" };
-    Line::from(vec![
-        paused.yellow().bold(),
+    let node = format!("  {}", part("node")).stylize();
+    Line(vec![
+        paused.to_owned().dark_yellow().bold(),
         product.bold(),
-        "  ".into(),
-        part("node").into(),
+        node,
     ])
 }
 
-fn summary(view: &View) -> [Line<'static>; 3] {
+fn summary(view: &View) -> [Line; 3] {
     SUMMARY.map(|(title, figures)| {
         let mut line = Line::from(format!("{title:<10}"));
         for (label, path, format) in figures {
@@ -137,47 +132,49 @@ fn summary(view: &View) -> [Line<'static>; 3] {
             } else {
                 format.of(value)
             };
-            line.push_span(value.bold());
-            line.push_span(format!(" {label}  "));
+            line.0
+                .extend([value.bold(), format!(" {label}  ").stylize()]);
         }
         line
     })
 }
 
 /// The first of the most severe findings.
-fn findings(view: &View, cells: usize) -> Option<Line<'static>> {
+fn findings(view: &View, cells: usize) -> Option<Line> {
     const TITLE: &str = "Findings  ";
     let all = view.snapshot.findings.as_ref()?;
     let is_serious = |finding: &Value| field(finding, "severity") == "serious";
     let Some(first) = all.iter().min_by_key(|finding| !is_serious(finding)) else {
         let state = match view.snapshot.missing {
-            None => "none".green(),
-            Some(_) => "unknown".yellow(),
+            None => "none".to_owned().dark_green(),
+            Some(_) => "unknown".to_owned().dark_yellow(),
         };
-        return Some(Line::from(vec![TITLE.into(), state]));
+        return Some(Line(vec![TITLE.to_owned().stylize(), state]));
     };
     let (count, severity) = (all.len(), text(field(first, "severity")));
     let message = format!("1 of {count}, {severity}: {}", text(field(first, "text")));
     let message = clipped(&safe(&message), cells.saturating_sub(TITLE.len()));
     let message = if is_serious(first) {
-        message.red()
+        message.dark_red()
     } else {
-        message.yellow()
+        message.dark_yellow()
     };
-    Some(Line::from(vec![TITLE.into(), message]))
+    Some(Line(vec![TITLE.to_owned().stylize(), message]))
 }
 
-fn tabs(view: &View) -> Line<'static> {
+fn tabs(view: &View) -> Line {
     let tab = |(number, tab): (u8, Tab)| {
         if tab == view.selection.tab {
-            format!("[{number} {}]", tab.title()).cyan().bold()
+            format!("[{number} {}]", tab.title()).dark_cyan().bold()
         } else {
-            format!(" {number} {} ", tab.title()).into()
+            format!(" {number} {} ", tab.title()).stylize()
         }
     };
-    let mut line: Line<'_> = (1..).zip(Tab::ALL).map(tab).collect();
-    line.push_span(format!("  {}", range(view)));
-    line
+    let tabs = (1..).zip(Tab::ALL).map(tab);
+    Line(
+        tabs.chain([format!("  {}", range(view)).stylize()])
+            .collect(),
+    )
 }
 
 /// Which rows are shown.
@@ -224,7 +221,7 @@ fn fitting_columns(view: &View, cells: usize) -> Vec<(&'static Column, usize)> {
 }
 
 /// The column titles and the rows.
-fn table(view: &View, columns: &[(&'static Column, usize)]) -> Vec<Line<'static>> {
+fn table(view: &View, columns: &[(&'static Column, usize)]) -> Vec<Line> {
     let (selection, snapshot) = (&view.selection, &view.snapshot);
     let line = |value: &dyn Fn(&Column) -> String| {
         let padded = |(column, cells): &(&Column, usize)| {
@@ -236,7 +233,7 @@ fn table(view: &View, columns: &[(&'static Column, usize)]) -> Vec<Line<'static>
                 value + &padding
             }
         };
-        Line::from(joined(columns.iter().map(padded), " "))
+        joined(columns.iter().map(padded), " ").stylize()
     };
     let titles = line(
         &|column| match (column == selection.sort, selection.is_descending) {
@@ -245,7 +242,7 @@ fn table(view: &View, columns: &[(&'static Column, usize)]) -> Vec<Line<'static>
             (true, false) => format!("{}↑", column.title),
         },
     );
-    let mut lines = vec![titles.reversed()];
+    let mut lines = vec![titles.reverse()];
     if snapshot.selection.tab == selection.tab {
         let rows = snapshot
             .rows
@@ -253,17 +250,17 @@ fn table(view: &View, columns: &[(&'static Column, usize)]) -> Vec<Line<'static>
             .map(|row| line(&|column| column.of(row)));
         lines.extend(rows.map(|row| if view.error.is_some() { row.dim() } else { row }));
     }
-    lines
+    lines.into_iter().map(Line::from).collect()
 }
 
-fn help(view: &View, cells: usize) -> Line<'static> {
+fn help(view: &View, cells: usize) -> Line {
     if !view.is_editing_filter {
         return clipped(HELP, cells).dim().into();
     }
-    Line::from(vec![
-        "Filter: ".bold(),
-        Span::from(safe(&view.selection.filter)),
-        " ".reversed(),
-        "  Enter keep  Esc clear".dim(),
+    Line(vec![
+        "Filter: ".to_owned().bold(),
+        safe(&view.selection.filter).stylize(),
+        " ".to_owned().reverse(),
+        "  Enter keep  Esc clear".to_owned().dim(),
     ])
 }

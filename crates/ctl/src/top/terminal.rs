@@ -1,18 +1,19 @@
 //! The event loop of `menzil top`. Keys, signals and requests each have a thread, so that a request
 //! that hangs delays neither of the others. At most one request is in flight.
 
-use std::io;
+use std::io::{self, Write as _};
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ratatui::DefaultTerminal;
-use ratatui::crossterm::event::{self, KeyCode, KeyEvent, KeyModifiers};
-use ratatui::text::Text;
+use crossterm::event::{self, KeyCode, KeyEvent, KeyModifiers};
+use crossterm::terminal::{self, Clear, ClearType, EnterAlternateScreen, LeaveAlternateScreen};
+use crossterm::{cursor, execute, queue};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 use super::fetch::{Snapshot, Source};
+use super::line::Line;
 use super::screen;
 use super::view::{Selection, View};
 use crate::error::Error;
@@ -27,7 +28,7 @@ enum Event {
     Stop,
 }
 
-/// Runs until `q` or a signal, and restores the terminal. Ratatui's hook restores it on a panic.
+/// Runs until `q` or a signal, and restores the terminal.
 pub(super) fn run(view: View, mut source: Source, interval: Duration) -> io::Result<()> {
     let (sender, events) = mpsc::sync_channel(EVENTS_MAX);
     let (requests, selections) = mpsc::sync_channel(1);
@@ -39,24 +40,55 @@ pub(super) fn run(view: View, mut source: Source, interval: Duration) -> io::Res
         let selection = selections.recv().ok()?;
         Some(Event::Response(Box::new(source.fetch(selection))))
     });
-    let result = ratatui::try_init().and_then(|mut terminal| {
-        forward(&sender, || match event::read().ok()? {
-            event::Event::Key(key) => Some(Event::Key(key)),
-            event::Event::Resize(..)
-            | event::Event::FocusGained
-            | event::Event::FocusLost
-            | event::Event::Mouse(_)
-            | event::Event::Paste(_) => Some(Event::Resize),
-        });
-        let result = show(&mut terminal, view, &events, &requests, interval);
-        if terminal.show_cursor().is_err() {
-            // The terminal is gone. Its destructor would try again, and panic on reporting it.
-            std::mem::forget(terminal);
-        }
-        result
+    let mut terminal = Terminal::open()?;
+    forward(&sender, || {
+        let key = event::read().ok()?.as_key_event();
+        Some(key.map_or(Event::Resize, Event::Key))
     });
-    let restored = ratatui::try_restore();
-    result.and(restored)
+    show(&mut terminal, view, &events, &requests, interval)
+}
+
+/// The alternate screen in raw mode, until it is dropped.
+#[derive(Default)]
+struct Terminal {
+    size: (u16, u16),
+    shown: Vec<Line>,
+}
+
+impl Terminal {
+    fn open() -> io::Result<Self> {
+        terminal::enable_raw_mode()?;
+        let opened = Self::default();
+        execute!(io::stdout(), EnterAlternateScreen, cursor::Hide)?;
+        Ok(opened)
+    }
+
+    /// Writes the lines that have changed. `lines` gets the width and the height.
+    fn draw(&mut self, lines: impl FnOnce(usize, usize) -> Vec<Line>) -> io::Result<()> {
+        let (mut out, (cells, height)) = (Vec::new(), terminal::size()?);
+        if self.size != (cells, height) {
+            (self.size, self.shown) = ((cells, height), Vec::new());
+            queue!(out, Clear(ClearType::All))?;
+        }
+        let lines = lines(cells.into(), height.into());
+        for (row, line) in (0..height).zip(&lines) {
+            if self.shown.get(usize::from(row)) != Some(line) {
+                queue!(out, cursor::MoveTo(0, row))?;
+                out.extend(line.render(cells.into()).bytes());
+            }
+        }
+        self.shown = lines;
+        io::stdout().write_all(&out)?;
+        io::stdout().flush()
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        // Both fail only if the terminal is gone.
+        let _ = terminal::disable_raw_mode();
+        let _ = execute!(io::stdout(), cursor::Show, LeaveAlternateScreen);
+    }
 }
 
 /// Sends events from a new thread. The program stops when their source ends.
@@ -66,7 +98,7 @@ fn forward(sender: &SyncSender<Event>, mut next: impl FnMut() -> Option<Event> +
 }
 
 fn show(
-    terminal: &mut DefaultTerminal,
+    terminal: &mut Terminal,
     mut view: View,
     events: &Receiver<Event>,
     requests: &SyncSender<Selection>,
@@ -77,11 +109,9 @@ fn show(
     let mut due = Instant::now() + interval;
     loop {
         let waited = in_flight_since.map_or(Duration::ZERO, |since| since.elapsed());
-        terminal.draw(|frame| {
-            let area = frame.area();
-            view.resize(screen::rows(area.height.into()));
-            let lines = screen::screen(&view, area.width.into(), area.height.into(), waited);
-            frame.render_widget(Text::from(lines), area);
+        terminal.draw(|cells, height| {
+            view.resize(screen::rows(height));
+            screen::screen(&view, cells, height, waited)
         })?;
         let is_due = due <= Instant::now() && (!view.is_paused || view.error.is_some());
         if in_flight_since.is_none() && (is_due || view.selection != requested) {

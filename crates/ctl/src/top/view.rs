@@ -1,6 +1,6 @@
 //! What `menzil top` shows, and how keys change it.
 
-use ratatui::crossterm::event::KeyCode;
+use crossterm::event::KeyCode;
 
 use super::columns::{Column, Tab};
 use super::fetch::Snapshot;
