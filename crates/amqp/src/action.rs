@@ -1,4 +1,4 @@
-//! What the receiving half asks of the driver.
+//! Actions that the inbound half asks the driver to perform.
 
 use bytes::Bytes;
 
@@ -8,18 +8,18 @@ use menzil_model::{ChannelId, DeliveryTag, Name};
 use crate::sasl::{Mechanism, Secret};
 use crate::violation::Violation;
 
-/// Where the receiving half's actions go as it comes upon them.
+/// Receives the actions of the inbound half as the input is parsed.
 pub trait Sink {
-    /// Takes an action.
+    /// Handles one action.
     fn action(&mut self, action: Action);
 
-    /// As [`Request::Publish`], for a message that lies whole in the input.
+    /// Like [`Request::Publish`], but borrows a message that is complete in the input buffer.
     fn publish(&mut self, channel: ChannelKey, publish: &PublishRef<'_>) {
         let request = Request::Publish(publish.to_owned());
         self.action(Action::Command(Command::Request { channel, request }));
     }
 
-    /// As a [`Request::Ack`] of each delivery tag, in order.
+    /// Equivalent to one [`Request::Ack`] for each delivery tag, in order.
     fn acknowledge(&mut self, channel: ChannelKey, delivery_tags: &[DeliveryTag]) {
         for delivery_tag in delivery_tags {
             let request = Request::Ack {
@@ -30,13 +30,13 @@ pub trait Sink {
         }
     }
 
-    /// Whether [`Sink::foresee`] is of use now.
+    /// Whether the sink currently benefits from [`Sink::foresee`].
     fn has_foresight(&self) -> bool {
         false
     }
 
-    /// Exchange and routing key of publishes that lie in the input behind the one that is there
-    /// now. Nothing hangs on it: it is for getting ready.
+    /// Announces the exchanges and routing keys of the next publishes in the input buffer. This is
+    /// only a hint, which lets the sink prefetch routing data into the CPU cache.
     fn foresee(&mut self, _keys: &[(&[u8], &[u8])]) {}
 }
 
@@ -46,142 +46,142 @@ impl Sink for Vec<Action> {
     }
 }
 
-/// One thing to do. Actions are carried out in order: the effects of a command go to
-/// [`crate::Outbound`] before what a later action sends.
+/// An action for the driver. Actions run in order: the effects of a command reach
+/// [`crate::Outbound`] before anything that a later action sends.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Execute it in the virtual host's shard.
+    /// Execute the command in the virtual host's shard.
     Command(Command),
-    /// Hand it to [`crate::Outbound::send`].
+    /// Pass the value to [`crate::Outbound::send`].
     Send(Outgoing),
-    /// Check a login and answer with [`crate::Inbound::authenticated`]. Until then no further
-    /// input is looked at.
+    /// Check the credentials, then call [`crate::Inbound::authenticated`]. Input processing pauses
+    /// until then.
     Authenticate {
-        /// How it came.
+        /// The SASL mechanism that the client chose.
         mechanism: Mechanism,
-        /// Who says to be.
+        /// The user name.
         user: Vec<u8>,
-        /// And proves it.
+        /// The password.
         password: Secret,
     },
-    /// Check whether the user may use the virtual host and answer with
-    /// [`crate::Inbound::opened`]. Until then no further input is looked at.
+    /// Check whether the user may access the virtual host, then call [`crate::Inbound::opened`].
+    /// Input processing pauses until then.
     Open {
         /// The virtual host.
         vhost: Name,
     },
-    /// Send what is left, then close the socket.
+    /// Send the remaining output, then close the socket.
     Close {
-        /// Why, for the log.
+        /// The reason to log.
         reason: CloseReason,
     },
 }
 
-/// Something that the protocol session itself has to say.
+/// Output that originates in the protocol session instead of the core.
 #[derive(Clone, Debug)]
 pub enum Outgoing {
-    /// The protocol header that this broker understands, in answer to another one.
+    /// The supported protocol header, sent in reply to an unsupported one.
     ProtocolHeader,
-    /// A frame of the connection.
+    /// An encoded frame on channel 0.
     Frame(Bytes),
-    /// A frame that keeps its place among the outputs of a channel.
+    /// A frame that is sent in order with the channel's other output.
     ChannelFrame {
         /// The channel.
         channel: ChannelId,
-        /// The whole frame.
+        /// The encoded frame.
         frame: Bytes,
     },
-    /// `channel.close-ok` for a channel that the broker closed at the same time. It keeps its
-    /// place behind what still waits on the channel.
+    /// `channel.close-ok` for a channel that both sides closed at the same time. It is sent after
+    /// the channel's pending output.
     ChannelCloseOk {
         /// The channel.
         channel: ChannelId,
     },
-    /// The session ends a channel; the core's answer to the `ChannelClosed` command that
-    /// follows is not shown.
+    /// The session closes a channel with an error. The core's reply to the `ChannelClosed` command
+    /// that follows is not sent to the client.
     ChannelException {
         /// The channel.
         channel: ChannelId,
-        /// Why.
+        /// The error to report.
         violation: Violation,
     },
-    /// The session ends the connection. Where the core knows the connection, `connection.close`
-    /// goes out when the core has answered the `ConnectionClosed` command that follows, so that
-    /// exclusive queues are gone by then.
+    /// The session closes the connection with an error. If the core has registered the connection,
+    /// `connection.close` is sent only after the core has answered the `ConnectionClosed` command
+    /// that follows, so that exclusive queues are already deleted.
     ConnectionException {
-        /// Why.
+        /// The error to report.
         violation: Violation,
-        /// Whether the core knows the connection.
+        /// Whether the core has registered the connection.
         is_open: bool,
     },
-    /// What was agreed in the handshake.
+    /// The parameters negotiated in the handshake.
     Tuned {
-        /// Largest frame.
+        /// The maximum frame size.
         frame_bytes_max: u32,
-        /// Heartbeat interval; 0 is none.
+        /// The heartbeat interval; 0 disables heartbeats.
         heartbeat_seconds: u16,
-        /// The client announced `connection.blocked`.
+        /// Whether the client announced the `connection.blocked` capability.
         blocked_notify: bool,
     },
-    /// `connection.open-ok` for that virtual host.
+    /// Send `connection.open-ok`.
     Opened {
         /// The virtual host.
         vhost: Name,
     },
-    /// `connection.blocked`, where the client announced that it understands it.
+    /// Send `connection.blocked` if the client supports it.
     Blocked {
-        /// Such as `low on memory`.
+        /// The reason, such as `low on memory`.
         reason: Name,
     },
-    /// `connection.unblocked`, likewise.
+    /// Send `connection.unblocked` if the client supports it.
     Unblocked,
 }
 
-/// Why a socket closes.
+/// The reason for closing a socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CloseReason {
-    /// The first bytes were no protocol header that this broker understands.
+    /// The client sent an unsupported protocol header.
     ProtocolHeader([u8; 8]),
     /// The handshake took too long.
     HandshakeTimeout,
-    /// The handshake failed for this reason.
+    /// The handshake failed with this error.
     Refused(Violation),
-    /// Nothing was heard for two heartbeat intervals.
+    /// Nothing was received for two heartbeat intervals.
     HeartbeatTimeout,
     /// The client closed the connection and did not close the socket.
     Closed,
-    /// The connection ended by error and the client said close-ok, or nothing for too long.
+    /// The connection was closed with an error, and the client sent close-ok or timed out.
     Violated(Violation),
     /// The core refused a request with a connection exception.
     CoreRefused,
-    /// The broker wants it, before the connection was open.
+    /// The broker closed the connection before the handshake was complete.
     Forced,
-    /// Too much was sent ahead of an answer.
+    /// The client sent too much data while input processing was paused.
     Ahead,
 }
 
-/// Why a login fails.
+/// The reason that authentication failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AuthError {
-    /// User or password is wrong.
+    /// The user name or password is wrong.
     Refused,
-    /// The user may connect from this machine only.
+    /// The user may connect only from the local host.
     NotLocal,
 }
 
-/// Why a virtual host cannot be opened.
+/// The reason that a virtual host cannot be opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenError {
-    /// No virtual host of that name.
+    /// The virtual host does not exist.
     NotFound,
-    /// The user has no permissions there.
+    /// The user has no permissions in the virtual host.
     Refused,
-    /// It cannot be used now.
+    /// The virtual host is temporarily unavailable.
     Down,
-    /// The virtual host has as many connections as it may.
+    /// The virtual host has reached this connection limit.
     VhostLimit(u64),
-    /// The user has as many connections as it may.
+    /// The user has reached this connection limit.
     UserLimit(u64),
-    /// This node has as many connections as it may.
+    /// The node has reached this connection limit.
     NodeLimit(u64),
 }

@@ -1,14 +1,13 @@
-//! Items of a connection by channel number.
+//! A map keyed by channel number.
 //!
-//! Clients take numbers from 1 up, so that channel `n` mostly is the one at place `n - 1`, and
-//! is found there at once.
+//! Clients number channels from 1, so channel `n` is usually at index `n - 1` and needs no search.
 
 use menzil_model::ChannelId;
 
-/// See the module.
+/// A map from channel number to `T`, stored as a sorted vector.
 #[derive(Debug)]
 pub(crate) struct ByChannel<T> {
-    /// Ascending.
+    /// Sorted by channel number.
     items: Vec<(ChannelId, T)>,
 }
 
@@ -43,7 +42,7 @@ impl<T> ByChannel<T> {
         self.items.get_mut(at).map(|(_, item)| item)
     }
 
-    /// Puts an item in the place of the one that was there.
+    /// Inserts an item and returns the item that it replaces.
     pub(crate) fn insert(&mut self, channel: ChannelId, item: T) -> Option<T> {
         match self.find(channel) {
             Ok(at) => {
@@ -74,7 +73,7 @@ impl<T> ByChannel<T> {
         self.items.iter().map(|(channel, item)| (*channel, item))
     }
 
-    /// Takes all out.
+    /// Removes and returns all items.
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = T> {
         std::mem::take(&mut self.items)
             .into_iter()
@@ -91,7 +90,7 @@ impl<T> ByChannel<T> {
 }
 
 impl<T: Default> ByChannel<T> {
-    /// The channel's item, made if there is none: always there.
+    /// Returns the channel's item, inserting a default if there is none. Never returns `None`.
     #[inline]
     pub(crate) fn or_default(&mut self, channel: ChannelId) -> Option<&mut T> {
         let at = match self.find(channel) {

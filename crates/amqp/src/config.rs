@@ -2,7 +2,7 @@
 
 use crate::sasl::Mechanism;
 
-/// What a broker's connections have in common. Defaults are RabbitMQ's where it has the setting.
+/// Settings shared by all AMQP connections. Defaults match RabbitMQ's where it has the setting.
 #[derive(Clone, Debug)]
 pub struct SessionConfig {
     /// Server property `product`.
@@ -17,27 +17,28 @@ pub struct SessionConfig {
     pub information: String,
     /// Server property `cluster_name`.
     pub cluster_name: String,
-    /// Offered login mechanisms.
+    /// The SASL mechanisms offered to clients.
     pub mechanisms: Vec<Mechanism>,
-    /// Most channels of a connection; not 0.
+    /// The maximum number of channels per connection; must not be 0.
     pub channel_max: u16,
-    /// Largest frame; at least [`crate::frame::FRAME_BYTES_MIN`].
+    /// The maximum frame size; at least [`crate::frame::FRAME_BYTES_MIN`].
     pub frame_bytes_max: u32,
-    /// Largest frame before one is agreed on.
+    /// The maximum frame size before `connection.tune-ok`.
     pub frame_bytes_max_before_tune: u32,
-    /// Proposed heartbeat interval; the client's answer counts.
+    /// The proposed heartbeat interval; the client's choice takes precedence.
     pub heartbeat_seconds: u16,
-    /// Largest message body.
+    /// The maximum size of a message body.
     pub message_bytes_max: u64,
-    /// Most bytes of incomplete messages of one connection; never below `message_bytes_max`.
+    /// The maximum total size of a connection's partially received messages. The effective limit is
+    /// at least `message_bytes_max`.
     pub assembling_bytes_max: u64,
-    /// A larger body goes to the core in parts of this size.
+    /// Larger bodies are passed to the core in chunks of this size.
     pub chunk_bytes: usize,
-    /// Time for everything up to `connection.open`.
+    /// The handshake timeout, which runs until the connection is open.
     pub handshake_ms: u64,
-    /// How long a failed handshake is kept waiting before its socket closes.
+    /// The delay between a failed handshake and closing the socket.
     pub refusal_delay_ms: u64,
-    /// Most time between a close and the end of the socket.
+    /// The maximum time between `connection.close` and closing the socket.
     pub close_wait_ms: u64,
 }
 

@@ -1,5 +1,5 @@
-//! What is said and checked between the protocol header and `connection.open`
-//! (AMQP 0-9-1 §1.4.2, §2.2.4).
+//! Frames and checks of the handshake, from the protocol header to `connection.open` (AMQP 0-9-1
+//! §1.4.2, §2.2.4).
 
 use menzil_model::table::{Fields, TableBuilder};
 use menzil_model::{Name, Value};
@@ -10,12 +10,12 @@ use crate::frame::{FRAME_BYTES_MIN, METHOD, write_frame};
 use crate::methods::{ConnectionStart, ConnectionTune, ConnectionTuneOk};
 use crate::violation::{Code, Violation};
 
-/// What clients of 0-9-1 send first.
+/// The protocol header of AMQP 0-9-1.
 pub const PROTOCOL_HEADER: [u8; 8] = *b"AMQP\x00\x00\x09\x01";
-/// The same of 0-9, which RabbitMQ treats alike.
+/// The protocol header of AMQP 0-9, which RabbitMQ treats as 0-9-1.
 pub const PROTOCOL_HEADER_0_9: [u8; 8] = *b"AMQP\x01\x01\x00\x09";
 
-/// What a client announced that it understands.
+/// The capabilities that a client announced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Capabilities {
     pub(crate) cancel_notify: bool,
@@ -24,7 +24,7 @@ pub(crate) struct Capabilities {
 }
 
 impl Capabilities {
-    /// Those of the client properties in `connection.start-ok`.
+    /// Reads the capabilities from the client properties of `connection.start-ok`.
     pub(crate) fn of(properties: &[u8]) -> Self {
         let capabilities = Fields::of(properties).find(|(name, _)| *name == b"capabilities");
         let Some((_, Value::Table(fields))) = capabilities else {
@@ -43,7 +43,7 @@ impl Capabilities {
     }
 }
 
-/// The frame of `connection.start`.
+/// Encodes the `connection.start` frame.
 pub(crate) fn start(config: &SessionConfig) -> Vec<u8> {
     let capabilities = CAPABILITIES
         .iter()
@@ -79,7 +79,7 @@ fn text(text: &str) -> Value<'_> {
     Value::LongString(text.as_bytes())
 }
 
-/// The frame of `connection.tune`.
+/// Encodes the `connection.tune` frame.
 pub(crate) fn tune(config: &SessionConfig) -> Vec<u8> {
     let tune = ConnectionTune {
         channel_max: config.channel_max,
@@ -91,8 +91,7 @@ pub(crate) fn tune(config: &SessionConfig) -> Vec<u8> {
     out
 }
 
-/// Checks what the client makes of the proposal. Zero would be "no limit", which this broker
-/// does not offer.
+/// Checks the limits in `connection.tune-ok`. Zero means "no limit", which the broker rejects.
 pub(crate) fn check_tune(config: &SessionConfig, tune: ConnectionTuneOk) -> Result<(), Violation> {
     check_limit(
         "frame_max",
@@ -124,7 +123,7 @@ fn check_limit(name: &str, value: u32, min: u32, max: u32, of_zero: &str) -> Res
     Err(Violation::new(Code::NotAllowed, text).by(ConnectionTune::ID))
 }
 
-/// What a client whose login failed is told, if it can be told at all.
+/// Returns the error for a failed login.
 pub(crate) fn login_refused(mechanism: &str) -> Violation {
     let text = format!(
         "Login was refused using authentication mechanism {mechanism}. For details see the broker \
@@ -133,7 +132,7 @@ pub(crate) fn login_refused(mechanism: &str) -> Violation {
     Violation::new(Code::AccessRefused, text)
 }
 
-/// Why `connection.open` fails.
+/// Returns the error for a failed `connection.open`.
 pub(crate) fn open_refused(error: OpenError, vhost: &Name, user: &Name) -> Violation {
     let (vhost, user) = (vhost.as_bytes(), user.as_bytes());
     let access = [
@@ -176,7 +175,7 @@ pub(crate) fn open_refused(error: OpenError, vhost: &Name, user: &Name) -> Viola
     Violation::new(code, text)
 }
 
-/// Exactly what this broker has.
+/// The capabilities that the broker announces. All of them are implemented.
 const CAPABILITIES: [&str; 10] = [
     "publisher_confirms",
     "exchange_exchange_bindings",
@@ -205,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_may_lower_the_limits_but_not_lift_them() {
+    fn tune_ok_may_lower_limits_but_not_raise_them() {
         for (channel_max, frame_max) in [(2047, 131_072), (1, 4096), (100, 8192)] {
             assert_eq!(tune(channel_max, frame_max), Ok(()));
         }

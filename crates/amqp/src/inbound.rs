@@ -1,8 +1,8 @@
-//! The receiving half of a connection: bytes and time in, actions out.
+//! The inbound half of a connection: turns received bytes and timeouts into actions.
 //!
-//! It lacks sockets, clocks and randomness, and it knows no queue: what a method means is the
-//! core's business. Every input is a violation at worst, never a panic; what is kept of a
-//! connection is bounded by one frame, its channels and the bodies under assembly.
+//! This module uses no sockets, clocks or random numbers, and knows nothing about queues: the core
+//! executes the methods. Invalid input causes a protocol violation, never a panic. A connection's
+//! memory is bounded by one frame, its channels and its partially received bodies.
 //!
 //! ```text
 //!  Header ─> Start ─> Authenticating* ─> Tune ─> Open ─> Opening* ─> Running ⇄ Renewing*
@@ -33,13 +33,13 @@ use crate::sasl::Mechanism;
 use crate::term;
 use crate::violation::{Code, Violation};
 
-/// The receiving half of one connection. Belongs to the connection's task.
+/// The inbound half of one connection, owned by the connection's task.
 #[derive(Debug)]
 pub struct Inbound {
     config: Arc<SessionConfig>,
     connection: ConnectionId,
     phase: Phase,
-    /// Input that is not yet a whole frame, or waits for an answer.
+    /// Buffered input: an incomplete frame, or bytes received while processing is paused.
     kept: Vec<u8>,
     frame_bytes_max: u32,
     channel_max: u16,
@@ -50,71 +50,71 @@ pub struct Inbound {
     user: Name,
     vhost: Name,
     channels: ByChannel<Slot>,
-    /// Bytes of all messages under assembly.
+    /// The total size of all partially received messages.
     assembling: u64,
-    /// Publishes until it is time to look ahead again.
+    /// The number of publishes until the next prefetch hint.
     foreseen: usize,
     now_ms: u64,
     last_heard_ms: u64,
     is_held: bool,
-    /// No message may begin.
+    /// Whether a resource alarm prevents new publishes from starting.
     has_alarm: bool,
-    /// One waits to: input is kept.
+    /// Whether a publish is waiting for the alarm to clear. Input is buffered meanwhile.
     is_blocked: bool,
-    /// When the handshake must be through, or the socket ends.
+    /// The deadline of the opening or closing handshake, after which the socket is closed.
     patience_until_ms: Option<u64>,
-    /// The core has this connection.
+    /// Whether the core has registered this connection.
     is_in_core: bool,
-    /// See [`Inbound::set_replayed`].
+    /// Whether another node already sent the handshake frames; see [`Inbound::set_replayed`].
     is_replayed: bool,
 }
 
-/// What a handshake came to.
+/// The parameters negotiated in the handshake.
 #[derive(Clone, Debug)]
 pub struct Negotiated {
-    /// How the client logged in.
+    /// The SASL mechanism that the client used.
     pub mechanism: Mechanism,
-    /// Bytes of a frame.
+    /// The maximum frame size in bytes.
     pub frame_max: u32,
     /// The highest channel number.
     pub channel_max: u16,
-    /// 0 is none.
+    /// The heartbeat interval; 0 disables heartbeats.
     pub heartbeat_seconds: u64,
-    /// What the client said of itself.
+    /// The client properties from `connection.start-ok`.
     pub client_properties: Table,
 }
 
-/// What the connection waits for.
+/// The state of the connection.
 #[derive(Debug)]
 enum Phase {
-    /// The protocol header.
+    /// Waiting for the protocol header.
     Header,
-    /// `connection.start-ok`.
+    /// Waiting for `connection.start-ok`.
     Start,
-    /// The driver's word on a login.
+    /// Waiting for the driver to check the credentials.
     Authenticating(Mechanism),
-    /// `connection.tune-ok`.
+    /// Waiting for `connection.tune-ok`.
     Tune,
-    /// `connection.open`.
+    /// Waiting for `connection.open`.
     Open,
-    /// The driver's word on a virtual host.
+    /// Waiting for the driver to check access to the virtual host.
     Opening,
-    /// Anything.
+    /// The connection is open.
     Running,
-    /// The driver's word on a new secret.
+    /// Waiting for the driver to check the secret from `connection.update-secret`.
     Renewing,
-    /// `connection.close-ok`; everything else is ignored.
+    /// Waiting for `connection.close-ok`; other frames are ignored.
     Closing(CloseReason),
-    /// The end of the socket, after the client's `connection.close`.
+    /// The client sent `connection.close`; waiting for the socket to close.
     Closed,
-    /// The end of the socket; input is not even split into frames.
+    /// Waiting for the socket to close; input is discarded without parsing.
     Deaf(CloseReason),
-    /// Nothing; the driver was told to close.
+    /// The driver was told to close the socket.
     Ended,
 }
 
 impl Inbound {
-    /// A connection whose socket was accepted at that time.
+    /// Creates the inbound half for a socket accepted at `now_ms`.
     pub fn new(config: Arc<SessionConfig>, connection: ConnectionId, now_ms: u64) -> Self {
         Self {
             frame_bytes_max: config.frame_bytes_max_before_tune,
@@ -148,9 +148,9 @@ impl Inbound {
         self.is_replayed = true;
     }
 
-    /// Takes what was read from the socket, split anywhere. After an answer to
-    /// [`Action::Authenticate`] or [`Action::Open`], call it once more (without bytes, if there
-    /// are none) to go on with what was kept.
+    /// Processes bytes read from the socket, which may be split anywhere. After answering
+    /// [`Action::Authenticate`] or [`Action::Open`], call this again, with an empty slice if
+    /// necessary, to process the buffered input.
     pub fn receive(
         &mut self,
         now_ms: u64,
@@ -170,7 +170,7 @@ impl Inbound {
             if kept.is_empty() || !self.wants_bytes() {
                 break;
             }
-            // What is kept starts with part of a unit: complete it and look again.
+            // The buffer starts with an incomplete frame or protocol header: complete it and retry.
             let lacking = self.unit_bytes(&kept).saturating_sub(kept.len());
             let (taken, left) = rest.split_at_checked(lacking).unwrap_or((rest, &[]));
             if taken.is_empty() {
@@ -194,7 +194,7 @@ impl Inbound {
         }
     }
 
-    /// Handles whole units from the start of the input and returns their length.
+    /// Processes the complete frames at the start of the input. Returns the bytes consumed.
     fn consume(
         &mut self,
         input: &[u8],
@@ -227,7 +227,8 @@ impl Inbound {
         used
     }
 
-    /// Bytes of the unit at the start of the input, or as many as it takes to tell.
+    /// Returns the size of the first frame or protocol header, or the number of bytes needed to
+    /// determine that size.
     fn unit_bytes(&self, input: &[u8]) -> usize {
         if matches!(self.phase, Phase::Header) {
             return PROTOCOL_HEADER.len();
@@ -310,24 +311,25 @@ impl Inbound {
         }
     }
 
-    /// The driver saw a soft [`menzil_core::Output::Refused`] for this channel: it takes nothing
-    /// more until the client says close-ok. Call it before the next input.
+    /// Ignores input on the channel until the client sends close-ok. The driver calls this before
+    /// the next input when [`menzil_core::Output::Refused`] carries a channel error.
     pub fn channel_refused(&mut self, channel: ChannelId) {
         if matches!(self.phase, Phase::Running | Phase::Renewing) {
             self.close_slot(channel);
         }
     }
 
-    /// The driver saw [`menzil_core::Reply::ChannelClosed`] for this channel: from the next input
-    /// on, the number is free and using it without open is an error. Without this call what
-    /// comes on it is ignored.
+    /// Frees the channel number, so that using it without `channel.open` is an error. The driver
+    /// calls this on [`menzil_core::Reply::ChannelClosed`]; until then, frames on the channel are
+    /// ignored.
     pub fn channel_closed(&mut self, channel: ChannelId) {
         if matches!(self.channels.get(channel), Some(Slot::Leaving)) {
             self.channels.remove(channel);
         }
     }
 
-    /// The driver saw a hard [`menzil_core::Output::Refused`]: from now on only close-ok counts.
+    /// Ignores all input until the client sends close-ok. The driver calls this when
+    /// [`menzil_core::Output::Refused`] carries a connection error.
     pub fn connection_refused(&mut self) {
         if matches!(self.phase, Phase::Running | Phase::Renewing) {
             self.is_in_core = false;
@@ -335,7 +337,7 @@ impl Inbound {
         }
     }
 
-    /// The socket has ended. Returns what the core must still hear.
+    /// Handles the loss of the socket. Returns the command that notifies the core, if needed.
     #[must_use]
     pub fn disconnected(&mut self) -> Option<Command> {
         self.phase = Phase::Ended;
@@ -346,14 +348,14 @@ impl Inbound {
         })
     }
 
-    /// While held, the driver does not read, and silence of the peer means nothing.
+    /// Records whether the driver has stopped reading, which suspends the heartbeat timeout.
     pub fn hold(&mut self, now_ms: u64, is_held: bool) {
         self.now_ms = now_ms;
         self.last_heard_ms = now_ms;
         self.is_held = is_held;
     }
 
-    /// When [`Inbound::timeout`] wants to be called.
+    /// Returns the time at which to call [`Inbound::timeout`].
     pub fn deadline(&self) -> Option<u64> {
         match (self.patience_until_ms, self.silence_until_ms()) {
             (Some(patience), Some(silence)) => Some(patience.min(silence)),
@@ -361,14 +363,14 @@ impl Inbound {
         }
     }
 
-    /// When the peer has been silent for two heartbeat intervals.
+    /// Returns the time at which the peer will have been silent for two heartbeat intervals.
     fn silence_until_ms(&self) -> Option<u64> {
         let counts = self.heartbeat_ms > 0 && !self.is_held;
         (counts && !matches!(self.phase, Phase::Ended))
             .then_some(self.last_heard_ms + 2 * self.heartbeat_ms)
     }
 
-    /// Time has passed.
+    /// Closes the connection if a deadline has passed.
     pub fn timeout(&mut self, now_ms: u64, out: &mut dyn Sink) {
         self.now_ms = now_ms;
         if self.kept.is_empty() {
@@ -384,23 +386,24 @@ impl Inbound {
         }
     }
 
-    /// Says whether messages are to wait before their first frame. One that has begun is finished:
-    /// no consumer could free what it holds. One that waits goes on only by [`Inbound::unblock`].
+    /// Sets whether a resource alarm blocks new publishes. A partially received message is still
+    /// completed, because no consumer could free its memory. A publish that is already blocked
+    /// resumes only after [`Inbound::unblock`].
     pub fn set_alarm(&mut self, stands: bool) {
         self.has_alarm = stands || self.is_blocked;
     }
 
-    /// Whether a message waits for the end of an alarm, and all behind it.
+    /// Whether a publish, and all input after it, is waiting for an alarm to clear.
     pub fn is_blocked(&self) -> bool {
         self.is_blocked
     }
 
-    /// The alarm or the connection is over; then call [`Inbound::receive`].
+    /// Resumes input after the alarm clears or the connection ends. Call [`Inbound::receive`] next.
     pub fn unblock(&mut self) {
         (self.has_alarm, self.is_blocked) = (false, false);
     }
 
-    /// False while input waits for the driver, which should then not read.
+    /// Whether the driver should read from the socket. False while input is paused or blocked.
     pub fn wants_bytes(&self) -> bool {
         !self.is_paused() && !self.is_blocked
     }
@@ -422,12 +425,12 @@ impl Inbound {
         &self.user
     }
 
-    /// What the client says of itself.
+    /// Returns the client properties from `connection.start-ok`.
     pub fn client_properties(&self) -> &Table {
         &self.client_properties
     }
 
-    /// Once the connection is tuned.
+    /// Returns the negotiated parameters. Valid after `connection.tune-ok`.
     pub fn negotiated(&self) -> Negotiated {
         Negotiated {
             mechanism: self.mechanism,
@@ -438,20 +441,20 @@ impl Inbound {
         }
     }
 
-    /// Bytes of messages under assembly: bodies so far, property lists, and what each takes itself.
+    /// Returns the memory used by partially received messages: bodies, properties and overhead.
     pub fn assembling_bytes(&self) -> u64 {
         self.assembling
     }
 
-    /// Bytes that are kept because they are no whole frame yet, or wait for an answer.
+    /// Returns the size of the buffered input that has not been processed yet.
     pub fn kept_bytes(&self) -> usize {
         self.kept.len()
     }
 
-    /// For tests and the simulation.
+    /// Checks internal invariants, for tests and the simulation.
     ///
     /// # Panics
-    /// Where what is counted is not what is there.
+    /// If a counter or buffer is inconsistent with the connection's state.
     pub fn check_invariants(&self) {
         let slots = self.channels.values().map(Slot::held_bytes);
         let held: Vec<u64> = slots.filter(|bytes| *bytes > 0).collect();
@@ -461,7 +464,7 @@ impl Inbound {
         let most = self.frame_bytes_max as usize + FRAME_OVERHEAD_BYTES;
         assert!(
             self.is_paused() || self.kept.len() < most,
-            "more than a frame is kept"
+            "more than a frame is buffered"
         );
         assert!(self.kept.len() <= AHEAD_BYTES_MAX.max(most));
         let is_over = matches!(self.phase, Phase::Deaf(_) | Phase::Ended);
@@ -475,5 +478,5 @@ impl Inbound {
     }
 }
 
-/// More than a whole handshake sent ahead.
+/// The limit on input buffered while processing is paused. A pipelined handshake fits easily.
 const AHEAD_BYTES_MAX: usize = 256 << 10;

@@ -1,20 +1,21 @@
 //! AMQP 0-9-1 codec and protocol session, without IO.
 //!
-//! [`Inbound`] turns bytes into commands for the core, [`Outbound`] turns the core's effects
-//! into bytes. The driver carries both out:
+//! [`Inbound`] turns bytes into commands for the core, and [`Outbound`] turns the core's effects
+//! into bytes. The driver connects them as follows:
 //!
-//! 1. read the socket, call [`Inbound::receive`] with the bytes;
-//! 2. carry out the [`Action`]s in order, as they come to a [`Sink`] or from a list of them: a command in the shard, its effects to the
-//!    [`Outbound`] of the connection that they name (and a refusal of this connection's request
-//!    also to [`Inbound::channel_refused`] or [`Inbound::connection_refused`], a closed channel to
-//!    [`Inbound::channel_closed`], before the next input), what the session sends itself to [`Outbound::send`];
-//! 3. [`Outbound::flush`], then write what [`Outbound::transmit`] shows and tell
-//!    [`Outbound::advance`] how much went;
-//! 4. when the journal has committed up to [`Outbound::waits_for`], [`Outbound::committed`] and
-//!    again 3;
-//! 5. at [`Inbound::deadline`] and [`Outbound::heartbeat_due`], [`Inbound::timeout`] and
-//!    [`Outbound::heartbeat`];
-//! 6. when the socket has ended, execute what [`Inbound::disconnected`] returns.
+//! 1. Read from the socket and pass the bytes to [`Inbound::receive`].
+//! 2. Perform the [`Action`]s in order, as they reach a [`Sink`] or from a list. Execute each
+//!    command in the shard, and pass its effects to the [`Outbound`] of their connection. Before
+//!    the next input, also report a refusal on this connection to [`Inbound::channel_refused`] or
+//!    [`Inbound::connection_refused`], and a closed channel to [`Inbound::channel_closed`]. Pass
+//!    the session's own output to [`Outbound::send`].
+//! 3. Call [`Outbound::flush`], write the slices from [`Outbound::transmit`], and report the bytes
+//!    written to [`Outbound::advance`].
+//! 4. When the journal has committed [`Outbound::waits_for`], call [`Outbound::committed`] and
+//!    repeat step 3.
+//! 5. Call [`Inbound::timeout`] at [`Inbound::deadline`], and [`Outbound::heartbeat`] at
+//!    [`Outbound::heartbeat_due`].
+//! 6. When the socket closes, execute the command that [`Inbound::disconnected`] returns.
 
 mod action;
 mod by_channel;

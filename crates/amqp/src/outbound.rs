@@ -1,9 +1,9 @@
-//! The transmitting half of a connection: effects in, bytes out.
+//! The outbound half of a connection: turns effects into bytes.
 //!
-//! Other connections' tasks put deliveries in, so it stands behind the driver's lock and shares
-//! nothing with [`crate::Inbound`]. It lacks sockets and clocks. Nothing leaves before the
-//! journal has committed the index that it names, and each channel's outputs leave in the order
-//! in which they were decided.
+//! Tasks of other connections add deliveries, so this half is behind the driver's lock and shares
+//! no state with [`crate::Inbound`]. It uses no sockets or clocks. An output is sent only after its
+//! journal index is committed, and each channel's outputs keep the order in which the core produced
+//! them.
 
 mod confirms;
 mod encode;
@@ -33,12 +33,12 @@ use crate::methods::{
 use crate::refusal;
 use crate::violation::{Code, Violation};
 
-/// The transmitting half of one connection.
+/// The outbound half of one connection.
 #[derive(Debug)]
 pub struct Outbound {
     outbox: Outbox,
     lanes: ByChannel<Box<Lane>>,
-    /// Channels whose lanes hold something.
+    /// The channels that have pending output.
     holding: Vec<ChannelId>,
     committed: u64,
     frame_bytes_max: u32,
@@ -47,26 +47,26 @@ pub struct Outbound {
     blocked_notify: bool,
     vhost: Name,
     farewell: Farewell,
-    /// Credit of deliveries that were dropped.
+    /// The flow-control credit of dropped deliveries, to be returned to the core.
     credit: u64,
     failure: Option<Violation>,
 }
 
-/// How the connection ends, and how far that is.
+/// The progress of closing the connection.
 #[derive(Debug)]
 enum Farewell {
-    /// It lives: when the core lets go of it, that is because the client closed.
+    /// No close is in progress. If the core reports the connection closed, the client closed it.
     CloseOk,
-    /// The session ends it when the core has let go of it.
+    /// This error will be sent once the core has closed the connection.
     Exception(Violation),
-    /// The core has let go of it, and this index is to be committed.
+    /// The core has closed the connection; the final frame waits for this index to be committed.
     Due(u64, Option<Violation>),
-    /// It was said.
+    /// The final frame has been encoded.
     Said,
 }
 
 impl Outbound {
-    /// For a connection whose socket was accepted at that time.
+    /// Creates the outbound half for a socket accepted at `now_ms`.
     pub fn new(now_ms: u64) -> Self {
         Self {
             outbox: Outbox::default(),
@@ -84,7 +84,7 @@ impl Outbound {
         }
     }
 
-    /// Takes an effect for this connection.
+    /// Handles an effect addressed to this connection.
     pub fn handle(&mut self, effect: Effect) {
         match effect {
             Effect::Channel { to, after, output } => self.channel(to.channel, after, output),
@@ -93,12 +93,12 @@ impl Outbound {
                 output: ConnectionOutput::Closed,
                 ..
             } => self.core_closed(after),
-            // Nobody sends an AMQP connection what is for a session.
+            // These effects are never addressed to an AMQP connection.
             Effect::Session { .. } | Effect::Stream { .. } | Effect::Fetch { .. } => {}
         }
     }
 
-    /// Takes a delivery: encodes it at once if it may leave now, else keeps a copy.
+    /// Encodes a delivery immediately if it may be sent now; otherwise buffers a copy.
     pub fn deliver(&mut self, delivery: &Delivering<'_>) {
         if delivery.after <= self.committed
             && !self.is_mute()
@@ -119,14 +119,14 @@ impl Outbound {
         self.channel(delivery.to.channel, delivery.after, delivery.output());
     }
 
-    /// Publishes on that channel whose fate is decided and not told yet.
+    /// Returns the number of publisher confirms that the channel has not sent yet.
     pub fn unconfirmed(&self, channel: ChannelId) -> u64 {
         self.lanes
             .get(channel)
             .map_or(0, |lane| lane.confirms.held_count())
     }
 
-    /// Takes the fate of a publish.
+    /// Buffers a publisher confirm (ack or nack) until journal index `after` is committed.
     pub fn confirm(&mut self, channel: ChannelId, after: u64, sequence: u64, accepted: bool) {
         if self.is_mute() {
             return;
@@ -141,7 +141,7 @@ impl Outbound {
         }
     }
 
-    /// A body up to this fits into one frame and is copied.
+    /// Returns the largest body that fits in one frame and is copied instead of shared.
     fn body_bytes_max(&self) -> usize {
         (self.frame_bytes_max as usize - FRAME_OVERHEAD_BYTES).min(encode::COPIED_BYTES_MAX)
     }
@@ -184,7 +184,7 @@ impl Outbound {
         }
     }
 
-    /// Takes what the protocol session itself has to say.
+    /// Sends output that originates in the protocol session.
     pub fn send(&mut self, outgoing: Outgoing) {
         match outgoing {
             Outgoing::ProtocolHeader => self.outbox.write(|out| out.put(&PROTOCOL_HEADER)),
@@ -232,7 +232,7 @@ impl Outbound {
         }
     }
 
-    /// The journal has committed up to that index: what waited for it is released.
+    /// Releases the output that was waiting for the journal to commit up to `index`.
     pub fn committed(&mut self, index: u64) {
         self.committed = self.committed.max(index);
         if let Farewell::Due(after, _) = self.farewell
@@ -249,7 +249,7 @@ impl Outbound {
         }
     }
 
-    /// The smallest index that something waits for.
+    /// Returns the lowest journal index that pending output is waiting for.
     pub fn waits_for(&self) -> Option<u64> {
         let farewell = match self.farewell {
             Farewell::Due(after, _) => Some(after),
@@ -262,8 +262,8 @@ impl Outbound {
             .min()
     }
 
-    /// Folds the verdicts that are due and encodes them. Once for a batch of effects, or for a
-    /// commit, before [`Outbound::transmit`]: verdicts that fall due together become one frame.
+    /// Encodes the publisher confirms that are ready, coalescing them into cumulative frames. Call
+    /// this once per batch of effects or commit, before [`Outbound::transmit`].
     pub fn flush(&mut self) {
         for channel in std::mem::take(&mut self.holding) {
             self.fold(channel);
@@ -274,13 +274,13 @@ impl Outbound {
         }
     }
 
-    /// What to send next; see [`Outbound::flush`].
+    /// Appends the bytes to send next to `slices`. Call [`Outbound::flush`] first.
     pub fn transmit<'a>(&'a self, slices: &mut Vec<IoSlice<'a>>) {
         self.outbox.slices(slices);
     }
 
-    /// That many bytes were sent. Returns the credit of the deliveries that have left, for
-    /// [`menzil_core::Command::Drained`].
+    /// Records that `count` bytes were sent. Returns the credit of the deliveries that were sent,
+    /// for [`menzil_core::Command::Drained`].
     pub fn advance(&mut self, now_ms: u64, count: usize) -> u64 {
         if count > 0 {
             self.last_sent_ms = now_ms;
@@ -288,35 +288,35 @@ impl Outbound {
         self.outbox.advance(count) + std::mem::take(&mut self.credit)
     }
 
-    /// Instead of [`Outbound::transmit`]: hands over what is to be sent, if everything that was
-    /// handed over before is. The caller sends it without holding the outbound, then says
+    /// Moves pending bytes into `sending` if its previous contents have been sent. Unlike with
+    /// [`Outbound::transmit`], the caller can write them without holding the lock. It then calls
     /// [`Outbound::has_sent`].
     pub fn hand_over(&mut self, sending: &mut Sending) {
         sending.take_over(&mut self.outbox);
     }
 
-    /// Something that was handed over was sent.
+    /// Records that bytes from [`Outbound::hand_over`] were written to the socket.
     pub fn has_sent(&mut self, now_ms: u64) {
         self.last_sent_ms = now_ms;
     }
 
-    /// Credit of deliveries that were dropped instead of sent.
+    /// Takes the credit of deliveries that were dropped instead of sent.
     pub fn take_credit(&mut self) -> u64 {
         std::mem::take(&mut self.credit)
     }
 
-    /// Bytes that are encoded and not sent; see [`Outbound::flush`].
+    /// Returns the number of encoded bytes not sent yet. Call [`Outbound::flush`] first.
     pub fn pending_bytes(&self) -> usize {
         self.outbox.pending_bytes()
     }
 
-    /// When [`Outbound::heartbeat`] wants to be called.
+    /// Returns the time at which to call [`Outbound::heartbeat`].
     pub fn heartbeat_due(&self) -> Option<u64> {
         (self.heartbeat_ms > 0).then_some(self.last_sent_ms + self.heartbeat_ms / 2)
     }
 
-    /// Sends a heartbeat if nothing else was sent for half an interval. An idle connection keeps
-    /// no buffers, with heartbeats or without.
+    /// Sends a heartbeat if nothing was sent for half an interval. Also frees the buffers of an
+    /// idle connection, even if heartbeats are disabled.
     pub fn heartbeat(&mut self, now_ms: u64) {
         let is_idle = self.outbox.pending_bytes() == 0;
         if is_idle {
@@ -333,27 +333,30 @@ impl Outbound {
         }
     }
 
-    /// A delivery that cannot be sent on this connection. The driver then calls
-    /// [`crate::Inbound::fail`]; nothing more is sent until it has.
+    /// Returns the error if a delivery cannot be sent on this connection. The driver must then call
+    /// [`crate::Inbound::fail`]; nothing more is sent until it does.
     pub fn failure(&self) -> Option<&Violation> {
         self.failure.as_ref()
     }
 
-    /// For tests and the simulation.
+    /// Checks internal invariants, for tests and the simulation.
     ///
     /// # Panics
-    /// Where what is listed is not what is there.
+    /// If the list of channels with pending output is inconsistent with their buffers.
     pub fn check_invariants(&self) {
         self.outbox.check_invariants();
         for (channel, lane) in self.lanes.iter() {
             let listed = self.holding.iter().filter(|one| **one == channel).count();
             assert_eq!(listed, usize::from(lane.is_listed), "{channel:?}");
-            assert!(lane.is_listed || lane.is_empty(), "a lane is forgotten");
+            assert!(
+                lane.is_listed || lane.is_empty(),
+                "a channel with pending output is not listed"
+            );
         }
         let is_over = matches!(self.farewell, Farewell::Said);
         assert!(
             !is_over || self.lanes.is_empty(),
-            "something waits behind the farewell"
+            "output is pending after the final frame"
         );
     }
 
@@ -361,7 +364,7 @@ impl Outbound {
         self.failure.is_some() || matches!(self.farewell, Farewell::Said)
     }
 
-    /// Puts an item into its lane and releases what is due.
+    /// Appends an item to the channel's buffer, and encodes the items that are ready.
     fn item(&mut self, channel: ChannelId, after: u64, item: Item) {
         if self.is_mute() {
             self.drop_item(&item);
@@ -405,7 +408,7 @@ impl Outbound {
         }
     }
 
-    /// Remembers a lane that holds something.
+    /// Adds the channel to the list of channels with pending output, if it has any.
     fn list(&mut self, channel: ChannelId) {
         if let Some(lane) = self.lanes.get_mut(channel)
             && !lane.is_listed
@@ -497,12 +500,12 @@ impl Outbound {
                 });
                 encode::method(&mut self.outbox, channel.number(), &method);
             }
-            // The first two never come here (see `channel`), and no channel here is a link.
+            // `Self::channel` handles confirms and refusals, and link outputs belong to AMQP 1.0.
             Output::Confirm { .. } | Output::Refused { .. } | Output::Link(_) => {}
         }
     }
 
-    /// False where the content header does not fit into a frame.
+    /// Encodes a method and its content. Returns false if the content header exceeds a frame.
     fn write_content<'a>(
         &mut self,
         channel: ChannelId,
@@ -511,7 +514,7 @@ impl Outbound {
         properties: Option<&'a [u8]>,
     ) -> bool {
         let most = self.frame_bytes_max as usize;
-        // Headers that were added give way where there is no room for them.
+        // Omit the headers that the broker added if they would not fit in the frame.
         let fits = |properties: &&[u8]| encode::header_frame_bytes(properties) <= most;
         let list = |stored| menzil_model::Properties::split(stored).1;
         let properties = properties.map(list).filter(fits);
@@ -538,7 +541,7 @@ impl Outbound {
         }
     }
 
-    /// What will never be sent gives its credit back.
+    /// Reclaims the credit of a delivery that will never be sent.
     fn drop_output(&mut self, output: &Output) {
         if let Output::Deliver { message, .. } | Output::GetOk { message, .. } = output {
             self.credit += credit_bytes(message);
@@ -559,7 +562,7 @@ impl Outbound {
         }
     }
 
-    /// The core has let go of the connection.
+    /// Handles the core's notice that it has closed the connection.
     fn core_closed(&mut self, after: u64) {
         let violation = match std::mem::replace(&mut self.farewell, Farewell::Said) {
             Farewell::CloseOk => None,
@@ -588,7 +591,7 @@ impl Outbound {
         self.fall_silent();
     }
 
-    /// The connection's last word is said: what waits on its channels is dropped.
+    /// Marks the final frame as sent, and drops the pending output of all channels.
     fn fall_silent(&mut self) {
         self.farewell = Farewell::Said;
         self.holding.clear();
@@ -600,7 +603,8 @@ impl Outbound {
     }
 }
 
-/// Longer property lists are rarely repeated, and one would be kept; any frame takes this much.
+/// The largest content header cached in a template. Longer property lists are rarely repeated, and
+/// a header of this size fits in any frame.
 const TEMPLATE_HEADER_BYTES_MAX: usize = 1024;
 const _: () = assert!(TEMPLATE_HEADER_BYTES_MAX < FRAME_BYTES_MIN as usize);
 

@@ -1,11 +1,11 @@
-//! The core's refusals as reply codes and texts, word for word those of RabbitMQ 4.3 where it
-//! has the case. The one place where they are made.
+//! Maps the core's refusals to AMQP reply codes and texts; no other module does. The texts match
+//! RabbitMQ 4.3 exactly wherever it has the same error.
 
 use menzil_core::{Given, Object, Refusal};
 
 use crate::violation::{Code, Violation};
 
-/// Code and text of a refusal in that virtual host.
+/// Returns the reply code and text for a refusal in `vhost`.
 pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
     let named = |object: &Object| resource(object, vhost);
     let queue = |name: &menzil_model::Name| resource(&Object::Queue(name.clone()), vhost);
@@ -331,7 +331,7 @@ fn failed(text: String) -> (Code, Vec<u8>) {
     (Code::PreconditionFailed, text.into_bytes())
 }
 
-/// `queue 'q' in vhost '/'`
+/// Formats a resource name for an error text, such as `queue 'q' in vhost '/'`.
 fn resource(object: &Object, vhost: &[u8]) -> Vec<u8> {
     let (kind, name) = kind_and_name(object);
     join(&[kind, b" '", name, b"' in vhost '", vhost, b"'"])
@@ -344,14 +344,15 @@ fn kind_and_name(object: &Object) -> (&'static [u8], &[u8]) {
     }
 }
 
-/// One side of an inequivalence. RabbitMQ names the type only where the other side is absent.
+/// Formats one value of an "inequivalent arg" error. RabbitMQ names the type only if the other
+/// value is absent.
 fn given(side: &Given, other: &Given) -> String {
     match side {
         Given::Flag(flag) => format!("'{flag}'"),
         Given::Value { text, kind } if *other == Given::Absent => {
             format!("the value '{text}' of type '{kind}'")
         }
-        // RabbitMQ's word for what is absent, and for a void beside a value.
+        // RabbitMQ prints `none` for an absent argument, and for a void compared with a value.
         Given::Absent | Given::Value { kind: "void", .. } => "none".to_owned(),
         Given::Value { text, .. } => format!("'{text}'"),
     }
@@ -385,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn every_refusal_has_its_words() {
+    fn each_refusal_has_the_expected_code_and_text() {
         let value = |text: &str| Given::Value {
             text: text.to_owned(),
             kind: "long",

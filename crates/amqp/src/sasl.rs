@@ -1,25 +1,25 @@
-//! Login mechanisms: what a client's response says, not whether it is right.
+//! Parses SASL responses. The driver verifies the credentials.
 
 use std::fmt;
 
 use menzil_model::Value;
 use menzil_model::table::{Fields, check_table};
 
-/// A login mechanism.
+/// A SASL mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mechanism {
-    /// RFC 4616: user and password after zero octets.
+    /// RFC 4616: the user name and password, each preceded by a zero byte.
     Plain,
     /// A field table with `LOGIN` and `PASSWORD`.
     AmqPlain,
-    /// RFC 4505: nobody in particular.
+    /// RFC 4505: no credentials.
     Anonymous,
-    /// RFC 4422 appendix A: whom the transport has proved.
+    /// RFC 4422 appendix A: the identity established by the transport, such as a TLS certificate.
     External,
 }
 
 impl Mechanism {
-    /// Every one.
+    /// All supported mechanisms.
     pub const ALL: [Self; 4] = [Self::Plain, Self::AmqPlain, Self::Anonymous, Self::External];
 
     /// The name on the wire.
@@ -32,12 +32,12 @@ impl Mechanism {
         }
     }
 
-    /// User and password of a response, `None` where it does not read.
+    /// Extracts the user name and password from a response, or `None` if it is malformed.
     pub fn read(self, response: &[u8]) -> Option<(Vec<u8>, Secret)> {
         match self {
             Self::Plain => plain(response),
             Self::AmqPlain => amq_plain(response),
-            // Clients put all sorts of things here, and RabbitMQ reads none of it.
+            // Clients send arbitrary responses for these mechanisms, and RabbitMQ ignores them.
             Self::Anonymous | Self::External => Some((Vec::new(), Secret::new(b""))),
         }
     }
@@ -54,12 +54,12 @@ impl fmt::Display for Mechanism {
 pub struct Secret(Vec<u8>);
 
 impl Secret {
-    /// Keeps a copy.
+    /// Copies the password.
     pub fn new(bytes: &[u8]) -> Self {
         Self(bytes.to_vec())
     }
 
-    /// What it is.
+    /// Returns the password.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -77,7 +77,7 @@ impl Drop for Secret {
     }
 }
 
-/// `\0user\0password`, as RabbitMQ reads it: no authorization identity.
+/// Parses `\0user\0password`. As in RabbitMQ, an authorization identity is not allowed.
 fn plain(response: &[u8]) -> Option<(Vec<u8>, Secret)> {
     let mut parts = response.split(|byte| *byte == 0);
     let (before, user, password) = (parts.next()?, parts.next()?, parts.next()?);
@@ -103,7 +103,7 @@ mod tests {
     use menzil_model::TableBuilder;
 
     #[test]
-    fn plain_is_user_and_password_after_zeros() {
+    fn plain_response_is_parsed() {
         let read = Mechanism::Plain.read(b"\0guest\0secret").unwrap();
         assert_eq!(read, (b"guest".to_vec(), Secret::new(b"secret")));
         assert!(Mechanism::Plain.read(b"\0\0").is_some());
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn amqplain_is_a_table() {
+    fn amqplain_response_is_parsed() {
         let table = TableBuilder::new()
             .field("LOGIN", Value::LongString(b"guest"))
             .field("PASSWORD", Value::LongString(b"secret"))
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_never_shown() {
+    fn debug_output_hides_the_password() {
         assert_eq!(format!("{:?}", Secret::new(b"secret")), "Secret");
     }
 }

@@ -1,5 +1,4 @@
-//! Both halves of a connection in one, for tests and the simulation, where no lock stands
-//! between them.
+//! Combines both halves of a connection without a lock, for tests and the simulation.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -15,14 +14,14 @@ use crate::outbound::Outbound;
 /// One connection's protocol session.
 #[derive(Debug)]
 pub struct AmqpSession {
-    /// The receiving half.
+    /// The inbound half.
     pub inbound: Inbound,
-    /// The transmitting half.
+    /// The outbound half.
     pub outbound: Outbound,
 }
 
 impl AmqpSession {
-    /// A connection whose socket was accepted at that time.
+    /// Creates a session for a socket accepted at `now_ms`.
     pub fn new(config: Arc<SessionConfig>, connection: ConnectionId, now_ms: u64) -> Self {
         Self {
             inbound: Inbound::new(config, connection, now_ms),
@@ -30,7 +29,7 @@ impl AmqpSession {
         }
     }
 
-    /// As [`Inbound::receive`]. The caller passes each [`Action::Send`] to
+    /// Calls [`Inbound::receive`]. The caller passes each [`crate::Action::Send`] to
     /// [`AmqpSession::send`], in order with the effects of the commands.
     pub fn receive(
         &mut self,
@@ -42,7 +41,7 @@ impl AmqpSession {
         self.inbound.receive(now_ms, bytes, entropy, out);
     }
 
-    /// As [`Outbound::handle`]; the receiving half hears of refusals and closed channels.
+    /// Calls [`Outbound::handle`], and reports refusals and closed channels to the inbound half.
     pub fn handle(&mut self, effect: Effect) {
         if let Effect::Channel { to, output, .. } = &effect {
             match output {
@@ -63,17 +62,17 @@ impl AmqpSession {
         self.outbound.handle(effect);
     }
 
-    /// As [`Outbound::send`].
+    /// Calls [`Outbound::send`].
     pub fn send(&mut self, outgoing: Outgoing) {
         self.outbound.send(outgoing);
     }
 
-    /// As [`Outbound::committed`].
+    /// Calls [`Outbound::committed`].
     pub fn committed(&mut self, index: u64) {
         self.outbound.committed(index);
     }
 
-    /// Takes everything that can be sent now, and the credit of the deliveries in it.
+    /// Returns all bytes that can be sent now, and the credit of the deliveries among them.
     pub fn poll_transmit(&mut self, now_ms: u64) -> (Vec<u8>, u64) {
         self.outbound.flush();
         let (mut bytes, mut credit) = (Vec::new(), self.outbound.advance(now_ms, 0));

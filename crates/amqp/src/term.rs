@@ -1,6 +1,6 @@
-//! Bytes as RabbitMQ's error texts print them, in Erlang's notation for binaries.
+//! Formats bytes as Erlang binaries, as RabbitMQ's error texts do.
 
-/// `<<"text">>` where every byte is printable, `<<1,2,3>>` otherwise.
+/// Formats bytes as `<<"text">>` if all are printable, and as `<<1,2,3>>` otherwise.
 pub(crate) fn binary(bytes: &[u8]) -> String {
     if bytes.is_empty() {
         return "<<>>".to_owned();
@@ -13,7 +13,7 @@ pub(crate) fn binary(bytes: &[u8]) -> String {
     format!("<<{}>>", numbers.join(","))
 }
 
-/// How much of a payload a text shows, and those bytes: `all octets = <<>>`.
+/// Formats up to 16 bytes of a payload for an error text, such as `all octets = <<>>`.
 pub(crate) fn snippet(payload: &[u8]) -> String {
     match payload.get(..SNIPPET_BYTES) {
         Some(first) if payload.len() > SNIPPET_BYTES => {

@@ -1,5 +1,5 @@
-//! How a channel or a connection ends by error: reply code, text, failing method
-//! (AMQP 0-9-1 §1.5.2.10, §1.4.2.10).
+//! Channel and connection errors: the reply code, the reply text and the failing method (AMQP 0-9-1
+//! §1.5.2.10, §1.4.2.10).
 
 use menzil_model::wire::Writer;
 
@@ -7,39 +7,39 @@ use crate::frame::{METHOD, write_frame};
 use crate::method::MethodId;
 use crate::methods::{ChannelClose, ConnectionClose};
 
-/// Reply codes in use. Those below [`Code::ConnectionForced`] and from 403 to 406 end a channel,
-/// all others the connection.
+/// The reply codes that the broker uses. Codes 312 and 403 to 406 are channel errors; all others
+/// are connection errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
     /// A mandatory message reached no queue.
     NoRoute,
-    /// An operator, or a shutdown.
+    /// An operator or a shutdown closed the connection.
     ConnectionForced,
-    /// Not allowed by permissions, names or exclusive use.
+    /// Access is denied by permissions, a reserved name or an exclusive consumer.
     AccessRefused,
     /// No such queue or exchange.
     NotFound,
-    /// An exclusive queue of another connection.
+    /// The queue is exclusive to another connection.
     ResourceLocked,
     /// A condition of the request does not hold.
     PreconditionFailed,
-    /// A frame that cannot be.
+    /// A frame is malformed.
     FrameError,
-    /// Fields that do not read.
+    /// A frame has invalid field values.
     SyntaxError,
-    /// A method that makes no sense here.
+    /// The method is not valid in this context.
     CommandInvalid,
     /// A method on a channel in the wrong state.
     ChannelError,
     /// A frame out of order.
     UnexpectedFrame,
-    /// Too much for this broker.
+    /// A resource limit of the broker was exceeded.
     ResourceError,
-    /// Forbidden by settings or by what was agreed.
+    /// The configuration or a negotiated limit forbids the request.
     NotAllowed,
-    /// Not built.
+    /// The broker does not implement the feature.
     NotImplemented,
-    /// Something is wrong here and not with the client.
+    /// The broker failed for an internal reason.
     InternalError,
 }
 
@@ -65,7 +65,7 @@ impl Code {
         }
     }
 
-    /// The word that texts begin with.
+    /// Returns the name that starts the reply text, such as `NOT_FOUND`.
     pub fn name(self) -> &'static str {
         match self {
             Self::NoRoute => "NO_ROUTE",
@@ -86,7 +86,7 @@ impl Code {
         }
     }
 
-    /// True where the connection ends and not only the channel.
+    /// Whether the error closes the connection instead of only the channel.
     pub fn is_hard(self) -> bool {
         match self {
             Self::NoRoute
@@ -108,7 +108,7 @@ impl Code {
     }
 }
 
-/// Why a channel or connection ends.
+/// An error that closes a channel or a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// Reply code.
@@ -120,7 +120,7 @@ pub struct Violation {
 }
 
 impl Violation {
-    /// A violation that no method is to blame for.
+    /// Creates a violation that is not attributed to a method.
     pub fn new(code: Code, detail: impl Into<Vec<u8>>) -> Self {
         Self {
             code,
@@ -129,14 +129,14 @@ impl Violation {
         }
     }
 
-    /// The same, by that method.
+    /// Sets the method that caused the violation.
     #[must_use]
     pub fn by(mut self, method: MethodId) -> Self {
         self.method = method;
         self
     }
 
-    /// `NAME - detail`, as long as a short string may be.
+    /// Returns the reply text, `NAME - detail`, truncated to fit in a short string.
     pub fn text(&self) -> Vec<u8> {
         let mut text = self.code.name().as_bytes().to_vec();
         if !self.detail.is_empty() {
@@ -169,7 +169,7 @@ impl Violation {
     }
 }
 
-/// Cuts at 255 bytes, at the start of a character, with dots for what is missing.
+/// Truncates a text to 255 bytes at a character boundary, ending it with `...`.
 fn cut(mut text: Vec<u8>) -> Vec<u8> {
     if text.len() <= TEXT_BYTES_MAX {
         return text;
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_cut_between_characters() {
+    fn long_text_is_truncated_at_a_character_boundary() {
         let violation = Violation::new(Code::NotFound, "a".to_owned() + &"ü".repeat(200));
         let text = violation.text();
         assert_eq!(text.len(), 254);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_fits_is_left_alone() {
+    fn short_text_is_not_truncated() {
         let violation = Violation::new(Code::NotFound, "no queue 'q' in vhost '/'");
         assert_eq!(violation.text(), b"NOT_FOUND - no queue 'q' in vhost '/'");
         let bare = Violation::new(Code::InternalError, "");

@@ -1,18 +1,18 @@
-//! Packets as bytes (MQTT 3.1, 3.1.1 and 5.0; clauses without a version are those of 5.0).
+//! Encodes and decodes MQTT 3.1, 3.1.1 and 5.0 packets. Clauses without a version refer to 5.0.
 //!
 //! ```text
 //! packet := type:4 flags:4 │ remaining length: 1 to 4 bytes │ variable header │ payload
 //! ```
 //!
-//! - [`decode_connect`] reads the first packet, which says the [`Version`]; [`decode`] all others;
-//!   [`decode_publish_start`] the head of a PUBLISH that is too large to wait for.
-//! - Packets borrow from the input: nothing is copied and nothing allocated. [`Properties`] are a
-//!   checked slice that is walked, so that user properties keep their order and duplicates.
-//! - What is refused is a [`Violation`]: it has the [`ReasonCode`] that is due, the clause and a
-//!   sentence for people.
-//! - Each packet has `encode`; a PUBLISH that goes to many is written by a [`PublishTemplate`].
+//! - [`decode_connect`] decodes the first packet, which determines the [`Version`], and [`decode`]
+//!   decodes all others. [`decode_publish_start`] decodes the header of a PUBLISH that is too large
+//!   to buffer.
+//! - Packets borrow from the input without copying or allocating. [`Properties`] is a validated
+//!   slice that is iterated, so user properties keep their order and duplicates.
+//! - Invalid input yields a [`Violation`], with a [`ReasonCode`], a clause and a readable message.
+//! - Each packet has an `encode` method. [`PublishTemplate`] encodes a PUBLISH for many receivers.
 //!
-//! Invariant: how the input is split changes neither packets nor violations, and no input panics.
+//! Invariant: packets and violations do not depend on how the input is split, and no input panics.
 
 mod connect;
 mod decode;

@@ -1,10 +1,9 @@
 //! MQTT 3.1, 3.1.1 and 5.0, without IO.
 //!
-//! [`codec`] turns bytes into packets and packets into bytes. It knows no connection, session or
-//! clock: what one packet alone can break is refused there. What needs memory (an alias over the
-//! maximum, an identifier in flight, a packet out of order) is the protocol session's: [`Inbound`]
-//! and [`Outbound`], the two halves of one connection. What is remembered beyond that is the
-//! core's.
+//! [`codec`] converts between bytes and packets. It is stateless, and rejects what is invalid in a
+//! single packet. The protocol session ([`Inbound`] and [`Outbound`], the two halves of a
+//! connection) checks the rules that need connection state, such as alias limits, identifiers in
+//! flight and packet order. The core holds all state that outlives a connection.
 
 #![forbid(unsafe_code)]
 

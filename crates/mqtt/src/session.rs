@@ -1,19 +1,19 @@
-//! The protocol session of one connection, without IO: [`Inbound`] turns bytes into requests to
-//! the core, [`Outbound`] turns what the core decides into bytes. The driver carries both out:
+//! The protocol session of one connection, without IO. [`Inbound`] turns bytes into requests to the
+//! core, and [`Outbound`] turns the core's effects into bytes. The driver connects them as follows:
 //!
-//! 1. read the socket, call [`Inbound::receive`] with the bytes;
-//! 2. carry out in order what comes to its [`Sink`]: publishes and requests in the shard, with
-//!    their effects to the [`Outbound`] of the connection that they name; what the session sends
-//!    itself to [`Outbound::send`]; a login to whoever knows users, the answer to
-//!    [`Inbound::authenticated`] and then once more [`Inbound::receive`], without bytes if need be;
-//! 3. execute what [`Outbound::take_requests`] has, then [`Outbound::flush`], and write what
-//!    [`Outbound::hand_over`] gives;
-//! 4. when the journal has committed up to [`Outbound::waits_for`], [`Outbound::committed`] and
-//!    again 3;
-//! 5. at [`Inbound::deadline`], [`Inbound::timeout`];
-//! 6. where an effect is [`menzil_core::SessionOutput::Ended`], [`Inbound::session_ended`] before
-//!    the next input, and where there is an [`Outbound::failure`], [`Inbound::fail`];
-//! 7. when the socket has ended, execute what [`Inbound::disconnected`] returns.
+//! 1. Read from the socket and pass the bytes to [`Inbound::receive`].
+//! 2. Perform the actions that reach the [`Sink`], in order. Execute publishes and requests in the
+//!    shard, and pass their effects to the [`Outbound`] of their connection. Pass the session's own
+//!    output to [`Outbound::send`]. Check a login, pass the result to [`Inbound::authenticated`],
+//!    and call [`Inbound::receive`] again, with an empty slice if necessary.
+//! 3. Execute the requests from [`Outbound::take_requests`], call [`Outbound::flush`], and write
+//!    the bytes from [`Outbound::hand_over`].
+//! 4. When the journal has committed [`Outbound::waits_for`], call [`Outbound::committed`] and
+//!    repeat step 3.
+//! 5. Call [`Inbound::timeout`] at [`Inbound::deadline`].
+//! 6. On [`menzil_core::SessionOutput::Ended`], call [`Inbound::session_ended`] before the next
+//!    input. If there is an [`Outbound::failure`], call [`Inbound::fail`].
+//! 7. When the socket closes, execute the request that [`Inbound::disconnected`] returns.
 
 mod action;
 mod config;

@@ -1,4 +1,4 @@
-//! Frames and methods: what reads comes back the same.
+//! Fuzzes frames and methods: every decoded method must survive a round trip.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

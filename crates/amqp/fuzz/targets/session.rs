@@ -1,4 +1,5 @@
-//! A whole connection: the first byte says how the rest is split. The core says yes to all.
+//! Fuzzes a whole connection. The first byte sets the chunk size, and a stub core accepts all
+//! requests.
 #![no_main]
 
 use std::sync::Arc;
@@ -29,7 +30,7 @@ fuzz_target!(|input: &[u8]| {
     }
 });
 
-/// True where a question was answered.
+/// Performs the actions. Returns true if a login or virtual host check was answered.
 fn carry_out(session: &mut AmqpSession, actions: Vec<Action>) -> bool {
     let (mut answered, mut out) = (false, Vec::new());
     for action in actions {

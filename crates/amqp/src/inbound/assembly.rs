@@ -1,12 +1,11 @@
-//! A message under assembly: method seen, then its content header, then body frames
-//! (AMQP 0-9-1 §2.3.5.2).
+//! Assembles a message from its method, content header and body frames (AMQP 0-9-1 §2.3.5.2).
 
 use bytes::Bytes;
 
 use menzil_core::Publish;
 use menzil_model::Name;
 
-/// What `basic.publish` said, until its content is there.
+/// The fields of `basic.publish`, stored until the content arrives.
 #[derive(Clone, Debug)]
 pub(super) struct PublishHead {
     pub(super) exchange: Name,
@@ -21,16 +20,16 @@ pub(super) struct Assembly {
     properties: Bytes,
     /// Bytes of the body that are still to come.
     missing: u64,
-    /// Full parts.
+    /// The completed chunks of the body.
     parts: Vec<Bytes>,
-    /// The part that grows.
+    /// The chunk that is being filled.
     part: Vec<u8>,
     chunk_bytes: usize,
     received: u64,
 }
 
 impl Assembly {
-    /// A message whose body has that many bytes.
+    /// Starts a message with a body of `body_bytes` bytes.
     pub(super) fn new(
         head: PublishHead,
         properties: Bytes,
@@ -48,7 +47,7 @@ impl Assembly {
         }
     }
 
-    /// What it takes: the bytes of the body that are here, the property list, and itself.
+    /// Returns the memory used: the body so far, the properties and a fixed overhead.
     pub(super) fn held_bytes(&self) -> u64 {
         HELD_BYTES + self.properties.len() as u64 + self.received
     }
@@ -57,7 +56,7 @@ impl Assembly {
         self.missing == 0
     }
 
-    /// Takes the payload of a body frame; false where it is more than was announced.
+    /// Appends the payload of a body frame. Returns false if it exceeds the announced size.
     #[must_use]
     pub(super) fn append(&mut self, payload: &[u8]) -> bool {
         let length = payload.len() as u64;
@@ -75,7 +74,7 @@ impl Assembly {
         true
     }
 
-    /// Copies into parts that become exactly `chunk_bytes` long, the last one shorter.
+    /// Copies the payload into chunks of exactly `chunk_bytes`; the last chunk may be shorter.
     fn fill(&mut self, mut payload: &[u8]) {
         let mut missing = self.missing;
         while !payload.is_empty() {
@@ -94,7 +93,7 @@ impl Assembly {
         }
     }
 
-    /// Makes room ahead, in steps: an announced size alone takes no memory.
+    /// Grows the chunk in steps, so that an announced size alone allocates no memory.
     fn grow(&mut self, more: usize, part_bytes_max: usize) {
         let needed = self.part.len() + more;
         if needed > self.part.capacity() {
@@ -103,7 +102,7 @@ impl Assembly {
         }
     }
 
-    /// The whole message.
+    /// Returns the complete message.
     pub(super) fn finish(self) -> Publish {
         Publish {
             exchange: self.head.exchange,
@@ -117,7 +116,7 @@ impl Assembly {
 
 const GROWTH: usize = 4;
 
-/// A message that is held takes about this much before its first byte of properties or body.
+/// The approximate fixed memory overhead of a partially received message.
 const HELD_BYTES: u64 = 256;
 
 #[cfg(test)]
@@ -142,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_have_the_chunk_size_whatever_the_frames() {
+    fn chunk_size_does_not_depend_on_frame_size() {
         let body: Vec<u8> = (0..=255).collect();
         for frame in [1, 7, 100, 256] {
             for chunk in [1, 10, 64, 255, 256, 1000] {

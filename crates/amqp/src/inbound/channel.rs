@@ -1,5 +1,4 @@
-//! Frames of channels: which channels there are, what each expects next, and the content that
-//! is under assembly.
+//! Handles frames on channels: tracks the state of each channel and assembles its content.
 //!
 //! ```text
 //!            channel.open            channel.close -> ChannelClosed
@@ -27,15 +26,15 @@ use crate::methods::{
 use crate::term;
 use crate::violation::{Code, Violation};
 
-/// A channel number in use.
+/// The state of a channel number that is in use.
 #[derive(Debug)]
 pub(super) enum Slot {
-    /// The client may use it.
+    /// The channel is open.
     Open(Box<Channel>),
-    /// The client closed it and cannot know yet that the core has answered: what it sent until
-    /// then is ignored, save an open of the next channel on the number.
+    /// The client closed the channel and has not received close-ok yet. Frames on it are ignored,
+    /// except for a `channel.open` that reuses the number.
     Leaving,
-    /// It ended by error; everything is ignored until the client says close-ok.
+    /// The broker closed the channel with an error. Frames are ignored until close-ok arrives.
     Closing,
 }
 
@@ -53,8 +52,9 @@ enum Expects {
     Body(Assembly),
 }
 
-/// Envelope of the last publish: most publishers repeat it, and then nothing is allocated. It
-/// stays as long as the channel, so that a long property list is not kept.
+/// The exchange, routing key and properties of the last publish. Most publishers repeat them, which
+/// then needs no allocation. Long property lists are not cached, because the cache lives as long as
+/// the channel.
 #[derive(Debug)]
 struct LastPublish {
     exchange: Name,
@@ -63,7 +63,7 @@ struct LastPublish {
 }
 
 impl Slot {
-    /// Bytes of a message under assembly.
+    /// Returns the memory used by the channel's partially received message.
     pub(super) fn held_bytes(&self) -> u64 {
         match self {
             Self::Open(channel) => match &channel.expects {
@@ -76,7 +76,7 @@ impl Slot {
 }
 
 impl Inbound {
-    /// A frame of a channel of the open connection. An error ends the connection.
+    /// Handles a channel frame on an open connection. An error closes the connection.
     pub(super) fn channel_frame(
         &mut self,
         channel: ChannelId,
@@ -123,7 +123,7 @@ impl Inbound {
         }
     }
 
-    /// The first method on a channel number can only open it.
+    /// Handles the first method on a channel number, which must be `channel.open`.
     fn first_method(
         &mut self,
         channel: ChannelId,
@@ -164,8 +164,8 @@ impl Inbound {
             ChannelCloseOk::ID => {
                 self.channels.remove(channel);
             }
-            // Both sides closed at once: ours is answered too, and theirs still comes. Replies
-            // of the channel may wait for a commit, and nothing may follow the answer.
+            // Both sides closed at once: answer the client's close, and keep waiting for its
+            // close-ok. Our close-ok must follow any replies that are waiting for a commit.
             ChannelClose::ID => out.action(Action::Send(Outgoing::ChannelCloseOk { channel })),
             ChannelOpen::ID => return Err(second_open()),
             _ => {}
@@ -224,7 +224,7 @@ impl Inbound {
             Some(Slot::Leaving | Slot::Closing) => return Ok(()),
             Some(Slot::Open(open)) => open,
         };
-        // Taken out: whatever goes wrong below ends the channel or the connection.
+        // The state can be taken, because any error below closes the channel or the connection.
         let head = match std::mem::replace(&mut open.expects, Expects::Method) {
             Expects::Method => return Err(no_method()),
             Expects::Body(assembly) => {
@@ -289,8 +289,8 @@ impl Inbound {
         self.check_assembling(held + more)
     }
 
-    /// After the message that holds so much has grown. One alone may always come in: its body
-    /// and its property list have limits of their own.
+    /// Checks the limit on partially received messages after one has grown to `held` bytes. A
+    /// single message is always allowed, because its body and properties have their own limits.
     fn check_assembling(&self, held: u64) -> Result<(), Violation> {
         let most = self.assembling_bytes_max();
         if self.assembling <= most || self.assembling == held {
@@ -304,7 +304,7 @@ impl Inbound {
         Err(Violation::new(Code::ResourceError, text).by(BasicPublish::ID))
     }
 
-    /// Ends a channel that the core has open.
+    /// Closes an open channel with an error, and notifies the core.
     fn channel_exception(&mut self, channel: ChannelId, violation: Violation, out: &mut dyn Sink) {
         self.close_slot(channel);
         out.action(Action::Send(Outgoing::ChannelException {
@@ -314,7 +314,7 @@ impl Inbound {
         out.action(Action::Command(Command::ChannelClosed(self.key(channel))));
     }
 
-    /// The channel takes nothing more until the client says close-ok.
+    /// Ignores input on the channel until the client sends close-ok.
     pub(super) fn close_slot(&mut self, channel: ChannelId) {
         if let Some(slot) = self.channels.insert(channel, Slot::Closing) {
             self.assembling -= slot.held_bytes();
@@ -348,7 +348,7 @@ impl Channel {
         }
     }
 
-    /// The message under assembly, if it is complete; then a method is expected again.
+    /// Takes the assembled message if it is complete. The channel then expects a method again.
     #[inline]
     fn finished(&mut self) -> Option<Publish> {
         if !matches!(&self.expects, Expects::Body(assembly) if assembly.is_complete()) {
@@ -360,12 +360,12 @@ impl Channel {
         }
     }
 
-    /// Whether it expects a method.
+    /// Whether the channel expects a method frame next.
     pub(super) fn is_idle(&self) -> bool {
         matches!(self.expects, Expects::Method)
     }
 
-    /// Whether the property list reads.
+    /// Whether the property list is valid.
     pub(super) fn takes(&mut self, properties: &[u8]) -> bool {
         self.last.check(properties).is_ok()
     }
@@ -385,7 +385,7 @@ impl Channel {
 }
 
 impl LastPublish {
-    /// The property list, checked.
+    /// Validates and copies the property list.
     fn properties(&mut self, bytes: &[u8]) -> Result<Bytes, Violation> {
         self.check(bytes).map_err(|error| {
             let text = format!("cannot decode content header properties: {}", words(error));
@@ -394,7 +394,7 @@ impl LastPublish {
         Ok(Bytes::copy_from_slice(bytes))
     }
 
-    /// Whether the property list reads; one that did so just before does again.
+    /// Validates the property list, unless it equals the last valid one.
     fn check(&mut self, bytes: &[u8]) -> Result<(), PropertiesError> {
         if self.properties == bytes && !bytes.is_empty() {
             return Ok(());
@@ -408,7 +408,7 @@ impl LastPublish {
     }
 }
 
-/// A longer property list is rarely repeated word for word, and every channel keeps its last one.
+/// The largest property list that a channel caches. Longer lists are rarely repeated exactly.
 const KEPT_PROPERTIES_BYTES_MAX: usize = 512;
 
 fn words(error: PropertiesError) -> String {
@@ -447,7 +447,7 @@ impl<'a> ContentHeader<'a> {
     }
 }
 
-/// Class and method number of a method frame, and its fields.
+/// Splits a method frame into its method identifier and its encoded fields.
 pub(super) fn method_id(frame: Frame<'_>) -> Result<(MethodId, &[u8]), Violation> {
     let mut reader = Reader::new(frame.payload);
     let (Ok(class), Ok(method)) = (reader.u16(), reader.u16()) else {
@@ -456,10 +456,10 @@ pub(super) fn method_id(frame: Frame<'_>) -> Result<(MethodId, &[u8]), Violation
     Ok((MethodId { class, method }, reader.rest()))
 }
 
-/// A method, or why it does not read.
+/// Decodes a method, converting a decoding error into a protocol violation.
 pub(super) fn decode(id: MethodId, fields: &[u8]) -> Result<Method<'_>, Violation> {
     Method::decode(id, fields).map_err(|error| match error {
-        // RabbitMQ drops the socket here and at a bad table, without a word.
+        // RabbitMQ closes the socket without a reply for an unknown method or an invalid table.
         MethodError::Unknown => Violation::new(Code::CommandInvalid, "unimplemented method").by(id),
         MethodError::Table(_) => {
             Violation::new(Code::SyntaxError, format!("cannot decode {id}: {error}")).by(id)
@@ -472,7 +472,7 @@ pub(super) fn decode(id: MethodId, fields: &[u8]) -> Result<Method<'_>, Violatio
     })
 }
 
-/// A frame that nobody defines.
+/// Returns the error for an unknown or malformed frame.
 pub(super) fn unknown(frame: Frame<'_>) -> Violation {
     let (kind, snippet) = (frame.kind, term::snippet(frame.payload));
     Violation::new(
@@ -481,7 +481,7 @@ pub(super) fn unknown(frame: Frame<'_>) -> Violation {
     )
 }
 
-/// A frame that cannot be here.
+/// Returns the error for a valid frame that is not allowed in the current state.
 pub(super) fn unexpected(frame: Frame<'_>) -> Violation {
     let (kind, snippet) = (frame.kind, term::snippet(frame.payload));
     Violation::new(Code::UnexpectedFrame, format!("type {kind}, {snippet}"))
@@ -527,12 +527,12 @@ fn too_large(body_bytes: u64, most: u64) -> Violation {
     Violation::new(Code::PreconditionFailed, text).by(BasicPublish::ID)
 }
 
-/// A method as a whole frame.
+/// Encodes a method as a complete frame.
 pub(super) fn method_frame(channel: u16, method: &Method<'_>) -> Bytes {
     let mut frame = Vec::new();
     write_frame(&mut frame, METHOD, channel, |out| method.write(out));
     Bytes::from(frame)
 }
 
-/// No message of AMQP 0-9-1 is larger, whatever the setting.
+/// The hard limit on a message body, regardless of the configuration.
 pub(super) const BODY_BYTES_CAP: u64 = 512 << 20;

@@ -1,4 +1,4 @@
-//! Methods of the connection itself: handshake, new secrets, close (AMQP 0-9-1 §1.4).
+//! Handles connection methods: the handshake, `update-secret` and close (AMQP 0-9-1 §1.4).
 
 use bytes::Bytes;
 
@@ -19,7 +19,7 @@ use crate::sasl::{Mechanism, Secret};
 use crate::violation::{Code, Violation};
 
 impl Inbound {
-    /// The protocol header is right.
+    /// Starts the handshake after a valid protocol header.
     pub(super) fn start(&mut self, out: &mut dyn Sink) {
         self.phase = Phase::Start;
         if !self.is_replayed {
@@ -27,7 +27,7 @@ impl Inbound {
         }
     }
 
-    /// A frame of channel 0.
+    /// Handles a frame on channel 0.
     pub(super) fn connection_frame(
         &mut self,
         frame: Frame<'_>,
@@ -117,7 +117,7 @@ impl Inbound {
         Ok(())
     }
 
-    /// The driver's answer to [`Action::Authenticate`]; then call [`Inbound::receive`].
+    /// Delivers the result of [`Action::Authenticate`]. Call [`Inbound::receive`] next.
     pub fn authenticated(
         &mut self,
         now_ms: u64,
@@ -198,7 +198,7 @@ impl Inbound {
         });
     }
 
-    /// The driver's answer to [`Action::Open`]; then call [`Inbound::receive`].
+    /// Delivers the result of [`Action::Open`]. Call [`Inbound::receive`] next.
     pub fn opened(&mut self, now_ms: u64, result: Result<(), OpenError>, out: &mut dyn Sink) {
         self.now_ms = now_ms;
         if !matches!(self.phase, Phase::Opening) {
@@ -251,7 +251,7 @@ impl Inbound {
         }
     }
 
-    /// An operator, or the shutdown, ends the connection (reply code 320).
+    /// Closes the connection with reply code 320, for an operator or a shutdown.
     pub fn close(&mut self, now_ms: u64, text: &str, out: &mut dyn Sink) {
         self.now_ms = now_ms;
         match self.phase {
@@ -268,14 +268,14 @@ impl Inbound {
         }
     }
 
-    /// The transmitting half cannot go on: see [`crate::Outbound::failure`].
+    /// Closes the connection with the error from [`crate::Outbound::failure`].
     pub fn fail(&mut self, now_ms: u64, violation: Violation, out: &mut dyn Sink) {
         self.now_ms = now_ms;
         self.violated(violation, out);
     }
 
-    /// Ends the connection by error, as loudly as the phase allows: a client that has not
-    /// logged in is told nothing and kept waiting, so that guessing is slow.
+    /// Closes the connection with an error. A client that has not logged in gets no reply and a
+    /// delayed close, which slows down password guessing.
     pub(super) fn violated(&mut self, violation: Violation, out: &mut dyn Sink) {
         match self.phase {
             Phase::Running | Phase::Renewing => {
@@ -298,7 +298,7 @@ impl Inbound {
         }
     }
 
-    /// As [`Inbound::violated`], where the next frame's start cannot be told any more.
+    /// Like [`Inbound::violated`], for errors after which the next frame boundary is unknown.
     pub(super) fn lost_sync(&mut self, violation: Violation, out: &mut dyn Sink) {
         let lost = CloseReason::Violated(violation.clone());
         self.violated(violation, out);
@@ -327,7 +327,7 @@ impl Inbound {
         self.forget_channels();
     }
 
-    /// Tells the core, once, that the connection is over.
+    /// Notifies the core, at most once, that the connection is closed.
     fn leave_core(&mut self, out: &mut dyn Sink) {
         self.forget_channels();
         if std::mem::take(&mut self.is_in_core) {
@@ -337,7 +337,7 @@ impl Inbound {
         }
     }
 
-    /// Nothing more is read.
+    /// Drops the buffered input and all channels.
     pub(super) fn forget_input(&mut self) {
         self.kept = Vec::new();
         self.forget_channels();
@@ -348,7 +348,7 @@ impl Inbound {
         self.assembling = 0;
     }
 
-    /// RabbitMQ waits one heartbeat interval, if that is shorter.
+    /// Returns the close timeout. As in RabbitMQ, it is at most one heartbeat interval.
     fn close_wait_ms(&self) -> u64 {
         match self.heartbeat_ms {
             0 => self.config.close_wait_ms,
@@ -356,7 +356,7 @@ impl Inbound {
         }
     }
 
-    /// The driver is to close the socket, without another word.
+    /// Tells the driver to close the socket without sending further frames.
     pub(super) fn end(&mut self, reason: CloseReason, out: &mut dyn Sink) {
         self.leave_core(out);
         self.forget_input();
@@ -367,7 +367,7 @@ impl Inbound {
 }
 
 impl Phase {
-    /// Why the socket is going to close.
+    /// Returns the close reason if the connection is closing.
     pub(super) fn reason(self) -> Option<CloseReason> {
         match self {
             Self::Closing(reason) | Self::Deaf(reason) => Some(reason),

@@ -1,11 +1,10 @@
-//! The usual: a publish whose frames lie whole in the input, and acknowledgements one by one.
+//! The fast path for publishes that are complete in the input buffer, and for single acks.
 //!
-//! Both are looked at where they lie. Whatever is unusual in any way, an error first of all, is
-//! left to the frame by frame way, so that nothing is decided twice.
+//! Both are parsed in place. Anything unusual, including every error, falls back to the general
+//! frame-by-frame path, so that no rule is implemented twice.
 //!
-//! Mostly many of a kind follow each other. Of publishes that are the same up to their bodies
-//! the first is looked at; acknowledgements, in which only the delivery tag differs, go on as one
-//! run.
+//! Frames of one kind usually arrive in runs. If consecutive publishes differ only in their bodies,
+//! only the first is parsed. Consecutive acks are passed to the sink as one batch.
 
 use menzil_core::{Body, PublishRef};
 use menzil_model::wire::Reader;
@@ -17,8 +16,8 @@ use crate::action::Sink;
 use crate::frame::{BODY, FRAME_END, FRAME_HEADER_BYTES, HEADER, METHOD, payload_bytes_max};
 
 impl Inbound {
-    /// Handles one of the usual units at the start of the input and returns its length; 0 where
-    /// it waits for the end of an alarm.
+    /// Handles a publish or ack at the start of the input. Returns the bytes consumed, 0 if an
+    /// alarm blocks the publish, or `None` if the general path is needed.
     #[inline]
     pub(super) fn quick(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
         if !matches!(self.phase, Phase::Running) {
@@ -94,8 +93,8 @@ impl Inbound {
         Some(used)
     }
 
-    /// Tells the sink where the next publishes go, now and then, if it wants to know: what it
-    /// needs for them comes from memory all at once, and not for one after the other.
+    /// Periodically gives the sink the routing keys of the next publishes, so that it can prefetch
+    /// their routing data into the CPU cache in one batch.
     #[inline]
     fn look_ahead(&mut self, reader: Reader<'_>, out: &mut dyn Sink) {
         match self.foreseen.checked_sub(1) {
@@ -104,7 +103,7 @@ impl Inbound {
         }
     }
 
-    /// Acknowledgements of one delivery each on one channel, as many as follow each other.
+    /// Handles a run of `basic.ack` frames on one channel that do not set `multiple`.
     fn quick_acks(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
         let (frames, _) = input.as_chunks::<ACK_FRAME_BYTES>();
         let start: &[u8; METHOD_START_BYTES] = input.first_chunk()?;
@@ -131,8 +130,8 @@ impl Inbound {
     }
 }
 
-/// Tells the sink of the publishes that begin there. Answers with how many more are to go by
-/// before the next look.
+/// Passes the keys of the publishes in `reader` to the sink. Returns the number of publishes to
+/// process before the next hint.
 fn foresee(mut reader: Reader<'_>, bytes_max: u32, out: &mut dyn Sink) -> usize {
     if !out.has_foresight() {
         return FORESEEN_MAX;
@@ -150,7 +149,7 @@ fn foresee(mut reader: Reader<'_>, bytes_max: u32, out: &mut dyn Sink) -> usize 
     count
 }
 
-/// Exchange and routing key of a publish whose frames lie whole in the input.
+/// Reads the exchange and routing key of a publish that is complete in the input.
 #[inline]
 fn key_of_publish<'a>(reader: &mut Reader<'a>, bytes_max: u32) -> Option<(&'a [u8], &'a [u8])> {
     let (_, method) = frame(reader, METHOD, bytes_max)?;
@@ -166,7 +165,7 @@ fn key_of_publish<'a>(reader: &mut Reader<'a>, bytes_max: u32) -> Option<(&'a [u
     Some((exchange, routing_key))
 }
 
-/// The delivery tag, if the frame is an acknowledgement of one delivery that begins so.
+/// Returns the delivery tag if the frame begins with `start` and acknowledges one delivery.
 #[inline]
 fn delivery_tag(
     frame: &[u8; ACK_FRAME_BYTES],
@@ -178,7 +177,7 @@ fn delivery_tag(
     (found == start && *end == [0, FRAME_END]).then_some(DeliveryTag(u64::from_be_bytes(*tag)))
 }
 
-/// The next frame, if it is whole and of that type: its channel and its payload.
+/// Reads the channel and payload of the next frame, if it is complete and of type `kind`.
 #[inline]
 fn frame<'a>(reader: &mut Reader<'a>, kind: u8, bytes_max: u32) -> Option<(u16, &'a [u8])> {
     let start: &[u8; FRAME_HEADER_BYTES] =
@@ -192,7 +191,7 @@ fn frame<'a>(reader: &mut Reader<'a>, kind: u8, bytes_max: u32) -> Option<(u16, 
     (*end == FRAME_END).then_some((u16::from_be_bytes([c0, c1]), payload))
 }
 
-/// Exchange, routing key and `mandatory`.
+/// Reads the exchange, routing key and `mandatory` flag of `basic.publish`.
 #[inline]
 fn publish_fields(method: &[u8]) -> Option<(&[u8], &[u8], bool)> {
     let mut fields = Reader::new(method.get(METHOD_ID_BYTES + TICKET_BYTES..)?);
@@ -202,7 +201,7 @@ fn publish_fields(method: &[u8]) -> Option<(&[u8], &[u8], bool)> {
     (bits <= 1 && fields.is_empty()).then_some((exchange, routing_key, bits == 1))
 }
 
-/// Size of the body, and the properties.
+/// Reads the body size and the properties of a content header.
 #[inline]
 fn content_header(header: &[u8]) -> Option<(u64, &[u8])> {
     // class 60, weight 0
@@ -210,14 +209,14 @@ fn content_header(header: &[u8]) -> Option<(u64, &[u8])> {
     Some((fields.u64().ok()?, fields.rest()))
 }
 
-/// Publishes that are looked at ahead: enough for their memory to come at once, and few enough
-/// for it to be at hand still when they come.
+/// The maximum publishes per prefetch hint: enough to overlap the memory loads, and few enough that
+/// the data is still cached when it is used.
 const FORESEEN_MAX: usize = 16;
 const METHOD_ID_BYTES: usize = 4;
 const TICKET_BYTES: usize = 2;
 const METHOD_START_BYTES: usize = FRAME_HEADER_BYTES + METHOD_ID_BYTES;
-/// Method, delivery tag, `multiple`.
+/// The payload size of `basic.ack`: method identifier, delivery tag and `multiple`.
 const ACK_PAYLOAD_BYTES: u8 = 13;
 const ACK_FRAME_BYTES: usize = METHOD_START_BYTES + 10;
-/// What a usual prefetch count has out.
+/// The maximum acks per batch, which covers a typical prefetch count.
 const ACKS_AT_ONCE: usize = 256;

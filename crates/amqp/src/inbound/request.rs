@@ -1,4 +1,4 @@
-//! Methods in the core's words.
+//! Converts AMQP methods into core requests.
 
 use menzil_core::forwarding::Identify;
 use menzil_core::{
@@ -9,8 +9,8 @@ use menzil_model::{DeliveryTag, Name, Table};
 
 use crate::methods::Method;
 
-/// The request that a method makes of the shard, `None` for methods that the session answers
-/// itself or that no client may send. `entropy` is drawn only for names that may be generated.
+/// Returns the shard request for a method, or `None` for methods that the session answers itself or
+/// that clients may not send. `entropy` is called only if a name may need to be generated.
 #[doc(hidden)]
 pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<Request> {
     Some(match method {
@@ -191,7 +191,7 @@ pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<
     })
 }
 
-/// A name without the line breaks that RabbitMQ takes out where names are declared.
+/// Removes line breaks from a name, as RabbitMQ does in declarations.
 fn declared(bytes: &[u8]) -> Name {
     let is_break = |byte: &u8| matches!(byte, b'\r' | b'\n');
     if bytes.iter().any(is_break) {
@@ -201,7 +201,7 @@ fn declared(bytes: &[u8]) -> Name {
     Name::cut(bytes)
 }
 
-/// The decoder has checked it.
+/// Copies a field table that the decoder has already validated.
 fn table(content: &[u8]) -> Table {
     Table::copy_from(content).unwrap_or_default()
 }

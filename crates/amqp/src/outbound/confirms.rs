@@ -1,40 +1,43 @@
-//! Verdicts to a publisher, folded into cumulative ones as RabbitMQ does: those that fall due
-//! together become one `multiple` up to below the smallest number that has no verdict or the
-//! other one, the rest singly; acks before nacks.
+//! Coalesces publisher confirms as RabbitMQ does.
+//!
+//! Confirms that become ready together are sent as one frame with `multiple` set, up to the first
+//! sequence number that is unconfirmed or has the opposite result. The rest are sent one by one.
+//! Acks are sent before nacks.
 
 use std::collections::{BTreeSet, VecDeque};
 
-/// Verdicts of one channel that were decided and not sent.
+/// The publisher confirms of one channel that have not been sent yet.
 #[derive(Debug)]
 pub(super) struct Confirms {
     held: VecDeque<Run>,
-    /// The smallest number without a sent verdict.
+    /// The lowest sequence number whose confirm has not been sent.
     next: u64,
-    /// Numbers above `next` whose verdicts are sent.
+    /// Sequence numbers above `next` whose confirms have been sent.
     ahead: BTreeSet<u64>,
 }
 
-/// The fate of one publish.
+/// The ack or nack of one publish.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Verdict {
     pub(super) sequence: u64,
     pub(super) accepted: bool,
-    /// Not before the journal has committed this index.
+    /// The journal index that must be committed before the confirm is sent.
     pub(super) after: u64,
-    /// Not before the channel has released so many outputs, the ones decided earlier.
+    /// The number of earlier outputs that the channel must release before the confirm is sent.
     pub(super) behind: u64,
 }
 
-/// Equal verdicts of consecutive numbers, which wait for one index or for consecutive ones: a
-/// publisher that nobody interrupts makes one run, however many messages are under way.
+/// Confirms with the same result and consecutive sequence numbers, which wait for the same journal
+/// index or for consecutive ones. An uninterrupted publisher needs only one run, however many
+/// messages are in flight.
 #[derive(Clone, Copy, Debug)]
 struct Run {
     first: u64,
     last: u64,
     accepted: bool,
-    /// What the first waits for.
+    /// The journal index that the first confirm waits for.
     after: u64,
-    /// By how much each waits for more than the one before it.
+    /// The difference between the journal indexes of adjacent confirms: 0 or 1.
     step: u64,
     behind: u64,
 }
@@ -73,7 +76,7 @@ impl Run {
         self.last - self.first + 1
     }
 
-    /// Takes in the verdict that follows, if it continues the run.
+    /// Appends the confirm if it continues the run, and returns whether it did.
     #[inline]
     fn extend(&mut self, next: &Verdict) -> bool {
         if next.accepted != self.accepted
@@ -93,7 +96,7 @@ impl Run {
         true
     }
 
-    /// Splits off what is due, from the start.
+    /// Splits off the leading confirms that are ready to send.
     fn due(&mut self, committed: u64, released: u64) -> Option<Self> {
         if self.behind > released || self.after > committed {
             return None;
@@ -134,26 +137,26 @@ impl Confirms {
         self.held.is_empty()
     }
 
-    /// True where a verdict was decided before the output that is next to be released.
+    /// Whether a pending confirm was produced before the next output to be released.
     pub(super) fn precede(&self, released: u64) -> bool {
         self.held
             .front()
             .is_some_and(|first| first.behind <= released)
     }
 
-    /// The index that the oldest verdict waits for.
+    /// Returns the journal index that the oldest confirm waits for.
     pub(super) fn waits_for(&self) -> Option<u64> {
         self.held.front().map(|first| first.after)
     }
 
-    /// The channel is closed: a new one on its number counts from 1.
+    /// Resets the sequence numbers when the channel closes; a reopened channel counts from 1.
     pub(super) fn restart(&mut self) {
         self.next = 1;
         self.ahead.clear();
     }
 
-    /// Folds what is due. Verdicts fall due in the order in which they were decided, so one
-    /// that could go at once waits for those before it, and folds with them.
+    /// Coalesces and writes the confirms that are ready. Confirms become ready in the order in
+    /// which they were produced, so a confirm waits for earlier ones and is coalesced with them.
     pub(super) fn fold(&mut self, committed: u64, released: u64, mut write: impl FnMut(Folded)) {
         let mut due = Vec::new();
         while let Some(first) = self.held.front_mut()
@@ -202,7 +205,7 @@ impl Confirms {
     }
 }
 
-/// Those below the limit as one, the others each by itself.
+/// Writes the acks or the nacks: one cumulative frame for those under `below`, then one each.
 fn fold_one_kind(due: &[Run], accepted: bool, below: u64, write: &mut impl FnMut(Folded)) {
     let of_kind = || due.iter().filter(|run| run.accepted == accepted);
     if let Some(last) = of_kind().take_while(|run| run.first < below).last() {
@@ -243,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn verdicts_fold_as_in_rabbitmq() {
+    fn confirms_are_coalesced_as_in_rabbitmq() {
         let (ack, nack) = (true, false);
         let mut confirms = Confirms::default();
         let one = fold(&mut confirms, &[(1, ack)]);
@@ -262,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_due_as_far_as_is_committed() {
+    fn a_run_is_confirmed_up_to_the_committed_index() {
         let mut confirms = Confirms::default();
         for sequence in 1..=1000 {
             confirms.push(Verdict {
@@ -284,7 +287,7 @@ mod tests {
         assert_eq!(fold(u64::MAX), (vec![(1000, true)], None));
     }
 
-    /// A publisher that keeps its unanswered publishes in a list.
+    /// Applies a confirm frame to a publisher's list of unconfirmed sequence numbers.
     fn apply(outstanding: &mut Vec<u64>, folded: Folded, verdicts: &mut Vec<(u64, bool)>) {
         let covered = |sequence: &u64| {
             *sequence == folded.sequence || folded.multiple && *sequence < folded.sequence
@@ -297,7 +300,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_publish_gets_its_own_verdict_once_and_never_before_its_commit(
+        fn each_publish_is_confirmed_once_and_only_after_its_commit(
             publishes in prop::collection::vec((any::<bool>(), 0_u64..20), 1..60),
             swaps in prop::collection::vec((0_usize..60, 0_usize..60), 0..6),
             commits in prop::collection::vec(0_u64..20, 0..20),

@@ -1,4 +1,4 @@
-//! Effects as frames.
+//! Encodes effects as frames.
 
 use menzil_core::{Outbox, Reply};
 use menzil_model::Message;
@@ -12,7 +12,7 @@ use crate::methods::{
     QueueUnbindOk, TxCommitOk, TxRollbackOk, TxSelectOk,
 };
 
-/// Appends a frame of that method.
+/// Appends a method frame.
 pub(super) fn method(outbox: &mut Outbox, channel: u16, method: &Method<'_>) {
     outbox.write(|out| write_frame(out, METHOD, channel, |out| method.write(out)));
 }
@@ -63,12 +63,12 @@ fn reply_method(reply: &Reply) -> Method<'_> {
     }
 }
 
-/// Bytes of the content header frame.
+/// Returns the size of the content header frame.
 pub(super) fn header_frame_bytes(properties: &[u8]) -> usize {
     CONTENT_HEADER_BYTES + properties.len()
 }
 
-/// Appends content header and body, in frames of the agreed size.
+/// Appends the content header and the body, in frames of the negotiated size.
 pub(super) fn content(
     outbox: &mut Outbox,
     channel: u16,
@@ -93,7 +93,7 @@ pub(super) fn content(
     }
 }
 
-/// Cuts the parts of a large body into frames; what is large is shared.
+/// Splits a large body into frames. Large chunks are shared instead of copied.
 fn body(outbox: &mut Outbox, channel: u16, message: &Message, payload_max: usize) {
     let mut parts = message.body_parts();
     let mut left: usize = message.body_parts().map(|part| part.len()).sum();
@@ -120,9 +120,9 @@ fn body(outbox: &mut Outbox, channel: u16, message: &Message, payload_max: usize
     }
 }
 
-/// Class number of messages.
+/// The class identifier of `basic`.
 const BASIC: u16 = 60;
 /// Frame overhead, class, weight and body size.
 const CONTENT_HEADER_BYTES: usize = 8 + 12;
-/// A body up to this is copied into the buffer at once.
+/// Bodies up to this size are copied into the output buffer instead of shared.
 pub(super) const COPIED_BYTES_MAX: usize = 4096;

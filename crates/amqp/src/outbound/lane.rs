@@ -1,9 +1,8 @@
-//! The outputs of one channel in their decided order, each held back until the journal has
-//! committed what it reveals.
+//! Buffers one channel's outputs in order until the journal commits the changes that they reveal.
 //!
-//! An output goes when it is the first of the lane and its index is committed. Verdicts of
-//! publishes may be overtaken by outputs, but overtake none themselves; what ends the channel
-//! overtakes nothing.
+//! An output is sent when it is first in the buffer and its journal index is committed. Outputs may
+//! overtake publisher confirms, but confirms never overtake outputs. A channel close overtakes
+//! nothing.
 
 use std::collections::VecDeque;
 
@@ -15,20 +14,20 @@ use super::confirms::{Confirms, Verdict};
 use super::template::Template;
 use crate::violation::Violation;
 
-/// One channel's outputs.
+/// The pending output of one channel.
 #[derive(Debug, Default)]
 pub(super) struct Lane {
     waiting: VecDeque<Waiting>,
-    /// Outputs ever released.
+    /// The total number of outputs released so far.
     released: u64,
     pub(super) confirms: Confirms,
-    /// Of the last delivery.
+    /// The cached frames of the last delivery.
     pub(super) template: Option<Box<Template>>,
-    /// The channel ended by error: only the answer to a client's close follows.
+    /// Whether the channel is closing, so that only a close-ok may still be sent.
     is_closing: bool,
-    /// The next `channel.close-ok` answers a close that the session made up.
+    /// Whether to drop the next `channel.close-ok`, because the session requested that close.
     hides_close_ok: bool,
-    /// The lane is in the list of those that hold something.
+    /// Whether the channel is in the connection's list of channels with pending output.
     pub(super) is_listed: bool,
 }
 
@@ -38,21 +37,21 @@ struct Waiting {
     item: Item,
 }
 
-/// Something to send in order.
+/// An entry in a channel's output buffer.
 #[derive(Debug)]
 pub(super) enum Item {
-    /// What the core decided.
+    /// An output of the core.
     Output(Output),
-    /// A whole frame.
+    /// An encoded frame.
     Frame(Bytes),
-    /// The end of the channel, or of the connection.
+    /// An error that closes the channel or the connection.
     Close(Violation),
-    /// The answer to a close of the client's that crossed with ours.
+    /// The reply to a client's `channel.close` that crossed with the broker's.
     CloseOk,
 }
 
 impl Lane {
-    /// Puts an item at the end; gives it back where the channel takes no more.
+    /// Appends an item, or returns it if the channel must not send it.
     pub(super) fn push(&mut self, after: u64, item: Item) -> Option<Item> {
         match &item {
             Item::Output(Output::Reply(Reply::ChannelOpened)) => {
@@ -75,22 +74,22 @@ impl Lane {
         None
     }
 
-    /// The close that follows from the core is the session's own.
+    /// Suppresses the core's next close-ok, because the session itself closed the channel.
     pub(super) fn hide_close_ok(&mut self) {
         self.hides_close_ok = true;
     }
 
-    /// True where an output that waits for nothing may go at once.
+    /// Whether an output that needs no commit can bypass the buffer.
     pub(super) fn is_clear(&self) -> bool {
         self.waiting.is_empty() && !self.is_closing
     }
 
-    /// An output went past the lane, because it was clear.
+    /// Counts an output that bypassed the empty buffer.
     pub(super) fn passed(&mut self) {
         self.released += 1;
     }
 
-    /// Notes the fate of a publish.
+    /// Buffers a publisher confirm, unless the channel is closing.
     pub(super) fn confirm(&mut self, sequence: u64, accepted: bool, after: u64) {
         if !self.is_closing {
             self.confirms.push(Verdict {
@@ -102,12 +101,12 @@ impl Lane {
         }
     }
 
-    /// Outputs ever released.
+    /// Returns the total number of outputs released so far.
     pub(super) fn released(&self) -> u64 {
         self.released
     }
 
-    /// True where the first item is due, but verdicts go before it.
+    /// Whether the first item is a close that is ready but must follow pending confirms.
     pub(super) fn needs_fold(&self, committed: u64) -> bool {
         self.waiting.front().is_some_and(|first| {
             first.after <= committed && ends_channel(&first.item) && self.confirms_precede()
@@ -118,7 +117,7 @@ impl Lane {
         self.confirms.precede(self.released)
     }
 
-    /// Takes the first item, if it is due.
+    /// Removes the first item if it is ready to send.
     pub(super) fn pop(&mut self, committed: u64) -> Option<Item> {
         let first = self.waiting.front()?;
         let ends = ends_channel(&first.item);
@@ -132,18 +131,18 @@ impl Lane {
         self.waiting.pop_front().map(|waiting| waiting.item)
     }
 
-    /// Everything that waits, where nothing of it will go.
+    /// Removes all pending items and confirms without sending them.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = Item> + '_ {
         self.confirms = Confirms::default();
         self.waiting.drain(..).map(|waiting| waiting.item)
     }
 
-    /// True where nothing is held.
+    /// Whether no items or confirms are pending.
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.confirms.is_empty()
     }
 
-    /// The smallest index above `committed` that something waits for.
+    /// Returns the lowest journal index above `committed` that an item or confirm waits for.
     pub(super) fn waits_for(&self, committed: u64) -> Option<u64> {
         let first = self.waiting.front().map(|first| first.after);
         [first, self.confirms.waits_for()]

@@ -1,5 +1,6 @@
-//! The frames of a delivery up to its body, kept for the next one of the same consumer with the
-//! same envelope, in which only three numbers differ.
+//! Caches the frames of a delivery up to its body. The next delivery to the same consumer with the
+//! same exchange, routing key and properties only patches the delivery tag, `redelivered` and
+//! sizes.
 //!
 //! ```text
 //! │ deliver: consumer tag │ delivery tag, redelivered │ exchange, routing key │
@@ -14,32 +15,32 @@ use menzil_model::{Name, Properties};
 use crate::frame::{BODY, FRAME_END, HEADER, METHOD, write_frame, write_frame_start};
 use crate::methods::BasicDeliver;
 
-/// See the module.
+/// The encoded frames of a delivery, without the body bytes.
 #[derive(Debug)]
 pub(super) struct Template {
     bytes: Vec<u8>,
-    /// exchange ++ routing key ++ properties
+    /// The exchange, routing key and properties, concatenated.
     envelope: Vec<u8>,
     lengths: [usize; 3],
     channel: u16,
     consumer_tag: Name,
-    /// As in [`Carried::Passing`].
+    /// The envelope number from [`Carried::Passing`], or 0 for a stored message.
     number: u64,
-    /// Where the delivery tag stands.
+    /// The offset of the delivery tag in `bytes`.
     tag: usize,
-    /// Where the size of the body stands in the content header.
+    /// The offset of the content header's body size in `bytes`.
     body_size: usize,
-    /// Where the body frame begins.
+    /// The offset of the body frame in `bytes`.
     body: usize,
 }
 
-/// What a delivery says besides numbers.
+/// The fields of a delivery that must match for a template to be reused.
 #[derive(Clone, Copy)]
 pub(super) struct Envelope<'a> {
     channel: u16,
     consumer_tag: &'a Name,
     number: u64,
-    /// Of exchange, routing key and properties.
+    /// The lengths of the exchange, routing key and properties.
     lengths: [usize; 3],
     parts: Parts<'a>,
 }
@@ -47,14 +48,14 @@ pub(super) struct Envelope<'a> {
 /// Exchange, routing key and properties.
 #[derive(Clone, Copy)]
 enum Parts<'a> {
-    /// One after the other.
+    /// Concatenated in one slice.
     Joined(&'a [u8]),
     Apart([&'a [u8]; 3]),
 }
 
 impl<'a> Envelope<'a> {
-    /// The envelope and the body of a delivery, `None` where the body is not in one piece or the
-    /// properties are not the message's.
+    /// Returns the envelope and body of a delivery, or `None` if the body is chunked or the
+    /// delivery overrides the message's properties.
     #[inline]
     pub(super) fn of(delivery: &'a Delivering<'_>) -> Option<(Self, &'a [u8])> {
         if delivery.properties.is_some() {
@@ -86,7 +87,7 @@ impl<'a> Envelope<'a> {
         Some((envelope, body))
     }
 
-    /// At least the size of the content header frame.
+    /// Returns an upper bound on the size of the content header frame.
     pub(super) fn header_frame_bytes(&self) -> usize {
         let [_, _, properties] = self.lengths;
         CONTENT_HEADER_BYTES + properties
@@ -144,7 +145,7 @@ impl Template {
         is_same
     }
 
-    /// Where the lengths are equal, whether the bytes are.
+    /// Whether the cached envelope equals `parts`. The caller has compared the lengths.
     fn has(&self, parts: &Parts<'_>) -> bool {
         match parts {
             Parts::Joined(whole) => self.envelope == *whole,
@@ -205,7 +206,7 @@ impl Template {
 }
 
 impl Default for Template {
-    /// No delivery's.
+    /// Returns a template that matches no delivery.
     fn default() -> Self {
         Self {
             bytes: Vec::new(),

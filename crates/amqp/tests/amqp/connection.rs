@@ -13,7 +13,7 @@ fn running() -> Broker {
 }
 
 #[test]
-fn a_close_is_answered_when_the_core_has_let_go() {
+fn close_ok_follows_the_close_in_the_core() {
     let mut broker = running();
     let said = broker.receive(&[connection_close(), channel_open(1)].concat());
     assert_eq!(texts(&said), ["connection.close-ok"]);
@@ -74,7 +74,7 @@ fn the_operator_closes_with_320() {
 }
 
 #[test]
-fn a_lost_socket_is_told_to_the_core_once() {
+fn lost_socket_is_reported_to_the_core_once() {
     let mut broker = running();
     let command = broker.session.inbound.disconnected();
     assert!(matches!(command, Some(Command::ConnectionClosed { .. })));
@@ -83,7 +83,7 @@ fn a_lost_socket_is_told_to_the_core_once() {
 }
 
 #[test]
-fn silence_ends_the_connection_and_any_byte_breaks_it() {
+fn heartbeat_timeout_is_reset_by_any_byte() {
     let mut broker = running();
     broker.now = 119_000;
     broker.receive(&raw(HEARTBEAT, 0, b"")[..3]);
@@ -97,7 +97,7 @@ fn silence_ends_the_connection_and_any_byte_breaks_it() {
 }
 
 #[test]
-fn a_held_connection_may_be_silent() {
+fn heartbeat_timeout_is_suspended_while_reading_is_paused() {
     let mut broker = running();
     broker.session.inbound.hold(0, true);
     assert_eq!(broker.session.inbound.deadline(), None);
@@ -106,7 +106,7 @@ fn a_held_connection_may_be_silent() {
 }
 
 #[test]
-fn heartbeats_fill_the_silence_of_this_side() {
+fn heartbeat_is_sent_when_output_is_idle() {
     let mut broker = running();
     assert_eq!(broker.session.outbound.heartbeat_due(), Some(30_000));
     broker.session.outbound.heartbeat(29_999);
@@ -130,7 +130,7 @@ fn a_new_secret_is_checked_like_a_login() {
     };
     let update = method(0, &Method::ConnectionUpdateSecret(update));
     let mut broker = running();
-    // What follows waits for the answer, and is not lost.
+    // Input after `update-secret` is buffered until the secret is checked.
     let said = broker.receive(&[update.clone(), channel_open(3)].concat());
     assert_eq!(
         texts(&said),
@@ -146,7 +146,7 @@ fn a_new_secret_is_checked_like_a_login() {
 }
 
 #[test]
-fn blocking_is_told_to_those_who_understand() {
+fn blocked_is_sent_only_to_clients_with_the_capability() {
     let reason = || Outgoing::Blocked {
         reason: Name::from("low on memory"),
     };

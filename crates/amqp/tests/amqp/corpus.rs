@@ -1,5 +1,5 @@
-//! Every file of `corpus/` is survived, however it is split. Fuzzing starts from these files
-//! and leaves its finds there.
+//! Replays every file in `corpus/` with different chunk sizes. The fuzzer starts from these files
+//! and adds its findings there.
 
 use menzil_amqp::SessionConfig;
 
@@ -19,7 +19,7 @@ fn log(input: &[u8], size: usize) -> Vec<String> {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "a test may read its own data")]
-fn every_file_is_survived_however_it_is_split() {
+fn corpus_results_do_not_depend_on_the_split() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/corpus");
     let mut files = 0;
     for entry in std::fs::read_dir(folder).unwrap() {

@@ -1,4 +1,4 @@
-//! A delivery that is encoded at once leaves as the same bytes as one that is kept as an output.
+//! A delivery encoded immediately must produce the same bytes as a buffered one.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ struct Step {
     envelope: usize,
     body_bytes: usize,
     redelivered: bool,
-    /// From a queue, or as it came.
+    /// Whether the message comes from a queue instead of directly from the publish.
     stored: bool,
     after: u64,
-    /// Then the journal commits up to here.
+    /// The journal index to commit after the delivery.
     committed: Option<u64>,
-    /// Something else goes first.
+    /// Whether a reply precedes the delivery.
     reply: bool,
 }
 
@@ -59,7 +59,7 @@ fn outbound() -> Outbound {
     outbound
 }
 
-/// Everything that can be sent, and the credit that comes back with it.
+/// Returns all bytes that can be sent, and the credit of their deliveries.
 fn sent(outbound: &mut Outbound) -> (Vec<u8>, u64) {
     outbound.flush();
     let (mut bytes, mut credit) = (Vec::new(), outbound.advance(0, 0));
@@ -77,7 +77,7 @@ fn sent(outbound: &mut Outbound) -> (Vec<u8>, u64) {
 
 proptest! {
     #[test]
-    fn at_once_is_the_same_as_kept(steps in prop::collection::vec(step(), 1..60)) {
+    fn immediate_and_buffered_deliveries_are_encoded_identically(steps in prop::collection::vec(step(), 1..60)) {
         let consumers = [Name::from("one"), Name::from("another")];
         let long = [&b"\x80\0\xff"[..], &[b'x'; 255]].concat();
         let huge = [&b"\x20\0\0\0\x05\xdc"[..], &b"\x01kt\x01".repeat(375)].concat();

@@ -1,4 +1,4 @@
-//! From the first byte to `connection.open-ok`, and all the ways in which that fails.
+//! Tests of the handshake up to `connection.open-ok`, and of its failures.
 
 use menzil_amqp::methods::*;
 use menzil_amqp::{AuthError, CloseReason, OpenError, PROTOCOL_HEADER, SessionConfig};
@@ -12,7 +12,7 @@ fn broker() -> Broker {
 }
 
 #[test]
-fn a_handshake_sent_ahead_is_answered_step_by_step() {
+fn pipelined_handshake_is_answered_in_order() {
     let mut broker = broker();
     let said = broker.receive(&handshake());
     let expected = ["connection.start", "connection.tune", "connection.open-ok"];
@@ -39,7 +39,7 @@ fn a_handshake_sent_ahead_is_answered_step_by_step() {
 }
 
 #[test]
-fn the_start_says_what_this_broker_has_and_no_more() {
+fn connection_start_announces_properties_and_capabilities() {
     let mut broker = broker();
     broker.receive(b"");
     let mut out = Vec::new();
@@ -78,7 +78,7 @@ fn the_start_says_what_this_broker_has_and_no_more() {
 }
 
 #[test]
-fn only_the_headers_of_0_9_1_and_0_9_are_understood() {
+fn only_protocol_headers_0_9_1_and_0_9_are_accepted() {
     let mut like_0_9 = broker();
     let said = like_0_9.receive(b"AMQP\x01\x01\x00\x09");
     assert_eq!(texts(&said), ["connection.start"]);
@@ -102,7 +102,7 @@ fn only_the_headers_of_0_9_1_and_0_9_are_understood() {
 }
 
 #[test]
-fn amqplain_logs_in_too() {
+fn amqplain_login_succeeds() {
     let table = TableBuilder::new()
         .field("LOGIN", Value::LongString(b"guest"))
         .field("PASSWORD", Value::LongString(b"pw"))
@@ -118,7 +118,7 @@ fn amqplain_logs_in_too() {
 }
 
 #[test]
-fn a_refused_login_is_told_to_those_who_understand() {
+fn failed_login_is_reported_only_to_clients_with_the_capability() {
     let words = "connection.close 403 ACCESS_REFUSED - Login was refused using authentication \
                  mechanism PLAIN. For details see the broker logfile. [0.0]";
     for (capabilities, told) in [(&ALL[..], vec![words]), (&[], vec![])] {
@@ -128,7 +128,7 @@ fn a_refused_login_is_told_to_those_who_understand() {
         let said = broker.receive(&start_ok(capabilities, "PLAIN", b"\0guest\0wrong"));
         assert_eq!(texts(&said), told);
         assert!(broker.closed.is_empty());
-        // Whatever comes, the next attempt is not sooner than in three seconds.
+        // Regardless of further input, the socket closes only after three seconds.
         assert!(broker.receive(&tune_ok(10, 8192, 0)).is_empty());
         assert_eq!(broker.session.inbound.deadline(), Some(3000));
         broker.wait();
@@ -140,9 +140,9 @@ fn a_refused_login_is_told_to_those_who_understand() {
     }
 }
 
-/// What goes wrong before the login is not answered at all, only with delay.
+/// Errors before the login get no reply, only a delayed close.
 #[test]
-fn a_stranger_is_told_nothing() {
+fn errors_before_login_get_no_reply() {
     let strange: [Vec<u8>; 8] = [
         start_ok(&ALL, "RABBIT-CR-DEMO", b""),
         start_ok(&ALL, "PLAIN", b"guest"),
@@ -165,7 +165,7 @@ fn a_stranger_is_told_nothing() {
 }
 
 #[test]
-fn limits_above_the_offer_end_the_handshake() {
+fn limits_above_the_proposal_fail_the_handshake() {
     let mut broker = broker();
     broker.receive(&PROTOCOL_HEADER);
     broker.receive(&start_ok(&ALL, "PLAIN", b"\0guest\0guest"));
@@ -185,7 +185,7 @@ fn limits_above_the_offer_end_the_handshake() {
 }
 
 #[test]
-fn a_virtual_host_that_cannot_be_opened_is_told() {
+fn virtual_host_errors_are_reported() {
     let table = [
         (OpenError::NotFound, "530 NOT_ALLOWED - vhost v not found"),
         (
@@ -225,7 +225,7 @@ fn a_virtual_host_that_cannot_be_opened_is_told() {
 }
 
 #[test]
-fn a_handshake_has_ten_seconds() {
+fn handshake_times_out_after_ten_seconds() {
     for steps in 0..4 {
         let mut broker = broker();
         let said = [
@@ -250,7 +250,7 @@ fn a_handshake_has_ten_seconds() {
 }
 
 #[test]
-fn input_that_waits_for_an_answer_is_bounded() {
+fn input_buffered_during_authentication_is_bounded() {
     let mut broker = broker();
     let mut out = Vec::new();
     let session = &mut broker.session;
@@ -265,7 +265,7 @@ fn input_that_waits_for_an_answer_is_bounded() {
 }
 
 #[test]
-fn frames_before_the_tune_are_small() {
+fn frame_near_the_initial_limit_is_accepted_before_tune() {
     let mut broker = broker();
     broker.receive(&PROTOCOL_HEADER);
     let mut response = b"\0guest\0".to_vec();

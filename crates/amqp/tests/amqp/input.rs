@@ -1,5 +1,5 @@
-//! Any input, split anywhere, in any order with everything else that happens: the same actions,
-//! no panic, bounded memory.
+//! Property tests with arbitrary input, splits and event order: the actions do not depend on the
+//! split, nothing panics, and memory is bounded.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ fn config() -> SessionConfig {
     }
 }
 
-/// What a broker does and says when the input comes in chunks of those sizes, in turn.
+/// Returns the broker's actions and frames for input split into chunks, cycling through `sizes`.
 fn run(input: &[u8], sizes: &[usize]) -> (Vec<String>, Vec<(u16, String)>) {
     let mut broker = Broker::new(config());
     broker.hides_closes = true;
@@ -43,7 +43,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn split_anywhere_is_the_same(
+    fn results_do_not_depend_on_the_split(
         input in script(),
         sizes in prop::collection::vec(1_usize..60, 1..5),
     ) {
@@ -53,18 +53,18 @@ proptest! {
     }
 
     #[test]
-    fn noise_is_survived(input in prop::collection::vec(any::<u8>(), 0..600)) {
+    fn random_bytes_do_not_panic(input in prop::collection::vec(any::<u8>(), 0..600)) {
         run(&input, &[input.len().max(1)]);
         let behind = [handshake(), input].concat();
         run(&behind, &[17]);
     }
 }
 
-/// Everything that can happen to a connection, in any order.
+/// An event that can happen to a connection.
 #[derive(Clone, Debug)]
 enum Step {
     Receive(Vec<u8>),
-    /// As `Receive`, without an answer to what the session asks.
+    /// Like `Receive`, but input buffered during a login or virtual host check is not resumed.
     ReceiveOnly(Vec<u8>),
     ChannelRefused(u16),
     ConnectionRefused,
@@ -243,7 +243,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn anything_in_any_order_is_survived(
+    fn invariants_hold_for_any_order_of_events(
         is_running: bool,
         steps in prop::collection::vec(step(), 0..80),
     ) {
@@ -256,7 +256,7 @@ proptest! {
         }
         broker.session.committed(u64::MAX);
         sent.extend(broker.session.poll_transmit(broker.now).0);
-        // What was sent is whole frames from the first to the last byte.
+        // The output must consist of complete frames.
         describe(&sent);
         prop_assert_eq!(broker.session.outbound.waits_for(), None);
         prop_assert_eq!(broker.session.outbound.pending_bytes(), 0);

@@ -1,4 +1,4 @@
-//! What leaves: in the decided order, never before its commit, in frames of the agreed size.
+//! Output keeps its order, waits for its commit, and respects the negotiated frame size.
 
 use std::sync::Arc;
 
@@ -67,7 +67,7 @@ fn said(session: &mut AmqpSession) -> Vec<(u16, String)> {
 }
 
 #[test]
-fn a_waiting_output_holds_back_its_channel_and_no_other() {
+fn pending_output_delays_only_its_own_channel() {
     let mut session = session(4096);
     let small = message(vec![Bytes::from_static(b"abc")], 100);
     put(&mut session, 1, 5, numbered(1));
@@ -92,7 +92,7 @@ fn a_waiting_output_holds_back_its_channel_and_no_other() {
 }
 
 #[test]
-fn verdicts_are_overtaken_but_overtake_nothing() {
+fn outputs_may_overtake_confirms_but_not_the_reverse() {
     let mut session = session(4096);
     let small = message(vec![], 100);
     put(
@@ -106,7 +106,7 @@ fn verdicts_are_overtaken_but_overtake_nothing() {
     );
     put(&mut session, 1, 0, deliver(1, &small));
     assert_eq!(texts(&said(&mut session)), ["deliver 1", "header 0"]);
-    // A return stands before the verdict of the same publish.
+    // A `basic.return` precedes the confirm of the same publish.
     put(&mut session, 1, 6, numbered(1));
     put(
         &mut session,
@@ -157,7 +157,7 @@ fn one_cumulative_ack_for_a_commit() {
 }
 
 #[test]
-fn an_error_closes_after_what_was_decided_before_it() {
+fn channel_error_is_sent_after_earlier_output() {
     let mut session = session(4096);
     put(&mut session, 1, 2, numbered(1));
     put(
@@ -216,7 +216,7 @@ fn an_error_closes_after_what_was_decided_before_it() {
 }
 
 #[test]
-fn a_channel_opened_ahead_waits_behind_the_close_of_the_old_one() {
+fn reopened_channel_waits_for_the_previous_close_ok() {
     let mut session = session(4096);
     put(
         &mut session,
@@ -250,7 +250,7 @@ fn a_channel_opened_ahead_waits_behind_the_close_of_the_old_one() {
 }
 
 #[test]
-fn nothing_follows_a_hard_error() {
+fn nothing_is_sent_after_a_connection_error() {
     let mut session = session(4096);
     let small = message(vec![], 100);
     put(&mut session, 2, 9, deliver(1, &small));
@@ -273,7 +273,7 @@ fn nothing_follows_a_hard_error() {
 }
 
 #[test]
-fn a_header_that_no_frame_can_hold_ends_this_connection_only() {
+fn oversized_content_header_closes_the_consumer_connection() {
     let mut broker = Broker::new(SessionConfig::default());
     broker.receive(
         &[
@@ -327,7 +327,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_body_of_any_size_in_any_parts_comes_whole(
+    fn body_is_delivered_intact_for_any_chunk_and_frame_size(
         sizes in prop::collection::vec(prop_oneof![0_usize..20, 4000_usize..4200, 0_usize..40_000], 0..5),
         frame_max in prop_oneof![Just(4096_u32), 4097_u32..10_000, Just(131_072)],
         inline in prop_oneof![Just(0_usize), Just(1000), Just(1 << 20)],
@@ -348,7 +348,7 @@ proptest! {
     }
 }
 
-/// One thing that the core decides in the model below.
+/// One step of the ordering test below.
 #[derive(Clone, Debug)]
 enum Step {
     Output {
@@ -374,26 +374,29 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A decided output, or the verdict of a publish, of one channel.
+/// An output or a publisher confirm that the core produced for a channel.
 #[derive(Debug)]
 struct Decided {
     after: u64,
-    /// The verdict; `None` for an output.
+    /// Whether the confirm is an ack; `None` for an output.
     verdict: Option<bool>,
     number: u64,
 }
 
 #[derive(Default)]
 struct Model {
-    /// By channel: what was decided and has not been seen, in order.
+    /// For each channel, the outputs and confirms not received yet, in order.
     pending: [Vec<Decided>; 4],
     counts: [[u64; 2]; 4],
     committed: u64,
 }
 
 impl Model {
-    #[expect(clippy::wildcard_enum_match_arm, reason = "nothing else was decided")]
-    /// Checks one frame against what may be seen now, and takes it off.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the test produces no other method"
+    )]
+    /// Checks that the frame may be sent now, and removes what it covers from `pending`.
     fn see(&mut self, channel: u16, method: Method<'_>) {
         let committed = self.committed;
         let pending = &mut self.pending[usize::from(channel)];
@@ -428,7 +431,10 @@ fn take_verdicts(
     let covers = |one: &Decided| {
         one.verdict.is_some() && (one.number == tag || multiple && one.number < tag)
     };
-    assert!(pending.iter().any(covers), "a verdict about nothing");
+    assert!(
+        pending.iter().any(covers),
+        "the confirm covers no pending publish"
+    );
     let first_output = pending.iter().position(|one| one.verdict.is_none());
     let mut index = 0;
     pending.retain(|one| {
@@ -465,7 +471,7 @@ fn see_all(model: &mut Model, session: &mut AmqpSession) {
 
 proptest! {
     #[test]
-    fn outputs_keep_their_order_and_verdicts_come_once(
+    fn outputs_keep_their_order_and_confirms_are_sent_once(
         steps in prop::collection::vec(step(), 1..120)
     ) {
         let (mut model, mut session) = (Model::default(), session(4096));

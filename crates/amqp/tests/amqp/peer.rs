@@ -1,8 +1,7 @@
-//! A protocol session with a driver and a core around it that always say yes, and a client's
-//! words for it.
+//! A protocol session with a stub driver and core, and helpers that encode client frames.
 #![expect(
     clippy::wildcard_enum_match_arm,
-    reason = "most of it says yes to anything else"
+    reason = "the stubs ignore all other cases"
 )]
 
 pub(crate) mod script;
@@ -30,10 +29,10 @@ pub(crate) struct Broker {
     pub(crate) log: Vec<String>,
     pub(crate) commands: Vec<Command>,
     pub(crate) closed: Vec<CloseReason>,
-    /// Logins asked for: mechanism, user, password.
+    /// The logins received: mechanism, user and password.
     pub(crate) logins: Vec<(String, Vec<u8>, Vec<u8>)>,
-    /// The receiving half does not hear when a channel is closed: what is ignored until then
-    /// would depend on how the input is split.
+    /// Whether closed channels are hidden from the inbound half. Otherwise the frames that it
+    /// ignores would depend on how the input is split.
     pub(crate) hides_closes: bool,
     entropy: u128,
 }
@@ -54,7 +53,7 @@ impl Broker {
         }
     }
 
-    /// Through the handshake; what was said until then is forgotten.
+    /// Returns a broker that has completed the handshake, with its logs cleared.
     pub(crate) fn running(config: SessionConfig) -> Self {
         let mut broker = Self::new(config);
         let said = broker.receive(&handshake());
@@ -67,7 +66,7 @@ impl Broker {
         broker
     }
 
-    /// With channel 1 open.
+    /// Returns a broker with channel 1 open.
     pub(crate) fn open() -> Self {
         let mut broker = Self::running(SessionConfig::default());
         broker.receive(&channel_open(1));
@@ -76,13 +75,13 @@ impl Broker {
         broker
     }
 
-    /// Takes bytes and returns what the broker says to them.
+    /// Feeds bytes to the session and returns the frames that it sends.
     pub(crate) fn receive(&mut self, bytes: &[u8]) -> Vec<(u16, String)> {
         self.feed(bytes);
         self.said()
     }
 
-    /// Takes bytes and answers what the session asks.
+    /// Feeds bytes to the session and performs its actions.
     pub(crate) fn feed(&mut self, bytes: &[u8]) {
         let mut bytes = bytes;
         loop {
@@ -101,7 +100,7 @@ impl Broker {
         }
     }
 
-    /// True where the session waited for an answer and has it now.
+    /// Performs the actions. Returns true if a login or virtual host check was answered.
     pub(crate) fn carry_out(&mut self, actions: Vec<Action>) -> bool {
         let mut answered = false;
         for action in actions {
@@ -170,7 +169,7 @@ impl Broker {
         describe(&bytes)
     }
 
-    /// Lets time pass up to the next deadline of the receiving half.
+    /// Advances the clock to the next deadline of the inbound half.
     pub(crate) fn wait(&mut self) -> Vec<(u16, String)> {
         self.now = self.session.inbound.deadline().expect("a deadline");
         let mut out = Vec::new();
@@ -187,7 +186,7 @@ pub(crate) fn key(channel: u16) -> ChannelKey {
     }
 }
 
-/// Frames as channel and text; other bytes as they are.
+/// Describes each frame or protocol header as a channel number and a text.
 pub(crate) fn describe(mut bytes: &[u8]) -> Vec<(u16, String)> {
     let mut out = Vec::new();
     while !bytes.is_empty() {
@@ -247,14 +246,14 @@ fn method_text(method: Method<'_>) -> String {
     }
 }
 
-/// A method as a frame.
+/// Encodes a method frame.
 pub(crate) fn method(channel: u16, method: &Method<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     write_frame(&mut out, METHOD, channel, |out| method.write(out));
     out
 }
 
-/// Any frame.
+/// Encodes a frame with an arbitrary type and payload.
 pub(crate) fn raw(kind: u8, channel: u16, payload: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     write_frame(&mut out, kind, channel, |out| {
@@ -312,7 +311,7 @@ pub(crate) const ALL: [&str; 3] = [
     "authentication_failure_close",
 ];
 
-/// A whole handshake, sent ahead at once.
+/// Encodes a complete, pipelined client handshake.
 pub(crate) fn handshake() -> Vec<u8> {
     [
         PROTOCOL_HEADER.to_vec(),
@@ -385,7 +384,7 @@ pub(crate) fn body(channel: u16, payload: &[u8]) -> Vec<u8> {
     raw(BODY, channel, payload)
 }
 
-/// A whole publish in frames of at most that many body bytes.
+/// Encodes a publish with at most `frame` bytes in each body frame.
 pub(crate) fn publish(channel: u16, content: &[u8], frame: usize) -> Vec<u8> {
     let mut out = publish_method(channel, false);
     out.extend(header(channel, content.len() as u64));

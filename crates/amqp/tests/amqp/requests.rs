@@ -1,4 +1,4 @@
-//! What each method asks of the shard.
+//! Tests the conversion of methods into shard requests.
 
 use menzil_amqp::methods::*;
 use menzil_amqp::{Action, SessionConfig, Sink};
@@ -7,7 +7,7 @@ use menzil_model::{TableBuilder, Value};
 
 use crate::peer::*;
 
-/// The one request that the method leads to, as text.
+/// Returns the debug text of the single request that the method produces.
 fn request(asked: Method<'_>) -> String {
     let mut broker = Broker::open();
     assert_eq!(broker.receive(&method(1, &asked)), []);
@@ -225,7 +225,7 @@ fn published(broker: &Broker) -> Vec<(u16, &Publish)> {
 }
 
 #[test]
-fn channels_publish_side_by_side() {
+fn content_frames_of_different_channels_may_interleave() {
     let mut broker = Broker::open();
     broker.receive(&channel_open(2));
     let parts = [
@@ -248,7 +248,7 @@ fn channels_publish_side_by_side() {
 }
 
 #[test]
-fn a_body_over_the_chunk_size_comes_in_parts_of_it() {
+fn large_body_is_split_into_chunks() {
     let config = SessionConfig {
         chunk_bytes: 1000,
         ..SessionConfig::default()
@@ -273,7 +273,7 @@ fn a_body_over_the_chunk_size_comes_in_parts_of_it() {
 }
 
 #[test]
-fn a_publisher_that_varies_is_told_apart() {
+fn changed_publish_fields_are_not_taken_from_the_cache() {
     let mut broker = Broker::open();
     for (exchange, key, properties) in [
         (&b"x"[..], &b"k"[..], &b"\0\0"[..]),
@@ -301,7 +301,7 @@ fn a_publisher_that_varies_is_told_apart() {
     }
 }
 
-/// Notes where publishes go, and where it was told that some will.
+/// A sink that records the keys of publishes and of prefetch hints.
 #[derive(Default)]
 struct Seer {
     sees: bool,
@@ -311,7 +311,7 @@ struct Seer {
 
 impl Sink for Seer {
     fn action(&mut self, action: Action) {
-        panic!("no more than publishes was sent: {action:?}");
+        panic!("expected only publishes: {action:?}");
     }
 
     fn publish(&mut self, _channel: ChannelKey, publish: &PublishRef<'_>) {
@@ -333,7 +333,7 @@ impl Sink for Seer {
 }
 
 #[test]
-fn the_sink_is_told_of_publishes_that_lie_ahead() {
+fn sink_receives_prefetch_hints_for_buffered_publishes() {
     let mut input = Vec::new();
     for number in 0..100 {
         let routing_key = format!("key {number}");

@@ -1,4 +1,4 @@
-//! What ends a channel or the connection, in RabbitMQ's words.
+//! Channel and connection errors, with RabbitMQ's reply texts.
 
 use menzil_amqp::frame::{BODY, FRAME_OVERHEAD_BYTES, HEADER, HEARTBEAT, METHOD};
 use menzil_amqp::methods::*;
@@ -8,12 +8,12 @@ use menzil_model::{Name, TableBuilder, Value};
 
 use crate::peer::*;
 
-/// What an open channel 1 and these bytes lead to.
+/// Returns the broker's reply to these bytes when channel 1 is open.
 fn answer(bytes: &[u8]) -> Vec<(u16, String)> {
     Broker::open().receive(bytes)
 }
 
-/// Each row ends the connection with those words.
+/// Each row must close the connection with the given reply.
 #[test]
 fn connection_exceptions() {
     let deliver = BasicDeliver {
@@ -130,7 +130,7 @@ fn connection_exceptions() {
              [60.40]",
         ),
         (
-            "properties that do not read",
+            "malformed properties",
             [
                 publish_method(1, false),
                 raw(HEADER, 1, &header_payload(60, 0, 0, b"\x80\x00\x09text")),
@@ -150,17 +150,17 @@ fn connection_exceptions() {
             "540 NOT_IMPLEMENTED - active=false [20.20]",
         ),
         (
-            "a method of the server",
+            "a server-only method",
             method(1, &Method::BasicDeliver(deliver)),
             "503 COMMAND_INVALID - unimplemented method [60.60]",
         ),
         (
-            "a method of nobody",
+            "an unknown method",
             raw(METHOD, 1, &[0, 60, 0, 200]),
             "503 COMMAND_INVALID - unimplemented method [60.200]",
         ),
         (
-            "a method of nobody on channel 0",
+            "an unknown method on channel 0",
             raw(METHOD, 0, &[0, 10, 0, 200]),
             "503 COMMAND_INVALID - unimplemented method [10.200]",
         ),
@@ -170,7 +170,7 @@ fn connection_exceptions() {
             "501 FRAME_ERROR - cannot decode <<1>> [60.80]",
         ),
         (
-            "a method with more behind it",
+            "a method with trailing bytes",
             raw(METHOD, 1, &[0, 90, 0, 10, 1]),
             "501 FRAME_ERROR - cannot decode <<1>> [90.10]",
         ),
@@ -181,12 +181,12 @@ fn connection_exceptions() {
              levels deep [50.10]",
         ),
         (
-            "a name that is no text",
+            "a name that is not UTF-8",
             raw(METHOD, 1, b"\0\x32\0\x1e\0\0\x01\xff\0"),
             "501 FRAME_ERROR - Malformed UTF-8 in shortstr [0.0]",
         ),
         (
-            "a virtual host that is no text",
+            "a virtual host that is not UTF-8",
             raw(METHOD, 0, b"\0\x0a\0\x28\x01\xff\0\0"),
             "501 FRAME_ERROR - Malformed UTF-8 in shortstr [10.40]",
         ),
@@ -230,7 +230,7 @@ fn connection_exceptions() {
             "505 UNEXPECTED_FRAME - type 8, all octets = <<>> [0.0]",
         ),
         (
-            "a heartbeat with something in it",
+            "a heartbeat with a payload",
             raw(HEARTBEAT, 0, b"x"),
             "501 FRAME_ERROR - type 8, all octets = <<\"x\">>: unknown_frame [0.0]",
         ),
@@ -259,7 +259,7 @@ fn connection_exceptions() {
             Some(Command::ConnectionClosed { .. })
         );
         assert!(told, "{what}: {:?}", broker.commands);
-        // From now on only close-ok counts.
+        // Everything except close-ok is now ignored.
         assert_eq!(
             broker.receive(&[channel_open(3), body(0, b"")].concat()),
             [],
@@ -274,9 +274,9 @@ fn connection_exceptions() {
     }
 }
 
-/// After these the next frame cannot be found: nothing more is read.
+/// After these errors the next frame boundary is unknown, so all input is discarded.
 #[test]
-fn lost_frames_make_deaf() {
+fn input_is_discarded_after_a_framing_error() {
     let mut bad_end = publish_method(1, false);
     *bad_end.last_mut().unwrap() = 0;
     let table = [
@@ -305,7 +305,7 @@ fn lost_frames_make_deaf() {
 }
 
 #[test]
-fn a_message_over_the_limit_ends_its_channel_alone() {
+fn oversized_message_closes_only_its_channel() {
     let config = SessionConfig {
         message_bytes_max: 10,
         ..SessionConfig::default()
@@ -328,7 +328,7 @@ fn a_message_over_the_limit_ends_its_channel_alone() {
             if *closed == key(1) && *channel == key(2)),
         "{kinds:?}"
     );
-    // Both close at once: theirs is answered, and ours stays to be answered.
+    // Both sides close at once: the broker sends close-ok, and still expects the client's.
     assert_eq!(
         broker.receive(&channel_close(1)),
         [(1, "channel.close-ok".to_owned())]
@@ -338,7 +338,7 @@ fn a_message_over_the_limit_ends_its_channel_alone() {
 }
 
 #[test]
-fn a_channel_is_not_opened_again_before_its_error_is_answered() {
+fn channel_cannot_be_reopened_before_close_ok() {
     let mut broker = Broker::open();
     let refusal = Refusal::NoQueueDeclared;
     broker.output(
@@ -390,7 +390,7 @@ fn a_refused_channel_is_ignored_until_close_ok() {
 #[test]
 fn a_close_sent_before_the_refusal_was_seen_is_answered() {
     let mut broker = Broker::open();
-    // Executed by the driver after both were parsed: refused, then closed.
+    // The driver executes a refused request and then the close, after both were parsed.
     let refusal = Refusal::NoQueueDeclared;
     let mut out = Vec::new();
     broker
@@ -412,7 +412,7 @@ fn a_close_sent_before_the_refusal_was_seen_is_answered() {
 }
 
 #[test]
-fn what_was_sent_behind_a_close_is_ignored_until_it_is_answered() {
+fn frames_after_channel_close_are_ignored_until_close_ok() {
     let mut broker = Broker::open();
     let behind = [
         publish(1, b"abc", 2),
@@ -423,7 +423,7 @@ fn what_was_sent_behind_a_close_is_ignored_until_it_is_answered() {
     let said = broker.receive(&[channel_close(1), behind.clone()].concat());
     assert_eq!(texts(&said), ["channel.close-ok"]);
     assert_eq!(broker.commands.len(), 1);
-    // Now the client can know.
+    // The client has received close-ok, so the same frames are now an error.
     let said = broker.receive(&behind);
     let words = "connection.close 504 CHANNEL_ERROR - expected 'channel.open' [60.40]";
     assert_eq!(texts(&said), [words]);
@@ -462,7 +462,7 @@ fn a_hard_refusal_ends_the_connection() {
 }
 
 #[test]
-fn channels_are_counted() {
+fn channel_max_is_enforced() {
     let mut broker = Broker::new(SessionConfig::default());
     broker.receive(
         &[
@@ -482,7 +482,7 @@ fn channels_are_counted() {
 }
 
 #[test]
-fn incomplete_messages_are_bounded_together() {
+fn total_size_of_incomplete_messages_is_limited() {
     let config = SessionConfig {
         message_bytes_max: 1000,
         assembling_bytes_max: 2500,
@@ -514,7 +514,7 @@ fn incomplete_messages_are_bounded_together() {
 }
 
 #[test]
-fn property_lists_of_incomplete_messages_count() {
+fn properties_count_towards_the_incomplete_message_limit() {
     const LIST_BYTES: u64 = 100_000;
     let config = SessionConfig {
         message_bytes_max: 1000,
@@ -539,7 +539,7 @@ fn property_lists_of_incomplete_messages_count() {
 }
 
 #[test]
-fn one_message_comes_in_whatever_its_property_list_takes() {
+fn single_message_may_exceed_the_incomplete_message_limit() {
     let config = SessionConfig {
         message_bytes_max: 1000,
         assembling_bytes_max: 1000,
@@ -561,7 +561,7 @@ fn one_message_comes_in_whatever_its_property_list_takes() {
     assert_eq!(broker.commands.len(), 1);
 }
 
-/// A publish up to its header, with a property list of about so many bytes.
+/// Encodes a publish up to its content header, with about `list_bytes` of properties.
 fn long_header(channel: u16, list_bytes: u64, body_bytes: u64) -> Vec<u8> {
     let length = u32::try_from(list_bytes).unwrap();
     // Only the headers table, of one long string.
@@ -579,7 +579,7 @@ fn long_header(channel: u16, list_bytes: u64, body_bytes: u64) -> Vec<u8> {
 }
 
 #[test]
-fn what_the_session_answers_itself() {
+fn session_answers_access_request_and_flow_itself() {
     let access = AccessRequest {
         realm: b"/data",
         exclusive: false,
@@ -596,7 +596,7 @@ fn what_the_session_answers_itself() {
     assert_eq!(answer(&flow), [(1, "channel.flow-ok".to_owned())]);
 }
 
-/// The slack that RabbitMQ grants: a payload as long as the frame may be.
+/// As in RabbitMQ, the payload alone may be as large as `frame_max`.
 #[test]
 fn a_frame_may_be_eight_bytes_too_long() {
     let most = 131_072 - FRAME_OVERHEAD_BYTES;

@@ -1,4 +1,4 @@
-//! A whole conversation of one side, at once and in pieces; what reads is written and reads again.
+//! Fuzzes the codec: decoding must not depend on the split, and decoded packets must round-trip.
 #![no_main]
 
 #[path = "../../tests/mqtt/walk.rs"]

@@ -1,4 +1,4 @@
-//! CONNECT (§3.1), the packet that says what the others are.
+//! CONNECT (§3.1), which determines the protocol version of all later packets.
 //!
 //! ```text
 //! protocol name │ level │ flags │ keep alive │ [properties] │ client identifier │
@@ -18,45 +18,46 @@ use super::text::check_text;
 use super::topic::TopicName;
 use super::violation::{Rule, Violation};
 
-/// What a client begins with.
+/// A CONNECT packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Connect<'a> {
-    /// What all later packets are read and written as.
+    /// The protocol version of the connection.
     pub version: Version,
     /// The top bit of the protocol level, with which mosquitto marks a bridge.
     pub is_bridge: bool,
-    /// Clean start (§3.1.2.4); before 5.0 clean session: it ends with the connection too.
+    /// Clean Start (§3.1.2.4). Before 5.0 this is Clean Session, which also ends the session when
+    /// the connection closes.
     pub clean_start: bool,
-    /// Seconds; 0 is none (§3.1.2.10).
+    /// The keep alive in seconds; 0 disables it (§3.1.2.10).
     pub keep_alive_s: u16,
-    /// Empty before 5.0.
+    /// The properties; empty before 5.0.
     pub properties: Properties<'a>,
-    /// UTF-8; may be empty (§3.1.3.1), which is the session's to judge.
+    /// UTF-8; may be empty (§3.1.3.1). The session decides whether to allow that.
     pub client_id: &'a [u8],
-    /// §3.1.2.5.
+    /// The will message (§3.1.2.5).
     pub will: Option<Will<'a>>,
-    /// UTF-8.
+    /// The user name, in UTF-8.
     pub user_name: Option<&'a [u8]>,
-    /// Any bytes. Before 5.0 only with a user name (MQTT 3.1.1 MQTT-3.1.2-22).
+    /// The password. Before 5.0 it requires a user name (MQTT 3.1.1 MQTT-3.1.2-22).
     pub password: Option<&'a [u8]>,
 }
 
-/// The message that is published when the connection ends badly.
+/// The will message, which is published if the connection closes abnormally.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Will<'a> {
-    /// §3.1.2.6.
+    /// Will QoS (§3.1.2.6).
     pub qos: Qos,
-    /// §3.1.2.7.
+    /// Will Retain (§3.1.2.7).
     pub retain: bool,
-    /// Empty before 5.0.
+    /// The properties; empty before 5.0.
     pub properties: Properties<'a>,
-    /// Never [`TopicName::ALIASED`].
+    /// The will topic; never [`TopicName::ALIASED`].
     pub topic: TopicName<'a>,
-    /// Any bytes.
+    /// The payload.
     pub payload: &'a [u8],
 }
 
-/// In the protocol level.
+/// The bit of the protocol level that marks a bridge.
 pub(super) const BRIDGE: u8 = 0b1000_0000;
 
 pub(super) const CLEAN_START: u8 = 0b0000_0010;
@@ -65,11 +66,11 @@ pub(super) const WILL_RETAIN: u8 = 0b0010_0000;
 pub(super) const PASSWORD: u8 = 0b0100_0000;
 pub(super) const USER_NAME: u8 = 0b1000_0000;
 
-/// The first packet.
+/// Decodes the first packet of a connection.
 ///
 /// # Errors
-/// Another packet (MQTT-3.1.0-1), another protocol or version ([`Rule::ProtocolName`],
-/// [`Rule::ProtocolLevel`]), or whatever a CONNECT can break.
+/// The packet is not CONNECT (MQTT-3.1.0-1), names an unsupported protocol or version
+/// ([`Rule::ProtocolName`], [`Rule::ProtocolLevel`]), or is otherwise invalid.
 pub fn decode_connect<'a>(
     input: &'a [u8],
     rules: &Rules,
@@ -97,7 +98,7 @@ pub fn decode_connect<'a>(
     Ok(Decoded::Packet(connect, header.packet_bytes()))
 }
 
-/// The version, and whether the client is a bridge. A wrong name is reported before a wrong level.
+/// Reads the protocol version and the bridge flag. A wrong name is reported before a wrong level.
 fn read_version(reader: &mut Reader<'_>) -> Result<(Version, bool), Rule> {
     let name = read_field(reader).map_err(|_| Rule::ProtocolName)?;
     if name != Version::V3_1.protocol_name() && name != Version::V5.protocol_name() {
@@ -153,12 +154,14 @@ fn read_connect<'a>(
     })
 }
 
-/// 3.1 lets clients of its forerunner set the flag of a credential that is not there (3.1 §3.1).
+/// Whether a credential follows. For compatibility with older clients, MQTT 3.1 allows the flag to
+/// be set although the field is missing (3.1 §3.1).
 fn has_credential(flag: u8, reader: &Reader<'_>, version: Version) -> bool {
     flag != 0 && !(version == Version::V3_1 && reader.is_empty())
 }
 
-/// §3.1.2.3. 3.1 has no rule for the lowest bit nor for a will's bits without a will.
+/// Checks the connect flags (§3.1.2.3). MQTT 3.1 does not restrict the reserved bit, or the will
+/// bits when there is no will.
 fn check_flags(flags: u8, version: Version) -> Result<(), Rule> {
     let has_will = flags & WILL != 0;
     if version != Version::V3_1 {

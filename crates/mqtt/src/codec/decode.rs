@@ -1,4 +1,4 @@
-//! Bytes to packets.
+//! Decodes packets.
 
 use menzil_model::wire::Reader;
 
@@ -11,33 +11,33 @@ use super::subscribe::{read_subscribe, read_unsubscribe};
 use super::text::TextPolicy;
 use super::violation::{Rule, Violation};
 
-/// Who sends what is decoded.
+/// The side that sent the bytes being decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Peer {
-    /// We are the server.
+    /// A client sent the bytes.
     #[default]
     Client,
-    /// We are the client.
+    /// A server sent the bytes.
     Server,
 }
 
-/// What is let pass beyond the standard's own rules.
+/// Decoder settings: limits and choices that the standard leaves to the implementation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules {
-    /// Who sends.
+    /// The side that sent the input.
     pub peer: Peer,
-    /// Bytes of a whole packet, its fixed header with it (§3.2.2.3.6).
+    /// The maximum packet size, including the fixed header (§3.2.2.3.6).
     pub packet_bytes_max: u32,
-    /// Levels of topic names and filters, the group of a shared subscription aside.
+    /// The maximum levels in a topic name or filter, not counting a `$share/GROUP/` prefix.
     pub topic_levels_max: u16,
-    /// Well-formed text that is refused.
+    /// The characters allowed in strings.
     pub text: TextPolicy,
-    /// True from a CONNECT with an authentication method on: AUTH may come.
+    /// Whether AUTH packets are allowed, which requires an authentication method in CONNECT.
     pub has_auth: bool,
 }
 
 impl Default for Rules {
-    /// Packets as large as the wire can say, topics of 200 levels, no AUTH.
+    /// No packet size limit beyond the protocol's, at most 200 topic levels, and no AUTH.
     fn default() -> Self {
         Self {
             peer: Peer::Client,
@@ -50,7 +50,7 @@ impl Default for Rules {
 }
 
 impl Rules {
-    /// The place of a PUBLISH's properties.
+    /// Returns the property context of a PUBLISH from this peer.
     #[inline]
     pub(super) fn publish_place(&self) -> Place {
         match self.peer {
@@ -60,25 +60,25 @@ impl Rules {
     }
 }
 
-/// What the start of the input is.
+/// The result of decoding the start of the input.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decoded<T> {
-    /// What was looked for is there, and takes this many bytes.
+    /// The decoded value and the number of bytes consumed.
     Packet(T, usize),
-    /// Not all of it has come: this many bytes from the start are needed before it is worth looking
-    /// again. Of a packet, over 5 it is the whole length.
+    /// The input is incomplete, and must have this many bytes before decoding can progress. For a
+    /// whole packet, a value above 5 is its full length.
     Incomplete(usize),
 }
 
 /// Bytes of the shortest fixed header.
 const HEADER_BYTES_MIN: usize = 2;
 
-/// Takes the first packet of the input apart. Any packet but CONNECT, which is refused
-/// (MQTT-3.1.0-2); for the first one see [`super::decode_connect`].
+/// Decodes the first packet of the input. CONNECT is rejected (MQTT-3.1.0-2): use
+/// [`super::decode_connect`] for the first packet of a connection.
 ///
 /// # Errors
-/// Whatever one packet can break. What the fixed header says is judged before the rest is there: a
-/// packet that is too large is refused by its first bytes.
+/// The packet is invalid. The fixed header is checked before the body arrives, so an oversized
+/// packet is rejected from its first bytes.
 #[inline]
 pub fn decode<'a>(
     input: &'a [u8],
@@ -90,7 +90,7 @@ pub fn decode<'a>(
     if first >> 4 != PacketType::Publish as u8 {
         return decode_other(input, version, rules).map_err(refuse);
     }
-    // Written out, so that a PUBLISH is put together once and where the caller wants it.
+    // Inlined for PUBLISH, so that the result is built once, directly in the caller's memory.
     let Some(header) = fixed_header(input).map_err(refuse)? else {
         return Ok(Decoded::Incomplete(header_bytes_needed(input)));
     };
@@ -123,12 +123,12 @@ fn decode_other<'a>(
     Ok(Decoded::Packet(packet, packet_bytes))
 }
 
-/// How many bytes are needed before it is worth looking for a fixed header that is not whole.
+/// Returns the input length at which to retry decoding an incomplete fixed header.
 pub(super) fn header_bytes_needed(input: &[u8]) -> usize {
     input.len().max(HEADER_BYTES_MIN - 1) + 1
 }
 
-/// What the remaining length alone can break.
+/// Checks the encoding of the remaining length, and the packet size limit.
 #[inline]
 pub(super) fn check_length(
     header: &FixedHeader,
@@ -144,8 +144,9 @@ pub(super) fn check_length(
     Ok(())
 }
 
-/// Type, direction and flags. A wrong direction goes before wrong flags, but for SUBACK and
-/// UNSUBACK, as in mosquitto. 3.1 uses no flags but a PUBLISH's (3.1 §2.1).
+/// Checks the packet type, direction and flags. As in mosquitto, a wrong direction is reported
+/// before wrong flags, except for SUBACK and UNSUBACK. MQTT 3.1 uses flags only in PUBLISH (3.1
+/// §2.1).
 fn check_first(header: &FixedHeader, version: Version, rules: &Rules) -> Result<(), Rule> {
     let packet = PacketType::of(header.first).ok_or(Rule::ReservedType)?;
     if packet == PacketType::Auth {
@@ -215,7 +216,7 @@ fn is_of_server(packet: PacketType, version: Version) -> bool {
     }
 }
 
-/// Any packet but CONNECT and PUBLISH, whose fixed header is right.
+/// Reads the body of a packet whose fixed header has been validated.
 fn read_other<'a>(
     first: u8,
     reader: &mut Reader<'a>,
@@ -250,7 +251,7 @@ fn read_other<'a>(
     }
 }
 
-/// §3.2.
+/// Reads CONNACK (§3.2).
 fn read_conn_ack<'a>(
     reader: &mut Reader<'a>,
     version: Version,
@@ -273,7 +274,8 @@ fn read_conn_ack<'a>(
     })
 }
 
-/// §3.4 to §3.7. Reason and properties may be left out where they say nothing.
+/// Reads PUBACK, PUBREC, PUBREL or PUBCOMP (§3.4 to §3.7). The reason code and properties are
+/// optional.
 fn read_ack<'a>(
     packet: PacketType,
     reader: &mut Reader<'a>,
@@ -292,7 +294,7 @@ fn read_ack<'a>(
     Ok(ack)
 }
 
-/// §3.9 and §3.11.
+/// Reads SUBACK or UNSUBACK (§3.9, §3.11).
 fn read_sub_ack<'a>(
     packet: PacketType,
     reader: &mut Reader<'a>,
@@ -325,7 +327,7 @@ fn read_sub_ack<'a>(
     })
 }
 
-/// §3.14.
+/// Reads DISCONNECT (§3.14).
 fn read_disconnect<'a>(
     reader: &mut Reader<'a>,
     version: Version,
@@ -345,8 +347,8 @@ fn read_disconnect<'a>(
     Ok(disconnect)
 }
 
-/// §3.15. It may be left empty only where it says success, and then there is no method, which it
-/// must have (§3.15.2.2.2): so it never may.
+/// Reads AUTH (§3.15). The standard allows an empty body for success, but also requires an
+/// authentication method (§3.15.2.2.2), so an empty body is rejected.
 fn read_auth<'a>(reader: &mut Reader<'a>, rules: &Rules) -> Result<Auth<'a>, Rule> {
     if reader.is_empty() {
         return Err(Rule::AuthWithoutMethod);
@@ -366,7 +368,7 @@ fn reason(code: u8, packet: PacketType, rules: &Rules) -> Result<ReasonCode, Rul
         .ok_or(Rule::ReasonUnknown(code))
 }
 
-/// Properties behind their length; none before 5.0.
+/// Reads length-prefixed properties. Versions before 5.0 have none.
 #[inline]
 pub(super) fn read_properties<'a>(
     reader: &mut Reader<'a>,
@@ -389,7 +391,7 @@ pub(super) fn read_packet_id(reader: &mut Reader<'_>) -> Result<PacketId, Rule> 
     PacketId::new(read_u16(reader)?).ok_or(Rule::PacketIdZero)
 }
 
-/// Bytes behind their length (§1.5.4, §1.5.6).
+/// Reads a length-prefixed string or binary field (§1.5.4, §1.5.6).
 #[inline]
 pub(super) fn read_field<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Rule> {
     let length = read_u16(reader)?;

@@ -1,4 +1,4 @@
-//! Packets to bytes. Everything is appended to a buffer of the caller's.
+//! Encodes packets by appending them to the caller's buffer.
 
 use menzil_model::wire::Writer;
 
@@ -13,19 +13,19 @@ use super::reason::ReasonCode;
 use super::subscribe::{Subscribe, Subscription, Unsubscribe};
 use super::topic::TopicFilter;
 
-/// The packet would be larger than it may be; nothing was appended.
+/// The packet would exceed the size limit, so nothing was appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Oversize {
-    /// Bytes of the whole packet; without its fixed header where not even that can say it.
+    /// The packet size. It excludes the fixed header if the remaining length cannot be encoded.
     pub packet_bytes: usize,
 }
 
 impl Packet<'_> {
-    /// Appends the packet; how many bytes it has. Reason and properties are left out where they say
-    /// nothing, and before 5.0.
+    /// Appends the packet and returns its size. The reason code and properties are omitted if they
+    /// have default values, and before 5.0.
     ///
     /// # Errors
-    /// Longer than a remaining length can say.
+    /// The packet exceeds the maximum remaining length.
     pub fn encode(&self, version: Version, out: &mut Vec<u8>) -> Result<usize, Oversize> {
         match self {
             Self::ConnAck(packet) => packet.encode(version, out),
@@ -45,11 +45,12 @@ impl Packet<'_> {
         }
     }
 
-    /// The same within the receiver's Maximum Packet Size (§3.1.2.11.4): a reason string and user
-    /// properties are left out where they alone make it too large (MQTT-3.2.2-19 and its like).
+    /// Like [`Packet::encode`], but respects the receiver's Maximum Packet Size (§3.1.2.11.4). The
+    /// reason string and user properties are omitted if that makes the packet fit (MQTT-3.2.2-19
+    /// and similar clauses).
     ///
     /// # Errors
-    /// It is too large without them too. A PUBLISH is never changed.
+    /// The packet is too large even without them. A PUBLISH is never changed.
     pub fn encode_within(
         &self,
         version: Version,
@@ -70,7 +71,7 @@ impl Packet<'_> {
             .encode_within(version, packet_bytes_max, out)
     }
 
-    /// Those of packets that answer.
+    /// Returns the properties of packet types whose diagnostic properties may be omitted.
     fn properties(&self) -> Option<Properties<'_>> {
         match self {
             Self::ConnAck(of) => Some(of.properties),
@@ -128,10 +129,10 @@ impl Properties<'_> {
 }
 
 impl Connect<'_> {
-    /// Appends the packet; how many bytes it has.
+    /// Appends the packet and returns its size.
     ///
     /// # Errors
-    /// Longer than a remaining length can say.
+    /// The packet exceeds the maximum remaining length.
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<usize, Oversize> {
         put_packet(out, PacketType::Connect.first_byte(), |out| {
             put_field(out, self.version.protocol_name());
@@ -164,10 +165,10 @@ impl Connect<'_> {
 }
 
 impl ConnAck<'_> {
-    /// Appends the packet; how many bytes it has.
+    /// Appends the packet and returns its size.
     ///
     /// # Errors
-    /// Longer than a remaining length can say.
+    /// The packet exceeds the maximum remaining length.
     pub fn encode(&self, version: Version, out: &mut Vec<u8>) -> Result<usize, Oversize> {
         put_packet(out, PacketType::ConnAck.first_byte(), |out| {
             out.put_u8(u8::from(self.is_session_present));
@@ -178,10 +179,10 @@ impl ConnAck<'_> {
 }
 
 impl Publish<'_> {
-    /// Appends the packet with its payload; how many bytes it has.
+    /// Appends the packet, including its payload, and returns its size.
     ///
     /// # Errors
-    /// Longer than a remaining length can say.
+    /// The packet exceeds the maximum remaining length.
     pub fn encode(&self, version: Version, out: &mut Vec<u8>) -> Result<usize, Oversize> {
         debug_assert_eq!(self.packet_id.is_some(), self.qos.number() > 0);
         let properties = self.properties.as_bytes();
@@ -202,7 +203,7 @@ impl Publish<'_> {
     }
 }
 
-/// What the head of a PUBLISH is made of.
+/// The fields of a PUBLISH before its payload.
 #[derive(Clone, Copy)]
 pub(super) struct PublishParts<'a> {
     pub(super) version: Version,
@@ -212,7 +213,8 @@ pub(super) struct PublishParts<'a> {
     pub(super) payload_bytes: usize,
 }
 
-/// Appends all up to the payload, with room for that; where the packet identifier would stand.
+/// Appends a PUBLISH up to its payload and reserves space for the payload. Returns the offset of
+/// the packet identifier.
 pub(super) fn put_publish_head(
     out: &mut Vec<u8>,
     first: u8,
@@ -253,10 +255,10 @@ pub(super) fn put_publish_head(
 }
 
 impl Ack<'_> {
-    /// Appends it as a packet of that type; how many bytes it has.
+    /// Appends the acknowledgement as packet type `packet` and returns its size.
     ///
     /// # Errors
-    /// Longer than a remaining length can say.
+    /// The packet exceeds the maximum remaining length.
     #[inline]
     pub fn encode(
         &self,
@@ -281,10 +283,10 @@ impl Ack<'_> {
 }
 
 impl SubAck<'_> {
-    /// Appends it as a packet of that type; how many bytes it has.
+    /// Appends the acknowledgement as packet type `packet` and returns its size.
     ///
     /// # Errors
-    /// Longer than a remaining length can say.
+    /// The packet exceeds the maximum remaining length.
     pub fn encode(
         &self,
         packet: PacketType,
@@ -302,20 +304,20 @@ impl SubAck<'_> {
 }
 
 impl Subscribe<'_> {
-    /// Appends the packet; how many bytes it has.
+    /// Appends the packet and returns its size.
     ///
     /// # Errors
-    /// Longer than a remaining length can say.
+    /// The packet exceeds the maximum remaining length.
     pub fn encode(&self, version: Version, out: &mut Vec<u8>) -> Result<usize, Oversize> {
         let all = self.subscriptions.iter();
         subscribe(self.packet_id, &self.properties, all, version, out)
     }
 }
 
-/// Appends a SUBSCRIBE; how many bytes it has.
+/// Appends a SUBSCRIBE and returns its size.
 ///
 /// # Errors
-/// Longer than a remaining length can say.
+/// The packet exceeds the maximum remaining length.
 pub fn subscribe<'a>(
     packet_id: PacketId,
     properties: &Properties<'_>,
@@ -333,20 +335,20 @@ pub fn subscribe<'a>(
 }
 
 impl Unsubscribe<'_> {
-    /// Appends the packet; how many bytes it has.
+    /// Appends the packet and returns its size.
     ///
     /// # Errors
-    /// Longer than a remaining length can say.
+    /// The packet exceeds the maximum remaining length.
     pub fn encode(&self, version: Version, out: &mut Vec<u8>) -> Result<usize, Oversize> {
         let all = self.filters.iter();
         unsubscribe(self.packet_id, &self.properties, all, version, out)
     }
 }
 
-/// Appends an UNSUBSCRIBE; how many bytes it has.
+/// Appends an UNSUBSCRIBE and returns its size.
 ///
 /// # Errors
-/// Longer than a remaining length can say.
+/// The packet exceeds the maximum remaining length.
 pub fn unsubscribe<'a>(
     packet_id: PacketId,
     properties: &Properties<'_>,
@@ -364,10 +366,10 @@ pub fn unsubscribe<'a>(
 }
 
 impl Disconnect<'_> {
-    /// Appends the packet; how many bytes it has.
+    /// Appends the packet and returns its size.
     ///
     /// # Errors
-    /// Longer than a remaining length can say.
+    /// The packet exceeds the maximum remaining length.
     pub fn encode(&self, version: Version, out: &mut Vec<u8>) -> Result<usize, Oversize> {
         let is_short = self.reason == ReasonCode::Success && self.properties.is_empty();
         if is_short || !version.is_5() {
@@ -383,10 +385,10 @@ impl Disconnect<'_> {
 }
 
 impl Auth<'_> {
-    /// Appends the packet, which 5.0 alone has; how many bytes it has.
+    /// Appends the packet, which exists only in 5.0, and returns its size.
     ///
     /// # Errors
-    /// Longer than a remaining length can say.
+    /// The packet exceeds the maximum remaining length.
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<usize, Oversize> {
         put_packet(out, PacketType::Auth.first_byte(), |out| {
             out.put_u8(self.reason.number());
@@ -400,8 +402,8 @@ fn put_empty(packet: PacketType, out: &mut Vec<u8>) -> usize {
     2
 }
 
-/// Appends a packet whose body `write` appends. The length takes one byte mostly; where it takes
-/// more, the body makes room.
+/// Appends a packet whose body `write` produces. One byte is reserved for the remaining length; the
+/// body is moved if the length needs more.
 fn put_packet(
     out: &mut Vec<u8>,
     first: u8,
@@ -433,7 +435,7 @@ fn put_packet(
     Ok(out.len() - start)
 }
 
-/// Appends properties behind their length; nothing before 5.0.
+/// Appends length-prefixed properties. Does nothing before 5.0.
 fn put_properties(out: &mut Vec<u8>, version: Version, properties: &Properties<'_>) {
     if version.is_5() {
         out.put_varint(properties.as_bytes().len() as u64);
@@ -441,7 +443,7 @@ fn put_properties(out: &mut Vec<u8>, version: Version, properties: &Properties<'
     }
 }
 
-/// Appends bytes behind their length; what is past 65,535 is cut.
+/// Appends a length-prefixed field, truncated to 65,535 bytes.
 #[inline]
 pub(super) fn put_field(out: &mut Vec<u8>, bytes: &[u8]) {
     let length = u16::try_from(bytes.len()).unwrap_or(u16::MAX);
@@ -449,7 +451,7 @@ pub(super) fn put_field(out: &mut Vec<u8>, bytes: &[u8]) {
     out.put(bytes.get(..usize::from(length)).unwrap_or(bytes));
 }
 
-/// Bytes of a variable byte integer.
+/// Returns the encoded size of a variable byte integer.
 #[inline]
 pub(super) fn integer_bytes(value: usize) -> usize {
     match value {

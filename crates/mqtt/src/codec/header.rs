@@ -4,26 +4,26 @@ use menzil_model::wire::Reader;
 
 use super::violation::Rule;
 
-/// The most that a remaining length may say (§1.5.5): four bytes of seven bits.
+/// The maximum remaining length (§1.5.5): four bytes of seven bits each.
 pub const REMAINING_BYTES_MAX: u32 = 268_435_455;
 
 /// Packet types (§2.1.2). 0 is reserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum PacketType {
-    /// Client to server, the first.
+    /// Client to server: connection request.
     Connect = 1,
-    /// Server to client, the answer to it.
+    /// Server to client: reply to CONNECT.
     ConnAck = 2,
-    /// Both ways: a message.
+    /// Both directions: a message.
     Publish = 3,
-    /// Both ways: QoS 1 is through.
+    /// Both directions: completes a QoS 1 delivery.
     PubAck = 4,
-    /// Both ways: QoS 2, received.
+    /// Both directions: a QoS 2 message was received.
     PubRec = 5,
-    /// Both ways: QoS 2, released.
+    /// Both directions: a QoS 2 message is released.
     PubRel = 6,
-    /// Both ways: QoS 2 is through.
+    /// Both directions: completes a QoS 2 delivery.
     PubComp = 7,
     /// Client to server.
     Subscribe = 8,
@@ -37,14 +37,14 @@ pub enum PacketType {
     PingReq = 12,
     /// Server to client.
     PingResp = 13,
-    /// From the client; in 5.0 both ways.
+    /// Client to server; both directions in 5.0.
     Disconnect = 14,
-    /// Both ways, 5.0 alone.
+    /// Both directions; 5.0 only.
     Auth = 15,
 }
 
 impl PacketType {
-    /// The type in the upper half of a packet's first byte.
+    /// Reads the packet type from the high four bits of the first byte.
     #[inline]
     pub fn of(first: u8) -> Option<Self> {
         Some(match first >> 4 {
@@ -67,7 +67,7 @@ impl PacketType {
         })
     }
 
-    /// What the lower half of the first byte has to be (§2.1.3); a PUBLISH has its own.
+    /// Returns the required low four bits of the first byte (§2.1.3). PUBLISH has variable flags.
     #[inline]
     pub fn flags(self) -> u8 {
         match self {
@@ -87,13 +87,13 @@ impl PacketType {
         }
     }
 
-    /// First byte of a packet of that type that is no PUBLISH.
+    /// Returns the first byte of a packet of this type. Does not apply to PUBLISH.
     #[inline]
     pub fn first_byte(self) -> u8 {
         (self as u8) << 4 | self.flags()
     }
 
-    /// The standard's name, in capitals.
+    /// Returns the packet type's name in the standard, such as `CONNECT`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Connect => "CONNECT",
@@ -115,16 +115,16 @@ impl PacketType {
     }
 }
 
-/// What every packet begins with.
+/// The fixed header that starts every packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FixedHeader {
     /// Type and flags.
     pub first: u8,
-    /// Bytes of the packet behind the fixed header.
+    /// The number of bytes after the fixed header.
     pub remaining_bytes: u32,
     /// Bytes of the fixed header, 2 to 5.
     pub header_bytes: usize,
-    /// False where the remaining length could be shorter, which 5.0 forbids (MQTT-1.5.5-1).
+    /// Whether the remaining length is minimally encoded, as 5.0 requires (MQTT-1.5.5-1).
     pub is_minimal: bool,
 }
 
@@ -136,10 +136,10 @@ impl FixedHeader {
     }
 }
 
-/// The fixed header at the start of the input, `None` where it has not all come.
+/// Decodes the fixed header at the start of the input, or returns `None` if it is incomplete.
 ///
 /// # Errors
-/// A remaining length of more than four bytes (§1.5.5).
+/// The remaining length has more than four bytes (§1.5.5).
 #[inline]
 pub fn fixed_header(input: &[u8]) -> Result<Option<FixedHeader>, Rule> {
     let Some((&first, rest)) = input.split_first() else {
@@ -174,18 +174,18 @@ fn long_header(first: u8, rest: &[u8]) -> Result<Option<FixedHeader>, Rule> {
     }))
 }
 
-/// Why no variable byte integer is there.
+/// An error in decoding a variable byte integer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NoInteger {
-    /// The bytes end before it does.
+    /// The input ends inside the integer.
     Truncated,
     /// The fourth byte is not the last.
     TooLong,
-    /// The last byte adds nothing to this value of that many bytes.
+    /// The encoding is longer than necessary. Holds the value and its encoded size.
     NotMinimal(u32, usize),
 }
 
-/// The variable byte integer at the start and its bytes (§1.5.5).
+/// Decodes a variable byte integer (§1.5.5). Returns its value and encoded size.
 #[inline]
 pub(super) fn integer(bytes: &[u8]) -> Result<(u32, usize), NoInteger> {
     match bytes.first() {
@@ -211,7 +211,7 @@ fn long_integer(bytes: &[u8]) -> Result<(u32, usize), NoInteger> {
     }
 }
 
-/// Takes a variable byte integer of a packet's inside.
+/// Reads a variable byte integer in a packet's body.
 #[inline]
 pub(super) fn read_integer(reader: &mut Reader<'_>) -> Result<u32, Rule> {
     let (value, length) = integer(reader.rest()).map_err(|why| match why {
@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_length_takes_one_to_four_bytes_and_the_fewest() {
+    fn variable_byte_integer_is_minimal_and_at_most_four_bytes() {
         let of = |bytes: &[u8]| integer(bytes);
         assert_eq!(of(&[0x7F]), Ok((127, 1)));
         assert_eq!(of(&[0x80, 0x01]), Ok((128, 2)));
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_type_is_its_number() {
+    fn packet_types_round_trip() {
         for number in 1..16 {
             let packet = PacketType::of(number << 4).unwrap();
             assert_eq!(packet as u8, number);

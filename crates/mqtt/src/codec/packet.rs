@@ -1,4 +1,4 @@
-//! Packets in the bytes they came in.
+//! Packet types, which borrow from the input buffer.
 
 use std::num::NonZeroU16;
 
@@ -8,7 +8,7 @@ use super::publish::Publish;
 use super::reason::ReasonCode;
 use super::subscribe::{Subscribe, Unsubscribe};
 
-/// What a connection speaks, from its CONNECT on.
+/// The protocol version, which CONNECT selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Version {
     /// `MQIsdp`, level 3.
@@ -20,7 +20,7 @@ pub enum Version {
 }
 
 impl Version {
-    /// All, the oldest first.
+    /// All versions, oldest first.
     pub const ALL: [Self; 3] = [Self::V3_1, Self::V3_1_1, Self::V5];
 
     /// The protocol level in CONNECT (§3.1.2.2).
@@ -40,7 +40,7 @@ impl Version {
         }
     }
 
-    /// True where packets have reason codes and properties.
+    /// Whether this is MQTT 5.0, which has reason codes and properties.
     #[inline]
     pub fn is_5(self) -> bool {
         self == Self::V5
@@ -52,7 +52,7 @@ impl Version {
 pub struct PacketId(NonZeroU16);
 
 impl PacketId {
-    /// `None` for 0.
+    /// Returns `None` for 0, which is not a valid packet identifier.
     #[inline]
     pub fn new(number: u16) -> Option<Self> {
         NonZeroU16::new(number).map(Self)
@@ -68,38 +68,38 @@ impl PacketId {
 /// Any packet but CONNECT, which [`super::decode_connect`] reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Packet<'a> {
-    /// §3.2.
+    /// CONNACK (§3.2).
     ConnAck(ConnAck<'a>),
-    /// §3.3.
+    /// PUBLISH (§3.3).
     Publish(Publish<'a>),
-    /// §3.4.
+    /// PUBACK (§3.4).
     PubAck(Ack<'a>),
-    /// §3.5.
+    /// PUBREC (§3.5).
     PubRec(Ack<'a>),
-    /// §3.6.
+    /// PUBREL (§3.6).
     PubRel(Ack<'a>),
-    /// §3.7.
+    /// PUBCOMP (§3.7).
     PubComp(Ack<'a>),
-    /// §3.8.
+    /// SUBSCRIBE (§3.8).
     Subscribe(Subscribe<'a>),
-    /// §3.9.
+    /// SUBACK (§3.9).
     SubAck(SubAck<'a>),
-    /// §3.10.
+    /// UNSUBSCRIBE (§3.10).
     Unsubscribe(Unsubscribe<'a>),
-    /// §3.11.
+    /// UNSUBACK (§3.11).
     UnsubAck(SubAck<'a>),
-    /// §3.12.
+    /// PINGREQ (§3.12).
     PingReq,
-    /// §3.13.
+    /// PINGRESP (§3.13).
     PingResp,
-    /// §3.14.
+    /// DISCONNECT (§3.14).
     Disconnect(Disconnect<'a>),
-    /// §3.15.
+    /// AUTH (§3.15).
     Auth(Auth<'a>),
 }
 
 impl Packet<'_> {
-    /// Its type.
+    /// Returns the packet type.
     pub fn packet_type(&self) -> PacketType {
         match self {
             Self::ConnAck(_) => PacketType::ConnAck,
@@ -123,17 +123,17 @@ impl Packet<'_> {
 /// The answer to CONNECT (§3.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnAck<'a> {
-    /// A session was there. Never with an error (MQTT-3.2.2-6).
+    /// Whether an existing session was resumed. Always false with an error (MQTT-3.2.2-6).
     pub is_session_present: bool,
-    /// A [`ReasonCode`] in 5.0, before it a return code from 0 to 5
-    /// ([`ConnAck::return_code`]).
+    /// A [`ReasonCode`] in 5.0, or a return code from 0 to 5 in earlier versions (see
+    /// [`ConnAck::return_code`]).
     pub code: u8,
-    /// Empty before 5.0.
+    /// The properties; empty before 5.0.
     pub properties: Properties<'a>,
 }
 
 impl ConnAck<'_> {
-    /// The return code of 3.1.1 §3.2.2.3 that comes next to a reason code of 5.0.
+    /// Maps a 5.0 reason code to the closest return code of MQTT 3.1.1 §3.2.2.3.
     pub fn return_code(reason: ReasonCode) -> u8 {
         const CODES: [(ReasonCode, u8); 6] = [
             (ReasonCode::Success, 0),
@@ -148,22 +148,22 @@ impl ConnAck<'_> {
     }
 }
 
-/// What no other return code says.
+/// The return code used when no other applies.
 const SERVER_UNAVAILABLE: u8 = 3;
 
 /// PUBACK, PUBREC, PUBREL or PUBCOMP (§3.4 to §3.7).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack<'a> {
-    /// Of the PUBLISH.
+    /// The packet identifier of the PUBLISH.
     pub packet_id: PacketId,
-    /// [`ReasonCode::Success`] before 5.0, and where it was left out.
+    /// The reason code; [`ReasonCode::Success`] if it was omitted, and before 5.0.
     pub reason: ReasonCode,
-    /// Empty before 5.0.
+    /// The properties; empty before 5.0.
     pub properties: Properties<'a>,
 }
 
 impl Ack<'_> {
-    /// One that says only that it worked.
+    /// Creates a successful acknowledgement without properties.
     #[inline]
     pub fn success(packet_id: PacketId) -> Self {
         Self {
@@ -177,29 +177,29 @@ impl Ack<'_> {
 /// SUBACK or UNSUBACK (§3.9, §3.11).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SubAck<'a> {
-    /// Of the request.
+    /// The packet identifier of the request.
     pub packet_id: PacketId,
-    /// Empty before 5.0.
+    /// The properties; empty before 5.0.
     pub properties: Properties<'a>,
     /// A [`ReasonCode`] for each filter, in order. Before 5.0: 0, 1, 2 or 0x80 in SUBACK, none in
     /// UNSUBACK.
     pub codes: &'a [u8],
 }
 
-/// The end of a connection (§3.14).
+/// DISCONNECT (§3.14).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Disconnect<'a> {
-    /// [`ReasonCode::Success`] before 5.0, and where it was left out.
+    /// The reason code; [`ReasonCode::Success`] if it was omitted, and before 5.0.
     pub reason: ReasonCode,
-    /// Empty before 5.0.
+    /// The properties; empty before 5.0.
     pub properties: Properties<'a>,
 }
 
 /// A step of an authentication (§3.15).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Auth<'a> {
-    /// Success, continue or (a client's) re-authenticate.
+    /// Success, Continue authentication, or (from a client) Re-authenticate.
     pub reason: ReasonCode,
-    /// The method is among them.
+    /// The properties, which include the authentication method.
     pub properties: Properties<'a>,
 }

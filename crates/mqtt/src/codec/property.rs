@@ -1,7 +1,7 @@
-//! Properties (§2.2.2): what 5.0 adds to packets.
+//! MQTT 5.0 properties (§2.2.2).
 //!
-//! They are kept as the bytes that came. A check walks them once; whoever needs one walks again.
-//! That is cheap, since most packets have none, and it keeps order and duplicates.
+//! Properties stay in their encoded form. They are validated once, and each lookup scans them
+//! again. This is cheap because most packets have none, and it preserves order and duplicates.
 
 mod check;
 mod id;
@@ -18,48 +18,48 @@ use id::Kind;
 pub use id::{Place, PropertyId};
 pub use list::{Property, PropertyList};
 
-/// Properties that were checked for their packet. The default is none.
+/// Validated properties of a packet. The default is empty.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Properties<'a> {
     bytes: &'a [u8],
-    /// A bit for each identifier that is there.
+    /// A bit set of the property identifiers present.
     seen: u64,
 }
 
 impl<'a> Properties<'a> {
-    /// None.
+    /// An empty set of properties.
     pub const EMPTY: Self = Self {
         bytes: &[],
         seen: 0,
     };
 
-    /// Checks properties without their length.
+    /// Validates encoded properties, given without their length prefix.
     ///
     /// # Errors
-    /// They do not read, or may not stand there.
+    /// A property is malformed or not allowed in `place`.
     pub fn parse(bytes: &'a [u8], place: Place, policy: TextPolicy) -> Result<Self, Rule> {
         check(bytes, place, policy)
     }
 
-    /// As they came, without their length.
+    /// Returns the encoded properties without their length prefix.
     #[inline]
     pub fn as_bytes(&self) -> &'a [u8] {
         self.bytes
     }
 
-    /// True where there are none.
+    /// Whether there are no properties.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
 
-    /// True where that one is there.
+    /// Whether the property is present.
     #[inline]
     pub fn has(&self, id: PropertyId) -> bool {
         self.seen & id.bit() != 0
     }
 
-    /// All, in order, with duplicates.
+    /// Iterates over all properties in order, including duplicates.
     #[inline]
     pub fn iter(&self) -> PropertiesIter<'a> {
         PropertiesIter {
@@ -67,7 +67,7 @@ impl<'a> Properties<'a> {
         }
     }
 
-    /// The first of that identifier.
+    /// Returns the first property with this identifier.
     pub fn find(&self, id: PropertyId) -> Option<Property<'a>> {
         if !self.has(id) {
             return None;
@@ -75,8 +75,8 @@ impl<'a> Properties<'a> {
         self.iter().find(|property| property.id() == id)
     }
 
-    /// The number that the property of that identifier has; 0 or 1 for Booleans. `None` where it is
-    /// not there or is no number.
+    /// Returns the value of a numeric property (0 or 1 for a Boolean), or `None` if the property is
+    /// absent or not numeric.
     pub fn number(&self, id: PropertyId) -> Option<u32> {
         match self.find(id)? {
             Property::Flag(_, value) => Some(u32::from(value)),
@@ -86,7 +86,7 @@ impl<'a> Properties<'a> {
         }
     }
 
-    /// The string or binary data that the property of that identifier has.
+    /// Returns the value of a string or binary property.
     pub fn bytes(&self, id: PropertyId) -> Option<&'a [u8]> {
         match self.find(id)? {
             Property::Text(_, value) | Property::Binary(_, value) => Some(value),
@@ -116,8 +116,9 @@ impl<'a> Properties<'a> {
         })
     }
 
-    /// Appends those that a message takes along to its subscribers (§3.3.2.3): not its expiry, which
-    /// is written anew, its alias, its subscription identifiers, nor a will's delay.
+    /// Appends the properties that are forwarded to subscribers (§3.3.2.3). This excludes the
+    /// message expiry, which is recomputed, the topic alias, subscription identifiers and the will
+    /// delay.
     pub fn write_forwarded(&self, out: &mut Vec<u8>) {
         if self.seen & STAYS_BEHIND == 0 {
             out.extend_from_slice(self.bytes);
@@ -140,13 +141,13 @@ impl<'a> IntoIterator for &Properties<'a> {
     }
 }
 
-/// See [`Properties::write_forwarded`].
+/// The properties that [`Properties::write_forwarded`] omits.
 const STAYS_BEHIND: u64 = PropertyId::MessageExpiryInterval.bit()
     | PropertyId::TopicAlias.bit()
     | PropertyId::SubscriptionIdentifier.bit()
     | PropertyId::WillDelayInterval.bit();
 
-/// Walks properties.
+/// An iterator over [`Properties`].
 #[derive(Clone, Debug)]
 pub struct PropertiesIter<'a> {
     rest: Reader<'a>,
@@ -173,7 +174,7 @@ impl<'a> Iterator for PropertiesIter<'a> {
     }
 }
 
-/// Bytes behind their length (§1.5.4, §1.5.6).
+/// Reads a length-prefixed string or binary field (§1.5.4, §1.5.6).
 #[inline]
 fn field<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
     let length = reader.u16().ok()?;

@@ -29,7 +29,7 @@ pub enum Qos {
 }
 
 impl Qos {
-    /// `None` over 2.
+    /// Returns `None` for numbers above 2.
     #[inline]
     pub fn new(number: u8) -> Option<Self> {
         match number {
@@ -47,30 +47,30 @@ impl Qos {
     }
 }
 
-/// A message on its way in either direction.
+/// A PUBLISH packet, in either direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Publish<'a> {
-    /// It was sent before (§3.3.1.1).
+    /// The DUP flag: this is a redelivery (§3.3.1.1).
     pub dup: bool,
-    /// §3.3.1.2.
+    /// The QoS level (§3.3.1.2).
     pub qos: Qos,
-    /// §3.3.1.3.
+    /// The RETAIN flag (§3.3.1.3).
     pub retain: bool,
-    /// In 5.0 it may be [`TopicName::ALIASED`]; then there is a topic alias.
+    /// The topic name. In 5.0 it is [`TopicName::ALIASED`] if a topic alias replaces it.
     pub topic: TopicName<'a>,
-    /// There for QoS 1 and 2 alone.
+    /// Present only for QoS 1 and 2.
     pub packet_id: Option<PacketId>,
-    /// Empty before 5.0. A client may not name a subscription here (MQTT-3.3.4-6); since common
-    /// brokers let it, one is let pass and is the session's to judge.
+    /// Empty before 5.0. A client must not send a subscription identifier (MQTT-3.3.4-6), but
+    /// common brokers allow it, so the codec accepts one and the session decides.
     pub properties: Properties<'a>,
-    /// Any bytes.
+    /// The payload.
     pub payload: &'a [u8],
 }
 
-/// A PUBLISH whose payload has not all come.
+/// The start of a PUBLISH whose payload may be incomplete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublishStart<'a> {
-    /// With the payload's bytes that are there.
+    /// The packet, with the part of the payload received so far.
     pub publish: Publish<'a>,
     /// Bytes of the whole payload.
     pub payload_bytes: usize,
@@ -86,7 +86,7 @@ pub(super) fn first_byte(dup: bool, qos: Qos, retain: bool) -> u8 {
     (PacketType::Publish as u8) << 4 | dup | qos.number() << 1 | u8::from(retain)
 }
 
-/// What the first byte says.
+/// The flags in the first byte of a PUBLISH.
 #[derive(Clone, Copy)]
 pub(super) struct PublishFlags {
     dup: bool,
@@ -95,7 +95,7 @@ pub(super) struct PublishFlags {
 }
 
 impl PublishFlags {
-    /// 3.1 has no rule for DUP.
+    /// Reads and validates the flags. MQTT 3.1 allows DUP with QoS 0.
     #[inline]
     pub(super) fn read(first: u8, version: Version) -> Result<Self, Rule> {
         let qos = Qos::new(first >> 1 & 0b11).ok_or(Rule::PublishQos)?;
@@ -108,7 +108,7 @@ impl PublishFlags {
     }
 }
 
-/// What follows the fixed header.
+/// Reads the variable header and payload of a PUBLISH.
 #[inline]
 pub(super) fn read_publish<'a>(
     flags: PublishFlags,
@@ -139,12 +139,12 @@ pub(super) fn read_publish<'a>(
     })
 }
 
-/// The head of a PUBLISH at the start of the input, whose payload need not be there: what
-/// [`super::decode`] called incomplete need not be waited for. The bytes that it takes are those
-/// before the payload. Any other packet is incomplete here.
+/// Decodes the header of a PUBLISH without waiting for its payload, for use when [`super::decode`]
+/// reports incomplete input. Only the bytes before the payload are consumed. Other packet types are
+/// reported as incomplete.
 ///
 /// # Errors
-/// As [`super::decode`].
+/// The same as for [`super::decode`].
 pub fn decode_publish_start<'a>(
     input: &'a [u8],
     version: Version,
@@ -171,7 +171,7 @@ fn start<'a>(
     let body = packet.get(header.header_bytes..).unwrap_or_default();
     let head_bytes = match head_bytes(body, &header, flags.qos, version) {
         Ok(bytes) => header.header_bytes + bytes,
-        // What goes past the end of a whole packet is refused as it is read.
+        // A field extends past the end of the complete packet; `read_publish` rejects that.
         Err(_) if packet.len() == header.packet_bytes() => packet.len(),
         Err(needed) => {
             let needed = header.header_bytes + needed;
@@ -188,7 +188,7 @@ fn start<'a>(
     Ok(Decoded::Packet(start, head_bytes))
 }
 
-/// Bytes between fixed header and payload; how many are needed to know, where they are not there.
+/// Returns the size of the variable header, or `Err` with the bytes needed to determine it.
 fn head_bytes(
     body: &[u8],
     header: &FixedHeader,
@@ -207,7 +207,7 @@ fn head_bytes(
                 end += length + bytes as usize;
             }
             Err(NoInteger::Truncated) => return Err(body.len() + 1),
-            // Refused as it is read.
+            // `read_publish` rejects the invalid property length.
             Ok(_) | Err(NoInteger::TooLong | NoInteger::NotMinimal(..)) => return Ok(end),
         }
     }

@@ -1,11 +1,11 @@
-//! Reason codes (§2.4), one number for every outcome of 5.0.
+//! MQTT 5.0 reason codes (§2.4).
 
 use super::header::PacketType;
 
 macro_rules! reason_codes {
     ($($(#[$doc:meta])* $name:ident = $code:literal, $text:literal;)*) => {
-        /// What a packet of 5.0 says of an outcome. Where one number has several names (§2.4) the
-        /// one here is the shortest.
+        /// The result of an operation in MQTT 5.0. If the standard has several names for one code
+        /// (§2.4), the variant uses the shortest.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[repr(u8)]
         pub enum ReasonCode {
@@ -13,7 +13,7 @@ macro_rules! reason_codes {
         }
 
         impl ReasonCode {
-            /// `None` where the standard has no such code.
+            /// Returns `None` for a code that the standard does not define.
             #[inline]
             pub fn new(code: u8) -> Option<Self> {
                 match code {
@@ -22,7 +22,7 @@ macro_rules! reason_codes {
                 }
             }
 
-            /// The standard's name of it.
+            /// Returns the code's name in the standard.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$name => $text,)*
@@ -36,91 +36,91 @@ macro_rules! reason_codes {
 }
 
 reason_codes! {
-    /// Also normal disconnection and granted QoS 0.
+    /// Success; also means normal disconnection and granted QoS 0.
     Success = 0x00, "Success";
-    /// In SUBACK.
+    /// In SUBACK: subscribed with QoS 1.
     GrantedQos1 = 0x01, "Granted QoS 1";
-    /// In SUBACK.
+    /// In SUBACK: subscribed with QoS 2.
     GrantedQos2 = 0x02, "Granted QoS 2";
-    /// In a client's DISCONNECT: the will is wanted.
+    /// In a client's DISCONNECT: the server should publish the will.
     DisconnectWithWill = 0x04, "Disconnect with Will Message";
-    /// In PUBACK and PUBREC: accepted, and nobody is there.
+    /// In PUBACK and PUBREC: the message was accepted, but has no subscribers.
     NoMatchingSubscribers = 0x10, "No matching subscribers";
-    /// In UNSUBACK.
+    /// In UNSUBACK: the client had no such subscription.
     NoSubscriptionExisted = 0x11, "No subscription existed";
-    /// In AUTH.
+    /// In AUTH: the exchange needs another step.
     ContinueAuthentication = 0x18, "Continue authentication";
-    /// In a client's AUTH.
+    /// In a client's AUTH: starts a re-authentication.
     Reauthenticate = 0x19, "Re-authenticate";
-    /// No other code fits, or none is to be told.
+    /// No other code applies, or the sender does not reveal the reason.
     Unspecified = 0x80, "Unspecified error";
-    /// It does not read.
+    /// The packet cannot be parsed.
     MalformedPacket = 0x81, "Malformed Packet";
-    /// It reads, and should not have been sent.
+    /// The packet can be parsed but violates the protocol.
     ProtocolError = 0x82, "Protocol Error";
-    /// Valid, and not for this receiver.
+    /// The packet is valid, but this receiver does not accept it.
     ImplementationSpecific = 0x83, "Implementation specific error";
-    /// In CONNACK.
+    /// In CONNACK: the server does not support the protocol version.
     UnsupportedVersion = 0x84, "Unsupported Protocol Version";
-    /// In CONNACK.
+    /// In CONNACK: the server does not allow the client identifier.
     ClientIdNotValid = 0x85, "Client Identifier not valid";
-    /// In CONNACK.
+    /// In CONNACK: the user name or password is wrong.
     BadCredentials = 0x86, "Bad User Name or Password";
     /// Forbidden by permissions.
     NotAuthorized = 0x87, "Not authorized";
-    /// In CONNACK.
+    /// In CONNACK: the server is not available.
     ServerUnavailable = 0x88, "Server unavailable";
-    /// Try later.
+    /// The server is busy; try again later.
     ServerBusy = 0x89, "Server busy";
     /// In CONNACK: this client is locked out.
     Banned = 0x8A, "Banned";
-    /// In DISCONNECT.
+    /// In DISCONNECT: the server is shutting down.
     ShuttingDown = 0x8B, "Server shutting down";
-    /// Not the method of CONNECT, or one that is not known.
+    /// The authentication method is unsupported, or differs from the one in CONNECT.
     BadAuthenticationMethod = 0x8C, "Bad authentication method";
-    /// Nothing was heard for 1.5 times the keep alive.
+    /// Nothing was received for 1.5 times the keep alive.
     KeepAliveTimeout = 0x8D, "Keep Alive timeout";
     /// Another connection has the client identifier now.
     SessionTakenOver = 0x8E, "Session taken over";
-    /// Well formed, and not allowed here.
+    /// The topic filter is well-formed but not allowed.
     TopicFilterInvalid = 0x8F, "Topic Filter invalid";
-    /// Well formed, and not accepted here.
+    /// The topic name is well-formed but not allowed.
     TopicNameInvalid = 0x90, "Topic Name invalid";
-    /// The packet identifier waits for its end already.
+    /// The packet identifier is already in use.
     PacketIdInUse = 0x91, "Packet Identifier in use";
-    /// In PUBREL and PUBCOMP: no such identifier waits.
+    /// In PUBREL and PUBCOMP: the packet identifier is unknown.
     PacketIdNotFound = 0x92, "Packet Identifier not found";
-    /// More in flight than was allowed.
+    /// More messages are in flight than the Receive Maximum allows.
     ReceiveMaximumExceeded = 0x93, "Receive Maximum exceeded";
-    /// Zero, over the maximum or never set.
+    /// The topic alias is 0, above the maximum or undefined.
     TopicAliasInvalid = 0x94, "Topic Alias invalid";
-    /// Over the maximum packet size.
+    /// The packet exceeds the Maximum Packet Size.
     PacketTooLarge = 0x95, "Packet too large";
-    /// Too much data in the time.
+    /// The data rate is too high.
     MessageRateTooHigh = 0x96, "Message rate too high";
     /// A limit of this server was reached.
     QuotaExceeded = 0x97, "Quota exceeded";
-    /// An operator's doing.
+    /// An operator closed the connection.
     AdministrativeAction = 0x98, "Administrative action";
-    /// Not UTF-8 though the payload format indicator says so.
+    /// The payload is marked as UTF-8 but is not.
     PayloadFormatInvalid = 0x99, "Payload format invalid";
-    /// Retained messages are off here.
+    /// The server does not support retained messages.
     RetainNotSupported = 0x9A, "Retain not supported";
-    /// Over the maximum QoS.
+    /// The QoS exceeds the server's maximum.
     QosNotSupported = 0x9B, "QoS not supported";
-    /// For now.
+    /// The client should temporarily use another server.
     UseAnotherServer = 0x9C, "Use another server";
-    /// For good.
+    /// The client should permanently use another server.
     ServerMoved = 0x9D, "Server moved";
-    /// Shared subscriptions are off here.
+    /// The server does not support shared subscriptions.
     SharedNotSupported = 0x9E, "Shared Subscriptions not supported";
-    /// Too many connections in the time.
+    /// The connection rate limit was exceeded.
     ConnectionRateExceeded = 0x9F, "Connection rate exceeded";
-    /// The connection was allowed for this long and no longer.
+    /// The maximum connection time was exceeded.
     MaximumConnectTime = 0xA0, "Maximum connect time";
-    /// Subscription identifiers are off here.
+    /// The server does not support subscription identifiers.
     SubscriptionIdsNotSupported = 0xA1, "Subscription Identifiers not supported";
-    /// Wildcards are off here.
+    /// The server does not support wildcard subscriptions.
     WildcardsNotSupported = 0xA2, "Wildcard Subscriptions not supported";
 }
 
@@ -131,13 +131,13 @@ impl ReasonCode {
         self as u8
     }
 
-    /// True where something failed (§2.4: 0x80 and above).
+    /// Whether the code indicates a failure (§2.4: 0x80 and above).
     #[inline]
     pub fn is_error(self) -> bool {
         self.number() >= 0x80
     }
 
-    /// True where a packet of that type may say it (the tables of §3).
+    /// Whether the code is allowed in this packet type (the tables of §3).
     pub fn is_for(self, packet: PacketType, is_from_client: bool) -> bool {
         let code = self.number();
         match packet {
@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_number_of_the_standard_comes_back_and_no_other() {
+    fn only_standard_reason_codes_round_trip() {
         assert_eq!(ALL.len(), 43);
         for code in 0..=u8::MAX {
             let reason = ReasonCode::new(code);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_client_asks_for_its_will_or_a_second_authentication() {
+    fn only_a_client_may_request_its_will_or_reauthentication() {
         let will = ReasonCode::DisconnectWithWill;
         assert!(will.is_for(PacketType::Disconnect, true));
         assert!(!will.is_for(PacketType::Disconnect, false));

@@ -11,39 +11,39 @@ use super::text::TextPolicy;
 use super::topic::TopicFilter;
 use super::violation::Rule;
 
-/// A client wants messages.
+/// SUBSCRIBE (§3.8).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subscribe<'a> {
-    /// For the SUBACK.
+    /// The packet identifier, which SUBACK repeats.
     pub packet_id: PacketId,
-    /// Empty before 5.0.
+    /// The properties; empty before 5.0.
     pub properties: Properties<'a>,
-    /// At least one.
+    /// The subscriptions; at least one.
     pub subscriptions: Subscriptions<'a>,
 }
 
-/// A client wants no more of them.
+/// UNSUBSCRIBE (§3.10).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unsubscribe<'a> {
-    /// For the UNSUBACK.
+    /// The packet identifier, which UNSUBACK repeats.
     pub packet_id: PacketId,
-    /// Empty before 5.0.
+    /// The properties; empty before 5.0.
     pub properties: Properties<'a>,
-    /// At least one.
+    /// The topic filters; at least one.
     pub filters: Filters<'a>,
 }
 
-/// A filter and how its messages are to come.
+/// A topic filter with its subscription options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subscription<'a> {
-    /// What is wanted.
+    /// The topic filter.
     pub filter: TopicFilter<'a>,
-    /// How.
+    /// The subscription options.
     pub options: SubscriptionOptions,
 }
 
 impl Subscription<'_> {
-    /// Appends it as SUBSCRIBE has it. Before 5.0 only the QoS is told.
+    /// Appends the subscription in SUBSCRIBE format. Before 5.0 the only option is the QoS.
     pub fn write(&self, version: Version, out: &mut Vec<u8>) {
         put_field(out, self.filter.as_bytes());
         out.put_u8(if version.is_5() {
@@ -57,30 +57,30 @@ impl Subscription<'_> {
 /// Subscription options (§3.8.3.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SubscriptionOptions {
-    /// The most that messages may have.
+    /// The maximum QoS of delivered messages.
     pub qos: Qos,
-    /// Not what this client has published.
+    /// Do not deliver messages that this client published.
     pub no_local: bool,
     /// RETAIN stays as it was published.
     pub retain_as_published: bool,
-    /// What of the retained messages.
+    /// Whether retained messages are sent on subscribing.
     pub retain_handling: RetainHandling,
 }
 
-/// Which retained messages come when a subscription is made.
+/// Whether retained messages are sent when a subscription is made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum RetainHandling {
-    /// All.
+    /// Always send retained messages.
     Send = 0,
-    /// All, if the subscription was not there.
+    /// Send retained messages only if the subscription is new.
     SendIfNew = 1,
-    /// None.
+    /// Do not send retained messages.
     Keep = 2,
 }
 
 impl SubscriptionOptions {
-    /// What 3.1.1 has: the QoS alone.
+    /// Creates options with only a QoS, as in MQTT 3.1.1.
     #[inline]
     pub fn of(qos: Qos) -> Self {
         Self {
@@ -91,10 +91,11 @@ impl SubscriptionOptions {
         }
     }
 
-    /// From the byte on the wire.
+    /// Parses the subscription options byte.
     ///
     /// # Errors
-    /// Reserved bits, QoS 3, retain handling 3 (MQTT-3.8.3-5; MQTT 3.1.1 MQTT-3-8.3-4).
+    /// A reserved bit is set, or the QoS or retain handling is 3 (MQTT-3.8.3-5; MQTT 3.1.1
+    /// MQTT-3-8.3-4).
     pub fn from_byte(byte: u8, version: Version) -> Result<Self, Rule> {
         let reserved = if version.is_5() {
             0b1100_0000
@@ -119,7 +120,7 @@ impl SubscriptionOptions {
         })
     }
 
-    /// The byte on the wire (5.0).
+    /// Encodes the subscription options byte of 5.0.
     pub fn to_byte(self) -> u8 {
         self.qos.number()
             | u8::from(self.no_local) << 2
@@ -128,7 +129,7 @@ impl SubscriptionOptions {
     }
 }
 
-/// Checked subscriptions in the bytes they came in.
+/// Validated subscriptions in their encoded form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subscriptions<'a> {
     bytes: &'a [u8],
@@ -137,10 +138,10 @@ pub struct Subscriptions<'a> {
 }
 
 impl<'a> Subscriptions<'a> {
-    /// Checks them, as SUBSCRIBE has them behind its properties.
+    /// Validates the payload of a SUBSCRIBE.
     ///
     /// # Errors
-    /// None at all (MQTT-3.8.3-2), or one that is wrong.
+    /// The list is empty (MQTT-3.8.3-2), or a subscription is invalid.
     pub fn parse(bytes: &'a [u8], version: Version, rules: &Rules) -> Result<Self, Rule> {
         let mut reader = Reader::new(bytes);
         let mut count = 0;
@@ -158,13 +159,13 @@ impl<'a> Subscriptions<'a> {
         })
     }
 
-    /// How many, at least 1.
+    /// Returns the number of subscriptions, at least 1.
     #[inline]
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// In order.
+    /// Iterates over the subscriptions in order.
     pub fn iter(&self) -> impl Iterator<Item = Subscription<'a>> + Clone + use<'a> {
         let mut reader = Reader::new(self.bytes);
         let version = self.version;
@@ -173,7 +174,7 @@ impl<'a> Subscriptions<'a> {
         })
     }
 
-    /// As on the wire.
+    /// Returns the encoded subscriptions.
     #[inline]
     pub fn as_bytes(&self) -> &'a [u8] {
         self.bytes
@@ -196,7 +197,7 @@ fn read_subscription<'a>(
     Ok(Subscription { filter, options })
 }
 
-/// Checked filters in the bytes they came in.
+/// Validated topic filters in their encoded form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Filters<'a> {
     bytes: &'a [u8],
@@ -204,10 +205,10 @@ pub struct Filters<'a> {
 }
 
 impl<'a> Filters<'a> {
-    /// Checks them, as UNSUBSCRIBE has them behind its properties.
+    /// Validates the payload of an UNSUBSCRIBE.
     ///
     /// # Errors
-    /// None at all (MQTT-3.10.3-2), or one that is wrong.
+    /// The list is empty (MQTT-3.10.3-2), or a filter is invalid.
     pub fn parse(bytes: &'a [u8], rules: &Rules) -> Result<Self, Rule> {
         let mut reader = Reader::new(bytes);
         let mut count = 0;
@@ -222,13 +223,13 @@ impl<'a> Filters<'a> {
         Ok(Self { bytes, count })
     }
 
-    /// How many, at least 1.
+    /// Returns the number of filters, at least 1.
     #[inline]
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// In order.
+    /// Iterates over the filters in order.
     pub fn iter(&self) -> impl Iterator<Item = TopicFilter<'a>> + Clone + use<'a> {
         let mut reader = Reader::new(self.bytes);
         std::iter::from_fn(move || {
@@ -237,7 +238,7 @@ impl<'a> Filters<'a> {
         })
     }
 
-    /// As on the wire.
+    /// Returns the encoded filters.
     #[inline]
     pub fn as_bytes(&self) -> &'a [u8] {
         self.bytes

@@ -1,4 +1,4 @@
-//! A PUBLISH that goes to many: written once, then copied with what differs.
+//! Encodes a PUBLISH once for many receivers, and patches the fields that differ in each copy.
 //!
 //! ```text
 //! │ type, DUP, QoS, RETAIN │ length │ topic name │ packet identifier │ properties │ payload │
@@ -10,31 +10,31 @@ use super::packet::{PacketId, Version};
 use super::publish::{Qos, first_byte};
 use super::topic::TopicName;
 
-/// One message as bytes, for all receivers of one version that get the same properties and a
-/// packet identifier, or none. Empty until prepared; its memory is used again.
+/// An encoded PUBLISH for receivers that share a protocol version and properties, and that all need
+/// or all omit a packet identifier. It is empty until prepared, and reuses its allocation.
 #[derive(Clone, Debug, Default)]
 pub struct PublishTemplate {
     bytes: Vec<u8>,
-    /// Where the packet identifier stands, if it has one.
+    /// The offset of the packet identifier, if there is one.
     id_at: Option<usize>,
     payload_bytes_apart: usize,
 }
 
-/// What differs from receiver to receiver.
+/// The fields of a PUBLISH that differ between receivers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// It was sent before.
+    /// The DUP flag: this is a redelivery (§3.3.1.1).
     pub dup: bool,
-    /// At least once and exactly once take a packet identifier.
+    /// The QoS level. Levels 1 and 2 require a packet identifier.
     pub qos: Qos,
-    /// §3.3.1.3.
+    /// The RETAIN flag (§3.3.1.3).
     pub retain: bool,
-    /// As the template was prepared.
+    /// Must be present exactly if the template was prepared with a packet identifier.
     pub packet_id: Option<PacketId>,
 }
 
 impl Delivery {
-    /// As it mostly is: QoS 0, neither DUP nor RETAIN.
+    /// The common case: QoS 0, without DUP or RETAIN.
     pub const PLAIN: Self = Self {
         dup: false,
         qos: Qos::AtMostOnce,
@@ -43,22 +43,23 @@ impl Delivery {
     };
 }
 
-/// A payload and where it goes.
+/// How a template handles the payload.
 #[derive(Clone, Copy, Debug)]
 pub enum Payload<'a> {
-    /// Into the template, to be copied with it.
+    /// The payload is stored in the template and copied with it.
     Inside(&'a [u8]),
-    /// The caller puts that many bytes behind what is written, say as a slice of its own.
+    /// The caller sends this many payload bytes after the template, for example as a separate
+    /// slice.
     Apart(usize),
 }
 
 impl PublishTemplate {
-    /// Writes the message down. `properties` are parts that follow one another, none before 5.0:
-    /// what differs from group to group (expiry, subscription identifiers, alias) and what
-    /// [`super::Properties::write_forwarded`] has kept.
+    /// Encodes the message. The slices in `properties` are concatenated, and ignored before 5.0.
+    /// They hold the properties specific to these receivers (expiry, subscription identifiers,
+    /// alias) and the output of [`super::Properties::write_forwarded`].
     ///
     /// # Errors
-    /// Longer than a remaining length can say; the template is empty then.
+    /// The packet exceeds the maximum remaining length. The template is then empty.
     pub fn prepare(
         &mut self,
         version: Version,
@@ -96,13 +97,13 @@ impl PublishTemplate {
         self.bytes.len() + self.payload_bytes_apart
     }
 
-    /// True where deliveries need a packet identifier.
+    /// Whether deliveries of this template need a packet identifier.
     #[inline]
     pub fn has_packet_id(&self) -> bool {
         self.id_at.is_some()
     }
 
-    /// Appends it for one receiver.
+    /// Appends the packet for one receiver.
     #[inline]
     pub fn write(&self, delivery: Delivery, out: &mut Vec<u8>) {
         debug_assert_eq!(delivery.packet_id.is_some(), self.id_at.is_some());

@@ -2,20 +2,21 @@
 
 use super::violation::Rule;
 
-/// What is refused of well-formed text. U+0000 always is (MQTT-1.5.4-2), U+FEFF never
-/// (MQTT-1.5.4-3).
+/// The characters that are rejected in well-formed UTF-8. U+0000 is always rejected (MQTT-1.5.4-2),
+/// and U+FEFF never is (MQTT-1.5.4-3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum TextPolicy {
-    /// Control characters and non-characters too, which nobody should send (§1.5.4) and which end
-    /// a connection to many a receiver.
+    /// Also reject control characters and non-characters. The standard discourages them (§1.5.4),
+    /// and many receivers disconnect on them.
     #[default]
     Plain,
-    /// Nothing else.
+    /// Reject only U+0000.
     Any,
 }
 
-/// True where all is U+0020 to U+007E and no `+` nor `#`: any policy lets it pass, and any topic
-/// name may be it. It looks at eight bytes at once: most topics take two or three steps.
+/// Whether all bytes are U+0020 to U+007E, other than `+` and `#`. Such text is valid under any
+/// policy and in any topic name. Checks eight bytes at a time, so most topics take two or three
+/// steps.
 #[inline]
 pub(super) fn is_simple(bytes: &[u8]) -> bool {
     let Some(last) = bytes.last_chunk::<8>() else {
@@ -30,7 +31,7 @@ pub(super) fn is_simple(bytes: &[u8]) -> bool {
     odd & HIGH == 0
 }
 
-/// A word that has all of fewer than eight bytes, some of them twice.
+/// Packs fewer than eight bytes into a word, filling it with repeated bytes or letters.
 #[inline]
 fn short_word(bytes: &[u8]) -> u64 {
     if let (Some(first), Some(last)) = (bytes.first_chunk::<4>(), bytes.last_chunk::<4>()) {
@@ -40,9 +41,9 @@ fn short_word(bytes: &[u8]) -> u64 {
     FILLER << 24 | at(0) << 16 | at(1) << 8 | at(2)
 }
 
-/// The high bit of some byte is set where a byte is below 0x20 (the subtraction borrows), above
-/// 0x7E (the addition reaches 0x80, or the bit was there), or `#` (0x23) or `+` (0x2B), which are
-/// one bit apart.
+/// Returns a word with a high bit set if any byte is below 0x20 (the subtraction borrows), above
+/// 0x7E (the addition reaches 0x80, or the bit was already set), or is `#` (0x23) or `+` (0x2B),
+/// which differ in one bit.
 #[inline]
 fn oddities(word: u64) -> u64 {
     let zero_for_wildcards = (word & (0xF7 * ONES)) ^ (0x23 * ONES);
@@ -51,18 +52,18 @@ fn oddities(word: u64) -> u64 {
         | zero_for_wildcards.wrapping_sub(ONES)
 }
 
-/// What a length of two bytes can say (§1.5.4).
+/// The maximum string length, which a two-byte length prefix allows (§1.5.4).
 pub(super) const TEXT_BYTES_MAX: usize = 65_535;
 
 const ONES: u64 = 0x0101_0101_0101_0101;
 const HIGH: u64 = 0x80 * ONES;
-/// Letters.
+/// A word filled with the letter `a`.
 const FILLER: u64 = 0x61 * ONES;
 
-/// Checks text.
+/// Validates a UTF-8 string.
 ///
 /// # Errors
-/// Ill-formed (MQTT-1.5.4-1), with U+0000 (MQTT-1.5.4-2), or against the policy.
+/// The string is ill-formed (MQTT-1.5.4-1), contains U+0000 (MQTT-1.5.4-2) or violates the policy.
 #[inline]
 pub(super) fn check_text(bytes: &[u8], policy: TextPolicy) -> Result<(), Rule> {
     if is_simple(bytes) {
@@ -98,13 +99,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn words_see_what_bytes_see(bytes in "[ -~é]{0,40}") {
+        fn word_check_matches_the_reference_check(bytes in "[ -~é]{0,40}") {
             prop_assert_eq!(is_simple(bytes.as_bytes()), twin(bytes.as_bytes()));
         }
     }
 
     #[test]
-    fn every_byte_is_seen_at_every_place() {
+    fn every_byte_is_checked_at_every_position() {
         for filler in [b' ', b'x', b'~'] {
             for (length, byte) in (1..20).flat_map(|length| (0..=u8::MAX).map(move |b| (length, b)))
             {
@@ -122,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_standard_forbids_and_what_it_only_dislikes() {
+    fn policy_affects_only_discouraged_characters() {
         let both = |bytes: &[u8]| {
             [TextPolicy::Plain, TextPolicy::Any].map(|policy| check_text(bytes, policy).err())
         };

@@ -1,4 +1,4 @@
-//! Topic names and topic filters (§4.7, §4.8.2). Levels are parted by `/` and may be empty.
+//! Topic names and topic filters (§4.7, §4.8.2). Levels are separated by `/` and may be empty.
 
 use super::text::{TEXT_BYTES_MAX, TextPolicy, check_text, check_unusual_text, is_simple};
 use super::violation::Rule;
@@ -9,13 +9,14 @@ use super::violation::Rule;
 pub struct TopicName<'a>(&'a [u8]);
 
 impl<'a> TopicName<'a> {
-    /// No name: an alias stands for it (§3.3.2.3.4).
+    /// The empty topic name of a PUBLISH that uses a topic alias (§3.3.2.3.4).
     pub const ALIASED: Self = Self(b"");
 
-    /// Checks a name.
+    /// Validates a topic name.
     ///
     /// # Errors
-    /// Empty, over 65,535 bytes, not text, with a wildcard, or of more levels than allowed.
+    /// The name is empty, exceeds 65,535 bytes, is not valid text, has a wildcard or has too many
+    /// levels.
     #[inline]
     pub fn parse(bytes: &'a [u8], policy: TextPolicy, levels_max: u16) -> Result<Self, Rule> {
         if !is_simple(bytes) {
@@ -42,31 +43,32 @@ impl<'a> TopicName<'a> {
         self.0
     }
 
-    /// True where an alias stands for the name.
+    /// Whether the name is empty because a topic alias replaces it.
     #[inline]
     pub fn is_aliased(self) -> bool {
         self.0.is_empty()
     }
 }
 
-/// What a subscription asks for. `$share/GROUP/FILTER` is a shared one.
+/// A topic filter. `$share/GROUP/FILTER` denotes a shared subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicFilter<'a> {
     whole: &'a [u8],
-    /// Bytes before the filter proper: `$share/GROUP/` or none.
+    /// The length of the `$share/GROUP/` prefix, or 0.
     prefix_bytes: usize,
 }
 
-/// What a shared subscription begins with (§4.8.2).
+/// The prefix of a shared subscription (§4.8.2).
 const SHARED: &[u8] = b"$share/";
 
 impl<'a> TopicFilter<'a> {
-    /// Checks a filter.
+    /// Validates a topic filter.
     ///
     /// # Errors
-    /// Empty, over 65,535 bytes, not text, a wildcard beside other characters or `#` before the
-    /// end (MQTT-4.7.1-1, MQTT-4.7.1-2), more levels than allowed, or a shared subscription whose
-    /// group or filter is empty or whose group has a wildcard (MQTT-4.8.2-1, MQTT-4.8.2-2).
+    /// The filter is empty, exceeds 65,535 bytes, is not valid text or has too many levels; a
+    /// wildcard does not fill its level, or `#` is not last (MQTT-4.7.1-1, MQTT-4.7.1-2); or a
+    /// shared subscription has an empty group or filter, or a wildcard in its group (MQTT-4.8.2-1,
+    /// MQTT-4.8.2-2).
     pub fn parse(whole: &'a [u8], policy: TextPolicy, levels_max: u16) -> Result<Self, Rule> {
         check_text(whole, policy)?;
         if whole.is_empty() {
@@ -86,7 +88,7 @@ impl<'a> TopicFilter<'a> {
         Ok(filter)
     }
 
-    /// As the client wrote it, UTF-8.
+    /// Returns the whole filter as the client sent it, in UTF-8.
     #[inline]
     pub fn as_bytes(&self) -> &'a [u8] {
         self.whole
@@ -99,19 +101,19 @@ impl<'a> TopicFilter<'a> {
             .get(SHARED.len()..self.prefix_bytes.checked_sub(1)?)
     }
 
-    /// What topic names are matched with.
+    /// Returns the filter without any `$share/GROUP/` prefix, for matching topic names.
     #[inline]
     pub fn levels(&self) -> &'a [u8] {
         self.whole.get(self.prefix_bytes..).unwrap_or_default()
     }
 
-    /// True where more than one topic name may match.
+    /// Whether the filter contains `+` or `#`.
     pub fn has_wildcard(&self) -> bool {
         self.levels().iter().any(|byte| is_wildcard(*byte))
     }
 }
 
-/// Bytes of `$share/GROUP/`, 0 where the filter is not shared.
+/// Returns the length of the `$share/GROUP/` prefix, or 0 if the filter is not shared.
 fn shared_prefix(whole: &[u8]) -> Result<usize, Rule> {
     let Some(rest) = whole.strip_prefix(SHARED) else {
         return Ok(0);
@@ -145,14 +147,14 @@ fn is_wildcard(byte: u8) -> bool {
     byte & 0xF7 == b'#'
 }
 
-/// Levels are counted only where there could be too many.
+/// Whether the topic exceeds `levels_max`. Topics too short to do so are not scanned.
 #[inline]
 fn has_too_many_levels(bytes: &[u8], levels_max: u16) -> bool {
     let most = usize::from(levels_max);
     bytes.len() >= most && bytes.split(|byte| *byte == b'/').count() > most
 }
 
-/// Whether a mosquitto bridge reports its state there: `$SYS/broker/connection/ID/state`.
+/// Whether this is the state topic of a mosquitto bridge: `$SYS/broker/connection/ID/state`.
 pub fn is_bridge_state(topic: &[u8]) -> bool {
     let rest = topic.strip_prefix(b"$SYS/broker/connection/");
     let id = rest.and_then(|rest| rest.strip_suffix(b"/state"));
@@ -172,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_has_characters_and_no_wildcards() {
+    fn topic_name_must_be_non_empty_without_wildcards() {
         for good in ["a", "/", "//", "/a/", "a b", "$SYS/x", "é/ü", "𪛔"] {
             assert_eq!(name(good.as_bytes(), 9), None, "{good}");
         }
@@ -187,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_counted_with_the_empty_ones() {
+    fn empty_levels_count_towards_the_limit() {
         assert_eq!(name(b"a/b/c", 3), None);
         assert_eq!(name(b"a/b/c", 2), Some(Rule::TopicLevels));
         assert_eq!(name(b"//", 3), None);
@@ -200,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wildcard_stands_alone_in_its_level_and_a_hash_at_the_end() {
+    fn wildcard_must_fill_its_level_and_hash_must_be_last() {
         for good in [
             "#", "+", "+/+", "a/+/b", "a/#", "/+", "+/", "a//#", "$SYS/#", "é/#",
         ] {

@@ -1,4 +1,4 @@
-//! What a packet alone can break, with the reason code that is due and the clause.
+//! Protocol violations detectable in a single packet, with their reason codes and clauses.
 
 use std::fmt;
 
@@ -10,47 +10,47 @@ use super::reason::ReasonCode;
 /// A rule of the standard that a packet broke.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// The first packet is no CONNECT.
+    /// The first packet is not CONNECT.
     NotConnect,
     /// A CONNECT that is not the first packet.
     SecondConnect,
-    /// A type that this version reserves: 0, before 5.0 also 15.
+    /// A reserved packet type: 0, or 15 before 5.0.
     ReservedType,
     /// A type that only the other side sends.
     WrongDirection,
-    /// An AUTH though CONNECT named no method.
+    /// An AUTH packet, although CONNECT named no authentication method.
     AuthUnexpected,
-    /// Flags of the fixed header.
+    /// The fixed header has invalid flags.
     ReservedFlags,
-    /// A PUBLISH with both QoS bits.
+    /// A PUBLISH with both QoS bits set.
     PublishQos,
     /// A PUBLISH of QoS 0 with DUP.
     DupOfQos0,
-    /// A length of more than four bytes.
+    /// The remaining length has more than four bytes.
     LengthTooLong,
-    /// A length that could be shorter.
+    /// The remaining length is not minimally encoded.
     LengthNotMinimal,
     /// An integer inside the packet of more than four bytes.
     IntegerTooLong,
-    /// An integer inside the packet that could be shorter.
+    /// An integer inside the packet is not minimally encoded.
     IntegerNotMinimal,
     /// A PINGREQ or PINGRESP that has more than its fixed header.
     PingLength,
-    /// Larger than allowed.
+    /// The packet exceeds the size limit.
     PacketTooLarge,
     /// A field goes past the end of the packet.
     Truncated,
-    /// Bytes behind the last field.
+    /// There are extra bytes after the last field.
     TrailingBytes,
     /// Packet identifier 0.
     PacketIdZero,
-    /// Not UTF-8.
+    /// A string is not valid UTF-8.
     TextIllFormed,
-    /// U+0000.
+    /// A string contains U+0000.
     TextWithNul,
-    /// A control or non-character.
+    /// A string contains a control character or a non-character.
     TextNotPlain,
-    /// More than 65,535 bytes (never on the wire, which cannot say so).
+    /// A string exceeds 65,535 bytes. This cannot occur in a decoded packet.
     TextTooLong,
     /// A topic name or filter without characters.
     TopicEmpty,
@@ -70,15 +70,15 @@ pub enum Rule {
     SharedNoLocal,
     /// A SUBSCRIBE or UNSUBSCRIBE that names no filter.
     NoFilters,
-    /// Reserved bits, QoS 3 or retain handling 3.
+    /// Subscription options with a reserved bit set, QoS 3 or retain handling 3.
     SubscriptionOptions,
-    /// A reason code that this packet does not have.
+    /// A reason code that is not allowed in this packet type.
     ReasonUnknown(u8),
-    /// A property that no packet has.
+    /// An unknown property identifier.
     PropertyUnknown(u32),
-    /// A property that this packet does not have.
+    /// A property that is not allowed in this packet type.
     PropertyMisplaced(PropertyId),
-    /// A property that is there twice.
+    /// A duplicate property.
     PropertyTwice(PropertyId),
     /// A value out of its range.
     PropertyValue(PropertyId),
@@ -86,25 +86,25 @@ pub enum Rule {
     AuthWithoutMethod,
     /// A protocol that is not MQTT.
     ProtocolName,
-    /// A version that is not spoken here.
+    /// An unsupported protocol level.
     ProtocolLevel(u8),
-    /// The lowest bit of the connect flags.
+    /// The reserved connect flag is set.
     ConnectFlag,
-    /// QoS or retain of a will that is not there.
+    /// Will QoS or Will Retain is set without a will.
     WillFlags,
     /// A will of QoS 3.
     WillQos,
     /// A password without a user name, before 5.0.
     PasswordAlone,
-    /// Flags of a CONNACK.
+    /// Reserved CONNACK flags are set.
     ConnAckFlags,
-    /// A return code of 3.x that is none.
+    /// An invalid return code, before 5.0.
     ReturnCode(u8),
 }
 
 impl Rule {
-    /// What it says, the code that is due, its clause in 5.0 and in 3.1.1 (empty where that has
-    /// none). Where 5.0 leaves a choice of codes, this is mosquitto's.
+    /// Returns the error message, the reason code, and the clauses in 5.0 and 3.1.1 (empty if there
+    /// is none). Where 5.0 allows several codes, the choice follows mosquitto.
     #[rustfmt::skip]
     fn about(self) -> (&'static str, ReasonCode, &'static str, &'static str) {
         use ReasonCode::{MalformedPacket as MALFORMED, ProtocolError as PROTOCOL};
@@ -203,14 +203,14 @@ impl Rule {
     }
 }
 
-/// A packet that ends the connection.
+/// A protocol violation, which closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// What it broke.
+    /// The rule that was violated.
     pub rule: Rule,
-    /// Its type, where that is one.
+    /// The packet type, if it is valid.
     pub packet: Option<PacketType>,
-    /// What the connection speaks; `None` until CONNECT has said so.
+    /// The protocol version; `None` before CONNECT is decoded.
     pub version: Option<Version>,
 }
 
@@ -227,7 +227,7 @@ impl Violation {
         }
     }
 
-    /// The clause, in the standard that the connection speaks.
+    /// Returns the violated clause in the connection's protocol version.
     pub fn clause(&self) -> &'static str {
         let (_, _, in_5, before) = self.rule.about();
         match self.version {
@@ -237,9 +237,9 @@ impl Violation {
         }
     }
 
-    /// True where a DISCONNECT or CONNACK with the reason should go out before the end; §4.13
-    /// leaves it open. Not to what does not speak MQTT, nor to who has said goodbye. (Before 5.0 a
-    /// server has no DISCONNECT at all.)
+    /// Whether to send DISCONNECT or CONNACK with the reason before closing, which §4.13 leaves
+    /// optional. False if the peer is not using MQTT or has itself sent DISCONNECT. Before 5.0, a
+    /// server cannot send DISCONNECT at all.
     pub fn wants_answer(&self) -> bool {
         let is_no_mqtt = matches!(
             self.rule,

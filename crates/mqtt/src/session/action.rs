@@ -1,4 +1,4 @@
-//! What the receiving half asks of the driver, and what the driver answers.
+//! Actions that the inbound half asks the driver to perform, and the driver's replies.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,48 +12,49 @@ use super::config::Denied;
 use super::fault::Fault;
 use crate::codec::{PropertyList, ReasonCode, Version};
 
-/// Where the receiving half's actions go as it comes upon them.
+/// Receives the actions of the inbound half as the input is parsed.
 pub trait Sink {
-    /// Takes an action.
+    /// Handles one action.
     fn action(&mut self, action: Action);
 
-    /// As [`Action::Request`].
+    /// Equivalent to [`Action::Request`].
     fn request(&mut self, request: SessionRequest) {
         self.action(Action::Request(request));
     }
 
-    /// As [`Action::Publish`], for a message that lies in the input.
+    /// Like [`Action::Publish`], but borrows the message from the input buffer.
     fn publish(&mut self, publish: &TopicPublish<'_>) {
         self.action(Action::Publish(Box::new(OwnedPublish::of(publish))));
     }
 
-    /// Whether the client may publish to that topic. Asked once for each message that comes, and
-    /// for a will when the client is let in.
+    /// Whether the client may publish to the topic. Called once for each incoming message, and for
+    /// the will when the connection is accepted.
     fn may_publish(&mut self, _topic: &[u8]) -> bool {
         true
     }
 
-    /// Whether the client may have that subscription. The filter is as the client wrote it, with
-    /// `$share/` and the group where it is shared.
+    /// Checks whether the client may subscribe to the filter. The filter includes any
+    /// `$share/GROUP/` prefix.
     fn may_subscribe(&mut self, _filter: &[u8]) -> Permission {
         Permission::Granted
     }
 
-    /// Whether [`Sink::may_publish`] of a topic to write, or [`Sink::may_subscribe`] of a filter to
-    /// read, can be answered now. Asked only after [`super::Inbound::ask_ahead`].
+    /// Whether [`Sink::may_publish`] (write access to a topic) or [`Sink::may_subscribe`] (read
+    /// access to a filter) can answer without waiting. Called only after
+    /// [`super::Inbound::ask_ahead`].
     fn can_answer(&mut self, _right: Right, _text: &[u8]) -> bool {
         true
     }
 
-    /// What the client may do, where that is not everything. Asked when it is let in, and by
-    /// [`super::Inbound::rights_changed`].
+    /// Returns the client's topic permissions, or `None` if it is unrestricted. Called when the
+    /// connection is accepted, and by [`super::Inbound::rights_changed`].
     fn rights(&mut self) -> Option<Arc<TopicRights>> {
         None
     }
 
-    /// [`super::Outbound::answered`] of this connection. Asked now and then, to find a client that
-    /// sends more than the server's Receive Maximum (MQTT-3.3.4-7). The default knows nothing of
-    /// it and lets all pass.
+    /// Returns this connection's [`super::Outbound::answered`]. Called occasionally to detect a
+    /// client that exceeds the server's Receive Maximum (MQTT-3.3.4-7). The default disables the
+    /// check.
     fn answered(&mut self) -> u64 {
         u64::MAX
     }
@@ -65,92 +66,92 @@ impl Sink for Vec<Action> {
     }
 }
 
-/// What a client may subscribe to.
+/// The result of the permission check for a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
-    /// As it wants.
+    /// The subscription is allowed.
     Granted,
-    /// Not at all, with that code: [`ReasonCode::NotAuthorized`] as a rule. Before 5.0 every code
-    /// is 0x80.
+    /// The subscription is denied with this code, usually [`ReasonCode::NotAuthorized`]. Before 5.0
+    /// the client always receives 0x80.
     Denied(ReasonCode),
 }
 
-/// One thing to do. Actions are carried out in order: the effects of a request go to
-/// [`super::Outbound`] before what a later action sends.
+/// An action for the driver. Actions run in order: the effects of a request reach
+/// [`super::Outbound`] before anything that a later action sends.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Check a login and answer with [`super::Inbound::authenticated`]. Until then no further
-    /// input is looked at.
+    /// Check the credentials, then call [`super::Inbound::authenticated`]. Input processing pauses
+    /// until then.
     Authenticate(Box<Login>),
-    /// Execute it in the virtual host's shard, as [`menzil_core::Command::Session`]. The first is
-    /// [`SessionRequest::Open`], the last [`SessionRequest::Leave`].
+    /// Execute the request in the virtual host's shard, as [`menzil_core::Command::Session`]. The
+    /// first is [`SessionRequest::Open`], and the last is [`SessionRequest::Leave`].
     Request(SessionRequest),
-    /// Execute it with [`menzil_core::Shard::publish_topic`].
+    /// Publish the message with [`menzil_core::Shard::publish_topic`].
     Publish(Box<OwnedPublish>),
-    /// Hand it to [`super::Outbound::send`].
+    /// Pass the value to [`super::Outbound::send`].
     Send(Outgoing),
-    /// A publish was denied, and this is why; for counting and the log.
+    /// Count and log a publish that was denied.
     Denied {
-        /// Of the message.
+        /// The topic of the message.
         topic: Bytes,
-        /// 0 to 2.
+        /// The QoS level, 0 to 2.
         qos: u8,
     },
-    /// Send what is left, then close the socket. Nothing follows.
+    /// Send the remaining output, then close the socket. This is the last action.
     Close {
-        /// Why, for the log.
+        /// The reason to log.
         reason: CloseReason,
     },
 }
 
-/// Who wants to be let in.
+/// The identity and credentials of a client to authenticate.
 #[derive(Clone, Debug)]
 pub struct Login {
-    /// What the connection speaks.
+    /// The protocol version.
     pub version: Version,
-    /// The client identifier, or the one that was made up for it.
+    /// The client identifier, which the server may have assigned.
     pub client_id: Bytes,
-    /// `None` where CONNECT had none: the client is anonymous, if there is no [`Login::step`].
+    /// The user name from CONNECT. Without it and without [`Login::step`], the client is anonymous.
     pub user: Option<Bytes>,
-    /// Likewise.
+    /// The password from CONNECT.
     pub password: Option<Secret>,
-    /// An authentication by a method of 5.0 (§4.12).
+    /// The current step of MQTT 5.0 enhanced authentication (§4.12).
     pub step: Option<AuthStep>,
-    /// The client was let in before and proves itself anew (§4.12.1).
+    /// Whether a connected client is re-authenticating (§4.12.1).
     pub is_renewal: bool,
 }
 
 /// One step of an authentication, from the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthStep {
-    /// Such as `SCRAM-SHA-256`.
+    /// The authentication method, such as `SCRAM-SHA-256`.
     pub method: Bytes,
-    /// What the client says; empty where it said nothing.
+    /// The client's authentication data; empty if it sent none.
     pub data: Bytes,
-    /// 0 for the first of an authentication.
+    /// The number of the step, starting at 0.
     pub round: u32,
 }
 
-/// The driver's word on a login.
+/// The driver's decision on a login.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// The client is that user.
+    /// The client is authenticated.
     Granted {
-        /// Whose permissions it has. Empty where nobody in particular.
+        /// The user whose permissions apply; empty if there is no specific user.
         user: Name,
-        /// The method's last word (§3.2.2.3.18), where there is one.
+        /// The final authentication data for the client, if any (§3.2.2.3.18).
         data: Option<Vec<u8>>,
     },
-    /// The method wants an answer to this (§4.12). Only where there was a [`Login::step`].
+    /// Send a challenge to the client (§4.12). Valid only if the login had a [`Login::step`].
     Challenge {
-        /// What to send.
+        /// The authentication data to send.
         data: Vec<u8>,
     },
-    /// No.
+    /// The login is refused.
     Refused {
-        /// One that CONNACK has: bad credentials, not authorized, banned, busy, unavailable,
-        /// bad authentication method, quota exceeded, connection rate exceeded; use another
-        /// server and server moved go with [`super::MqttConfig::server_reference`].
+        /// A CONNACK reason code: bad credentials, not authorized, banned, busy, unavailable, bad
+        /// authentication method, quota exceeded or connection rate exceeded. "Use another server"
+        /// and "server moved" are sent with [`super::MqttConfig::server_reference`].
         reason: ReasonCode,
     },
 }
@@ -160,12 +161,12 @@ pub enum Admission {
 pub struct Secret(Vec<u8>);
 
 impl Secret {
-    /// Keeps a copy.
+    /// Copies the password.
     pub fn new(bytes: &[u8]) -> Self {
         Self(bytes.to_vec())
     }
 
-    /// What it is.
+    /// Returns the password.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -183,27 +184,27 @@ impl Drop for Secret {
     }
 }
 
-/// A [`TopicPublish`] that owns what it is made of.
+/// An owned version of [`TopicPublish`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OwnedPublish {
-    /// As in [`TopicPublish`].
+    /// The packet identifier; 0 for QoS 0.
     pub packet_id: u16,
-    /// As in [`TopicPublish`].
+    /// The QoS level, 0 to 2.
     pub qos: u8,
-    /// As in [`TopicPublish`].
+    /// The RETAIN flag.
     pub retain: bool,
-    /// As in [`TopicPublish`].
+    /// The topic name.
     pub topic: Bytes,
-    /// As in [`TopicPublish`].
+    /// The encoded properties that are forwarded to subscribers.
     pub properties: Bytes,
-    /// As in [`TopicPublish`].
+    /// The message expiry interval in seconds.
     pub expiry: Option<u32>,
-    /// The payload: parts of one size and a shorter last one.
+    /// The payload, in chunks of equal size; the last may be shorter.
     pub payload: Vec<Bytes>,
 }
 
 impl OwnedPublish {
-    /// A copy.
+    /// Copies a borrowed publish.
     pub fn of(publish: &TopicPublish<'_>) -> Self {
         let payload = match publish.payload {
             Body::Whole([]) => Vec::new(),
@@ -221,7 +222,7 @@ impl OwnedPublish {
         }
     }
 
-    /// For the core.
+    /// Borrows the publish in the form that the core takes.
     pub fn borrowed(&self) -> TopicPublish<'_> {
         TopicPublish {
             packet_id: self.packet_id,
@@ -239,70 +240,69 @@ impl OwnedPublish {
     }
 }
 
-/// Something that the protocol session itself has to say.
+/// Output that originates in the protocol session instead of the core.
 #[derive(Clone, Debug)]
 pub enum Outgoing {
-    /// The client is let in: what CONNACK says when the core has opened the session, and how all
-    /// that follows is written.
+    /// The client is accepted. CONNACK is sent once the core has opened the session.
     Accepted(Box<Accepted>),
     /// PUBACK or PUBREC for a discarded message, in the order of the publishes.
     Refused {
-        /// Of which PUBLISH.
+        /// The packet identifier of the PUBLISH.
         packet_id: u16,
-        /// 1 or 2.
+        /// The QoS level, 1 or 2.
         qos: u8,
-        /// Why.
+        /// The reason code.
         reason: ReasonCode,
     },
-    /// Messages that these rights do not let the client read are withheld from now on.
+    /// New topic permissions. Messages that the client may not read are withheld from now on.
     Rights(Option<Arc<TopicRights>>),
-    /// PINGRESP, past answers that wait.
+    /// PINGRESP, which overtakes pending responses.
     PingResp,
-    /// A whole packet, past answers that wait.
+    /// An encoded packet, which overtakes pending responses.
     Packet(Vec<u8>),
-    /// The last word: CONNACK with an error or DISCONNECT, or nothing at all. What waits is
+    /// The final packet: a CONNACK with an error, a DISCONNECT, or empty. Pending output is
     /// dropped.
     Last(Vec<u8>),
 }
 
-/// See [`Outgoing::Accepted`].
+/// The CONNACK properties and encoding settings of an accepted connection.
 #[derive(Clone, Debug)]
 pub struct Accepted {
-    /// What the connection speaks.
+    /// The protocol version.
     pub version: Version,
-    /// CONNACK's.
+    /// The properties of CONNACK.
     pub properties: PropertyList,
     /// The client's Maximum Packet Size.
     pub packet_bytes_max: u32,
-    /// The most aliases for topics.
+    /// The maximum number of topic aliases that the server may set.
     pub topic_alias_max: u16,
-    /// What a publish gets for which there is no room, before 5.0.
+    /// The response, before 5.0, to a publish that is refused because a queue or the disk is full.
     pub refused_before_5: Denied,
-    /// Acknowledgements that say no say why.
+    /// Whether negative acknowledgements include a reason string.
     pub explains: bool,
     /// As in [`super::MqttConfig::optional_codes`].
     pub optional_codes: bool,
 }
 
-/// Why a socket closes.
+/// The reason for closing a socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CloseReason {
-    /// No CONNECT, or no end of it, in time.
+    /// The client did not finish connecting in time.
     ConnectTimeout,
-    /// Nothing was heard for one and a half keep alive intervals.
+    /// Nothing was received for one and a half keep alive intervals.
     KeepAliveTimeout,
     /// CONNECT was refused with that code.
     Refused(ReasonCode),
-    /// The client broke the protocol, or passed a limit.
+    /// The client violated the protocol or exceeded a limit.
     Violated(Fault),
-    /// The client said goodbye, with that code.
+    /// The client sent DISCONNECT with this code.
     Goodbye(ReasonCode),
     /// The core ended the session's connection.
     Ended(EndReason),
-    /// A denied or refused publish, before 5.0.
+    /// A publish was denied or refused, which cannot be reported before 5.0.
     Denied,
-    /// The server wants it.
+    /// The server closed the connection with this code.
     Stopped(ReasonCode),
-    /// Too much was sent ahead of an answer.
+    /// The client sent too much data while input processing was paused.
     Ahead,
 }

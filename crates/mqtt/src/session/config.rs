@@ -4,77 +4,77 @@ use menzil_model::Name;
 
 use crate::codec::{Qos, TextPolicy, Version};
 
-/// What a listener's connections have in common.
+/// Settings shared by all connections of a listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MqttConfig {
-    /// Versions that are spoken.
+    /// The accepted protocol versions.
     pub versions: Vec<Version>,
     /// As in [`menzil_core::SessionOpen::exchange`].
     pub exchange: Option<Name>,
-    /// Milliseconds from accept until the client is let in.
+    /// The time allowed from accepting the socket to completing authentication.
     pub connect_ms: u64,
-    /// Largest CONNECT.
+    /// The maximum size of CONNECT.
     pub connect_bytes_max: u32,
-    /// Largest packet after it (§3.2.2.3.6).
+    /// The maximum size of later packets (§3.2.2.3.6).
     pub packet_bytes_max: u32,
-    /// Largest payload.
+    /// The maximum payload size.
     pub message_bytes_max: u64,
-    /// A larger payload goes to the core in parts of this size.
+    /// Larger payloads are passed to the core in chunks of this size.
     pub chunk_bytes: usize,
-    /// Messages of QoS 1 and 2 that a client may have on their way in (§3.2.2.3.3). Only 5.0 can
-    /// be told; not 0. Those of QoS 2 are bounded by the core too.
+    /// The maximum incoming QoS 1 and 2 messages in flight (§3.2.2.3.3); must not be 0. Only 5.0
+    /// clients are told this limit. The core also limits QoS 2 messages.
     pub receive_max: u16,
-    /// Messages of QoS 1 and 2 that are on their way to a client at once, whatever it would take.
-    /// Not 0.
+    /// The maximum outgoing QoS 1 and 2 messages in flight, even if the client allows more; must
+    /// not be 0.
     pub in_flight_max: u16,
-    /// PUBLISH packets that are taken of one connection in a second; 0 is any number.
+    /// The maximum PUBLISH packets per second per connection; 0 is unlimited.
     pub publishes_per_second: u32,
-    /// Bytes of all its packets, likewise.
+    /// The maximum incoming bytes per second per connection; 0 is unlimited.
     pub bytes_per_second: u32,
-    /// Aliases that a client may set (§3.2.2.3.8).
+    /// The maximum number of topic aliases that a client may set (§3.2.2.3.8).
     pub topic_alias_max: u16,
-    /// Aliases that are used to a client, if it allows so many.
+    /// The maximum number of topic aliases that the server sets, if the client allows that many.
     pub topic_alias_out_max: u16,
-    /// The most that a client may have as keep alive, in seconds; 0 is any. A greater one, or
-    /// none, is overridden in 5.0 (§3.2.2.3.14) and left alone before it.
+    /// The maximum keep alive in seconds; 0 is unlimited. A longer or disabled keep alive is
+    /// overridden in 5.0 (§3.2.2.3.14), and accepted in earlier versions.
     pub keep_alive_max_s: u16,
-    /// Most seconds that a session outlives its connection (§3.2.2.3.2).
+    /// The maximum session expiry interval in seconds (§3.2.2.3.2).
     pub session_expiry_max_s: u32,
-    /// The best quality of service (§3.2.2.3.4).
+    /// The maximum QoS (§3.2.2.3.4).
     pub qos_max: Qos,
-    /// Retained messages (§3.2.2.3.5).
+    /// Whether retained messages are supported (§3.2.2.3.5).
     pub retain_available: bool,
-    /// Subscriptions with wildcards (§3.2.2.3.11).
+    /// Whether wildcard subscriptions are supported (§3.2.2.3.11).
     pub wildcard_available: bool,
-    /// Subscription identifiers (§3.2.2.3.12).
+    /// Whether subscription identifiers are supported (§3.2.2.3.12).
     pub subscription_ids_available: bool,
-    /// Shared subscriptions (§3.2.2.3.13).
+    /// Whether shared subscriptions are supported (§3.2.2.3.13).
     pub shared_available: bool,
-    /// Clients without an identifier get one.
+    /// Whether the server assigns an identifier to a client that has none.
     pub assigns_client_ids: bool,
-    /// What clients that ask for it make response topics of (§3.2.2.3.15).
+    /// The Response Information sent to clients that request it (§3.2.2.3.15).
     pub response_information: Option<String>,
-    /// Where to go instead (§3.2.2.3.16).
+    /// The Server Reference sent to clients that are redirected (§3.2.2.3.16).
     pub server_reference: Option<String>,
-    /// Text for people on errors (§2.2.2.2, Reason String).
+    /// Whether errors include a Reason String (§2.2.2.2).
     pub reason_strings: bool,
-    /// Codes that 5.0 leaves open: PUBREC says where nobody wants the message (0x10), PUBREL and
-    /// PUBCOMP where the packet identifier is not known (0x92; §3.6.2.1, §3.7.2.1).
+    /// Whether to send optional 5.0 reason codes: No matching subscribers (0x10) in PUBREC, and
+    /// Packet Identifier not found (0x92) in PUBREL and PUBCOMP (§3.6.2.1, §3.7.2.1).
     pub optional_codes: bool,
     /// Clients may publish to topics that begin with `$`.
     pub dollar_topics: bool,
-    /// What a publish gets that is not permitted, where the protocol has no word for it: before 5.0.
+    /// The response to an unauthorized publish before 5.0, which has no negative acknowledgement.
     pub denied_before_5: Denied,
-    /// The same of one for which there is no room.
+    /// The response, before 5.0, to a publish that is refused because a queue or the disk is full.
     pub refused_before_5: Denied,
-    /// Well-formed text that is refused.
+    /// The characters allowed in strings.
     pub text: TextPolicy,
-    /// Levels of topics.
+    /// The maximum number of levels in a topic.
     pub topic_levels_max: u16,
-    /// A payload that says to be UTF-8 is looked at (0x99, §3.3.2.3.2).
+    /// Whether to validate payloads that are marked as UTF-8 (0x99, §3.3.2.3.2).
     pub checks_payload_format: bool,
-    /// Clients may name a subscription identifier in PUBLISH, which is ignored. Else it is an
-    /// error (MQTT-3.3.4-6).
+    /// Whether to ignore a subscription identifier in a client's PUBLISH instead of treating it as
+    /// a protocol error (MQTT-3.3.4-6).
     pub lets_subscription_ids_pass: bool,
 }
 
@@ -84,7 +84,7 @@ pub enum Denied {
     /// The connection closes.
     #[default]
     Close,
-    /// Nothing: the client waits in vain.
+    /// The message is dropped without an acknowledgement.
     Silent,
 }
 

@@ -1,22 +1,22 @@
-//! What a client did wrong.
+//! Client errors that close the connection.
 
 use std::fmt;
 
 use crate::codec::{ReasonCode, Violation};
 
-/// A reason to end a connection.
+/// An error that closes the connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// The code that is due.
+    /// The reason code.
     pub reason: ReasonCode,
-    /// For people: what, and the clause.
+    /// A readable description, with the violated clause.
     pub text: String,
-    /// Whether a DISCONNECT or CONNACK says so before the end.
+    /// Whether the error is sent in DISCONNECT or CONNACK before the socket closes.
     pub is_told: bool,
 }
 
 impl Fault {
-    /// One that the client is told.
+    /// Creates an error that is reported to the client.
     pub(super) fn new(reason: ReasonCode, text: &str) -> Self {
         Self {
             reason,
@@ -25,7 +25,7 @@ impl Fault {
         }
     }
 
-    /// It should not have been sent (§4.13).
+    /// Creates a Protocol Error (§4.13).
     pub(super) fn protocol(text: &str) -> Self {
         Self::new(ReasonCode::ProtocolError, text)
     }

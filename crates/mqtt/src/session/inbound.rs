@@ -1,8 +1,8 @@
-//! The receiving half of a connection: bytes and time in, actions out.
+//! The inbound half of a connection: turns received bytes and timeouts into actions.
 //!
-//! It lacks sockets, clocks and randomness, and it knows neither subscriptions nor messages: what
-//! a packet means is the core's business. Every input is a fault at worst, never a panic; what is
-//! kept of a connection is bounded by one packet and its topic aliases.
+//! This module uses no sockets, clocks or random numbers, and stores no subscriptions or messages:
+//! the core executes the packets. Invalid input causes a `Fault`, never a panic. A connection's
+//! memory is bounded by one packet and its topic aliases.
 //!
 //! ```text
 //!  Connect ─> Authenticating* ⇄ Challenged      Running ⇄ Renewing*
@@ -40,40 +40,40 @@ use super::config::MqttConfig;
 use super::traffic::Traffic;
 use crate::codec::{PacketType, Peer, Rules, Version};
 
-/// The receiving half of one connection. Belongs to the connection's task.
+/// The inbound half of one connection, owned by the connection's task.
 #[derive(Debug)]
 pub struct Inbound {
     config: Arc<MqttConfig>,
     connection: ConnectionId,
     phase: Phase,
-    /// Input that is not yet a whole packet, or waits for an answer.
+    /// Buffered input: an incomplete packet, or bytes received while processing is paused.
     kept: Vec<u8>,
-    /// Bytes from its start that are needed to go on.
+    /// The buffer length needed before decoding can progress.
     needed: usize,
-    /// [`Version::V3_1_1`] until CONNECT has said so.
+    /// The protocol version; [`Version::V3_1_1`] until CONNECT is decoded.
     version: Version,
-    /// The options of its subscriptions before 5.0, where SUBSCRIBE has only the QoS.
+    /// The subscription options used before 5.0, where SUBSCRIBE carries only the QoS.
     implied_options: Options,
     rules: Rules,
     client_id: Bytes,
     user: Name,
     /// The client's Maximum Packet Size.
     peer_packet_bytes_max: u32,
-    /// The session outlives the connection: an expiry at DISCONNECT may be another than 0.
+    /// Whether the session expiry is above 0, which allows DISCONNECT to set a non-zero expiry.
     has_expiry: bool,
-    /// What CONNECT wants, until the client is let in.
+    /// The parameters of CONNECT, stored until authentication completes.
     draft: Option<Box<Draft>>,
     authentication: Option<Box<Authentication>>,
     aliases: TopicAliases,
-    /// A PUBLISH whose payload is on its way.
+    /// A PUBLISH whose payload is partially received.
     assembly: Option<Box<Assembly>>,
-    /// For properties that go on to subscribers.
+    /// A reusable buffer for the properties that are forwarded to subscribers.
     scratch: Vec<u8>,
-    /// Messages of QoS 1 and 2 that came.
+    /// The number of QoS 1 and 2 messages received.
     published: u64,
-    /// Those of them that were through when it was last asked.
+    /// The last value of [`Sink::answered`]: the number of those messages that are complete.
     answered: u64,
-    /// One and a half keep alive intervals; 0 is none.
+    /// The keep alive timeout, which is 1.5 times the interval; 0 disables it.
     silence_ms: u64,
     now_ms: u64,
     last_heard_ms: u64,
@@ -81,32 +81,32 @@ pub struct Inbound {
     asking: ahead::Asking,
     gate: Gate,
     throttle: Option<Box<Throttle>>,
-    /// When the client must have been let in, or the socket ends.
+    /// The deadline for completing authentication, after which the socket is closed.
     patience_until_ms: Option<u64>,
-    /// The core has this connection.
+    /// Whether the core has registered this connection.
     is_in_core: bool,
     traffic: Traffic,
 }
 
-/// What the connection waits for.
+/// The state of the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// CONNECT.
+    /// Waiting for CONNECT.
     Connect,
-    /// The driver's word on a login.
+    /// Waiting for the driver to check the credentials.
     Authenticating,
-    /// The client's answer to a challenge.
+    /// Waiting for the client's response to an authentication challenge.
     Challenged,
-    /// Anything.
+    /// The client is connected.
     Running,
-    /// The driver's word on a new authentication.
+    /// Waiting for the driver to check a re-authentication.
     Renewing,
-    /// Nothing; the driver was told to close.
+    /// The driver was told to close the socket.
     Ended,
 }
 
 impl Inbound {
-    /// A connection whose socket was accepted at that time.
+    /// Creates the inbound half for a socket accepted at `now_ms`.
     pub fn new(config: Arc<MqttConfig>, connection: ConnectionId, now_ms: u64) -> Self {
         let rules = Rules {
             peer: Peer::Client,
@@ -148,9 +148,9 @@ impl Inbound {
         }
     }
 
-    /// Takes what was read from the socket, split anywhere. After an answer to
-    /// [`crate::Action::Authenticate`], call it once more (without bytes, if there are none) to go on
-    /// with what was kept.
+    /// Processes bytes read from the socket, which may be split anywhere. After answering
+    /// [`crate::Action::Authenticate`], call this again, with an empty slice if necessary, to
+    /// process the buffered input.
     pub fn receive(
         &mut self,
         now_ms: u64,
@@ -171,7 +171,7 @@ impl Inbound {
             if kept.is_empty() || !self.wants_bytes() {
                 break;
             }
-            // What is kept starts with part of a packet: complete it and look again.
+            // The buffer starts with an incomplete packet: complete it and retry.
             let lacking = self.needed.saturating_sub(kept.len());
             let (taken, left) = rest.split_at_checked(lacking).unwrap_or((rest, &[]));
             if taken.is_empty() {
@@ -197,8 +197,7 @@ impl Inbound {
         }
     }
 
-    /// Handles whole packets, and parts of a payload, from the start of the input and returns
-    /// their length.
+    /// Processes complete packets and payload chunks from the input. Returns the bytes consumed.
     fn consume(
         &mut self,
         input: &[u8],
@@ -243,8 +242,8 @@ impl Inbound {
         used
     }
 
-    /// The core has ended the session's connection ([`menzil_core::SessionOutput::Ended`]): the
-    /// outbound has said so to the client, and the socket is to close.
+    /// Closes the socket after [`menzil_core::SessionOutput::Ended`]. The outbound half has already
+    /// notified the client.
     pub fn session_ended(&mut self, reason: EndReason, out: &mut dyn Sink) {
         if self.phase != Phase::Ended {
             self.is_in_core = false;
@@ -252,7 +251,7 @@ impl Inbound {
         }
     }
 
-    /// The socket has ended. Returns what the core must still hear.
+    /// Handles the loss of the socket. Returns the request that notifies the core, if needed.
     #[must_use]
     pub fn disconnected(&mut self) -> Option<SessionRequest> {
         self.forget();
@@ -262,19 +261,19 @@ impl Inbound {
         })
     }
 
-    /// What passed since this was last asked.
+    /// Returns and resets the traffic counters.
     pub fn take_traffic(&mut self) -> Traffic {
         std::mem::take(&mut self.traffic)
     }
 
-    /// While held, the driver does not read, and silence of the client means nothing.
+    /// Records whether the driver has stopped reading, which suspends the keep alive timeout.
     pub fn hold(&mut self, now_ms: u64, is_held: bool) {
         self.now_ms = now_ms;
         self.last_heard_ms = now_ms;
         self.is_held = is_held;
     }
 
-    /// When [`Inbound::timeout`] wants to be called.
+    /// Returns the time at which to call [`Inbound::timeout`].
     pub fn deadline(&self) -> Option<u64> {
         match (self.patience_until_ms, self.silence_until_ms()) {
             (Some(patience), Some(silence)) => Some(patience.min(silence)),
@@ -282,13 +281,13 @@ impl Inbound {
         }
     }
 
-    /// When the client has been silent for one and a half keep alive intervals (MQTT-3.1.2-22).
+    /// Returns the time at which the keep alive timeout expires (MQTT-3.1.2-22).
     fn silence_until_ms(&self) -> Option<u64> {
         let counts = self.silence_ms > 0 && !self.is_held && self.phase == Phase::Running;
         counts.then_some(self.last_heard_ms + self.silence_ms)
     }
 
-    /// Time has passed.
+    /// Closes the connection if a deadline has passed.
     pub fn timeout(&mut self, now_ms: u64, out: &mut dyn Sink) {
         self.now_ms = now_ms;
         if self.kept.is_empty() {
@@ -304,8 +303,8 @@ impl Inbound {
         }
     }
 
-    /// False while input waits for its time, the end of an alarm or an answer of the driver, which
-    /// should not read.
+    /// Whether the driver should read from the socket. False while input waits for a rate limit, a
+    /// resource alarm or a reply from the driver.
     pub fn wants_bytes(&self) -> bool {
         !self.is_paused()
             && self.asking != ahead::Asking::Waits
@@ -317,45 +316,48 @@ impl Inbound {
         matches!(self.phase, Phase::Authenticating | Phase::Renewing)
     }
 
-    /// What the connection speaks; `None` before CONNECT.
+    /// Returns the protocol version, or `None` before CONNECT.
     pub fn version(&self) -> Option<Version> {
         (self.phase != Phase::Connect).then_some(self.version)
     }
 
-    /// Empty before CONNECT.
+    /// Returns the client identifier, which is empty before CONNECT.
     pub fn client_id(&self) -> &Bytes {
         &self.client_id
     }
 
-    /// Whose permissions the client has; empty before it is let in.
+    /// Returns the authenticated user, which is empty before authentication.
     pub fn user(&self) -> &Name {
         &self.user
     }
 
-    /// The keep alive that holds, once the client is let in; 0 is none.
+    /// Returns the effective keep alive of an accepted client; 0 means disabled.
     pub fn keep_alive_seconds(&self) -> u64 {
         self.silence_ms / 1500
     }
 
-    /// Which connection it is.
+    /// Returns the connection's identifier.
     pub fn connection(&self) -> ConnectionId {
         self.connection
     }
 
-    /// Bytes of a packet that has not all come.
+    /// Returns the memory used by a partially received packet.
     pub fn assembling_bytes(&self) -> u64 {
         let assembly = self.assembly.as_ref().map_or(0, |held| held.held_bytes());
         self.kept.len() as u64 + assembly
     }
 
-    /// For tests and the simulation.
+    /// Checks internal invariants, for tests and the simulation.
     ///
     /// # Panics
-    /// Where what is counted is not what is there.
+    /// If a buffer or flag is inconsistent with the connection's state.
     pub fn check_invariants(&self) {
         let is_over = self.phase == Phase::Ended;
         assert!(!is_over || self.kept.is_empty() && self.assembly.is_none());
-        assert!(!is_over || !self.is_in_core, "the core was not told");
+        assert!(
+            !is_over || !self.is_in_core,
+            "the core was not notified of the close"
+        );
         let most = self.rules.packet_bytes_max as usize;
         assert!(self.kept.len() <= most.max(AHEAD_BYTES_MAX));
         let waits = matches!(self.phase, Phase::Authenticating | Phase::Challenged);
@@ -364,5 +366,5 @@ impl Inbound {
     }
 }
 
-/// More than a client sends ahead of its CONNACK.
+/// The limit on input buffered while authenticating; more than clients send before CONNACK.
 const AHEAD_BYTES_MAX: usize = 256 << 10;

@@ -1,11 +1,12 @@
-//! The transmitting half of a connection: effects in, bytes out.
+//! The outbound half of a connection: turns effects into bytes.
 //!
-//! Other connections' tasks put messages in, so it stands behind the driver's lock and shares
-//! nothing with [`crate::Inbound`]. It lacks sockets and clocks. Nothing leaves before the journal
-//! has committed the index that it names. CONNACK leaves first; then two lanes leave each in the
-//! order in which it was decided: answers, so that each PUBACK and PUBREC keeps the
-//! order of its PUBLISH (MQTT-4.6.0-2, MQTT-4.6.0-3), and copies, each PUBREL among them
-//! (MQTT-4.6.0-4).
+//! Tasks of other connections add messages, so this half is behind the driver's lock and shares no
+//! state with [`crate::Inbound`]. It uses no sockets or clocks. An output is sent only after its
+//! journal index is committed.
+//!
+//! CONNACK is sent first. After it, two buffers are each sent in order. One holds responses, so
+//! that PUBACK and PUBREC keep the order of their publishes (MQTT-4.6.0-2, MQTT-4.6.0-3). The other
+//! holds deliveries and PUBREL (MQTT-4.6.0-4).
 
 mod aliases;
 mod answer;
@@ -33,26 +34,26 @@ use crate::codec::{Disconnect, PacketType, Properties, ReasonCode, Version};
 
 pub use self::reasons::Reasons;
 
-/// The transmitting half of one connection.
+/// The outbound half of one connection.
 #[derive(Debug)]
 pub struct Outbound {
     outbox: Outbox,
     version: Version,
     packet_bytes_max: u32,
     refused_before_5: Denied,
-    /// Acknowledgements that say no say why.
+    /// Whether negative acknowledgements include a reason string.
     explains: bool,
     optional_codes: bool,
     stage: Stage,
     committed: u64,
     answers: VecDeque<(u64, Answer)>,
-    /// The highest index that an answer has waited for.
+    /// The highest journal index that a response has waited for.
     answers_after: u64,
     copies: VecDeque<(u64, Held)>,
-    /// Of the last copy.
+    /// The cached header of the last delivery.
     template: Option<Box<Template>>,
     aliases: Option<Box<Aliases>>,
-    /// `None` where the client may read everything.
+    /// The client's topic permissions; `None` if it may read everything.
     rights: Option<Arc<TopicRights>>,
     requests: Vec<SessionRequest>,
     credit: u64,
@@ -63,20 +64,20 @@ pub struct Outbound {
     failure: Option<Fault>,
 }
 
-/// How far the connection is.
+/// The state of the outbound half.
 #[derive(Debug)]
 enum Stage {
-    /// Nobody was let in.
+    /// The client has not been accepted yet.
     Before,
-    /// CONNACK waits for the core.
+    /// The client is accepted, and CONNACK waits for the core to open the session.
     Accepted(Box<Accepted>),
-    /// CONNACK is on its way.
+    /// CONNACK has been encoded.
     Open,
-    /// The last word was said.
+    /// The final packet has been encoded.
     Over,
 }
 
-/// A copy, or what keeps its place among copies.
+/// A delivery, or an entry that is ordered with the deliveries.
 #[derive(Debug)]
 enum Held {
     Copy(OwnedCopy),
@@ -84,13 +85,13 @@ enum Held {
         packet_id: u16,
         is_known: bool,
     },
-    /// Where a SUBACK was decided. Copies may overtake it (MQTT 5.0 §3.8.4), but simple clients
-    /// take the next packet for their answer.
+    /// Holds later deliveries until a SUBACK is sent. MQTT 5.0 §3.8.4 lets them overtake it, but
+    /// simple clients expect SUBACK as the next packet.
     Subscribed,
 }
 
 impl Outbound {
-    /// For a connection whose socket was accepted at that time.
+    /// Creates the outbound half for a socket accepted at `now_ms`.
     pub fn new(now_ms: u64) -> Self {
         Self {
             outbox: Outbox::default(),
@@ -117,12 +118,11 @@ impl Outbound {
         }
     }
 
-    /// Takes an effect for this connection.
+    /// Handles an effect addressed to this connection.
     pub fn handle(&mut self, effect: Effect) {
         match effect {
             Effect::Session { to, after, output } => self.output(to, after, output),
-            // Nobody sends a session's connection what is for a channel, and when the core has let
-            // go of one there is nothing to say.
+            // A closed connection needs no packet, and the other effects are not used for MQTT.
             Effect::Channel { .. }
             | Effect::Connection { .. }
             | Effect::Stream { .. }
@@ -192,7 +192,7 @@ impl Outbound {
         }
     }
 
-    /// Takes a message: encodes it at once if it may leave now, else keeps it.
+    /// Encodes a delivery immediately if it may be sent now; otherwise buffers it.
     #[inline]
     pub fn deliver_copy(&mut self, copy: &Copy<'_>) {
         if copy.after <= self.committed && self.copies.is_empty() && self.is_open() {
@@ -217,7 +217,7 @@ impl Outbound {
         self.release_copies();
     }
 
-    /// PUBACK or PUBREC.
+    /// Sends PUBACK or PUBREC once journal index `after` is committed.
     #[inline]
     fn published(&mut self, after: u64, packet_id: u16, qos: u8, reason: ReasonCode) {
         self.answer(
@@ -244,7 +244,7 @@ impl Outbound {
         }
     }
 
-    /// Takes what the protocol session itself has to say.
+    /// Sends output that originates in the protocol session.
     pub fn send(&mut self, outgoing: Outgoing) {
         if self.is_mute() && !matches!(outgoing, Outgoing::Last(_)) {
             return;
@@ -269,7 +269,7 @@ impl Outbound {
             Outgoing::PingResp => self.packet(&[0xD0, 0]),
             Outgoing::Packet(packet) => self.packet(&packet),
             Outgoing::Last(packet) => {
-                // Nothing goes before CONNACK (MQTT-3.2.0-1).
+                // No packet may precede CONNACK (MQTT-3.2.0-1).
                 if matches!(self.stage, Stage::Before | Stage::Open) {
                     self.write_last(&packet);
                 }
@@ -285,7 +285,7 @@ impl Outbound {
         self.outbox.write(|out| out.put(packet));
     }
 
-    /// A packet that overtakes all but CONNACK.
+    /// Sends a packet ahead of all pending output except CONNACK.
     fn packet(&mut self, packet: &[u8]) {
         if let Stage::Accepted(_) = self.stage {
             self.answers.push_back((0, Answer::Packet(packet.to_vec())));
@@ -295,7 +295,7 @@ impl Outbound {
         }
     }
 
-    /// The core has let go of the connection.
+    /// Sends the final packet after the core has ended the connection.
     fn ended(&mut self, reason: EndReason) {
         if matches!(self.stage, Stage::Over) {
             return;
@@ -318,7 +318,7 @@ impl Outbound {
                 properties: Properties::EMPTY,
             };
             self.traffic.packets += 1;
-            // It is three bytes long, which a client takes that took its CONNACK.
+            // DISCONNECT has three bytes, so it fits any size limit that allowed CONNACK.
             self.outbox.write(|out| {
                 let _ = disconnect.encode(Version::V5, out);
             });
@@ -326,7 +326,7 @@ impl Outbound {
         self.fall_silent();
     }
 
-    /// The journal has committed up to that index: what waited for it is released.
+    /// Releases the output that was waiting for the journal to commit up to `index`.
     pub fn committed(&mut self, index: u64) {
         if index > self.committed {
             self.committed = index;
@@ -335,7 +335,7 @@ impl Outbound {
         }
     }
 
-    /// The smallest index that something waits for.
+    /// Returns the lowest journal index that pending output is waiting for.
     pub fn waits_for(&self) -> Option<u64> {
         let answer = self.answers.front().map(|(after, _)| *after);
         let copy = self.copies.front().map(|(after, _)| *after);
@@ -346,61 +346,61 @@ impl Outbound {
             .min()
     }
 
-    /// Encodes what is due; before [`Outbound::hand_over`].
+    /// Encodes the output that is ready. Call this before [`Outbound::hand_over`].
     pub fn flush(&mut self) {
         self.release_answers();
         self.release_copies();
     }
 
-    /// Hands over what is to be sent, if everything that was handed over before is. The caller
-    /// sends it without holding the outbound, then says [`Outbound::has_sent`].
+    /// Moves pending bytes into `sending` if its previous contents have been sent. The caller
+    /// writes them without holding the lock, then calls [`Outbound::has_sent`].
     pub fn hand_over(&mut self, sending: &mut Sending) {
         let before = self.outbox.pending_bytes();
         sending.take_over(&mut self.outbox);
         self.traffic.bytes += (before - self.outbox.pending_bytes()) as u64;
     }
 
-    /// Something that was handed over was sent.
+    /// Records that bytes from [`Outbound::hand_over`] were written to the socket.
     pub fn has_sent(&mut self, now_ms: u64) {
         self.last_sent_ms = now_ms;
     }
 
-    /// Requests that the core is to hear in the client's name: what is too large for the client,
-    /// or not its to read, is never sent to it and counts as acknowledged (MQTT-3.1.2-25). To be
-    /// taken after each batch of effects and each commit; empty but in those cases.
+    /// Takes the acknowledgements to execute on the client's behalf. A message that is too large
+    /// for the client, or that it may not read, is not sent and counts as acknowledged
+    /// (MQTT-3.1.2-25). Call this after each batch of effects and each commit.
     #[must_use]
     pub fn take_requests(&mut self) -> Vec<SessionRequest> {
         std::mem::take(&mut self.requests)
     }
 
-    /// Whether [`Outbound::take_requests`] has some.
+    /// Whether [`Outbound::take_requests`] would return any requests.
     #[inline]
     pub fn has_requests(&self) -> bool {
         !self.requests.is_empty()
     }
 
-    /// What passed since this was last asked.
+    /// Returns and resets the traffic counters.
     pub fn take_traffic(&mut self) -> Traffic {
         std::mem::take(&mut self.traffic)
     }
 
-    /// What the client was told, or would have been in 5.0, for the driver to take over.
+    /// Returns the counts of reason codes, for the driver to collect. They include codes that only
+    /// a 5.0 client would have received.
     pub fn reasons(&mut self) -> &mut Reasons {
         &mut self.reasons
     }
 
-    /// Credit of copies that were dropped instead of sent.
+    /// Takes the flow-control credit of deliveries that were dropped instead of sent.
     pub fn take_credit(&mut self) -> u64 {
         std::mem::take(&mut self.credit)
     }
 
-    /// Publishes of this connection that are through, as the client was or will be told: PUBACK,
-    /// PUBCOMP and PUBREC with an error.
+    /// Returns the number of incoming publishes completed by PUBACK, PUBCOMP or a failing PUBREC.
     pub fn answered(&self) -> u64 {
         self.answered
     }
 
-    /// Bytes that are encoded and not sent; see [`Outbound::flush`].
+    /// Returns the number of encoded bytes not sent yet. Call [`Outbound::flush`] first.
     pub fn pending_bytes(&self) -> usize {
         self.outbox.pending_bytes()
     }
@@ -410,7 +410,7 @@ impl Outbound {
         self.last_sent_ms
     }
 
-    /// An idle connection keeps no buffers. To be called now and then, such as with
+    /// Frees the buffers of an idle connection. Call this periodically, for example with
     /// [`super::Inbound::timeout`].
     pub fn rest(&mut self) {
         if self.outbox.pending_bytes() == 0 {
@@ -421,28 +421,31 @@ impl Outbound {
         self.copies.shrink_to_fit();
     }
 
-    /// Why the connection cannot go on. The driver then calls [`super::Inbound::fail`]; nothing
-    /// more is sent until it has.
+    /// Returns the error if the connection cannot continue. The driver must then call
+    /// [`super::Inbound::fail`]; nothing more is sent until it does.
     pub fn failure(&self) -> Option<&Fault> {
         self.failure.as_ref()
     }
 
-    /// For tests and the simulation.
+    /// Checks internal invariants, for tests and the simulation.
     ///
     /// # Panics
-    /// Where something is forgotten.
+    /// If output is still buffered although it is ready, or after the final packet.
     pub fn check_invariants(&self) {
         self.outbox.check_invariants();
         let is_due = |after: Option<u64>| after.is_some_and(|after| after <= self.committed);
         if self.is_open() && self.failure.is_none() {
             let answer = self.answers.front().map(|(after, _)| *after);
             let copy = self.copies.front().map(|(after, _)| *after);
-            assert!(!is_due(answer), "an answer that is due waits");
-            assert!(!is_due(copy), "a copy that is due waits");
+            assert!(!is_due(answer), "a response is ready but still buffered");
+            assert!(!is_due(copy), "a delivery is ready but still buffered");
         }
         let is_empty = self.answers.is_empty() && self.copies.is_empty();
         let is_over = matches!(self.stage, Stage::Over);
-        assert!(!is_over || is_empty, "something waits behind the last word");
+        assert!(
+            !is_over || is_empty,
+            "output is pending after the final packet"
+        );
     }
 
     #[inline]
@@ -525,7 +528,7 @@ impl Outbound {
         self.outbox.mark(start, copy.credit_bytes());
     }
 
-    /// The client never gets it: it is as if it had it.
+    /// Drops a delivery and acknowledges it on the client's behalf.
     #[cold]
     fn withhold(&mut self, copy: &Copy<'_>) {
         self.credit += copy.credit_bytes();
@@ -571,13 +574,13 @@ impl Outbound {
         } else if let Answer::Opened { .. } = answer {
             self.stage = Stage::Open;
             self.release_answers();
-            // Many a client never has another answer that waits.
+            // Many clients never have another pending response, so free the buffer.
             self.answers.shrink_to_fit();
             self.release_copies();
         }
     }
 
-    /// A publish for which there was no room, of a client whose protocol has no word for it.
+    /// Handles a publish refused for lack of space, which cannot be reported before 5.0.
     #[cold]
     fn refuse_before_5(&mut self) {
         match self.refused_before_5 {
@@ -594,7 +597,7 @@ impl Outbound {
         self.failure = Some(fault);
     }
 
-    /// The connection's last word is said: what waits is dropped.
+    /// Marks the final packet as sent, and drops all pending output.
     fn fall_silent(&mut self) {
         self.stage = Stage::Over;
         self.drop_waiting();
@@ -612,12 +615,12 @@ impl Outbound {
     }
 }
 
-/// Where a payload is.
+/// How a delivery's payload is written.
 #[derive(Clone, Copy)]
 enum Payload<'a> {
-    /// In one piece, to be copied.
+    /// The payload is contiguous, and is copied into the output buffer.
     Inside(&'a [u8]),
-    /// In parts, to be shared.
+    /// The payload is large or chunked, and is shared instead of copied.
     Apart(CopyContent<'a>),
 }
 
@@ -668,7 +671,7 @@ fn share(outbox: &mut Outbox, content: CopyContent<'_>) {
     }
 }
 
-/// A larger stored payload is shared instead.
+/// Stored payloads above this size are shared instead of copied.
 const COPIED_BYTES_MAX: usize = 4096;
-/// More than a remaining length can say, and its fixed header.
+/// The largest possible packet: the maximum remaining length plus the fixed header.
 const PACKET_BYTES_MAX: u32 = crate::codec::REMAINING_BYTES_MAX + 5;

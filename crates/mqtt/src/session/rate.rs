@@ -1,15 +1,15 @@
-//! So much a second, of which one second's worth may come at once.
+//! A rate limiter that allows a burst of one second's quota.
 
-/// See the module.
+/// A limit on the number of units, such as packets or bytes, per second.
 #[derive(Clone, Copy, Debug)]
 pub struct Rate {
     per_second: u32,
-    /// When all that was taken would be through at that rate, in nanoseconds.
+    /// The time at which all units taken so far are paid off at the configured rate.
     through_ns: u64,
 }
 
 impl Rate {
-    /// 0 is no limit.
+    /// Creates a limiter; 0 means unlimited.
     pub fn new(per_second: u32) -> Self {
         Self {
             per_second,
@@ -17,7 +17,7 @@ impl Rate {
         }
     }
 
-    /// From when on one more may be taken.
+    /// Returns the earliest time at which another unit may be taken.
     pub fn ready_at_ms(&self) -> u64 {
         let through_ns = self.through_ns.saturating_add(self.cost_ns(1));
         through_ns
@@ -25,7 +25,7 @@ impl Rate {
             .div_ceil(MILLISECOND_NS)
     }
 
-    /// What is more than there was is waited for afterwards.
+    /// Takes `count` units. Any excess over the available quota delays later units.
     pub fn take(&mut self, now_ms: u64, count: u64) {
         let from_ns = self.through_ns.max(now_ms.saturating_mul(MILLISECOND_NS));
         self.through_ns = from_ns.saturating_add(self.cost_ns(count));
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_is_saved_up_and_no_more() {
+    fn burst_is_limited_to_one_second_of_quota() {
         for per_second in [1, 3, 1000, 20_000] {
             let (mut rate, mut count) = (Rate::new(per_second), 0);
             for now_ms in 60_000..=62_000 {

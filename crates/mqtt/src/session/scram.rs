@@ -1,5 +1,5 @@
-//! SCRAM-SHA-256 (RFC 5802, RFC 7677), the server's side, as an authentication method of MQTT 5.0
-//! (§4.12): the password never comes, and what is stored of it does not let anybody in.
+//! The server side of SCRAM-SHA-256 (RFC 5802, RFC 7677) as an MQTT 5.0 authentication method
+//! (§4.12). The password is never transmitted, and the stored keys are not enough to log in.
 //!
 //! ```text
 //! CONNECT  n,,n=USER,r=NONCE              ─> ScramFirst::read
@@ -8,8 +8,8 @@
 //! CONNACK  v=SIGNATURE                    <─
 //! ```
 //!
-//! It lacks channel binding, which needs TLS, and other identities to act as. User names are taken
-//! as they come without `SASLprep`.
+//! Channel binding, which needs TLS, and authorization identities are not supported. User names are
+//! not normalized with `SASLprep`.
 
 use base64ct::{Base64, Encoding as _};
 use hmac::{Hmac, KeyInit as _, Mac as _};
@@ -18,20 +18,20 @@ use sha2::{Digest as _, Sha256};
 /// The method's name.
 pub const SCRAM_SHA_256: &[u8] = b"SCRAM-SHA-256";
 
-/// What is stored of a password.
+/// The salt and keys stored for a password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ScramCredentials {
-    /// Random bytes of this user.
+    /// The user's random salt.
     pub salt: Vec<u8>,
     /// How often the password was hashed; at least 4096 (RFC 7677 §4).
     pub iterations: u32,
-    /// The hash of the key that a client proves to have.
+    /// The hash of the client key, used to verify the client's proof.
     pub stored_key: [u8; 32],
-    /// What the server proves to have.
+    /// The key with which the server signs its final message.
     pub server_key: [u8; 32],
 }
 
-/// Shows no keys.
+/// Omits the keys from debug output.
 impl std::fmt::Debug for ScramCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("ScramCredentials")
@@ -39,7 +39,7 @@ impl std::fmt::Debug for ScramCredentials {
 }
 
 impl ScramCredentials {
-    /// Of a password (RFC 5802 §3). Takes as long as there are iterations.
+    /// Derives credentials from a password (RFC 5802 §3). The cost grows with `iterations`.
     pub fn derive(password: &[u8], salt: &[u8], iterations: u32) -> Self {
         let mut block = hmac(password, &[salt, &1_u32.to_be_bytes()]);
         let mut salted = block;
@@ -55,8 +55,8 @@ impl ScramCredentials {
         }
     }
 
-    /// For a user who is not there: the same answer each time, and no proof that fits. The secret
-    /// is the server's own.
+    /// Derives decoy credentials for an unknown user from the server's `secret`. They are the same
+    /// on every attempt, and no proof matches them.
     pub fn made_up(secret: &[u8], user: &[u8], iterations: u32) -> Self {
         let [salt, stored_key, server_key] =
             [&b"salt"[..], b"stored", b"server"].map(|what| hmac(secret, &[what, b" of ", user]));
@@ -70,12 +70,12 @@ impl ScramCredentials {
     }
 }
 
-/// Why an exchange does not go on.
+/// The reason that a SCRAM exchange failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScramError {
-    /// It does not read, or wants what is not there: channel binding, or another identity.
+    /// The message is malformed, or requests channel binding or an authorization identity.
     Malformed,
-    /// The proof is none.
+    /// The client's proof is wrong.
     WrongProof,
 }
 
@@ -83,15 +83,15 @@ pub enum ScramError {
 #[derive(Clone, Debug)]
 pub struct ScramFirst {
     user: Vec<u8>,
-    /// What stands before the rest: whether channels are bound.
+    /// The GS2 header, which states whether channel binding is used.
     header: Vec<u8>,
-    /// The message without that.
+    /// The message without the GS2 header.
     bare: Vec<u8>,
     nonce: Vec<u8>,
 }
 
 impl ScramFirst {
-    /// Reads it.
+    /// Parses the client's first message.
     ///
     /// # Errors
     /// [`ScramError::Malformed`].
@@ -118,13 +118,13 @@ impl ScramFirst {
         })
     }
 
-    /// Who says to be; nothing is proved.
+    /// Returns the user name, which is not verified yet.
     pub fn user(&self) -> &[u8] {
         &self.user
     }
 
-    /// The server's first message, and what the client's second one is checked with. The entropy
-    /// is to be new each time.
+    /// Returns the state for verifying the client's final message, and the server's first message.
+    /// `entropy` must be fresh for each exchange.
     pub fn answer(self, credentials: ScramCredentials, entropy: u128) -> (ScramExchange, Vec<u8>) {
         let nonce = [&self.nonce[..], format!("{entropy:032x}").as_bytes()].concat();
         let salt = Base64::encode_string(&credentials.salt);
@@ -141,27 +141,27 @@ impl ScramFirst {
     }
 }
 
-/// An exchange whose last word of the client is to come.
+/// A SCRAM exchange that is waiting for the client's final message.
 #[derive(Clone, Debug)]
 pub struct ScramExchange {
     user: Vec<u8>,
     binding: Vec<u8>,
-    /// Both first messages.
+    /// The client's and the server's first messages, which start the `AuthMessage` of RFC 5802.
     said: Vec<u8>,
     nonce: Vec<u8>,
     credentials: ScramCredentials,
 }
 
 impl ScramExchange {
-    /// Who says to be.
+    /// Returns the user name, which is not verified yet.
     pub fn user(&self) -> &[u8] {
         &self.user
     }
 
-    /// Checks the client's proof. Returns the server's, its last message.
+    /// Verifies the client's proof. Returns the server's final message, with its signature.
     ///
     /// # Errors
-    /// The message does not read or is not of this exchange, or the proof is wrong.
+    /// The message is malformed or belongs to another exchange, or the proof is wrong.
     pub fn finish(self, message: &[u8]) -> Result<Vec<u8>, ScramError> {
         let proof_at = message.windows(3).rposition(|three| three == b",p=");
         let (unproved, proof) = proof_at
@@ -195,7 +195,8 @@ fn field<'a>(field: Option<&'a [u8]>, name: &[u8]) -> Result<&'a [u8], ScramErro
         .ok_or(ScramError::Malformed)
 }
 
-/// `=2C` is a comma, `=3D` an equals sign, and no other `=` may be there (RFC 5802 §5.1).
+/// Unescapes a user name: `=2C` is a comma, `=3D` is `=`, and any other `=` is invalid (RFC 5802
+/// §5.1).
 fn unescape(user: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(user.len());
     let mut rest = user;
@@ -219,7 +220,7 @@ fn hash(bytes: &[u8]) -> [u8; 32] {
 }
 
 fn hmac(key: &[u8], parts: &[&[u8]]) -> [u8; 32] {
-    // Keys of any length are taken.
+    // HMAC accepts keys of any length, so this cannot fail.
     let Ok(mut mac) = Hmac::<Sha256>::new_from_slice(key) else {
         return [0; 32];
     };
@@ -237,7 +238,7 @@ fn xor(a: &[u8; 32], b: &[u8; 32]) -> [u8; 32] {
     out
 }
 
-/// Takes the same time wherever they differ.
+/// Compares two keys in constant time.
 fn is_same(a: &[u8; 32], b: &[u8; 32]) -> bool {
     let differs = xor(a, b).iter().fold(0, |all, byte| all | byte);
     std::hint::black_box(differs) == 0
@@ -279,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn another_proof_another_nonce_or_another_header_is_refused() {
+    fn wrong_proof_nonce_or_header_is_rejected() {
         let with = |at: usize, byte: u8| {
             let mut message = FINAL.to_vec();
             message[at] = byte;
@@ -295,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_who_is_not_there_looks_like_one_who_is() {
+    fn unknown_user_gets_stable_decoy_credentials() {
         let made_up = |user: &[u8]| ScramCredentials::made_up(b"secret", user, 4096);
         assert_eq!(made_up(b"a"), made_up(b"a"));
         assert_ne!(made_up(b"a").salt, made_up(b"b").salt);
@@ -307,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn first_messages_that_do_not_read_are_refused() {
+    fn malformed_first_messages_are_rejected() {
         let user = |message: &[u8]| ScramFirst::read(message).map(|first| first.user);
         assert_eq!(user(b"y,,n=a=2Cb=3D,r=x"), Ok(b"a,b=".to_vec()));
         for bad in [

@@ -1,19 +1,19 @@
-//! What passed a connection in one direction.
+//! Traffic counters.
 
-/// See the module.
+/// The traffic of a connection in one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// Packets of any type.
     pub packets: u64,
-    /// Their bytes.
+    /// The total size of those packets.
     pub bytes: u64,
     /// CONNECT packets.
     pub connects: u64,
     /// PUBLISH packets.
     pub publishes: u64,
-    /// Bytes of their payloads.
+    /// The total size of PUBLISH payloads.
     pub payload_bytes: u64,
-    /// Messages that were not sent, being larger than their client takes (MQTT-3.1.2-25).
+    /// Messages dropped for exceeding the client's Maximum Packet Size (MQTT-3.1.2-25).
     pub oversized: u64,
 }
 

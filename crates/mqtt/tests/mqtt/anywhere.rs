@@ -1,4 +1,4 @@
-//! Whatever comes, however it is split.
+//! Property tests with arbitrary input and arbitrary splits.
 
 use std::sync::Arc;
 
@@ -25,12 +25,12 @@ fn config() -> Arc<MqttConfig> {
     })
 }
 
-/// What a connection asks for when these bytes come in pieces of the sizes.
+/// Returns a connection's actions for input split into chunks, cycling through `sizes`.
 fn actions(bytes: &[u8], sizes: &[usize]) -> Vec<String> {
     actions_with(bytes, sizes, |_, _| {})
 }
 
-/// As [`actions`], where the driver does something after each input.
+/// Like [`actions`], but calls `driver` after each chunk.
 fn actions_with(
     bytes: &[u8],
     sizes: &[usize],
@@ -77,7 +77,7 @@ fn actions_with(
     all.iter().map(|action| format!("{action:?}")).collect()
 }
 
-/// A packet of a client, most of them in order.
+/// Generates a client packet, which is usually valid.
 fn packet(version: Version) -> impl Strategy<Value = Vec<u8>> {
     let ids = 1..6_u16;
     (0..13_u8, ids, 0..300_usize, any::<u8>()).prop_map(move |(kind, id, length, byte)| {
@@ -156,7 +156,7 @@ fn packet(version: Version) -> impl Strategy<Value = Vec<u8>> {
     })
 }
 
-/// A conversation from CONNECT on; then some of its bytes are others.
+/// Generates a client's packets from CONNECT on, with a few bytes corrupted.
 fn conversation() -> impl Strategy<Value = Vec<u8>> {
     let version = prop::sample::select(vec![Version::V3_1_1, Version::V5]);
     let flips = prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..3);
@@ -181,9 +181,9 @@ fn conversation() -> impl Strategy<Value = Vec<u8>> {
     })
 }
 
-/// What fuzzing the target `session` has left.
+/// Replays the corpus of the `session` fuzz target.
 #[test]
-fn the_corpus_of_operations_is_survived() {
+fn invariants_hold_for_the_session_fuzz_corpus() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/fuzz/corpus/session");
     let files = std::fs::read_dir(folder).unwrap();
     let packets = files.map(|file| play(&std::fs::read(file.unwrap().path()).unwrap()));
@@ -194,7 +194,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn how_it_is_split_changes_nothing(
+    fn actions_do_not_depend_on_the_split(
         bytes in conversation(),
         sizes in prop::collection::vec(1..90_usize, 1..9),
     ) {
@@ -204,7 +204,7 @@ proptest! {
     }
 
     #[test]
-    fn alarms_that_end_change_nothing(
+    fn cleared_alarms_do_not_change_the_actions(
         bytes in conversation(),
         sizes in prop::collection::vec(1..90_usize, 1..9),
     ) {
@@ -219,7 +219,7 @@ proptest! {
     }
 
     #[test]
-    fn skimming_finds_the_goodbye_and_nothing_else(
+    fn scan_for_disconnect_skips_all_other_packets(
         packets in prop::collection::vec(packet(Version::V3_1_1), 0..12),
         sizes in prop::collection::vec(1..90_usize, 1..9),
     ) {
@@ -238,19 +238,19 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_taken(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
+    fn random_bytes_give_the_same_actions_for_any_split(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
         let whole = actions(&bytes, &[usize::MAX]);
         prop_assert_eq!(&actions(&bytes, &[1]), &whole);
     }
 
     #[test]
-    fn no_operations_break_a_session(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+    fn invariants_hold_for_random_operations(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
         play(&bytes);
     }
 
-    /// Two clients say what they like to a shard, and time passes.
+    /// Clients send arbitrary packets to a shard while time passes.
     #[test]
-    fn nothing_that_clients_say_breaks_a_session(
+    fn invariants_hold_for_random_packets(
         talks in prop::collection::vec((conversation(), 0..20_u64, any::<bool>()), 1..8),
         commits in any::<bool>(),
     ) {

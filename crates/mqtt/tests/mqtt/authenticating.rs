@@ -1,4 +1,4 @@
-//! AUTH, at CONNECT and later.
+//! Tests of enhanced authentication and re-authentication.
 
 use base64ct::{Base64, Encoding as _};
 use hmac::{Hmac, KeyInit as _, Mac as _};
@@ -57,7 +57,7 @@ const CONTINUE: ReasonCode = ReasonCode::ContinueAuthentication;
 const ANEW: ReasonCode = ReasonCode::Reauthenticate;
 
 #[test]
-fn a_method_may_take_rounds_before_connack() {
+fn authentication_may_take_several_steps() {
     let mut talk = talk();
     let (peer, got) = talk.hello(&hello("TWICE"));
     let asked = "AUTH 18, Authentication Method TWICE, Authentication Data why me";
@@ -77,7 +77,7 @@ fn a_method_may_take_rounds_before_connack() {
 }
 
 #[test]
-fn between_challenge_and_connack_only_auth_of_that_method_may_come() {
+fn only_auth_with_the_same_method_is_allowed_after_a_challenge() {
     let mut talk = talk();
     let (peer, _) = talk.hello(&hello("TWICE"));
     let got = talk.packet(peer, &Packet::PingReq);
@@ -91,14 +91,14 @@ fn between_challenge_and_connack_only_auth_of_that_method_may_come() {
     let (peer, _) = talk.hello(&hello("TWICE"));
     let got = talk.goodbye(peer, ReasonCode::Success, &[]);
     assert_eq!(got, ["closed"]);
-    // Who does not go on is cut off.
+    // A client that does not answer the challenge times out.
     let (peer, _) = talk.hello(&hello("TWICE"));
     talk.world.pass(10_000);
     assert_eq!(talk.got(peer), ["closed"]);
 }
 
 #[test]
-fn a_client_proves_itself_anew_while_the_rest_goes_on() {
+fn publishing_continues_during_reauthentication() {
     let mut talk = talk();
     let (peer, _) = talk.hello(&hello("TWICE"));
     talk.auth(peer, CONTINUE, "TWICE", "yes");
@@ -117,7 +117,7 @@ fn a_client_proves_itself_anew_while_the_rest_goes_on() {
 }
 
 #[test]
-fn auth_out_of_turn_is_a_protocol_error() {
+fn unexpected_auth_is_a_protocol_error() {
     let mut talk = talk();
     let refused = ["DISCONNECT 82", "closed"];
     let peer = talk.connect(&v5("c"));
@@ -137,7 +137,7 @@ fn auth_out_of_turn_is_a_protocol_error() {
     assert_eq!(talk.send(older, &[0xF0, 0]), ["closed"]);
 }
 
-/// As a driver does it: who has said who it is, until it has proved that.
+/// Performs a SCRAM step as a driver would, keeping the state between steps in `exchange`.
 fn scram(exchange: &mut Option<ScramExchange>, login: &Login) -> Admission {
     let reason = ReasonCode::BadCredentials;
     let Some(step) = login
@@ -167,7 +167,7 @@ fn scram(exchange: &mut Option<ScramExchange>, login: &Login) -> Admission {
     }
 }
 
-/// A client's last message for a challenge.
+/// Computes the client's final SCRAM message for a challenge.
 fn proof(password: &str, first: &str, challenge: &str) -> String {
     let hmac = |key: &[u8], bytes: &[u8]| -> [u8; 32] {
         let mut mac = Hmac::<Sha256>::new_from_slice(key).unwrap();
@@ -190,7 +190,7 @@ fn proof(password: &str, first: &str, challenge: &str) -> String {
 }
 
 #[test]
-fn scram_lets_in_who_knows_the_password() {
+fn scram_accepts_only_the_correct_password() {
     let mut talk = talk();
     let mut exchange = None;
     talk.world.admit = Box::new(move |login| scram(&mut exchange, login));

@@ -1,4 +1,4 @@
-//! Clients in a few words: what they send, and in lines of text what they get.
+//! Test clients that send packets and describe the received packets as lines of text.
 
 use std::sync::Arc;
 
@@ -12,14 +12,14 @@ use menzil_mqtt::codec::{
 
 use crate::world::World;
 
-/// A world whose clients have one listener, and what each of them speaks.
+/// Test clients on one listener of a test broker, with their protocol versions.
 pub(crate) struct Talk {
     pub(crate) world: World,
     pub(crate) config: Arc<MqttConfig>,
     versions: Vec<(u64, Version)>,
 }
 
-/// What CONNECT says.
+/// The fields of a client's CONNECT.
 #[derive(Clone)]
 pub(crate) struct Hello {
     pub(crate) version: Version,
@@ -64,7 +64,7 @@ impl Hello {
         }
     }
 
-    /// The session outlives the connection.
+    /// Requests a session that outlives the connection.
     pub(crate) fn lasting(self) -> Self {
         let hello = if self.version.is_5() {
             self.with(Property::Long(PropertyId::SessionExpiryInterval, 1000))
@@ -126,7 +126,7 @@ impl Talk {
         }
     }
 
-    /// A connection that has said hello, and what it got.
+    /// Opens a connection and sends CONNECT. Returns the connection and the packets received.
     pub(crate) fn hello(&mut self, hello: &Hello) -> (u64, Vec<String>) {
         let peer = self.world.accept(&self.config);
         self.versions.push((peer, hello.version));
@@ -134,7 +134,7 @@ impl Talk {
         (peer, got)
     }
 
-    /// One that was let in.
+    /// Connects a client and asserts that it is accepted.
     pub(crate) fn connect(&mut self, hello: &Hello) -> u64 {
         let (peer, got) = self.hello(hello);
         assert!(got[0].starts_with("CONNACK 00"), "{got:?}");
@@ -146,13 +146,13 @@ impl Talk {
         found.unwrap().1
     }
 
-    /// Sends bytes; what the client gets of it.
+    /// Sends bytes and returns the packets received.
     pub(crate) fn send(&mut self, peer: u64, bytes: &[u8]) -> Vec<String> {
         self.world.send(peer, bytes);
         self.got(peer)
     }
 
-    /// What the client got, and `closed` where its connection is.
+    /// Returns the packets received, followed by `closed` if the connection is closed.
     pub(crate) fn got(&mut self, peer: u64) -> Vec<String> {
         let bytes = self.world.take(peer);
         let mut lines = lines(&bytes, self.version(peer));
@@ -282,7 +282,7 @@ pub(crate) fn list(properties: &[Property<'_>]) -> PropertyList {
     list
 }
 
-/// What a server sent, a line for each packet.
+/// Describes a server's output, with one line per packet.
 pub(crate) fn lines(bytes: &[u8], version: Version) -> Vec<String> {
     let rules = Rules {
         peer: Peer::Server,

@@ -1,17 +1,17 @@
-//! The packet sequences of the Eclipse Mosquitto project, as far as a codec alone can know. They
-//! are not ours and stay out of the repository: `MENZIL_MQTT_SEQUENCES` names the folder with
-//! their JSON files. The default is where `tests/interop/install.py mqtt-sequences` puts them.
+//! Runs Eclipse Mosquitto's packet sequences against the codec alone. The files belong to that
+//! project and are not in this repository: `MENZIL_MQTT_SEQUENCES` names their directory, which
+//! defaults to where `tests/interop/install.py mqtt-sequences` installs them.
 //!
-//! A sequence whose connection stays open has only packets that read. Of one that is closed the
-//! codec refuses a packet with the reason that the DISCONNECT has, or what closed it takes memory
-//! and is the protocol session's: those are named below.
+//! If a sequence leaves the connection open, all its packets must decode. Otherwise the codec must
+//! reject a packet with the expected reason code, unless the sequence is listed below as needing
+//! the protocol session.
 
 use menzil_mqtt::codec::{Decoded, ReasonCode, Rules, Version, Violation, decode, decode_connect};
 use serde_json::Value;
 
 use crate::sequence_files;
 
-/// What happened to what a client sends in one sequence.
+/// The result of decoding the client's bytes in one sequence.
 #[derive(Debug, PartialEq)]
 enum Outcome {
     AllRead,
@@ -24,7 +24,7 @@ struct Sequence {
     /// `None` until CONNECT.
     version: Option<Version>,
     sent: Vec<Vec<u8>>,
-    /// The reason of the DISCONNECT, the code of the CONNACK where it is refused, or 0.
+    /// The expected reason code of DISCONNECT or of a failing CONNACK, or 0.
     expected: u8,
     is_closed: bool,
 }
@@ -69,7 +69,7 @@ fn sequence(group: &Value, test: &Value) -> Sequence {
     }
 }
 
-/// Reads all that is sent, in pieces of that many bytes.
+/// Decodes the client's bytes in chunks of `size`.
 fn play(sequence: &Sequence, size: usize) -> Outcome {
     let rules = Rules::default();
     let mut bytes: Vec<u8> = sequence.sent.concat();
@@ -107,7 +107,7 @@ fn play(sequence: &Sequence, size: usize) -> Outcome {
     }
 }
 
-/// What is wrong with an outcome; `Ok(false)` where the session has to do the rest.
+/// Checks the outcome. Returns `Ok(false)` if only the session can close the connection.
 fn judge(sequence: &Sequence, outcome: &Outcome) -> Result<bool, String> {
     match outcome {
         Outcome::AllRead if !sequence.is_closed => Ok(true),
@@ -128,7 +128,7 @@ fn judge(sequence: &Sequence, outcome: &Outcome) -> Result<bool, String> {
                 Ok(true)
             } else {
                 Err(format!(
-                    "0x{:02X} meant, {:02X} told: {violation}",
+                    "expected 0x{:02X}, got 0x{:02X}: {violation}",
                     sequence.expected,
                     told.number()
                 ))
@@ -137,7 +137,7 @@ fn judge(sequence: &Sequence, outcome: &Outcome) -> Result<bool, String> {
     }
 }
 
-/// What takes memory of what came before, or an opinion on what is allowed.
+/// Parts of the names of sequences that depend on connection state or server policy.
 const OF_THE_SESSION: &[&str] = &[
     " FLOW QoS ",
     "topic alias > max topic alias",
@@ -152,7 +152,7 @@ const OF_THE_SESSION: &[&str] = &[
 ];
 
 #[test]
-fn every_sequence_reads_or_is_refused_as_its_answer_says() {
+fn codec_accepts_or_rejects_each_sequence_as_expected() {
     let (mut count, mut refused, mut rest, mut wrong) = (0, 0, Vec::new(), Vec::new());
     for file in sequence_files::all() {
         let text = std::fs::read(file).unwrap();
@@ -188,7 +188,7 @@ fn every_sequence_reads_or_is_refused_as_its_answer_says() {
     );
     assert!(
         wrong.is_empty(),
-        "{} are judged wrongly:\n{}",
+        "{} have the wrong outcome:\n{}",
         wrong.len(),
         wrong.join("\n")
     );

@@ -16,7 +16,7 @@ fn plain() -> MqttConfig {
 }
 
 #[test]
-fn connack_tells_what_differs_from_the_default() {
+fn connack_announces_only_non_default_limits() {
     assert_eq!(Talk::with(plain()).hello(&v5("c")).1, ["CONNACK 00"]);
     assert_eq!(
         Talk::new().hello(&v5("c")).1,
@@ -52,7 +52,7 @@ fn connack_tells_what_differs_from_the_default() {
 }
 
 #[test]
-fn a_client_without_an_identifier_gets_one_where_it_may_lack_it() {
+fn client_identifier_is_assigned_if_the_version_allows_it() {
     let assigned = format!(
         "CONNACK 00, Assigned Client Identifier auto-{:032x}",
         7_u128
@@ -83,7 +83,7 @@ fn a_client_without_an_identifier_gets_one_where_it_may_lack_it() {
 }
 
 #[test]
-fn what_is_not_spoken_is_refused_in_the_words_of_the_client() {
+fn unsupported_version_is_refused_in_the_format_of_the_client() {
     let config = MqttConfig {
         versions: vec![Version::V3_1],
         ..plain()
@@ -109,7 +109,7 @@ fn what_is_not_spoken_is_refused_in_the_words_of_the_client() {
 }
 
 #[test]
-fn a_client_has_some_time_to_connect() {
+fn incomplete_connect_times_out() {
     let mut talk = Talk::with(plain());
     let config = talk.config.clone();
     let peer = talk.world.accept(&config);
@@ -127,7 +127,7 @@ fn a_client_has_some_time_to_connect() {
 }
 
 #[test]
-fn silence_of_one_and_a_half_keep_alive_intervals_ends_a_connection_with_its_will() {
+fn keep_alive_timeout_closes_the_connection_and_publishes_the_will() {
     let mut talk = Talk::with(plain());
     let other = talk.connect(&v5("other"));
     talk.subscribe(other, &["w"], 1);
@@ -146,7 +146,7 @@ fn silence_of_one_and_a_half_keep_alive_intervals_ends_a_connection_with_its_wil
 }
 
 #[test]
-fn the_server_overrides_the_keep_alive_of_those_whom_it_can_tell() {
+fn server_overrides_the_keep_alive_only_in_mqtt_5() {
     let config = MqttConfig {
         keep_alive_max_s: 60,
         ..plain()
@@ -171,7 +171,7 @@ fn the_server_overrides_the_keep_alive_of_those_whom_it_can_tell() {
 }
 
 #[test]
-fn a_second_connect_or_a_packet_of_a_server_ends_the_connection_with_its_will() {
+fn second_connect_or_server_packet_closes_the_connection_and_publishes_the_will() {
     let mut talk = Talk::with(plain());
     let other = talk.connect(&v5("other"));
     talk.subscribe(other, &["w"], 1);
@@ -192,7 +192,7 @@ fn a_second_connect_or_a_packet_of_a_server_ends_the_connection_with_its_will() 
 }
 
 #[test]
-fn reasons_are_explained_unless_that_is_switched_off() {
+fn reason_string_is_sent_if_it_fits() {
     let mut talk = Talk::new();
     let peer = talk.connect(&v5("c"));
     let got = talk.send(peer, &[0xD0, 0]);
@@ -207,7 +207,7 @@ fn reasons_are_explained_unless_that_is_switched_off() {
 }
 
 #[test]
-fn who_asks_for_response_information_gets_it() {
+fn response_information_is_sent_on_request() {
     let mut talk = Talk::with(MqttConfig {
         response_information: Some("answers/".to_owned()),
         ..plain()
@@ -227,7 +227,7 @@ fn who_asks_for_response_information_gets_it() {
 }
 
 #[test]
-fn the_will_goes_out_unless_the_client_says_goodbye_normally() {
+fn will_is_published_unless_the_client_disconnects_normally() {
     let mut talk = Talk::with(plain());
     let other = talk.connect(&v5("other"));
     talk.subscribe(other, &["w"], 2);
@@ -248,7 +248,7 @@ fn the_will_goes_out_unless_the_client_says_goodbye_normally() {
 }
 
 #[test]
-fn a_session_that_ends_with_its_connection_gets_no_expiry_at_disconnect() {
+fn disconnect_cannot_raise_a_zero_session_expiry() {
     let mut talk = Talk::with(plain());
     let expiry = |seconds| Property::Long(PropertyId::SessionExpiryInterval, seconds);
     let peer = talk.connect(&v5("c"));
@@ -258,7 +258,7 @@ fn a_session_that_ends_with_its_connection_gets_no_expiry_at_disconnect() {
     let got = talk.goodbye(peer, ReasonCode::Success, &[expiry(0)]);
     assert_eq!(got, ["closed"]);
 
-    // One that outlives it may have another, or none.
+    // A persistent session may change its expiry in DISCONNECT, even to 0.
     let peer = talk.connect(&v5("d").lasting());
     talk.goodbye(peer, ReasonCode::Success, &[expiry(5)]);
     talk.world.pass(4_000);
@@ -273,7 +273,7 @@ fn a_session_that_ends_with_its_connection_gets_no_expiry_at_disconnect() {
 }
 
 #[test]
-fn the_older_connection_goes_with_its_will_where_a_client_connects_twice() {
+fn takeover_closes_the_old_connection_and_publishes_its_will() {
     let mut talk = Talk::with(plain());
     let other = talk.connect(&v5("other"));
     talk.subscribe(other, &["w"], 1);
@@ -288,7 +288,7 @@ fn the_older_connection_goes_with_its_will_where_a_client_connects_twice() {
 }
 
 #[test]
-fn a_server_that_stops_says_so_and_where_to_go() {
+fn server_disconnect_carries_the_reason_and_server_reference() {
     let mut talk = Talk::with(MqttConfig {
         server_reference: Some("other:1883".to_owned()),
         ..plain()
@@ -309,7 +309,7 @@ fn a_server_that_stops_says_so_and_where_to_go() {
 }
 
 #[test]
-fn a_will_that_the_server_does_not_take_is_refused_at_connect() {
+fn unsupported_or_unauthorized_will_is_refused_at_connect() {
     let mut talk = Talk::with(MqttConfig {
         qos_max: Qos::AtMostOnce,
         ..plain()
@@ -326,14 +326,14 @@ fn a_will_that_the_server_does_not_take_is_refused_at_connect() {
 }
 
 #[test]
-fn a_client_whose_packets_are_too_small_for_connack_is_let_go() {
+fn connection_closes_if_connack_exceeds_the_maximum_packet_size() {
     let mut talk = Talk::new();
     let tiny = v5("c").with(Property::Long(PropertyId::MaximumPacketSize, 10));
     assert_eq!(talk.hello(&tiny).1, ["closed"]);
 }
 
 #[test]
-fn an_idle_connection_takes_little() {
+fn connection_state_fits_in_one_kib() {
     let bytes = size_of::<menzil_mqtt::Inbound>() + size_of::<menzil_mqtt::Outbound>();
     assert!(bytes <= 1024, "{bytes} bytes");
 }

@@ -1,5 +1,5 @@
-//! Every file of `corpus/` is survived, however it is split, and so is what comes of changing them
-//! at random. Fuzzing starts from these files and leaves its finds there.
+//! Replays every file in `corpus/`, and random mutations of them, with different chunk sizes. The
+//! fuzzer starts from these files and adds its findings there.
 
 use crate::walk::walk;
 
@@ -16,7 +16,7 @@ fn files() -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
-fn every_file_is_survived_however_it_is_split() {
+fn corpus_results_do_not_depend_on_the_split() {
     for (name, input) in files() {
         let whole = walk(&input, input.len());
         assert!(!whole.is_empty(), "{name} does nothing");
@@ -26,7 +26,7 @@ fn every_file_is_survived_however_it_is_split() {
     }
 }
 
-/// Numbers that are the same everywhere (xorshift).
+/// A portable, deterministic random number generator (xorshift).
 struct Dice(u64);
 
 impl Dice {
@@ -37,7 +37,7 @@ impl Dice {
         usize::try_from(self.0 >> 33).unwrap() % end.max(1)
     }
 
-    /// One change to a file: bytes set, flipped, put in, taken out, or a piece of another file.
+    /// Applies one mutation: sets, flips, inserts or removes bytes, or splices in another file.
     fn change(&mut self, input: &mut Vec<u8>, files: &[(String, Vec<u8>)]) {
         let at = self.below(input.len());
         match self.below(6) {
@@ -59,9 +59,9 @@ impl Dice {
     }
 }
 
-/// `MENZIL_MQTT_MUTATIONS` makes it longer, `MENZIL_MQTT_SEED` different.
+/// `MENZIL_MQTT_MUTATIONS` sets the number of rounds, and `MENZIL_MQTT_SEED` the seed.
 #[test]
-fn what_comes_of_random_changes_is_survived_too() {
+fn mutated_corpus_results_do_not_depend_on_the_split() {
     let number = |name, or| std::env::var(name).map_or(or, |text| text.parse().unwrap());
     let count = number("MENZIL_MQTT_MUTATIONS", 30_000);
     let mut dice = Dice(number("MENZIL_MQTT_SEED", 0x6D65_6E7A_696C) | 1);

@@ -3,7 +3,7 @@
 #![expect(
     clippy::cast_possible_truncation,
     clippy::disallowed_methods,
-    reason = "tests know how large their numbers are, and read files"
+    reason = "test values are small, and tests read data files"
 )]
 
 mod anywhere;

@@ -1,7 +1,8 @@
-//! Any bytes as what three clients, the clock and the disk do: four bytes are one operation.
+//! Interprets arbitrary bytes as operations of three clients, the clock and the disk. Each
+//! operation takes four bytes.
 //!
-//! Most operations are well-formed packets, so that a fuzzer spends its time behind the codec. The
-//! world checks its invariants after each, and all that a client gets has to decode.
+//! Most operations are well-formed packets, so that the fuzzer exercises the code behind the codec.
+//! Invariants are checked after each operation, and everything that a client receives must decode.
 
 use menzil_mqtt::MqttConfig;
 use menzil_mqtt::codec::{Packet, PacketId, Property, PropertyId, Publish, Qos, ReasonCode};

@@ -1,4 +1,4 @@
-//! Properties against a reader that is as plain as can be.
+//! Compares property decoding with a simple reference parser.
 
 use menzil_mqtt::codec::{Decoded, Packet, Rules, Version, decode};
 use proptest::prelude::*;
@@ -14,7 +14,7 @@ fn publish(properties: &[u8]) -> Vec<u8> {
     [&[0x30, u8::try_from(body.len()).unwrap()][..], &body].concat()
 }
 
-/// Identifier and value of each property of a PUBLISH, or the reason code that is due.
+/// Returns the identifier and value of each PUBLISH property, or the expected reason code.
 fn plainly(mut bytes: &[u8]) -> Result<Vec<(u8, Vec<u8>)>, u8> {
     let mut all: Vec<(u8, Vec<u8>)> = Vec::new();
     let mut due = 0;
@@ -78,7 +78,7 @@ fn plainly(mut bytes: &[u8]) -> Result<Vec<(u8, Vec<u8>)>, u8> {
     if due == 0 { Ok(all) } else { Err(due) }
 }
 
-/// Bytes that are often properties.
+/// Generates bytes that are often valid properties.
 fn near_properties() -> impl Strategy<Value = Vec<u8>> {
     let bytes = || proptest::collection::vec(any::<u8>(), 0..4).prop_map(|bytes| field(&bytes));
     let plain = || "[a-c+#é]{0,3}".prop_map(|text| field(text.as_bytes()));
@@ -101,7 +101,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4000))]
 
     #[test]
-    fn properties_read_as_a_plain_reader_reads_them(bytes in near_properties()) {
+    fn property_decoding_matches_the_reference_parser(bytes in near_properties()) {
         let packet = publish(&bytes);
         match (decode(&packet, Version::V5, &Rules::default()), plainly(&bytes)) {
             (Ok(Decoded::Packet(Packet::Publish(read), _)), Ok(plain)) => {

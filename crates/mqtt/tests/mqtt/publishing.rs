@@ -1,4 +1,4 @@
-//! Messages in both directions.
+//! Tests of publishing and delivery.
 
 use menzil_mqtt::codec::{Ack, Packet, PacketId, Property, PropertyId, Qos, ReasonCode};
 use menzil_mqtt::{CloseReason, Denied, MqttConfig};
@@ -19,7 +19,7 @@ fn quiet_with(change: impl FnOnce(&mut MqttConfig)) -> Talk {
 }
 
 #[test]
-fn a_message_goes_with_the_lower_quality_of_service_and_all_that_it_has() {
+fn message_is_delivered_with_the_lower_qos_and_its_properties() {
     let mut talk = Talk::with(quiet());
     let (from, to) = (talk.connect(&v5("from")), talk.connect(&v5("to")));
     let id = Property::Variable(PropertyId::SubscriptionIdentifier, 9);
@@ -52,7 +52,7 @@ fn a_message_goes_with_the_lower_quality_of_service_and_all_that_it_has() {
         ]
     );
     assert!(talk.ack(to, Packet::PubAck, 1).is_empty());
-    // Without properties, in the words of an older client.
+    // A 3.1.1 client receives the message without properties.
     let older = talk.connect(&v4("older"));
     talk.subscribe(older, &["t/+"], 2);
     let format = Property::Flag(PropertyId::PayloadFormatIndicator, true);
@@ -61,7 +61,7 @@ fn a_message_goes_with_the_lower_quality_of_service_and_all_that_it_has() {
 }
 
 #[test]
-fn what_nobody_wants_and_what_nobody_knows_is_told_in_5() {
+fn mqtt_5_reports_no_subscribers_and_unknown_packet_identifiers() {
     let mut talk = Talk::with(quiet());
     let (new, old) = (talk.connect(&v5("new")), talk.connect(&v4("old")));
     assert_eq!(talk.publish(new, (1, 1), "t", ""), ["PUBACK 1 10"]);
@@ -84,7 +84,7 @@ fn what_nobody_wants_and_what_nobody_knows_is_told_in_5() {
 }
 
 #[test]
-fn quality_of_service_2_goes_through_once() {
+fn qos_2_message_is_delivered_once() {
     let mut talk = Talk::with(quiet());
     let (from, to) = (talk.connect(&v5("from")), talk.connect(&v5("to")));
     talk.subscribe(to, &["t"], 2);
@@ -94,7 +94,7 @@ fn quality_of_service_2_goes_through_once() {
     assert_eq!(talk.ack(to, Packet::PubRec, 1), ["PUBREL 1"]);
     assert!(talk.ack(to, Packet::PubComp, 1).is_empty());
     assert_eq!(talk.ack(from, Packet::PubRel, 1), ["PUBCOMP 1"]);
-    // One that the client does not want ends with its PUBREC.
+    // A failing PUBREC from the subscriber ends the exchange.
     talk.publish(from, (2, 1), "t", "b");
     assert_eq!(talk.got(to), ["PUBLISH q2 #2 [t] b"]);
     let refusal = Ack {
@@ -105,7 +105,7 @@ fn quality_of_service_2_goes_through_once() {
 }
 
 #[test]
-fn an_acknowledgement_of_another_kind_ends_the_connection() {
+fn wrong_acknowledgement_type_closes_the_connection() {
     for (qos, packet) in [
         (1, Packet::PubRec as fn(_) -> _),
         (1, Packet::PubComp),
@@ -122,7 +122,7 @@ fn an_acknowledgement_of_another_kind_ends_the_connection() {
 }
 
 #[test]
-fn aliases_of_the_client_end_with_its_connection() {
+fn client_topic_aliases_last_for_one_connection() {
     let mut talk = Talk::with(quiet());
     let to = talk.connect(&v5("to"));
     talk.subscribe(to, &["#"], 0);
@@ -141,14 +141,18 @@ fn aliases_of_the_client_end_with_its_connection() {
     assert_eq!(got, ["DISCONNECT 94", "closed"], "exceeds the maximum");
     let from = talk.connect(&v5("from"));
     let got = publish(&mut talk, from, "", 1);
-    assert_eq!(got, ["DISCONNECT 82", "closed"], "it stood for a before");
+    assert_eq!(
+        got,
+        ["DISCONNECT 82", "closed"],
+        "the alias belonged to the previous connection"
+    );
     let from = talk.connect(&v5("from"));
     let got = publish(&mut talk, from, "a", 0);
     assert_eq!(got, ["DISCONNECT 94", "closed"]);
 }
 
 #[test]
-fn the_server_uses_aliases_where_it_may() {
+fn server_uses_topic_aliases_if_the_client_allows_them() {
     let mut talk = Talk::with(quiet());
     let from = talk.connect(&v5("from"));
     let few = Property::Short(PropertyId::TopicAliasMaximum, 2);
@@ -176,7 +180,7 @@ fn the_server_uses_aliases_where_it_may() {
 }
 
 #[test]
-fn what_is_too_large_for_a_client_is_passed_over() {
+fn message_over_the_maximum_packet_size_of_the_client_is_skipped() {
     let mut talk = Talk::with(quiet());
     let from = talk.connect(&v5("from"));
     let limits = v5("to")
@@ -198,14 +202,14 @@ fn what_is_too_large_for_a_client_is_passed_over() {
     assert_eq!(
         talk.got(to),
         ["PUBLISH q1 #3 [topic/a] y, Topic Alias 1"],
-        "the queue moves, and the alias was not taken for told"
+        "delivery continues, and the unsent alias is set again"
     );
     let got = talk.ack(to, Packet::PubAck, 3);
     assert_eq!(got, ["PUBLISH q2 #4 [] y, Topic Alias 1"]);
 }
 
 #[test]
-fn no_more_is_on_its_way_to_a_client_than_it_takes() {
+fn deliveries_respect_the_receive_maximum_of_the_client() {
     let mut talk = Talk::with(quiet());
     let from = talk.connect(&v5("from"));
     let to = talk.connect(&v5("to").with(Property::Short(PropertyId::ReceiveMaximum, 2)));
@@ -229,7 +233,7 @@ fn no_more_is_on_its_way_to_a_client_than_it_takes() {
 }
 
 #[test]
-fn a_client_that_sends_more_than_it_may_is_cut_off() {
+fn client_exceeding_the_receive_maximum_is_disconnected() {
     let mut talk = quiet_with(|config| config.receive_max = 2);
     let peer = talk.connect(&v5("c"));
     for round in 0..5 {
@@ -243,7 +247,7 @@ fn a_client_that_sends_more_than_it_may_is_cut_off() {
     talk.publish(peer, (2, 2), "t", "");
     let got = talk.publish(peer, (2, 3), "t", "");
     assert_eq!(got, ["DISCONNECT 93", "closed"]);
-    // Of QoS 1 as well, while nothing is committed.
+    // The limit also applies to QoS 1 messages that wait for a commit.
     let to = talk.connect(&v5("to").lasting());
     talk.subscribe(to, &["t"], 1);
     let peer = talk.connect(&v5("c"));
@@ -255,7 +259,7 @@ fn a_client_that_sends_more_than_it_may_is_cut_off() {
 }
 
 #[test]
-fn a_message_that_is_not_permitted_is_never_acknowledged_as_if_it_were() {
+fn unauthorized_publish_is_never_acknowledged_as_successful() {
     let mut talk = Talk::new();
     let to = talk.connect(&v5("to"));
     talk.subscribe(to, &["#"], 2);
@@ -285,7 +289,7 @@ fn a_message_that_is_not_permitted_is_never_acknowledged_as_if_it_were() {
 }
 
 #[test]
-fn a_message_for_which_there_is_no_room_is_not_acknowledged_either() {
+fn publish_to_a_full_disk_is_never_acknowledged_as_successful() {
     let mut talk = quiet_with(|config| config.refused_before_5 = Denied::Silent);
     let to = talk.connect(&v5("to").lasting());
     talk.subscribe(to, &["t"], 1);
@@ -306,7 +310,7 @@ fn a_message_for_which_there_is_no_room_is_not_acknowledged_either() {
 }
 
 #[test]
-fn what_the_server_does_not_have_it_does_not_take() {
+fn disabled_features_and_oversized_messages_are_refused() {
     let mut talk = quiet_with(|config| {
         config.qos_max = Qos::AtLeastOnce;
         config.retain_available = false;
@@ -343,7 +347,7 @@ fn what_the_server_does_not_have_it_does_not_take() {
 }
 
 #[test]
-fn a_client_names_no_subscription() {
+fn subscription_identifier_in_a_client_publish_is_rejected_by_default() {
     let id = [Property::Variable(PropertyId::SubscriptionIdentifier, 1)];
     let mut talk = Talk::with(quiet());
     let peer = talk.connect(&v5("c"));
@@ -357,7 +361,7 @@ fn a_client_names_no_subscription() {
 }
 
 #[test]
-fn text_that_is_none_is_refused_where_that_is_looked_at() {
+fn invalid_utf8_payload_is_refused_if_validation_is_enabled() {
     let says_text = [Property::Flag(PropertyId::PayloadFormatIndicator, true)];
     let mut talk = quiet_with(|config| config.checks_payload_format = true);
     let peer = talk.connect(&v5("c"));
@@ -370,7 +374,7 @@ fn text_that_is_none_is_refused_where_that_is_looked_at() {
 }
 
 #[test]
-fn nothing_is_told_before_it_is_committed_and_answers_keep_their_order() {
+fn responses_wait_for_their_commit_and_keep_their_order() {
     let mut talk = Talk::with(quiet());
     talk.world.commits = false;
     let hello = v5("c").lasting();
@@ -390,13 +394,13 @@ fn nothing_is_told_before_it_is_committed_and_answers_keep_their_order() {
         "{got:?}"
     );
 
-    // A copy may go as it comes; that it did is in the record.
+    // A QoS 1 delivery may precede the commit; the journal record notes that it was sent.
     let got = talk.publish(peer, (1, 1), "t", "1");
     assert_eq!(got, ["PUBLISH q1 #1 [t] 1"]);
-    // Of QoS 2 it waits: after a crash its identifier would else be another message's.
+    // A QoS 2 delivery waits, or a crash could give its packet identifier to another message.
     let got = talk.publish(peer, (2, 2), "t", "2");
     assert!(got.is_empty(), "{got:?}");
-    // Nobody has to have this one, and its answer still waits for those before.
+    // This message has no subscribers, but its PUBACK still waits for the earlier ones.
     assert!(talk.publish(peer, (1, 3), "other", "3").is_empty());
     assert_eq!(talk.packet(peer, &Packet::PingReq), ["PINGRESP"]);
     talk.world.commit();
@@ -406,14 +410,14 @@ fn nothing_is_told_before_it_is_committed_and_answers_keep_their_order() {
     assert_eq!(got, ["PUBACK 1", "PUBREC 2", "PUBACK 3 10"]);
     assert!(
         talk.ack(peer, Packet::PubRec, 2).is_empty(),
-        "it waits as well"
+        "PUBREL also waits for the commit"
     );
     talk.world.commit();
     assert_eq!(talk.got(peer), ["PUBREL 2"]);
 }
 
 #[test]
-fn what_waits_is_dropped_where_a_connection_ends() {
+fn pending_output_is_dropped_when_the_connection_closes() {
     let mut talk = Talk::with(quiet());
     let peer = talk.connect(&v5("c").lasting());
     talk.subscribe(peer, &["t"], 1);
@@ -438,7 +442,7 @@ fn what_waits_is_dropped_where_a_connection_ends() {
 }
 
 #[test]
-fn a_large_message_goes_through_in_parts_however_it_comes() {
+fn large_message_is_delivered_intact_for_any_split() {
     let mut talk = quiet_with(|config| config.chunk_bytes = 1000);
     let (from, to) = (talk.connect(&v5("from")), talk.connect(&v5("to").lasting()));
     talk.subscribe(to, &["t"], 1);
@@ -464,7 +468,7 @@ fn a_large_message_goes_through_in_parts_however_it_comes() {
 }
 
 #[test]
-fn a_client_over_its_rate_waits_packet_by_packet() {
+fn rate_limit_delays_each_packet() {
     for (publishes, bytes) in [(2, 0), (0, 14)] {
         let mut talk = quiet_with(|config| {
             (config.publishes_per_second, config.bytes_per_second) = (publishes, bytes);

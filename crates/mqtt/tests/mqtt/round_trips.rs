@@ -1,4 +1,4 @@
-//! What is written reads the same, and says no more and no less when it comes in pieces.
+//! Encoded packets decode to the same value, whether the input is complete or split.
 
 use menzil_mqtt::codec::{
     Ack, Auth, ConnAck, Connect, Decoded, Delivery, Disconnect, Filters, Packet, PacketId,
@@ -11,7 +11,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-/// A property that has its own memory.
+/// An owned property.
 #[derive(Clone, Debug, PartialEq)]
 enum Owned {
     Number(PropertyId, u32),
@@ -68,8 +68,8 @@ fn topic() -> impl Strategy<Value = String> {
     "[a-z/$é]{1,20}"
 }
 
-/// Properties that may stand there: each once or not at all, user properties as many as come, in
-/// any order.
+/// Generates properties allowed in `place`, in any order. Only repeatable ones occur more than
+/// once.
 fn properties(place: Place) -> impl Strategy<Value = Vec<Owned>> {
     let may_repeat = |id: &PropertyId| id.may_repeat(place);
     let all = PropertyId::ALL
@@ -153,7 +153,8 @@ fn rules(peer: Peer) -> Rules {
     }
 }
 
-/// Written and read, whole, before another packet, and in every piece.
+/// Checks that the packet round-trips, also with trailing input, and that each prefix is
+/// incomplete.
 fn comes_back(packet: &Packet<'_>, version: Version, peer: Peer) {
     let rules = rules(peer);
     let mut bytes = vec![0xAA];
@@ -210,7 +211,7 @@ fn qos() -> impl Strategy<Value = Qos> {
     (0..3_u8).prop_map(|number| Qos::new(number).unwrap())
 }
 
-/// What of the properties is there in that version.
+/// Returns the properties for 5.0, and none for earlier versions.
 fn of_version(list: &PropertyList, version: Version) -> Properties<'_> {
     if version == Version::V5 {
         list.as_properties()
@@ -272,7 +273,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn a_publish_comes_back(
+    fn publish_round_trips(
         message in messages(),
         ours in properties(Place::PublishFromClient),
         theirs in properties(Place::PublishFromServer),
@@ -289,7 +290,7 @@ proptest! {
     }
 
     #[test]
-    fn the_head_of_a_publish_is_known_before_its_payload(
+    fn publish_header_is_decoded_before_the_payload_arrives(
         message in messages(),
         all in properties(Place::PublishFromClient),
     ) {
@@ -316,7 +317,7 @@ proptest! {
     }
 
     #[test]
-    fn a_template_writes_what_the_packet_is(
+    fn template_output_matches_the_encoder(
         message in messages(),
         all in properties(Place::PublishFromServer),
         is_apart: bool,
@@ -346,7 +347,7 @@ proptest! {
     }
 
     #[test]
-    fn what_a_message_takes_along_is_all_but_what_is_the_hops_own(
+    fn forwarding_omits_only_per_hop_properties(
         all in properties(Place::PublishFromServer),
     ) {
         use PropertyId::{MessageExpiryInterval, SubscriptionIdentifier, TopicAlias};
@@ -362,7 +363,7 @@ proptest! {
     }
 
     #[test]
-    fn a_connect_comes_back(
+    fn connect_round_trips(
         version in versions(),
         (is_bridge, clean_start, keep_alive_s) in any::<(bool, bool, u16)>(),
         (client_id, topic) in (text(), topic()),
@@ -403,7 +404,7 @@ proptest! {
     }
 
     #[test]
-    fn a_connack_comes_back(
+    fn connack_round_trips(
         version in versions(),
         is_session_present: bool,
         reason in reasons(PacketType::ConnAck, false),
@@ -422,7 +423,7 @@ proptest! {
     }
 
     #[test]
-    fn acknowledgements_come_back(
+    fn acknowledgements_round_trip(
         version in versions(),
         packet_id in ids(),
         first in reasons(PacketType::PubAck, true),
@@ -443,7 +444,7 @@ proptest! {
     }
 
     #[test]
-    fn subscriptions_come_back(
+    fn subscribe_and_unsubscribe_round_trip(
         version in versions(),
         packet_id in ids(),
         filters in vec((select(&["a", "#", "+/b/#", "/", "é/+", "$share/g/a/#", "$SYS/#"][..]), 0..16_u8, 0..3_u8), 1..20),
@@ -493,7 +494,7 @@ proptest! {
     }
 
     #[test]
-    fn answers_to_subscriptions_come_back(
+    fn suback_and_unsuback_round_trip(
         version in versions(),
         packet_id in ids(),
         codes in vec(reasons(PacketType::SubAck, false), 1..200),
@@ -514,7 +515,7 @@ proptest! {
     }
 
     #[test]
-    fn the_rest_comes_back(
+    fn ping_disconnect_and_auth_round_trip(
         version in versions(),
         reason in reasons(PacketType::Disconnect, true),
         of_server in reasons(PacketType::Disconnect, false),
@@ -544,7 +545,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_for_people_is_left_out_where_it_makes_a_packet_too_large() {
+fn diagnostic_properties_are_omitted_to_fit_the_size_limit() {
     let mut list = PropertyList::default();
     list.push(Property::Text(
         PropertyId::ReasonString,

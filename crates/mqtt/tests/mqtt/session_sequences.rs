@@ -1,6 +1,6 @@
-//! The packet sequences of the Eclipse Mosquitto project, all of each: what a client sends, what
-//! it gets, and whether its connection stays. They are not ours and stay out of the repository:
-//! `MENZIL_MQTT_SEQUENCES` names the folder with their JSON files (see `sequence_files`).
+//! Runs Eclipse Mosquitto's packet sequences against the protocol session, checking the replies and
+//! whether the connection stays open. The files belong to that project and are not in this
+//! repository: `MENZIL_MQTT_SEQUENCES` names their directory (see `sequence_files`).
 
 use std::sync::Arc;
 
@@ -46,7 +46,7 @@ fn connect_packet(client_id: &str, level: u8) -> Vec<u8> {
     packet(0x10, &body)
 }
 
-/// A CONNACK is as wanted if flag and code are.
+/// Compares packets. For CONNACK, only the flags and the code must match.
 fn is_as_wanted(got: &[u8], wanted: &[u8]) -> bool {
     if wanted.first() == Some(&0x20) && got.first() == Some(&0x20) {
         let behind = |packet: &[u8]| {
@@ -58,7 +58,7 @@ fn is_as_wanted(got: &[u8], wanted: &[u8]) -> bool {
     got == wanted
 }
 
-/// Takes the first packet of what came.
+/// Removes the first packet from the buffer and returns it.
 fn first_packet(came: &mut Vec<u8>) -> Vec<u8> {
     let (mut length, mut at) = (0, 1);
     loop {
@@ -91,7 +91,7 @@ impl Player {
 
     fn expect(&mut self, wanted: &[u8], what: &str) -> Result<(), String> {
         self.came.extend(self.world.take(self.peer));
-        // More than one packet may be wanted at once.
+        // A step may expect several packets.
         let mut rest = wanted.to_vec();
         while !rest.is_empty() {
             let wanted = first_packet(&mut rest);
@@ -127,10 +127,10 @@ impl Player {
     }
 }
 
-/// Plays one, with what the client sends in pieces of that size.
+/// Runs one sequence, sending the client's bytes in chunks of `size`.
 fn play(name: &str, test: &Value, size: usize) -> Result<(), String> {
     let level = test["ver"].as_u64().unwrap_or(4) as u8;
-    // What the sequences take for granted; docs/guides/migrating-from-mosquitto.md.
+    // The settings that the sequences assume; see docs/guides/migrating-from-mosquitto.md.
     let config = Arc::new(MqttConfig {
         reason_strings: false,
         optional_codes: false,
@@ -161,7 +161,7 @@ fn play(name: &str, test: &Value, size: usize) -> Result<(), String> {
     if should_close {
         player.came.extend(player.world.take(peer));
         if !player.came.is_empty() {
-            return Err(format!("more came: {:02X?}", player.came));
+            return Err(format!("unexpected output: {:02X?}", player.came));
         }
         if !player.world.is_closed(peer) {
             return Err("still open".to_owned());
@@ -173,7 +173,7 @@ fn play(name: &str, test: &Value, size: usize) -> Result<(), String> {
 }
 
 #[test]
-fn all_are_as_in_mosquitto() {
+fn session_matches_mosquitto_on_all_sequences() {
     let (mut played, mut wrong) = (0, Vec::new());
     for file in sequence_files::all() {
         let groups: Value = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();

@@ -1,5 +1,5 @@
-//! Each thing that one packet can break: the rule, the reason code that is due, its clause, and
-//! whether it is told.
+//! Tests each single-packet violation: its rule, reason code and clause, and whether it is
+//! reported.
 
 use menzil_mqtt::codec::{
     Decoded, Packet, Peer, PropertyId, Rule, Rules, TextPolicy, Version, Violation, decode,
@@ -11,7 +11,7 @@ fn field(bytes: &[u8]) -> Vec<u8> {
     [&length.to_be_bytes()[..], bytes].concat()
 }
 
-/// A packet of at most 127 bytes behind its header.
+/// Encodes a packet with a body of at most 127 bytes.
 fn packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {
     let body = parts.concat();
     [&[first, u8::try_from(body.len()).unwrap()][..], &body].concat()
@@ -20,7 +20,7 @@ fn packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {
 fn refusal(bytes: &[u8], version: Version, rules: &Rules) -> Violation {
     match decode(bytes, version, rules) {
         Err(violation) => violation,
-        other => panic!("{bytes:02x?} is let pass: {other:?}"),
+        other => panic!("{bytes:02x?} was accepted: {other:?}"),
     }
 }
 
@@ -31,7 +31,7 @@ fn client() -> Rules {
     }
 }
 
-/// What is sent, the rule, the code and the clause in 5.0.
+/// The input, and the expected rule, reason code and 5.0 clause.
 type Case = (Vec<u8>, Rule, u8, &'static str);
 
 fn check(version: Version, cases: &[Case]) {
@@ -383,7 +383,7 @@ fn properties() {
                 0x81,
                 "§3.8.2.1.2",
             ),
-            // What does not read goes before what should not be there.
+            // A parse error takes precedence over a protocol error.
             (
                 publish(&[1, 1, 1, 1, 0x11, 0]),
                 Rule::Truncated,
@@ -392,7 +392,7 @@ fn properties() {
             ),
         ],
     );
-    // A server names each subscription that matched.
+    // A server may send one subscription identifier for each matching subscription.
     let ours = Rules {
         peer: Peer::Server,
         ..client()
@@ -480,7 +480,7 @@ fn first_packets() {
     );
     assert!(
         decode_connect(&connect(4, 2, &[&none]), &client()).is_ok(),
-        "the session's to judge"
+        "the session decides on an empty client identifier"
     );
 
     let with = |properties: &[u8]| {
@@ -499,7 +499,7 @@ fn first_packets() {
 }
 
 #[test]
-fn what_comes_from_a_server() {
+fn packets_from_a_server() {
     let rules = Rules {
         peer: Peer::Server,
         ..client()
@@ -542,7 +542,7 @@ fn before_5_the_clauses_are_those_of_3_1_1() {
 }
 
 #[test]
-fn who_does_not_speak_mqtt_or_has_said_goodbye_is_not_told() {
+fn violation_is_not_reported_to_non_mqtt_or_disconnecting_peers() {
     let told = |bytes: &[u8]| refusal(bytes, Version::V5, &client()).wants_answer();
     assert!(told(&[0x00, 0]) && told(&[0x41, 2]) && told(&[0x40, 3, 0, 1, 1]));
     assert!(!told(&[0xC0, 1]) && told(&[0x30, 0xFF, 0xFF, 0xFF, 0xFF]));

@@ -1,13 +1,14 @@
-//! Reads a whole conversation of one side, as corpus, mutations and the fuzzer do.
+//! Decodes one side of a connection, for the corpus tests and the fuzzer.
 //!
-//! The first byte says who speaks what: 0 begins with CONNECT; 3, 4 and 5 are levels behind it,
-//! with 0x80 what a server sends. Whatever reads is written, and has to read the same again.
+//! The first byte selects the version: 0 starts with CONNECT, and 3, 4 or 5 is the protocol level
+//! of an established connection. Bit 0x80 marks the input as a server's. Every decoded packet must
+//! survive a round trip.
 
 use menzil_mqtt::codec::{
     Decoded, Packet, Peer, Rules, Version, decode, decode_connect, decode_publish_start,
 };
 
-/// What came of it, in words, with the input in pieces of that many bytes.
+/// Decodes the input in chunks of `size`, and returns a description of each result.
 pub(crate) fn walk(input: &[u8], size: usize) -> Vec<String> {
     let Some((&head, input)) = input.split_first() else {
         return Vec::new();
@@ -50,7 +51,7 @@ struct Walk {
 }
 
 impl Walk {
-    /// Reads what is whole; false where the connection ends.
+    /// Decodes the complete packets in the buffer. Returns false after a violation.
     fn advance(&mut self) -> bool {
         loop {
             let Self {
@@ -130,7 +131,7 @@ fn packet(
                     assert!(start.publish.payload.len() < start.payload_bytes);
                 }
                 Ok(Decoded::Incomplete(needed)) => assert!(needed > kept.len()),
-                // Refused before its end has come; the log is of what a whole packet says.
+                // The header was rejected early; the log records only results for complete packets.
                 Err(_) => {}
             }
             Ok(None)
@@ -147,7 +148,7 @@ fn packet(
     }
 }
 
-/// With everything that iterators give.
+/// Describes a packet, including the items that its iterators yield.
 fn describe(packet: &Packet<'_>) -> String {
     let mut inside = String::new();
     if let Packet::Subscribe(packet) = packet {

@@ -1,4 +1,4 @@
-//! Connections, a shard and a journal in memory, and the little that a driver does between them.
+//! An in-memory broker for tests: connections, a shard, a journal and a minimal driver.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use menzil_mqtt::{
     Action, Admission, CloseReason, Inbound, Login, MqttConfig, Outbound, Permission, Sink,
 };
 
-/// Encoded facts, the first has index 1.
+/// The encoded facts, indexed from 1, and whether the disk is full.
 #[derive(Default)]
 pub(crate) struct Records(Vec<Vec<u8>>, bool);
 
@@ -44,25 +44,25 @@ pub(crate) struct Peer {
     inbound: Inbound,
     outbound: Outbound,
     sending: Sending,
-    /// What the client has not looked at.
+    /// Bytes sent to the client that the test has not taken yet.
     received: Vec<u8>,
     pub(crate) closed: Option<CloseReason>,
     /// Messages that were denied.
     pub(crate) denied: u64,
 }
 
-/// See the module.
+/// A shard with its journal and connections.
 pub(crate) struct World {
     shard: Shard,
     log: Records,
     pub(crate) now: u64,
     pub(crate) peers: BTreeMap<u64, Peer>,
     next: u64,
-    /// Who is let in.
+    /// Decides each login.
     pub(crate) admit: Box<dyn FnMut(&Login) -> Admission>,
-    /// Topics and filters that begin so are nobody's.
+    /// Topics and filters with this prefix are denied to all clients.
     pub(crate) forbidden: &'static [u8],
-    /// The journal commits by itself.
+    /// Whether the journal commits automatically.
     pub(crate) commits: bool,
     committed: u64,
 }
@@ -71,7 +71,7 @@ pub(crate) fn name(text: &str) -> Name {
     Name::new(text.as_bytes()).unwrap()
 }
 
-/// All that name no authentication method.
+/// Accepts every login that names no authentication method.
 pub(crate) fn anonymous(login: &Login) -> Admission {
     if login.step.is_some() {
         return Admission::Refused {
@@ -102,7 +102,7 @@ impl World {
         }
     }
 
-    /// A new connection.
+    /// Opens a connection and returns its identifier.
     pub(crate) fn accept(&mut self, config: &Arc<MqttConfig>) -> u64 {
         let id = self.next;
         self.next += 1;
@@ -126,7 +126,7 @@ impl World {
         self.go_on();
     }
 
-    /// The client is gone without a word.
+    /// Drops the client's socket without DISCONNECT.
     pub(crate) fn hang_up(&mut self, id: u64) {
         let Some(mut peer) = self.peers.remove(&id) else {
             return;
@@ -137,7 +137,7 @@ impl World {
         self.go_on();
     }
 
-    /// Time passes.
+    /// Advances the clock and fires the timers that expire.
     pub(crate) fn pass(&mut self, milliseconds: u64) {
         self.now += milliseconds;
         let mut effects = Vec::new();
@@ -165,7 +165,7 @@ impl World {
         self.go_on();
     }
 
-    /// What the client got since it was last asked.
+    /// Takes the bytes that the client has received since the last call.
     pub(crate) fn take(&mut self, id: u64) -> Vec<u8> {
         std::mem::take(&mut self.peers.get_mut(&id).unwrap().received)
     }
@@ -178,13 +178,13 @@ impl World {
         &self.peers[&id].inbound
     }
 
-    /// All that was appended is on disk.
+    /// Commits all appended records.
     pub(crate) fn commit(&mut self) {
         self.committed = self.log.0.len() as u64;
         self.write_all();
     }
 
-    /// The disk takes no more, or does again.
+    /// Sets whether the disk is full.
     pub(crate) fn fill_disk(&mut self, is_full: bool) {
         self.log.1 = is_full;
     }
@@ -221,7 +221,7 @@ impl World {
         self.shard.check_invariants();
     }
 
-    /// Writes all sockets, until nothing more comes of it.
+    /// Writes the output of all connections until no more is produced.
     fn write_all(&mut self) {
         let ids: Vec<u64> = self.peers.keys().copied().collect();
         let mut again = true;
@@ -325,7 +325,7 @@ impl World {
             self.execute(read);
         }
         for (id, reason) in ended {
-            // One's own inbound hears of it at the end of what it is at.
+            // If this connection's input is being processed, its `inbound` is a placeholder.
             let peer = self.peers.get_mut(&id).unwrap();
             let mut actions = Vec::new();
             peer.inbound.session_ended(reason, &mut actions);
@@ -360,7 +360,7 @@ impl World {
     }
 }
 
-/// Hands effects to the outbounds.
+/// Dispatches effects to the outbound halves.
 struct Outlet<'a> {
     peers: &'a mut BTreeMap<u64, Peer>,
     fetches: Vec<Effect>,
@@ -395,7 +395,7 @@ impl Effects for Outlet<'_> {
     }
 }
 
-/// Carries out what a connection's input asks for.
+/// Performs the actions of one connection's inbound half.
 pub(crate) struct Executor<'a> {
     world: &'a mut World,
     id: u64,

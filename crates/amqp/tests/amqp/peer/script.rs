@@ -38,8 +38,7 @@ pub(crate) fn piece() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-/// Publishes or acknowledgements that are alike and follow each other, perhaps with one byte
-/// that is not.
+/// A run of similar publishes or acks, possibly with one byte corrupted.
 fn alike() -> impl Strategy<Value = Vec<u8>> {
     let odd = prop::option::of((any::<prop::sample::Index>(), any::<u8>()));
     (1_u16..3, any::<bool>(), 0_usize..70, 2_u8..8, odd).prop_map(
@@ -63,7 +62,7 @@ fn alike() -> impl Strategy<Value = Vec<u8>> {
     )
 }
 
-/// A request by number.
+/// Encodes a request chosen by `seed`.
 fn request(channel: u16, seed: u64) -> Vec<u8> {
     let (flag, tag) = (seed & 1 == 1, seed >> 8);
     let (ticket, arguments) = (0, &b""[..]);
@@ -119,7 +118,7 @@ fn request(channel: u16, seed: u64) -> Vec<u8> {
     )
 }
 
-/// Several pieces, mostly behind a good handshake.
+/// Several pieces of input, usually after a valid handshake.
 pub(crate) fn script() -> impl Strategy<Value = Vec<u8>> {
     (
         prop::bool::weighted(0.9),

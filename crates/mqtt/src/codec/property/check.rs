@@ -1,4 +1,4 @@
-//! The check of properties: whether they read, and whether they may stand there.
+//! Validates that properties are well-formed and allowed in their packet.
 
 use menzil_model::wire::Reader;
 
@@ -8,11 +8,11 @@ use crate::codec::header::read_integer;
 use crate::codec::text::{TextPolicy, check_text};
 use crate::codec::violation::Rule;
 
-/// Checks all. What does not read goes before what should not be there (§1.2: a packet that cannot
-/// be parsed is malformed, whatever else it is).
+/// Validates all properties. Parse errors take precedence over protocol errors (§1.2: a packet that
+/// cannot be parsed is malformed).
 ///
 /// # Errors
-/// The first of each kind.
+/// The first parse error, or otherwise the first protocol error.
 pub(in crate::codec) fn check(
     bytes: &[u8],
     place: Place,
@@ -46,7 +46,7 @@ fn id(rest: &mut Reader<'_>) -> Result<PropertyId, Rule> {
     PropertyId::new(number).ok_or(Rule::PropertyUnknown(number))
 }
 
-/// Reads a value; what is wrong with it though it reads.
+/// Reads a value. Returns `Ok(Some(rule))` if it is well-formed but invalid.
 fn value(id: PropertyId, rest: &mut Reader<'_>, policy: TextPolicy) -> Result<Option<Rule>, Rule> {
     let is_good = match id.kind() {
         Kind::Flag => rest.u8().map_err(|_| Rule::Truncated)? <= 1,
@@ -71,7 +71,7 @@ fn is_in_range(id: PropertyId, value: u32) -> bool {
     value != 0 || !id.is_never_zero()
 }
 
-/// A response topic is a topic name (MQTT-3.3.2-14).
+/// Whether a string value is valid: a response topic must be a topic name (MQTT-3.3.2-14).
 fn is_good_text(id: PropertyId, text: &[u8]) -> bool {
     id != PropertyId::ResponseTopic
         || (!text.is_empty() && !text.iter().any(|byte| b"+#".contains(byte)))

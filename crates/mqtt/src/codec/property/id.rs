@@ -1,6 +1,6 @@
-//! The table of properties (§2.2.2.2): identifiers, types and where each may stand.
+//! The property table (§2.2.2.2): identifiers, types and the packets that allow each property.
 
-/// Where properties stand. Each has its own set.
+/// The packet or field that contains properties. Each allows a different set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u16)]
 pub enum Place {
@@ -36,22 +36,22 @@ const DISCONNECT: u16 = Place::Disconnect as u16;
 const AUTH: u16 = Place::Auth as u16;
 const EVERYWHERE: u16 = 0x3FF;
 
-/// Types of values.
+/// The data type of a property value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// A byte that is 0 or 1: no property has another byte.
+    /// A byte that is 0 or 1; all one-byte properties are Boolean.
     Flag,
-    /// Two bytes.
+    /// A two-byte integer.
     Short,
-    /// Four bytes.
+    /// A four-byte integer.
     Long,
     /// A variable byte integer.
     Variable,
-    /// UTF-8.
+    /// A UTF-8 string.
     Text,
-    /// Any bytes.
+    /// Binary data.
     Binary,
-    /// Two strings.
+    /// A pair of UTF-8 strings.
     Pair,
 }
 
@@ -65,7 +65,7 @@ macro_rules! properties {
         }
 
         impl PropertyId {
-            /// `None` where the standard has no such property.
+            /// Returns `None` for an identifier that the standard does not define.
             #[inline]
             pub fn new(id: u32) -> Option<Self> {
                 match id {
@@ -74,17 +74,17 @@ macro_rules! properties {
                 }
             }
 
-            /// All of them.
+            /// All property identifiers.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
-            /// The standard's name.
+            /// Returns the property's name in the standard.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$name => $text,)*
                 }
             }
 
-            /// The clause that gives its range.
+            /// Returns the clause that defines the property's valid values.
             pub fn clause(self) -> &'static str {
                 match self {
                     $(Self::$name => $clause,)*
@@ -111,51 +111,51 @@ macro_rules! properties {
 properties! {
     /// 1: the payload is UTF-8.
     PayloadFormatIndicator = 1, "Payload Format Indicator", Flag, PUBLISH | WILL, "§3.3.2.3.2";
-    /// Seconds that a message may wait.
+    /// The lifetime of the message in seconds.
     MessageExpiryInterval = 2, "Message Expiry Interval", Long, PUBLISH | WILL, "§3.3.2.3.3";
-    /// What the payload is.
+    /// The content type of the payload.
     ContentType = 3, "Content Type", Text, PUBLISH | WILL, "§3.3.2.3.9";
-    /// Where an answer goes.
+    /// The topic for a response message.
     ResponseTopic = 8, "Response Topic", Text, PUBLISH | WILL, "MQTT-3.3.2-14";
-    /// What an answer is to.
+    /// Identifies the request that a response belongs to.
     CorrelationData = 9, "Correlation Data", Binary, PUBLISH | WILL, "§3.3.2.3.6";
     /// The number that a client gave a subscription.
     SubscriptionIdentifier = 11, "Subscription Identifier", Variable, PUBLISH | SUBSCRIBE, "§3.8.2.1.2";
     /// Seconds that a session outlives its connection.
     SessionExpiryInterval = 17, "Session Expiry Interval", Long, CONNECT | CONNACK | DISCONNECT, "§3.1.2.11.2";
-    /// The name that the server gave.
+    /// The client identifier that the server assigned.
     AssignedClientIdentifier = 18, "Assigned Client Identifier", Text, CONNACK, "§3.2.2.3.7";
-    /// Seconds, in place of the client's.
+    /// The keep alive in seconds, which overrides the client's.
     ServerKeepAlive = 19, "Server Keep Alive", Short, CONNACK, "§3.2.2.3.14";
-    /// Name of the authentication's method.
+    /// The name of the authentication method.
     AuthenticationMethod = 21, "Authentication Method", Text, CONNECT | CONNACK | AUTH, "§3.1.2.11.9";
-    /// What the method has to say.
+    /// Data defined by the authentication method.
     AuthenticationData = 22, "Authentication Data", Binary, CONNECT | CONNACK | AUTH, "§3.1.2.11.10";
-    /// 0: reason strings and user properties only where they must be.
+    /// 0: send reason strings and user properties only in PUBLISH, CONNACK and DISCONNECT.
     RequestProblemInformation = 23, "Request Problem Information", Flag, CONNECT, "§3.1.2.11.7";
     /// Seconds between the end of a connection and its will.
     WillDelayInterval = 24, "Will Delay Interval", Long, WILL, "§3.1.3.2.2";
     /// 1: response information is wanted.
     RequestResponseInformation = 25, "Request Response Information", Flag, CONNECT, "§3.1.2.11.6";
-    /// What response topics are made of.
+    /// The basis from which the client builds response topics.
     ResponseInformation = 26, "Response Information", Text, CONNACK, "§3.2.2.3.15";
-    /// Where to go instead.
+    /// Another server that the client can use.
     ServerReference = 28, "Server Reference", Text, CONNACK | DISCONNECT, "§3.2.2.3.16";
-    /// For people.
+    /// A human-readable diagnostic message.
     ReasonString = 31, "Reason String", Text, CONNACK | ACK | DISCONNECT | AUTH, "§3.2.2.3.9";
-    /// Messages of QoS 1 and 2 in flight at once.
+    /// The maximum number of QoS 1 and 2 messages in flight.
     ReceiveMaximum = 33, "Receive Maximum", Short, CONNECT | CONNACK, "§3.1.2.11.3";
-    /// The greatest alias.
+    /// The highest topic alias accepted.
     TopicAliasMaximum = 34, "Topic Alias Maximum", Short, CONNECT | CONNACK, "§3.1.2.11.5";
     /// A number in place of a topic name.
     TopicAlias = 35, "Topic Alias", Short, PUBLISH, "MQTT-3.3.2-8";
-    /// 0 or 1; without it 2.
+    /// 0 or 1; if absent, the maximum QoS is 2.
     MaximumQos = 36, "Maximum QoS", Flag, CONNACK, "§3.2.2.3.4";
     /// 0: no retained messages.
     RetainAvailable = 37, "Retain Available", Flag, CONNACK, "§3.2.2.3.5";
-    /// A name and a value; as many as one likes.
+    /// A name and a value; may be repeated.
     UserProperty = 38, "User Property", Pair, EVERYWHERE, "§3.1.2.11.8";
-    /// Bytes of a whole packet.
+    /// The maximum packet size in bytes.
     MaximumPacketSize = 39, "Maximum Packet Size", Long, CONNECT | CONNACK, "§3.1.2.11.4";
     /// 0: no wildcards.
     WildcardSubscriptionAvailable = 40, "Wildcard Subscription Available", Flag, CONNACK, "§3.2.2.3.11";
@@ -166,26 +166,26 @@ properties! {
 }
 
 impl PropertyId {
-    /// A bit of its own.
+    /// Returns this identifier's bit in a bit set of identifiers.
     #[inline]
     pub(super) const fn bit(self) -> u64 {
         1 << self as u8
     }
 
-    /// True where it may stand there.
+    /// Whether the property is allowed in `place`.
     #[inline]
     pub fn is_allowed(self, place: Place) -> bool {
         self.places() & place as u16 != 0
     }
 
-    /// True where it may stand there more than once.
+    /// Whether the property may occur more than once in `place`.
     #[inline]
     pub fn may_repeat(self, place: Place) -> bool {
         self == Self::UserProperty
             || (self == Self::SubscriptionIdentifier && place == Place::PublishFromServer)
     }
 
-    /// True where 0 is no value of it.
+    /// Whether 0 is an invalid value for the property.
     #[inline]
     pub(super) fn is_never_zero(self) -> bool {
         matches!(

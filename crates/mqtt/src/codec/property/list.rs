@@ -1,4 +1,4 @@
-//! One property, and properties under construction.
+//! A single property, and a builder for property lists.
 
 use menzil_model::wire::Writer;
 
@@ -13,33 +13,33 @@ use crate::codec::violation::Rule;
 pub enum Property<'a> {
     /// A byte that is 0 or 1.
     Flag(PropertyId, bool),
-    /// Two bytes.
+    /// A two-byte integer.
     Short(PropertyId, u16),
-    /// Four bytes.
+    /// A four-byte integer.
     Long(PropertyId, u32),
     /// A variable byte integer, at most 268,435,455.
     Variable(PropertyId, u32),
-    /// UTF-8.
+    /// A UTF-8 string.
     Text(PropertyId, &'a [u8]),
-    /// Any bytes.
+    /// Binary data.
     Binary(PropertyId, &'a [u8]),
     /// A user property.
     User {
-        /// UTF-8.
+        /// The name, in UTF-8.
         name: &'a [u8],
-        /// UTF-8.
+        /// The value, in UTF-8.
         value: &'a [u8],
     },
 }
 
 impl Property<'_> {
-    /// In CONNECT, it tells Menzil that the client sends a refused message again.
+    /// A CONNECT user property that tells Menzil that the client resends refused messages.
     pub const REPEATS_REFUSED: Property<'static> = Property::User {
         name: b"menzil.repeats_refused",
         value: b"true",
     };
 
-    /// Its identifier.
+    /// Returns the property's identifier.
     #[inline]
     pub fn id(&self) -> PropertyId {
         match *self {
@@ -53,7 +53,7 @@ impl Property<'_> {
         }
     }
 
-    /// Appends identifier and value. What is past 65,535 bytes of a string is cut.
+    /// Appends the identifier and value. Strings are truncated to 65,535 bytes.
     pub fn write(&self, out: &mut Vec<u8>) {
         debug_assert_eq!(self.kind(), self.id().kind(), "{:?}", self.id());
         out.put_u8(self.id() as u8);
@@ -83,7 +83,7 @@ impl Property<'_> {
     }
 }
 
-/// Properties that are being put together for a packet.
+/// A builder for the properties of a packet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PropertyList {
     bytes: Vec<u8>,
@@ -91,21 +91,20 @@ pub struct PropertyList {
 }
 
 impl PropertyList {
-    /// Appends one.
+    /// Appends a property.
     pub fn push(&mut self, property: Property<'_>) -> &mut Self {
         property.write(&mut self.bytes);
         self.seen |= property.id().bit();
         self
     }
 
-    /// Removes all and keeps the memory.
+    /// Removes all properties and keeps the allocation.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.seen = 0;
     }
 
-    /// As a packet takes them. The caller has seen to it that they may stand there;
-    /// [`PropertyList::check`] makes sure.
+    /// Borrows the list as [`Properties`] without validation; [`PropertyList::check`] validates it.
     #[inline]
     pub fn as_properties(&self) -> Properties<'_> {
         Properties {
@@ -114,10 +113,10 @@ impl PropertyList {
         }
     }
 
-    /// The same, for what others have written.
+    /// Validates the list and borrows it as [`Properties`].
     ///
     /// # Errors
-    /// As in a packet that came.
+    /// The same as for [`Properties::parse`].
     pub fn check(&self, place: Place, policy: TextPolicy) -> Result<Properties<'_>, Rule> {
         check(&self.bytes, place, policy)
     }

@@ -1,4 +1,4 @@
-//! Packets that wait while the driver asks another machine for their permission.
+//! Pauses input while the driver fetches a packet's permissions from a remote server.
 
 use menzil_core::Right;
 
@@ -6,24 +6,24 @@ use super::{Inbound, Phase};
 use crate::codec::{Decoded, Packet, decode};
 use crate::session::action::Sink;
 
-/// Whether [`Sink::can_answer`] is asked.
+/// Whether [`Sink::can_answer`] is called before each packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Asking {
     No,
     Yes,
-    /// It said no: input is kept.
+    /// A permission is not available yet, so input is buffered.
     Waits,
 }
 
 impl Inbound {
-    /// From now on [`Sink::can_answer`] is asked before each packet that needs a permission. After
-    /// a no the driver reads nothing, finds the answers, and calls this again and then
-    /// [`Inbound::receive`].
+    /// Calls [`Sink::can_answer`] before each later packet that needs a permission. If that returns
+    /// false, the driver stops reading and fetches the permissions. It then calls this method
+    /// again, followed by [`Inbound::receive`].
     pub fn ask_ahead(&mut self) {
         self.asking = Asking::Yes;
     }
 
-    /// Whether the packet at the start of the input cannot be decided yet.
+    /// Whether the first packet of the input must wait for a permission lookup.
     #[cold]
     pub(super) fn must_wait(&mut self, input: &[u8], out: &mut dyn Sink) -> bool {
         if self.asking == Asking::Yes
@@ -35,7 +35,8 @@ impl Inbound {
         self.asking == Asking::Waits
     }
 
-    /// What is wrong with a packet is found when it is read in earnest.
+    /// Whether the permissions for the first packet are available. Invalid packets return true, so
+    /// that normal processing reports the error.
     fn can_decide(&mut self, input: &[u8], out: &mut dyn Sink) -> bool {
         if let Some(assembly) = &self.assembly {
             return out.can_answer(Right::Write, assembly.topic());
@@ -48,7 +49,7 @@ impl Inbound {
                     .is_none_or(|topic| out.can_answer(Right::Write, topic))
             }
             Ok(Decoded::Packet(Packet::Subscribe(subscribe), _)) => {
-                // Each is asked, so that one wait serves all.
+                // Check every filter without short-circuiting, so that one lookup covers them all.
                 let all = subscribe.subscriptions.iter();
                 all.filter(|one| !out.can_answer(Right::Read, one.filter.as_bytes()))
                     .count()

@@ -3,23 +3,23 @@
 use crate::codec::{Property, PropertyId, Publish, ReasonCode};
 use crate::session::fault::Fault;
 
-/// See the module.
+/// The client's mapping from topic alias to topic name.
 #[derive(Debug, Default)]
 pub(super) struct TopicAliases {
-    /// By alias, 0 stays empty.
+    /// Topic names indexed by alias; index 0 is unused.
     topics: Vec<Box<[u8]>>,
 }
 
 impl TopicAliases {
-    /// Aliases up to the greatest that was set, and 0.
+    /// Returns the table size: the highest alias set plus one, or 0.
     pub(super) fn len(&self) -> usize {
         self.topics.len()
     }
 
-    /// The topic of a PUBLISH, which may set or use an alias.
+    /// Returns the topic of a PUBLISH, setting or resolving its topic alias.
     ///
     /// # Errors
-    /// The alias is greater than the server allows (MQTT-3.3.2-9), or stands for nothing.
+    /// The alias exceeds the server's maximum (MQTT-3.3.2-9), or has not been set.
     #[inline]
     pub(super) fn topic_of<'a>(
         &'a mut self,
@@ -38,7 +38,7 @@ impl TopicAliases {
         Ok(topic.as_bytes())
     }
 
-    /// The alias stands for that topic from now on.
+    /// Maps the alias to the topic.
     fn set(&mut self, alias: u16, topic: &[u8], most: u16) -> Result<(), Fault> {
         check(alias, most)?;
         let at = usize::from(alias);
@@ -53,7 +53,7 @@ impl TopicAliases {
         Ok(())
     }
 
-    /// What it stands for; nothing is a protocol error (§3.3.2.3.4).
+    /// Resolves an alias. An unknown alias is a protocol error (§3.3.2.3.4).
     fn topic(&self, alias: u16, most: u16) -> Result<&[u8], Fault> {
         check(alias, most)?;
         let topic = self.topics.get(usize::from(alias));
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alias_stands_for_the_topic_that_it_was_set_with_last() {
+    fn alias_resolves_to_its_latest_topic() {
         let mut aliases = TopicAliases::default();
         assert_eq!(reason(aliases.topic(1, 2)), Some(ReasonCode::ProtocolError));
         aliases.set(2, b"a", 2).unwrap();

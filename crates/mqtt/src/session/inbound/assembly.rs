@@ -1,23 +1,23 @@
-//! A PUBLISH whose payload is too large to be waited for in one piece.
+//! Assembles a PUBLISH whose payload is too large to buffer contiguously.
 
 use bytes::Bytes;
 
 use crate::session::action::OwnedPublish;
 
-/// See the module.
+/// A PUBLISH whose payload is being received in chunks.
 #[derive(Debug)]
 pub(super) struct Assembly {
     publish: OwnedPublish,
     /// Bytes that are still to come.
     missing: usize,
-    /// The part that grows.
+    /// The chunk that is being filled.
     part: Vec<u8>,
     chunk_bytes: usize,
     received: usize,
 }
 
 impl Assembly {
-    /// One with so large a payload.
+    /// Starts a message with a payload of `payload_bytes` bytes.
     pub(super) fn new(publish: OwnedPublish, payload_bytes: usize, chunk_bytes: usize) -> Self {
         Self {
             publish,
@@ -28,18 +28,17 @@ impl Assembly {
         }
     }
 
-    /// Where it goes.
     pub(super) fn topic(&self) -> &[u8] {
         &self.publish.topic
     }
 
-    /// What it takes.
+    /// Returns the memory used, including a fixed overhead.
     pub(super) fn held_bytes(&self) -> u64 {
         let head = self.publish.topic.len() + self.publish.properties.len();
         (HELD_BYTES + head + self.received) as u64
     }
 
-    /// Takes what it lacks from the start of the input and returns how much that was.
+    /// Appends payload bytes from the start of the input. Returns the bytes consumed.
     pub(super) fn append(&mut self, input: &[u8]) -> usize {
         let (mut payload, _) = input.split_at_checked(self.missing).unwrap_or((input, &[]));
         let taken = payload.len();
@@ -60,7 +59,7 @@ impl Assembly {
         taken
     }
 
-    /// Makes room ahead, in steps: an announced size alone takes no memory.
+    /// Grows the chunk in steps, so that an announced size alone allocates no memory.
     fn grow(&mut self, more: usize, part_bytes: usize) {
         let needed = self.part.len() + more;
         if needed > self.part.capacity() {
@@ -69,23 +68,22 @@ impl Assembly {
         }
     }
 
-    /// Of the payload.
+    /// Returns the number of payload bytes not received yet.
     pub(super) fn missing_bytes(&self) -> usize {
         self.missing
     }
 
-    /// All has come.
     pub(super) fn is_complete(&self) -> bool {
         self.missing == 0
     }
 
-    /// The whole message.
+    /// Returns the complete message.
     pub(super) fn finish(self) -> OwnedPublish {
         self.publish
     }
 }
 
-/// A payload in parts, as one that comes piece by piece.
+/// Splits a complete payload into the same chunks as [`Assembly`] would produce.
 pub(super) fn parts_of(payload: &[u8], chunk_bytes: usize) -> Vec<Bytes> {
     let parts = payload.chunks(chunk_bytes.max(1));
     parts.map(Bytes::copy_from_slice).collect()

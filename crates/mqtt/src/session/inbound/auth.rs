@@ -1,4 +1,4 @@
-//! Authentication by a method (§4.12), at CONNECT and later.
+//! Enhanced authentication (§4.12), at CONNECT and on re-authentication.
 
 use bytes::Bytes;
 
@@ -7,11 +7,11 @@ use crate::codec::{Auth, Packet, Property, PropertyId, PropertyList, ReasonCode,
 use crate::session::action::{Action, Admission, AuthStep, Outgoing, Sink};
 use crate::session::fault::Fault;
 
-/// The method of a connection, and how far it is.
+/// A connection's authentication method and progress.
 #[derive(Debug)]
 pub(super) struct Authentication {
     method: Bytes,
-    /// The next step's.
+    /// The number of the next step.
     round: u32,
     /// The client has a challenge to answer.
     is_challenged: bool,
@@ -37,7 +37,7 @@ impl Authentication {
         }
     }
 
-    /// It worked: what CONNACK or AUTH says of it (MQTT-4.12.0-5).
+    /// Ends a successful exchange, and adds the properties for CONNACK or AUTH (MQTT-4.12.0-5).
     pub(super) fn is_over(&mut self, properties: &mut PropertyList, data: Option<&[u8]>) {
         self.round = 0;
         self.is_challenged = false;
@@ -56,7 +56,7 @@ impl Authentication {
 }
 
 impl Inbound {
-    /// AUTH came.
+    /// Handles an AUTH packet.
     pub(super) fn auth(&mut self, auth: &Auth<'_>, out: &mut dyn Sink) -> Result<(), Fault> {
         let Some(authentication) = &mut self.authentication else {
             let text = "AUTH: CONNECT had no authentication method [MQTT-4.12.0-6]";
@@ -71,7 +71,7 @@ impl Inbound {
         let is_due = if auth.reason == ReasonCode::ContinueAuthentication {
             is_challenged
         } else {
-            // While one is under way another is not begun.
+            // Re-authentication cannot start while another exchange is in progress.
             auth.reason == ReasonCode::Reauthenticate
                 && self.phase == Phase::Running
                 && !is_challenged
@@ -86,7 +86,7 @@ impl Inbound {
         Ok(())
     }
 
-    /// AUTH goes out.
+    /// Sends an AUTH packet with a challenge.
     pub(super) fn challenge(&mut self, data: &[u8], out: &mut dyn Sink) {
         if let Some(authentication) = &mut self.authentication {
             authentication.is_challenged = true;
@@ -96,7 +96,7 @@ impl Inbound {
         }
     }
 
-    /// The driver's word on a client that was let in before.
+    /// Handles the driver's decision on a re-authentication.
     pub(super) fn renewed(&mut self, admission: Admission, out: &mut dyn Sink) {
         self.phase = Phase::Running;
         match admission {
@@ -123,7 +123,7 @@ impl Inbound {
         });
         let mut packet = Vec::new();
         let most = self.peer_packet_bytes_max;
-        // What is too large for the client is not sent; it then runs out of time.
+        // A packet over the client's size limit is not sent, and the client times out.
         if auth.encode_within(Version::V5, most, &mut packet).is_ok() {
             out.action(Action::Send(Outgoing::Packet(packet)));
         }

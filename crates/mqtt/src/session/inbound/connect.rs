@@ -1,4 +1,4 @@
-//! CONNECT (§3.1), up to the answer to it.
+//! Handles CONNECT (§3.1), up to accepting or refusing the client.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::codec::{
 use crate::session::action::{Accepted, Action, Admission, Login, Outgoing, Secret, Sink};
 use crate::session::fault::Fault;
 
-/// What CONNECT wants, until the client is let in.
+/// The parameters of CONNECT, stored until authentication completes.
 #[derive(Debug)]
 pub(super) struct Draft {
     open: SessionOpen,
@@ -27,13 +27,13 @@ pub(super) struct Draft {
     topic_alias_max: u16,
     explains: bool,
     keep_alive_s: u16,
-    /// For the rounds of an authentication.
+    /// The user name, repeated in each authentication step.
     user: Option<Bytes>,
     password: Option<Secret>,
 }
 
 impl Inbound {
-    /// The first packet. Returns its length; 0 where it has not all come.
+    /// Handles the first packet. Returns its length, or 0 if it is incomplete.
     pub(super) fn first_packet(
         &mut self,
         input: &[u8],
@@ -53,7 +53,7 @@ impl Inbound {
             }
             Err(violation) => {
                 if let Rule::ProtocolLevel(_) = violation.rule {
-                    // Of a version that is not known nothing is known but what all have had.
+                    // For an unknown version, reply in the oldest CONNACK format.
                     self.refuse(ReasonCode::UnsupportedVersion, "", out);
                     return Ok(input.len());
                 }
@@ -98,7 +98,7 @@ impl Inbound {
         self.ask(data.unwrap_or_default(), out);
     }
 
-    /// Asks the driver to look at the login, or at the next round of it.
+    /// Asks the driver to check the login or its next authentication step.
     pub(super) fn ask(&mut self, data: &[u8], out: &mut dyn Sink) {
         let authentication = self.authentication.as_deref_mut();
         let step = authentication.map(|authentication| authentication.step(data));
@@ -118,8 +118,8 @@ impl Inbound {
         })));
     }
 
-    /// The client's identifier, or one that is made up; `None` where it has to have one
-    /// (§3.1.3.1; MQTT-3.1.3-7 of 3.1.1; 3.1 §3.1).
+    /// Returns the client's identifier or generates one. Returns `None` if the client had to supply
+    /// one (§3.1.3.1; MQTT-3.1.3-7 of 3.1.1; 3.1 §3.1).
     fn client_id_of(
         &self,
         connect: &Connect<'_>,
@@ -215,7 +215,7 @@ impl Inbound {
         }
     }
 
-    /// What CONNACK says of the server where that is not the default (§3.2.2.3).
+    /// Adds CONNACK properties for the server limits that differ from the defaults (§3.2.2.3).
     fn push_limits(&self, properties: &mut PropertyList) {
         let config = &self.config;
         if config.receive_max != u16::MAX {
@@ -256,7 +256,7 @@ impl Inbound {
         }
     }
 
-    /// Seconds. Only 5.0 can be told another keep alive than it wants.
+    /// Returns the effective keep alive in seconds. The server can override it only in 5.0.
     fn keep_alive_of(&self, connect: &Connect<'_>) -> u16 {
         let (asked, most) = (connect.keep_alive_s, self.config.keep_alive_max_s);
         let is_over = most > 0 && (asked == 0 || asked > most);
@@ -291,7 +291,7 @@ impl Inbound {
         }
     }
 
-    /// The driver's answer to [`Action::Authenticate`]; then call [`Inbound::receive`].
+    /// Delivers the result of [`Action::Authenticate`]. Call [`Inbound::receive`] next.
     pub fn authenticated(&mut self, now_ms: u64, admission: Admission, out: &mut dyn Sink) {
         self.now_ms = now_ms;
         match (self.phase, admission) {
@@ -317,24 +317,25 @@ impl Inbound {
         }
     }
 
-    /// Where the will of a client that waits to be let in would go.
+    /// Returns the will topic of a client that is being authenticated.
     pub fn will_topic(&self) -> Option<&[u8]> {
         let will = self.draft.as_ref()?.open.will.as_ref()?;
         Some(menzil_core::TopicNotes::read(will.message.notes())?.topic)
     }
 
-    /// Whether the client that waits to be let in asks for the session that it had.
+    /// Whether the client that is being authenticated asks to resume its session.
     pub fn wants_to_resume(&self) -> bool {
         self.draft
             .as_ref()
             .is_some_and(|draft| !draft.open.clean_start)
     }
 
-    /// [`Sink::rights`] are others than they were.
+    /// Applies changed topic permissions, which are read from [`Sink::rights`].
     pub fn rights_changed(&self, out: &mut dyn Sink) {
         if self.is_in_core {
             let rights = out.rights();
-            // First, so that no group lends what would then be withheld.
+            // Tell the core first, so that no shared subscription assigns this client a message
+            // that would then be withheld.
             if let Some(rights) = &rights {
                 out.request(SessionRequest::Restrict(Arc::clone(rights)));
             }
@@ -363,7 +364,8 @@ impl Inbound {
                 self.refuse(ReasonCode::NotAuthorized, text, out);
                 return;
             }
-            // Bridges set this will by default, and mosquitto admits them without a rule for it.
+            // Bridges set this will by default, and mosquitto accepts them without an ACL rule for
+            // it.
             let (topic, qos) = (Bytes::copy_from_slice(notes.topic), will.qos);
             out.action(Action::Denied { topic, qos });
             open.will = None;

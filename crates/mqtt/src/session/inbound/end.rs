@@ -1,4 +1,4 @@
-//! How a connection ends.
+//! Closes connections.
 
 use std::sync::Arc;
 
@@ -12,15 +12,15 @@ use crate::session::action::{Action, CloseReason, Outgoing, Sink};
 use crate::session::fault::Fault;
 
 impl Inbound {
-    /// The transmitting half cannot go on: see [`crate::Outbound::failure`].
+    /// Closes the connection with the error from [`crate::Outbound::failure`].
     pub fn fail(&mut self, now_ms: u64, fault: Fault, out: &mut dyn Sink) {
         self.now_ms = now_ms;
         self.violated(fault, out);
     }
 
-    /// The server, or an operator, ends the connection: server shutting down, administrative
-    /// action, use another server and server moved (these two with the server reference of the
-    /// settings), maximum connect time. The will is published.
+    /// Closes the connection for the server or an operator, and publishes the will. `reason` is one
+    /// of: server shutting down, administrative action, maximum connect time, use another server,
+    /// or server moved. The last two are sent with the configured server reference.
     pub fn close(&mut self, now_ms: u64, reason: ReasonCode, out: &mut dyn Sink) {
         self.now_ms = now_ms;
         let last = match self.phase {
@@ -39,7 +39,8 @@ impl Inbound {
         self.end(CloseReason::Stopped(reason), last, out);
     }
 
-    /// The server cannot serve the client now, which should connect again.
+    /// Closes the connection because the server is temporarily unavailable; the client should
+    /// retry.
     pub fn close_for_now(&mut self, now_ms: u64, text: &str, out: &mut dyn Sink) {
         self.now_ms = now_ms;
         match self.phase {
@@ -68,7 +69,7 @@ impl Inbound {
         }
     }
 
-    /// As [`Inbound::close`], with another server reference than that of the settings (§4.11).
+    /// Like [`Inbound::close`], but overrides the configured server reference (§4.11).
     pub fn redirect(
         &mut self,
         now_ms: u64,
@@ -80,14 +81,14 @@ impl Inbound {
         self.close(now_ms, reason, out);
     }
 
-    /// The client has been silent for too long: the network is taken for broken
+    /// Closes the connection after a keep alive timeout, as if the network had failed
     /// (MQTT-3.1.2-22).
     pub(super) fn keep_alive_is_over(&mut self, out: &mut dyn Sink) {
         let last = self.disconnect(ReasonCode::KeepAliveTimeout, None);
         self.end(CloseReason::KeepAliveTimeout, last, out);
     }
 
-    /// Ends the connection by error. A CONNECT that does not read is answered by nothing.
+    /// Closes the connection with an error. A malformed CONNECT gets no reply.
     pub(super) fn violated(&mut self, fault: Fault, out: &mut dyn Sink) {
         let text = Some(fault.text.as_str());
         let last = match self.phase {
@@ -106,22 +107,22 @@ impl Inbound {
         self.end(CloseReason::Refused(reason), last, out);
     }
 
-    /// A publish that is not permitted, of a client whose protocol has no word for it.
+    /// Closes the connection after an unauthorized publish, which cannot be reported before 5.0.
     pub(super) fn close_denied(&mut self, out: &mut dyn Sink) {
         self.end(CloseReason::Denied, None, out);
     }
 
-    /// DISCONNECT came.
+    /// Closes the connection after the client's DISCONNECT.
     pub(super) fn goodbye(&mut self, reason: ReasonCode, expiry: Option<u32>, out: &mut dyn Sink) {
         if std::mem::take(&mut self.is_in_core) {
-            // MQTT-3.1.2-10: only a normal disconnection takes the will back.
+            // MQTT-3.1.2-10: only a normal disconnection discards the will.
             let with_will = reason != ReasonCode::Success;
             out.request(SessionRequest::Leave { with_will, expiry });
         }
         self.end(CloseReason::Goodbye(reason), None, out);
     }
 
-    /// The driver is to close the socket, behind the last word.
+    /// Sends the final packet, if any, and tells the driver to close the socket.
     pub(super) fn end(&mut self, reason: CloseReason, last: Option<Vec<u8>>, out: &mut dyn Sink) {
         if std::mem::take(&mut self.is_in_core) {
             out.request(SessionRequest::Leave {
@@ -135,7 +136,7 @@ impl Inbound {
         out.action(Action::Close { reason });
     }
 
-    /// Nothing more is read.
+    /// Stops processing input and frees the connection's buffers.
     pub(super) fn forget(&mut self) {
         self.phase = Phase::Ended;
         self.patience_until_ms = None;
@@ -146,7 +147,7 @@ impl Inbound {
         self.authentication = None;
     }
 
-    /// CONNACK with an error (§3.2.2.2; MQTT 3.1.1 §3.2.2.3).
+    /// Encodes a CONNACK with an error (§3.2.2.2; MQTT 3.1.1 §3.2.2.3).
     fn conn_ack(&self, reason: ReasonCode, text: Option<&str>) -> Option<Vec<u8>> {
         let code = if self.version.is_5() {
             reason.number()
@@ -161,7 +162,7 @@ impl Inbound {
         }))
     }
 
-    /// DISCONNECT, which only a server of 5.0 has.
+    /// Encodes a DISCONNECT, which a server can send only in 5.0.
     fn disconnect(&self, reason: ReasonCode, text: Option<&str>) -> Option<Vec<u8>> {
         if self.version != Version::V5 {
             return None;
@@ -173,7 +174,7 @@ impl Inbound {
         }))
     }
 
-    /// Reason string and server reference of a last word.
+    /// Returns the reason string and server reference for the final packet.
     fn last_properties(&self, reason: ReasonCode, text: Option<&str>) -> PropertyList {
         let mut properties = PropertyList::default();
         if !self.version.is_5() {
@@ -200,5 +201,5 @@ impl Inbound {
     }
 }
 
-/// The client is to go elsewhere.
+/// The reason codes that redirect the client to another server.
 const MOVED: [ReasonCode; 2] = [ReasonCode::UseAnotherServer, ReasonCode::ServerMoved];

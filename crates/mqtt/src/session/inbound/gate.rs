@@ -1,46 +1,49 @@
-//! Messages that wait while the node has an alarm, and what is left of a client that did not.
+//! Blocks publishes during a resource alarm, and scans the remaining input of a blocked client that
+//! has disconnected.
 
 use super::Inbound;
 use crate::codec::{Decoded, Packet, PacketType, RETAIN, decode, fixed_header};
 use crate::session::action::Sink;
 use crate::session::fault::Fault;
 
-/// What becomes of the next message.
+/// How the next PUBLISH is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Gate {
-    /// It is taken.
+    /// Publishes are processed.
     Open,
-    /// It will wait.
+    /// An alarm is active, so the next publish will block.
     Shut,
-    /// It waits, and all behind it: input is kept.
+    /// A publish is blocked, and all input from it onwards is buffered.
     Blocked,
-    /// It is passed over like all but DISCONNECT; so many bytes are left of the packet before.
+    /// All packets except DISCONNECT are skipped. Holds the bytes left of the current packet.
     Skimming(usize),
 }
 
 impl Inbound {
-    /// Says whether messages are to wait. One that does goes on only by [`Inbound::unblock`].
+    /// Sets whether a resource alarm blocks publishes. A publish that is already blocked resumes
+    /// only after [`Inbound::unblock`].
     pub fn set_alarm(&mut self, stands: bool) {
         if let Gate::Open | Gate::Shut = self.gate {
             self.gate = if stands { Gate::Shut } else { Gate::Open };
         }
     }
 
-    /// Whether a message waits for the end of an alarm. The driver is not to read meanwhile.
+    /// Whether a publish is waiting for an alarm to clear. The driver must not read meanwhile.
     pub fn is_blocked(&self) -> bool {
         self.gate == Gate::Blocked
     }
 
-    /// The alarm is over; then the driver calls [`Inbound::receive`] without bytes.
+    /// Resumes input after the alarm clears. Call [`Inbound::receive`] next, with an empty slice.
     pub fn unblock(&mut self) {
         if self.is_blocked() {
             self.gate = Gate::Open;
         }
     }
 
-    /// The client is gone, and what it left cannot be taken. From now on [`Inbound::receive`] looks
-    /// only for DISCONNECT, which takes the will back (MQTT-3.14.4-3). Acknowledgements are passed
-    /// over too: they may be for work whose result was a message before them.
+    /// Makes [`Inbound::receive`] skip everything except DISCONNECT, which discards the will
+    /// (MQTT-3.14.4-3). Use this when the client has gone and its remaining publishes cannot be
+    /// accepted. Acknowledgements are skipped too, because they may confirm work whose result was
+    /// in a skipped publish.
     pub fn skim(&mut self) {
         if !self.is_skimming() {
             let begun = self.assembly.take();
@@ -55,7 +58,7 @@ impl Inbound {
         matches!(self.gate, Gate::Skimming(_))
     }
 
-    /// As [`Inbound::packet`], where the gate is not open.
+    /// Like [`Inbound::packet`], during an alarm or while scanning for DISCONNECT.
     #[cold]
     pub(super) fn packet_at_gate(
         &mut self,
@@ -81,7 +84,8 @@ impl Inbound {
         Ok(skipped)
     }
 
-    /// Clearing a retained message makes room; what may do that is judged once it is whole.
+    /// Whether the first packet is a publish that an alarm blocks. Clearing a retained message
+    /// frees space and is allowed, so a small retained publish is judged only once it is complete.
     fn brings_message(&self, input: &[u8]) -> bool {
         let is_publish = |first: &u8| PacketType::of(*first) == Some(PacketType::Publish);
         let Some(first) = input.first().copied().filter(is_publish) else {

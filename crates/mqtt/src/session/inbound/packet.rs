@@ -1,4 +1,4 @@
-//! Packets after CONNECT that are no PUBLISH.
+//! Dispatches packets after CONNECT, and handles those other than PUBLISH.
 
 use bytes::Bytes;
 
@@ -13,7 +13,7 @@ use crate::session::action::{Action, Outgoing, Permission, Sink};
 use crate::session::fault::Fault;
 
 impl Inbound {
-    /// The packet at the start of the input. Returns its length; 0 where more is needed.
+    /// Handles the first packet of the input. Returns its length, or 0 if it is incomplete.
     #[inline]
     pub(super) fn packet(&mut self, input: &[u8], out: &mut dyn Sink) -> Result<usize, Fault> {
         match decode(input, self.version, &self.rules)? {
@@ -59,7 +59,8 @@ impl Inbound {
             Packet::PingReq => out.action(Action::Send(Outgoing::PingResp)),
             Packet::Disconnect(disconnect) => self.disconnect_came(disconnect, out)?,
             Packet::Auth(auth) => self.auth(auth, out)?,
-            // What the codec lets no client send; a PUBLISH that comes here came too early.
+            // The codec rejects server packets from a client, and a PUBLISH here came before
+            // CONNACK.
             Packet::ConnAck(_)
             | Packet::Publish(_)
             | Packet::SubAck(_)
@@ -97,7 +98,7 @@ impl Inbound {
         });
     }
 
-    /// Why a subscription is not made.
+    /// Returns the reason code if the subscription must be refused.
     fn refusal(
         &self,
         subscription: &Subscription<'_>,

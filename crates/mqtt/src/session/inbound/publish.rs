@@ -15,7 +15,7 @@ use crate::session::config::Denied;
 use crate::session::fault::Fault;
 
 impl Inbound {
-    /// One that is all there.
+    /// Handles a complete PUBLISH.
     #[inline]
     pub(super) fn publish(
         &mut self,
@@ -59,7 +59,7 @@ impl Inbound {
         Ok(())
     }
 
-    /// What needs neither memory nor permission.
+    /// Checks the rules that depend on neither connection state nor permissions.
     #[inline]
     fn check_publish(&self, publish: &Publish<'_>, payload_bytes: usize) -> Result<(), Fault> {
         let config = &self.config;
@@ -84,7 +84,7 @@ impl Inbound {
         Ok(())
     }
 
-    /// Finds a client that has more on its way than it may (MQTT-3.3.4-7).
+    /// Counts the publish, and enforces the server's Receive Maximum (MQTT-3.3.4-7).
     #[inline]
     fn count_publish(&mut self, qos: Qos, out: &mut dyn Sink) -> Result<(), Fault> {
         if qos == Qos::AtMostOnce {
@@ -103,9 +103,8 @@ impl Inbound {
         Err(Fault::new(ReasonCode::ReceiveMaximumExceeded, text))
     }
 
-    /// One whose payload is large and not all there: what comes of it is put into parts as it
-    /// comes. Returns the length of its head; 0 where even that has not come, or the payload is
-    /// not so large.
+    /// Starts assembling an incomplete PUBLISH with a large payload in chunks. Returns the length
+    /// of its header, or 0 if the header is incomplete or the payload fits in one chunk.
     pub(super) fn publish_start(&mut self, input: &[u8]) -> Result<usize, Fault> {
         let (start, head_bytes) = match decode_publish_start(input, self.version, &self.rules)? {
             Decoded::Packet(start, head_bytes) => (start, head_bytes),
@@ -140,7 +139,7 @@ impl Inbound {
         Ok(head_bytes)
     }
 
-    /// Payload of one that is under assembly. Returns how much that was.
+    /// Appends input to the payload being assembled. Returns the bytes consumed.
     pub(super) fn payload(&mut self, input: &[u8], out: &mut dyn Sink) -> Result<usize, Fault> {
         let Some(assembly) = &mut self.assembly else {
             return Ok(0);
@@ -173,7 +172,8 @@ impl Inbound {
         Ok(())
     }
 
-    /// It is not permitted: what has a word for that is told, and the next message is looked at.
+    /// Handles an unauthorized publish: reports the error in 5.0, and otherwise applies
+    /// `denied_before_5`.
     #[cold]
     fn deny(&mut self, packet_id: u16, qos: u8, topic: Bytes, out: &mut dyn Sink) {
         let is_state = qos < 2 && is_bridge_state(&topic);
@@ -181,7 +181,8 @@ impl Inbound {
         let reason = if self.version.is_5() {
             ReasonCode::NotAuthorized
         } else if is_state {
-            // A bridge sends its state after every CONNACK, so it could never stay connected.
+            // A bridge sends its state after every CONNACK, so closing would cause a reconnect
+            // loop.
             ReasonCode::Success
         } else {
             if self.config.denied_before_5 == Denied::Close {
@@ -225,7 +226,7 @@ fn is_well_formed(publish: &TopicPublish<'_>) -> bool {
     }
 }
 
-/// The payload is no UTF-8 though it says to be (§3.3.2.3.2).
+/// Refuses a payload that is marked as UTF-8 but is not (§3.3.2.3.2).
 #[cold]
 fn refuse_format(packet_id: u16, qos: u8, out: &mut dyn Sink) -> Result<(), Fault> {
     let reason = ReasonCode::PayloadFormatInvalid;
@@ -241,7 +242,7 @@ fn refuse_format(packet_id: u16, qos: u8, out: &mut dyn Sink) -> Result<(), Faul
     Ok(())
 }
 
-/// Properties stay in one piece with the topic, however large a packet may be.
+/// Limits the size of the properties, which are stored contiguously with the topic.
 pub(super) fn check_properties(properties: &Properties<'_>) -> Result<(), Fault> {
     if properties.as_bytes().len() > 1 << 20 {
         let text = "message properties exceed 1 MiB: move the data into the payload";

@@ -1,21 +1,20 @@
-//! A client that sends faster than its listener allows waits, packet by packet: what was read is
-//! kept, and no more is read.
+//! Per-connection rate limits. When a client exceeds one, processing pauses between packets, input
+//! stays buffered, and the driver stops reading.
 
 use super::Inbound;
 use crate::session::config::MqttConfig;
 use crate::session::rate::Rate;
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Throttle {
     publishes: Rate,
     bytes: Rate,
-    /// When input that is kept goes on.
+    /// The time at which processing may resume.
     until_ms: Option<u64>,
 }
 
 impl Throttle {
-    /// `None` without limits.
+    /// Returns `None` if the configuration sets no rate limit.
     pub(super) fn of(config: &MqttConfig) -> Option<Box<Self>> {
         let throttle = Self {
             publishes: Rate::new(config.publishes_per_second),
@@ -25,7 +24,7 @@ impl Throttle {
         (config.publishes_per_second > 0 || config.bytes_per_second > 0).then(|| Box::new(throttle))
     }
 
-    /// Whether what comes next has to wait.
+    /// Whether the next packet must wait for a rate limit.
     pub(super) fn holds(&mut self, now_ms: u64, is_publish: bool) -> bool {
         let of_publish = is_publish.then(|| self.publishes.ready_at_ms());
         self.until_ms = of_publish
@@ -34,7 +33,7 @@ impl Throttle {
         self.until_ms.is_some()
     }
 
-    /// So many bytes of it were handled.
+    /// Charges processed input to the rate limits.
     pub(super) fn count(&mut self, now_ms: u64, is_publish: bool, bytes: usize) {
         self.publishes.take(now_ms, is_publish.into());
         self.bytes.take(now_ms, bytes as u64);
@@ -42,7 +41,8 @@ impl Throttle {
 }
 
 impl Inbound {
-    /// Until then the driver is not to read; then it calls [`Inbound::receive`] without bytes.
+    /// Returns the time until which the driver must not read. It then calls [`Inbound::receive`]
+    /// with an empty slice.
     pub fn throttled_until_ms(&self) -> Option<u64> {
         self.throttle.as_ref()?.until_ms
     }

@@ -1,20 +1,20 @@
-//! Topic aliases that the server sets (§3.3.2.3.4), the least recently used one first to go.
+//! Topic aliases that the server sets (§3.3.2.3.4), with least-recently-used eviction.
 
 /// The aliases of one connection.
 #[derive(Debug)]
 pub(super) struct Aliases {
-    /// As many as the client allows and the server wants; not 0.
+    /// The lower of the client's and the server's alias limit; never 0.
     most: u16,
     /// Topic and alias, the most recently used last.
     used: Vec<(Box<[u8]>, u16)>,
 }
 
-/// What stands for a topic.
+/// The result of looking up a topic's alias.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Alias {
-    /// The client has to be told topic and alias.
+    /// A new mapping: the packet must carry both the topic and the alias.
     New(u16),
-    /// The alias alone will do.
+    /// The client already knows the alias, so the topic can be omitted.
     Known(u16),
 }
 
@@ -24,7 +24,7 @@ impl Aliases {
         Self { most, used }
     }
 
-    /// The alias of a topic; none where that would be as long.
+    /// Finds or assigns an alias. Returns `None` if the topic is too short to benefit or too long.
     pub(super) fn of(&mut self, topic: &[u8]) -> Option<Alias> {
         if topic.len() <= ALIAS_BYTES || topic.len() > TOPIC_BYTES_MAX {
             return None;
@@ -45,21 +45,21 @@ impl Aliases {
         Some(Alias::New(number))
     }
 
-    /// The client was not told of the alias that was made last, for this topic. What it stood for
-    /// before is forgotten here, which does no harm.
+    /// Removes the newest mapping, for `topic`, because its packet was not sent. Losing the alias's
+    /// previous mapping is harmless.
     pub(super) fn forget(&mut self, topic: &[u8]) {
         if let Some((known, _)) = self.used.last_mut()
             && **known == *topic
         {
-            // The number stays in use; no topic is empty.
+            // The alias number stays allocated, and the empty name matches no topic.
             *known = Box::default();
         }
     }
 }
 
-/// Bytes of the property.
+/// The encoded size of the Topic Alias property.
 const ALIAS_BYTES: usize = 3;
-/// Longer topics are not kept: memory is bounded.
+/// Longer topics get no alias, which bounds memory use.
 const TOPIC_BYTES_MAX: usize = 1024;
 
 #[cfg(test)]
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_recently_used_goes_first() {
+    fn least_recently_used_alias_is_evicted() {
         let mut aliases = Aliases::new(2);
         assert_eq!(aliases.of(b"t/one"), Some(Alias::New(1)));
         assert_eq!(aliases.of(b"t/two"), Some(Alias::New(2)));
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_sent_is_not_known() {
+    fn unsent_alias_is_assigned_again() {
         let mut aliases = Aliases::new(1);
         assert_eq!(aliases.of(b"t/one"), Some(Alias::New(1)));
         aliases.forget(b"t/one");

@@ -1,4 +1,4 @@
-//! What a client is answered.
+//! Encodes responses to the client.
 
 use menzil_model::wire::Writer;
 
@@ -8,7 +8,7 @@ use crate::codec::{
 };
 use crate::session::action::Accepted;
 
-/// An answer, or a PUBREL, as it waits to be encoded.
+/// A response or a PUBREL that has not been encoded yet.
 #[derive(Debug)]
 pub(super) enum Answer {
     /// CONNACK
@@ -27,12 +27,12 @@ pub(super) enum Answer {
     Subscribed { packet_id: u16, codes: Vec<u8> },
     /// UNSUBACK
     Unsubscribed { packet_id: u16, codes: Vec<u8> },
-    /// Encoded already.
+    /// A packet that is already encoded.
     Packet(Vec<u8>),
 }
 
 impl Answer {
-    /// The client may have one more publish on its way when it has this.
+    /// Whether this response completes a publish, freeing a slot of the Receive Maximum.
     #[inline]
     pub(super) fn ends_publish(&self) -> bool {
         match self {
@@ -46,8 +46,7 @@ impl Answer {
         }
     }
 
-    /// Appends the packet; false where it is larger than the client takes, and nothing was
-    /// appended.
+    /// Appends the packet. Returns false, appending nothing, if it exceeds the client's size limit.
     #[inline]
     pub(super) fn encode(
         &self,
@@ -128,7 +127,7 @@ impl Answer {
 
 const ACK_BYTES: u32 = 4;
 
-/// An acknowledgement that has more to say.
+/// Appends an acknowledgement with a reason code and an optional reason string.
 fn failed(
     kind: PacketType,
     packet_id: PacketId,
@@ -191,10 +190,10 @@ fn sub_ack(
 /// The only code of failure before 5.0 (MQTT 3.1.1 §3.9.3).
 const FAILURE: u8 = 0x80;
 
-/// Appends the CONNACK that lets a client in; false where it is too large for the client.
+/// Appends a successful CONNACK. Returns false if it exceeds the client's size limit.
 pub(super) fn conn_ack(session_present: bool, accepted: &Accepted, out: &mut Vec<u8>) -> bool {
     let packet = Packet::ConnAck(ConnAck {
-        // 3.1 reserves the flag.
+        // MQTT 3.1 reserves the Session Present flag.
         is_session_present: session_present && accepted.version != Version::V3_1,
         code: ReasonCode::Success.number(),
         properties: accepted.properties.as_properties(),
@@ -204,8 +203,8 @@ pub(super) fn conn_ack(session_present: bool, accepted: &Accepted, out: &mut Vec
         .is_ok()
 }
 
-/// The CONNACK for a client whose session cannot be stored: quota exceeded, before 5.0 server
-/// unavailable (MQTT 3.1.1 §3.2.2.3).
+/// Encodes the CONNACK for a session that cannot be stored: quota exceeded in 5.0, and server
+/// unavailable in earlier versions (MQTT 3.1.1 §3.2.2.3).
 pub(super) fn no_room(version: Version, packet_bytes_max: u32) -> Vec<u8> {
     const SERVER_UNAVAILABLE: u8 = 3;
     const TEXT: &[u8] = b"the disk is full: retry later, or without session expiry and will";
@@ -222,12 +221,12 @@ pub(super) fn no_room(version: Version, packet_bytes_max: u32) -> Vec<u8> {
         properties: properties.as_properties(),
     });
     let mut out = Vec::new();
-    // Who takes none of that size is told nothing.
+    // If the packet exceeds the client's size limit, nothing is sent.
     let _ = packet.encode_within(version, packet_bytes_max, &mut out);
     out
 }
 
-/// What a code means here, for people.
+/// Returns the reason string for a reason code.
 fn explanation(reason: ReasonCode) -> Option<&'static str> {
     const TEXTS: [(ReasonCode, &str); 3] = [
         (

@@ -1,19 +1,19 @@
-//! How often a client was told anything but success.
+//! Counts the reason codes other than success that are sent to a client.
 
 use super::answer::Answer;
 use crate::codec::{PacketType, ReasonCode};
 
-/// Counts by type of packet and reason code; before 5.0 CONNACK has its return code there.
+/// Counts by packet type and reason code. Before 5.0, CONNACK is counted by its return code.
 #[derive(Clone, Debug, Default)]
 pub struct Reasons(Vec<((PacketType, u8), u64)>);
 
 impl Reasons {
-    /// Those that are not zero.
+    /// Returns the non-zero counts.
     pub fn counts(&self) -> &[((PacketType, u8), u64)] {
         &self.0
     }
 
-    /// Takes over the counts of another, which keeps its memory.
+    /// Moves the counts from `other`, which keeps its allocation.
     pub fn absorb(&mut self, other: &mut Self) {
         for (reason, count) in other.0.drain(..) {
             self.add(reason, count);
@@ -58,11 +58,11 @@ impl Reasons {
         }
     }
 
-    /// Of an encoded CONNACK or DISCONNECT that ends the connection.
+    /// Counts the code of an encoded CONNACK or DISCONNECT that closes the connection.
     pub(super) fn count_last(&mut self, packet: &[u8]) {
         let mut bytes = packet.iter().copied();
         let kind = bytes.next().and_then(PacketType::of);
-        // Past the remaining length, and the flags of CONNACK.
+        // Skip the remaining length and, in CONNACK, the flags.
         let flags = usize::from(kind == Some(PacketType::ConnAck));
         let code = bytes.skip_while(|byte| *byte >= 0x80).nth(1 + flags);
         if let Some(reason) = kind.zip(code).filter(|(_, code)| *code != 0) {

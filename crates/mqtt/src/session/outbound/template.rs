@@ -1,5 +1,5 @@
-//! A PUBLISH up to its payload, kept for the next one to the same client, which mostly differs in
-//! three places.
+//! Caches the header of a PUBLISH for the next delivery to the same client, which usually differs
+//! only in the marked fields.
 //!
 //! ```text
 //! │ type, DUP, QoS, RETAIN │ length │ topic name │ packet identifier │ properties │ payload │
@@ -12,25 +12,24 @@ use menzil_model::wire::{Writer, is_same};
 use super::aliases::{Alias, Aliases};
 use crate::codec::{Property, PropertyId, Version};
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Template {
-    /// As in [`CopyContent::Passing`].
+    /// The envelope number from [`CopyContent::Passing`], or 0 for a stored message.
     number: u64,
     topic: Vec<u8>,
     forwarded: Vec<u8>,
     ids: Vec<u32>,
     expiry: Option<u32>,
     has_packet_id: bool,
-    /// Topic name, a place for the packet identifier, properties with their length.
+    /// The variable header: topic name, space for the packet identifier, and properties.
     head: Vec<u8>,
     id_at: usize,
-    /// The head sets an alias, and is not to be sent twice.
+    /// Whether the header sets a topic alias, in which case it is not reused.
     sets_alias: bool,
 }
 
 impl Template {
-    /// Makes it the copy's.
+    /// Rebuilds the template unless it already matches the delivery.
     #[inline]
     pub(super) fn prepare(
         &mut self,
@@ -122,7 +121,7 @@ impl Template {
         }
     }
 
-    /// Bytes of the whole packet with so large a payload.
+    /// Returns the packet size for a payload of `payload_bytes` bytes.
     #[inline]
     pub(super) fn packet_bytes(&self, payload_bytes: usize) -> usize {
         let remaining = self.head.len() + payload_bytes;
@@ -135,7 +134,7 @@ impl Template {
         1 + length + remaining
     }
 
-    /// Appends all but the payload.
+    /// Appends the packet up to its payload.
     #[inline]
     pub(super) fn write(&mut self, copy: &Copy<'_>, payload_bytes: usize, out: &mut Vec<u8>) {
         if self.has_packet_id
@@ -150,7 +149,7 @@ impl Template {
         out.put(&self.head);
     }
 
-    /// What was prepared is not sent: an alias that it sets is not set.
+    /// Undoes a new topic alias if the prepared packet will not be sent.
     pub(super) fn drop_unsent(&mut self, aliases: Option<&mut Aliases>) {
         if self.sets_alias
             && let Some(aliases) = aliases
