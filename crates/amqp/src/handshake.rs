@@ -110,8 +110,14 @@ pub(crate) fn check_tune(config: &SessionConfig, tune: ConnectionTuneOk) -> Resu
     )
 }
 
-fn check_limit(name: &str, value: u32, min: u32, max: u32, of_zero: &str) -> Result<(), Violation> {
-    let detail = if value == 0 { of_zero } else { "" };
+fn check_limit(
+    name: &str,
+    value: u32,
+    min: u32,
+    max: u32,
+    zero_note: &str,
+) -> Result<(), Violation> {
+    let detail = if value == 0 { zero_note } else { "" };
     let text = if value != 0 && value < min {
         format!("is lower than the minimum allowed value ({min})")
     } else if value == 0 || value > max {

@@ -5,9 +5,9 @@
 //! memory is bounded by one frame, its channels and its partially received bodies.
 //!
 //! ```text
-//!  Header ─> Start ─> Authenticating* ─> Tune ─> Open ─> Opening* ─> Running ⇄ Renewing*
-//!    │         │            │             │        │        │           │
-//!    └─────────┴────────────┴─ Deaf <─────┴────────┴────────┴─ Closing <┤ error, operator
+//!  Header ─> Start ─> Authenticating* ─> Tune ─> Open ─> Opening* ─> Running ⇄ UpdatingSecret*
+//!    │         │        │                 │        │        │           │
+//!    └─────────┴────────┴─> Discarding <──┴────────┴────────┴─ Closing <┤ error, operator
 //!                                                              Closed <─┘ connection.close
 //!  * paused: input waits until the driver has answered
 //! ```
@@ -15,7 +15,7 @@
 mod assembly;
 mod channel;
 mod connection;
-mod quick;
+mod fast_path;
 pub(crate) mod request;
 
 use std::sync::Arc;
@@ -23,9 +23,9 @@ use std::sync::Arc;
 use menzil_core::Command;
 use menzil_model::{ChannelId, ConnectionId, Name, Table};
 
-use self::channel::Slot;
+use self::channel::ChannelState;
 use crate::action::{Action, CloseReason, Outgoing, Sink};
-use crate::by_channel::ByChannel;
+use crate::channel_map::ChannelMap;
 use crate::config::SessionConfig;
 use crate::frame::{self, FRAME_OVERHEAD_BYTES, Frame, Split};
 use crate::handshake::{Capabilities, PROTOCOL_HEADER, PROTOCOL_HEADER_0_9};
@@ -40,7 +40,7 @@ pub struct Inbound {
     connection: ConnectionId,
     phase: Phase,
     /// Buffered input: an incomplete frame, or bytes received while processing is paused.
-    kept: Vec<u8>,
+    buffered: Vec<u8>,
     frame_bytes_max: u32,
     channel_max: u16,
     heartbeat_ms: u64,
@@ -49,22 +49,22 @@ pub struct Inbound {
     mechanism: Mechanism,
     user: Name,
     vhost: Name,
-    channels: ByChannel<Slot>,
+    channels: ChannelMap<ChannelState>,
     /// The total size of all partially received messages.
     assembling: u64,
     /// The number of publishes until the next prefetch hint.
-    foreseen: usize,
+    publishes_until_hint: usize,
     now_ms: u64,
-    last_heard_ms: u64,
-    is_held: bool,
+    last_received_ms: u64,
+    is_read_paused: bool,
     /// Whether a resource alarm prevents new publishes from starting.
     has_alarm: bool,
     /// Whether a publish is waiting for the alarm to clear. Input is buffered meanwhile.
     is_blocked: bool,
     /// The deadline of the opening or closing handshake, after which the socket is closed.
-    patience_until_ms: Option<u64>,
+    phase_deadline_ms: Option<u64>,
     /// Whether the core has registered this connection.
-    is_in_core: bool,
+    is_registered: bool,
     /// Whether another node already sent the handshake frames; see [`Inbound::set_replayed`].
     is_replayed: bool,
 }
@@ -102,13 +102,13 @@ enum Phase {
     /// The connection is open.
     Running,
     /// Waiting for the driver to check the secret from `connection.update-secret`.
-    Renewing,
+    UpdatingSecret,
     /// Waiting for `connection.close-ok`; other frames are ignored.
     Closing(CloseReason),
     /// The client sent `connection.close`; waiting for the socket to close.
     Closed,
     /// Waiting for the socket to close; input is discarded without parsing.
-    Deaf(CloseReason),
+    Discarding(CloseReason),
     /// The driver was told to close the socket.
     Ended,
 }
@@ -119,26 +119,26 @@ impl Inbound {
         Self {
             frame_bytes_max: config.frame_bytes_max_before_tune,
             channel_max: config.channel_max,
-            patience_until_ms: Some(now_ms + config.handshake_ms),
+            phase_deadline_ms: Some(now_ms + config.handshake_ms),
             config,
             connection,
             phase: Phase::Header,
-            kept: Vec::new(),
+            buffered: Vec::new(),
             heartbeat_ms: 0,
             capabilities: Capabilities::default(),
             client_properties: Table::empty(),
             mechanism: Mechanism::Plain,
             user: Name::empty(),
             vhost: Name::empty(),
-            channels: ByChannel::default(),
+            channels: ChannelMap::default(),
             assembling: 0,
-            foreseen: 0,
+            publishes_until_hint: 0,
             now_ms,
-            last_heard_ms: now_ms,
-            is_held: false,
+            last_received_ms: now_ms,
+            is_read_paused: false,
             has_alarm: false,
             is_blocked: false,
-            is_in_core: false,
+            is_registered: false,
             is_replayed: false,
         }
     }
@@ -160,37 +160,39 @@ impl Inbound {
     ) {
         self.now_ms = now_ms;
         if !bytes.is_empty() {
-            self.last_heard_ms = now_ms;
+            self.last_received_ms = now_ms;
         }
         let mut rest = bytes;
-        let mut kept = std::mem::take(&mut self.kept);
-        while !kept.is_empty() {
-            let used = self.consume(&kept, entropy, out);
-            kept.drain(..used);
-            if kept.is_empty() || !self.wants_bytes() {
+        let mut buffered = std::mem::take(&mut self.buffered);
+        while !buffered.is_empty() {
+            let used = self.consume(&buffered, entropy, out);
+            buffered.drain(..used);
+            if buffered.is_empty() || !self.wants_bytes() {
                 break;
             }
             // The buffer starts with an incomplete frame or protocol header: complete it and retry.
-            let lacking = self.unit_bytes(&kept).saturating_sub(kept.len());
-            let (taken, left) = rest.split_at_checked(lacking).unwrap_or((rest, &[]));
+            let missing = self
+                .next_frame_bytes(&buffered)
+                .saturating_sub(buffered.len());
+            let (taken, left) = rest.split_at_checked(missing).unwrap_or((rest, &[]));
             if taken.is_empty() {
                 break;
             }
-            kept.extend_from_slice(taken);
+            buffered.extend_from_slice(taken);
             rest = left;
         }
-        if kept.is_empty() && !rest.is_empty() {
+        if buffered.is_empty() && !rest.is_empty() {
             let used = self.consume(rest, entropy, out);
             rest = rest.get(used..).unwrap_or_default();
         }
-        kept.extend_from_slice(rest);
+        buffered.extend_from_slice(rest);
         if self.is_blocked {
-            kept.shrink_to_fit();
+            buffered.shrink_to_fit();
         }
-        self.kept = kept;
-        if self.is_paused() && self.kept.len() > AHEAD_BYTES_MAX {
-            self.kept = Vec::new();
-            self.end(CloseReason::Ahead, out);
+        self.buffered = buffered;
+        if self.is_paused() && self.buffered.len() > PAUSED_INPUT_BYTES_MAX {
+            self.buffered = Vec::new();
+            self.close_socket(CloseReason::Ahead, out);
         }
     }
 
@@ -207,7 +209,7 @@ impl Inbound {
                 break;
             }
             let length = match self.phase {
-                Phase::Deaf(_) | Phase::Ended => return input.len(),
+                Phase::Discarding(_) | Phase::Ended => return input.len(),
                 Phase::Header => self.protocol_header(rest, out),
                 Phase::Start
                 | Phase::Authenticating(_)
@@ -215,7 +217,7 @@ impl Inbound {
                 | Phase::Open
                 | Phase::Opening
                 | Phase::Running
-                | Phase::Renewing
+                | Phase::UpdatingSecret
                 | Phase::Closing(_)
                 | Phase::Closed => self.first_frame(rest, entropy, out),
             };
@@ -229,7 +231,7 @@ impl Inbound {
 
     /// Returns the size of the first frame or protocol header, or the number of bytes needed to
     /// determine that size.
-    fn unit_bytes(&self, input: &[u8]) -> usize {
+    fn next_frame_bytes(&self, input: &[u8]) -> usize {
         if matches!(self.phase, Phase::Header) {
             return PROTOCOL_HEADER.len();
         }
@@ -247,7 +249,7 @@ impl Inbound {
             self.start(out);
         } else {
             out.action(Action::Send(Outgoing::ProtocolHeader));
-            self.end(CloseReason::ProtocolHeader(*header), out);
+            self.close_socket(CloseReason::ProtocolHeader(*header), out);
         }
         header.len()
     }
@@ -258,30 +260,30 @@ impl Inbound {
         entropy: &mut dyn FnMut() -> u128,
         out: &mut dyn Sink,
     ) -> usize {
-        if let Some(length) = self.quick(input, out) {
+        if let Some(length) = self.fast_path(input, out) {
             return length;
         }
         match frame::split(input, self.frame_bytes_max) {
             Split::Incomplete(_) => 0,
             Split::Whole(frame, length) => {
                 if let Err(violation) = self.frame(frame, entropy, out) {
-                    self.violated(violation, out);
+                    self.close_with_error(violation, out);
                 }
                 length
             }
             Split::TooLarge { kind, size, .. } => {
-                let most = self.frame_bytes_max.saturating_sub(8);
+                let max = self.frame_bytes_max.saturating_sub(8);
                 let text = format!(
-                    "type {kind}, {}: {{frame_too_large,{size},{most}}}",
+                    "type {kind}, {}: {{frame_too_large,{size},{max}}}",
                     term::snippet(b"")
                 );
-                self.lost_sync(Violation::new(Code::FrameError, text), out);
+                self.close_after_framing_error(Violation::new(Code::FrameError, text), out);
                 input.len()
             }
             Split::BadEnd(frame, end) => {
                 let (kind, snippet) = (frame.kind, term::snippet(frame.payload));
                 let text = format!("type {kind}, {snippet}: {{invalid_frame_end_marker,{end}}}");
-                self.lost_sync(Violation::new(Code::FrameError, text), out);
+                self.close_after_framing_error(Violation::new(Code::FrameError, text), out);
                 input.len()
             }
         }
@@ -304,9 +306,9 @@ impl Inbound {
                 | Phase::Tune
                 | Phase::Open
                 | Phase::Opening
-                | Phase::Renewing
-                | Phase::Deaf(_)
-                | Phase::Ended => Err(channel::unexpected(frame)),
+                | Phase::UpdatingSecret
+                | Phase::Discarding(_)
+                | Phase::Ended => Err(channel::unexpected_frame(frame)),
             },
         }
     }
@@ -314,8 +316,8 @@ impl Inbound {
     /// Ignores input on the channel until the client sends close-ok. The driver calls this before
     /// the next input when [`menzil_core::Output::Refused`] carries a channel error.
     pub fn channel_refused(&mut self, channel: ChannelId) {
-        if matches!(self.phase, Phase::Running | Phase::Renewing) {
-            self.close_slot(channel);
+        if matches!(self.phase, Phase::Running | Phase::UpdatingSecret) {
+            self.mark_closing(channel);
         }
     }
 
@@ -323,7 +325,10 @@ impl Inbound {
     /// calls this on [`menzil_core::Reply::ChannelClosed`]; until then, frames on the channel are
     /// ignored.
     pub fn channel_closed(&mut self, channel: ChannelId) {
-        if matches!(self.channels.get(channel), Some(Slot::Leaving)) {
+        if matches!(
+            self.channels.get(channel),
+            Some(ChannelState::ClosedByClient)
+        ) {
             self.channels.remove(channel);
         }
     }
@@ -331,8 +336,8 @@ impl Inbound {
     /// Ignores all input until the client sends close-ok. The driver calls this when
     /// [`menzil_core::Output::Refused`] carries a connection error.
     pub fn connection_refused(&mut self) {
-        if matches!(self.phase, Phase::Running | Phase::Renewing) {
-            self.is_in_core = false;
+        if matches!(self.phase, Phase::Running | Phase::UpdatingSecret) {
+            self.is_registered = false;
             self.await_close_ok(CloseReason::CoreRefused);
         }
     }
@@ -341,56 +346,59 @@ impl Inbound {
     #[must_use]
     pub fn disconnected(&mut self) -> Option<Command> {
         self.phase = Phase::Ended;
-        self.patience_until_ms = None;
-        self.forget_input();
-        std::mem::take(&mut self.is_in_core).then_some(Command::ConnectionClosed {
+        self.phase_deadline_ms = None;
+        self.clear_input();
+        std::mem::take(&mut self.is_registered).then_some(Command::ConnectionClosed {
             connection: self.connection,
         })
     }
 
     /// Records whether the driver has stopped reading, which suspends the heartbeat timeout.
-    pub fn hold(&mut self, now_ms: u64, is_held: bool) {
+    pub fn hold(&mut self, now_ms: u64, is_read_paused: bool) {
         self.now_ms = now_ms;
-        self.last_heard_ms = now_ms;
-        self.is_held = is_held;
+        self.last_received_ms = now_ms;
+        self.is_read_paused = is_read_paused;
     }
 
     /// Returns the time at which to call [`Inbound::timeout`].
     pub fn deadline(&self) -> Option<u64> {
-        match (self.patience_until_ms, self.silence_until_ms()) {
-            (Some(patience), Some(silence)) => Some(patience.min(silence)),
-            (patience, silence) => patience.or(silence),
+        match (self.phase_deadline_ms, self.heartbeat_deadline_ms()) {
+            (Some(phase_deadline), Some(idle_deadline)) => Some(phase_deadline.min(idle_deadline)),
+            (phase_deadline, idle_deadline) => phase_deadline.or(idle_deadline),
         }
     }
 
     /// Returns the time at which the peer will have been silent for two heartbeat intervals.
-    fn silence_until_ms(&self) -> Option<u64> {
-        let counts = self.heartbeat_ms > 0 && !self.is_held;
-        (counts && !matches!(self.phase, Phase::Ended))
-            .then_some(self.last_heard_ms + 2 * self.heartbeat_ms)
+    fn heartbeat_deadline_ms(&self) -> Option<u64> {
+        let is_enabled = self.heartbeat_ms > 0 && !self.is_read_paused;
+        (is_enabled && !matches!(self.phase, Phase::Ended))
+            .then_some(self.last_received_ms + 2 * self.heartbeat_ms)
     }
 
     /// Closes the connection if a deadline has passed.
     pub fn timeout(&mut self, now_ms: u64, out: &mut dyn Sink) {
         self.now_ms = now_ms;
-        if self.kept.is_empty() {
+        if self.buffered.is_empty() {
             // An idle connection keeps no buffer.
-            self.kept = Vec::new();
+            self.buffered = Vec::new();
         }
-        if self.patience_until_ms.is_some_and(|until| now_ms >= until) {
+        if self.phase_deadline_ms.is_some_and(|until| now_ms >= until) {
             let phase = std::mem::replace(&mut self.phase, Phase::Ended);
             let reason = phase.reason().unwrap_or(CloseReason::HandshakeTimeout);
-            self.end(reason, out);
-        } else if self.silence_until_ms().is_some_and(|until| now_ms >= until) {
-            self.end(CloseReason::HeartbeatTimeout, out);
+            self.close_socket(reason, out);
+        } else if self
+            .heartbeat_deadline_ms()
+            .is_some_and(|until| now_ms >= until)
+        {
+            self.close_socket(CloseReason::HeartbeatTimeout, out);
         }
     }
 
     /// Sets whether a resource alarm blocks new publishes. A partially received message is still
     /// completed, because no consumer could free its memory. A publish that is already blocked
     /// resumes only after [`Inbound::unblock`].
-    pub fn set_alarm(&mut self, stands: bool) {
-        self.has_alarm = stands || self.is_blocked;
+    pub fn set_alarm(&mut self, is_active: bool) {
+        self.has_alarm = is_active || self.is_blocked;
     }
 
     /// Whether a publish, and all input after it, is waiting for an alarm to clear.
@@ -411,7 +419,7 @@ impl Inbound {
     fn is_paused(&self) -> bool {
         matches!(
             self.phase,
-            Phase::Authenticating(_) | Phase::Opening | Phase::Renewing
+            Phase::Authenticating(_) | Phase::Opening | Phase::UpdatingSecret
         )
     }
 
@@ -448,7 +456,7 @@ impl Inbound {
 
     /// Returns the size of the buffered input that has not been processed yet.
     pub fn kept_bytes(&self) -> usize {
-        self.kept.len()
+        self.buffered.len()
     }
 
     /// Checks internal invariants, for tests and the simulation.
@@ -456,20 +464,22 @@ impl Inbound {
     /// # Panics
     /// If a counter or buffer is inconsistent with the connection's state.
     pub fn check_invariants(&self) {
-        let slots = self.channels.values().map(Slot::held_bytes);
-        let held: Vec<u64> = slots.filter(|bytes| *bytes > 0).collect();
-        let all: u64 = held.iter().sum();
+        let states = self.channels.values().map(ChannelState::memory_bytes);
+        let used_bytes: Vec<u64> = states.filter(|bytes| *bytes > 0).collect();
+        let all: u64 = used_bytes.iter().sum();
         assert_eq!(self.assembling, all, "bytes under assembly");
-        assert!(self.assembling <= self.assembling_bytes_max() || held.len() == 1);
-        let most = self.frame_bytes_max as usize + FRAME_OVERHEAD_BYTES;
+        assert!(self.assembling <= self.assembling_bytes_max() || used_bytes.len() == 1);
+        let max = self.frame_bytes_max as usize + FRAME_OVERHEAD_BYTES;
         assert!(
-            self.is_paused() || self.kept.len() < most,
+            self.is_paused() || self.buffered.len() < max,
             "more than a frame is buffered"
         );
-        assert!(self.kept.len() <= AHEAD_BYTES_MAX.max(most));
-        let is_over = matches!(self.phase, Phase::Deaf(_) | Phase::Ended);
-        assert!(!is_over || self.kept.is_empty() && self.channels.is_empty());
-        assert!(!self.is_in_core || matches!(self.phase, Phase::Running | Phase::Renewing));
+        assert!(self.buffered.len() <= PAUSED_INPUT_BYTES_MAX.max(max));
+        let is_discarding = matches!(self.phase, Phase::Discarding(_) | Phase::Ended);
+        assert!(!is_discarding || self.buffered.is_empty() && self.channels.is_empty());
+        assert!(
+            !self.is_registered || matches!(self.phase, Phase::Running | Phase::UpdatingSecret)
+        );
     }
 
     fn assembling_bytes_max(&self) -> u64 {
@@ -479,4 +489,4 @@ impl Inbound {
 }
 
 /// The limit on input buffered while processing is paused. A pipelined handshake fits easily.
-const AHEAD_BYTES_MAX: usize = 256 << 10;
+const PAUSED_INPUT_BYTES_MAX: usize = 256 << 10;

@@ -18,7 +18,7 @@
 //! 6. When the socket closes, execute the command that [`Inbound::disconnected`] returns.
 
 mod action;
-mod by_channel;
+mod channel_map;
 mod config;
 mod handshake;
 mod inbound;

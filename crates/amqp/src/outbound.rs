@@ -5,9 +5,9 @@
 //! journal index is committed, and each channel's outputs keep the order in which the core produced
 //! them.
 
+mod channel_buffer;
 mod confirms;
 mod encode;
-mod lane;
 mod template;
 
 use std::io::IoSlice;
@@ -18,11 +18,11 @@ use menzil_core::{
 use menzil_model::wire::Writer;
 use menzil_model::{ChannelId, Message, Name};
 
-use self::confirms::Folded;
-use self::lane::{Item, Lane};
+use self::channel_buffer::{ChannelBuffer, Item};
+use self::confirms::ConfirmFrame;
 use self::template::Envelope;
 use crate::action::Outgoing;
-use crate::by_channel::ByChannel;
+use crate::channel_map::ChannelMap;
 use crate::frame::{FRAME_BYTES_MIN, FRAME_OVERHEAD_BYTES, HEARTBEAT_FRAME};
 use crate::handshake::PROTOCOL_HEADER;
 use crate::method::MethodId;
@@ -37,16 +37,16 @@ use crate::violation::{Code, Violation};
 #[derive(Debug)]
 pub struct Outbound {
     outbox: Outbox,
-    lanes: ByChannel<Box<Lane>>,
+    buffers: ChannelMap<Box<ChannelBuffer>>,
     /// The channels that have pending output.
-    holding: Vec<ChannelId>,
+    pending_channels: Vec<ChannelId>,
     committed: u64,
     frame_bytes_max: u32,
     heartbeat_ms: u64,
     last_sent_ms: u64,
     blocked_notify: bool,
     vhost: Name,
-    farewell: Farewell,
+    close_state: CloseState,
     /// The flow-control credit of dropped deliveries, to be returned to the core.
     credit: u64,
     failure: Option<Violation>,
@@ -54,15 +54,15 @@ pub struct Outbound {
 
 /// The progress of closing the connection.
 #[derive(Debug)]
-enum Farewell {
+enum CloseState {
     /// No close is in progress. If the core reports the connection closed, the client closed it.
-    CloseOk,
+    Open,
     /// This error will be sent once the core has closed the connection.
     Exception(Violation),
     /// The core has closed the connection; the final frame waits for this index to be committed.
-    Due(u64, Option<Violation>),
+    AwaitingCommit(u64, Option<Violation>),
     /// The final frame has been encoded.
-    Said,
+    Sent,
 }
 
 impl Outbound {
@@ -70,15 +70,15 @@ impl Outbound {
     pub fn new(now_ms: u64) -> Self {
         Self {
             outbox: Outbox::default(),
-            lanes: ByChannel::default(),
-            holding: Vec::new(),
+            buffers: ChannelMap::default(),
+            pending_channels: Vec::new(),
             committed: 0,
             frame_bytes_max: FRAME_BYTES_MIN,
             heartbeat_ms: 0,
             last_sent_ms: now_ms,
             blocked_notify: false,
             vhost: Name::empty(),
-            farewell: Farewell::CloseOk,
+            close_state: CloseState::Open,
             credit: 0,
             failure: None,
         }
@@ -101,16 +101,16 @@ impl Outbound {
     /// Encodes a delivery immediately if it may be sent now; otherwise buffers a copy.
     pub fn deliver(&mut self, delivery: &Delivering<'_>) {
         if delivery.after <= self.committed
-            && !self.is_mute()
+            && !self.is_closed_or_failed()
             && let Some((envelope, body)) = Envelope::of(delivery)
             && envelope.header_frame_bytes() <= TEMPLATE_HEADER_BYTES_MAX
             && body.len() <= self.body_bytes_max()
-            && let Some(lane) = self.lanes.or_default(delivery.to.channel)
-            && lane.is_clear()
+            && let Some(buffer) = self.buffers.or_default(delivery.to.channel)
+            && buffer.can_bypass()
         {
-            lane.passed();
+            buffer.count_bypass();
             let start = self.outbox.end();
-            let template = lane.template.get_or_insert_default();
+            let template = buffer.template.get_or_insert_default();
             self.outbox
                 .write(|out| template.write(&envelope, delivery, body, out));
             self.outbox.mark(start, delivery.credit_bytes());
@@ -121,23 +121,23 @@ impl Outbound {
 
     /// Returns the number of publisher confirms that the channel has not sent yet.
     pub fn unconfirmed(&self, channel: ChannelId) -> u64 {
-        self.lanes
+        self.buffers
             .get(channel)
-            .map_or(0, |lane| lane.confirms.held_count())
+            .map_or(0, |buffer| buffer.confirms.pending_count())
     }
 
     /// Buffers a publisher confirm (ack or nack) until journal index `after` is committed.
     pub fn confirm(&mut self, channel: ChannelId, after: u64, sequence: u64, accepted: bool) {
-        if self.is_mute() {
+        if self.is_closed_or_failed() {
             return;
         }
-        let Some(lane) = self.lanes.or_default(channel) else {
+        let Some(buffer) = self.buffers.or_default(channel) else {
             return;
         };
-        lane.confirm(sequence, accepted, after);
-        if !lane.is_listed && !lane.is_empty() {
-            lane.is_listed = true;
-            self.holding.push(channel);
+        buffer.confirm(sequence, accepted, after);
+        if !buffer.is_listed && !buffer.is_empty() {
+            buffer.is_listed = true;
+            self.pending_channels.push(channel);
         }
     }
 
@@ -148,7 +148,7 @@ impl Outbound {
 
     #[inline]
     fn channel(&mut self, channel: ChannelId, after: u64, output: Output) {
-        if self.is_mute() {
+        if self.is_closed_or_failed() {
             self.drop_output(&output);
             return;
         }
@@ -160,10 +160,10 @@ impl Outbound {
                 let (class, method) = method;
                 let violation = refusal::violation(&refusal, self.vhost.as_bytes())
                     .by(MethodId { class, method });
-                self.item(channel, after, Item::Close(violation));
+                self.push_item(channel, after, Item::Close(violation));
             }
             Output::Reply(Reply::ChannelOpened | Reply::ChannelClosed) => {
-                self.item(channel, after, Item::Output(output));
+                self.push_item(channel, after, Item::Output(output));
             }
             Output::Reply(_)
             | Output::Deliver { .. }
@@ -171,14 +171,14 @@ impl Outbound {
             | Output::Return { .. }
             | Output::Link(_)
             | Output::Cancelled { .. } => {
-                let Some(lane) = self.lanes.or_default(channel) else {
+                let Some(buffer) = self.buffers.or_default(channel) else {
                     return;
                 };
-                if after <= self.committed && lane.is_clear() {
-                    lane.passed();
+                if after <= self.committed && buffer.can_bypass() {
+                    buffer.count_bypass();
                     self.write_output(channel, &output);
                 } else {
-                    self.item(channel, after, Item::Output(output));
+                    self.push_item(channel, after, Item::Output(output));
                 }
             }
         }
@@ -190,13 +190,13 @@ impl Outbound {
             Outgoing::ProtocolHeader => self.outbox.write(|out| out.put(&PROTOCOL_HEADER)),
             Outgoing::Frame(frame) => self.outbox.write(|out| out.put(&frame)),
             Outgoing::ChannelFrame { channel, frame } => {
-                self.item(channel, 0, Item::Frame(frame));
+                self.push_item(channel, 0, Item::Frame(frame));
             }
-            Outgoing::ChannelCloseOk { channel } => self.item(channel, 0, Item::CloseOk),
+            Outgoing::ChannelCloseOk { channel } => self.push_item(channel, 0, Item::CloseOk),
             Outgoing::ChannelException { channel, violation } => {
-                self.item(channel, 0, Item::Close(violation));
-                if let Some(lane) = self.lanes.or_default(channel) {
-                    lane.hide_close_ok();
+                self.push_item(channel, 0, Item::Close(violation));
+                if let Some(buffer) = self.buffers.or_default(channel) {
+                    buffer.suppress_close_ok();
                 }
             }
             Outgoing::ConnectionException { violation, is_open } => {
@@ -227,7 +227,7 @@ impl Outbound {
     }
 
     fn notify(&mut self, method: &Method<'_>) {
-        if self.blocked_notify && !self.is_mute() {
+        if self.blocked_notify && !self.is_closed_or_failed() {
             encode::method(&mut self.outbox, 0, method);
         }
     }
@@ -235,42 +235,45 @@ impl Outbound {
     /// Releases the output that was waiting for the journal to commit up to `index`.
     pub fn committed(&mut self, index: u64) {
         self.committed = self.committed.max(index);
-        if let Farewell::Due(after, _) = self.farewell
+        if let CloseState::AwaitingCommit(after, _) = self.close_state
             && after <= self.committed
         {
-            self.say_farewell();
+            self.send_final_frame();
         }
-        for channel in std::mem::take(&mut self.holding) {
-            if let Some(lane) = self.lanes.get_mut(channel) {
-                lane.is_listed = false;
+        for channel in std::mem::take(&mut self.pending_channels) {
+            if let Some(buffer) = self.buffers.get_mut(channel) {
+                buffer.is_listed = false;
             }
             self.release(channel);
-            self.list(channel);
+            self.mark_pending(channel);
         }
     }
 
     /// Returns the lowest journal index that pending output is waiting for.
     pub fn waits_for(&self) -> Option<u64> {
-        let farewell = match self.farewell {
-            Farewell::Due(after, _) => Some(after),
-            Farewell::CloseOk | Farewell::Exception(_) | Farewell::Said => None,
+        let close_state = match self.close_state {
+            CloseState::AwaitingCommit(after, _) => Some(after),
+            CloseState::Open | CloseState::Exception(_) | CloseState::Sent => None,
         };
-        let lanes = self.holding.iter().filter_map(|one| self.lanes.get(*one));
-        lanes
-            .filter_map(|lane| lane.waits_for(self.committed))
-            .chain(farewell)
+        let buffers = self
+            .pending_channels
+            .iter()
+            .filter_map(|one| self.buffers.get(*one));
+        buffers
+            .filter_map(|buffer| buffer.waits_for(self.committed))
+            .chain(close_state)
             .min()
     }
 
     /// Encodes the publisher confirms that are ready, coalescing them into cumulative frames. Call
     /// this once per batch of effects or commit, before [`Outbound::transmit`].
     pub fn flush(&mut self) {
-        for channel in std::mem::take(&mut self.holding) {
-            self.fold(channel);
-            if let Some(lane) = self.lanes.get_mut(channel) {
-                lane.is_listed = false;
+        for channel in std::mem::take(&mut self.pending_channels) {
+            self.coalesce(channel);
+            if let Some(buffer) = self.buffers.get_mut(channel) {
+                buffer.is_listed = false;
             }
-            self.list(channel);
+            self.mark_pending(channel);
         }
     }
 
@@ -321,9 +324,9 @@ impl Outbound {
         let is_idle = self.outbox.pending_bytes() == 0;
         if is_idle {
             self.outbox.shrink();
-            self.lanes
+            self.buffers
                 .values_mut()
-                .for_each(|lane| lane.template = None);
+                .for_each(|buffer| buffer.template = None);
         }
         if self.heartbeat_due().is_some_and(|due| due <= now_ms) {
             self.last_sent_ms = now_ms;
@@ -345,77 +348,81 @@ impl Outbound {
     /// If the list of channels with pending output is inconsistent with their buffers.
     pub fn check_invariants(&self) {
         self.outbox.check_invariants();
-        for (channel, lane) in self.lanes.iter() {
-            let listed = self.holding.iter().filter(|one| **one == channel).count();
-            assert_eq!(listed, usize::from(lane.is_listed), "{channel:?}");
+        for (channel, buffer) in self.buffers.iter() {
+            let listed = self
+                .pending_channels
+                .iter()
+                .filter(|one| **one == channel)
+                .count();
+            assert_eq!(listed, usize::from(buffer.is_listed), "{channel:?}");
             assert!(
-                lane.is_listed || lane.is_empty(),
+                buffer.is_listed || buffer.is_empty(),
                 "a channel with pending output is not listed"
             );
         }
-        let is_over = matches!(self.farewell, Farewell::Said);
+        let is_sent = matches!(self.close_state, CloseState::Sent);
         assert!(
-            !is_over || self.lanes.is_empty(),
+            !is_sent || self.buffers.is_empty(),
             "output is pending after the final frame"
         );
     }
 
-    fn is_mute(&self) -> bool {
-        self.failure.is_some() || matches!(self.farewell, Farewell::Said)
+    fn is_closed_or_failed(&self) -> bool {
+        self.failure.is_some() || matches!(self.close_state, CloseState::Sent)
     }
 
     /// Appends an item to the channel's buffer, and encodes the items that are ready.
-    fn item(&mut self, channel: ChannelId, after: u64, item: Item) {
-        if self.is_mute() {
+    fn push_item(&mut self, channel: ChannelId, after: u64, item: Item) {
+        if self.is_closed_or_failed() {
             self.drop_item(&item);
             return;
         }
-        let Some(lane) = self.lanes.or_default(channel) else {
+        let Some(buffer) = self.buffers.or_default(channel) else {
             return;
         };
-        if let Some(item) = lane.push(after, item) {
+        if let Some(item) = buffer.push(after, item) {
             self.drop_item(&item);
             return;
         }
         self.release(channel);
-        self.list(channel);
+        self.mark_pending(channel);
     }
 
     fn release(&mut self, channel: ChannelId) {
-        while let Some(lane) = self.lanes.get_mut(channel) {
-            if lane.needs_fold(self.committed) {
-                self.fold(channel);
+        while let Some(buffer) = self.buffers.get_mut(channel) {
+            if buffer.needs_coalesce(self.committed) {
+                self.coalesce(channel);
             }
-            let lane = self.lanes.get_mut(channel);
-            let Some(item) = lane.and_then(|lane| lane.pop(self.committed)) else {
+            let buffer = self.buffers.get_mut(channel);
+            let Some(item) = buffer.and_then(|buffer| buffer.pop(self.committed)) else {
                 return;
             };
             self.write_item(channel, &item);
         }
     }
 
-    fn fold(&mut self, channel: ChannelId) {
+    fn coalesce(&mut self, channel: ChannelId) {
         let Self {
-            lanes,
+            buffers,
             outbox,
             committed,
             ..
         } = self;
-        if let Some(lane) = lanes.get_mut(channel) {
-            let released = lane.released();
-            let write = |folded| write_verdict(outbox, channel, folded);
-            lane.confirms.fold(*committed, released, write);
+        if let Some(buffer) = buffers.get_mut(channel) {
+            let released = buffer.released();
+            let write = |frame| write_confirm(outbox, channel, frame);
+            buffer.confirms.coalesce(*committed, released, write);
         }
     }
 
     /// Adds the channel to the list of channels with pending output, if it has any.
-    fn list(&mut self, channel: ChannelId) {
-        if let Some(lane) = self.lanes.get_mut(channel)
-            && !lane.is_listed
-            && !lane.is_empty()
+    fn mark_pending(&mut self, channel: ChannelId) {
+        if let Some(buffer) = self.buffers.get_mut(channel)
+            && !buffer.is_listed
+            && !buffer.is_empty()
         {
-            lane.is_listed = true;
-            self.holding.push(channel);
+            buffer.is_listed = true;
+            self.pending_channels.push(channel);
         }
     }
 
@@ -430,7 +437,7 @@ impl Outbound {
             Item::Close(violation) if violation.code.is_hard() => {
                 self.outbox
                     .write(|out| violation.write_connection_close(out));
-                self.fall_silent();
+                self.finish_close();
             }
             Item::Close(violation) => self
                 .outbox
@@ -513,23 +520,23 @@ impl Outbound {
         message: &'a Message,
         properties: Option<&'a [u8]>,
     ) -> bool {
-        let most = self.frame_bytes_max as usize;
+        let max = self.frame_bytes_max as usize;
         // Omit the headers that the broker added if they would not fit in the frame.
-        let fits = |properties: &&[u8]| encode::header_frame_bytes(properties) <= most;
+        let fits = |properties: &&[u8]| encode::header_frame_bytes(properties) <= max;
         let list = |stored| menzil_model::Properties::split(stored).1;
         let properties = properties.map(list).filter(fits);
         let properties = properties.unwrap_or_else(|| list(message.properties()));
         let header = encode::header_frame_bytes(properties);
-        if header > most {
+        if header > max {
             let text = format!(
                 "content header of {header} bytes does not fit into the negotiated frame_max \
-                 ({most}): negotiate a larger one"
+                 ({max}): negotiate a larger one"
             );
             self.failure = Some(Violation::new(Code::FrameError, text).by(method.id()));
             return false;
         }
         encode::method(&mut self.outbox, channel.number(), method);
-        let payload_max = most - FRAME_OVERHEAD_BYTES;
+        let payload_max = max - FRAME_OVERHEAD_BYTES;
         let content = (message, properties);
         encode::content(&mut self.outbox, channel.number(), content, payload_max);
         true
@@ -549,35 +556,36 @@ impl Outbound {
     }
 
     fn connection_exception(&mut self, violation: Violation, is_open: bool) {
-        match &self.farewell {
-            Farewell::CloseOk | Farewell::Exception(_) if is_open => {
-                self.farewell = Farewell::Exception(violation);
+        match &self.close_state {
+            CloseState::Open | CloseState::Exception(_) if is_open => {
+                self.close_state = CloseState::Exception(violation);
             }
-            Farewell::CloseOk | Farewell::Exception(_) | Farewell::Due(..) => {
+            CloseState::Open | CloseState::Exception(_) | CloseState::AwaitingCommit(..) => {
                 self.outbox
                     .write(|out| violation.write_connection_close(out));
-                self.fall_silent();
+                self.finish_close();
             }
-            Farewell::Said => {}
+            CloseState::Sent => {}
         }
     }
 
     /// Handles the core's notice that it has closed the connection.
     fn core_closed(&mut self, after: u64) {
-        let violation = match std::mem::replace(&mut self.farewell, Farewell::Said) {
-            Farewell::CloseOk => None,
-            Farewell::Exception(violation) => Some(violation),
-            Farewell::Due(_, violation) => violation,
-            Farewell::Said => return,
+        let violation = match std::mem::replace(&mut self.close_state, CloseState::Sent) {
+            CloseState::Open => None,
+            CloseState::Exception(violation) => Some(violation),
+            CloseState::AwaitingCommit(_, violation) => violation,
+            CloseState::Sent => return,
         };
-        self.farewell = Farewell::Due(after, violation);
+        self.close_state = CloseState::AwaitingCommit(after, violation);
         if after <= self.committed {
-            self.say_farewell();
+            self.send_final_frame();
         }
     }
 
-    fn say_farewell(&mut self) {
-        let Farewell::Due(_, violation) = std::mem::replace(&mut self.farewell, Farewell::Said)
+    fn send_final_frame(&mut self) {
+        let CloseState::AwaitingCommit(_, violation) =
+            std::mem::replace(&mut self.close_state, CloseState::Sent)
         else {
             return;
         };
@@ -588,15 +596,15 @@ impl Outbound {
             let close_ok = Method::ConnectionCloseOk(ConnectionCloseOk {});
             encode::method(&mut self.outbox, 0, &close_ok);
         }
-        self.fall_silent();
+        self.finish_close();
     }
 
     /// Marks the final frame as sent, and drops the pending output of all channels.
-    fn fall_silent(&mut self) {
-        self.farewell = Farewell::Said;
-        self.holding.clear();
-        for mut lane in std::mem::take(&mut self.lanes).drain() {
-            for item in lane.drain() {
+    fn finish_close(&mut self) {
+        self.close_state = CloseState::Sent;
+        self.pending_channels.clear();
+        for mut buffer in std::mem::take(&mut self.buffers).drain() {
+            for item in buffer.drain() {
                 self.drop_item(&item);
             }
         }
@@ -608,9 +616,9 @@ impl Outbound {
 const TEMPLATE_HEADER_BYTES_MAX: usize = 1024;
 const _: () = assert!(TEMPLATE_HEADER_BYTES_MAX < FRAME_BYTES_MIN as usize);
 
-fn write_verdict(outbox: &mut Outbox, channel: ChannelId, folded: Folded) {
-    let (delivery_tag, multiple) = (folded.sequence, folded.multiple);
-    let method = if folded.accepted {
+fn write_confirm(outbox: &mut Outbox, channel: ChannelId, frame: ConfirmFrame) {
+    let (delivery_tag, multiple) = (frame.sequence, frame.multiple);
+    let method = if frame.accepted {
         Method::BasicAck(BasicAck {
             delivery_tag,
             multiple,

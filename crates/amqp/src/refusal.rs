@@ -69,7 +69,11 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
         ),
         Refusal::SingleActiveConsumer(name) => (
             Code::ResourceLocked,
-            join(&[b"cannot obtain access to locked ", &queue(name), NO_GET]),
+            join(&[
+                b"cannot obtain access to locked ",
+                &queue(name),
+                GET_UNSUPPORTED,
+            ]),
         ),
         Refusal::Locked(name) => (
             Code::ResourceLocked,
@@ -82,8 +86,8 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             current,
         } => {
             let what = join(&[b"'", argument.as_bytes(), b"' for ", &named(object)]);
-            let received_text = given(received, current);
-            let current_text = given(current, received);
+            let received_text = format_given(received, current);
+            let current_text = format_given(current, received);
             (
                 Code::PreconditionFailed,
                 join(&[
@@ -104,9 +108,11 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             Code::PreconditionFailed,
             join(&[&queue(name), b" not empty"]),
         ),
-        Refusal::UnknownDeliveryTag(tag) => failed(format!("unknown delivery tag {tag}")),
+        Refusal::UnknownDeliveryTag(tag) => {
+            precondition_failed(format!("unknown delivery tag {tag}"))
+        }
         Refusal::UnknownExchangeType(kind) if kind.is_empty() => {
-            failed("invalid exchange type ''".to_owned())
+            precondition_failed("invalid exchange type ''".to_owned())
         }
         Refusal::UnknownExchangeType(kind) => (
             Code::PreconditionFailed,
@@ -185,16 +191,16 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
                 join(&[b"invalid arg ", &what, kind.as_bytes()]),
             )
         }
-        Refusal::DelayedType => failed(
+        Refusal::DelayedType => precondition_failed(
             "Invalid argument, 'x-delayed-type' must be an existing exchange type".to_owned(),
         ),
-        Refusal::DelayedTwice => failed(
+        Refusal::DelayedTwice => precondition_failed(
             "Invalid argument, 'x-delayed-message' can't be used for 'x-delayed-type'".to_owned(),
         ),
-        Refusal::InvalidHistoryLength { value } => failed(format!(
+        Refusal::InvalidHistoryLength { value } => precondition_failed(format!(
             "Invalid argument {value}, 'x-recent-history-length' must be a positive integer"
         )),
-        Refusal::ServerNamed { kind } => failed(format!(
+        Refusal::ServerNamed { kind } => precondition_failed(format!(
             "Cannot declare a server-named queue for type rabbit_{kind}_queue"
         )),
         Refusal::NamePrefixTooLong(prefix) => (
@@ -215,19 +221,23 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
                 b"'",
             ]),
         ),
-        Refusal::InvalidMatchType { kind, value } => failed(format!(
+        Refusal::InvalidMatchType { kind, value } => precondition_failed(format!(
             "Invalid x-match field type {kind} (value {value}); expected longstr"
         )),
-        Refusal::InvalidMatch { value } => failed(format!(
+        Refusal::InvalidMatch { value } => precondition_failed(format!(
             "Invalid x-match field value {value}; expected all, any, all-with-x, or any-with-x"
         )),
-        Refusal::WeightText { key } => failed(format!("The binding key must be an integer: {key}")),
-        Refusal::WeightTooLow => failed("The binding key must be greater than 0".to_owned()),
+        Refusal::WeightText { key } => {
+            precondition_failed(format!("The binding key must be an integer: {key}"))
+        }
+        Refusal::WeightTooLow => {
+            precondition_failed("The binding key must be greater than 0".to_owned())
+        }
         Refusal::WeightTooHigh { weight_max } => {
-            failed(format!("The binding key must not exceed {weight_max}"))
+            precondition_failed(format!("The binding key must not exceed {weight_max}"))
         }
         Refusal::HashTwice => {
-            failed("hash-header and hash-property are mutually exclusive".to_owned())
+            precondition_failed("hash-header and hash-property are mutually exclusive".to_owned())
         }
         Refusal::HashProperty(property) => (
             Code::PreconditionFailed,
@@ -241,7 +251,7 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
                 b"' key not permitted",
             ]),
         ),
-        Refusal::NoQueue => failed("Destination not found".to_owned()),
+        Refusal::NoQueue => precondition_failed("Destination not found".to_owned()),
         Refusal::InvalidExpiration { value, reason } => (
             Code::PreconditionFailed,
             join(&[
@@ -251,16 +261,18 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
                 reason.as_bytes(),
             ]),
         ),
-        Refusal::InvalidHeader { header, kind, .. } => failed(format!(
+        Refusal::InvalidHeader { header, kind, .. } => precondition_failed(format!(
             "invalid message: {{unacceptable_type_in_header,\"{header}\",{kind}}}"
         )),
         Refusal::ConfirmOnTransactional => {
-            failed("cannot switch from tx to confirm mode".to_owned())
+            precondition_failed("cannot switch from tx to confirm mode".to_owned())
         }
-        Refusal::TransactionOnConfirm => failed("cannot switch from confirm to tx mode".to_owned()),
-        Refusal::NotTransactional => failed("channel is not transactional".to_owned()),
-        Refusal::TransactionRefused => failed("partial tx completion".to_owned()),
-        Refusal::TransactionTooLarge { bytes, bytes_max } => failed(format!(
+        Refusal::TransactionOnConfirm => {
+            precondition_failed("cannot switch from confirm to tx mode".to_owned())
+        }
+        Refusal::NotTransactional => precondition_failed("channel is not transactional".to_owned()),
+        Refusal::TransactionRefused => precondition_failed("partial tx completion".to_owned()),
+        Refusal::TransactionTooLarge { bytes, bytes_max } => precondition_failed(format!(
             "transaction of {bytes} bytes is larger than configured max size {bytes_max}: commit \
              more often"
         )),
@@ -273,9 +285,11 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             format!("prefetch_size!=0 ({size})").into_bytes(),
         ),
         Refusal::RecoverWithoutRequeue => (Code::NotImplemented, b"requeue=false".to_vec()),
-        Refusal::ReplyConsumerExists => failed("reply consumer already set".to_owned()),
+        Refusal::ReplyConsumerExists => {
+            precondition_failed("reply consumer already set".to_owned())
+        }
         Refusal::ReplyConsumerAcknowledges => {
-            failed("reply consumer cannot acknowledge".to_owned())
+            precondition_failed("reply consumer cannot acknowledge".to_owned())
         }
         Refusal::ReplyQueueConsumer(name) => (
             Code::PreconditionFailed,
@@ -311,23 +325,25 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             Code::AccessRefused,
             b"cannot bind or unbind to a volatile (direct reply-to) queue".to_vec(),
         ),
-        Refusal::ConsumerTimeout { channel, timeout } => failed(format!(
+        Refusal::ConsumerTimeout { channel, timeout } => precondition_failed(format!(
             "delivery acknowledgement on channel {} timed out. Timeout value used: {timeout} ms. \
              This timeout value can be configured, see consumers doc guide to learn more",
             channel.number()
         )),
-        Refusal::NoReplyConsumer => failed("fast reply consumer does not exist".to_owned()),
-        Refusal::NoRoom => failed(
+        Refusal::NoReplyConsumer => {
+            precondition_failed("fast reply consumer does not exist".to_owned())
+        }
+        Refusal::NoRoom => precondition_failed(
             "the disk is full: free some space, or let consumers drain their queues".to_owned(),
         ),
-        Refusal::LimitReached { what, limit } => failed(format!(
+        Refusal::LimitReached { what, limit } => precondition_failed(format!(
             "number of {what} has reached the maximum ({limit})"
         )),
     };
     Violation::new(code, text)
 }
 
-fn failed(text: String) -> (Code, Vec<u8>) {
+fn precondition_failed(text: String) -> (Code, Vec<u8>) {
     (Code::PreconditionFailed, text.into_bytes())
 }
 
@@ -346,7 +362,7 @@ fn kind_and_name(object: &Object) -> (&'static [u8], &[u8]) {
 
 /// Formats one value of an "inequivalent arg" error. RabbitMQ names the type only if the other
 /// value is absent.
-fn given(side: &Given, other: &Given) -> String {
+fn format_given(side: &Given, other: &Given) -> String {
     match side {
         Given::Flag(flag) => format!("'{flag}'"),
         Given::Value { text, kind } if *other == Given::Absent => {
@@ -363,7 +379,8 @@ fn join(parts: &[&[u8]]) -> Vec<u8> {
 }
 
 /// RabbitMQ prints the type as an Erlang term.
-const NO_GET: &[u8] = b". basic.get operations are not supported by <<\"quorum\">> queues with \
+const GET_UNSUPPORTED: &[u8] =
+    b". basic.get operations are not supported by <<\"quorum\">> queues with \
 single active consumer";
 const LOCKED_BEFORE: &[u8] = b"cannot obtain exclusive access to locked ";
 const LOCKED_AFTER: &[u8] = b". It could be originally declared on another connection or the \
@@ -693,8 +710,8 @@ mod tests {
                 "406 PRECONDITION_FAILED - number of bindings has reached the maximum (5)",
             ),
         ];
-        for (refusal, words) in &table {
-            assert_eq!(text(refusal), *words);
+        for (refusal, expected) in &table {
+            assert_eq!(text(refusal), *expected);
         }
     }
 }

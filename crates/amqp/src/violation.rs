@@ -143,7 +143,7 @@ impl Violation {
             text.extend_from_slice(b" - ");
             text.extend_from_slice(&self.detail);
         }
-        cut(text)
+        truncate_text(text)
     }
 
     /// Appends `channel.close`.
@@ -170,21 +170,21 @@ impl Violation {
 }
 
 /// Truncates a text to 255 bytes at a character boundary, ending it with `...`.
-fn cut(mut text: Vec<u8>) -> Vec<u8> {
+fn truncate_text(mut text: Vec<u8>) -> Vec<u8> {
     if text.len() <= TEXT_BYTES_MAX {
         return text;
     }
-    let mut end = TEXT_BYTES_MAX - DOTS.len();
+    let mut end = TEXT_BYTES_MAX - ELLIPSIS.len();
     while end > 0 && text.get(end).is_some_and(|byte| byte & 0xC0 == 0x80) {
         end -= 1;
     }
     text.truncate(end);
-    text.put(DOTS);
+    text.put(ELLIPSIS);
     text
 }
 
 const TEXT_BYTES_MAX: usize = 255;
-const DOTS: &[u8] = b"...";
+const ELLIPSIS: &[u8] = b"...";
 
 #[cfg(test)]
 mod tests {

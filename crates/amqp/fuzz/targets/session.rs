@@ -19,7 +19,7 @@ fuzz_target!(|input: &[u8]| {
         let mut out = Vec::new();
         session.receive(0, chunk, &mut || 7, &mut out);
         while !out.is_empty() {
-            if !carry_out(&mut session, std::mem::take(&mut out)) {
+            if !perform(&mut session, std::mem::take(&mut out)) {
                 break;
             }
             session.receive(0, &[], &mut || 7, &mut out);
@@ -31,7 +31,7 @@ fuzz_target!(|input: &[u8]| {
 });
 
 /// Performs the actions. Returns true if a login or virtual host check was answered.
-fn carry_out(session: &mut AmqpSession, actions: Vec<Action>) -> bool {
+fn perform(session: &mut AmqpSession, actions: Vec<Action>) -> bool {
     let (mut answered, mut out) = (false, Vec::new());
     for action in actions {
         match action {
@@ -50,7 +50,7 @@ fn carry_out(session: &mut AmqpSession, actions: Vec<Action>) -> bool {
         }
     }
     if answered {
-        carry_out(session, out);
+        perform(session, out);
     }
     answered
 }

@@ -7,7 +7,7 @@ use menzil_model::Name;
 
 /// The fields of `basic.publish`, stored until the content arrives.
 #[derive(Clone, Debug)]
-pub(super) struct PublishHead {
+pub(super) struct PublishFields {
     pub(super) exchange: Name,
     pub(super) routing_key: Name,
     pub(super) mandatory: bool,
@@ -16,7 +16,7 @@ pub(super) struct PublishHead {
 /// A message whose body is not complete.
 #[derive(Debug)]
 pub(super) struct Assembly {
-    head: PublishHead,
+    head: PublishFields,
     properties: Bytes,
     /// Bytes of the body that are still to come.
     missing: u64,
@@ -31,7 +31,7 @@ pub(super) struct Assembly {
 impl Assembly {
     /// Starts a message with a body of `body_bytes` bytes.
     pub(super) fn new(
-        head: PublishHead,
+        head: PublishFields,
         properties: Bytes,
         body_bytes: u64,
         chunk_bytes: usize,
@@ -48,8 +48,8 @@ impl Assembly {
     }
 
     /// Returns the memory used: the body so far, the properties and a fixed overhead.
-    pub(super) fn held_bytes(&self) -> u64 {
-        HELD_BYTES + self.properties.len() as u64 + self.received
+    pub(super) fn memory_bytes(&self) -> u64 {
+        OVERHEAD_BYTES + self.properties.len() as u64 + self.received
     }
 
     pub(super) fn is_complete(&self) -> bool {
@@ -63,8 +63,8 @@ impl Assembly {
         let Some(missing) = self.missing.checked_sub(length) else {
             return false;
         };
-        let is_all = self.received == 0 && missing == 0 && payload.len() <= self.chunk_bytes;
-        if is_all && !payload.is_empty() {
+        let is_whole_body = self.received == 0 && missing == 0 && payload.len() <= self.chunk_bytes;
+        if is_whole_body && !payload.is_empty() {
             self.parts = vec![Bytes::copy_from_slice(payload)];
         } else {
             self.fill(payload);
@@ -97,8 +97,8 @@ impl Assembly {
     fn grow(&mut self, more: usize, part_bytes_max: usize) {
         let needed = self.part.len() + more;
         if needed > self.part.capacity() {
-            let ahead = needed.saturating_mul(GROWTH).min(part_bytes_max);
-            self.part.reserve_exact(ahead - self.part.len());
+            let capacity = needed.saturating_mul(GROWTH_FACTOR).min(part_bytes_max);
+            self.part.reserve_exact(capacity - self.part.len());
         }
     }
 
@@ -114,17 +114,17 @@ impl Assembly {
     }
 }
 
-const GROWTH: usize = 4;
+const GROWTH_FACTOR: usize = 4;
 
 /// The approximate fixed memory overhead of a partially received message.
-const HELD_BYTES: u64 = 256;
+const OVERHEAD_BYTES: u64 = 256;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn assemble(body: &[u8], frame: usize, chunk_bytes: usize) -> Vec<Bytes> {
-        let head = PublishHead {
+        let head = PublishFields {
             exchange: Name::empty(),
             routing_key: Name::from("q"),
             mandatory: false,

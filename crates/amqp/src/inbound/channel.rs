@@ -1,11 +1,11 @@
 //! Handles frames on channels: tracks the state of each channel and assembles its content.
 //!
 //! ```text
-//!            channel.open            channel.close -> ChannelClosed
-//!   (none) ───────────────> Open ─────────────────────────────────> Leaving ── answered ──> (none)
-//!                            │  channel exception, by session or core  │
-//!                            └─────────> Closing <─────────────────────┘
-//!                                           └────────── close-ok ───────────────────────────> (none)
+//!         channel.open       channel.close                    core replies
+//!  (none) ───────────> Open ─────────────────> ClosedByClient ───────────> (none)
+//!                       │  channel error in session or core  │
+//!                       └─────────────> Closing <────────────┘
+//!                                          └────── close-ok ─────────────> (none)
 //! ```
 
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use menzil_model::wire::Reader;
 use menzil_model::{ChannelId, Name, Properties, PropertiesError};
 
 use super::Inbound;
-use super::assembly::{Assembly, PublishHead};
+use super::assembly::{Assembly, PublishFields};
 use super::request::request;
 use crate::action::{Action, Outgoing, Sink};
 use crate::frame::{BODY, Frame, HEADER, HEARTBEAT, METHOD, write_frame};
@@ -28,12 +28,12 @@ use crate::violation::{Code, Violation};
 
 /// The state of a channel number that is in use.
 #[derive(Debug)]
-pub(super) enum Slot {
+pub(super) enum ChannelState {
     /// The channel is open.
     Open(Box<Channel>),
     /// The client closed the channel and has not received close-ok yet. Frames on it are ignored,
     /// except for a `channel.open` that reuses the number.
-    Leaving,
+    ClosedByClient,
     /// The broker closed the channel with an error. Frames are ignored until close-ok arrives.
     Closing,
 }
@@ -41,14 +41,14 @@ pub(super) enum Slot {
 /// An open channel.
 #[derive(Debug)]
 pub(super) struct Channel {
-    expects: Expects,
+    expected: ExpectedFrame,
     last: LastPublish,
 }
 
 #[derive(Debug)]
-enum Expects {
+enum ExpectedFrame {
     Method,
-    Header(PublishHead),
+    Header(PublishFields),
     Body(Assembly),
 }
 
@@ -62,15 +62,15 @@ struct LastPublish {
     properties: Vec<u8>,
 }
 
-impl Slot {
+impl ChannelState {
     /// Returns the memory used by the channel's partially received message.
-    pub(super) fn held_bytes(&self) -> u64 {
+    pub(super) fn memory_bytes(&self) -> u64 {
         match self {
-            Self::Open(channel) => match &channel.expects {
-                Expects::Body(assembly) => assembly.held_bytes(),
-                Expects::Method | Expects::Header(_) => 0,
+            Self::Open(channel) => match &channel.expected {
+                ExpectedFrame::Body(assembly) => assembly.memory_bytes(),
+                ExpectedFrame::Method | ExpectedFrame::Header(_) => 0,
             },
-            Self::Leaving | Self::Closing => 0,
+            Self::ClosedByClient | Self::Closing => 0,
         }
     }
 }
@@ -88,8 +88,8 @@ impl Inbound {
             METHOD => self.channel_method(channel, frame, entropy, out),
             HEADER => self.channel_header(channel, frame, out),
             BODY => self.channel_body(channel, frame.payload, out),
-            HEARTBEAT if frame.payload.is_empty() => Err(unexpected(frame)),
-            _ => Err(unknown(frame)),
+            HEARTBEAT if frame.payload.is_empty() => Err(unexpected_frame(frame)),
+            _ => Err(unknown_frame(frame)),
         }
     }
 
@@ -103,16 +103,16 @@ impl Inbound {
         let (id, fields) = method_id(frame)?;
         match self.channels.get_mut(channel) {
             None => self.first_method(channel, id, fields, out),
-            Some(Slot::Leaving) if id == ChannelOpen::ID => {
+            Some(ChannelState::ClosedByClient) if id == ChannelOpen::ID => {
                 self.first_method(channel, id, fields, out)
             }
-            Some(Slot::Leaving) => Ok(()),
-            Some(Slot::Closing) => self.method_while_closing(channel, id, out),
-            Some(Slot::Open(open)) => {
-                match open.expects {
-                    Expects::Method => {}
-                    Expects::Header(_) => return Err(no_header()),
-                    Expects::Body(_) => return Err(no_body()),
+            Some(ChannelState::ClosedByClient) => Ok(()),
+            Some(ChannelState::Closing) => self.method_while_closing(channel, id, out),
+            Some(ChannelState::Open(open)) => {
+                match open.expected {
+                    ExpectedFrame::Method => {}
+                    ExpectedFrame::Header(_) => return Err(expected_header()),
+                    ExpectedFrame::Body(_) => return Err(expected_body()),
                 }
                 let method = decode(id, fields)?;
                 if let Method::BasicPublish(publish) = method {
@@ -136,20 +136,22 @@ impl Inbound {
             return Err(Violation::new(Code::ChannelError, "expected 'channel.open'").by(id));
         };
         self.channels
-            .insert(channel, Slot::Open(Box::new(Channel::new())));
+            .insert(channel, ChannelState::Open(Box::new(Channel::new())));
         out.action(Action::Command(Command::ChannelOpened(self.key(channel))));
         Ok(())
     }
 
     fn check_channel_count(&self) -> Result<(), Violation> {
-        let slots = self.channels.values();
-        let open = slots.filter(|slot| !matches!(slot, Slot::Leaving)).count();
-        let most = usize::from(self.channel_max);
-        if open < most {
+        let states = self.channels.values();
+        let open = states
+            .filter(|state| !matches!(state, ChannelState::ClosedByClient))
+            .count();
+        let max = usize::from(self.channel_max);
+        if open < max {
             return Ok(());
         }
         let text = format!(
-            "number of channels opened ({open}) has reached the negotiated channel_max ({most})"
+            "number of channels opened ({open}) has reached the negotiated channel_max ({max})"
         );
         Err(Violation::new(Code::NotAllowed, text))
     }
@@ -191,7 +193,7 @@ impl Inbound {
         }
         let answer = match method {
             Method::ChannelClose(_) => {
-                self.channels.insert(channel, Slot::Leaving);
+                self.channels.insert(channel, ChannelState::ClosedByClient);
                 out.action(Action::Command(Command::ChannelClosed(self.key(channel))));
                 return Ok(());
             }
@@ -218,24 +220,24 @@ impl Inbound {
         frame: Frame<'_>,
         out: &mut dyn Sink,
     ) -> Result<(), Violation> {
-        let header = ContentHeader::read(frame.payload).ok_or_else(|| unknown(frame))?;
+        let header = ContentHeader::read(frame.payload).ok_or_else(|| unknown_frame(frame))?;
         let open = match self.channels.get_mut(channel) {
-            None => return Err(no_method()),
-            Some(Slot::Leaving | Slot::Closing) => return Ok(()),
-            Some(Slot::Open(open)) => open,
+            None => return Err(expected_method()),
+            Some(ChannelState::ClosedByClient | ChannelState::Closing) => return Ok(()),
+            Some(ChannelState::Open(open)) => open,
         };
         // The state can be taken, because any error below closes the channel or the connection.
-        let head = match std::mem::replace(&mut open.expects, Expects::Method) {
-            Expects::Method => return Err(no_method()),
-            Expects::Body(assembly) => {
-                self.assembling -= assembly.held_bytes();
-                return Err(no_body());
+        let head = match std::mem::replace(&mut open.expected, ExpectedFrame::Method) {
+            ExpectedFrame::Method => return Err(expected_method()),
+            ExpectedFrame::Body(assembly) => {
+                self.assembling -= assembly.memory_bytes();
+                return Err(expected_body());
             }
-            Expects::Header(_) if header.weight != 0 => return Err(no_header()),
-            Expects::Header(_) if header.class != BasicPublish::ID.class => {
-                return Err(other_class(header.class));
+            ExpectedFrame::Header(_) if header.weight != 0 => return Err(expected_header()),
+            ExpectedFrame::Header(_) if header.class != BasicPublish::ID.class => {
+                return Err(wrong_class(header.class));
             }
-            Expects::Header(head) => head,
+            ExpectedFrame::Header(head) => head,
         };
         if header.body_bytes > BODY_BYTES_CAP {
             return Err(body_over_cap(header.body_bytes));
@@ -248,14 +250,14 @@ impl Inbound {
         }
         let (size, chunk_bytes) = (header.body_bytes, self.config.chunk_bytes);
         let assembly = Assembly::new(head, properties, size, chunk_bytes);
-        let held = assembly.held_bytes();
-        open.expects = Expects::Body(assembly);
-        if let Some(publish) = open.finished() {
+        let used_bytes = assembly.memory_bytes();
+        open.expected = ExpectedFrame::Body(assembly);
+        if let Some(publish) = open.take_complete() {
             out.action(self.request(channel, Request::Publish(publish)));
             return Ok(());
         }
-        self.assembling += held;
-        self.check_assembling(held)
+        self.assembling += used_bytes;
+        self.check_assembling(used_bytes)
     }
 
     fn channel_body(
@@ -265,40 +267,40 @@ impl Inbound {
         out: &mut dyn Sink,
     ) -> Result<(), Violation> {
         let open = match self.channels.get_mut(channel) {
-            None => return Err(no_method()),
-            Some(Slot::Leaving | Slot::Closing) => return Ok(()),
-            Some(Slot::Open(open)) => open,
+            None => return Err(expected_method()),
+            Some(ChannelState::ClosedByClient | ChannelState::Closing) => return Ok(()),
+            Some(ChannelState::Open(open)) => open,
         };
-        let assembly = match &mut open.expects {
-            Expects::Method => return Err(no_method()),
-            Expects::Header(_) => return Err(no_header()),
-            Expects::Body(assembly) => assembly,
+        let assembly = match &mut open.expected {
+            ExpectedFrame::Method => return Err(expected_method()),
+            ExpectedFrame::Header(_) => return Err(expected_header()),
+            ExpectedFrame::Body(assembly) => assembly,
         };
-        let held = assembly.held_bytes();
+        let used_bytes = assembly.memory_bytes();
         if !assembly.append(payload) {
             let text = "content body frame exceeds remaining content size";
             return Err(Violation::new(Code::FrameError, text).by(BasicPublish::ID));
         }
-        if let Some(publish) = open.finished() {
-            self.assembling -= held;
+        if let Some(publish) = open.take_complete() {
+            self.assembling -= used_bytes;
             out.action(self.request(channel, Request::Publish(publish)));
             return Ok(());
         }
         let more = payload.len() as u64;
         self.assembling += more;
-        self.check_assembling(held + more)
+        self.check_assembling(used_bytes + more)
     }
 
-    /// Checks the limit on partially received messages after one has grown to `held` bytes. A
+    /// Checks the limit on partially received messages after one has grown to `used_bytes` bytes. A
     /// single message is always allowed, because its body and properties have their own limits.
-    fn check_assembling(&self, held: u64) -> Result<(), Violation> {
-        let most = self.assembling_bytes_max();
-        if self.assembling <= most || self.assembling == held {
+    fn check_assembling(&self, used_bytes: u64) -> Result<(), Violation> {
+        let max = self.assembling_bytes_max();
+        if self.assembling <= max || self.assembling == used_bytes {
             return Ok(());
         }
         let text = format!(
             "incomplete messages on this connection hold {} bytes, more than configured max size \
-             {most}: publish on fewer channels at once",
+             {max}: publish on fewer channels at once",
             self.assembling
         );
         Err(Violation::new(Code::ResourceError, text).by(BasicPublish::ID))
@@ -306,7 +308,7 @@ impl Inbound {
 
     /// Closes an open channel with an error, and notifies the core.
     fn channel_exception(&mut self, channel: ChannelId, violation: Violation, out: &mut dyn Sink) {
-        self.close_slot(channel);
+        self.mark_closing(channel);
         out.action(Action::Send(Outgoing::ChannelException {
             channel,
             violation,
@@ -315,9 +317,9 @@ impl Inbound {
     }
 
     /// Ignores input on the channel until the client sends close-ok.
-    pub(super) fn close_slot(&mut self, channel: ChannelId) {
-        if let Some(slot) = self.channels.insert(channel, Slot::Closing) {
-            self.assembling -= slot.held_bytes();
+    pub(super) fn mark_closing(&mut self, channel: ChannelId) {
+        if let Some(state) = self.channels.insert(channel, ChannelState::Closing) {
+            self.assembling -= state.memory_bytes();
         }
     }
 
@@ -339,7 +341,7 @@ impl Inbound {
 impl Channel {
     fn new() -> Self {
         Self {
-            expects: Expects::Method,
+            expected: ExpectedFrame::Method,
             last: LastPublish {
                 exchange: Name::empty(),
                 routing_key: Name::empty(),
@@ -350,23 +352,23 @@ impl Channel {
 
     /// Takes the assembled message if it is complete. The channel then expects a method again.
     #[inline]
-    fn finished(&mut self) -> Option<Publish> {
-        if !matches!(&self.expects, Expects::Body(assembly) if assembly.is_complete()) {
+    fn take_complete(&mut self) -> Option<Publish> {
+        if !matches!(&self.expected, ExpectedFrame::Body(assembly) if assembly.is_complete()) {
             return None;
         }
-        match std::mem::replace(&mut self.expects, Expects::Method) {
-            Expects::Body(assembly) => Some(assembly.finish()),
-            Expects::Method | Expects::Header(_) => None,
+        match std::mem::replace(&mut self.expected, ExpectedFrame::Method) {
+            ExpectedFrame::Body(assembly) => Some(assembly.finish()),
+            ExpectedFrame::Method | ExpectedFrame::Header(_) => None,
         }
     }
 
     /// Whether the channel expects a method frame next.
     pub(super) fn is_idle(&self) -> bool {
-        matches!(self.expects, Expects::Method)
+        matches!(self.expected, ExpectedFrame::Method)
     }
 
     /// Whether the property list is valid.
-    pub(super) fn takes(&mut self, properties: &[u8]) -> bool {
+    pub(super) fn has_valid_properties(&mut self, properties: &[u8]) -> bool {
         self.last.check(properties).is_ok()
     }
 
@@ -375,9 +377,9 @@ impl Channel {
             let violation = Violation::new(Code::NotImplemented, "immediate=true");
             return Err(violation.by(BasicPublish::ID));
         }
-        self.expects = Expects::Header(PublishHead {
-            exchange: same_name(&mut self.last.exchange, publish.exchange),
-            routing_key: same_name(&mut self.last.routing_key, publish.routing_key),
+        self.expected = ExpectedFrame::Header(PublishFields {
+            exchange: cached_name(&mut self.last.exchange, publish.exchange),
+            routing_key: cached_name(&mut self.last.routing_key, publish.routing_key),
             mandatory: publish.mandatory,
         });
         Ok(())
@@ -388,7 +390,10 @@ impl LastPublish {
     /// Validates and copies the property list.
     fn properties(&mut self, bytes: &[u8]) -> Result<Bytes, Violation> {
         self.check(bytes).map_err(|error| {
-            let text = format!("cannot decode content header properties: {}", words(error));
+            let text = format!(
+                "cannot decode content header properties: {}",
+                describe_error(error)
+            );
             Violation::new(Code::SyntaxError, text).by(BasicPublish::ID)
         })?;
         Ok(Bytes::copy_from_slice(bytes))
@@ -400,7 +405,7 @@ impl LastPublish {
             return Ok(());
         }
         Properties::parse(bytes)?;
-        if bytes.len() <= KEPT_PROPERTIES_BYTES_MAX {
+        if bytes.len() <= CACHED_PROPERTIES_BYTES_MAX {
             self.properties.clear();
             self.properties.extend_from_slice(bytes);
         }
@@ -409,9 +414,9 @@ impl LastPublish {
 }
 
 /// The largest property list that a channel caches. Longer lists are rarely repeated exactly.
-const KEPT_PROPERTIES_BYTES_MAX: usize = 512;
+const CACHED_PROPERTIES_BYTES_MAX: usize = 512;
 
-fn words(error: PropertiesError) -> String {
+fn describe_error(error: PropertiesError) -> String {
     match error {
         PropertiesError::Truncated => "a value runs past the end of the frame".to_owned(),
         PropertiesError::Trailing => "bytes are left over after the last property".to_owned(),
@@ -420,7 +425,7 @@ fn words(error: PropertiesError) -> String {
     }
 }
 
-fn same_name(last: &mut Name, bytes: &[u8]) -> Name {
+fn cached_name(last: &mut Name, bytes: &[u8]) -> Name {
     if last.as_bytes() != bytes {
         *last = Name::cut(bytes);
     }
@@ -451,7 +456,7 @@ impl<'a> ContentHeader<'a> {
 pub(super) fn method_id(frame: Frame<'_>) -> Result<(MethodId, &[u8]), Violation> {
     let mut reader = Reader::new(frame.payload);
     let (Ok(class), Ok(method)) = (reader.u16(), reader.u16()) else {
-        return Err(unknown(frame));
+        return Err(unknown_frame(frame));
     };
     Ok((MethodId { class, method }, reader.rest()))
 }
@@ -473,7 +478,7 @@ pub(super) fn decode(id: MethodId, fields: &[u8]) -> Result<Method<'_>, Violatio
 }
 
 /// Returns the error for an unknown or malformed frame.
-pub(super) fn unknown(frame: Frame<'_>) -> Violation {
+pub(super) fn unknown_frame(frame: Frame<'_>) -> Violation {
     let (kind, snippet) = (frame.kind, term::snippet(frame.payload));
     Violation::new(
         Code::FrameError,
@@ -482,7 +487,7 @@ pub(super) fn unknown(frame: Frame<'_>) -> Violation {
 }
 
 /// Returns the error for a valid frame that is not allowed in the current state.
-pub(super) fn unexpected(frame: Frame<'_>) -> Violation {
+pub(super) fn unexpected_frame(frame: Frame<'_>) -> Violation {
     let (kind, snippet) = (frame.kind, term::snippet(frame.payload));
     Violation::new(Code::UnexpectedFrame, format!("type {kind}, {snippet}"))
 }
@@ -491,22 +496,22 @@ fn second_open() -> Violation {
     Violation::new(Code::ChannelError, "second 'channel.open' seen").by(ChannelOpen::ID)
 }
 
-fn no_method() -> Violation {
+fn expected_method() -> Violation {
     let text = "expected method frame, got non method frame instead";
     Violation::new(Code::UnexpectedFrame, text)
 }
 
-fn no_header() -> Violation {
+fn expected_header() -> Violation {
     let text = "expected content header for class 60, got non content header frame instead";
     Violation::new(Code::UnexpectedFrame, text).by(BasicPublish::ID)
 }
 
-fn no_body() -> Violation {
+fn expected_body() -> Violation {
     let text = "expected content body, got non content body frame instead";
     Violation::new(Code::UnexpectedFrame, text).by(BasicPublish::ID)
 }
 
-fn other_class(class: u16) -> Violation {
+fn wrong_class(class: u16) -> Violation {
     let text = format!("expected content header for class 60, got one for class {class} instead");
     Violation::new(Code::UnexpectedFrame, text).by(BasicPublish::ID)
 }
@@ -517,13 +522,13 @@ fn body_over_cap(body_bytes: u64) -> Violation {
     Violation::new(Code::FrameError, text).by(BasicPublish::ID)
 }
 
-fn too_large(body_bytes: u64, most: u64) -> Violation {
-    let configured = if most == BODY_BYTES_CAP {
+fn too_large(body_bytes: u64, max: u64) -> Violation {
+    let configured = if max == BODY_BYTES_CAP {
         ""
     } else {
         "configured "
     };
-    let text = format!("message size {body_bytes} is larger than {configured}max size {most}");
+    let text = format!("message size {body_bytes} is larger than {configured}max size {max}");
     Violation::new(Code::PreconditionFailed, text).by(BasicPublish::ID)
 }
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use menzil_core::Command;
 use menzil_model::{Name, Table};
 
-use super::channel::{decode, method_frame, method_id, unexpected, unknown};
+use super::channel::{decode, method_frame, method_id, unexpected_frame, unknown_frame};
 use super::{Inbound, Phase};
 use crate::action::{Action, AuthError, CloseReason, OpenError, Outgoing, Sink};
 use crate::frame::{BODY, Frame, HEADER, HEARTBEAT, METHOD};
@@ -38,9 +38,9 @@ impl Inbound {
             METHOD => {}
             _ if is_ending => return Ok(()),
             HEARTBEAT if frame.payload.is_empty() => return Ok(()),
-            HEADER if frame.payload.len() >= 12 => return Err(unexpected(frame)),
-            BODY => return Err(unexpected(frame)),
-            _ => return Err(unknown(frame)),
+            HEADER if frame.payload.len() >= 12 => return Err(unexpected_frame(frame)),
+            BODY => return Err(unexpected_frame(frame)),
+            _ => return Err(unknown_frame(frame)),
         }
         if is_ending {
             if let Ok((id, _)) = method_id(frame) {
@@ -74,7 +74,7 @@ impl Inbound {
                 Ok(())
             }
             (Phase::Running, Method::ConnectionUpdateSecret(update)) => {
-                self.renew(update, out);
+                self.update_secret(update, out);
                 Ok(())
             }
             (phase, _) => {
@@ -139,18 +139,18 @@ impl Inbound {
                 if self.capabilities.authentication_failure_close {
                     self.close_handshake(violation, out);
                 } else {
-                    self.go_deaf(CloseReason::Refused(violation));
+                    self.discard_input(CloseReason::Refused(violation));
                 }
             }
-            (Phase::Renewing, Ok(_)) => {
+            (Phase::UpdatingSecret, Ok(_)) => {
                 self.phase = Phase::Running;
                 let method = Method::ConnectionUpdateSecretOk(ConnectionUpdateSecretOk {});
                 out.action(Action::Send(Outgoing::Frame(method_frame(0, &method))));
             }
-            (Phase::Renewing, Err(_)) => {
+            (Phase::UpdatingSecret, Err(_)) => {
                 let text = "New secret was refused by one of the backends";
                 let violation = Violation::new(Code::NotAllowed, text);
-                self.violated(violation.by(ConnectionUpdateSecret::ID), out);
+                self.close_with_error(violation.by(ConnectionUpdateSecret::ID), out);
             }
             _ => {}
         }
@@ -160,7 +160,7 @@ impl Inbound {
     /// [`Action::Authenticate`].
     pub fn restart_handshake_timer(&mut self, now_ms: u64) {
         if matches!(self.phase, Phase::Authenticating(_)) {
-            self.patience_until_ms = Some(now_ms + self.config.handshake_ms);
+            self.phase_deadline_ms = Some(now_ms + self.config.handshake_ms);
         }
     }
 
@@ -172,7 +172,7 @@ impl Inbound {
         if matches!(self.phase, Phase::Authenticating(_)) {
             self.close_handshake(violation, out);
         } else {
-            self.violated(violation, out);
+            self.close_with_error(violation, out);
         }
     }
 
@@ -207,12 +207,12 @@ impl Inbound {
         if let Err(error) = result {
             let violation = handshake::open_refused(error, &self.vhost, &self.user);
             self.vhost = Name::empty();
-            self.violated(violation.by(ConnectionOpen::ID), out);
+            self.close_with_error(violation.by(ConnectionOpen::ID), out);
             return;
         }
         self.phase = Phase::Running;
-        self.patience_until_ms = None;
-        self.is_in_core = true;
+        self.phase_deadline_ms = None;
+        self.is_registered = true;
         out.action(Action::Command(Command::ConnectionOpened {
             connection: self.connection,
             user: self.user.clone(),
@@ -223,8 +223,8 @@ impl Inbound {
         }));
     }
 
-    fn renew(&mut self, update: ConnectionUpdateSecret<'_>, out: &mut dyn Sink) {
-        self.phase = Phase::Renewing;
+    fn update_secret(&mut self, update: ConnectionUpdateSecret<'_>, out: &mut dyn Sink) {
+        self.phase = Phase::UpdatingSecret;
         out.action(Action::Authenticate {
             mechanism: Mechanism::Plain,
             user: self.user.as_bytes().to_vec(),
@@ -233,15 +233,15 @@ impl Inbound {
     }
 
     fn close_by_client(&mut self, out: &mut dyn Sink) {
-        self.leave_core(out);
+        self.unregister(out);
         self.phase = Phase::Closed;
-        self.patience_until_ms = Some(self.now_ms + self.close_wait_ms());
+        self.phase_deadline_ms = Some(self.now_ms + self.close_wait_ms());
     }
 
     fn method_while_ending(&mut self, id: MethodId, out: &mut dyn Sink) {
         if id == ConnectionCloseOk::ID {
             let phase = std::mem::replace(&mut self.phase, Phase::Ended);
-            self.end(phase.reason().unwrap_or(CloseReason::Closed), out);
+            self.close_socket(phase.reason().unwrap_or(CloseReason::Closed), out);
         } else if id == crate::methods::ConnectionClose::ID
             && matches!(self.phase, Phase::Closing(_))
         {
@@ -255,36 +255,36 @@ impl Inbound {
     pub fn close(&mut self, now_ms: u64, text: &str, out: &mut dyn Sink) {
         self.now_ms = now_ms;
         match self.phase {
-            Phase::Running | Phase::Renewing => {
-                self.violated(Violation::new(Code::ConnectionForced, text), out);
+            Phase::Running | Phase::UpdatingSecret => {
+                self.close_with_error(Violation::new(Code::ConnectionForced, text), out);
             }
             Phase::Header
             | Phase::Start
             | Phase::Authenticating(_)
             | Phase::Tune
             | Phase::Open
-            | Phase::Opening => self.end(CloseReason::Forced, out),
-            Phase::Closing(_) | Phase::Closed | Phase::Deaf(_) | Phase::Ended => {}
+            | Phase::Opening => self.close_socket(CloseReason::Forced, out),
+            Phase::Closing(_) | Phase::Closed | Phase::Discarding(_) | Phase::Ended => {}
         }
     }
 
     /// Closes the connection with the error from [`crate::Outbound::failure`].
     pub fn fail(&mut self, now_ms: u64, violation: Violation, out: &mut dyn Sink) {
         self.now_ms = now_ms;
-        self.violated(violation, out);
+        self.close_with_error(violation, out);
     }
 
     /// Closes the connection with an error. A client that has not logged in gets no reply and a
     /// delayed close, which slows down password guessing.
-    pub(super) fn violated(&mut self, violation: Violation, out: &mut dyn Sink) {
+    pub(super) fn close_with_error(&mut self, violation: Violation, out: &mut dyn Sink) {
         match self.phase {
-            Phase::Running | Phase::Renewing => {
-                let is_open = self.is_in_core;
+            Phase::Running | Phase::UpdatingSecret => {
+                let is_open = self.is_registered;
                 out.action(Action::Send(Outgoing::ConnectionException {
                     violation: violation.clone(),
                     is_open,
                 }));
-                self.leave_core(out);
+                self.unregister(out);
                 self.await_close_ok(CloseReason::Violated(violation));
             }
             Phase::Open | Phase::Opening => self.close_handshake(violation, out),
@@ -292,18 +292,18 @@ impl Inbound {
                 self.close_handshake(violation, out);
             }
             Phase::Header | Phase::Start | Phase::Authenticating(_) | Phase::Tune => {
-                self.go_deaf(CloseReason::Refused(violation));
+                self.discard_input(CloseReason::Refused(violation));
             }
-            Phase::Closing(_) | Phase::Closed | Phase::Deaf(_) | Phase::Ended => {}
+            Phase::Closing(_) | Phase::Closed | Phase::Discarding(_) | Phase::Ended => {}
         }
     }
 
-    /// Like [`Inbound::violated`], for errors after which the next frame boundary is unknown.
-    pub(super) fn lost_sync(&mut self, violation: Violation, out: &mut dyn Sink) {
+    /// Like [`Inbound::close_with_error`], for errors after which the next frame boundary is unknown.
+    pub(super) fn close_after_framing_error(&mut self, violation: Violation, out: &mut dyn Sink) {
         let lost = CloseReason::Violated(violation.clone());
-        self.violated(violation, out);
+        self.close_with_error(violation, out);
         let phase = std::mem::replace(&mut self.phase, Phase::Ended);
-        self.go_deaf(phase.reason().unwrap_or(lost));
+        self.discard_input(phase.reason().unwrap_or(lost));
     }
 
     fn close_handshake(&mut self, violation: Violation, out: &mut dyn Sink) {
@@ -312,25 +312,25 @@ impl Inbound {
             is_open: false,
         }));
         self.phase = Phase::Closing(CloseReason::Refused(violation));
-        self.patience_until_ms = Some(self.now_ms + self.config.refusal_delay_ms);
+        self.phase_deadline_ms = Some(self.now_ms + self.config.refusal_delay_ms);
     }
 
-    fn go_deaf(&mut self, reason: CloseReason) {
-        self.phase = Phase::Deaf(reason);
-        self.patience_until_ms = Some(self.now_ms + self.config.refusal_delay_ms);
-        self.forget_input();
+    fn discard_input(&mut self, reason: CloseReason) {
+        self.phase = Phase::Discarding(reason);
+        self.phase_deadline_ms = Some(self.now_ms + self.config.refusal_delay_ms);
+        self.clear_input();
     }
 
     pub(super) fn await_close_ok(&mut self, reason: CloseReason) {
         self.phase = Phase::Closing(reason);
-        self.patience_until_ms = Some(self.now_ms + self.close_wait_ms());
-        self.forget_channels();
+        self.phase_deadline_ms = Some(self.now_ms + self.close_wait_ms());
+        self.clear_channels();
     }
 
     /// Notifies the core, at most once, that the connection is closed.
-    fn leave_core(&mut self, out: &mut dyn Sink) {
-        self.forget_channels();
-        if std::mem::take(&mut self.is_in_core) {
+    fn unregister(&mut self, out: &mut dyn Sink) {
+        self.clear_channels();
+        if std::mem::take(&mut self.is_registered) {
             out.action(Action::Command(Command::ConnectionClosed {
                 connection: self.connection,
             }));
@@ -338,12 +338,12 @@ impl Inbound {
     }
 
     /// Drops the buffered input and all channels.
-    pub(super) fn forget_input(&mut self) {
-        self.kept = Vec::new();
-        self.forget_channels();
+    pub(super) fn clear_input(&mut self) {
+        self.buffered = Vec::new();
+        self.clear_channels();
     }
 
-    fn forget_channels(&mut self) {
+    fn clear_channels(&mut self) {
         self.channels.clear();
         self.assembling = 0;
     }
@@ -357,11 +357,11 @@ impl Inbound {
     }
 
     /// Tells the driver to close the socket without sending further frames.
-    pub(super) fn end(&mut self, reason: CloseReason, out: &mut dyn Sink) {
-        self.leave_core(out);
-        self.forget_input();
+    pub(super) fn close_socket(&mut self, reason: CloseReason, out: &mut dyn Sink) {
+        self.unregister(out);
+        self.clear_input();
         self.phase = Phase::Ended;
-        self.patience_until_ms = None;
+        self.phase_deadline_ms = None;
         out.action(Action::Close { reason });
     }
 }
@@ -370,7 +370,7 @@ impl Phase {
     /// Returns the close reason if the connection is closing.
     pub(super) fn reason(self) -> Option<CloseReason> {
         match self {
-            Self::Closing(reason) | Self::Deaf(reason) => Some(reason),
+            Self::Closing(reason) | Self::Discarding(reason) => Some(reason),
             Self::Closed => Some(CloseReason::Closed),
             Self::Header
             | Self::Start
@@ -379,7 +379,7 @@ impl Phase {
             | Self::Open
             | Self::Opening
             | Self::Running
-            | Self::Renewing
+            | Self::UpdatingSecret
             | Self::Ended => None,
         }
     }
@@ -392,8 +392,8 @@ impl Phase {
             Self::Authenticating(_) => "securing",
             Self::Tune => "tuning",
             Self::Open | Self::Opening => "opening",
-            Self::Running | Self::Renewing => "running",
-            Self::Closing(_) | Self::Closed | Self::Deaf(_) | Self::Ended => "closed",
+            Self::Running | Self::UpdatingSecret => "running",
+            Self::Closing(_) | Self::Closed | Self::Discarding(_) | Self::Ended => "closed",
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::methods::Method;
 pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<Request> {
     Some(match method {
         Method::ExchangeDeclare(m) => Request::ExchangeDeclare(ExchangeDeclare {
-            exchange: declared(m.exchange),
+            exchange: strip_line_breaks(m.exchange),
             kind: Name::cut(m.kind),
             passive: m.passive,
             durable: m.durable,
@@ -25,26 +25,26 @@ pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<
             arguments: table(m.arguments),
         }),
         Method::ExchangeDelete(m) => Request::ExchangeDelete {
-            exchange: declared(m.exchange),
+            exchange: strip_line_breaks(m.exchange),
             if_unused: m.if_unused,
             nowait: m.nowait,
         },
         Method::ExchangeBind(m) => Request::ExchangeBind(ExchangeBind {
-            destination: declared(m.destination),
-            source: declared(m.source),
+            destination: strip_line_breaks(m.destination),
+            source: strip_line_breaks(m.source),
             routing_key: Name::cut(m.routing_key),
             nowait: m.nowait,
             arguments: table(m.arguments),
         }),
         Method::ExchangeUnbind(m) => Request::ExchangeUnbind(ExchangeBind {
-            destination: declared(m.destination),
-            source: declared(m.source),
+            destination: strip_line_breaks(m.destination),
+            source: strip_line_breaks(m.source),
             routing_key: Name::cut(m.routing_key),
             nowait: m.nowait,
             arguments: table(m.arguments),
         }),
         Method::QueueDeclare(m) => Request::QueueDeclare(QueueDeclare {
-            queue: declared(m.queue),
+            queue: strip_line_breaks(m.queue),
             passive: m.passive,
             durable: m.durable,
             exclusive: m.exclusive,
@@ -54,15 +54,15 @@ pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<
             entropy: entropy(),
         }),
         Method::QueueBind(m) => Request::QueueBind(QueueBind {
-            queue: declared(m.queue),
-            exchange: declared(m.exchange),
+            queue: strip_line_breaks(m.queue),
+            exchange: strip_line_breaks(m.exchange),
             routing_key: Name::cut(m.routing_key),
             nowait: m.nowait,
             arguments: table(m.arguments),
         }),
         Method::QueueUnbind(m) => Request::QueueUnbind(QueueBind {
-            queue: declared(m.queue),
-            exchange: declared(m.exchange),
+            queue: strip_line_breaks(m.queue),
+            exchange: strip_line_breaks(m.exchange),
             routing_key: Name::cut(m.routing_key),
             nowait: false,
             arguments: table(m.arguments),
@@ -72,7 +72,7 @@ pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<
             nowait: m.nowait,
         },
         Method::QueueDelete(m) => Request::QueueDelete {
-            queue: declared(m.queue),
+            queue: strip_line_breaks(m.queue),
             if_unused: m.if_unused,
             if_empty: m.if_empty,
             nowait: m.nowait,
@@ -192,11 +192,15 @@ pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<
 }
 
 /// Removes line breaks from a name, as RabbitMQ does in declarations.
-fn declared(bytes: &[u8]) -> Name {
-    let is_break = |byte: &u8| matches!(byte, b'\r' | b'\n');
-    if bytes.iter().any(is_break) {
-        let kept: Vec<u8> = bytes.iter().copied().filter(|b| !is_break(b)).collect();
-        return Name::cut(&kept);
+fn strip_line_breaks(bytes: &[u8]) -> Name {
+    let is_line_break = |byte: &u8| matches!(byte, b'\r' | b'\n');
+    if bytes.iter().any(is_line_break) {
+        let stripped: Vec<u8> = bytes
+            .iter()
+            .copied()
+            .filter(|b| !is_line_break(b))
+            .collect();
+        return Name::cut(&stripped);
     }
     Name::cut(bytes)
 }

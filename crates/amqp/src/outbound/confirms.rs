@@ -9,22 +9,22 @@ use std::collections::{BTreeSet, VecDeque};
 /// The publisher confirms of one channel that have not been sent yet.
 #[derive(Debug)]
 pub(super) struct Confirms {
-    held: VecDeque<Run>,
+    pending: VecDeque<Run>,
     /// The lowest sequence number whose confirm has not been sent.
     next: u64,
     /// Sequence numbers above `next` whose confirms have been sent.
-    ahead: BTreeSet<u64>,
+    sent_out_of_order: BTreeSet<u64>,
 }
 
 /// The ack or nack of one publish.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Verdict {
+pub(super) struct Confirm {
     pub(super) sequence: u64,
     pub(super) accepted: bool,
     /// The journal index that must be committed before the confirm is sent.
     pub(super) after: u64,
     /// The number of earlier outputs that the channel must release before the confirm is sent.
-    pub(super) behind: u64,
+    pub(super) preceding_outputs: u64,
 }
 
 /// Confirms with the same result and consecutive sequence numbers, which wait for the same journal
@@ -39,12 +39,12 @@ struct Run {
     after: u64,
     /// The difference between the journal indexes of adjacent confirms: 0 or 1.
     step: u64,
-    behind: u64,
+    preceding_outputs: u64,
 }
 
 /// One `basic.ack` or `basic.nack`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Folded {
+pub(super) struct ConfirmFrame {
     pub(super) accepted: bool,
     pub(super) sequence: u64,
     pub(super) multiple: bool,
@@ -53,22 +53,22 @@ pub(super) struct Folded {
 impl Default for Confirms {
     fn default() -> Self {
         Self {
-            held: VecDeque::new(),
+            pending: VecDeque::new(),
             next: 1,
-            ahead: BTreeSet::new(),
+            sent_out_of_order: BTreeSet::new(),
         }
     }
 }
 
 impl Run {
-    fn of(verdict: Verdict) -> Self {
+    fn of(confirm: Confirm) -> Self {
         Self {
-            first: verdict.sequence,
-            last: verdict.sequence,
-            accepted: verdict.accepted,
-            after: verdict.after,
+            first: confirm.sequence,
+            last: confirm.sequence,
+            accepted: confirm.accepted,
+            after: confirm.after,
             step: 0,
-            behind: verdict.behind,
+            preceding_outputs: confirm.preceding_outputs,
         }
     }
 
@@ -78,18 +78,18 @@ impl Run {
 
     /// Appends the confirm if it continues the run, and returns whether it did.
     #[inline]
-    fn extend(&mut self, next: &Verdict) -> bool {
+    fn extend(&mut self, next: &Confirm) -> bool {
         if next.accepted != self.accepted
-            || next.behind != self.behind
+            || next.preceding_outputs != self.preceding_outputs
             || next.sequence != self.last.wrapping_add(1)
             || next.after < self.after
         {
             return false;
         }
-        let more = next.after - self.after;
-        if self.first == self.last && more <= 1 {
-            self.step = more;
-        } else if more != self.step * self.len() {
+        let index_gap = next.after - self.after;
+        if self.first == self.last && index_gap <= 1 {
+            self.step = index_gap;
+        } else if index_gap != self.step * self.len() {
             return false;
         }
         self.last = next.sequence;
@@ -97,8 +97,8 @@ impl Run {
     }
 
     /// Splits off the leading confirms that are ready to send.
-    fn due(&mut self, committed: u64, released: u64) -> Option<Self> {
-        if self.behind > released || self.after > committed {
+    fn split_ready(&mut self, committed: u64, released: u64) -> Option<Self> {
+        if self.preceding_outputs > released || self.after > committed {
             return None;
         }
         let length = self.len();
@@ -106,11 +106,11 @@ impl Run {
             0 => length,
             _ => length.min((committed - self.after).saturating_add(1)),
         };
-        let mut due = *self;
-        due.last = self.first + count - 1;
+        let mut ready = *self;
+        ready.last = self.first + count - 1;
         self.first += count;
         self.after += count * self.step;
-        Some(due)
+        Some(ready)
     }
 
     fn is_empty(&self) -> bool {
@@ -119,97 +119,107 @@ impl Run {
 }
 
 impl Confirms {
-    pub(super) fn held_count(&self) -> u64 {
-        self.held.iter().map(Run::len).sum()
+    pub(super) fn pending_count(&self) -> u64 {
+        self.pending.iter().map(Run::len).sum()
     }
 
     #[inline]
-    pub(super) fn push(&mut self, verdict: Verdict) {
-        if let Some(last) = self.held.back_mut()
-            && last.extend(&verdict)
+    pub(super) fn push(&mut self, confirm: Confirm) {
+        if let Some(last) = self.pending.back_mut()
+            && last.extend(&confirm)
         {
             return;
         }
-        self.held.push_back(Run::of(verdict));
+        self.pending.push_back(Run::of(confirm));
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.held.is_empty()
+        self.pending.is_empty()
     }
 
     /// Whether a pending confirm was produced before the next output to be released.
     pub(super) fn precede(&self, released: u64) -> bool {
-        self.held
+        self.pending
             .front()
-            .is_some_and(|first| first.behind <= released)
+            .is_some_and(|first| first.preceding_outputs <= released)
     }
 
     /// Returns the journal index that the oldest confirm waits for.
     pub(super) fn waits_for(&self) -> Option<u64> {
-        self.held.front().map(|first| first.after)
+        self.pending.front().map(|first| first.after)
     }
 
     /// Resets the sequence numbers when the channel closes; a reopened channel counts from 1.
-    pub(super) fn restart(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.next = 1;
-        self.ahead.clear();
+        self.sent_out_of_order.clear();
     }
 
     /// Coalesces and writes the confirms that are ready. Confirms become ready in the order in
     /// which they were produced, so a confirm waits for earlier ones and is coalesced with them.
-    pub(super) fn fold(&mut self, committed: u64, released: u64, mut write: impl FnMut(Folded)) {
-        let mut due = Vec::new();
-        while let Some(first) = self.held.front_mut()
-            && let Some(run) = first.due(committed, released)
+    pub(super) fn coalesce(
+        &mut self,
+        committed: u64,
+        released: u64,
+        mut write: impl FnMut(ConfirmFrame),
+    ) {
+        let mut ready = Vec::new();
+        while let Some(first) = self.pending.front_mut()
+            && let Some(run) = first.split_ready(committed, released)
         {
-            due.push(run);
+            ready.push(run);
             if !first.is_empty() {
                 break;
             }
-            self.held.pop_front();
+            self.pending.pop_front();
         }
-        if due.is_empty() {
+        if ready.is_empty() {
             return;
         }
-        if !due.is_sorted_by_key(|run| run.first) {
-            due.sort_unstable_by_key(|run| run.first);
+        if !ready.is_sorted_by_key(|run| run.first) {
+            ready.sort_unstable_by_key(|run| run.first);
         }
-        for run in &due {
-            self.settle(run);
+        for run in &ready {
+            self.mark_sent(run);
         }
         let smallest = |accepted: bool| {
-            let found = due.iter().find(|run| run.accepted == accepted);
+            let found = ready.iter().find(|run| run.accepted == accepted);
             found.map_or(u64::MAX, |run| run.first)
         };
         let (first_accepted, first_refused) = (smallest(true), smallest(false));
-        let acks: u64 = due.iter().filter(|run| run.accepted).map(Run::len).sum();
+        let acks: u64 = ready.iter().filter(|run| run.accepted).map(Run::len).sum();
         // RabbitMQ sends a lone ack, though not a lone nack, without `multiple`.
         let ack_below = if acks == 1 {
             0
         } else {
             self.next.min(first_refused)
         };
-        fold_one_kind(&due, true, ack_below, &mut write);
-        fold_one_kind(&due, false, self.next.min(first_accepted), &mut write);
+        coalesce_one_kind(&ready, true, ack_below, &mut write);
+        coalesce_one_kind(&ready, false, self.next.min(first_accepted), &mut write);
     }
 
-    fn settle(&mut self, run: &Run) {
+    fn mark_sent(&mut self, run: &Run) {
         if run.first != self.next {
-            self.ahead.extend(run.first..=run.last);
+            self.sent_out_of_order.extend(run.first..=run.last);
             return;
         }
         self.next = run.last + 1;
-        while self.ahead.remove(&self.next) {
+        while self.sent_out_of_order.remove(&self.next) {
             self.next += 1;
         }
     }
 }
 
 /// Writes the acks or the nacks: one cumulative frame for those under `below`, then one each.
-fn fold_one_kind(due: &[Run], accepted: bool, below: u64, write: &mut impl FnMut(Folded)) {
-    let of_kind = || due.iter().filter(|run| run.accepted == accepted);
+fn coalesce_one_kind(
+    ready: &[Run],
+    accepted: bool,
+    below: u64,
+    write: &mut impl FnMut(ConfirmFrame),
+) {
+    let of_kind = || ready.iter().filter(|run| run.accepted == accepted);
     if let Some(last) = of_kind().take_while(|run| run.first < below).last() {
-        write(Folded {
+        write(ConfirmFrame {
             accepted,
             sequence: last.last.min(below - 1),
             multiple: true,
@@ -217,7 +227,7 @@ fn fold_one_kind(due: &[Run], accepted: bool, below: u64, write: &mut impl FnMut
     }
     for run in of_kind() {
         for sequence in run.first.max(below)..=run.last {
-            write(Folded {
+            write(ConfirmFrame {
                 accepted,
                 sequence,
                 multiple: false,
@@ -231,17 +241,17 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn fold(confirms: &mut Confirms, verdicts: &[(u64, bool)]) -> Vec<(u64, bool, bool)> {
-        for (sequence, accepted) in verdicts {
-            confirms.push(Verdict {
+    fn coalesce(confirms: &mut Confirms, results: &[(u64, bool)]) -> Vec<(u64, bool, bool)> {
+        for (sequence, accepted) in results {
+            confirms.push(Confirm {
                 sequence: *sequence,
                 accepted: *accepted,
                 after: 0,
-                behind: 0,
+                preceding_outputs: 0,
             });
         }
         let mut out = Vec::new();
-        confirms.fold(0, 0, |f| out.push((f.sequence, f.accepted, f.multiple)));
+        confirms.coalesce(0, 0, |f| out.push((f.sequence, f.accepted, f.multiple)));
         out
     }
 
@@ -249,51 +259,51 @@ mod tests {
     fn confirms_are_coalesced_as_in_rabbitmq() {
         let (ack, nack) = (true, false);
         let mut confirms = Confirms::default();
-        let one = fold(&mut confirms, &[(1, ack)]);
+        let one = coalesce(&mut confirms, &[(1, ack)]);
         assert_eq!(one, [(1, ack, false)]);
-        let two = fold(&mut confirms, &[(2, ack), (3, ack)]);
+        let two = coalesce(&mut confirms, &[(2, ack), (3, ack)]);
         assert_eq!(two, [(3, ack, true)]);
-        let mixed = fold(&mut confirms, &[(4, ack), (5, nack), (6, ack)]);
+        let mixed = coalesce(&mut confirms, &[(4, ack), (5, nack), (6, ack)]);
         assert_eq!(mixed, [(4, ack, true), (6, ack, false), (5, nack, false)]);
-        let nacks = fold(&mut confirms, &[(7, nack), (8, nack), (9, ack)]);
+        let nacks = coalesce(&mut confirms, &[(7, nack), (8, nack), (9, ack)]);
         assert_eq!(nacks, [(9, ack, false), (8, nack, true)]);
-        let gap = fold(&mut confirms, &[(11, ack), (12, ack)]);
+        let gap = coalesce(&mut confirms, &[(11, ack), (12, ack)]);
         assert_eq!(gap, [(11, ack, false), (12, ack, false)]);
-        let closed = fold(&mut confirms, &[(10, ack), (13, ack)]);
+        let closed = coalesce(&mut confirms, &[(10, ack), (13, ack)]);
         assert_eq!(closed, [(13, ack, true)]);
-        assert_eq!(fold(&mut confirms, &[]), []);
+        assert_eq!(coalesce(&mut confirms, &[]), []);
     }
 
     #[test]
     fn a_run_is_confirmed_up_to_the_committed_index() {
         let mut confirms = Confirms::default();
         for sequence in 1..=1000 {
-            confirms.push(Verdict {
+            confirms.push(Confirm {
                 sequence,
                 accepted: true,
                 after: 500 + sequence,
-                behind: 0,
+                preceding_outputs: 0,
             });
         }
-        assert_eq!(confirms.held.len(), 1);
-        let mut fold = |committed| {
+        assert_eq!(confirms.pending.len(), 1);
+        let mut coalesce = |committed| {
             let mut out = Vec::new();
-            confirms.fold(committed, 0, |f| out.push((f.sequence, f.multiple)));
+            confirms.coalesce(committed, 0, |f| out.push((f.sequence, f.multiple)));
             (out, confirms.waits_for())
         };
-        assert_eq!(fold(500), (vec![], Some(501)));
-        assert_eq!(fold(501), (vec![(1, false)], Some(502)));
-        assert_eq!(fold(700), (vec![(200, true)], Some(701)));
-        assert_eq!(fold(u64::MAX), (vec![(1000, true)], None));
+        assert_eq!(coalesce(500), (vec![], Some(501)));
+        assert_eq!(coalesce(501), (vec![(1, false)], Some(502)));
+        assert_eq!(coalesce(700), (vec![(200, true)], Some(701)));
+        assert_eq!(coalesce(u64::MAX), (vec![(1000, true)], None));
     }
 
     /// Applies a confirm frame to a publisher's list of unconfirmed sequence numbers.
-    fn apply(outstanding: &mut Vec<u64>, folded: Folded, verdicts: &mut Vec<(u64, bool)>) {
+    fn apply(outstanding: &mut Vec<u64>, frame: ConfirmFrame, results: &mut Vec<(u64, bool)>) {
         let covered = |sequence: &u64| {
-            *sequence == folded.sequence || folded.multiple && *sequence < folded.sequence
+            *sequence == frame.sequence || frame.multiple && *sequence < frame.sequence
         };
         for sequence in outstanding.iter().filter(|sequence| covered(sequence)) {
-            verdicts.push((*sequence, folded.accepted));
+            results.push((*sequence, frame.accepted));
         }
         outstanding.retain(|sequence| !covered(sequence));
     }
@@ -305,36 +315,36 @@ mod tests {
             swaps in prop::collection::vec((0_usize..60, 0_usize..60), 0..6),
             commits in prop::collection::vec(0_u64..20, 0..20),
         ) {
-            let mut verdicts: Vec<Verdict> = publishes
+            let mut results: Vec<Confirm> = publishes
                 .iter()
                 .zip(1..)
-                .map(|(&(accepted, after), sequence)| Verdict { sequence, accepted, after, behind: 0 })
+                .map(|(&(accepted, after), sequence)| Confirm { sequence, accepted, after, preceding_outputs: 0 })
                 .collect();
             for (a, b) in swaps {
-                let length = verdicts.len();
-                verdicts.swap(a % length, b % length);
+                let length = results.len();
+                results.swap(a % length, b % length);
             }
             let mut outstanding: Vec<u64> = (1..=publishes.len() as u64).collect();
-            let (mut confirms, mut told) = (Confirms::default(), Vec::new());
+            let (mut confirms, mut confirmed) = (Confirms::default(), Vec::new());
             let mut commits: Vec<u64> = commits;
             commits.sort_unstable();
             commits.push(u64::MAX);
-            let mut rest = verdicts.into_iter();
+            let mut rest = results.into_iter();
             for committed in commits {
-                for verdict in rest.by_ref().take(7) {
-                    confirms.push(verdict);
+                for confirm in rest.by_ref().take(7) {
+                    confirms.push(confirm);
                 }
-                confirms.fold(committed, 0, |folded| apply(&mut outstanding, folded, &mut told));
-                for (sequence, accepted) in &told {
-                    let (wanted, after) = publishes[usize::try_from(*sequence).unwrap() - 1];
-                    prop_assert_eq!(*accepted, wanted);
+                confirms.coalesce(committed, 0, |frame| apply(&mut outstanding, frame, &mut confirmed));
+                for (sequence, accepted) in &confirmed {
+                    let (expected, after) = publishes[usize::try_from(*sequence).unwrap() - 1];
+                    prop_assert_eq!(*accepted, expected);
                     prop_assert!(after <= committed);
                 }
             }
-            rest.for_each(|verdict| confirms.push(verdict));
-            confirms.fold(u64::MAX, 0, |folded| apply(&mut outstanding, folded, &mut told));
+            rest.for_each(|confirm| confirms.push(confirm));
+            confirms.coalesce(u64::MAX, 0, |frame| apply(&mut outstanding, frame, &mut confirmed));
             prop_assert!(outstanding.is_empty() && confirms.is_empty());
-            prop_assert_eq!(told.len(), publishes.len());
+            prop_assert_eq!(confirmed.len(), publishes.len());
         }
     }
 }

@@ -101,19 +101,19 @@ fn body(outbox: &mut Outbox, channel: u16, message: &Message, payload_max: usize
         return;
     };
     while left > 0 {
-        let mut lacking = left.min(payload_max);
-        left -= lacking;
-        let size = u32::try_from(lacking).unwrap_or(u32::MAX);
+        let mut missing = left.min(payload_max);
+        left -= missing;
+        let size = u32::try_from(missing).unwrap_or(u32::MAX);
         outbox.write(|out| write_frame_start(out, BODY, channel, size));
-        while lacking > 0 {
+        while missing > 0 {
             if part.is_empty() {
                 let Some(next) = parts.next() else {
                     return;
                 };
                 part = next;
             }
-            let taken = part.split_to(part.len().min(lacking));
-            lacking -= taken.len();
+            let taken = part.split_to(part.len().min(missing));
+            missing -= taken.len();
             outbox.share(taken);
         }
         outbox.write(|out| out.put_u8(FRAME_END));

@@ -25,11 +25,11 @@ pub(super) struct Template {
     channel: u16,
     consumer_tag: Name,
     /// The envelope number from [`Carried::Passing`], or 0 for a stored message.
-    number: u64,
+    envelope_number: u64,
     /// The offset of the delivery tag in `bytes`.
-    tag: usize,
+    tag_offset: usize,
     /// The offset of the content header's body size in `bytes`.
-    body_size: usize,
+    body_size_offset: usize,
     /// The offset of the body frame in `bytes`.
     body: usize,
 }
@@ -39,7 +39,7 @@ pub(super) struct Template {
 pub(super) struct Envelope<'a> {
     channel: u16,
     consumer_tag: &'a Name,
-    number: u64,
+    envelope_number: u64,
     /// The lengths of the exchange, routing key and properties.
     lengths: [usize; 3],
     parts: Parts<'a>,
@@ -49,8 +49,8 @@ pub(super) struct Envelope<'a> {
 #[derive(Clone, Copy)]
 enum Parts<'a> {
     /// Concatenated in one slice.
-    Joined(&'a [u8]),
-    Apart([&'a [u8]; 3]),
+    Contiguous(&'a [u8]),
+    Separate([&'a [u8]; 3]),
 }
 
 impl<'a> Envelope<'a> {
@@ -61,10 +61,10 @@ impl<'a> Envelope<'a> {
         if delivery.properties.is_some() {
             return None;
         }
-        let (number, parts, lengths, body) = match delivery.content {
+        let (envelope_number, parts, lengths, body) = match delivery.content {
             Carried::Stored(message) if message.chunks().is_empty() => (
                 0,
-                Parts::Joined(message.envelope()),
+                Parts::Contiguous(message.envelope()),
                 message.envelope_lengths(),
                 message.inline_body(),
             ),
@@ -72,7 +72,12 @@ impl<'a> Envelope<'a> {
             Carried::Passing { publish, envelope } => match publish.body {
                 Body::Whole(body) => {
                     let parts = [publish.exchange, publish.routing_key, publish.properties];
-                    (envelope, Parts::Apart(parts), parts.map(<[u8]>::len), body)
+                    (
+                        envelope,
+                        Parts::Separate(parts),
+                        parts.map(<[u8]>::len),
+                        body,
+                    )
                 }
                 Body::Parts(_) => return None,
             },
@@ -80,7 +85,7 @@ impl<'a> Envelope<'a> {
         let envelope = Self {
             channel: delivery.to.channel.number(),
             consumer_tag: delivery.consumer_tag,
-            number,
+            envelope_number,
             lengths,
             parts,
         };
@@ -104,12 +109,12 @@ impl Template {
         body: &[u8],
         out: &mut Vec<u8>,
     ) {
-        if !self.is_for(envelope) {
-            self.restart(envelope);
+        if !self.matches(envelope) {
+            self.rebuild(envelope);
         }
-        self.patch(self.tag, &delivery.delivery_tag.0.to_be_bytes());
-        self.patch(self.tag + 8, &[u8::from(delivery.redelivered)]);
-        self.patch(self.body_size, &(body.len() as u64).to_be_bytes());
+        self.patch(self.tag_offset, &delivery.delivery_tag.0.to_be_bytes());
+        self.patch(self.tag_offset + 8, &[u8::from(delivery.redelivered)]);
+        self.patch(self.body_size_offset, &(body.len() as u64).to_be_bytes());
         let size = u32::try_from(body.len()).unwrap_or(u32::MAX);
         self.patch(self.body + 3, &size.to_be_bytes());
         out.reserve(self.bytes.len() + body.len() + 1);
@@ -124,32 +129,32 @@ impl Template {
 
     #[inline]
     fn patch<const N: usize>(&mut self, at: usize, bytes: &[u8; N]) {
-        if let Some(place) = self.bytes.get_mut(at..at + N) {
-            place.copy_from_slice(bytes);
+        if let Some(target) = self.bytes.get_mut(at..at + N) {
+            target.copy_from_slice(bytes);
         }
     }
 
     #[inline]
-    fn is_for(&mut self, envelope: &Envelope<'_>) -> bool {
+    fn matches(&mut self, envelope: &Envelope<'_>) -> bool {
         if self.channel != envelope.channel || !self.consumer_tag.is_clone_of(envelope.consumer_tag)
         {
             return false;
         }
-        if self.number == envelope.number && self.number != 0 {
+        if self.envelope_number == envelope.envelope_number && self.envelope_number != 0 {
             return true;
         }
-        let is_same = self.lengths == envelope.lengths && self.has(&envelope.parts);
+        let is_same = self.lengths == envelope.lengths && self.has_envelope(&envelope.parts);
         if is_same {
-            self.number = envelope.number;
+            self.envelope_number = envelope.envelope_number;
         }
         is_same
     }
 
     /// Whether the cached envelope equals `parts`. The caller has compared the lengths.
-    fn has(&self, parts: &Parts<'_>) -> bool {
+    fn has_envelope(&self, parts: &Parts<'_>) -> bool {
         match parts {
-            Parts::Joined(whole) => self.envelope == *whole,
-            Parts::Apart(parts) => self.parts().eq(parts.iter().copied()),
+            Parts::Contiguous(whole) => self.envelope == *whole,
+            Parts::Separate(parts) => self.parts().eq(parts.iter().copied()),
         }
     }
 
@@ -162,30 +167,30 @@ impl Template {
         })
     }
 
-    fn restart(&mut self, envelope: &Envelope<'_>) {
+    fn rebuild(&mut self, envelope: &Envelope<'_>) {
         self.channel = envelope.channel;
         self.consumer_tag = envelope.consumer_tag.clone();
-        self.number = envelope.number;
+        self.envelope_number = envelope.envelope_number;
         self.lengths = envelope.lengths;
         self.envelope.clear();
         match envelope.parts {
-            Parts::Joined(whole) => self.envelope.extend_from_slice(whole),
-            Parts::Apart(parts) => parts
+            Parts::Contiguous(whole) => self.envelope.extend_from_slice(whole),
+            Parts::Separate(parts) => parts
                 .iter()
                 .for_each(|part| self.envelope.extend_from_slice(part)),
         }
-        self.fill();
+        self.encode();
     }
 
-    fn fill(&mut self) {
+    fn encode(&mut self) {
         let mut bytes = std::mem::take(&mut self.bytes);
         bytes.clear();
-        let (mut tag, mut body_size, channel) = (0, 0, self.channel);
+        let (mut tag_offset, mut body_size_offset, channel) = (0, 0, self.channel);
         let mut parts = self.parts();
         write_frame(&mut bytes, METHOD, channel, |out| {
             BasicDeliver::ID.write(out);
             out.put_short_string(self.consumer_tag.as_bytes());
-            tag = out.len();
+            tag_offset = out.len();
             out.put_u64(0);
             out.put_u8(0);
             out.put_short_string(parts.next().unwrap_or_default());
@@ -194,14 +199,15 @@ impl Template {
         write_frame(&mut bytes, HEADER, channel, |out| {
             out.put_u16(BasicDeliver::ID.class);
             out.put_u16(0);
-            body_size = out.len();
+            body_size_offset = out.len();
             out.put_u64(0);
             out.put(Properties::split(parts.next().unwrap_or_default()).1);
         });
         drop(parts);
         self.body = bytes.len();
         write_frame_start(&mut bytes, BODY, channel, 0);
-        (self.tag, self.body_size, self.bytes) = (tag, body_size, bytes);
+        (self.tag_offset, self.body_size_offset, self.bytes) =
+            (tag_offset, body_size_offset, bytes);
     }
 }
 
@@ -214,9 +220,9 @@ impl Default for Template {
             lengths: [0; 3],
             channel: 0,
             consumer_tag: Name::empty(),
-            number: 0,
-            tag: 0,
-            body_size: 0,
+            envelope_number: 0,
+            tag_offset: 0,
+            body_size_offset: 0,
             body: 0,
         }
     }

@@ -15,8 +15,8 @@ fn running() -> Broker {
 #[test]
 fn close_ok_follows_the_close_in_the_core() {
     let mut broker = running();
-    let said = broker.receive(&[connection_close(), channel_open(1)].concat());
-    assert_eq!(texts(&said), ["connection.close-ok"]);
+    let frames = broker.receive(&[connection_close(), channel_open(1)].concat());
+    assert_eq!(texts(&frames), ["connection.close-ok"]);
     assert!(matches!(
         broker.commands.as_slice(),
         [Command::ConnectionClosed { .. }]
@@ -40,9 +40,9 @@ fn close_ok_waits_for_its_commit() {
     });
     assert_eq!(outbound.waits_for(), Some(9));
     outbound.committed(8);
-    assert_eq!(broker.said(), []);
+    assert_eq!(broker.take_frames(), []);
     broker.session.committed(9);
-    assert_eq!(texts(&broker.said()), ["connection.close-ok"]);
+    assert_eq!(texts(&broker.take_frames()), ["connection.close-ok"]);
     assert_eq!(broker.session.outbound.waits_for(), None);
 }
 
@@ -52,10 +52,10 @@ fn the_operator_closes_with_320() {
     let mut out = Vec::new();
     let text = "broker forced connection closure with reason 'shutdown'";
     broker.session.inbound.close(0, text, &mut out);
-    broker.carry_out(out);
-    let said = broker.said();
+    broker.perform(out);
+    let frames = broker.take_frames();
     assert_eq!(
-        texts(&said),
+        texts(&frames),
         [format!(
             "connection.close 320 CONNECTION_FORCED - {text} [0.0]"
         )]
@@ -110,10 +110,10 @@ fn heartbeat_is_sent_when_output_is_idle() {
     let mut broker = running();
     assert_eq!(broker.session.outbound.heartbeat_due(), Some(30_000));
     broker.session.outbound.heartbeat(29_999);
-    assert_eq!(broker.said(), []);
+    assert_eq!(broker.take_frames(), []);
     broker.session.outbound.heartbeat(30_000);
     broker.now = 30_000;
-    assert_eq!(broker.said(), [(0, "heartbeat".to_owned())]);
+    assert_eq!(broker.take_frames(), [(0, "heartbeat".to_owned())]);
     broker.now = 50_000;
     broker.receive(&channel_open(1));
     assert_eq!(broker.session.outbound.heartbeat_due(), Some(80_000));
@@ -131,18 +131,18 @@ fn a_new_secret_is_checked_like_a_login() {
     let update = method(0, &Method::ConnectionUpdateSecret(update));
     let mut broker = running();
     // Input after `update-secret` is buffered until the secret is checked.
-    let said = broker.receive(&[update.clone(), channel_open(3)].concat());
+    let frames = broker.receive(&[update.clone(), channel_open(3)].concat());
     assert_eq!(
-        texts(&said),
+        texts(&frames),
         ["connection.update-secret-ok", "channel.open-ok"]
     );
-    let asked = ("PLAIN".into(), b"guest".to_vec(), b"fresh".to_vec());
-    assert_eq!(broker.logins.last(), Some(&asked));
+    let expected_login = ("PLAIN".into(), b"guest".to_vec(), b"fresh".to_vec());
+    assert_eq!(broker.logins.last(), Some(&expected_login));
     broker.login = Err(AuthError::Refused);
-    let said = broker.receive(&update);
-    let words = "connection.close 530 NOT_ALLOWED - New secret was refused by one of the backends \
+    let frames = broker.receive(&update);
+    let reply_text = "connection.close 530 NOT_ALLOWED - New secret was refused by one of the backends \
                  [10.70]";
-    assert_eq!(texts(&said), [words]);
+    assert_eq!(texts(&frames), [reply_text]);
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn blocked_is_sent_only_to_clients_with_the_capability() {
     broker.session.send(reason());
     broker.session.send(Outgoing::Unblocked);
     assert_eq!(
-        texts(&broker.said()),
+        texts(&broker.take_frames()),
         ["connection.blocked", "connection.unblocked"]
     );
     let mut old = Broker::new(SessionConfig::default());
@@ -168,5 +168,5 @@ fn blocked_is_sent_only_to_clients_with_the_capability() {
         .concat(),
     );
     old.session.send(reason());
-    assert_eq!(old.said(), []);
+    assert_eq!(old.take_frames(), []);
 }

@@ -20,9 +20,9 @@ fn log(input: &[u8], size: usize) -> Vec<String> {
 #[test]
 #[expect(clippy::disallowed_methods, reason = "a test may read its own data")]
 fn corpus_results_do_not_depend_on_the_split() {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/corpus");
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/corpus");
     let mut files = 0;
-    for entry in std::fs::read_dir(folder).unwrap() {
+    for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         let input = std::fs::read(&path).unwrap();
         let whole = log(&input, input.len().max(1));
@@ -32,5 +32,5 @@ fn corpus_results_do_not_depend_on_the_split() {
         }
         files += 1;
     }
-    assert!(files >= 20, "{files} files in {folder}");
+    assert!(files >= 20, "{files} files in {directory}");
 }

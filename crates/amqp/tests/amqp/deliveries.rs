@@ -87,7 +87,7 @@ proptest! {
             (b"exchange", b"ke", &long),
             (b"exchange", b"key", &huge),
         ];
-        let (mut at_once, mut kept) = (outbound(), outbound());
+        let (mut immediate, mut buffered) = (outbound(), outbound());
         for (tag, step) in (1..).zip(steps) {
             let to = ChannelKey {
                 connection: ConnectionId(1),
@@ -99,8 +99,8 @@ proptest! {
                     after: step.after,
                     output: Output::Reply(Reply::QosOk),
                 };
-                at_once.handle(reply());
-                kept.handle(reply());
+                immediate.handle(reply());
+                buffered.handle(reply());
             }
             let (exchange, routing_key, properties) = envelopes[step.envelope];
             let body = vec![7; step.body_bytes];
@@ -126,17 +126,17 @@ proptest! {
                     Carried::Passing { publish: &publish, envelope }
                 },
             };
-            at_once.deliver(&delivery);
-            kept.handle(Effect::Channel { to, after: step.after, output: delivery.output() });
+            immediate.deliver(&delivery);
+            buffered.handle(Effect::Channel { to, after: step.after, output: delivery.output() });
             if let Some(index) = step.committed {
-                at_once.committed(index);
-                kept.committed(index);
-                prop_assert_eq!(sent(&mut at_once), sent(&mut kept));
+                immediate.committed(index);
+                buffered.committed(index);
+                prop_assert_eq!(sent(&mut immediate), sent(&mut buffered));
             }
-            at_once.check_invariants();
+            immediate.check_invariants();
         }
-        at_once.committed(u64::MAX);
-        kept.committed(u64::MAX);
-        prop_assert_eq!(sent(&mut at_once), sent(&mut kept));
+        immediate.committed(u64::MAX);
+        buffered.committed(u64::MAX);
+        prop_assert_eq!(sent(&mut immediate), sent(&mut buffered));
     }
 }

@@ -14,9 +14,9 @@ fn broker() -> Broker {
 #[test]
 fn pipelined_handshake_is_answered_in_order() {
     let mut broker = broker();
-    let said = broker.receive(&handshake());
+    let frames = broker.receive(&handshake());
     let expected = ["connection.start", "connection.tune", "connection.open-ok"];
-    assert_eq!(texts(&said), expected);
+    assert_eq!(texts(&frames), expected);
     assert_eq!(
         broker.logins,
         [("PLAIN".into(), b"guest".to_vec(), b"guest".to_vec())]
@@ -80,8 +80,8 @@ fn connection_start_announces_properties_and_capabilities() {
 #[test]
 fn only_protocol_headers_0_9_1_and_0_9_are_accepted() {
     let mut like_0_9 = broker();
-    let said = like_0_9.receive(b"AMQP\x01\x01\x00\x09");
-    assert_eq!(texts(&said), ["connection.start"]);
+    let frames = like_0_9.receive(b"AMQP\x01\x01\x00\x09");
+    assert_eq!(texts(&frames), ["connection.start"]);
     for other in [
         *b"AMQP\x00\x00\x09\x02",
         *b"AMQP\x03\x01\x00\x00",
@@ -93,8 +93,8 @@ fn only_protocol_headers_0_9_1_and_0_9_are_accepted() {
     ] {
         let mut broker = broker();
         assert!(broker.receive(&other[..7]).is_empty());
-        let said = broker.receive(&other[7..]);
-        assert_eq!(texts(&said), ["header [0, 0, 9, 1]"]);
+        let frames = broker.receive(&other[7..]);
+        assert_eq!(texts(&frames), ["header [0, 0, 9, 1]"]);
         assert_eq!(broker.closed, [CloseReason::ProtocolHeader(other)]);
         assert!(broker.receive(&handshake()).is_empty());
         assert_eq!(broker.session.inbound.deadline(), None);
@@ -109,8 +109,8 @@ fn amqplain_login_succeeds() {
         .build();
     let mut broker = broker();
     broker.receive(&PROTOCOL_HEADER);
-    let said = broker.receive(&start_ok(&[], "AMQPLAIN", table.as_bytes()));
-    assert_eq!(texts(&said), ["connection.tune"]);
+    let frames = broker.receive(&start_ok(&[], "AMQPLAIN", table.as_bytes()));
+    assert_eq!(texts(&frames), ["connection.tune"]);
     assert_eq!(
         broker.logins,
         [("AMQPLAIN".into(), b"guest".to_vec(), b"pw".to_vec())]
@@ -119,14 +119,14 @@ fn amqplain_login_succeeds() {
 
 #[test]
 fn failed_login_is_reported_only_to_clients_with_the_capability() {
-    let words = "connection.close 403 ACCESS_REFUSED - Login was refused using authentication \
+    let reply_text = "connection.close 403 ACCESS_REFUSED - Login was refused using authentication \
                  mechanism PLAIN. For details see the broker logfile. [0.0]";
-    for (capabilities, told) in [(&ALL[..], vec![words]), (&[], vec![])] {
+    for (capabilities, reported) in [(&ALL_CAPABILITIES[..], vec![reply_text]), (&[], vec![])] {
         let mut broker = broker();
         broker.login = Err(AuthError::Refused);
         broker.receive(&PROTOCOL_HEADER);
-        let said = broker.receive(&start_ok(capabilities, "PLAIN", b"\0guest\0wrong"));
-        assert_eq!(texts(&said), told);
+        let frames = broker.receive(&start_ok(capabilities, "PLAIN", b"\0guest\0wrong"));
+        assert_eq!(texts(&frames), reported);
         assert!(broker.closed.is_empty());
         // Regardless of further input, the socket closes only after three seconds.
         assert!(broker.receive(&tune_ok(10, 8192, 0)).is_empty());
@@ -143,9 +143,9 @@ fn failed_login_is_reported_only_to_clients_with_the_capability() {
 /// Errors before the login get no reply, only a delayed close.
 #[test]
 fn errors_before_login_get_no_reply() {
-    let strange: [Vec<u8>; 8] = [
-        start_ok(&ALL, "RABBIT-CR-DEMO", b""),
-        start_ok(&ALL, "PLAIN", b"guest"),
+    let invalid: [Vec<u8>; 8] = [
+        start_ok(&ALL_CAPABILITIES, "RABBIT-CR-DEMO", b""),
+        start_ok(&ALL_CAPABILITIES, "PLAIN", b"guest"),
         connection_open("/"),
         channel_open(1),
         raw(1, 0, b"\0\x0a\0\x0b\x01"),
@@ -153,7 +153,7 @@ fn errors_before_login_get_no_reply() {
         raw(9, 0, b""),
         vec![1, 0, 0, 0, 0, 0x20, 1],
     ];
-    for bytes in strange {
+    for bytes in invalid {
         let mut broker = broker();
         broker.receive(&PROTOCOL_HEADER);
         assert_eq!(broker.receive(&bytes), [], "{bytes:?}");
@@ -168,10 +168,10 @@ fn errors_before_login_get_no_reply() {
 fn limits_above_the_proposal_fail_the_handshake() {
     let mut broker = broker();
     broker.receive(&PROTOCOL_HEADER);
-    broker.receive(&start_ok(&ALL, "PLAIN", b"\0guest\0guest"));
-    let said = broker.receive(&[tune_ok(4096, 8192, 0), connection_open("/")].concat());
+    broker.receive(&start_ok(&ALL_CAPABILITIES, "PLAIN", b"\0guest\0guest"));
+    let frames = broker.receive(&[tune_ok(4096, 8192, 0), connection_open("/")].concat());
     assert_eq!(
-        texts(&said),
+        texts(&frames),
         [
             "connection.close 530 NOT_ALLOWED - negotiated channel_max = 4096 is higher than the \
              maximum allowed value (2047) [10.30]"
@@ -211,13 +211,16 @@ fn virtual_host_errors_are_reported() {
             "530 NOT_ALLOWED - connection refused: node connection limit (7) is reached",
         ),
     ];
-    for (error, words) in table {
+    for (error, reply_text) in table {
         let mut broker = broker();
         broker.vhost = Err(error);
         broker.receive(&PROTOCOL_HEADER);
-        broker.receive(&start_ok(&ALL, "PLAIN", b"\0guest\0guest"));
-        let said = broker.receive(&[tune_ok(10, 4096, 0), connection_open("v")].concat());
-        assert_eq!(texts(&said), [format!("connection.close {words} [10.40]")]);
+        broker.receive(&start_ok(&ALL_CAPABILITIES, "PLAIN", b"\0guest\0guest"));
+        let frames = broker.receive(&[tune_ok(10, 4096, 0), connection_open("v")].concat());
+        assert_eq!(
+            texts(&frames),
+            [format!("connection.close {reply_text} [10.40]")]
+        );
         assert!(broker.commands.is_empty() && broker.session.inbound.vhost().is_empty());
         broker.receive(&connection_close_ok());
         assert_eq!(broker.closed.len(), 1);
@@ -228,12 +231,12 @@ fn virtual_host_errors_are_reported() {
 fn handshake_times_out_after_ten_seconds() {
     for steps in 0..4 {
         let mut broker = broker();
-        let said = [
+        let frames = [
             PROTOCOL_HEADER.to_vec(),
-            start_ok(&ALL, "PLAIN", b"\0guest\0guest"),
+            start_ok(&ALL_CAPABILITIES, "PLAIN", b"\0guest\0guest"),
             tune_ok(10, 4096, 0),
         ];
-        for step in said.iter().take(steps) {
+        for step in frames.iter().take(steps) {
             broker.receive(step);
         }
         assert_eq!(broker.session.inbound.deadline(), Some(10_000));
@@ -254,13 +257,17 @@ fn input_buffered_during_authentication_is_bounded() {
     let mut broker = broker();
     let mut out = Vec::new();
     let session = &mut broker.session;
-    let first = [PROTOCOL_HEADER.to_vec(), start_ok(&ALL, "PLAIN", b"\0a\0b")].concat();
+    let first = [
+        PROTOCOL_HEADER.to_vec(),
+        start_ok(&ALL_CAPABILITIES, "PLAIN", b"\0a\0b"),
+    ]
+    .concat();
     session.receive(0, &first, &mut || 0, &mut out);
     assert!(!session.inbound.wants_bytes());
     for _ in 0..1000 {
         session.receive(0, &[0; 4096], &mut || 0, &mut out);
     }
-    broker.carry_out(out);
+    broker.perform(out);
     assert_eq!(broker.closed, [CloseReason::Ahead]);
 }
 
@@ -270,6 +277,6 @@ fn frame_near_the_initial_limit_is_accepted_before_tune() {
     broker.receive(&PROTOCOL_HEADER);
     let mut response = b"\0guest\0".to_vec();
     response.resize(7900, b'x');
-    let said = broker.receive(&start_ok(&ALL, "PLAIN", &response));
-    assert_eq!(texts(&said), ["connection.tune"]);
+    let frames = broker.receive(&start_ok(&ALL_CAPABILITIES, "PLAIN", &response));
+    assert_eq!(texts(&frames), ["connection.tune"]);
 }

@@ -25,10 +25,10 @@ fn config() -> SessionConfig {
 fn run(input: &[u8], sizes: &[usize]) -> (Vec<String>, Vec<(u16, String)>) {
     let mut broker = Broker::new(config());
     broker.hides_closes = true;
-    let (mut rest, mut said) = (input, Vec::new());
+    let (mut rest, mut frames) = (input, Vec::new());
     for size in sizes.iter().cycle() {
         let (chunk, left) = rest.split_at((*size).min(rest.len()));
-        said.extend(broker.receive(chunk));
+        frames.extend(broker.receive(chunk));
         broker.session.inbound.check_invariants();
         broker.session.outbound.check_invariants();
         rest = left;
@@ -36,7 +36,7 @@ fn run(input: &[u8], sizes: &[usize]) -> (Vec<String>, Vec<(u16, String)>) {
             break;
         }
     }
-    (broker.log, said)
+    (broker.log, frames)
 }
 
 proptest! {
@@ -55,8 +55,8 @@ proptest! {
     #[test]
     fn random_bytes_do_not_panic(input in prop::collection::vec(any::<u8>(), 0..600)) {
         run(&input, &[input.len().max(1)]);
-        let behind = [handshake(), input].concat();
-        run(&behind, &[17]);
+        let trailing = [handshake(), input].concat();
+        run(&trailing, &[17]);
     }
 }
 
@@ -72,7 +72,7 @@ enum Step {
     Opened(bool),
     Close,
     Hold(bool),
-    Pass(u64),
+    AdvanceClock(u64),
     Disconnected,
     Deliver {
         channel: u16,
@@ -111,7 +111,7 @@ fn step() -> impl Strategy<Value = Step> {
         20 => any::<bool>().prop_map(Step::Opened),
         1 => Just(Step::Close),
         20 => any::<bool>().prop_map(Step::Hold),
-        40 => (0_u64..20_000).prop_map(Step::Pass),
+        40 => (0_u64..20_000).prop_map(Step::AdvanceClock),
         1 => Just(Step::Disconnected),
         80 => (to.clone(), 0_usize..9000)
             .prop_map(|((channel, after), bytes)| Step::Deliver { channel, after, bytes }),
@@ -142,16 +142,16 @@ fn take(broker: &mut Broker, step: Step, sent: &mut Vec<u8>) {
             broker.session.inbound.channel_refused(channel);
         }
         Step::ConnectionRefused => broker.session.inbound.connection_refused(),
-        Step::Authenticated(is_right) => {
-            let login = if is_right {
+        Step::Authenticated(succeeds) => {
+            let login = if succeeds {
                 Ok(Name::from("u"))
             } else {
                 Err(AuthError::NotLocal)
             };
             broker.session.inbound.authenticated(now, login, &mut out);
         }
-        Step::Opened(is_right) => {
-            let opened = if is_right {
+        Step::Opened(succeeds) => {
+            let opened = if succeeds {
                 Ok(())
             } else {
                 Err(OpenError::Down)
@@ -160,7 +160,7 @@ fn take(broker: &mut Broker, step: Step, sent: &mut Vec<u8>) {
         }
         Step::Close => broker.session.inbound.close(now, "shutdown", &mut out),
         Step::Hold(is_held) => broker.session.inbound.hold(now, is_held),
-        Step::Pass(ms) => {
+        Step::AdvanceClock(ms) => {
             broker.now += ms;
             broker.session.inbound.timeout(broker.now, &mut out);
             broker.session.outbound.heartbeat(broker.now);
@@ -236,7 +236,7 @@ fn take(broker: &mut Broker, step: Step, sent: &mut Vec<u8>) {
             broker.session.outbound.advance(now, count);
         }
     }
-    broker.carry_out(out);
+    broker.perform(out);
 }
 
 proptest! {

@@ -48,7 +48,7 @@ fn deliver(tag: u64, message: &Arc<Message>) -> Output {
     }
 }
 
-fn numbered(number: u32) -> Output {
+fn numbered_reply(number: u32) -> Output {
     Output::Reply(Reply::QueuePurgeOk {
         message_count: number,
     })
@@ -62,7 +62,7 @@ fn put(session: &mut AmqpSession, channel: u16, after: u64, output: Output) {
     });
 }
 
-fn said(session: &mut AmqpSession) -> Vec<(u16, String)> {
+fn take_frames(session: &mut AmqpSession) -> Vec<(u16, String)> {
     describe(&session.poll_transmit(0).0)
 }
 
@@ -70,7 +70,7 @@ fn said(session: &mut AmqpSession) -> Vec<(u16, String)> {
 fn pending_output_delays_only_its_own_channel() {
     let mut session = session(4096);
     let small = message(vec![Bytes::from_static(b"abc")], 100);
-    put(&mut session, 1, 5, numbered(1));
+    put(&mut session, 1, 5, numbered_reply(1));
     put(&mut session, 1, 0, deliver(1, &small));
     put(&mut session, 2, 0, deliver(1, &small));
     let expected = [
@@ -78,12 +78,12 @@ fn pending_output_delays_only_its_own_channel() {
         (2, "header 3".to_owned()),
         (2, "body 3".to_owned()),
     ];
-    assert_eq!(said(&mut session), expected);
+    assert_eq!(take_frames(&mut session), expected);
     assert_eq!(session.outbound.waits_for(), Some(5));
     session.committed(4);
-    assert_eq!(said(&mut session), []);
+    assert_eq!(take_frames(&mut session), []);
     session.committed(5);
-    let now = said(&mut session);
+    let now = take_frames(&mut session);
     assert_eq!(
         texts(&now),
         ["queue.purge-ok", "deliver 1", "header 3", "body 3"]
@@ -105,9 +105,9 @@ fn outputs_may_overtake_confirms_but_not_the_reverse() {
         },
     );
     put(&mut session, 1, 0, deliver(1, &small));
-    assert_eq!(texts(&said(&mut session)), ["deliver 1", "header 0"]);
+    assert_eq!(texts(&take_frames(&mut session)), ["deliver 1", "header 0"]);
     // A `basic.return` precedes the confirm of the same publish.
-    put(&mut session, 1, 6, numbered(1));
+    put(&mut session, 1, 6, numbered_reply(1));
     put(
         &mut session,
         1,
@@ -126,9 +126,9 @@ fn outputs_may_overtake_confirms_but_not_the_reverse() {
         },
     );
     session.committed(3);
-    assert_eq!(texts(&said(&mut session)), ["ack 1 false"]);
+    assert_eq!(texts(&take_frames(&mut session)), ["ack 1 false"]);
     session.committed(6);
-    let now = said(&mut session);
+    let now = take_frames(&mut session);
     assert_eq!(
         texts(&now),
         ["queue.purge-ok", "basic.return", "header 0", "ack 2 false"]
@@ -150,16 +150,16 @@ fn one_cumulative_ack_for_a_commit() {
         );
     }
     session.committed(600);
-    assert_eq!(texts(&said(&mut session)), ["ack 600 true"]);
+    assert_eq!(texts(&take_frames(&mut session)), ["ack 600 true"]);
     assert_eq!(session.outbound.waits_for(), Some(601));
     session.committed(1000);
-    assert_eq!(texts(&said(&mut session)), ["ack 1000 true"]);
+    assert_eq!(texts(&take_frames(&mut session)), ["ack 1000 true"]);
 }
 
 #[test]
 fn channel_error_is_sent_after_earlier_output() {
     let mut session = session(4096);
-    put(&mut session, 1, 2, numbered(1));
+    put(&mut session, 1, 2, numbered_reply(1));
     put(
         &mut session,
         1,
@@ -192,10 +192,13 @@ fn channel_error_is_sent_after_earlier_output() {
     );
     assert_eq!(session.poll_transmit(0), (vec![], credit_bytes(&small)));
     session.committed(2);
-    assert_eq!(texts(&said(&mut session)), ["queue.purge-ok"]);
+    assert_eq!(texts(&take_frames(&mut session)), ["queue.purge-ok"]);
     session.committed(4);
-    let words = "channel.close 404 NOT_FOUND - no previously declared queue [60.70]";
-    assert_eq!(texts(&said(&mut session)), ["ack 1 false", words]);
+    let reply_text = "channel.close 404 NOT_FOUND - no previously declared queue [60.70]";
+    assert_eq!(
+        texts(&take_frames(&mut session)),
+        ["ack 1 false", reply_text]
+    );
     // The next channel on the number counts its publishes from 1.
     put(&mut session, 1, 0, Output::Reply(Reply::ChannelOpened));
     for sequence in 1..=2 {
@@ -210,7 +213,7 @@ fn channel_error_is_sent_after_earlier_output() {
         );
     }
     assert_eq!(
-        texts(&said(&mut session)),
+        texts(&take_frames(&mut session)),
         ["channel.open-ok", "ack 2 true"]
     );
 }
@@ -238,15 +241,15 @@ fn reopened_channel_waits_for_the_previous_close_ok() {
             accepted: false,
         },
     );
-    assert_eq!(said(&mut session), []);
+    assert_eq!(take_frames(&mut session), []);
     session.committed(7);
-    let now = said(&mut session);
+    let now = take_frames(&mut session);
     assert_eq!(
         texts(&now),
         ["ack 1 false", "channel.close-ok", "channel.open-ok"]
     );
     session.committed(8);
-    assert_eq!(texts(&said(&mut session)), ["nack 1 true"]);
+    assert_eq!(texts(&take_frames(&mut session)), ["nack 1 true"]);
 }
 
 #[test]
@@ -263,11 +266,11 @@ fn nothing_is_sent_after_a_connection_error() {
             method: (60, 10),
         },
     );
-    put(&mut session, 2, 0, numbered(1));
+    put(&mut session, 2, 0, numbered_reply(1));
     session.committed(9);
     let (bytes, credit) = session.poll_transmit(0);
-    let words = "connection.close 540 NOT_IMPLEMENTED - prefetch_size!=0 (1) [60.10]";
-    assert_eq!(texts(&describe(&bytes)), [words]);
+    let reply_text = "connection.close 540 NOT_IMPLEMENTED - prefetch_size!=0 (1) [60.10]";
+    assert_eq!(texts(&describe(&bytes)), [reply_text]);
     assert_eq!(credit, credit_bytes(&small));
     assert_eq!(session.outbound.waits_for(), None);
 }
@@ -278,7 +281,7 @@ fn oversized_content_header_closes_the_consumer_connection() {
     broker.receive(
         &[
             menzil_amqp::PROTOCOL_HEADER.to_vec(),
-            start_ok(&ALL, "PLAIN", b"\0guest\0guest"),
+            start_ok(&ALL_CAPABILITIES, "PLAIN", b"\0guest\0guest"),
             tune_ok(10, 4096, 0),
             connection_open("/"),
             channel_open(1),
@@ -293,15 +296,15 @@ fn oversized_content_header_closes_the_consumer_connection() {
     let wide = Arc::new(Message::new(&name, &name, &properties, vec![], 100));
     broker.output(1, 0, deliver(1, &wide));
     broker.output(1, 0, deliver(2, &wide));
-    assert_eq!(broker.said(), []);
+    assert_eq!(broker.take_frames(), []);
     let violation = broker.session.outbound.failure().unwrap().clone();
     let mut out = Vec::new();
     broker.session.inbound.fail(0, violation, &mut out);
-    broker.carry_out(out);
-    let now = broker.said();
-    let words = "connection.close 501 FRAME_ERROR - content header of 4128 bytes does not fit into \
+    broker.perform(out);
+    let now = broker.take_frames();
+    let reply_text = "connection.close 501 FRAME_ERROR - content header of 4128 bytes does not fit into \
                  the negotiated frame_max (4096): negotiate a larger one [60.60]";
-    assert_eq!(texts(&now), [words]);
+    assert_eq!(texts(&now), [reply_text]);
 }
 
 /// Puts the frames of one delivery together again.
@@ -376,17 +379,17 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// An output or a publisher confirm that the core produced for a channel.
 #[derive(Debug)]
-struct Decided {
+struct PendingOutput {
     after: u64,
     /// Whether the confirm is an ack; `None` for an output.
-    verdict: Option<bool>,
+    confirm: Option<bool>,
     number: u64,
 }
 
 #[derive(Default)]
 struct Model {
     /// For each channel, the outputs and confirms not received yet, in order.
-    pending: [Vec<Decided>; 4],
+    pending: [Vec<PendingOutput>; 4],
     counts: [[u64; 2]; 4],
     committed: u64,
 }
@@ -397,63 +400,63 @@ impl Model {
         reason = "the test produces no other method"
     )]
     /// Checks that the frame may be sent now, and removes what it covers from `pending`.
-    fn see(&mut self, channel: u16, method: Method<'_>) {
+    fn check_frame(&mut self, channel: u16, method: Method<'_>) {
         let committed = self.committed;
         let pending = &mut self.pending[usize::from(channel)];
         match method {
             Method::QueuePurgeOk(m) => {
                 let first = pending
                     .iter()
-                    .position(|one| one.verdict.is_none())
+                    .position(|one| one.confirm.is_none())
                     .unwrap();
-                let decided = pending.remove(first);
-                assert_eq!(decided.number, u64::from(m.message_count));
-                assert!(decided.after <= committed);
+                let output_entry = pending.remove(first);
+                assert_eq!(output_entry.number, u64::from(m.message_count));
+                assert!(output_entry.after <= committed);
             }
             Method::BasicAck(m) => {
-                take_verdicts(pending, committed, true, m.delivery_tag, m.multiple);
+                take_confirms(pending, committed, true, m.delivery_tag, m.multiple);
             }
             Method::BasicNack(m) => {
-                take_verdicts(pending, committed, false, m.delivery_tag, m.multiple);
+                take_confirms(pending, committed, false, m.delivery_tag, m.multiple);
             }
             _ => panic!("{method:?}"),
         }
     }
 }
 
-fn take_verdicts(
-    pending: &mut Vec<Decided>,
+fn take_confirms(
+    pending: &mut Vec<PendingOutput>,
     committed: u64,
     accepted: bool,
     tag: u64,
     multiple: bool,
 ) {
-    let covers = |one: &Decided| {
-        one.verdict.is_some() && (one.number == tag || multiple && one.number < tag)
+    let covers = |one: &PendingOutput| {
+        one.confirm.is_some() && (one.number == tag || multiple && one.number < tag)
     };
     assert!(
         pending.iter().any(covers),
         "the confirm covers no pending publish"
     );
-    let first_output = pending.iter().position(|one| one.verdict.is_none());
+    let first_output = pending.iter().position(|one| one.confirm.is_none());
     let mut index = 0;
     pending.retain(|one| {
-        let place = index;
+        let target = index;
         index += 1;
         if !covers(one) {
             return true;
         }
-        assert_eq!(one.verdict, Some(accepted));
+        assert_eq!(one.confirm, Some(accepted));
         assert!(one.after <= committed);
         assert!(
-            first_output.is_none_or(|output| place < output),
+            first_output.is_none_or(|output| target < output),
             "overtook an output"
         );
         false
     });
 }
 
-fn see_all(model: &mut Model, session: &mut AmqpSession) {
+fn check_all_frames(model: &mut Model, session: &mut AmqpSession) {
     let (bytes, _) = session.poll_transmit(0);
     let mut rest = &bytes[..];
     while let Split::Whole(frame, length) = split(rest, 4096) {
@@ -463,7 +466,7 @@ fn see_all(model: &mut Model, session: &mut AmqpSession) {
             method: number(2),
         };
         let method = Method::decode(id, &frame.payload[4..]).unwrap();
-        model.see(frame.channel, method);
+        model.check_frame(frame.channel, method);
         rest = &rest[length..];
     }
     assert!(rest.is_empty());
@@ -481,22 +484,22 @@ proptest! {
                     let count = &mut model.counts[usize::from(channel)][0];
                     *count += 1;
                     let number = *count;
-                    model.pending[usize::from(channel)].push(Decided { after, verdict: None, number });
-                    put(&mut session, channel, after, numbered(u32::try_from(number).unwrap()));
+                    model.pending[usize::from(channel)].push(PendingOutput { after, confirm: None, number });
+                    put(&mut session, channel, after, numbered_reply(u32::try_from(number).unwrap()));
                 }
                 Step::Confirm { channel, after, accepted } => {
                     let count = &mut model.counts[usize::from(channel)][1];
                     *count += 1;
                     let sequence = *count;
-                    let verdict = Some(accepted);
-                    model.pending[usize::from(channel)].push(Decided { after, verdict, number: sequence });
+                    let confirm = Some(accepted);
+                    model.pending[usize::from(channel)].push(PendingOutput { after, confirm, number: sequence });
                     put(&mut session, channel, after, Output::Confirm { sequence, accepted });
                 }
                 Step::Commit(index) => {
                     model.committed = model.committed.max(index);
                     session.committed(index);
                 }
-                Step::Poll => see_all(&mut model, &mut session),
+                Step::Poll => check_all_frames(&mut model, &mut session),
             }
             let waits = session.outbound.waits_for();
             prop_assert!(waits.is_none_or(|index| index > model.committed));

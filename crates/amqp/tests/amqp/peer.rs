@@ -56,10 +56,10 @@ impl Broker {
     /// Returns a broker that has completed the handshake, with its logs cleared.
     pub(crate) fn running(config: SessionConfig) -> Self {
         let mut broker = Self::new(config);
-        let said = broker.receive(&handshake());
+        let frames = broker.receive(&handshake());
         assert!(
-            said.last().unwrap().1.starts_with("connection.open-ok"),
-            "{said:?}"
+            frames.last().unwrap().1.starts_with("connection.open-ok"),
+            "{frames:?}"
         );
         broker.log.clear();
         broker.commands.clear();
@@ -78,7 +78,7 @@ impl Broker {
     /// Feeds bytes to the session and returns the frames that it sends.
     pub(crate) fn receive(&mut self, bytes: &[u8]) -> Vec<(u16, String)> {
         self.feed(bytes);
-        self.said()
+        self.take_frames()
     }
 
     /// Feeds bytes to the session and performs its actions.
@@ -93,7 +93,7 @@ impl Broker {
             };
             self.session
                 .receive(self.now, bytes, &mut draw, &mut actions);
-            if !self.carry_out(actions) {
+            if !self.perform(actions) {
                 return;
             }
             bytes = &[];
@@ -101,7 +101,7 @@ impl Broker {
     }
 
     /// Performs the actions. Returns true if a login or virtual host check was answered.
-    pub(crate) fn carry_out(&mut self, actions: Vec<Action>) -> bool {
+    pub(crate) fn perform(&mut self, actions: Vec<Action>) -> bool {
         let mut answered = false;
         for action in actions {
             self.log.push(format!("{action:?}"));
@@ -119,13 +119,13 @@ impl Broker {
                     self.session
                         .inbound
                         .authenticated(self.now, login, &mut out);
-                    self.carry_out(out);
+                    self.perform(out);
                     answered = true;
                 }
                 Action::Open { .. } => {
                     let mut out = Vec::new();
                     self.session.inbound.opened(self.now, self.vhost, &mut out);
-                    self.carry_out(out);
+                    self.perform(out);
                     answered = true;
                 }
                 Action::Close { reason } => self.closed.push(reason),
@@ -164,7 +164,7 @@ impl Broker {
         self.session.handle(Effect::Channel { to, after, output });
     }
 
-    pub(crate) fn said(&mut self) -> Vec<(u16, String)> {
+    pub(crate) fn take_frames(&mut self) -> Vec<(u16, String)> {
         let (bytes, _) = self.session.poll_transmit(self.now);
         describe(&bytes)
     }
@@ -174,8 +174,8 @@ impl Broker {
         self.now = self.session.inbound.deadline().expect("a deadline");
         let mut out = Vec::new();
         self.session.inbound.timeout(self.now, &mut out);
-        self.carry_out(out);
-        self.said()
+        self.perform(out);
+        self.take_frames()
     }
 }
 
@@ -305,7 +305,7 @@ pub(crate) fn connection_open(vhost: &str) -> Vec<u8> {
     method(0, &Method::ConnectionOpen(open))
 }
 
-pub(crate) const ALL: [&str; 3] = [
+pub(crate) const ALL_CAPABILITIES: [&str; 3] = [
     "consumer_cancel_notify",
     "connection.blocked",
     "authentication_failure_close",
@@ -315,7 +315,7 @@ pub(crate) const ALL: [&str; 3] = [
 pub(crate) fn handshake() -> Vec<u8> {
     [
         PROTOCOL_HEADER.to_vec(),
-        start_ok(&ALL, "PLAIN", b"\0guest\0guest"),
+        start_ok(&ALL_CAPABILITIES, "PLAIN", b"\0guest\0guest"),
         tune_ok(2047, 131_072, 60),
         connection_open("/"),
     ]
@@ -394,6 +394,6 @@ pub(crate) fn publish(channel: u16, content: &[u8], frame: usize) -> Vec<u8> {
     out
 }
 
-pub(crate) fn texts(said: &[(u16, String)]) -> Vec<&str> {
-    said.iter().map(|(_, text)| text.as_str()).collect()
+pub(crate) fn texts(frames: &[(u16, String)]) -> Vec<&str> {
+    frames.iter().map(|(_, text)| text.as_str()).collect()
 }

@@ -8,11 +8,11 @@ use menzil_model::{TableBuilder, Value};
 use crate::peer::*;
 
 /// Returns the debug text of the single request that the method produces.
-fn request(asked: Method<'_>) -> String {
+fn request(sent_method: Method<'_>) -> String {
     let mut broker = Broker::open();
-    assert_eq!(broker.receive(&method(1, &asked)), []);
+    assert_eq!(broker.receive(&method(1, &sent_method)), []);
     let [Command::Request { channel, request }] = broker.commands.as_slice() else {
-        panic!("{asked:?}: {:?}", broker.commands);
+        panic!("{sent_method:?}: {:?}", broker.commands);
     };
     assert_eq!(*channel, key(1));
     format!("{request:?}")
@@ -204,8 +204,8 @@ fn methods_become_requests() {
         (Method::TxCommit(TxCommit {}), "TxCommit"),
         (Method::TxRollback(TxRollback {}), "TxRollback"),
     ];
-    for (asked, expected) in rows {
-        assert_eq!(request(asked), expected);
+    for (sent_method, expected) in rows {
+        assert_eq!(request(sent_method), expected);
     }
 }
 
@@ -303,13 +303,13 @@ fn changed_publish_fields_are_not_taken_from_the_cache() {
 
 /// A sink that records the keys of publishes and of prefetch hints.
 #[derive(Default)]
-struct Seer {
-    sees: bool,
+struct HintRecorder {
+    wants_hints: bool,
     published: Vec<Vec<u8>>,
-    foreseen: Vec<Vec<u8>>,
+    hinted: Vec<Vec<u8>>,
 }
 
-impl Sink for Seer {
+impl Sink for HintRecorder {
     fn action(&mut self, action: Action) {
         panic!("expected only publishes: {action:?}");
     }
@@ -320,15 +320,15 @@ impl Sink for Seer {
     }
 
     fn has_foresight(&self) -> bool {
-        self.sees
+        self.wants_hints
     }
 
     fn foresee(&mut self, keys: &[(&[u8], &[u8])]) {
-        self.foreseen.resize(self.published.len(), Vec::new());
+        self.hinted.resize(self.published.len(), Vec::new());
         let keys = keys
             .iter()
             .map(|(exchange, key)| [exchange, &b"/"[..], key].concat());
-        self.foreseen.extend(keys);
+        self.hinted.extend(keys);
     }
 }
 
@@ -351,19 +351,19 @@ fn sink_receives_prefetch_hints_for_buffered_publishes() {
             input.extend(body(1, &content));
         }
     }
-    for sees in [false, true] {
+    for wants_hints in [false, true] {
         let mut broker = Broker::open();
-        let mut seer = Seer {
-            sees,
-            ..Seer::default()
+        let mut recorder = HintRecorder {
+            wants_hints,
+            ..HintRecorder::default()
         };
         let inbound = &mut broker.session.inbound;
-        inbound.receive(0, &input, &mut || 0, &mut seer);
-        assert_eq!(seer.published.len(), 100);
-        let told = seer.foreseen.iter().filter(|key| !key.is_empty()).count();
-        assert_eq!(told > 60, sees, "{told}");
-        for (foreseen, published) in seer.foreseen.iter().zip(&seer.published) {
-            assert!(foreseen.is_empty() || foreseen == published);
+        inbound.receive(0, &input, &mut || 0, &mut recorder);
+        assert_eq!(recorder.published.len(), 100);
+        let reported = recorder.hinted.iter().filter(|key| !key.is_empty()).count();
+        assert_eq!(reported > 60, wants_hints, "{reported}");
+        for (hinted, published) in recorder.hinted.iter().zip(&recorder.published) {
+            assert!(hinted.is_empty() || hinted == published);
         }
     }
 }

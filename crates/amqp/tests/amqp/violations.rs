@@ -250,15 +250,19 @@ fn connection_exceptions() {
             "501 FRAME_ERROR - type 2, all octets = <<0,60>>: unknown_frame [0.0]",
         ),
     ];
-    for (what, bytes, words) in table {
+    for (what, bytes, reply_text) in table {
         let mut broker = Broker::open();
-        let said = broker.receive(&bytes);
-        assert_eq!(said, [(0, format!("connection.close {words}"))], "{what}");
-        let told = matches!(
+        let frames = broker.receive(&bytes);
+        assert_eq!(
+            frames,
+            [(0, format!("connection.close {reply_text}"))],
+            "{what}"
+        );
+        let reported = matches!(
             broker.commands.last(),
             Some(Command::ConnectionClosed { .. })
         );
-        assert!(told, "{what}: {:?}", broker.commands);
+        assert!(reported, "{what}: {:?}", broker.commands);
         // Everything except close-ok is now ignored.
         assert_eq!(
             broker.receive(&[channel_open(3), body(0, b"")].concat()),
@@ -289,11 +293,11 @@ fn input_is_discarded_after_a_framing_error() {
             "type 1, all octets = <<0,60,0,40,0,0,0,1,113,0>>: {invalid_frame_end_marker,0}",
         ),
     ];
-    for (bytes, words) in table {
+    for (bytes, reply_text) in table {
         let mut broker = Broker::open();
-        let said = broker.receive(&bytes);
-        let expected = format!("connection.close 501 FRAME_ERROR - {words} [0.0]");
-        assert_eq!(texts(&said), [expected]);
+        let frames = broker.receive(&bytes);
+        let expected = format!("connection.close 501 FRAME_ERROR - {reply_text} [0.0]");
+        assert_eq!(texts(&frames), [expected]);
         assert_eq!(broker.receive(&connection_close_ok()), []);
         assert!(broker.closed.is_empty());
         broker.wait();
@@ -318,10 +322,10 @@ fn oversized_message_closes_only_its_channel() {
         publish(2, &[0; 10], 4),
         publish(1, b"x", 4),
     ];
-    let said = broker.receive(&bytes.concat());
-    let words = "channel.close 406 PRECONDITION_FAILED - message size 11 is larger than \
+    let frames = broker.receive(&bytes.concat());
+    let reply_text = "channel.close 406 PRECONDITION_FAILED - message size 11 is larger than \
                  configured max size 10 [60.40]";
-    assert_eq!(said, [(1, words.to_owned())]);
+    assert_eq!(frames, [(1, reply_text.to_owned())]);
     let kinds = broker.commands.as_slice();
     assert!(
         matches!(kinds, [Command::ChannelClosed(closed), Command::Request { channel, .. }]
@@ -333,8 +337,8 @@ fn oversized_message_closes_only_its_channel() {
         broker.receive(&channel_close(1)),
         [(1, "channel.close-ok".to_owned())]
     );
-    let said = broker.receive(&[channel_close_ok(1), channel_open(1)].concat());
-    assert_eq!(said, [(1, "channel.open-ok".to_owned())]);
+    let frames = broker.receive(&[channel_close_ok(1), channel_open(1)].concat());
+    assert_eq!(frames, [(1, "channel.open-ok".to_owned())]);
 }
 
 #[test]
@@ -349,10 +353,10 @@ fn channel_cannot_be_reopened_before_close_ok() {
             method: (60, 70),
         },
     );
-    broker.said();
-    let said = broker.receive(&channel_open(1));
-    let words = "connection.close 504 CHANNEL_ERROR - second 'channel.open' seen [20.10]";
-    assert_eq!(texts(&said), [words]);
+    broker.take_frames();
+    let frames = broker.receive(&channel_open(1));
+    let reply_text = "connection.close 504 CHANNEL_ERROR - second 'channel.open' seen [20.10]";
+    assert_eq!(texts(&frames), [reply_text]);
 }
 
 #[test]
@@ -372,8 +376,8 @@ fn a_refused_channel_is_ignored_until_close_ok() {
             method: (60, 40),
         },
     );
-    let words = "channel.close 404 NOT_FOUND - no exchange 'x' in vhost '/' [60.40]";
-    assert_eq!(broker.said(), [(1, words.to_owned())]);
+    let reply_text = "channel.close 404 NOT_FOUND - no exchange 'x' in vhost '/' [60.40]";
+    assert_eq!(broker.take_frames(), [(1, reply_text.to_owned())]);
     assert_eq!(broker.session.inbound.assembling_bytes(), 0);
     let rest = [
         body(1, &[0; 50]),
@@ -383,8 +387,8 @@ fn a_refused_channel_is_ignored_until_close_ok() {
     .concat();
     assert_eq!(broker.receive(&rest), []);
     assert!(broker.commands.is_empty());
-    let said = broker.receive(&[channel_close_ok(1), channel_open(1)].concat());
-    assert_eq!(said, [(1, "channel.open-ok".to_owned())]);
+    let frames = broker.receive(&[channel_close_ok(1), channel_open(1)].concat());
+    assert_eq!(frames, [(1, "channel.open-ok".to_owned())]);
 }
 
 #[test]
@@ -404,32 +408,35 @@ fn a_close_sent_before_the_refusal_was_seen_is_answered() {
             method: (60, 70),
         },
     );
-    broker.carry_out(out);
-    let words = "channel.close 404 NOT_FOUND - no previously declared queue [60.70]";
-    assert_eq!(texts(&broker.said()), [words, "channel.close-ok"]);
-    let said = broker.receive(&[channel_close_ok(1), channel_open(1)].concat());
-    assert_eq!(texts(&said), ["channel.open-ok"]);
+    broker.perform(out);
+    let reply_text = "channel.close 404 NOT_FOUND - no previously declared queue [60.70]";
+    assert_eq!(
+        texts(&broker.take_frames()),
+        [reply_text, "channel.close-ok"]
+    );
+    let frames = broker.receive(&[channel_close_ok(1), channel_open(1)].concat());
+    assert_eq!(texts(&frames), ["channel.open-ok"]);
 }
 
 #[test]
 fn frames_after_channel_close_are_ignored_until_close_ok() {
     let mut broker = Broker::open();
-    let behind = [
+    let trailing = [
         publish(1, b"abc", 2),
         publish_method(1, true),
         body(1, b"x"),
     ]
     .concat();
-    let said = broker.receive(&[channel_close(1), behind.clone()].concat());
-    assert_eq!(texts(&said), ["channel.close-ok"]);
+    let frames = broker.receive(&[channel_close(1), trailing.clone()].concat());
+    assert_eq!(texts(&frames), ["channel.close-ok"]);
     assert_eq!(broker.commands.len(), 1);
     // The client has received close-ok, so the same frames are now an error.
-    let said = broker.receive(&behind);
-    let words = "connection.close 504 CHANNEL_ERROR - expected 'channel.open' [60.40]";
-    assert_eq!(texts(&said), [words]);
+    let frames = broker.receive(&trailing);
+    let reply_text = "connection.close 504 CHANNEL_ERROR - expected 'channel.open' [60.40]";
+    assert_eq!(texts(&frames), [reply_text]);
     let mut broker = Broker::open();
-    let said = broker.receive(&[channel_close(1), channel_open(1)].concat());
-    assert_eq!(texts(&said), ["channel.close-ok", "channel.open-ok"]);
+    let frames = broker.receive(&[channel_close(1), channel_open(1)].concat());
+    assert_eq!(texts(&frames), ["channel.close-ok", "channel.open-ok"]);
 }
 
 #[test]
@@ -443,8 +450,8 @@ fn a_hard_refusal_ends_the_connection() {
             method: (60, 10),
         },
     );
-    let words = "connection.close 540 NOT_IMPLEMENTED - prefetch_size!=0 (5) [60.10]";
-    assert_eq!(broker.said(), [(0, words.to_owned())]);
+    let reply_text = "connection.close 540 NOT_IMPLEMENTED - prefetch_size!=0 (5) [60.10]";
+    assert_eq!(broker.take_frames(), [(0, reply_text.to_owned())]);
     assert_eq!(broker.receive(&publish(1, b"abc", 9)), []);
     assert!(broker.commands.is_empty());
     assert!(broker.session.inbound.disconnected().is_none());
@@ -467,7 +474,7 @@ fn channel_max_is_enforced() {
     broker.receive(
         &[
             menzil_amqp::PROTOCOL_HEADER.to_vec(),
-            start_ok(&ALL, "PLAIN", b"\0guest\0guest"),
+            start_ok(&ALL_CAPABILITIES, "PLAIN", b"\0guest\0guest"),
             tune_ok(2, 4096, 0),
             connection_open("/"),
         ]
@@ -475,10 +482,10 @@ fn channel_max_is_enforced() {
     );
     broker.receive(&[channel_open(9), channel_open(100), channel_close(9)].concat());
     assert_eq!(broker.receive(&channel_open(5)).len(), 1);
-    let said = broker.receive(&channel_open(6));
-    let words = "connection.close 530 NOT_ALLOWED - number of channels opened (2) has reached the \
+    let frames = broker.receive(&channel_open(6));
+    let reply_text = "connection.close 530 NOT_ALLOWED - number of channels opened (2) has reached the \
                  negotiated channel_max (2) [0.0]";
-    assert_eq!(texts(&said), [words]);
+    assert_eq!(texts(&frames), [reply_text]);
 }
 
 #[test]
@@ -499,17 +506,17 @@ fn total_size_of_incomplete_messages_is_limited() {
             .concat(),
         );
         let held = broker.session.inbound.assembling_bytes();
-        let said = broker.receive(&body(channel, &[0; 700]));
+        let frames = broker.receive(&body(channel, &[0; 700]));
         if channel < 3 {
-            assert_eq!(said, []);
+            assert_eq!(frames, []);
             continue;
         }
-        let words = format!(
+        let reply_text = format!(
             "connection.close 506 RESOURCE_ERROR - incomplete messages on this connection hold {} \
              bytes, more than configured max size 2500: publish on fewer channels at once [60.40]",
             held + 700
         );
-        assert_eq!(texts(&said), [words]);
+        assert_eq!(texts(&frames), [reply_text]);
     }
 }
 
@@ -522,19 +529,19 @@ fn properties_count_towards_the_incomplete_message_limit() {
         ..SessionConfig::default()
     };
     let mut broker = Broker::running(config);
-    let mut said = Vec::new();
+    let mut frames = Vec::new();
     let mut channels = 0;
-    while said.is_empty() {
+    while frames.is_empty() {
         let before = broker.session.inbound.assembling_bytes();
         assert!((LIST_BYTES * channels..=3 * LIST_BYTES).contains(&before));
         channels += 1;
         let channel = u16::try_from(channels).unwrap();
         broker.receive(&channel_open(channel));
-        said = broker.receive(&long_header(channel, LIST_BYTES, 1));
+        frames = broker.receive(&long_header(channel, LIST_BYTES, 1));
         broker.session.inbound.check_invariants();
     }
     assert_eq!(channels, 3);
-    assert!(texts(&said)[0].starts_with("connection.close 506 RESOURCE_ERROR - incomplete"));
+    assert!(texts(&frames)[0].starts_with("connection.close 506 RESOURCE_ERROR - incomplete"));
     assert_eq!(broker.session.inbound.assembling_bytes(), 0);
 }
 
@@ -599,8 +606,8 @@ fn session_answers_access_request_and_flow_itself() {
 /// As in RabbitMQ, the payload alone may be as large as `frame_max`.
 #[test]
 fn a_frame_may_be_eight_bytes_too_long() {
-    let most = 131_072 - FRAME_OVERHEAD_BYTES;
-    let content = vec![1; most + 8];
+    let max = 131_072 - FRAME_OVERHEAD_BYTES;
+    let content = vec![1; max + 8];
     let mut broker = Broker::open();
     let bytes = [
         publish_method(1, false),

@@ -2,12 +2,12 @@
 #![no_main]
 #![allow(dead_code, reason = "the tests need more of their modules")]
 
+#[path = "../../tests/mqtt/broker.rs"]
+mod broker;
 #[path = "../../tests/mqtt/client.rs"]
 mod client;
 #[path = "../../tests/mqtt/operations.rs"]
 mod operations;
-#[path = "../../tests/mqtt/world.rs"]
-mod world;
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     operations::play(input);

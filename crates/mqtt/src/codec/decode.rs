@@ -113,7 +113,7 @@ fn decode_other<'a>(
     let Some(header) = fixed_header(input)? else {
         return Ok(Decoded::Incomplete(header_bytes_needed(input)));
     };
-    check_first(&header, version, rules)?;
+    check_type_and_flags(&header, version, rules)?;
     check_length(&header, version, rules)?;
     let packet_bytes = header.packet_bytes();
     let Some(body) = input.get(header.header_bytes..packet_bytes) else {
@@ -147,7 +147,7 @@ pub(super) fn check_length(
 /// Checks the packet type, direction and flags. As in mosquitto, a wrong direction is reported
 /// before wrong flags, except for SUBACK and UNSUBACK. MQTT 3.1 uses flags only in PUBLISH (3.1
 /// §2.1).
-fn check_first(header: &FixedHeader, version: Version, rules: &Rules) -> Result<(), Rule> {
+fn check_type_and_flags(header: &FixedHeader, version: Version, rules: &Rules) -> Result<(), Rule> {
     let packet = PacketType::of(header.first).ok_or(Rule::ReservedType)?;
     if packet == PacketType::Auth {
         if !version.is_5() {
@@ -158,17 +158,17 @@ fn check_first(header: &FixedHeader, version: Version, rules: &Rules) -> Result<
         }
     }
     let has_bad_flags = header.first & 0x0F != packet.flags() && version != Version::V3_1;
-    let is_of_peer = match rules.peer {
-        Peer::Client => is_of_client(packet),
-        Peer::Server => is_of_server(packet, version),
+    let is_valid_direction = match rules.peer {
+        Peer::Client => is_sent_by_client(packet),
+        Peer::Server => is_sent_by_server(packet, version),
     };
-    let is_subscribers_ack = matches!(packet, PacketType::SubAck | PacketType::UnsubAck);
+    let is_subscription_ack = matches!(packet, PacketType::SubAck | PacketType::UnsubAck);
     let is_ping = matches!(packet, PacketType::PingReq | PacketType::PingResp);
     if is_ping && header.remaining_bytes > 0 {
         Err(Rule::PingLength)
-    } else if packet == PacketType::Connect && is_of_peer {
+    } else if packet == PacketType::Connect && is_valid_direction {
         Err(Rule::SecondConnect)
-    } else if !(is_of_peer || is_subscribers_ack && has_bad_flags) {
+    } else if !(is_valid_direction || is_subscription_ack && has_bad_flags) {
         Err(Rule::WrongDirection)
     } else if has_bad_flags {
         Err(Rule::ReservedFlags)
@@ -177,7 +177,7 @@ fn check_first(header: &FixedHeader, version: Version, rules: &Rules) -> Result<
     }
 }
 
-fn is_of_client(packet: PacketType) -> bool {
+fn is_sent_by_client(packet: PacketType) -> bool {
     match packet {
         PacketType::ConnAck | PacketType::SubAck | PacketType::UnsubAck | PacketType::PingResp => {
             false
@@ -196,7 +196,7 @@ fn is_of_client(packet: PacketType) -> bool {
     }
 }
 
-fn is_of_server(packet: PacketType, version: Version) -> bool {
+fn is_sent_by_server(packet: PacketType, version: Version) -> bool {
     match packet {
         PacketType::Connect
         | PacketType::Subscribe

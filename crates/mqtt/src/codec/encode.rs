@@ -63,10 +63,10 @@ impl Packet<'_> {
             return Ok(packet_bytes);
         }
         out.truncate(start);
-        let Some(properties) = self.properties().filter(Properties::is_for_people) else {
+        let Some(properties) = self.properties().filter(Properties::has_diagnostics) else {
             return Err(Oversize { packet_bytes });
         };
-        let kept = properties.without_what_is_for_people();
+        let kept = properties.without_diagnostics();
         self.with_properties(kept.as_properties())
             .encode_within(version, packet_bytes_max, out)
     }
@@ -74,13 +74,14 @@ impl Packet<'_> {
     /// Returns the properties of packet types whose diagnostic properties may be omitted.
     fn properties(&self) -> Option<Properties<'_>> {
         match self {
-            Self::ConnAck(of) => Some(of.properties),
-            Self::PubAck(of) | Self::PubRec(of) | Self::PubRel(of) | Self::PubComp(of) => {
-                Some(of.properties)
-            }
-            Self::SubAck(of) | Self::UnsubAck(of) => Some(of.properties),
-            Self::Disconnect(of) => Some(of.properties),
-            Self::Auth(of) => Some(of.properties),
+            Self::ConnAck(inner) => Some(inner.properties),
+            Self::PubAck(inner)
+            | Self::PubRec(inner)
+            | Self::PubRel(inner)
+            | Self::PubComp(inner) => Some(inner.properties),
+            Self::SubAck(inner) | Self::UnsubAck(inner) => Some(inner.properties),
+            Self::Disconnect(inner) => Some(inner.properties),
+            Self::Auth(inner) => Some(inner.properties),
             Self::Publish(_)
             | Self::Subscribe(_)
             | Self::Unsubscribe(_)
@@ -92,13 +93,16 @@ impl Packet<'_> {
     fn with_properties<'a>(&'a self, properties: Properties<'a>) -> Packet<'a> {
         let mut packet: Packet<'a> = self.clone();
         match &mut packet {
-            Packet::ConnAck(of) => of.properties = properties,
-            Packet::PubAck(of) | Packet::PubRec(of) | Packet::PubRel(of) | Packet::PubComp(of) => {
-                of.properties = properties;
+            Packet::ConnAck(inner) => inner.properties = properties,
+            Packet::PubAck(inner)
+            | Packet::PubRec(inner)
+            | Packet::PubRel(inner)
+            | Packet::PubComp(inner) => {
+                inner.properties = properties;
             }
-            Packet::SubAck(of) | Packet::UnsubAck(of) => of.properties = properties,
-            Packet::Disconnect(of) => of.properties = properties,
-            Packet::Auth(of) => of.properties = properties,
+            Packet::SubAck(inner) | Packet::UnsubAck(inner) => inner.properties = properties,
+            Packet::Disconnect(inner) => inner.properties = properties,
+            Packet::Auth(inner) => inner.properties = properties,
             Packet::Publish(_)
             | Packet::Subscribe(_)
             | Packet::Unsubscribe(_)
@@ -110,11 +114,11 @@ impl Packet<'_> {
 }
 
 impl Properties<'_> {
-    fn is_for_people(&self) -> bool {
+    fn has_diagnostics(&self) -> bool {
         self.has(PropertyId::ReasonString) || self.has(PropertyId::UserProperty)
     }
 
-    fn without_what_is_for_people(&self) -> PropertyList {
+    fn without_diagnostics(&self) -> PropertyList {
         let mut kept = PropertyList::default();
         for property in self {
             if !matches!(
@@ -417,8 +421,8 @@ fn put_packet(
     let mut length = Vec::new();
     match u8::try_from(body_bytes) {
         Ok(short) if short < 0x80 => {
-            if let Some(place) = out.get_mut(body - 1) {
-                *place = short;
+            if let Some(target) = out.get_mut(body - 1) {
+                *target = short;
             }
         }
         _ if body_bytes > REMAINING_BYTES_MAX as usize => {

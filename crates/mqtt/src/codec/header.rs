@@ -161,9 +161,9 @@ pub fn fixed_header(input: &[u8]) -> Result<Option<FixedHeader>, Rule> {
 fn long_header(first: u8, rest: &[u8]) -> Result<Option<FixedHeader>, Rule> {
     let (integer, is_minimal) = match integer(rest) {
         Ok(integer) => (integer, true),
-        Err(NoInteger::NotMinimal(value, length)) => ((value, length), false),
-        Err(NoInteger::Truncated) => return Ok(None),
-        Err(NoInteger::TooLong) => return Err(Rule::LengthTooLong),
+        Err(IntegerError::NotMinimal(value, length)) => ((value, length), false),
+        Err(IntegerError::Truncated) => return Ok(None),
+        Err(IntegerError::TooLong) => return Err(Rule::LengthTooLong),
     };
     let (remaining_bytes, length_bytes) = integer;
     Ok(Some(FixedHeader {
@@ -176,7 +176,7 @@ fn long_header(first: u8, rest: &[u8]) -> Result<Option<FixedHeader>, Rule> {
 
 /// An error in decoding a variable byte integer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NoInteger {
+pub(super) enum IntegerError {
     /// The input ends inside the integer.
     Truncated,
     /// The fourth byte is not the last.
@@ -187,27 +187,27 @@ pub(super) enum NoInteger {
 
 /// Decodes a variable byte integer (§1.5.5). Returns its value and encoded size.
 #[inline]
-pub(super) fn integer(bytes: &[u8]) -> Result<(u32, usize), NoInteger> {
+pub(super) fn integer(bytes: &[u8]) -> Result<(u32, usize), IntegerError> {
     match bytes.first() {
         Some(&byte) if byte < 0x80 => Ok((u32::from(byte), 1)),
         _ => long_integer(bytes),
     }
 }
 
-fn long_integer(bytes: &[u8]) -> Result<(u32, usize), NoInteger> {
+fn long_integer(bytes: &[u8]) -> Result<(u32, usize), IntegerError> {
     let mut value = 0;
     for (at, &byte) in bytes.iter().take(4).enumerate() {
         value |= u32::from(byte & 0x7F) << (7 * at);
         if byte & 0x80 == 0 {
             return match byte {
-                0 if at > 0 => Err(NoInteger::NotMinimal(value, at + 1)),
+                0 if at > 0 => Err(IntegerError::NotMinimal(value, at + 1)),
                 _ => Ok((value, at + 1)),
             };
         }
     }
     match bytes.len() {
-        0..4 => Err(NoInteger::Truncated),
-        _ => Err(NoInteger::TooLong),
+        0..4 => Err(IntegerError::Truncated),
+        _ => Err(IntegerError::TooLong),
     }
 }
 
@@ -215,9 +215,9 @@ fn long_integer(bytes: &[u8]) -> Result<(u32, usize), NoInteger> {
 #[inline]
 pub(super) fn read_integer(reader: &mut Reader<'_>) -> Result<u32, Rule> {
     let (value, length) = integer(reader.rest()).map_err(|why| match why {
-        NoInteger::Truncated => Rule::Truncated,
-        NoInteger::TooLong => Rule::IntegerTooLong,
-        NoInteger::NotMinimal(..) => Rule::IntegerNotMinimal,
+        IntegerError::Truncated => Rule::Truncated,
+        IntegerError::TooLong => Rule::IntegerTooLong,
+        IntegerError::NotMinimal(..) => Rule::IntegerNotMinimal,
     })?;
     reader.bytes(length).map_err(|_| Rule::Truncated)?;
     Ok(value)
@@ -233,10 +233,13 @@ mod tests {
         assert_eq!(of(&[0x7F]), Ok((127, 1)));
         assert_eq!(of(&[0x80, 0x01]), Ok((128, 2)));
         assert_eq!(of(&[0xFF, 0xFF, 0xFF, 0x7F]), Ok((REMAINING_BYTES_MAX, 4)));
-        assert_eq!(of(&[0x80, 0x00]), Err(NoInteger::NotMinimal(0, 2)));
-        assert_eq!(of(&[0x80, 0x80]), Err(NoInteger::Truncated));
-        assert_eq!(of(&[0x80, 0x80, 0x80, 0x80]), Err(NoInteger::TooLong));
-        assert_eq!(of(&[0x80, 0x80, 0x80, 0x80, 0x01]), Err(NoInteger::TooLong));
+        assert_eq!(of(&[0x80, 0x00]), Err(IntegerError::NotMinimal(0, 2)));
+        assert_eq!(of(&[0x80, 0x80]), Err(IntegerError::Truncated));
+        assert_eq!(of(&[0x80, 0x80, 0x80, 0x80]), Err(IntegerError::TooLong));
+        assert_eq!(
+            of(&[0x80, 0x80, 0x80, 0x80, 0x01]),
+            Err(IntegerError::TooLong)
+        );
     }
 
     #[test]

@@ -120,12 +120,12 @@ impl<'a> Properties<'a> {
     /// message expiry, which is recomputed, the topic alias, subscription identifiers and the will
     /// delay.
     pub fn write_forwarded(&self, out: &mut Vec<u8>) {
-        if self.seen & STAYS_BEHIND == 0 {
+        if self.seen & NOT_FORWARDED == 0 {
             out.extend_from_slice(self.bytes);
             return;
         }
         for property in self {
-            if property.id().bit() & STAYS_BEHIND == 0 {
+            if property.id().bit() & NOT_FORWARDED == 0 {
                 property.write(out);
             }
         }
@@ -142,7 +142,7 @@ impl<'a> IntoIterator for &Properties<'a> {
 }
 
 /// The properties that [`Properties::write_forwarded`] omits.
-const STAYS_BEHIND: u64 = PropertyId::MessageExpiryInterval.bit()
+const NOT_FORWARDED: u64 = PropertyId::MessageExpiryInterval.bit()
     | PropertyId::TopicAlias.bit()
     | PropertyId::SubscriptionIdentifier.bit()
     | PropertyId::WillDelayInterval.bit();

@@ -10,7 +10,7 @@ use super::decode::{
     Decoded, Rules, check_length, header_bytes_needed, read_field, read_packet_id, read_properties,
     violation,
 };
-use super::header::{FixedHeader, NoInteger, PacketType, fixed_header, integer};
+use super::header::{FixedHeader, IntegerError, PacketType, fixed_header, integer};
 use super::packet::{PacketId, Version};
 use super::property::{Properties, PropertyId};
 use super::topic::TopicName;
@@ -206,9 +206,9 @@ fn head_bytes(
             Ok((bytes, length)) if end + length + bytes as usize <= remaining => {
                 end += length + bytes as usize;
             }
-            Err(NoInteger::Truncated) => return Err(body.len() + 1),
+            Err(IntegerError::Truncated) => return Err(body.len() + 1),
             // `read_publish` rejects the invalid property length.
-            Ok(_) | Err(NoInteger::TooLong | NoInteger::NotMinimal(..)) => return Ok(end),
+            Ok(_) | Err(IntegerError::TooLong | IntegerError::NotMinimal(..)) => return Ok(end),
         }
     }
     if end > body.len() { Err(end) } else { Ok(end) }

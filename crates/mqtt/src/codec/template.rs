@@ -17,7 +17,7 @@ pub struct PublishTemplate {
     bytes: Vec<u8>,
     /// The offset of the packet identifier, if there is one.
     id_at: Option<usize>,
-    payload_bytes_apart: usize,
+    external_payload_bytes: usize,
 }
 
 /// The fields of a PUBLISH that differ between receivers.
@@ -70,11 +70,11 @@ impl PublishTemplate {
     ) -> Result<(), Oversize> {
         self.bytes.clear();
         self.id_at = None;
-        let (inside, apart) = match payload {
+        let (inline_payload, external_bytes) = match payload {
             Payload::Inside(bytes) => (bytes, 0),
             Payload::Apart(count) => (&[][..], count),
         };
-        self.payload_bytes_apart = apart;
+        self.external_payload_bytes = external_bytes;
         let id_at = put_publish_head(
             &mut self.bytes,
             first_byte(false, Qos::AtMostOnce, false),
@@ -83,18 +83,18 @@ impl PublishTemplate {
                 topic: topic.as_bytes(),
                 packet_id: has_packet_id.then(|| PacketId::new(1)).flatten(),
                 properties,
-                payload_bytes: inside.len() + apart,
+                payload_bytes: inline_payload.len() + external_bytes,
             },
         )?;
         self.id_at = has_packet_id.then_some(id_at);
-        self.bytes.extend_from_slice(inside);
+        self.bytes.extend_from_slice(inline_payload);
         Ok(())
     }
 
     /// Bytes of the whole packet, for the receiver's Maximum Packet Size.
     #[inline]
     pub fn packet_bytes(&self) -> usize {
-        self.bytes.len() + self.payload_bytes_apart
+        self.bytes.len() + self.external_payload_bytes
     }
 
     /// Whether deliveries of this template need a packet identifier.
@@ -117,11 +117,11 @@ impl PublishTemplate {
             *first = first_byte(delivery.dup, delivery.qos, delivery.retain);
         }
         if let (Some(id_at), Some(packet_id)) = (self.id_at, delivery.packet_id) {
-            let place = out
+            let target = out
                 .get_mut(start + id_at..)
                 .and_then(|rest| rest.first_chunk_mut());
-            if let Some(place) = place {
-                *place = packet_id.number().to_be_bytes();
+            if let Some(target) = target {
+                *target = packet_id.number().to_be_bytes();
             }
         }
     }

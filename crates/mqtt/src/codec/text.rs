@@ -20,15 +20,15 @@ pub enum TextPolicy {
 #[inline]
 pub(super) fn is_simple(bytes: &[u8]) -> bool {
     let Some(last) = bytes.last_chunk::<8>() else {
-        return oddities(short_word(bytes)) & HIGH == 0;
+        return special_byte_flags(short_word(bytes)) & HIGH_BITS == 0;
     };
-    let mut odd = oddities(u64::from_le_bytes(*last));
+    let mut special = special_byte_flags(u64::from_le_bytes(*last));
     let mut rest = bytes;
-    while let Some((word, behind)) = rest.split_first_chunk::<8>() {
-        odd |= oddities(u64::from_le_bytes(*word));
-        rest = behind;
+    while let Some((word, remainder)) = rest.split_first_chunk::<8>() {
+        special |= special_byte_flags(u64::from_le_bytes(*word));
+        rest = remainder;
     }
-    odd & HIGH == 0
+    special & HIGH_BITS == 0
 }
 
 /// Packs fewer than eight bytes into a word, filling it with repeated bytes or letters.
@@ -37,7 +37,7 @@ fn short_word(bytes: &[u8]) -> u64 {
     if let (Some(first), Some(last)) = (bytes.first_chunk::<4>(), bytes.last_chunk::<4>()) {
         return u64::from(u32::from_le_bytes(*first)) << 32 | u64::from(u32::from_le_bytes(*last));
     }
-    let at = |place: usize| u64::from(bytes.get(place).copied().unwrap_or(b'a'));
+    let at = |target: usize| u64::from(bytes.get(target).copied().unwrap_or(b'a'));
     FILLER << 24 | at(0) << 16 | at(1) << 8 | at(2)
 }
 
@@ -45,7 +45,7 @@ fn short_word(bytes: &[u8]) -> u64 {
 /// 0x7E (the addition reaches 0x80, or the bit was already set), or is `#` (0x23) or `+` (0x2B),
 /// which differ in one bit.
 #[inline]
-fn oddities(word: u64) -> u64 {
+fn special_byte_flags(word: u64) -> u64 {
     let zero_for_wildcards = (word & (0xF7 * ONES)) ^ (0x23 * ONES);
     word | word.wrapping_sub(0x20 * ONES)
         | word.wrapping_add(ONES)
@@ -56,7 +56,7 @@ fn oddities(word: u64) -> u64 {
 pub(super) const TEXT_BYTES_MAX: usize = 65_535;
 
 const ONES: u64 = 0x0101_0101_0101_0101;
-const HIGH: u64 = 0x80 * ONES;
+const HIGH_BITS: u64 = 0x80 * ONES;
 /// A word filled with the letter `a`.
 const FILLER: u64 = 0x61 * ONES;
 
@@ -69,11 +69,11 @@ pub(super) fn check_text(bytes: &[u8], policy: TextPolicy) -> Result<(), Rule> {
     if is_simple(bytes) {
         return Ok(());
     }
-    check_unusual_text(bytes, policy)
+    check_text_slow(bytes, policy)
 }
 
 #[cold]
-pub(super) fn check_unusual_text(bytes: &[u8], policy: TextPolicy) -> Result<(), Rule> {
+pub(super) fn check_text_slow(bytes: &[u8], policy: TextPolicy) -> Result<(), Rule> {
     let text = str::from_utf8(bytes).map_err(|_| Rule::TextIllFormed)?;
     for character in text.chars() {
         if character == '\0' {
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn twin(bytes: &[u8]) -> bool {
+    fn reference_is_simple(bytes: &[u8]) -> bool {
         bytes
             .iter()
             .all(|byte| (0x20..=0x7E).contains(byte) && !b"+#".contains(byte))
@@ -100,7 +100,7 @@ mod tests {
     proptest! {
         #[test]
         fn word_check_matches_the_reference_check(bytes in "[ -~é]{0,40}") {
-            prop_assert_eq!(is_simple(bytes.as_bytes()), twin(bytes.as_bytes()));
+            prop_assert_eq!(is_simple(bytes.as_bytes()), reference_is_simple(bytes.as_bytes()));
         }
     }
 
@@ -109,13 +109,13 @@ mod tests {
         for filler in [b' ', b'x', b'~'] {
             for (length, byte) in (1..20).flat_map(|length| (0..=u8::MAX).map(move |b| (length, b)))
             {
-                for place in 0..length {
+                for target in 0..length {
                     let mut bytes = vec![filler; length];
-                    bytes[place] = byte;
+                    bytes[target] = byte;
                     assert_eq!(
                         is_simple(&bytes),
-                        twin(&bytes),
-                        "{byte} at {place} of {length}"
+                        reference_is_simple(&bytes),
+                        "{byte} at {target} of {length}"
                     );
                 }
             }
@@ -138,7 +138,7 @@ mod tests {
         ] {
             assert_eq!(both(ill), [Some(Rule::TextIllFormed); 2], "{ill:x?}");
         }
-        for odd in [
+        for special in [
             "\u{1}",
             "\u{1F}",
             "\u{7F}",
@@ -148,9 +148,9 @@ mod tests {
             "\u{1FFFE}",
         ] {
             assert_eq!(
-                both(odd.as_bytes()),
+                both(special.as_bytes()),
                 [Some(Rule::TextNotPlain), None],
-                "{odd:?}"
+                "{special:?}"
             );
         }
     }

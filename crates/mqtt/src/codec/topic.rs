@@ -1,6 +1,6 @@
 //! Topic names and topic filters (§4.7, §4.8.2). Levels are separated by `/` and may be empty.
 
-use super::text::{TEXT_BYTES_MAX, TextPolicy, check_text, check_unusual_text, is_simple};
+use super::text::{TEXT_BYTES_MAX, TextPolicy, check_text, check_text_slow, is_simple};
 use super::violation::Rule;
 
 /// The topic a message was published to: at least one character, no wildcard (MQTT-4.7.3-1,
@@ -20,7 +20,7 @@ impl<'a> TopicName<'a> {
     #[inline]
     pub fn parse(bytes: &'a [u8], policy: TextPolicy, levels_max: u16) -> Result<Self, Rule> {
         if !is_simple(bytes) {
-            check_unusual_text(bytes, policy)?;
+            check_text_slow(bytes, policy)?;
             if bytes.iter().any(|byte| is_wildcard(*byte)) {
                 return Err(Rule::TopicWildcard);
             }
@@ -59,7 +59,7 @@ pub struct TopicFilter<'a> {
 }
 
 /// The prefix of a shared subscription (§4.8.2).
-const SHARED: &[u8] = b"$share/";
+const SHARED_PREFIX: &[u8] = b"$share/";
 
 impl<'a> TopicFilter<'a> {
     /// Validates a topic filter.
@@ -98,7 +98,7 @@ impl<'a> TopicFilter<'a> {
     #[inline]
     pub fn group(&self) -> Option<&'a [u8]> {
         self.whole
-            .get(SHARED.len()..self.prefix_bytes.checked_sub(1)?)
+            .get(SHARED_PREFIX.len()..self.prefix_bytes.checked_sub(1)?)
     }
 
     /// Returns the filter without any `$share/GROUP/` prefix, for matching topic names.
@@ -115,7 +115,7 @@ impl<'a> TopicFilter<'a> {
 
 /// Returns the length of the `$share/GROUP/` prefix, or 0 if the filter is not shared.
 fn shared_prefix(whole: &[u8]) -> Result<usize, Rule> {
-    let Some(rest) = whole.strip_prefix(SHARED) else {
+    let Some(rest) = whole.strip_prefix(SHARED_PREFIX) else {
         return Ok(0);
     };
     let group_bytes = rest.iter().position(|byte| *byte == b'/');
@@ -127,14 +127,14 @@ fn shared_prefix(whole: &[u8]) -> Result<usize, Rule> {
     if filter.len() <= 1 {
         return Err(Rule::SharedWithoutFilter);
     }
-    Ok(SHARED.len() + group_bytes + 1)
+    Ok(SHARED_PREFIX.len() + group_bytes + 1)
 }
 
 fn check_wildcards(filter: &[u8]) -> Result<(), Rule> {
     let mut has_ended = false;
     for level in filter.split(|byte| *byte == b'/') {
-        let is_odd = level.len() > 1 && level.iter().any(|byte| is_wildcard(*byte));
-        if has_ended || is_odd {
+        let is_partial_wildcard = level.len() > 1 && level.iter().any(|byte| is_wildcard(*byte));
+        if has_ended || is_partial_wildcard {
             return Err(Rule::FilterWildcard);
         }
         has_ended = level == b"#";
@@ -150,8 +150,8 @@ fn is_wildcard(byte: u8) -> bool {
 /// Whether the topic exceeds `levels_max`. Topics too short to do so are not scanned.
 #[inline]
 fn has_too_many_levels(bytes: &[u8], levels_max: u16) -> bool {
-    let most = usize::from(levels_max);
-    bytes.len() >= most && bytes.split(|byte| *byte == b'/').count() > most
+    let max = usize::from(levels_max);
+    bytes.len() >= max && bytes.split(|byte| *byte == b'/').count() > max
 }
 
 /// Whether this is the state topic of a mosquitto bridge: `$SYS/broker/connection/ID/state`.

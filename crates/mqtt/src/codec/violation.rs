@@ -106,7 +106,7 @@ impl Rule {
     /// Returns the error message, the reason code, and the clauses in 5.0 and 3.1.1 (empty if there
     /// is none). Where 5.0 allows several codes, the choice follows mosquitto.
     #[rustfmt::skip]
-    fn about(self) -> (&'static str, ReasonCode, &'static str, &'static str) {
+    fn details(self) -> (&'static str, ReasonCode, &'static str, &'static str) {
         use ReasonCode::{MalformedPacket as MALFORMED, ProtocolError as PROTOCOL};
         match self {
             Self::NotConnect =>
@@ -223,13 +223,13 @@ impl Violation {
             | (Rule::PropertyMisplaced(_), Some(PacketType::Subscribe | PacketType::Unsubscribe)) => {
                 ReasonCode::MalformedPacket
             }
-            (rule, _) => rule.about().1,
+            (rule, _) => rule.details().1,
         }
     }
 
     /// Returns the violated clause in the connection's protocol version.
     pub fn clause(&self) -> &'static str {
-        let (_, _, in_5, before) = self.rule.about();
+        let (_, _, in_5, before) = self.rule.details();
         match self.version {
             Some(Version::V3_1 | Version::V3_1_1) if !before.is_empty() => before,
             _ if in_5.is_empty() => before,
@@ -241,19 +241,19 @@ impl Violation {
     /// optional. False if the peer is not using MQTT or has itself sent DISCONNECT. Before 5.0, a
     /// server cannot send DISCONNECT at all.
     pub fn wants_answer(&self) -> bool {
-        let is_no_mqtt = matches!(
+        let is_not_mqtt = matches!(
             self.rule,
             Rule::NotConnect | Rule::ProtocolName | Rule::PingLength
         );
-        let is_goodbye = matches!(self.rule, Rule::ReasonUnknown(_))
+        let is_disconnect = matches!(self.rule, Rule::ReasonUnknown(_))
             && self.packet == Some(PacketType::Disconnect);
-        !is_no_mqtt && !is_goodbye
+        !is_not_mqtt && !is_disconnect
     }
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (text, ..) = self.rule.about();
+        let (text, ..) = self.rule.details();
         if let Some(packet) = self.packet {
             write!(out, "{}: ", packet.name())?;
         }

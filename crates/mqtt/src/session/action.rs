@@ -41,13 +41,13 @@ pub trait Sink {
 
     /// Whether [`Sink::may_publish`] (write access to a topic) or [`Sink::may_subscribe`] (read
     /// access to a filter) can answer without waiting. Called only after
-    /// [`super::Inbound::ask_ahead`].
+    /// [`super::Inbound::enable_permission_precheck`].
     fn can_answer(&mut self, _right: Right, _text: &[u8]) -> bool {
         true
     }
 
     /// Returns the client's topic permissions, or `None` if it is unrestricted. Called when the
-    /// connection is accepted, and by [`super::Inbound::rights_changed`].
+    /// connection is accepted, and by [`super::Inbound::permissions_changed`].
     fn rights(&mut self) -> Option<Arc<TopicRights>> {
         None
     }

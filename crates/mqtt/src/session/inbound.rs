@@ -5,21 +5,21 @@
 //! memory is bounded by one packet and its topic aliases.
 //!
 //! ```text
-//!  Connect ─> Authenticating* ⇄ Challenged      Running ⇄ Renewing*
+//!  Connect ─> Authenticating* ⇄ Challenged      Running ⇄ Reauthenticating*
 //!     │             │   └──────────│──────────────┤ AUTH
 //!     └─────────────┴──────────────┴─> Ended <────┘ DISCONNECT, fault, operator
 //!  * paused: input waits until the driver has answered
 //! ```
 
-mod ahead;
 mod alias;
 mod assembly;
 mod auth;
+mod close;
 mod connect;
-mod end;
-mod gate;
 mod packet;
+mod precheck;
 mod publish;
+mod resource_alarm;
 mod throttle;
 
 use std::sync::Arc;
@@ -32,8 +32,8 @@ use menzil_model::{ConnectionId, Name};
 use self::alias::TopicAliases;
 use self::assembly::Assembly;
 use self::auth::Authentication;
-use self::connect::Draft;
-use self::gate::Gate;
+use self::connect::PendingConnect;
+use self::resource_alarm::AlarmState;
 use self::throttle::Throttle;
 use super::action::{CloseReason, Sink};
 use super::config::MqttConfig;
@@ -47,7 +47,7 @@ pub struct Inbound {
     connection: ConnectionId,
     phase: Phase,
     /// Buffered input: an incomplete packet, or bytes received while processing is paused.
-    kept: Vec<u8>,
+    buffered: Vec<u8>,
     /// The buffer length needed before decoding can progress.
     needed: usize,
     /// The protocol version; [`Version::V3_1_1`] until CONNECT is decoded.
@@ -62,7 +62,7 @@ pub struct Inbound {
     /// Whether the session expiry is above 0, which allows DISCONNECT to set a non-zero expiry.
     has_expiry: bool,
     /// The parameters of CONNECT, stored until authentication completes.
-    draft: Option<Box<Draft>>,
+    pending_connect: Option<Box<PendingConnect>>,
     authentication: Option<Box<Authentication>>,
     aliases: TopicAliases,
     /// A PUBLISH whose payload is partially received.
@@ -74,17 +74,17 @@ pub struct Inbound {
     /// The last value of [`Sink::answered`]: the number of those messages that are complete.
     answered: u64,
     /// The keep alive timeout, which is 1.5 times the interval; 0 disables it.
-    silence_ms: u64,
+    keep_alive_timeout_ms: u64,
     now_ms: u64,
-    last_heard_ms: u64,
-    is_held: bool,
-    asking: ahead::Asking,
-    gate: Gate,
+    last_received_ms: u64,
+    is_read_paused: bool,
+    precheck: precheck::Precheck,
+    alarm: AlarmState,
     throttle: Option<Box<Throttle>>,
     /// The deadline for completing authentication, after which the socket is closed.
-    patience_until_ms: Option<u64>,
+    connect_deadline_ms: Option<u64>,
     /// Whether the core has registered this connection.
-    is_in_core: bool,
+    is_registered: bool,
     traffic: Traffic,
 }
 
@@ -100,7 +100,7 @@ enum Phase {
     /// The client is connected.
     Running,
     /// Waiting for the driver to check a re-authentication.
-    Renewing,
+    Reauthenticating,
     /// The driver was told to close the socket.
     Ended,
 }
@@ -116,12 +116,12 @@ impl Inbound {
             has_auth: false,
         };
         Self {
-            patience_until_ms: Some(now_ms + config.connect_ms),
+            connect_deadline_ms: Some(now_ms + config.connect_ms),
             throttle: Throttle::of(&config),
             config,
             connection,
             phase: Phase::Connect,
-            kept: Vec::new(),
+            buffered: Vec::new(),
             needed: 0,
             version: Version::V3_1_1,
             rules,
@@ -130,20 +130,20 @@ impl Inbound {
             peer_packet_bytes_max: u32::MAX,
             has_expiry: false,
             implied_options: Options(0),
-            draft: None,
+            pending_connect: None,
             authentication: None,
             aliases: TopicAliases::default(),
             assembly: None,
             scratch: Vec::new(),
             published: 0,
             answered: 0,
-            silence_ms: 0,
+            keep_alive_timeout_ms: 0,
             now_ms,
-            last_heard_ms: now_ms,
-            is_held: false,
-            asking: ahead::Asking::No,
-            gate: Gate::Open,
-            is_in_core: false,
+            last_received_ms: now_ms,
+            is_read_paused: false,
+            precheck: precheck::Precheck::Disabled,
+            alarm: AlarmState::Clear,
+            is_registered: false,
             traffic: Traffic::default(),
         }
     }
@@ -160,40 +160,40 @@ impl Inbound {
     ) {
         self.now_ms = now_ms;
         if !bytes.is_empty() {
-            self.last_heard_ms = now_ms;
+            self.last_received_ms = now_ms;
         }
         self.traffic.bytes += bytes.len() as u64;
         let mut rest = bytes;
-        let mut kept = std::mem::take(&mut self.kept);
-        while !kept.is_empty() {
-            let used = self.consume(&kept, entropy, out);
-            kept.drain(..used);
-            if kept.is_empty() || !self.wants_bytes() {
+        let mut buffered = std::mem::take(&mut self.buffered);
+        while !buffered.is_empty() {
+            let used = self.consume(&buffered, entropy, out);
+            buffered.drain(..used);
+            if buffered.is_empty() || !self.wants_bytes() {
                 break;
             }
             // The buffer starts with an incomplete packet: complete it and retry.
-            let lacking = self.needed.saturating_sub(kept.len());
-            let (taken, left) = rest.split_at_checked(lacking).unwrap_or((rest, &[]));
+            let missing = self.needed.saturating_sub(buffered.len());
+            let (taken, left) = rest.split_at_checked(missing).unwrap_or((rest, &[]));
             if taken.is_empty() {
                 break;
             }
-            kept.extend_from_slice(taken);
+            buffered.extend_from_slice(taken);
             rest = left;
         }
-        if kept.is_empty() && !rest.is_empty() {
+        if buffered.is_empty() && !rest.is_empty() {
             let used = self.consume(rest, entropy, out);
             rest = rest.get(used..).unwrap_or_default();
         }
         if self.phase == Phase::Ended {
             return;
         }
-        kept.extend_from_slice(rest);
+        buffered.extend_from_slice(rest);
         if self.is_blocked() {
-            kept.shrink_to_fit();
+            buffered.shrink_to_fit();
         }
-        self.kept = kept;
-        if self.is_paused() && self.kept.len() > AHEAD_BYTES_MAX {
-            self.end(CloseReason::Ahead, None, out);
+        self.buffered = buffered;
+        if self.is_paused() && self.buffered.len() > PAUSED_INPUT_BYTES_MAX {
+            self.close_socket(CloseReason::Ahead, None, out);
         }
     }
 
@@ -210,25 +210,27 @@ impl Inbound {
             if let Some(throttle) = &mut self.throttle {
                 let next = rest.first().copied().and_then(PacketType::of);
                 is_publish = self.assembly.is_none() && next == Some(PacketType::Publish);
-                if throttle.holds(self.now_ms, is_publish) {
+                if throttle.must_wait(self.now_ms, is_publish) {
                     break;
                 }
             }
-            if self.asking != ahead::Asking::No && self.must_wait(rest, out) {
+            if self.precheck != precheck::Precheck::Disabled && self.must_wait(rest, out) {
                 break;
             }
             let length = match self.phase {
-                Phase::Authenticating | Phase::Renewing => break,
+                Phase::Authenticating | Phase::Reauthenticating => break,
                 Phase::Ended => return input.len(),
                 Phase::Connect => self.first_packet(rest, entropy, out),
                 Phase::Challenged | Phase::Running if self.assembly.is_some() => {
                     self.payload(rest, out)
                 }
-                Phase::Running if self.gate != Gate::Open => self.packet_at_gate(rest, out),
+                Phase::Running if self.alarm != AlarmState::Clear => {
+                    self.packet_during_alarm(rest, out)
+                }
                 Phase::Challenged | Phase::Running => self.packet(rest, out),
             };
             let length = length.unwrap_or_else(|fault| {
-                self.violated(fault, out);
+                self.close_with_error(fault, out);
                 rest.len()
             });
             if length == 0 {
@@ -246,16 +248,16 @@ impl Inbound {
     /// notified the client.
     pub fn session_ended(&mut self, reason: EndReason, out: &mut dyn Sink) {
         if self.phase != Phase::Ended {
-            self.is_in_core = false;
-            self.end(CloseReason::Ended(reason), None, out);
+            self.is_registered = false;
+            self.close_socket(CloseReason::Ended(reason), None, out);
         }
     }
 
     /// Handles the loss of the socket. Returns the request that notifies the core, if needed.
     #[must_use]
     pub fn disconnected(&mut self) -> Option<SessionRequest> {
-        self.forget();
-        std::mem::take(&mut self.is_in_core).then_some(SessionRequest::Leave {
+        self.clear_state();
+        std::mem::take(&mut self.is_registered).then_some(SessionRequest::Leave {
             with_will: true,
             expiry: None,
         })
@@ -267,39 +269,42 @@ impl Inbound {
     }
 
     /// Records whether the driver has stopped reading, which suspends the keep alive timeout.
-    pub fn hold(&mut self, now_ms: u64, is_held: bool) {
+    pub fn hold(&mut self, now_ms: u64, is_read_paused: bool) {
         self.now_ms = now_ms;
-        self.last_heard_ms = now_ms;
-        self.is_held = is_held;
+        self.last_received_ms = now_ms;
+        self.is_read_paused = is_read_paused;
     }
 
     /// Returns the time at which to call [`Inbound::timeout`].
     pub fn deadline(&self) -> Option<u64> {
-        match (self.patience_until_ms, self.silence_until_ms()) {
-            (Some(patience), Some(silence)) => Some(patience.min(silence)),
-            (patience, silence) => patience.or(silence),
+        match (self.connect_deadline_ms, self.keep_alive_deadline_ms()) {
+            (Some(connect_deadline), Some(idle_deadline)) => {
+                Some(connect_deadline.min(idle_deadline))
+            }
+            (connect_deadline, idle_deadline) => connect_deadline.or(idle_deadline),
         }
     }
 
     /// Returns the time at which the keep alive timeout expires (MQTT-3.1.2-22).
-    fn silence_until_ms(&self) -> Option<u64> {
-        let counts = self.silence_ms > 0 && !self.is_held && self.phase == Phase::Running;
-        counts.then_some(self.last_heard_ms + self.silence_ms)
+    fn keep_alive_deadline_ms(&self) -> Option<u64> {
+        let is_enabled =
+            self.keep_alive_timeout_ms > 0 && !self.is_read_paused && self.phase == Phase::Running;
+        is_enabled.then_some(self.last_received_ms + self.keep_alive_timeout_ms)
     }
 
     /// Closes the connection if a deadline has passed.
     pub fn timeout(&mut self, now_ms: u64, out: &mut dyn Sink) {
         self.now_ms = now_ms;
-        if self.kept.is_empty() {
+        if self.buffered.is_empty() {
             // An idle connection keeps no buffer.
-            self.kept = Vec::new();
+            self.buffered = Vec::new();
             self.scratch = Vec::new();
         }
         let is_past = |until: Option<u64>| until.is_some_and(|until| now_ms >= until);
-        if is_past(self.patience_until_ms) {
-            self.end(CloseReason::ConnectTimeout, None, out);
-        } else if is_past(self.silence_until_ms()) {
-            self.keep_alive_is_over(out);
+        if is_past(self.connect_deadline_ms) {
+            self.close_socket(CloseReason::ConnectTimeout, None, out);
+        } else if is_past(self.keep_alive_deadline_ms()) {
+            self.close_on_keep_alive_timeout(out);
         }
     }
 
@@ -307,13 +312,13 @@ impl Inbound {
     /// resource alarm or a reply from the driver.
     pub fn wants_bytes(&self) -> bool {
         !self.is_paused()
-            && self.asking != ahead::Asking::Waits
+            && self.precheck != precheck::Precheck::Waiting
             && !self.is_blocked()
             && self.throttled_until_ms().is_none()
     }
 
     fn is_paused(&self) -> bool {
-        matches!(self.phase, Phase::Authenticating | Phase::Renewing)
+        matches!(self.phase, Phase::Authenticating | Phase::Reauthenticating)
     }
 
     /// Returns the protocol version, or `None` before CONNECT.
@@ -333,7 +338,7 @@ impl Inbound {
 
     /// Returns the effective keep alive of an accepted client; 0 means disabled.
     pub fn keep_alive_seconds(&self) -> u64 {
-        self.silence_ms / 1500
+        self.keep_alive_timeout_ms / 1500
     }
 
     /// Returns the connection's identifier.
@@ -343,8 +348,11 @@ impl Inbound {
 
     /// Returns the memory used by a partially received packet.
     pub fn assembling_bytes(&self) -> u64 {
-        let assembly = self.assembly.as_ref().map_or(0, |held| held.held_bytes());
-        self.kept.len() as u64 + assembly
+        let assembly = self
+            .assembly
+            .as_ref()
+            .map_or(0, |assembly| assembly.memory_bytes());
+        self.buffered.len() as u64 + assembly
     }
 
     /// Checks internal invariants, for tests and the simulation.
@@ -353,18 +361,23 @@ impl Inbound {
     /// If a buffer or flag is inconsistent with the connection's state.
     pub fn check_invariants(&self) {
         let is_over = self.phase == Phase::Ended;
-        assert!(!is_over || self.kept.is_empty() && self.assembly.is_none());
+        assert!(!is_over || self.buffered.is_empty() && self.assembly.is_none());
         assert!(
-            !is_over || !self.is_in_core,
+            !is_over || !self.is_registered,
             "the core was not notified of the close"
         );
-        let most = self.rules.packet_bytes_max as usize;
-        assert!(self.kept.len() <= most.max(AHEAD_BYTES_MAX));
-        let waits = matches!(self.phase, Phase::Authenticating | Phase::Challenged);
-        assert_eq!(waits, self.draft.is_some(), "{:?}", self.phase);
+        let max = self.rules.packet_bytes_max as usize;
+        assert!(self.buffered.len() <= max.max(PAUSED_INPUT_BYTES_MAX));
+        let is_authenticating = matches!(self.phase, Phase::Authenticating | Phase::Challenged);
+        assert_eq!(
+            is_authenticating,
+            self.pending_connect.is_some(),
+            "{:?}",
+            self.phase
+        );
         assert!(self.aliases.len() <= usize::from(self.config.topic_alias_max) + 1);
     }
 }
 
 /// The limit on input buffered while authenticating; more than clients send before CONNACK.
-const AHEAD_BYTES_MAX: usize = 256 << 10;
+const PAUSED_INPUT_BYTES_MAX: usize = 256 << 10;

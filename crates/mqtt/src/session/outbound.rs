@@ -9,8 +9,8 @@
 //! holds deliveries and PUBREL (MQTT-4.6.0-4).
 
 mod aliases;
-mod answer;
 mod reasons;
+mod response;
 mod template;
 
 use std::collections::VecDeque;
@@ -24,7 +24,7 @@ use menzil_model::ConnectionId;
 use menzil_model::wire::Writer;
 
 use self::aliases::Aliases;
-use self::answer::Answer;
+use self::response::Response;
 use self::template::Template;
 use super::action::{Accepted, Outgoing};
 use super::config::Denied;
@@ -42,14 +42,14 @@ pub struct Outbound {
     packet_bytes_max: u32,
     refused_before_5: Denied,
     /// Whether negative acknowledgements include a reason string.
-    explains: bool,
+    sends_reason_strings: bool,
     optional_codes: bool,
-    stage: Stage,
+    phase: Phase,
     committed: u64,
-    answers: VecDeque<(u64, Answer)>,
+    responses: VecDeque<(u64, Response)>,
     /// The highest journal index that a response has waited for.
-    answers_after: u64,
-    copies: VecDeque<(u64, Held)>,
+    responses_after: u64,
+    deliveries: VecDeque<(u64, PendingDelivery)>,
     /// The cached header of the last delivery.
     template: Option<Box<Template>>,
     aliases: Option<Box<Aliases>>,
@@ -66,20 +66,20 @@ pub struct Outbound {
 
 /// The state of the outbound half.
 #[derive(Debug)]
-enum Stage {
+enum Phase {
     /// The client has not been accepted yet.
-    Before,
+    Connecting,
     /// The client is accepted, and CONNACK waits for the core to open the session.
     Accepted(Box<Accepted>),
     /// CONNACK has been encoded.
     Open,
     /// The final packet has been encoded.
-    Over,
+    Closed,
 }
 
 /// A delivery, or an entry that is ordered with the deliveries.
 #[derive(Debug)]
-enum Held {
+enum PendingDelivery {
     Copy(OwnedCopy),
     Release {
         packet_id: u16,
@@ -98,13 +98,13 @@ impl Outbound {
             version: Version::V3_1_1,
             packet_bytes_max: u32::MAX,
             refused_before_5: Denied::default(),
-            explains: false,
+            sends_reason_strings: false,
             optional_codes: true,
-            stage: Stage::Before,
+            phase: Phase::Connecting,
             committed: 0,
-            answers: VecDeque::new(),
-            answers_after: 0,
-            copies: VecDeque::new(),
+            responses: VecDeque::new(),
+            responses_after: 0,
+            deliveries: VecDeque::new(),
             template: None,
             aliases: None,
             rights: None,
@@ -133,7 +133,7 @@ impl Outbound {
     fn output(&mut self, to: ConnectionId, after: u64, output: SessionOutput) {
         match output {
             SessionOutput::Opened { session_present } => {
-                self.answer(after, Answer::Opened { session_present });
+                self.response(after, Response::Opened { session_present });
             }
             SessionOutput::Copy(copy) => self.deliver_copy(&copy.borrowed(to, after)),
             SessionOutput::Published {
@@ -157,17 +157,17 @@ impl Outbound {
                 packet_id,
                 is_known,
             } => {
-                let answer = Answer::Completed {
+                let response = Response::Completed {
                     packet_id,
                     is_known: is_known || !self.optional_codes,
                 };
-                self.answer(after, answer);
+                self.response(after, response);
             }
             SessionOutput::Subscribed { packet_id, codes } => {
-                self.answer(after, Answer::Subscribed { packet_id, codes });
-                if !self.answers.is_empty() {
-                    self.copies
-                        .push_back((self.answers_after, Held::Subscribed));
+                self.response(after, Response::Subscribed { packet_id, codes });
+                if !self.responses.is_empty() {
+                    self.deliveries
+                        .push_back((self.responses_after, PendingDelivery::Subscribed));
                 }
             }
             SessionOutput::Unsubscribed {
@@ -182,11 +182,11 @@ impl Outbound {
                     }
                 };
                 let codes = were_there.into_iter().map(|was| code(was).number());
-                let answer = Answer::Unsubscribed {
+                let response = Response::Unsubscribed {
                     packet_id,
                     codes: codes.collect(),
                 };
-                self.answer(after, answer);
+                self.response(after, response);
             }
             SessionOutput::Ended(reason) => self.ended(reason),
         }
@@ -195,34 +195,34 @@ impl Outbound {
     /// Encodes a delivery immediately if it may be sent now; otherwise buffers it.
     #[inline]
     pub fn deliver_copy(&mut self, copy: &Copy<'_>) {
-        if copy.after <= self.committed && self.copies.is_empty() && self.is_open() {
-            self.write_copy(copy);
-        } else if self.is_mute() {
+        if copy.after <= self.committed && self.deliveries.is_empty() && self.is_open() {
+            self.write_delivery(copy);
+        } else if self.is_closed_or_failed() {
             self.credit += copy.credit_bytes();
         } else {
-            self.copies
-                .push_back((copy.after, Held::Copy(copy.to_owned())));
+            self.deliveries
+                .push_back((copy.after, PendingDelivery::Copy(copy.to_owned())));
         }
     }
 
     fn release_packet(&mut self, after: u64, packet_id: u16, is_known: bool) {
-        if self.is_mute() {
+        if self.is_closed_or_failed() {
             return;
         }
-        let held = Held::Release {
+        let pending = PendingDelivery::Release {
             packet_id,
             is_known,
         };
-        self.copies.push_back((after, held));
-        self.release_copies();
+        self.deliveries.push_back((after, pending));
+        self.release_deliveries();
     }
 
     /// Sends PUBACK or PUBREC once journal index `after` is committed.
     #[inline]
     fn published(&mut self, after: u64, packet_id: u16, qos: u8, reason: ReasonCode) {
-        self.answer(
+        self.response(
             after,
-            Answer::Published {
+            Response::Published {
                 packet_id,
                 qos,
                 reason,
@@ -231,22 +231,22 @@ impl Outbound {
     }
 
     #[inline]
-    fn answer(&mut self, after: u64, answer: Answer) {
-        if self.is_mute() {
+    fn response(&mut self, after: u64, response: Response) {
+        if self.is_closed_or_failed() {
             return;
         }
-        if after <= self.committed && self.answers.is_empty() && self.is_open() {
-            self.write_answer(&answer);
+        if after <= self.committed && self.responses.is_empty() && self.is_open() {
+            self.write_response(&response);
         } else {
-            self.answers_after = self.answers_after.max(after);
-            self.answers.push_back((after, answer));
-            self.release_answers();
+            self.responses_after = self.responses_after.max(after);
+            self.responses.push_back((after, response));
+            self.release_responses();
         }
     }
 
     /// Sends output that originates in the protocol session.
     pub fn send(&mut self, outgoing: Outgoing) {
-        if self.is_mute() && !matches!(outgoing, Outgoing::Last(_)) {
+        if self.is_closed_or_failed() && !matches!(outgoing, Outgoing::Last(_)) {
             return;
         }
         match outgoing {
@@ -254,11 +254,11 @@ impl Outbound {
                 self.version = accepted.version;
                 self.packet_bytes_max = accepted.packet_bytes_max;
                 self.refused_before_5 = accepted.refused_before_5;
-                self.explains = accepted.explains;
+                self.sends_reason_strings = accepted.explains;
                 self.optional_codes = accepted.optional_codes;
                 self.aliases = (accepted.topic_alias_max > 0)
                     .then(|| Box::new(Aliases::new(accepted.topic_alias_max)));
-                self.stage = Stage::Accepted(accepted);
+                self.phase = Phase::Accepted(accepted);
             }
             Outgoing::Refused {
                 packet_id,
@@ -270,25 +270,26 @@ impl Outbound {
             Outgoing::Packet(packet) => self.packet(&packet),
             Outgoing::Last(packet) => {
                 // No packet may precede CONNACK (MQTT-3.2.0-1).
-                if matches!(self.stage, Stage::Before | Stage::Open) {
-                    self.write_last(&packet);
+                if matches!(self.phase, Phase::Connecting | Phase::Open) {
+                    self.write_final(&packet);
                 }
                 self.failure = None;
-                self.fall_silent();
+                self.finish_close();
             }
         }
     }
 
-    fn write_last(&mut self, packet: &[u8]) {
-        self.reasons.count_last(packet);
+    fn write_final(&mut self, packet: &[u8]) {
+        self.reasons.count_final(packet);
         self.traffic.packets += 1;
         self.outbox.write(|out| out.put(packet));
     }
 
     /// Sends a packet ahead of all pending output except CONNACK.
     fn packet(&mut self, packet: &[u8]) {
-        if let Stage::Accepted(_) = self.stage {
-            self.answers.push_back((0, Answer::Packet(packet.to_vec())));
+        if let Phase::Accepted(_) = self.phase {
+            self.responses
+                .push_back((0, Response::Packet(packet.to_vec())));
         } else {
             self.traffic.packets += 1;
             self.outbox.write(|out| out.put(packet));
@@ -297,11 +298,14 @@ impl Outbound {
 
     /// Sends the final packet after the core has ended the connection.
     fn ended(&mut self, reason: EndReason) {
-        if matches!(self.stage, Stage::Over) {
+        if matches!(self.phase, Phase::Closed) {
             return;
         }
         if reason == EndReason::NoRoom {
-            self.write_last(&answer::no_room(self.version, self.packet_bytes_max));
+            self.write_final(&response::conn_ack_disk_full(
+                self.version,
+                self.packet_bytes_max,
+            ));
         } else if self.version.is_5() && self.is_open() {
             let reason = match reason {
                 EndReason::TakenOver => ReasonCode::SessionTakenOver,
@@ -323,23 +327,23 @@ impl Outbound {
                 let _ = disconnect.encode(Version::V5, out);
             });
         }
-        self.fall_silent();
+        self.finish_close();
     }
 
     /// Releases the output that was waiting for the journal to commit up to `index`.
     pub fn committed(&mut self, index: u64) {
         if index > self.committed {
             self.committed = index;
-            self.release_answers();
-            self.release_copies();
+            self.release_responses();
+            self.release_deliveries();
         }
     }
 
     /// Returns the lowest journal index that pending output is waiting for.
     pub fn waits_for(&self) -> Option<u64> {
-        let answer = self.answers.front().map(|(after, _)| *after);
-        let copy = self.copies.front().map(|(after, _)| *after);
-        [answer, copy]
+        let response = self.responses.front().map(|(after, _)| *after);
+        let copy = self.deliveries.front().map(|(after, _)| *after);
+        [response, copy]
             .into_iter()
             .flatten()
             .filter(|after| *after > self.committed)
@@ -348,8 +352,8 @@ impl Outbound {
 
     /// Encodes the output that is ready. Call this before [`Outbound::hand_over`].
     pub fn flush(&mut self) {
-        self.release_answers();
-        self.release_copies();
+        self.release_responses();
+        self.release_deliveries();
     }
 
     /// Moves pending bytes into `sending` if its previous contents have been sent. The caller
@@ -412,13 +416,19 @@ impl Outbound {
 
     /// Frees the buffers of an idle connection. Call this periodically, for example with
     /// [`super::Inbound::timeout`].
-    pub fn rest(&mut self) {
+    pub fn shrink_buffers(&mut self) {
         if self.outbox.pending_bytes() == 0 {
             self.outbox.shrink();
             self.template = None;
         }
-        self.answers.shrink_to_fit();
-        self.copies.shrink_to_fit();
+        self.responses.shrink_to_fit();
+        self.deliveries.shrink_to_fit();
+    }
+
+    #[deprecated(note = "use `shrink_buffers`")]
+    #[doc(hidden)]
+    pub fn rest(&mut self) {
+        self.shrink_buffers();
     }
 
     /// Returns the error if the connection cannot continue. The driver must then call
@@ -433,69 +443,72 @@ impl Outbound {
     /// If output is still buffered although it is ready, or after the final packet.
     pub fn check_invariants(&self) {
         self.outbox.check_invariants();
-        let is_due = |after: Option<u64>| after.is_some_and(|after| after <= self.committed);
+        let is_ready = |after: Option<u64>| after.is_some_and(|after| after <= self.committed);
         if self.is_open() && self.failure.is_none() {
-            let answer = self.answers.front().map(|(after, _)| *after);
-            let copy = self.copies.front().map(|(after, _)| *after);
-            assert!(!is_due(answer), "a response is ready but still buffered");
-            assert!(!is_due(copy), "a delivery is ready but still buffered");
+            let response = self.responses.front().map(|(after, _)| *after);
+            let copy = self.deliveries.front().map(|(after, _)| *after);
+            assert!(
+                !is_ready(response),
+                "a response is ready but still buffered"
+            );
+            assert!(!is_ready(copy), "a delivery is ready but still buffered");
         }
-        let is_empty = self.answers.is_empty() && self.copies.is_empty();
-        let is_over = matches!(self.stage, Stage::Over);
+        let is_empty = self.responses.is_empty() && self.deliveries.is_empty();
+        let is_closed = matches!(self.phase, Phase::Closed);
         assert!(
-            !is_over || is_empty,
+            !is_closed || is_empty,
             "output is pending after the final packet"
         );
     }
 
     #[inline]
     fn is_open(&self) -> bool {
-        matches!(self.stage, Stage::Open) && self.failure.is_none()
+        matches!(self.phase, Phase::Open) && self.failure.is_none()
     }
 
-    fn is_mute(&self) -> bool {
-        self.failure.is_some() || matches!(self.stage, Stage::Over)
+    fn is_closed_or_failed(&self) -> bool {
+        self.failure.is_some() || matches!(self.phase, Phase::Closed)
     }
 
-    fn release_answers(&mut self) {
-        while let Some((after, answer)) = self.answers.front() {
-            let is_first =
-                matches!(self.stage, Stage::Accepted(_)) && matches!(answer, Answer::Opened { .. });
+    fn release_responses(&mut self) {
+        while let Some((after, response)) = self.responses.front() {
+            let is_first = matches!(self.phase, Phase::Accepted(_))
+                && matches!(response, Response::Opened { .. });
             if *after > self.committed || !(self.is_open() || is_first) {
                 return;
             }
-            if let Some((_, answer)) = self.answers.pop_front() {
-                self.write_answer(&answer);
+            if let Some((_, response)) = self.responses.pop_front() {
+                self.write_response(&response);
             }
         }
     }
 
-    fn release_copies(&mut self) {
-        while let Some((after, _)) = self.copies.front() {
+    fn release_deliveries(&mut self) {
+        while let Some((after, _)) = self.deliveries.front() {
             if *after > self.committed || !self.is_open() {
                 return;
             }
-            match self.copies.pop_front() {
-                Some((after, Held::Copy(copy))) => {
-                    self.write_copy(&copy.borrowed(ConnectionId(0), after));
+            match self.deliveries.pop_front() {
+                Some((after, PendingDelivery::Copy(copy))) => {
+                    self.write_delivery(&copy.borrowed(ConnectionId(0), after));
                 }
                 Some((
                     _,
-                    Held::Release {
+                    PendingDelivery::Release {
                         packet_id,
                         is_known,
                     },
-                )) => self.write_answer(&Answer::Release {
+                )) => self.write_response(&Response::Release {
                     packet_id,
                     is_known,
                 }),
-                Some((_, Held::Subscribed)) | None => {}
+                Some((_, PendingDelivery::Subscribed)) | None => {}
             }
         }
     }
 
     #[inline]
-    fn write_copy(&mut self, copy: &Copy<'_>) {
+    fn write_delivery(&mut self, copy: &Copy<'_>) {
         if let Some(rights) = &self.rights
             && !rights.may_read(copy.notes().topic)
         {
@@ -518,11 +531,11 @@ impl Outbound {
         self.outbox.write(|out| {
             out.reserve(packet_bytes.min(COPIED_BYTES_MAX));
             template.write(copy, payload_bytes, out);
-            if let Payload::Inside(bytes) = payload {
+            if let Payload::Inline(bytes) = payload {
                 out.put(bytes);
             }
         });
-        if let Payload::Apart(content) = payload {
+        if let Payload::Shared(content) = payload {
             share(&mut self.outbox, content);
         }
         self.outbox.mark(start, copy.credit_bytes());
@@ -546,37 +559,41 @@ impl Outbound {
     }
 
     #[inline]
-    fn write_answer(&mut self, answer: &Answer) {
-        self.reasons.count_answer(answer);
-        if let Answer::Published { reason, .. } = answer
+    fn write_response(&mut self, response: &Response) {
+        self.reasons.count_response(response);
+        if let Response::Published { reason, .. } = response
             && reason.is_error()
             && !self.version.is_5()
         {
             self.refuse_before_5();
             return;
         }
-        self.answered += u64::from(answer.ends_publish());
+        self.answered += u64::from(response.ends_publish());
         self.traffic.packets += 1;
         let mut is_sent = true;
-        let (version, most, explains) = (self.version, self.packet_bytes_max, self.explains);
-        let stage = &self.stage;
+        let (version, max, sends_reason_strings) = (
+            self.version,
+            self.packet_bytes_max,
+            self.sends_reason_strings,
+        );
+        let phase = &self.phase;
         self.outbox.write(|out| {
-            is_sent = match (answer, stage) {
-                (Answer::Opened { session_present }, Stage::Accepted(accepted)) => {
-                    answer::conn_ack(*session_present, accepted, out)
+            is_sent = match (response, phase) {
+                (Response::Opened { session_present }, Phase::Accepted(accepted)) => {
+                    response::conn_ack(*session_present, accepted, out)
                 }
-                _ => answer.encode(version, most, explains, out),
+                _ => response.encode(version, max, sends_reason_strings, out),
             };
         });
         if !is_sent {
             let text = "a response exceeds the client's Maximum Packet Size [MQTT-3.1.2-24]";
             self.fail(Fault::new(ReasonCode::PacketTooLarge, text));
-        } else if let Answer::Opened { .. } = answer {
-            self.stage = Stage::Open;
-            self.release_answers();
+        } else if let Response::Opened { .. } = response {
+            self.phase = Phase::Open;
+            self.release_responses();
             // Many clients never have another pending response, so free the buffer.
-            self.answers.shrink_to_fit();
-            self.release_copies();
+            self.responses.shrink_to_fit();
+            self.release_deliveries();
         }
     }
 
@@ -598,17 +615,17 @@ impl Outbound {
     }
 
     /// Marks the final packet as sent, and drops all pending output.
-    fn fall_silent(&mut self) {
-        self.stage = Stage::Over;
+    fn finish_close(&mut self) {
+        self.phase = Phase::Closed;
         self.drop_waiting();
         self.template = None;
         self.aliases = None;
     }
 
     fn drop_waiting(&mut self) {
-        self.answers = VecDeque::new();
-        for (after, held) in std::mem::take(&mut self.copies) {
-            if let Held::Copy(copy) = held {
+        self.responses = VecDeque::new();
+        for (after, pending) in std::mem::take(&mut self.deliveries) {
+            if let PendingDelivery::Copy(copy) = pending {
                 self.credit += copy.borrowed(ConnectionId(0), after).credit_bytes();
             }
         }
@@ -619,9 +636,9 @@ impl Outbound {
 #[derive(Clone, Copy)]
 enum Payload<'a> {
     /// The payload is contiguous, and is copied into the output buffer.
-    Inside(&'a [u8]),
+    Inline(&'a [u8]),
     /// The payload is large or chunked, and is shared instead of copied.
-    Apart(CopyContent<'a>),
+    Shared(CopyContent<'a>),
 }
 
 impl<'a> Payload<'a> {
@@ -632,24 +649,24 @@ impl<'a> Payload<'a> {
                 if message.chunks().is_empty()
                     && message.inline_body().len() <= COPIED_BYTES_MAX =>
             {
-                Self::Inside(message.inline_body())
+                Self::Inline(message.inline_body())
             }
             CopyContent::Passing { publish, .. } => match publish.payload {
-                Body::Whole(body) => Self::Inside(body),
-                Body::Parts(_) => Self::Apart(copy.content),
+                Body::Whole(body) => Self::Inline(body),
+                Body::Parts(_) => Self::Shared(copy.content),
             },
-            CopyContent::Stored(_) => Self::Apart(copy.content),
+            CopyContent::Stored(_) => Self::Shared(copy.content),
         }
     }
 
     #[inline]
     fn bytes(&self) -> usize {
         match self {
-            Self::Inside(bytes) => bytes.len(),
-            Self::Apart(CopyContent::Stored(message)) => {
+            Self::Inline(bytes) => bytes.len(),
+            Self::Shared(CopyContent::Stored(message)) => {
                 usize::try_from(message.body_bytes()).unwrap_or(usize::MAX)
             }
-            Self::Apart(CopyContent::Passing { publish, .. }) => match publish.payload {
+            Self::Shared(CopyContent::Passing { publish, .. }) => match publish.payload {
                 Body::Whole(body) => body.len(),
                 Body::Parts(parts) => parts.iter().map(bytes::Bytes::len).sum(),
             },

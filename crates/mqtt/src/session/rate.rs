@@ -5,7 +5,7 @@
 pub struct Rate {
     per_second: u32,
     /// The time at which all units taken so far are paid off at the configured rate.
-    through_ns: u64,
+    paid_off_ns: u64,
 }
 
 impl Rate {
@@ -13,22 +13,22 @@ impl Rate {
     pub fn new(per_second: u32) -> Self {
         Self {
             per_second,
-            through_ns: 0,
+            paid_off_ns: 0,
         }
     }
 
     /// Returns the earliest time at which another unit may be taken.
     pub fn ready_at_ms(&self) -> u64 {
-        let through_ns = self.through_ns.saturating_add(self.cost_ns(1));
-        through_ns
+        let paid_off_ns = self.paid_off_ns.saturating_add(self.cost_ns(1));
+        paid_off_ns
             .saturating_sub(SECOND_NS)
             .div_ceil(MILLISECOND_NS)
     }
 
     /// Takes `count` units. Any excess over the available quota delays later units.
     pub fn take(&mut self, now_ms: u64, count: u64) {
-        let from_ns = self.through_ns.max(now_ms.saturating_mul(MILLISECOND_NS));
-        self.through_ns = from_ns.saturating_add(self.cost_ns(count));
+        let from_ns = self.paid_off_ns.max(now_ms.saturating_mul(MILLISECOND_NS));
+        self.paid_off_ns = from_ns.saturating_add(self.cost_ns(count));
     }
 
     fn cost_ns(&self, count: u64) -> u64 {

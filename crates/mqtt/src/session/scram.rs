@@ -57,7 +57,7 @@ impl ScramCredentials {
 
     /// Derives decoy credentials for an unknown user from the server's `secret`. They are the same
     /// on every attempt, and no proof matches them.
-    pub fn made_up(secret: &[u8], user: &[u8], iterations: u32) -> Self {
+    pub fn for_unknown_user(secret: &[u8], user: &[u8], iterations: u32) -> Self {
         let [salt, stored_key, server_key] =
             [&b"salt"[..], b"stored", b"server"].map(|what| hmac(secret, &[what, b" of ", user]));
         let (salt, _) = salt.split_at(16);
@@ -67,6 +67,12 @@ impl ScramCredentials {
             stored_key,
             server_key,
         }
+    }
+
+    #[deprecated(note = "use `for_unknown_user`")]
+    #[doc(hidden)]
+    pub fn made_up(secret: &[u8], user: &[u8], iterations: u32) -> Self {
+        Self::for_unknown_user(secret, user, iterations)
     }
 }
 
@@ -133,7 +139,7 @@ impl ScramFirst {
         let exchange = ScramExchange {
             user: self.user,
             binding: Base64::encode_string(&self.header).into_bytes(),
-            said: [&self.bare[..], b",", &message].concat(),
+            auth_message: [&self.bare[..], b",", &message].concat(),
             nonce,
             credentials,
         };
@@ -147,7 +153,7 @@ pub struct ScramExchange {
     user: Vec<u8>,
     binding: Vec<u8>,
     /// The client's and the server's first messages, which start the `AuthMessage` of RFC 5802.
-    said: Vec<u8>,
+    auth_message: Vec<u8>,
     nonce: Vec<u8>,
     credentials: ScramCredentials,
 }
@@ -164,10 +170,10 @@ impl ScramExchange {
     /// The message is malformed or belongs to another exchange, or the proof is wrong.
     pub fn finish(self, message: &[u8]) -> Result<Vec<u8>, ScramError> {
         let proof_at = message.windows(3).rposition(|three| three == b",p=");
-        let (unproved, proof) = proof_at
+        let (without_proof, proof) = proof_at
             .and_then(|at| message.split_at_checked(at))
             .ok_or(ScramError::Malformed)?;
-        let mut fields = unproved.split(|byte| *byte == b',');
+        let mut fields = without_proof.split(|byte| *byte == b',');
         let binding = field(fields.next(), b"c=")?;
         let nonce = field(fields.next(), b"r=")?;
         if binding != self.binding || nonce != self.nonce {
@@ -178,13 +184,13 @@ impl ScramExchange {
         let proof = Base64::decode(proof, &mut decoded);
         let proof = proof.ok().and_then(<[u8]>::first_chunk);
         let proof: &[u8; 32] = proof.ok_or(ScramError::Malformed)?;
-        let said = [&self.said[..], b",", unproved];
-        let signature = hmac(&self.credentials.stored_key, &said);
+        let auth_message = [&self.auth_message[..], b",", without_proof];
+        let signature = hmac(&self.credentials.stored_key, &auth_message);
         let key = hash(&xor(proof, &signature));
-        if !is_same(&key, &self.credentials.stored_key) {
+        if !constant_time_eq(&key, &self.credentials.stored_key) {
             return Err(ScramError::WrongProof);
         }
-        let signature = hmac(&self.credentials.server_key, &said);
+        let signature = hmac(&self.credentials.server_key, &auth_message);
         Ok(format!("v={}", Base64::encode_string(&signature)).into_bytes())
     }
 }
@@ -200,13 +206,13 @@ fn field<'a>(field: Option<&'a [u8]>, name: &[u8]) -> Result<&'a [u8], ScramErro
 fn unescape(user: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(user.len());
     let mut rest = user;
-    while let Some((&byte, behind)) = rest.split_first() {
-        rest = behind;
+    while let Some((&byte, remainder)) = rest.split_first() {
+        rest = remainder;
         if byte != b'=' {
             out.push(byte);
-        } else if let Some(behind) = rest.strip_prefix(b"2C") {
+        } else if let Some(remainder) = rest.strip_prefix(b"2C") {
             out.push(b',');
-            rest = behind;
+            rest = remainder;
         } else {
             out.push(b'=');
             rest = rest.strip_prefix(b"3D")?;
@@ -232,14 +238,14 @@ fn hmac(key: &[u8], parts: &[&[u8]]) -> [u8; 32] {
 
 fn xor(a: &[u8; 32], b: &[u8; 32]) -> [u8; 32] {
     let mut out = *a;
-    for (place, byte) in out.iter_mut().zip(b) {
-        *place ^= byte;
+    for (target, byte) in out.iter_mut().zip(b) {
+        *target ^= byte;
     }
     out
 }
 
 /// Compares two keys in constant time.
-fn is_same(a: &[u8; 32], b: &[u8; 32]) -> bool {
+fn constant_time_eq(a: &[u8; 32], b: &[u8; 32]) -> bool {
     let differs = xor(a, b).iter().fold(0, |all, byte| all | byte);
     std::hint::black_box(differs) == 0
 }
@@ -264,7 +270,7 @@ mod tests {
         assert!(message.starts_with(b"r=rOprNGfwEbeRWgbNEkqO0000"));
         assert!(message.ends_with(b"1,s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096"));
         ScramExchange {
-            said: [&b"n=user,r=rOprNGfwEbeRWgbNEkqO,"[..], server].concat(),
+            auth_message: [&b"n=user,r=rOprNGfwEbeRWgbNEkqO,"[..], server].concat(),
             nonce,
             ..exchange
         }
@@ -297,11 +303,11 @@ mod tests {
 
     #[test]
     fn unknown_user_gets_stable_decoy_credentials() {
-        let made_up = |user: &[u8]| ScramCredentials::made_up(b"secret", user, 4096);
-        assert_eq!(made_up(b"a"), made_up(b"a"));
-        assert_ne!(made_up(b"a").salt, made_up(b"b").salt);
+        let decoy = |user: &[u8]| ScramCredentials::for_unknown_user(b"secret", user, 4096);
+        assert_eq!(decoy(b"a"), decoy(b"a"));
+        assert_ne!(decoy(b"a").salt, decoy(b"b").salt);
         let exchange = ScramExchange {
-            credentials: made_up(b"user"),
+            credentials: decoy(b"user"),
             ..rfc_exchange()
         };
         assert_eq!(exchange.finish(FINAL), Err(ScramError::WrongProof));

@@ -8,11 +8,11 @@ use menzil_mqtt::{
 };
 use sha2::{Digest as _, Sha256};
 
-use crate::client::{Hello, Talk, v4, v5};
-use crate::world::{anonymous, name};
+use crate::broker::{anonymous, name};
+use crate::client::{Clients, ConnectOptions, v4, v5};
 
 /// A method of two rounds, whose second answer has to be `yes`.
-fn asks_twice(login: &Login) -> Admission {
+fn two_step_method(login: &Login) -> Admission {
     let Some(step) = &login.step else {
         return anonymous(login);
     };
@@ -31,19 +31,19 @@ fn asks_twice(login: &Login) -> Admission {
     }
 }
 
-fn talk() -> Talk {
-    let mut talk = Talk::with(MqttConfig {
+fn new_clients() -> Clients {
+    let mut clients = Clients::with(MqttConfig {
         reason_strings: false,
         receive_max: u16::MAX,
         packet_bytes_max: u32::MAX,
         topic_alias_max: 0,
         ..MqttConfig::default()
     });
-    talk.world.admit = Box::new(asks_twice);
-    talk
+    clients.broker.admit = Box::new(two_step_method);
+    clients
 }
 
-fn hello(method: &'static str) -> Hello {
+fn connect_options(method: &'static str) -> ConnectOptions {
     let data = PropertyId::AuthenticationData;
     v5("c")
         .with(Property::Text(
@@ -54,87 +54,97 @@ fn hello(method: &'static str) -> Hello {
 }
 
 const CONTINUE: ReasonCode = ReasonCode::ContinueAuthentication;
-const ANEW: ReasonCode = ReasonCode::Reauthenticate;
+const REAUTHENTICATE: ReasonCode = ReasonCode::Reauthenticate;
 
 #[test]
 fn authentication_may_take_several_steps() {
-    let mut talk = talk();
-    let (peer, got) = talk.hello(&hello("TWICE"));
-    let asked = "AUTH 18, Authentication Method TWICE, Authentication Data why me";
-    assert_eq!(got, [asked]);
-    let got = talk.auth(peer, CONTINUE, "TWICE", "yes");
+    let mut clients = new_clients();
+    let (peer, received) = clients.send_connect(&connect_options("TWICE"));
+    let expected = "AUTH 18, Authentication Method TWICE, Authentication Data why me";
+    assert_eq!(received, [expected]);
+    let received = clients.auth(peer, CONTINUE, "TWICE", "yes");
     assert_eq!(
-        got,
+        received,
         ["CONNACK 00, Authentication Method TWICE, Authentication Data bye"]
     );
-    assert_eq!(talk.world.inbound(peer).user(), &name("ann"));
-    assert_eq!(talk.packet(peer, &Packet::PingReq), ["PINGRESP"]);
+    assert_eq!(clients.broker.inbound(peer).user(), &name("ann"));
+    assert_eq!(clients.packet(peer, &Packet::PingReq), ["PINGRESP"]);
 
-    let (peer, _) = talk.hello(&hello("TWICE"));
-    let got = talk.auth(peer, CONTINUE, "TWICE", "no");
-    assert_eq!(got, ["CONNACK 86", "closed"]);
-    assert_eq!(talk.hello(&hello("ODD")).1, ["CONNACK 8C", "closed"]);
+    let (peer, _) = clients.send_connect(&connect_options("TWICE"));
+    let received = clients.auth(peer, CONTINUE, "TWICE", "no");
+    assert_eq!(received, ["CONNACK 86", "closed"]);
+    assert_eq!(
+        clients.send_connect(&connect_options("ODD")).1,
+        ["CONNACK 8C", "closed"]
+    );
 }
 
 #[test]
 fn only_auth_with_the_same_method_is_allowed_after_a_challenge() {
-    let mut talk = talk();
-    let (peer, _) = talk.hello(&hello("TWICE"));
-    let got = talk.packet(peer, &Packet::PingReq);
-    assert_eq!(got, ["CONNACK 82", "closed"]);
-    let (peer, _) = talk.hello(&hello("TWICE"));
-    let got = talk.auth(peer, CONTINUE, "OTHER", "yes");
-    assert_eq!(got, ["CONNACK 82", "closed"]);
-    let (peer, _) = talk.hello(&hello("TWICE"));
-    let got = talk.auth(peer, ANEW, "TWICE", "yes");
-    assert_eq!(got, ["CONNACK 82", "closed"]);
-    let (peer, _) = talk.hello(&hello("TWICE"));
-    let got = talk.goodbye(peer, ReasonCode::Success, &[]);
-    assert_eq!(got, ["closed"]);
+    let mut clients = new_clients();
+    let (peer, _) = clients.send_connect(&connect_options("TWICE"));
+    let received = clients.packet(peer, &Packet::PingReq);
+    assert_eq!(received, ["CONNACK 82", "closed"]);
+    let (peer, _) = clients.send_connect(&connect_options("TWICE"));
+    let received = clients.auth(peer, CONTINUE, "OTHER", "yes");
+    assert_eq!(received, ["CONNACK 82", "closed"]);
+    let (peer, _) = clients.send_connect(&connect_options("TWICE"));
+    let received = clients.auth(peer, REAUTHENTICATE, "TWICE", "yes");
+    assert_eq!(received, ["CONNACK 82", "closed"]);
+    let (peer, _) = clients.send_connect(&connect_options("TWICE"));
+    let received = clients.disconnect(peer, ReasonCode::Success, &[]);
+    assert_eq!(received, ["closed"]);
     // A client that does not answer the challenge times out.
-    let (peer, _) = talk.hello(&hello("TWICE"));
-    talk.world.pass(10_000);
-    assert_eq!(talk.got(peer), ["closed"]);
+    let (peer, _) = clients.send_connect(&connect_options("TWICE"));
+    clients.broker.advance_clock(10_000);
+    assert_eq!(clients.take_packets(peer), ["closed"]);
 }
 
 #[test]
 fn publishing_continues_during_reauthentication() {
-    let mut talk = talk();
-    let (peer, _) = talk.hello(&hello("TWICE"));
-    talk.auth(peer, CONTINUE, "TWICE", "yes");
+    let mut clients = new_clients();
+    let (peer, _) = clients.send_connect(&connect_options("TWICE"));
+    clients.auth(peer, CONTINUE, "TWICE", "yes");
     for _ in 0..2 {
-        let got = talk.auth(peer, ANEW, "TWICE", "again");
-        let asked = "AUTH 18, Authentication Method TWICE, Authentication Data why again";
-        assert_eq!(got, [asked]);
-        assert_eq!(talk.publish(peer, (1, 1), "t", ""), ["PUBACK 1 10"]);
-        let got = talk.auth(peer, CONTINUE, "TWICE", "yes");
+        let received = clients.auth(peer, REAUTHENTICATE, "TWICE", "again");
+        let expected = "AUTH 18, Authentication Method TWICE, Authentication Data why again";
+        assert_eq!(received, [expected]);
+        assert_eq!(clients.publish(peer, (1, 1), "t", ""), ["PUBACK 1 10"]);
+        let received = clients.auth(peer, CONTINUE, "TWICE", "yes");
         let done = "AUTH 00, Authentication Method TWICE, Authentication Data bye";
-        assert_eq!(got, [done]);
+        assert_eq!(received, [done]);
     }
-    talk.auth(peer, ANEW, "TWICE", "again");
-    let got = talk.auth(peer, CONTINUE, "TWICE", "no");
-    assert_eq!(got, ["DISCONNECT 87", "closed"]);
+    clients.auth(peer, REAUTHENTICATE, "TWICE", "again");
+    let received = clients.auth(peer, CONTINUE, "TWICE", "no");
+    assert_eq!(received, ["DISCONNECT 87", "closed"]);
 }
 
 #[test]
 fn unexpected_auth_is_a_protocol_error() {
-    let mut talk = talk();
+    let mut clients = new_clients();
     let refused = ["DISCONNECT 82", "closed"];
-    let peer = talk.connect(&v5("c"));
-    assert_eq!(talk.auth(peer, ANEW, "TWICE", ""), refused, "no method");
-    let start = |talk: &mut Talk| {
-        let (peer, _) = talk.hello(&hello("TWICE"));
-        talk.auth(peer, CONTINUE, "TWICE", "yes");
+    let peer = clients.connect(&v5("c"));
+    assert_eq!(
+        clients.auth(peer, REAUTHENTICATE, "TWICE", ""),
+        refused,
+        "no method"
+    );
+    let start = |clients: &mut Clients| {
+        let (peer, _) = clients.send_connect(&connect_options("TWICE"));
+        clients.auth(peer, CONTINUE, "TWICE", "yes");
         peer
     };
-    let peer = start(&mut talk);
-    assert_eq!(talk.auth(peer, CONTINUE, "TWICE", ""), refused);
-    let peer = start(&mut talk);
-    assert_eq!(talk.auth(peer, ANEW, "OTHER", ""), refused);
-    let peer = start(&mut talk);
-    assert_eq!(talk.auth(peer, ReasonCode::Success, "TWICE", ""), refused);
-    let older = talk.connect(&v4("d"));
-    assert_eq!(talk.send(older, &[0xF0, 0]), ["closed"]);
+    let peer = start(&mut clients);
+    assert_eq!(clients.auth(peer, CONTINUE, "TWICE", ""), refused);
+    let peer = start(&mut clients);
+    assert_eq!(clients.auth(peer, REAUTHENTICATE, "OTHER", ""), refused);
+    let peer = start(&mut clients);
+    assert_eq!(
+        clients.auth(peer, ReasonCode::Success, "TWICE", ""),
+        refused
+    );
+    let older = clients.connect(&v4("d"));
+    assert_eq!(clients.send(older, &[0xF0, 0]), ["closed"]);
 }
 
 /// Performs a SCRAM step as a driver would, keeping the state between steps in `exchange`.
@@ -175,7 +185,7 @@ fn proof(password: &str, first: &str, challenge: &str) -> String {
         mac.finalize().into_bytes().into()
     };
     let nonce = challenge.split(',').next().unwrap();
-    let unproved = format!("c=biws,{nonce}");
+    let without_proof = format!("c=biws,{nonce}");
     let mut block = hmac(password.as_bytes(), b"salt\0\0\0\x01");
     let mut salted = block;
     for _ in 1..64 {
@@ -183,19 +193,19 @@ fn proof(password: &str, first: &str, challenge: &str) -> String {
         salted.iter_mut().zip(block).for_each(|(a, b)| *a ^= b);
     }
     let mut key = hmac(&salted, b"Client Key");
-    let said = format!("{first},{challenge},{unproved}");
-    let signature = hmac(&Sha256::digest(key), said.as_bytes());
+    let auth_message = format!("{first},{challenge},{without_proof}");
+    let signature = hmac(&Sha256::digest(key), auth_message.as_bytes());
     key.iter_mut().zip(signature).for_each(|(a, b)| *a ^= b);
-    format!("{unproved},p={}", Base64::encode_string(&key))
+    format!("{without_proof},p={}", Base64::encode_string(&key))
 }
 
 #[test]
 fn scram_accepts_only_the_correct_password() {
-    let mut talk = talk();
+    let mut clients = new_clients();
     let mut exchange = None;
-    talk.world.admit = Box::new(move |login| scram(&mut exchange, login));
+    clients.broker.admit = Box::new(move |login| scram(&mut exchange, login));
     let first = "n=ann,r=nonce";
-    let hello = v5("c")
+    let options = v5("c")
         .with(Property::Text(
             PropertyId::AuthenticationMethod,
             SCRAM_SHA_256,
@@ -204,23 +214,26 @@ fn scram_accepts_only_the_correct_password() {
             PropertyId::AuthenticationData,
             b"n,,n=ann,r=nonce",
         ));
-    let challenge = |got: &[String]| {
-        let (_, data) = got[0].split_once("Authentication Data ").unwrap();
+    let challenge = |received: &[String]| {
+        let (_, data) = received[0].split_once("Authentication Data ").unwrap();
         data.to_owned()
     };
-    let (peer, got) = talk.hello(&hello);
-    let last = proof("pencil", first, &challenge(&got));
-    let got = talk.auth(peer, CONTINUE, "SCRAM-SHA-256", &last);
-    assert!(got[0].starts_with("CONNACK 00"), "{got:?}");
-    assert!(got[0].contains("Authentication Data v="), "{got:?}");
-    assert_eq!(talk.world.inbound(peer).user(), &name("ann"));
-    let got = talk.auth(peer, ANEW, "SCRAM-SHA-256", "n,,n=ann,r=other");
-    let last = proof("pencil", "n=ann,r=other", &challenge(&got));
-    let got = talk.auth(peer, CONTINUE, "SCRAM-SHA-256", &last);
-    assert!(got[0].starts_with("AUTH 00"), "{got:?}");
+    let (peer, received) = clients.send_connect(&options);
+    let last = proof("pencil", first, &challenge(&received));
+    let received = clients.auth(peer, CONTINUE, "SCRAM-SHA-256", &last);
+    assert!(received[0].starts_with("CONNACK 00"), "{received:?}");
+    assert!(
+        received[0].contains("Authentication Data v="),
+        "{received:?}"
+    );
+    assert_eq!(clients.broker.inbound(peer).user(), &name("ann"));
+    let received = clients.auth(peer, REAUTHENTICATE, "SCRAM-SHA-256", "n,,n=ann,r=other");
+    let last = proof("pencil", "n=ann,r=other", &challenge(&received));
+    let received = clients.auth(peer, CONTINUE, "SCRAM-SHA-256", &last);
+    assert!(received[0].starts_with("AUTH 00"), "{received:?}");
 
-    let (peer, got) = talk.hello(&hello);
-    let last = proof("pencils", first, &challenge(&got));
-    let got = talk.auth(peer, CONTINUE, "SCRAM-SHA-256", &last);
-    assert_eq!(got, ["CONNACK 86", "closed"]);
+    let (peer, received) = clients.send_connect(&options);
+    let last = proof("pencils", first, &challenge(&received));
+    let received = clients.auth(peer, CONTINUE, "SCRAM-SHA-256", &last);
+    assert_eq!(received, ["CONNACK 86", "closed"]);
 }

@@ -10,18 +10,18 @@ use menzil_mqtt::codec::{
     unsubscribe,
 };
 
-use crate::world::World;
+use crate::broker::Broker;
 
 /// Test clients on one listener of a test broker, with their protocol versions.
-pub(crate) struct Talk {
-    pub(crate) world: World,
+pub(crate) struct Clients {
+    pub(crate) broker: Broker,
     pub(crate) config: Arc<MqttConfig>,
     versions: Vec<(u64, Version)>,
 }
 
 /// The fields of a client's CONNECT.
 #[derive(Clone)]
-pub(crate) struct Hello {
+pub(crate) struct ConnectOptions {
     pub(crate) version: Version,
     pub(crate) client_id: &'static str,
     pub(crate) clean: bool,
@@ -32,8 +32,8 @@ pub(crate) struct Hello {
     pub(crate) will_properties: PropertyList,
 }
 
-pub(crate) fn v5(client_id: &'static str) -> Hello {
-    Hello {
+pub(crate) fn v5(client_id: &'static str) -> ConnectOptions {
+    ConnectOptions {
         version: Version::V5,
         client_id,
         clean: true,
@@ -44,14 +44,14 @@ pub(crate) fn v5(client_id: &'static str) -> Hello {
     }
 }
 
-pub(crate) fn v4(client_id: &'static str) -> Hello {
-    Hello {
+pub(crate) fn v4(client_id: &'static str) -> ConnectOptions {
+    ConnectOptions {
         version: Version::V3_1_1,
         ..v5(client_id)
     }
 }
 
-impl Hello {
+impl ConnectOptions {
     pub(crate) fn with(mut self, property: Property<'_>) -> Self {
         self.properties.push(property);
         self
@@ -65,15 +65,15 @@ impl Hello {
     }
 
     /// Requests a session that outlives the connection.
-    pub(crate) fn lasting(self) -> Self {
-        let hello = if self.version.is_5() {
+    pub(crate) fn persistent(self) -> Self {
+        let options = if self.version.is_5() {
             self.with(Property::Long(PropertyId::SessionExpiryInterval, 1000))
         } else {
             self
         };
         Self {
             clean: false,
-            ..hello
+            ..options
         }
     }
 
@@ -113,31 +113,31 @@ fn id(number: u16) -> PacketId {
     PacketId::new(number).unwrap()
 }
 
-impl Talk {
+impl Clients {
     pub(crate) fn new() -> Self {
         Self::with(MqttConfig::default())
     }
 
     pub(crate) fn with(config: MqttConfig) -> Self {
         Self {
-            world: World::new(),
+            broker: Broker::new(),
             config: Arc::new(config),
             versions: Vec::new(),
         }
     }
 
     /// Opens a connection and sends CONNECT. Returns the connection and the packets received.
-    pub(crate) fn hello(&mut self, hello: &Hello) -> (u64, Vec<String>) {
-        let peer = self.world.accept(&self.config);
-        self.versions.push((peer, hello.version));
-        let got = self.send(peer, &hello.encode());
-        (peer, got)
+    pub(crate) fn send_connect(&mut self, options: &ConnectOptions) -> (u64, Vec<String>) {
+        let peer = self.broker.accept(&self.config);
+        self.versions.push((peer, options.version));
+        let received = self.send(peer, &options.encode());
+        (peer, received)
     }
 
     /// Connects a client and asserts that it is accepted.
-    pub(crate) fn connect(&mut self, hello: &Hello) -> u64 {
-        let (peer, got) = self.hello(hello);
-        assert!(got[0].starts_with("CONNACK 00"), "{got:?}");
+    pub(crate) fn connect(&mut self, options: &ConnectOptions) -> u64 {
+        let (peer, received) = self.send_connect(options);
+        assert!(received[0].starts_with("CONNACK 00"), "{received:?}");
         peer
     }
 
@@ -148,15 +148,15 @@ impl Talk {
 
     /// Sends bytes and returns the packets received.
     pub(crate) fn send(&mut self, peer: u64, bytes: &[u8]) -> Vec<String> {
-        self.world.send(peer, bytes);
-        self.got(peer)
+        self.broker.send(peer, bytes);
+        self.take_packets(peer)
     }
 
     /// Returns the packets received, followed by `closed` if the connection is closed.
-    pub(crate) fn got(&mut self, peer: u64) -> Vec<String> {
-        let bytes = self.world.take(peer);
+    pub(crate) fn take_packets(&mut self, peer: u64) -> Vec<String> {
+        let bytes = self.broker.take(peer);
         let mut lines = lines(&bytes, self.version(peer));
-        if self.world.is_closed(peer) {
+        if self.broker.is_closed(peer) {
             lines.push("closed".to_owned());
         }
         lines
@@ -247,7 +247,7 @@ impl Talk {
         self.send(peer, &out)
     }
 
-    pub(crate) fn goodbye(
+    pub(crate) fn disconnect(
         &mut self,
         peer: u64,
         reason: ReasonCode,

@@ -14,7 +14,7 @@ use crate::sequence_files;
 /// The result of decoding the client's bytes in one sequence.
 #[derive(Debug, PartialEq)]
 enum Outcome {
-    AllRead,
+    AllDecoded,
     Refused(Violation),
     Unfinished,
 }
@@ -74,63 +74,63 @@ fn play(sequence: &Sequence, size: usize) -> Outcome {
     let rules = Rules::default();
     let mut bytes: Vec<u8> = sequence.sent.concat();
     bytes.extend(sequence_files::missing_byte(&sequence.name));
-    let (mut version, mut kept) = (sequence.version, Vec::new());
+    let (mut version, mut buffered) = (sequence.version, Vec::new());
     for piece in bytes.chunks(size) {
-        kept.extend_from_slice(piece);
+        buffered.extend_from_slice(piece);
         loop {
             let (taken, now) = match version {
-                None => match decode_connect(&kept, &rules) {
+                None => match decode_connect(&buffered, &rules) {
                     Ok(Decoded::Packet(connect, taken)) => (taken, Some(connect.version)),
                     Ok(Decoded::Incomplete(needed)) => {
-                        assert!(needed > kept.len());
+                        assert!(needed > buffered.len());
                         break;
                     }
                     Err(violation) => return Outcome::Refused(violation),
                 },
-                Some(of) => match decode(&kept, of, &rules) {
+                Some(of) => match decode(&buffered, of, &rules) {
                     Ok(Decoded::Packet(_, taken)) => (taken, version),
                     Ok(Decoded::Incomplete(needed)) => {
-                        assert!(needed > kept.len());
+                        assert!(needed > buffered.len());
                         break;
                     }
                     Err(violation) => return Outcome::Refused(violation),
                 },
             };
             version = now;
-            kept.drain(..taken);
+            buffered.drain(..taken);
         }
     }
-    if kept.is_empty() {
-        Outcome::AllRead
+    if buffered.is_empty() {
+        Outcome::AllDecoded
     } else {
         Outcome::Unfinished
     }
 }
 
 /// Checks the outcome. Returns `Ok(false)` if only the session can close the connection.
-fn judge(sequence: &Sequence, outcome: &Outcome) -> Result<bool, String> {
+fn check_outcome(sequence: &Sequence, outcome: &Outcome) -> Result<bool, String> {
     match outcome {
-        Outcome::AllRead if !sequence.is_closed => Ok(true),
-        Outcome::AllRead => Ok(false),
+        Outcome::AllDecoded if !sequence.is_closed => Ok(true),
+        Outcome::AllDecoded => Ok(false),
         Outcome::Unfinished => Err("unfinished".to_owned()),
         Outcome::Refused(violation) if !sequence.is_closed => Err(format!("refused: {violation}")),
         Outcome::Refused(violation) => {
             let is_before_connect = violation.version.is_none() || sequence.version.is_none();
-            let told = violation.reason();
-            let is_right = match (violation.version, sequence.expected) {
+            let reported = violation.reason();
+            let is_expected = match (violation.version, sequence.expected) {
                 (_, 0) if is_before_connect => true,
-                (None, 1) => told == ReasonCode::UnsupportedVersion,
+                (None, 1) => reported == ReasonCode::UnsupportedVersion,
                 (Some(Version::V5), 0) => !violation.wants_answer(),
-                (Some(Version::V5), code) => violation.wants_answer() && told.number() == code,
+                (Some(Version::V5), code) => violation.wants_answer() && reported.number() == code,
                 (_, code) => code == 0,
             };
-            if is_right {
+            if is_expected {
                 Ok(true)
             } else {
                 Err(format!(
                     "expected 0x{:02X}, got 0x{:02X}: {violation}",
                     sequence.expected,
-                    told.number()
+                    reported.number()
                 ))
             }
         }
@@ -138,7 +138,7 @@ fn judge(sequence: &Sequence, outcome: &Outcome) -> Result<bool, String> {
 }
 
 /// Parts of the names of sequences that depend on connection state or server policy.
-const OF_THE_SESSION: &[&str] = &[
+const NEEDS_SESSION: &[&str] = &[
     " FLOW QoS ",
     "topic alias > max topic alias",
     " DISCONNECT E0 long",
@@ -174,7 +174,7 @@ fn codec_accepts_or_rejects_each_sequence_as_expected() {
                         sequence.name
                     );
                 }
-                match judge(&sequence, &outcome) {
+                match check_outcome(&sequence, &outcome) {
                     Ok(true) => {}
                     Ok(false) => rest.push(sequence.name),
                     Err(why) => wrong.push(format!("{}: {why}", sequence.name)),
@@ -192,7 +192,7 @@ fn codec_accepts_or_rejects_each_sequence_as_expected() {
         wrong.len(),
         wrong.join("\n")
     );
-    rest.retain(|name| !OF_THE_SESSION.iter().any(|part| name.contains(part)));
+    rest.retain(|name| !NEEDS_SESSION.iter().any(|part| name.contains(part)));
     assert!(
         rest.is_empty(),
         "{} are left to the session:\n{}",

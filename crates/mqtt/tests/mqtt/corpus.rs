@@ -4,14 +4,14 @@
 use crate::walk::walk;
 
 fn files() -> Vec<(String, Vec<u8>)> {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/corpus");
-    let mut files: Vec<_> = std::fs::read_dir(folder)
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/corpus");
+    let mut files: Vec<_> = std::fs::read_dir(directory)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .map(|path| (path.display().to_string(), std::fs::read(&path).unwrap()))
         .collect();
     files.sort();
-    assert!(files.len() >= 20, "{} files in {folder}", files.len());
+    assert!(files.len() >= 20, "{} files in {directory}", files.len());
     files
 }
 
@@ -27,9 +27,9 @@ fn corpus_results_do_not_depend_on_the_split() {
 }
 
 /// A portable, deterministic random number generator (xorshift).
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, end: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -38,7 +38,7 @@ impl Dice {
     }
 
     /// Applies one mutation: sets, flips, inserts or removes bytes, or splices in another file.
-    fn change(&mut self, input: &mut Vec<u8>, files: &[(String, Vec<u8>)]) {
+    fn mutate(&mut self, input: &mut Vec<u8>, files: &[(String, Vec<u8>)]) {
         let at = self.below(input.len());
         match self.below(6) {
             0 => input[at] = u8::try_from(self.below(256)).unwrap(),
@@ -64,12 +64,12 @@ impl Dice {
 fn mutated_corpus_results_do_not_depend_on_the_split() {
     let number = |name, or| std::env::var(name).map_or(or, |text| text.parse().unwrap());
     let count = number("MENZIL_MQTT_MUTATIONS", 30_000);
-    let mut dice = Dice(number("MENZIL_MQTT_SEED", 0x6D65_6E7A_696C) | 1);
+    let mut rng = Rng(number("MENZIL_MQTT_SEED", 0x6D65_6E7A_696C) | 1);
     let files = files();
     for round in 0..count {
-        let mut input = files[dice.below(files.len())].1.clone();
-        for _ in 0..=dice.below(4) {
-            dice.change(&mut input, &files);
+        let mut input = files[rng.below(files.len())].1.clone();
+        for _ in 0..=rng.below(4) {
+            rng.mutate(&mut input, &files);
         }
         let result = std::panic::catch_unwind(|| {
             assert_eq!(walk(&input, input.len()), walk(&input, 1 + input.len() % 5));

@@ -6,8 +6,9 @@
     reason = "test values are small, and tests read data files"
 )]
 
-mod anywhere;
+mod arbitrary_input;
 mod authenticating;
+mod broker;
 mod client;
 mod codec_sequences;
 mod connecting;
@@ -20,4 +21,3 @@ mod sequence_files;
 mod session_sequences;
 mod violations;
 mod walk;
-mod world;

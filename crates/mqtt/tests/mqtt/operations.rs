@@ -7,7 +7,7 @@
 use menzil_mqtt::MqttConfig;
 use menzil_mqtt::codec::{Packet, PacketId, Property, PropertyId, Publish, Qos, ReasonCode};
 
-use crate::client::{Hello, Talk, list, name, v4, v5};
+use crate::client::{Clients, ConnectOptions, list, name, v4, v5};
 
 const CLIENTS: [&str; 3] = ["x", "y", "z"];
 const TOPICS: [&str; 5] = ["a", "a/b", "a/", "c", "forbidden"];
@@ -23,64 +23,74 @@ const FILTERS: [&str; 7] = [
 
 /// Returns how many packets the clients got.
 pub(crate) fn play(input: &[u8]) -> usize {
-    let mut talk = Talk::with(MqttConfig {
+    let mut clients = Clients::with(MqttConfig {
         chunk_bytes: 64,
         ..MqttConfig::default()
     });
-    let mut peers = CLIENTS.map(|client| talk.connect(&v5(client).lasting()));
+    let mut peers = CLIENTS.map(|client| clients.connect(&v5(client).persistent()));
     let mut count = 0;
-    for [who, what, choice, flags] in input.as_chunks().0 {
-        let peer = &mut peers[usize::from(who % 3)];
-        count += operate(&mut talk, peer, *what, (*choice, *flags)).len();
+    for [client, kind, choice, flags] in input.as_chunks().0 {
+        let peer = &mut peers[usize::from(client % 3)];
+        count += operate(&mut clients, peer, *kind, (*choice, *flags)).len();
         for peer in peers {
-            if talk.world.peers.contains_key(&peer) {
-                count += talk.got(peer).len();
+            if clients.broker.peers.contains_key(&peer) {
+                count += clients.take_packets(peer).len();
             }
         }
     }
     count
 }
 
-fn operate(talk: &mut Talk, peer: &mut u64, what: u8, (choice, flags): (u8, u8)) -> Vec<String> {
+fn operate(
+    clients: &mut Clients,
+    peer: &mut u64,
+    kind: u8,
+    (choice, flags): (u8, u8),
+) -> Vec<String> {
     let packet_id = u16::from(choice % 8) + 1;
     let filter = [pick(&FILTERS, choice)];
-    let is_gone = (talk.world.peers.get(peer)).is_none_or(|peer| peer.closed.is_some());
-    match what % 20 {
-        0 => talk.world.pass(u64::from(choice) * 100),
-        1 => talk.world.commits = flags & 1 == 0,
-        2 => talk.world.commit(),
-        3 => talk.world.fill_disk(flags > 200),
-        what if what == 4 || is_gone => {
-            let got;
-            (*peer, got) = talk.hello(&hello(choice, flags));
-            return got;
+    let is_gone = (clients.broker.peers.get(peer)).is_none_or(|peer| peer.closed.is_some());
+    match kind % 20 {
+        0 => clients.broker.advance_clock(u64::from(choice) * 100),
+        1 => clients.broker.commits = flags & 1 == 0,
+        2 => clients.broker.commit(),
+        3 => clients.broker.fill_disk(flags > 200),
+        kind if kind == 4 || is_gone => {
+            let received;
+            (*peer, received) = clients.send_connect(&connect_options(choice, flags));
+            return received;
         }
-        5 => talk.world.hang_up(*peer),
-        6 => return talk.goodbye(*peer, ReasonCode::Success, &[]),
+        5 => clients.broker.drop_socket(*peer),
+        6 => return clients.disconnect(*peer, ReasonCode::Success, &[]),
         7 | 8 => {
             let id = [Property::Variable(PropertyId::SubscriptionIdentifier, 7)];
-            return talk.subscribe_with(*peer, &filter, flags % 3, &id[..usize::from(flags / 128)]);
+            return clients.subscribe_with(
+                *peer,
+                &filter,
+                flags % 3,
+                &id[..usize::from(flags / 128)],
+            );
         }
-        9 => return talk.unsubscribe(*peer, &filter),
-        10 => return talk.ack(*peer, Packet::PubAck, packet_id),
-        11 => return talk.ack(*peer, Packet::PubRec, packet_id),
-        12 => return talk.ack(*peer, Packet::PubRel, packet_id),
-        13 => return talk.ack(*peer, Packet::PubComp, packet_id),
-        14 => return talk.send(*peer, &[choice, flags % 4]),
-        _ => return publish(talk, *peer, packet_id, (choice, flags)),
+        9 => return clients.unsubscribe(*peer, &filter),
+        10 => return clients.ack(*peer, Packet::PubAck, packet_id),
+        11 => return clients.ack(*peer, Packet::PubRec, packet_id),
+        12 => return clients.ack(*peer, Packet::PubRel, packet_id),
+        13 => return clients.ack(*peer, Packet::PubComp, packet_id),
+        14 => return clients.send(*peer, &[choice, flags % 4]),
+        _ => return publish(clients, *peer, packet_id, (choice, flags)),
     }
     Vec::new()
 }
 
-fn hello(choice: u8, flags: u8) -> Hello {
+fn connect_options(choice: u8, flags: u8) -> ConnectOptions {
     let client = pick(&CLIENTS, choice);
-    let mut hello = if flags & 1 == 0 {
+    let mut options = if flags & 1 == 0 {
         v5(client)
     } else {
         v4(client)
     };
-    hello.clean = flags & 6 == 0;
-    hello.keep_alive_s = u16::from(choice / 128);
+    options.clean = flags & 6 == 0;
+    options.keep_alive_s = u16::from(choice / 128);
     let properties = [
         Property::Long(PropertyId::SessionExpiryInterval, 20),
         Property::Short(PropertyId::ReceiveMaximum, 1),
@@ -89,18 +99,23 @@ fn hello(choice: u8, flags: u8) -> Hello {
     ];
     for (bit, property) in properties.into_iter().enumerate() {
         if flags & 8 << bit != 0 {
-            hello.properties.push(property);
+            options.properties.push(property);
         }
     }
     if flags >= 128 {
         let delay = Property::Long(PropertyId::WillDelayInterval, u32::from(choice & 4));
-        hello.will_properties.push(delay);
-        hello.will = Some((pick(&TOPICS, choice), "gone", choice / 8 % 3));
+        options.will_properties.push(delay);
+        options.will = Some((pick(&TOPICS, choice), "gone", choice / 8 % 3));
     }
-    hello
+    options
 }
 
-fn publish(talk: &mut Talk, peer: u64, packet_id: u16, (choice, flags): (u8, u8)) -> Vec<String> {
+fn publish(
+    clients: &mut Clients,
+    peer: u64,
+    packet_id: u16,
+    (choice, flags): (u8, u8),
+) -> Vec<String> {
     let expiry = [Property::Long(PropertyId::MessageExpiryInterval, 2)];
     let properties = list(&expiry[..usize::from(flags & 1)]);
     let qos = Qos::new(flags % 3).unwrap();
@@ -113,7 +128,7 @@ fn publish(talk: &mut Talk, peer: u64, packet_id: u16, (choice, flags): (u8, u8)
         properties: properties.as_properties(),
         payload: &[b'p'; 105][..usize::from(flags / 32) * 15],
     };
-    talk.packet(peer, &Packet::Publish(publish))
+    clients.packet(peer, &Packet::Publish(publish))
 }
 
 fn pick(among: &[&'static str], choice: u8) -> &'static str {

@@ -15,9 +15,9 @@ fn publish(properties: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the identifier and value of each PUBLISH property, or the expected reason code.
-fn plainly(mut bytes: &[u8]) -> Result<Vec<(u8, Vec<u8>)>, u8> {
+fn reference_parse(mut bytes: &[u8]) -> Result<Vec<(u8, Vec<u8>)>, u8> {
     let mut all: Vec<(u8, Vec<u8>)> = Vec::new();
-    let mut due = 0;
+    let mut first_error = 0;
     while let Some((&id, rest)) = bytes.split_first() {
         let pair = |at: usize| -> Option<usize> {
             Some(at + 2 + usize::from(u16::from_be_bytes([*rest.get(at)?, *rest.get(at + 1)?])))
@@ -43,17 +43,17 @@ fn plainly(mut bytes: &[u8]) -> Result<Vec<(u8, Vec<u8>)>, u8> {
         };
         for text in texts {
             let text = str::from_utf8(text).map_err(|_| 0x81)?;
-            let is_odd = |c: char| {
+            let is_disallowed = |c: char| {
                 c.is_control()
                     || u32::from(c) & 0xFFFE == 0xFFFE
                     || ('\u{FDD0}'..='\u{FDEF}').contains(&c)
             };
-            if text.chars().any(is_odd) {
+            if text.chars().any(is_disallowed) {
                 return Err(0x81);
             }
         }
         let is_zero = value.iter().all(|byte| *byte == 0);
-        let flaw = if ![1, 2, 3, 8, 9, 11, 35, 38].contains(&id)
+        let error = if ![1, 2, 3, 8, 9, 11, 35, 38].contains(&id)
             || (id != 38 && all.iter().any(|(of, _)| *of == id))
             || (id == 1 && value[0] > 1)
             || (id == 8 && (value.len() == 2 || value[2..].iter().any(|byte| b"+#".contains(byte))))
@@ -66,16 +66,20 @@ fn plainly(mut bytes: &[u8]) -> Result<Vec<(u8, Vec<u8>)>, u8> {
         } else {
             0
         };
-        if due == 0 {
-            due = flaw;
+        if first_error == 0 {
+            first_error = error;
         }
         all.push((id, value.to_vec()));
         bytes = &rest[value.len()..];
     }
-    if due == 0 && all.iter().any(|(id, _)| *id == 22) {
-        due = 0x82;
+    if first_error == 0 && all.iter().any(|(id, _)| *id == 22) {
+        first_error = 0x82;
     }
-    if due == 0 { Ok(all) } else { Err(due) }
+    if first_error == 0 {
+        Ok(all)
+    } else {
+        Err(first_error)
+    }
 }
 
 /// Generates bytes that are often valid properties.
@@ -103,7 +107,7 @@ proptest! {
     #[test]
     fn property_decoding_matches_the_reference_parser(bytes in near_properties()) {
         let packet = publish(&bytes);
-        match (decode(&packet, Version::V5, &Rules::default()), plainly(&bytes)) {
+        match (decode(&packet, Version::V5, &Rules::default()), reference_parse(&bytes)) {
             (Ok(Decoded::Packet(Packet::Publish(read), _)), Ok(plain)) => {
                 let mut walked = Vec::new();
                 for property in &read.properties {

@@ -13,17 +13,17 @@ use proptest::sample::select;
 
 /// An owned property.
 #[derive(Clone, Debug, PartialEq)]
-enum Owned {
+enum OwnedProperty {
     Number(PropertyId, u32),
     Bytes(PropertyId, Vec<u8>),
     User(String, String),
 }
 
-fn owned(id: PropertyId) -> BoxedStrategy<Owned> {
+fn owned(id: PropertyId) -> BoxedStrategy<OwnedProperty> {
     use PropertyId as Id;
     let number = |range: std::ops::RangeInclusive<u32>| {
         range
-            .prop_map(move |value| Owned::Number(id, value))
+            .prop_map(move |value| OwnedProperty::Number(id, value))
             .boxed()
     };
     match id {
@@ -43,10 +43,10 @@ fn owned(id: PropertyId) -> BoxedStrategy<Owned> {
             number(0..=u32::MAX)
         }
         Id::CorrelationData | Id::AuthenticationData => vec(any::<u8>(), 0..20)
-            .prop_map(move |bytes| Owned::Bytes(id, bytes))
+            .prop_map(move |bytes| OwnedProperty::Bytes(id, bytes))
             .boxed(),
         Id::UserProperty => (text(), text())
-            .prop_map(|(a, b)| Owned::User(a, b))
+            .prop_map(|(a, b)| OwnedProperty::User(a, b))
             .boxed(),
         Id::ContentType
         | Id::ResponseTopic
@@ -55,7 +55,7 @@ fn owned(id: PropertyId) -> BoxedStrategy<Owned> {
         | Id::ResponseInformation
         | Id::ServerReference
         | Id::ReasonString => "[a-z/é]{1,10}"
-            .prop_map(move |text| Owned::Bytes(id, text.into_bytes()))
+            .prop_map(move |text| OwnedProperty::Bytes(id, text.into_bytes()))
             .boxed(),
     }
 }
@@ -70,7 +70,7 @@ fn topic() -> impl Strategy<Value = String> {
 
 /// Generates properties allowed in `place`, in any order. Only repeatable ones occur more than
 /// once.
-fn properties(place: Place) -> impl Strategy<Value = Vec<Owned>> {
+fn properties(place: Place) -> impl Strategy<Value = Vec<OwnedProperty>> {
     let may_repeat = |id: &PropertyId| id.may_repeat(place);
     let all = PropertyId::ALL
         .iter()
@@ -87,25 +87,25 @@ fn properties(place: Place) -> impl Strategy<Value = Vec<Owned>> {
         .prop_filter("data needs a method", |all| {
             let has = |id| {
                 all.iter()
-                    .any(|of| matches!(of, Owned::Bytes(of, _) if *of == id))
+                    .any(|of| matches!(of, OwnedProperty::Bytes(of, _) if *of == id))
             };
             !has(PropertyId::AuthenticationData) || has(PropertyId::AuthenticationMethod)
         })
         .prop_shuffle()
 }
 
-fn property(owned: &Owned) -> Property<'_> {
+fn property(owned: &OwnedProperty) -> Property<'_> {
     use PropertyId as Id;
     match owned {
-        Owned::User(name, value) => Property::User {
+        OwnedProperty::User(name, value) => Property::User {
             name: name.as_bytes(),
             value: value.as_bytes(),
         },
-        Owned::Bytes(id @ (Id::CorrelationData | Id::AuthenticationData), bytes) => {
+        OwnedProperty::Bytes(id @ (Id::CorrelationData | Id::AuthenticationData), bytes) => {
             Property::Binary(*id, bytes)
         }
-        Owned::Bytes(id, bytes) => Property::Text(*id, bytes),
-        Owned::Number(id, value) => number(*id, *value),
+        OwnedProperty::Bytes(id, bytes) => Property::Text(*id, bytes),
+        OwnedProperty::Number(id, value) => number(*id, *value),
     }
 }
 
@@ -133,7 +133,7 @@ fn number<'a>(id: PropertyId, value: u32) -> Property<'a> {
     }
 }
 
-fn list(all: &[Owned]) -> PropertyList {
+fn list(all: &[OwnedProperty]) -> PropertyList {
     let mut list = PropertyList::default();
     for owned in all {
         list.push(property(owned));
@@ -155,7 +155,7 @@ fn rules(peer: Peer) -> Rules {
 
 /// Checks that the packet round-trips, also with trailing input, and that each prefix is
 /// incomplete.
-fn comes_back(packet: &Packet<'_>, version: Version, peer: Peer) {
+fn assert_round_trip(packet: &Packet<'_>, version: Version, peer: Peer) {
     let rules = rules(peer);
     let mut bytes = vec![0xAA];
     let count = packet.encode(version, &mut bytes).unwrap();
@@ -171,14 +171,14 @@ fn comes_back(packet: &Packet<'_>, version: Version, peer: Peer) {
     }
     bytes.push(0);
     assert_eq!(decode(&bytes, version, &rules), whole);
-    let most = u32::try_from(count).unwrap();
-    assert_eq!(packet.encode_within(version, most, &mut bytes), Ok(count));
+    let max = u32::try_from(count).unwrap();
+    assert_eq!(packet.encode_within(version, max, &mut bytes), Ok(count));
     assert!(
         decode(
             &bytes,
             version,
             &Rules {
-                packet_bytes_max: most,
+                packet_bytes_max: max,
                 ..rules
             }
         )
@@ -188,7 +188,7 @@ fn comes_back(packet: &Packet<'_>, version: Version, peer: Peer) {
         &bytes[..5.min(count)],
         version,
         &Rules {
-            packet_bytes_max: most - 1,
+            packet_bytes_max: max - 1,
             ..rules
         },
     );
@@ -281,7 +281,7 @@ proptest! {
         for (peer, all) in [(Peer::Client, ours), (Peer::Server, theirs)] {
             let list = list(&all);
             let packet = publish(&message, of_version(&list, message.version));
-            comes_back(&Packet::Publish(packet), message.version, peer);
+            assert_round_trip(&Packet::Publish(packet), message.version, peer);
             if message.version == Version::V5 {
                 let walked: Vec<_> = packet.properties.iter().collect();
                 prop_assert_eq!(walked, all.iter().map(property).collect::<Vec<_>>());
@@ -324,8 +324,8 @@ proptest! {
     ) {
         let list = list(&all);
         let packet = publish(&message, of_version(&list, message.version));
-        let mut meant = vec![1, 2, 3];
-        packet.encode(message.version, &mut meant).unwrap();
+        let mut encoded = vec![1, 2, 3];
+        packet.encode(message.version, &mut encoded).unwrap();
         let (first, second) = list.as_properties().as_bytes().split_at(
             list.as_properties().as_bytes().len() / 2,
         );
@@ -337,13 +337,13 @@ proptest! {
         };
         let has_id = message.delivery.packet_id.is_some();
         template.prepare(message.version, packet.topic, has_id, &[first, second], payload).unwrap();
-        prop_assert_eq!(template.packet_bytes(), meant.len() - 3);
+        prop_assert_eq!(template.packet_bytes(), encoded.len() - 3);
         let mut written = vec![1, 2, 3];
         template.write(message.delivery, &mut written);
         if is_apart {
             written.extend_from_slice(&message.payload);
         }
-        prop_assert_eq!(written, meant);
+        prop_assert_eq!(written, encoded);
     }
 
     #[test]
@@ -354,12 +354,12 @@ proptest! {
         let whole = list(&all);
         let mut out = Vec::new();
         whole.as_properties().write_forwarded(&mut out);
-        let kept: Vec<_> = all.iter().filter(|of| !matches!(
+        let forwarded: Vec<_> = all.iter().filter(|of| !matches!(
             of,
-            Owned::Number(MessageExpiryInterval | SubscriptionIdentifier | TopicAlias, _)
+            OwnedProperty::Number(MessageExpiryInterval | SubscriptionIdentifier | TopicAlias, _)
         )).cloned().collect();
-        let kept = list(&kept);
-        prop_assert_eq!(out, kept.as_properties().as_bytes());
+        let forwarded = list(&forwarded);
+        prop_assert_eq!(out, forwarded.as_properties().as_bytes());
     }
 
     #[test]
@@ -419,7 +419,7 @@ proptest! {
             },
             properties: of_version(&list, version),
         };
-        comes_back(&Packet::ConnAck(packet), version, Peer::Server);
+        assert_round_trip(&Packet::ConnAck(packet), version, Peer::Server);
     }
 
     #[test]
@@ -436,10 +436,10 @@ proptest! {
             Version::V3_1 | Version::V3_1_1 => Ack::success(packet_id),
         };
         for peer in [Peer::Client, Peer::Server] {
-            comes_back(&Packet::PubAck(ack(first)), version, peer);
-            comes_back(&Packet::PubRec(ack(first)), version, peer);
-            comes_back(&Packet::PubRel(ack(second)), version, peer);
-            comes_back(&Packet::PubComp(ack(second)), version, peer);
+            assert_round_trip(&Packet::PubAck(ack(first)), version, peer);
+            assert_round_trip(&Packet::PubRec(ack(first)), version, peer);
+            assert_round_trip(&Packet::PubRel(ack(second)), version, peer);
+            assert_round_trip(&Packet::PubComp(ack(second)), version, peer);
         }
     }
 
@@ -477,7 +477,7 @@ proptest! {
             subscriptions: Subscriptions::parse(&bytes, version, &rules).unwrap(),
         };
         prop_assert_eq!(packet.subscriptions.iter().collect::<Vec<_>>(), subscriptions);
-        comes_back(&Packet::Subscribe(packet), version, Peer::Client);
+        assert_round_trip(&Packet::Subscribe(packet), version, Peer::Client);
 
         let mut bytes = Vec::new();
         for name in &names {
@@ -490,7 +490,7 @@ proptest! {
             filters: Filters::parse(&bytes, &rules).unwrap(),
         };
         prop_assert_eq!(packet.filters.iter().collect::<Vec<_>>(), names);
-        comes_back(&Packet::Unsubscribe(packet), version, Peer::Client);
+        assert_round_trip(&Packet::Unsubscribe(packet), version, Peer::Client);
     }
 
     #[test]
@@ -510,8 +510,8 @@ proptest! {
             of_unsubscribe.clear();
         }
         let of = |codes| SubAck { packet_id, properties: of_version(&list, version), codes };
-        comes_back(&Packet::SubAck(of(&codes)), version, Peer::Server);
-        comes_back(&Packet::UnsubAck(of(&of_unsubscribe)), version, Peer::Server);
+        assert_round_trip(&Packet::SubAck(of(&codes)), version, Peer::Server);
+        assert_round_trip(&Packet::UnsubAck(of(&of_unsubscribe)), version, Peer::Server);
     }
 
     #[test]
@@ -523,23 +523,23 @@ proptest! {
         all in properties(Place::Disconnect),
         mut auth in properties(Place::Auth),
     ) {
-        comes_back(&Packet::PingReq, version, Peer::Client);
-        comes_back(&Packet::PingResp, version, Peer::Server);
+        assert_round_trip(&Packet::PingReq, version, Peer::Client);
+        assert_round_trip(&Packet::PingResp, version, Peer::Server);
         let list_of_all = list(&all);
         let of = |reason| match version {
             Version::V5 => Disconnect { reason, properties: list_of_all.as_properties() },
             Version::V3_1 | Version::V3_1_1 => Disconnect { reason: ReasonCode::Success, properties: Properties::EMPTY },
         };
-        comes_back(&Packet::Disconnect(of(reason)), version, Peer::Client);
+        assert_round_trip(&Packet::Disconnect(of(reason)), version, Peer::Client);
         if version == Version::V5 {
-            comes_back(&Packet::Disconnect(of(of_server)), version, Peer::Server);
+            assert_round_trip(&Packet::Disconnect(of(of_server)), version, Peer::Server);
             let method = PropertyId::AuthenticationMethod;
-            if !auth.iter().any(|of| matches!(of, Owned::Bytes(id, _) if *id == method)) {
-                auth.push(Owned::Bytes(method, b"SCRAM-SHA-256".to_vec()));
+            if !auth.iter().any(|of| matches!(of, OwnedProperty::Bytes(id, _) if *id == method)) {
+                auth.push(OwnedProperty::Bytes(method, b"SCRAM-SHA-256".to_vec()));
             }
             let auth = list(&auth);
             let packet = Auth { reason: of_auth, properties: auth.as_properties() };
-            comes_back(&Packet::Auth(packet), version, Peer::Client);
+            assert_round_trip(&Packet::Auth(packet), version, Peer::Client);
         }
     }
 }
@@ -563,8 +563,8 @@ fn diagnostic_properties_are_omitted_to_fit_the_size_limit() {
     let mut whole = Vec::new();
     let count = ack.encode(Version::V5, &mut whole).unwrap();
     let mut out = Vec::new();
-    let within = |most: usize, out: &mut Vec<u8>| {
-        ack.encode_within(Version::V5, u32::try_from(most).unwrap(), out)
+    let within = |max: usize, out: &mut Vec<u8>| {
+        ack.encode_within(Version::V5, u32::try_from(max).unwrap(), out)
     };
     assert_eq!(within(count, &mut out), Ok(count));
     assert_eq!(out, whole);

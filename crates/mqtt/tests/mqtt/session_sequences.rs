@@ -7,8 +7,8 @@ use std::sync::Arc;
 use menzil_mqtt::MqttConfig;
 use serde_json::Value;
 
+use crate::broker::Broker;
 use crate::sequence_files::{self, missing_byte};
-use crate::world::World;
 
 fn hex(text: &str) -> Vec<u8> {
     let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b' ').collect();
@@ -47,23 +47,23 @@ fn connect_packet(client_id: &str, level: u8) -> Vec<u8> {
 }
 
 /// Compares packets. For CONNACK, only the flags and the code must match.
-fn is_as_wanted(got: &[u8], wanted: &[u8]) -> bool {
-    if wanted.first() == Some(&0x20) && got.first() == Some(&0x20) {
-        let behind = |packet: &[u8]| {
+fn packets_match(received: &[u8], expected_bytes: &[u8]) -> bool {
+    if expected_bytes.first() == Some(&0x20) && received.first() == Some(&0x20) {
+        let flags_and_code = |packet: &[u8]| {
             let at = packet.iter().skip(1).position(|byte| *byte < 0x80).unwrap() + 2;
             packet.get(at..at + 2).map(<[u8]>::to_vec)
         };
-        return behind(got) == behind(wanted);
+        return flags_and_code(received) == flags_and_code(expected_bytes);
     }
-    got == wanted
+    received == expected_bytes
 }
 
 /// Removes the first packet from the buffer and returns it.
-fn first_packet(came: &mut Vec<u8>) -> Vec<u8> {
+fn first_packet(received: &mut Vec<u8>) -> Vec<u8> {
     let (mut length, mut at) = (0, 1);
     loop {
-        let Some(digit) = came.get(at) else {
-            return std::mem::take(came);
+        let Some(digit) = received.get(at) else {
+            return std::mem::take(received);
         };
         length |= usize::from(digit & 0x7F) << (7 * (at - 1));
         at += 1;
@@ -71,33 +71,35 @@ fn first_packet(came: &mut Vec<u8>) -> Vec<u8> {
             break;
         }
     }
-    let end = (at + length).min(came.len());
-    came.drain(..end).collect()
+    let end = (at + length).min(received.len());
+    received.drain(..end).collect()
 }
 
 struct Player {
-    world: World,
+    broker: Broker,
     config: Arc<MqttConfig>,
     peer: u64,
-    came: Vec<u8>,
+    received: Vec<u8>,
 }
 
 impl Player {
     fn send(&mut self, bytes: &[u8], size: usize) {
         for piece in bytes.chunks(size) {
-            self.world.send(self.peer, piece);
+            self.broker.send(self.peer, piece);
         }
     }
 
-    fn expect(&mut self, wanted: &[u8], what: &str) -> Result<(), String> {
-        self.came.extend(self.world.take(self.peer));
+    fn expect(&mut self, expected_bytes: &[u8], label: &str) -> Result<(), String> {
+        self.received.extend(self.broker.take(self.peer));
         // A step may expect several packets.
-        let mut rest = wanted.to_vec();
+        let mut rest = expected_bytes.to_vec();
         while !rest.is_empty() {
-            let wanted = first_packet(&mut rest);
-            let got = first_packet(&mut self.came);
-            if !is_as_wanted(&got, &wanted) {
-                return Err(format!("{what}: got {got:02X?}, wanted {wanted:02X?}"));
+            let expected_bytes = first_packet(&mut rest);
+            let received = first_packet(&mut self.received);
+            if !packets_match(&received, &expected_bytes) {
+                return Err(format!(
+                    "{label}: got {received:02X?}, wanted {expected_bytes:02X?}"
+                ));
             }
         }
         Ok(())
@@ -105,25 +107,29 @@ impl Player {
 
     fn helper_publish(&mut self, step: &Value) {
         let qos = step["qos"].as_u64().unwrap() as u8;
-        let helper = self.world.accept(&self.config);
-        self.world.send(helper, &connect_packet("helper", 4));
+        let helper = self.broker.accept(&self.config);
+        self.broker.send(helper, &connect_packet("helper", 4));
         let mut body = field(step["topic"].as_str().unwrap().as_bytes());
         if qos > 0 {
             body.extend([0, 1]);
         }
         body.extend(step["payload"].as_str().unwrap().bytes());
-        self.world.send(helper, &packet(0x30 | qos << 1, &body));
+        self.broker.send(helper, &packet(0x30 | qos << 1, &body));
         if qos == 2 {
-            self.world.send(helper, &[0x62, 2, 0, 1]);
+            self.broker.send(helper, &[0x62, 2, 0, 1]);
         }
         let expected: &[u8] = match qos {
             0 => &[],
             1 => &[0x40, 2, 0, 1],
             _ => &[0x50, 2, 0, 1, 0x70, 2, 0, 1],
         };
-        let got = self.world.take(helper);
-        assert_eq!(got, [&[0x20, 2, 0, 0], expected].concat(), "the helper");
-        self.world.hang_up(helper);
+        let received = self.broker.take(helper);
+        assert_eq!(
+            received,
+            [&[0x20, 2, 0, 0], expected].concat(),
+            "the helper"
+        );
+        self.broker.drop_socket(helper);
     }
 }
 
@@ -137,13 +143,13 @@ fn play(name: &str, test: &Value, size: usize) -> Result<(), String> {
         lets_subscription_ids_pass: true,
         ..MqttConfig::default()
     });
-    let mut world = World::new();
-    let peer = world.accept(&config);
+    let mut broker = Broker::new();
+    let peer = broker.accept(&config);
     let mut player = Player {
-        world,
+        broker,
         config,
         peer,
-        came: Vec::new(),
+        received: Vec::new(),
     };
     if test["connect"].as_bool().unwrap_or(true) {
         player.send(&connect_packet(name, level), size);
@@ -159,11 +165,11 @@ fn play(name: &str, test: &Value, size: usize) -> Result<(), String> {
     }
     let should_close = test["expect_disconnect"].as_bool().unwrap_or(true);
     if should_close {
-        player.came.extend(player.world.take(peer));
-        if !player.came.is_empty() {
-            return Err(format!("unexpected output: {:02X?}", player.came));
+        player.received.extend(player.broker.take(peer));
+        if !player.received.is_empty() {
+            return Err(format!("unexpected output: {:02X?}", player.received));
         }
-        if !player.world.is_closed(peer) {
+        if !player.broker.is_closed(peer) {
             return Err("still open".to_owned());
         }
         return Ok(());
@@ -182,11 +188,11 @@ fn session_matches_mosquitto_on_all_sequences() {
                 continue;
             }
             for test in group["tests"].as_array().unwrap() {
-                let name = |of: &Value, what: &str| of[what].as_str().unwrap().to_owned();
+                let name = |of: &Value, label: &str| of[label].as_str().unwrap().to_owned();
                 let name = format!("{} {}", name(group, "group"), name(test, "name"));
                 for size in [usize::MAX, 1] {
-                    if let Err(what) = play(&name, test, size) {
-                        wrong.push(format!("{} | {name} | {what}", file.display()));
+                    if let Err(label) = play(&name, test, size) {
+                        wrong.push(format!("{} | {name} | {label}", file.display()));
                         break;
                     }
                 }

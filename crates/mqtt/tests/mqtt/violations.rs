@@ -543,10 +543,10 @@ fn before_5_the_clauses_are_those_of_3_1_1() {
 
 #[test]
 fn violation_is_not_reported_to_non_mqtt_or_disconnecting_peers() {
-    let told = |bytes: &[u8]| refusal(bytes, Version::V5, &client()).wants_answer();
-    assert!(told(&[0x00, 0]) && told(&[0x41, 2]) && told(&[0x40, 3, 0, 1, 1]));
-    assert!(!told(&[0xC0, 1]) && told(&[0x30, 0xFF, 0xFF, 0xFF, 0xFF]));
-    assert!(!told(&[0xE0, 1, 1]));
+    let reported = |bytes: &[u8]| refusal(bytes, Version::V5, &client()).wants_answer();
+    assert!(reported(&[0x00, 0]) && reported(&[0x41, 2]) && reported(&[0x40, 3, 0, 1, 1]));
+    assert!(!reported(&[0xC0, 1]) && reported(&[0x30, 0xFF, 0xFF, 0xFF, 0xFF]));
+    assert!(!reported(&[0xE0, 1, 1]));
     let unknown = decode_connect(&connect(6, 2, &[&field(b"p")]), &client()).unwrap_err();
     assert!(unknown.wants_answer());
     assert_eq!(

@@ -27,45 +27,45 @@ pub(crate) fn walk(input: &[u8], size: usize) -> Vec<String> {
     let version = Version::ALL
         .into_iter()
         .find(|version| version.level() == level);
-    let mut walk = Walk {
+    let mut walk = StreamDecoder {
         version,
         rules,
-        kept: Vec::new(),
+        buffered: Vec::new(),
         log: Vec::new(),
     };
     for piece in input.chunks(size.max(1)) {
-        walk.kept.extend_from_slice(piece);
+        walk.buffered.extend_from_slice(piece);
         if !walk.advance() {
             return walk.log;
         }
     }
-    walk.log.push(format!("{} bytes left", walk.kept.len()));
+    walk.log.push(format!("{} bytes left", walk.buffered.len()));
     walk.log
 }
 
-struct Walk {
+struct StreamDecoder {
     version: Option<Version>,
     rules: Rules,
-    kept: Vec<u8>,
+    buffered: Vec<u8>,
     log: Vec<String>,
 }
 
-impl Walk {
+impl StreamDecoder {
     /// Decodes the complete packets in the buffer. Returns false after a violation.
     fn advance(&mut self) -> bool {
         loop {
             let Self {
                 version,
                 rules,
-                kept,
+                buffered,
                 log,
             } = self;
             let step = match *version {
-                None => connect(kept, rules, version, log),
-                Some(version) => packet(kept, version, rules, log),
+                None => connect(buffered, rules, version, log),
+                Some(version) => packet(buffered, version, rules, log),
             };
             match step {
-                Ok(Some(taken)) => drop(self.kept.drain(..taken)),
+                Ok(Some(taken)) => drop(self.buffered.drain(..taken)),
                 Ok(None) => return true,
                 Err(why) => {
                     self.log.push(why);
@@ -77,15 +77,15 @@ impl Walk {
 }
 
 fn connect(
-    kept: &[u8],
+    buffered: &[u8],
     rules: &Rules,
     version: &mut Option<Version>,
     log: &mut Vec<String>,
 ) -> Result<Option<usize>, String> {
-    let (connect, taken) = match decode_connect(kept, rules).map_err(|why| why.to_string())? {
+    let (connect, taken) = match decode_connect(buffered, rules).map_err(|why| why.to_string())? {
         Decoded::Packet(connect, taken) => (connect, taken),
         Decoded::Incomplete(needed) => {
-            assert!(needed > kept.len());
+            assert!(needed > buffered.len());
             return Ok(None);
         }
     };
@@ -101,13 +101,13 @@ fn connect(
 }
 
 fn packet(
-    kept: &[u8],
+    buffered: &[u8],
     version: Version,
     rules: &Rules,
     log: &mut Vec<String>,
 ) -> Result<Option<usize>, String> {
-    let start = decode_publish_start(kept, version, rules);
-    match decode(kept, version, rules) {
+    let start = decode_publish_start(buffered, version, rules);
+    match decode(buffered, version, rules) {
         Ok(Decoded::Packet(packet, taken)) => {
             if let Packet::Publish(publish) = packet {
                 let Ok(Decoded::Packet(start, head_bytes)) = start else {
@@ -125,12 +125,12 @@ fn packet(
             Ok(Some(taken))
         }
         Ok(Decoded::Incomplete(needed)) => {
-            assert!(needed > kept.len());
+            assert!(needed > buffered.len());
             match start {
                 Ok(Decoded::Packet(start, _)) => {
                     assert!(start.publish.payload.len() < start.payload_bytes);
                 }
-                Ok(Decoded::Incomplete(needed)) => assert!(needed > kept.len()),
+                Ok(Decoded::Incomplete(needed)) => assert!(needed > buffered.len()),
                 // The header was rejected early; the log records only results for complete packets.
                 Err(_) => {}
             }
@@ -139,7 +139,7 @@ fn packet(
         Err(why) => {
             if start != Err(why) {
                 assert!(
-                    kept.first().is_some_and(|first| first >> 4 != 3),
+                    buffered.first().is_some_and(|first| first >> 4 != 3),
                     "{why} against {start:?}"
                 );
             }

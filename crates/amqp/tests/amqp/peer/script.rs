@@ -12,7 +12,7 @@ pub(crate) fn piece() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
         8 => (channel.clone(), 0_usize..400, 1_usize..200)
             .prop_map(|(channel, size, frame)| publish(channel, &vec![7; size], frame)),
-        6 => alike(),
+        6 => similar_frames(),
         4 => channel.clone().prop_map(channel_open),
         2 => channel.clone().prop_map(channel_close),
         1 => channel.clone().prop_map(channel_close_ok),
@@ -39,10 +39,10 @@ pub(crate) fn piece() -> impl Strategy<Value = Vec<u8>> {
 }
 
 /// A run of similar publishes or acks, possibly with one byte corrupted.
-fn alike() -> impl Strategy<Value = Vec<u8>> {
-    let odd = prop::option::of((any::<prop::sample::Index>(), any::<u8>()));
-    (1_u16..3, any::<bool>(), 0_usize..70, 2_u8..8, odd).prop_map(
-        |(channel, publishes, size, count, odd)| {
+fn similar_frames() -> impl Strategy<Value = Vec<u8>> {
+    let corruption = prop::option::of((any::<prop::sample::Index>(), any::<u8>()));
+    (1_u16..3, any::<bool>(), 0_usize..70, 2_u8..8, corruption).prop_map(
+        |(channel, publishes, size, count, corruption)| {
             let one = |number: u8| {
                 if publishes {
                     return publish(channel, &vec![number; size], 200);
@@ -54,7 +54,7 @@ fn alike() -> impl Strategy<Value = Vec<u8>> {
                 method(channel, &Method::BasicAck(ack))
             };
             let mut bytes: Vec<u8> = (1..=count).flat_map(one).collect();
-            if let Some((at, byte)) = odd {
+            if let Some((at, byte)) = corruption {
                 *at.get_mut(&mut bytes) = byte;
             }
             bytes
@@ -124,9 +124,9 @@ pub(crate) fn script() -> impl Strategy<Value = Vec<u8>> {
         prop::bool::weighted(0.9),
         prop::collection::vec(piece(), 0..20),
     )
-        .prop_map(|(is_polite, pieces)| {
+        .prop_map(|(has_handshake, pieces)| {
             let mut bytes = Vec::new();
-            if is_polite {
+            if has_handshake {
                 bytes.extend(handshake());
                 bytes.extend(channel_open(1));
             }

@@ -20,7 +20,7 @@ pub(in crate::codec) fn check(
 ) -> Result<Properties<'_>, Rule> {
     let mut rest = Reader::new(bytes);
     let mut seen = 0;
-    let mut flaw = None;
+    let mut error = None;
     while !rest.is_empty() {
         let id = id(&mut rest)?;
         let value = value(id, &mut rest, policy)?;
@@ -31,14 +31,14 @@ pub(in crate::codec) fn check(
         } else {
             value
         };
-        flaw = flaw.or(misplaced);
+        error = error.or(misplaced);
         seen |= id.bit();
     }
     let needs_method = seen & PropertyId::AuthenticationData.bit() != 0;
     if needs_method && seen & PropertyId::AuthenticationMethod.bit() == 0 {
-        flaw = flaw.or(Some(Rule::AuthWithoutMethod));
+        error = error.or(Some(Rule::AuthWithoutMethod));
     }
-    flaw.map_or(Ok(Properties { bytes, seen }), Err)
+    error.map_or(Ok(Properties { bytes, seen }), Err)
 }
 
 fn id(rest: &mut Reader<'_>) -> Result<PropertyId, Rule> {
@@ -48,12 +48,12 @@ fn id(rest: &mut Reader<'_>) -> Result<PropertyId, Rule> {
 
 /// Reads a value. Returns `Ok(Some(rule))` if it is well-formed but invalid.
 fn value(id: PropertyId, rest: &mut Reader<'_>, policy: TextPolicy) -> Result<Option<Rule>, Rule> {
-    let is_good = match id.kind() {
+    let is_valid = match id.kind() {
         Kind::Flag => rest.u8().map_err(|_| Rule::Truncated)? <= 1,
         Kind::Short => is_in_range(id, u32::from(rest.u16().map_err(|_| Rule::Truncated)?)),
         Kind::Long => is_in_range(id, rest.u32().map_err(|_| Rule::Truncated)?),
         Kind::Variable => is_in_range(id, read_integer(rest)?),
-        Kind::Text => is_good_text(id, text(rest, policy)?),
+        Kind::Text => is_valid_text(id, text(rest, policy)?),
         Kind::Binary => {
             field(rest).ok_or(Rule::Truncated)?;
             true
@@ -64,7 +64,7 @@ fn value(id: PropertyId, rest: &mut Reader<'_>, policy: TextPolicy) -> Result<Op
             true
         }
     };
-    Ok((!is_good).then_some(Rule::PropertyValue(id)))
+    Ok((!is_valid).then_some(Rule::PropertyValue(id)))
 }
 
 fn is_in_range(id: PropertyId, value: u32) -> bool {
@@ -72,7 +72,7 @@ fn is_in_range(id: PropertyId, value: u32) -> bool {
 }
 
 /// Whether a string value is valid: a response topic must be a topic name (MQTT-3.3.2-14).
-fn is_good_text(id: PropertyId, text: &[u8]) -> bool {
+fn is_valid_text(id: PropertyId, text: &[u8]) -> bool {
     id != PropertyId::ResponseTopic
         || (!text.is_empty() && !text.iter().any(|byte| b"+#".contains(byte)))
 }

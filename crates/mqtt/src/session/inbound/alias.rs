@@ -24,7 +24,7 @@ impl TopicAliases {
     pub(super) fn topic_of<'a>(
         &'a mut self,
         publish: &Publish<'a>,
-        most: u16,
+        max: u16,
     ) -> Result<&'a [u8], Fault> {
         let topic = publish.topic;
         let Some(Property::Short(_, alias)) = publish.properties.find(PropertyId::TopicAlias)
@@ -32,30 +32,30 @@ impl TopicAliases {
             return Ok(topic.as_bytes());
         };
         if topic.is_aliased() {
-            return self.topic(alias, most);
+            return self.topic(alias, max);
         }
-        self.set(alias, topic.as_bytes(), most)?;
+        self.set(alias, topic.as_bytes(), max)?;
         Ok(topic.as_bytes())
     }
 
     /// Maps the alias to the topic.
-    fn set(&mut self, alias: u16, topic: &[u8], most: u16) -> Result<(), Fault> {
-        check(alias, most)?;
+    fn set(&mut self, alias: u16, topic: &[u8], max: u16) -> Result<(), Fault> {
+        check(alias, max)?;
         let at = usize::from(alias);
         if self.topics.len() <= at {
             self.topics.resize_with(at + 1, Box::default);
         }
-        if let Some(place) = self.topics.get_mut(at)
-            && **place != *topic
+        if let Some(target) = self.topics.get_mut(at)
+            && **target != *topic
         {
-            *place = topic.into();
+            *target = topic.into();
         }
         Ok(())
     }
 
     /// Resolves an alias. An unknown alias is a protocol error (§3.3.2.3.4).
-    fn topic(&self, alias: u16, most: u16) -> Result<&[u8], Fault> {
-        check(alias, most)?;
+    fn topic(&self, alias: u16, max: u16) -> Result<&[u8], Fault> {
+        check(alias, max)?;
         let topic = self.topics.get(usize::from(alias));
         let topic = topic.filter(|topic| !topic.is_empty());
         topic
@@ -64,10 +64,10 @@ impl TopicAliases {
     }
 }
 
-fn check(alias: u16, most: u16) -> Result<(), Fault> {
-    if alias == 0 || alias > most {
+fn check(alias: u16, max: u16) -> Result<(), Fault> {
+    if alias == 0 || alias > max {
         let text =
-            format!("PUBLISH: topic alias {alias} exceeds the maximum of {most} [MQTT-3.3.2-9]");
+            format!("PUBLISH: topic alias {alias} exceeds the maximum of {max} [MQTT-3.3.2-9]");
         return Err(Fault::new(ReasonCode::TopicAliasInvalid, &text));
     }
     Ok(())

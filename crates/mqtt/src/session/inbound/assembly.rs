@@ -33,9 +33,9 @@ impl Assembly {
     }
 
     /// Returns the memory used, including a fixed overhead.
-    pub(super) fn held_bytes(&self) -> u64 {
+    pub(super) fn memory_bytes(&self) -> u64 {
         let head = self.publish.topic.len() + self.publish.properties.len();
-        (HELD_BYTES + head + self.received) as u64
+        (OVERHEAD_BYTES + head + self.received) as u64
     }
 
     /// Appends payload bytes from the start of the input. Returns the bytes consumed.
@@ -46,10 +46,10 @@ impl Assembly {
         while !payload.is_empty() {
             let part_bytes = (self.part.len() + self.missing).min(self.chunk_bytes);
             let room = part_bytes - self.part.len();
-            let (now, rest) = payload.split_at_checked(room).unwrap_or((payload, &[]));
-            self.grow(now.len(), part_bytes);
-            self.part.extend_from_slice(now);
-            self.missing -= now.len();
+            let (piece, rest) = payload.split_at_checked(room).unwrap_or((payload, &[]));
+            self.grow(piece.len(), part_bytes);
+            self.part.extend_from_slice(piece);
+            self.missing -= piece.len();
             payload = rest;
             if self.part.len() == part_bytes {
                 let part = std::mem::take(&mut self.part);
@@ -63,8 +63,8 @@ impl Assembly {
     fn grow(&mut self, more: usize, part_bytes: usize) {
         let needed = self.part.len() + more;
         if needed > self.part.capacity() {
-            let ahead = needed.saturating_mul(GROWTH).min(part_bytes);
-            self.part.reserve_exact(ahead - self.part.len());
+            let capacity = needed.saturating_mul(GROWTH_FACTOR).min(part_bytes);
+            self.part.reserve_exact(capacity - self.part.len());
         }
     }
 
@@ -84,10 +84,10 @@ impl Assembly {
 }
 
 /// Splits a complete payload into the same chunks as [`Assembly`] would produce.
-pub(super) fn parts_of(payload: &[u8], chunk_bytes: usize) -> Vec<Bytes> {
+pub(super) fn split_into_chunks(payload: &[u8], chunk_bytes: usize) -> Vec<Bytes> {
     let parts = payload.chunks(chunk_bytes.max(1));
     parts.map(Bytes::copy_from_slice).collect()
 }
 
-const GROWTH: usize = 4;
-const HELD_BYTES: usize = 256;
+const GROWTH_FACTOR: usize = 4;
+const OVERHEAD_BYTES: usize = 256;

@@ -38,7 +38,7 @@ impl Authentication {
     }
 
     /// Ends a successful exchange, and adds the properties for CONNACK or AUTH (MQTT-4.12.0-5).
-    pub(super) fn is_over(&mut self, properties: &mut PropertyList, data: Option<&[u8]>) {
+    pub(super) fn complete(&mut self, properties: &mut PropertyList, data: Option<&[u8]>) {
         self.round = 0;
         self.is_challenged = false;
         self.push(properties, data);
@@ -68,7 +68,7 @@ impl Inbound {
             return Err(Fault::protocol(text));
         }
         let is_challenged = authentication.is_challenged;
-        let is_due = if auth.reason == ReasonCode::ContinueAuthentication {
+        let is_expected = if auth.reason == ReasonCode::ContinueAuthentication {
             is_challenged
         } else {
             // Re-authentication cannot start while another exchange is in progress.
@@ -76,13 +76,13 @@ impl Inbound {
                 && self.phase == Phase::Running
                 && !is_challenged
         };
-        if !is_due {
+        if !is_expected {
             return Err(Fault::protocol(
                 "AUTH: unexpected at this stage of authentication [§4.12]",
             ));
         }
         let data = auth.properties.bytes(PropertyId::AuthenticationData);
-        self.ask(data.unwrap_or_default(), out);
+        self.request_authentication(data.unwrap_or_default(), out);
         Ok(())
     }
 
@@ -97,13 +97,13 @@ impl Inbound {
     }
 
     /// Handles the driver's decision on a re-authentication.
-    pub(super) fn renewed(&mut self, admission: Admission, out: &mut dyn Sink) {
+    pub(super) fn reauthenticated(&mut self, admission: Admission, out: &mut dyn Sink) {
         self.phase = Phase::Running;
         match admission {
             Admission::Granted { user, data } if user == self.user => {
                 if let Some(authentication) = &mut self.authentication {
                     let mut properties = PropertyList::default();
-                    authentication.is_over(&mut properties, data.as_deref());
+                    authentication.complete(&mut properties, data.as_deref());
                     self.send_auth(ReasonCode::Success, &properties, out);
                 }
             }
@@ -111,7 +111,7 @@ impl Inbound {
             Admission::Granted { .. } | Admission::Refused { .. } => {
                 // MQTT-4.12.1-2.
                 let text = "AUTH: re-authentication failed, or named another user";
-                self.violated(Fault::new(ReasonCode::NotAuthorized, text), out);
+                self.close_with_error(Fault::new(ReasonCode::NotAuthorized, text), out);
             }
         }
     }
@@ -122,9 +122,9 @@ impl Inbound {
             properties: properties.as_properties(),
         });
         let mut packet = Vec::new();
-        let most = self.peer_packet_bytes_max;
+        let max = self.peer_packet_bytes_max;
         // A packet over the client's size limit is not sent, and the client times out.
-        if auth.encode_within(Version::V5, most, &mut packet).is_ok() {
+        if auth.encode_within(Version::V5, max, &mut packet).is_ok() {
             out.action(Action::Send(Outgoing::Packet(packet)));
         }
     }

@@ -20,7 +20,7 @@ use crate::session::fault::Fault;
 
 /// The parameters of CONNECT, stored until authentication completes.
 #[derive(Debug)]
-pub(super) struct Draft {
+pub(super) struct PendingConnect {
     open: SessionOpen,
     /// CONNACK's properties so far.
     properties: PropertyList,
@@ -90,29 +90,29 @@ impl Inbound {
             self.refuse(fault.reason, &fault.text, out);
             return;
         }
-        self.draft = Some(Box::new(self.draft_of(connect)));
+        self.pending_connect = Some(Box::new(self.pending_connect_of(connect)));
         let method = connect.properties.bytes(PropertyId::AuthenticationMethod);
         self.rules.has_auth = method.is_some();
         let data = connect.properties.bytes(PropertyId::AuthenticationData);
         self.authentication = method.map(|method| Box::new(Authentication::new(method)));
-        self.ask(data.unwrap_or_default(), out);
+        self.request_authentication(data.unwrap_or_default(), out);
     }
 
     /// Asks the driver to check the login or its next authentication step.
-    pub(super) fn ask(&mut self, data: &[u8], out: &mut dyn Sink) {
+    pub(super) fn request_authentication(&mut self, data: &[u8], out: &mut dyn Sink) {
         let authentication = self.authentication.as_deref_mut();
         let step = authentication.map(|authentication| authentication.step(data));
-        let draft = self.draft.as_deref();
-        let is_renewal = draft.is_none();
-        self.phase = match draft {
+        let pending_connect = self.pending_connect.as_deref();
+        let is_renewal = pending_connect.is_none();
+        self.phase = match pending_connect {
             Some(_) => Phase::Authenticating,
-            None => Phase::Renewing,
+            None => Phase::Reauthenticating,
         };
         out.action(Action::Authenticate(Box::new(Login {
             version: self.version,
             client_id: self.client_id.clone(),
-            user: draft.and_then(|draft| draft.user.clone()),
-            password: draft.and_then(|draft| draft.password.clone()),
+            user: pending_connect.and_then(|pending_connect| pending_connect.user.clone()),
+            password: pending_connect.and_then(|pending_connect| pending_connect.password.clone()),
             step,
             is_renewal,
         })));
@@ -128,13 +128,13 @@ impl Inbound {
         if !connect.client_id.is_empty() {
             return Some(Bytes::copy_from_slice(connect.client_id));
         }
-        let may_lack = match connect.version {
+        let may_be_empty = match connect.version {
             Version::V3_1 => false,
             Version::V3_1_1 => connect.clean_start,
             Version::V5 => true,
         };
-        let is_made_up = may_lack && self.config.assigns_client_ids;
-        is_made_up.then(|| Bytes::from(format!("auto-{:032x}", entropy())))
+        let is_assigned = may_be_empty && self.config.assigns_client_ids;
+        is_assigned.then(|| Bytes::from(format!("auto-{:032x}", entropy())))
     }
 
     fn check_will(&self, will: &Will<'_>) -> Result<(), Fault> {
@@ -151,24 +151,24 @@ impl Inbound {
         Ok(())
     }
 
-    fn draft_of(&self, connect: &Connect<'_>) -> Draft {
-        let (config, asked) = (&self.config, &connect.properties);
-        let number = |id| asked.number(id);
-        let short = |id| match asked.find(id) {
+    fn pending_connect_of(&self, connect: &Connect<'_>) -> PendingConnect {
+        let (config, requested) = (&self.config, &connect.properties);
+        let number = |id| requested.number(id);
+        let short = |id| match requested.find(id) {
             Some(Property::Short(_, value)) => Some(value),
             _ => None,
         };
-        let expiry_asked = match connect.version {
+        let expiry_requested = match connect.version {
             Version::V5 => number(PropertyId::SessionExpiryInterval).unwrap_or(0),
             Version::V3_1 | Version::V3_1_1 if connect.clean_start => 0,
             Version::V3_1 | Version::V3_1_1 => u32::MAX,
         };
-        let expiry = expiry_asked.min(config.session_expiry_max_s);
+        let expiry = expiry_requested.min(config.session_expiry_max_s);
         let keep_alive_s = self.keep_alive_of(connect);
         let explains = number(PropertyId::RequestProblemInformation) != Some(0);
         let mut properties = PropertyList::default();
         if connect.version.is_5() {
-            if expiry != expiry_asked {
+            if expiry != expiry_requested {
                 properties.push(Property::Long(PropertyId::SessionExpiryInterval, expiry));
             }
             if connect.client_id.is_empty() {
@@ -188,10 +188,10 @@ impl Inbound {
         }
         let receive_max = short(PropertyId::ReceiveMaximum).unwrap_or(u16::MAX);
         let copy = |bytes: Option<&[u8]>| bytes.map(Bytes::copy_from_slice);
-        Draft {
+        PendingConnect {
             open: SessionOpen {
                 repeats_refused: !connect.version.is_5()
-                    || asked.iter().any(|one| one == Property::REPEATS_REFUSED),
+                    || requested.iter().any(|one| one == Property::REPEATS_REFUSED),
                 client_id: self.client_id.clone(),
                 user: Name::empty(),
                 clean_start: connect.clean_start,
@@ -229,12 +229,12 @@ impl Inbound {
             properties.push(Property::Flag(PropertyId::MaximumQos, has_1));
         }
         if config.packet_bytes_max <= REMAINING_BYTES_MAX {
-            let most = config.packet_bytes_max;
-            properties.push(Property::Long(PropertyId::MaximumPacketSize, most));
+            let max = config.packet_bytes_max;
+            properties.push(Property::Long(PropertyId::MaximumPacketSize, max));
         }
         if config.topic_alias_max > 0 {
-            let most = config.topic_alias_max;
-            properties.push(Property::Short(PropertyId::TopicAliasMaximum, most));
+            let max = config.topic_alias_max;
+            properties.push(Property::Short(PropertyId::TopicAliasMaximum, max));
         }
         let features = [
             (PropertyId::RetainAvailable, config.retain_available),
@@ -258,12 +258,12 @@ impl Inbound {
 
     /// Returns the effective keep alive in seconds. The server can override it only in 5.0.
     fn keep_alive_of(&self, connect: &Connect<'_>) -> u16 {
-        let (asked, most) = (connect.keep_alive_s, self.config.keep_alive_max_s);
-        let is_over = most > 0 && (asked == 0 || asked > most);
+        let (requested, max) = (connect.keep_alive_s, self.config.keep_alive_max_s);
+        let is_over = max > 0 && (requested == 0 || requested > max);
         if is_over && connect.version.is_5() {
-            most
+            max
         } else {
-            asked
+            requested
         }
     }
 
@@ -296,7 +296,7 @@ impl Inbound {
         self.now_ms = now_ms;
         match (self.phase, admission) {
             (Phase::Authenticating, Admission::Granted { user, data }) => {
-                self.let_in(user, data.as_deref(), out);
+                self.accept_client(user, data.as_deref(), out);
             }
             (Phase::Authenticating, Admission::Challenge { data }) => {
                 self.phase = Phase::Challenged;
@@ -305,7 +305,7 @@ impl Inbound {
             (Phase::Authenticating, Admission::Refused { reason }) => {
                 self.refuse(reason, "", out);
             }
-            (Phase::Renewing, admission) => self.renewed(admission, out),
+            (Phase::Reauthenticating, admission) => self.reauthenticated(admission, out),
             (Phase::Connect | Phase::Challenged | Phase::Running | Phase::Ended, _) => {}
         }
     }
@@ -313,26 +313,26 @@ impl Inbound {
     /// Gives the client the whole connect timeout again, if it waits for [`Self::authenticated`].
     pub fn restart_connect_timer(&mut self, now_ms: u64) {
         if self.phase == Phase::Authenticating {
-            self.patience_until_ms = Some(now_ms + self.config.connect_ms);
+            self.connect_deadline_ms = Some(now_ms + self.config.connect_ms);
         }
     }
 
     /// Returns the will topic of a client that is being authenticated.
     pub fn will_topic(&self) -> Option<&[u8]> {
-        let will = self.draft.as_ref()?.open.will.as_ref()?;
+        let will = self.pending_connect.as_ref()?.open.will.as_ref()?;
         Some(menzil_core::TopicNotes::read(will.message.notes())?.topic)
     }
 
     /// Whether the client that is being authenticated asks to resume its session.
     pub fn wants_to_resume(&self) -> bool {
-        self.draft
+        self.pending_connect
             .as_ref()
-            .is_some_and(|draft| !draft.open.clean_start)
+            .is_some_and(|pending_connect| !pending_connect.open.clean_start)
     }
 
     /// Applies changed topic permissions, which are read from [`Sink::rights`].
-    pub fn rights_changed(&self, out: &mut dyn Sink) {
-        if self.is_in_core {
+    pub fn permissions_changed(&self, out: &mut dyn Sink) {
+        if self.is_registered {
             let rights = out.rights();
             // Tell the core first, so that no shared subscription assigns this client a message
             // that would then be withheld.
@@ -343,18 +343,24 @@ impl Inbound {
         }
     }
 
-    fn let_in(&mut self, user: Name, data: Option<&[u8]>, out: &mut dyn Sink) {
-        let Some(draft) = self.draft.take() else {
+    #[deprecated(note = "use `permissions_changed`")]
+    #[doc(hidden)]
+    pub fn rights_changed(&self, out: &mut dyn Sink) {
+        self.permissions_changed(out);
+    }
+
+    fn accept_client(&mut self, user: Name, data: Option<&[u8]>, out: &mut dyn Sink) {
+        let Some(pending_connect) = self.pending_connect.take() else {
             return;
         };
-        let Draft {
+        let PendingConnect {
             mut open,
             mut properties,
             topic_alias_max,
             explains,
             keep_alive_s,
             ..
-        } = *draft;
+        } = *pending_connect;
         if let Some(will) = &open.will
             && let Some(notes) = menzil_core::TopicNotes::read(will.message.notes())
             && !may_publish(self.config.dollar_topics, notes.topic, out)
@@ -371,16 +377,16 @@ impl Inbound {
             open.will = None;
         }
         if let Some(authentication) = &mut self.authentication {
-            authentication.is_over(&mut properties, data);
+            authentication.complete(&mut properties, data);
         }
         self.phase = Phase::Running;
-        self.patience_until_ms = None;
-        self.silence_ms = u64::from(keep_alive_s) * 1500;
-        self.last_heard_ms = self.now_ms;
+        self.connect_deadline_ms = None;
+        self.keep_alive_timeout_ms = u64::from(keep_alive_s) * 1500;
+        self.last_received_ms = self.now_ms;
         self.rules.packet_bytes_max = self.config.packet_bytes_max;
         self.has_expiry = open.expiry > 0;
         self.user = user.clone();
-        self.is_in_core = true;
+        self.is_registered = true;
         open.user = user;
         open.rights = out.rights();
         if open.rights.is_some() {

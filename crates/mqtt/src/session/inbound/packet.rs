@@ -55,9 +55,9 @@ impl Inbound {
                 packet_id: ack.packet_id.number(),
             }),
             Packet::Subscribe(subscribe) => self.subscribe(subscribe, out),
-            Packet::Unsubscribe(unsubscribe) => unsubscribe_of(unsubscribe, out),
+            Packet::Unsubscribe(unsubscribe) => handle_unsubscribe(unsubscribe, out),
             Packet::PingReq => out.action(Action::Send(Outgoing::PingResp)),
-            Packet::Disconnect(disconnect) => self.disconnect_came(disconnect, out)?,
+            Packet::Disconnect(disconnect) => self.handle_disconnect(disconnect, out)?,
             Packet::Auth(auth) => self.auth(auth, out)?,
             // The codec rejects server packets from a client, and a PUBLISH here came before
             // CONNACK.
@@ -121,7 +121,7 @@ impl Inbound {
         }
     }
 
-    fn disconnect_came(
+    fn handle_disconnect(
         &mut self,
         disconnect: &Disconnect<'_>,
         out: &mut dyn Sink,
@@ -134,7 +134,7 @@ impl Inbound {
                 "DISCONNECT: cannot set a session expiry if it was 0 in CONNECT [§3.14.2.2.2]";
             return Err(Fault::protocol(text));
         }
-        self.goodbye(disconnect.reason, expiry, out);
+        self.close_by_client(disconnect.reason, expiry, out);
         Ok(())
     }
 }
@@ -146,7 +146,7 @@ fn received(ack: &Ack<'_>) -> SessionRequest {
     }
 }
 
-fn unsubscribe_of(unsubscribe: &Unsubscribe<'_>, out: &mut dyn Sink) {
+fn handle_unsubscribe(unsubscribe: &Unsubscribe<'_>, out: &mut dyn Sink) {
     let filters = unsubscribe.filters.iter();
     let filters = filters.map(|filter| Bytes::copy_from_slice(filter.as_bytes()));
     out.request(SessionRequest::Unsubscribe {

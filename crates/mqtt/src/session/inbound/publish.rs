@@ -5,7 +5,7 @@ use bytes::Bytes;
 use menzil_core::{Body, TopicPublish};
 
 use super::Inbound;
-use super::assembly::{Assembly, parts_of};
+use super::assembly::{Assembly, split_into_chunks};
 use crate::codec::{
     Decoded, PacketId, Place, Properties, PropertyId, Publish, Qos, ReasonCode, TextPolicy,
     decode_publish_start, is_bridge_state,
@@ -32,7 +32,7 @@ impl Inbound {
             .topic_of(publish, self.config.topic_alias_max)?;
         let parts;
         let payload = if publish.payload.len() > self.config.chunk_bytes {
-            parts = parts_of(publish.payload, self.config.chunk_bytes);
+            parts = split_into_chunks(publish.payload, self.config.chunk_bytes);
             Body::Parts(&parts)
         } else {
             Body::Whole(publish.payload)
@@ -91,12 +91,12 @@ impl Inbound {
             return Ok(());
         }
         self.published += 1;
-        let most = u64::from(self.config.receive_max);
-        if self.published.saturating_sub(self.answered) <= most || !self.version.is_5() {
+        let max = u64::from(self.config.receive_max);
+        if self.published.saturating_sub(self.answered) <= max || !self.version.is_5() {
             return Ok(());
         }
         self.answered = out.answered();
-        if self.published.saturating_sub(self.answered) <= most {
+        if self.published.saturating_sub(self.answered) <= max {
             return Ok(());
         }
         let text = "PUBLISH: messages in flight exceed the Receive Maximum [MQTT-3.3.4-7]";
@@ -213,11 +213,11 @@ pub(super) fn may_publish(dollar_topics: bool, topic: &[u8], out: &mut dyn Sink)
 
 /// Whether the payload is what the payload format indicator says (§3.3.2.3.2).
 fn is_well_formed(publish: &TopicPublish<'_>) -> bool {
-    let place = Place::PublishFromServer;
-    let properties = Properties::parse(publish.properties, place, TextPolicy::Any);
-    let says_text = properties
+    let target = Place::PublishFromServer;
+    let properties = Properties::parse(publish.properties, target, TextPolicy::Any);
+    let is_marked_utf8 = properties
         .is_ok_and(|properties| properties.number(PropertyId::PayloadFormatIndicator) == Some(1));
-    if !says_text {
+    if !is_marked_utf8 {
         return true;
     }
     match publish.payload {

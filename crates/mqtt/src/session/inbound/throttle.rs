@@ -25,7 +25,7 @@ impl Throttle {
     }
 
     /// Whether the next packet must wait for a rate limit.
-    pub(super) fn holds(&mut self, now_ms: u64, is_publish: bool) -> bool {
+    pub(super) fn must_wait(&mut self, now_ms: u64, is_publish: bool) -> bool {
         let of_publish = is_publish.then(|| self.publishes.ready_at_ms());
         self.until_ms = of_publish
             .max(Some(self.bytes.ready_at_ms()))

@@ -4,7 +4,7 @@
 #[derive(Debug)]
 pub(super) struct Aliases {
     /// The lower of the client's and the server's alias limit; never 0.
-    most: u16,
+    max: u16,
     /// Topic and alias, the most recently used last.
     used: Vec<(Box<[u8]>, u16)>,
 }
@@ -19,9 +19,9 @@ pub(super) enum Alias {
 }
 
 impl Aliases {
-    pub(super) fn new(most: u16) -> Self {
+    pub(super) fn new(max: u16) -> Self {
         let used = Vec::new();
-        Self { most, used }
+        Self { max, used }
     }
 
     /// Finds or assigns an alias. Returns `None` if the topic is too short to benefit or too long.
@@ -36,7 +36,7 @@ impl Aliases {
             self.used.push(known);
             return Some(Alias::Known(number));
         }
-        let number = if self.used.len() < usize::from(self.most) {
+        let number = if self.used.len() < usize::from(self.max) {
             u16::try_from(self.used.len() + 1).ok()?
         } else {
             self.used.remove(0).1

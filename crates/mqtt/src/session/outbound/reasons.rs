@@ -1,6 +1,6 @@
 //! Counts the reason codes other than success that are sent to a client.
 
-use super::answer::Answer;
+use super::response::Response;
 use crate::codec::{PacketType, ReasonCode};
 
 /// Counts by packet type and reason code. Before 5.0, CONNACK is counted by its return code.
@@ -28,25 +28,27 @@ impl Reasons {
     }
 
     #[inline]
-    pub(super) fn count_answer(&mut self, answer: &Answer) {
+    pub(super) fn count_response(&mut self, response: &Response) {
         let unknown = ReasonCode::PacketIdNotFound.number();
-        match answer {
-            Answer::Published {
+        match response {
+            Response::Published {
                 reason: ReasonCode::Success,
                 ..
             }
-            | Answer::Release { is_known: true, .. }
-            | Answer::Completed { is_known: true, .. }
-            | Answer::Opened { .. }
-            | Answer::Packet(_) => {}
-            Answer::Published { qos: 2, reason, .. } => {
+            | Response::Release { is_known: true, .. }
+            | Response::Completed { is_known: true, .. }
+            | Response::Opened { .. }
+            | Response::Packet(_) => {}
+            Response::Published { qos: 2, reason, .. } => {
                 self.count(PacketType::PubRec, &[reason.number()]);
             }
-            Answer::Published { reason, .. } => self.count(PacketType::PubAck, &[reason.number()]),
-            Answer::Release { .. } => self.count(PacketType::PubRel, &[unknown]),
-            Answer::Completed { .. } => self.count(PacketType::PubComp, &[unknown]),
-            Answer::Subscribed { codes, .. } => self.count(PacketType::SubAck, codes),
-            Answer::Unsubscribed { codes, .. } => self.count(PacketType::UnsubAck, codes),
+            Response::Published { reason, .. } => {
+                self.count(PacketType::PubAck, &[reason.number()]);
+            }
+            Response::Release { .. } => self.count(PacketType::PubRel, &[unknown]),
+            Response::Completed { .. } => self.count(PacketType::PubComp, &[unknown]),
+            Response::Subscribed { codes, .. } => self.count(PacketType::SubAck, codes),
+            Response::Unsubscribed { codes, .. } => self.count(PacketType::UnsubAck, codes),
         }
     }
 
@@ -59,7 +61,7 @@ impl Reasons {
     }
 
     /// Counts the code of an encoded CONNACK or DISCONNECT that closes the connection.
-    pub(super) fn count_last(&mut self, packet: &[u8]) {
+    pub(super) fn count_final(&mut self, packet: &[u8]) {
         let mut bytes = packet.iter().copied();
         let kind = bytes.next().and_then(PacketType::of);
         // Skip the remaining length and, in CONNACK, the flags.

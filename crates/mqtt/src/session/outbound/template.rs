@@ -37,13 +37,13 @@ impl Template {
         version: Version,
         aliases: Option<&mut Aliases>,
     ) {
-        if !self.is_for(copy) {
-            self.restart(copy, version, aliases);
+        if !self.matches(copy) {
+            self.rebuild(copy, version, aliases);
         }
     }
 
     #[inline]
-    fn is_for(&mut self, copy: &Copy<'_>) -> bool {
+    fn matches(&mut self, copy: &Copy<'_>) -> bool {
         if self.head.is_empty()
             || self.sets_alias
             || self.has_packet_id != (copy.qos > 0)
@@ -67,11 +67,11 @@ impl Template {
         is_same
     }
 
-    fn restart(&mut self, copy: &Copy<'_>, version: Version, aliases: Option<&mut Aliases>) {
+    fn rebuild(&mut self, copy: &Copy<'_>, version: Version, aliases: Option<&mut Aliases>) {
         let notes = copy.notes();
-        let replace = |place: &mut Vec<u8>, bytes: &[u8]| {
-            place.clear();
-            place.extend_from_slice(bytes);
+        let replace = |target: &mut Vec<u8>, bytes: &[u8]| {
+            target.clear();
+            target.extend_from_slice(bytes);
         };
         replace(&mut self.topic, notes.topic);
         replace(&mut self.forwarded, notes.properties);
@@ -83,10 +83,10 @@ impl Template {
             CopyContent::Passing { envelope, .. } => envelope,
             CopyContent::Stored(_) => 0,
         };
-        self.fill(version, aliases.and_then(|aliases| aliases.of(notes.topic)));
+        self.encode_head(version, aliases.and_then(|aliases| aliases.of(notes.topic)));
     }
 
-    fn fill(&mut self, version: Version, alias: Option<Alias>) {
+    fn encode_head(&mut self, version: Version, alias: Option<Alias>) {
         let (topic, alias, sets) = match alias {
             None => (self.topic.as_slice(), None, false),
             Some(Alias::New(number)) => (self.topic.as_slice(), Some(number), true),
@@ -114,9 +114,9 @@ impl Template {
         if let Some(alias) = alias {
             Property::Short(PropertyId::TopicAlias, alias).write(&mut own);
         }
-        let (before, behind) = own.split_at(forwarded_at);
+        let (before, after) = own.split_at(forwarded_at);
         head.put_varint((own.len() + self.forwarded.len()) as u64);
-        for part in [before, &self.forwarded, behind] {
+        for part in [before, &self.forwarded, after] {
             head.put(part);
         }
     }
@@ -138,9 +138,9 @@ impl Template {
     #[inline]
     pub(super) fn write(&mut self, copy: &Copy<'_>, payload_bytes: usize, out: &mut Vec<u8>) {
         if self.has_packet_id
-            && let Some(place) = self.head.get_mut(self.id_at..self.id_at + 2)
+            && let Some(target) = self.head.get_mut(self.id_at..self.id_at + 2)
         {
-            place.copy_from_slice(&copy.packet_id.to_be_bytes());
+            target.copy_from_slice(&copy.packet_id.to_be_bytes());
         }
         let dup = copy.dup && copy.qos > 0;
         let first = PUBLISH | u8::from(dup) << 3 | copy.qos << 1 | u8::from(copy.retain);

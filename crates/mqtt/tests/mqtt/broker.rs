@@ -16,9 +16,9 @@ use menzil_mqtt::{
 
 /// The encoded facts, indexed from 1, and whether the disk is full.
 #[derive(Default)]
-pub(crate) struct Records(Vec<Vec<u8>>, bool);
+pub(crate) struct MemoryLog(Vec<Vec<u8>>, bool);
 
-impl Log for Records {
+impl Log for MemoryLog {
     fn append(&mut self, fact: &Fact, _: u32) -> u64 {
         let mut bytes = Vec::new();
         fact.encode(&mut bytes);
@@ -52,9 +52,9 @@ pub(crate) struct Peer {
 }
 
 /// A shard with its journal and connections.
-pub(crate) struct World {
+pub(crate) struct Broker {
     shard: Shard,
-    log: Records,
+    log: MemoryLog,
     pub(crate) now: u64,
     pub(crate) peers: BTreeMap<u64, Peer>,
     next: u64,
@@ -84,9 +84,9 @@ pub(crate) fn anonymous(login: &Login) -> Admission {
     }
 }
 
-impl World {
+impl Broker {
     pub(crate) fn new() -> Self {
-        let mut log = Records::default();
+        let mut log = MemoryLog::default();
         let mut shard = Shard::new(ShardSettings::default());
         shard.start(1_000, &name("/"), &mut log);
         Self {
@@ -123,22 +123,22 @@ impl World {
         self.with_inbound(id, |inbound, now, executor| {
             inbound.receive(now, bytes, &mut || 7, executor);
         });
-        self.go_on();
+        self.commit_and_flush();
     }
 
     /// Drops the client's socket without DISCONNECT.
-    pub(crate) fn hang_up(&mut self, id: u64) {
+    pub(crate) fn drop_socket(&mut self, id: u64) {
         let Some(mut peer) = self.peers.remove(&id) else {
             return;
         };
         if let Some(request) = peer.inbound.disconnected() {
             self.request(id, request);
         }
-        self.go_on();
+        self.commit_and_flush();
     }
 
     /// Advances the clock and fires the timers that expire.
-    pub(crate) fn pass(&mut self, milliseconds: u64) {
+    pub(crate) fn advance_clock(&mut self, milliseconds: u64) {
         self.now += milliseconds;
         let mut effects = Vec::new();
         while self.shard.deadline().is_some_and(|at| at <= self.now) {
@@ -154,7 +154,7 @@ impl World {
                 self.with_inbound(id, |inbound, now, executor| inbound.timeout(now, executor));
             }
         }
-        self.go_on();
+        self.commit_and_flush();
     }
 
     /// The server ends a connection.
@@ -162,7 +162,7 @@ impl World {
         self.with_inbound(id, |inbound, now, executor| {
             inbound.close(now, reason, executor);
         });
-        self.go_on();
+        self.commit_and_flush();
     }
 
     /// Takes the bytes that the client has received since the last call.
@@ -199,13 +199,13 @@ impl World {
         }
         let mut inbound = std::mem::replace(&mut peer.inbound, fresh);
         let mut executor = Executor {
-            world: self,
+            broker: self,
             id,
-            question: None,
+            pending_login: None,
         };
         work(&mut inbound, now, &mut executor);
-        while let Some(login) = executor.question.take() {
-            let admission = (executor.world.admit)(&login);
+        while let Some(login) = executor.pending_login.take() {
+            let admission = (executor.broker.admit)(&login);
             inbound.authenticated(now, admission, &mut executor);
             inbound.receive(now, &[], &mut || 7, &mut executor);
         }
@@ -213,7 +213,7 @@ impl World {
         self.peers.get_mut(&id).unwrap().inbound = inbound;
     }
 
-    fn go_on(&mut self) {
+    fn commit_and_flush(&mut self) {
         if self.commits {
             self.committed = self.log.0.len() as u64;
         }
@@ -284,42 +284,48 @@ impl World {
     }
 
     fn execute(&mut self, command: Command) {
-        let mut outlet = Outlet {
+        let mut dispatcher = Dispatcher {
             peers: &mut self.peers,
             fetches: Vec::new(),
             ended: Vec::new(),
         };
-        (self.shard).execute(self.now, command, &mut self.log, &mut outlet);
+        (self.shard).execute(self.now, command, &mut self.log, &mut dispatcher);
         self.shard.finish(&mut self.log);
-        let Outlet { fetches, ended, .. } = outlet;
-        self.after(fetches, ended);
+        let Dispatcher { fetches, ended, .. } = dispatcher;
+        self.finish_effects(fetches, ended);
     }
 
     fn publish(&mut self, id: u64, publish: &TopicPublish<'_>) {
-        let mut outlet = Outlet {
+        let mut dispatcher = Dispatcher {
             peers: &mut self.peers,
             fetches: Vec::new(),
             ended: Vec::new(),
         };
         let connection = ConnectionId(id);
-        (self.shard).publish_topic(self.now, connection, publish, &mut self.log, &mut outlet);
+        (self.shard).publish_topic(
+            self.now,
+            connection,
+            publish,
+            &mut self.log,
+            &mut dispatcher,
+        );
         self.shard.finish(&mut self.log);
-        let Outlet { fetches, ended, .. } = outlet;
-        self.after(fetches, ended);
+        let Dispatcher { fetches, ended, .. } = dispatcher;
+        self.finish_effects(fetches, ended);
     }
 
     fn effect(&mut self, effect: Effect) {
-        let mut outlet = Outlet {
+        let mut dispatcher = Dispatcher {
             peers: &mut self.peers,
             fetches: Vec::new(),
             ended: Vec::new(),
         };
-        outlet.effect(effect);
-        let Outlet { fetches, ended, .. } = outlet;
-        self.after(fetches, ended);
+        dispatcher.effect(effect);
+        let Dispatcher { fetches, ended, .. } = dispatcher;
+        self.finish_effects(fetches, ended);
     }
 
-    fn after(&mut self, fetches: Vec<Effect>, ended: Vec<(u64, menzil_core::EndReason)>) {
+    fn finish_effects(&mut self, fetches: Vec<Effect>, ended: Vec<(u64, menzil_core::EndReason)>) {
         for fetch in fetches {
             let read = self.read(fetch);
             self.execute(read);
@@ -361,13 +367,13 @@ impl World {
 }
 
 /// Dispatches effects to the outbound halves.
-struct Outlet<'a> {
+struct Dispatcher<'a> {
     peers: &'a mut BTreeMap<u64, Peer>,
     fetches: Vec<Effect>,
     ended: Vec<(u64, menzil_core::EndReason)>,
 }
 
-impl Effects for Outlet<'_> {
+impl Effects for Dispatcher<'_> {
     fn effect(&mut self, effect: Effect) {
         let to = match &effect {
             Effect::Fetch { .. } => {
@@ -397,41 +403,41 @@ impl Effects for Outlet<'_> {
 
 /// Performs the actions of one connection's inbound half.
 pub(crate) struct Executor<'a> {
-    world: &'a mut World,
+    broker: &'a mut Broker,
     id: u64,
-    question: Option<Box<Login>>,
+    pending_login: Option<Box<Login>>,
 }
 
 impl Sink for Executor<'_> {
     fn action(&mut self, action: Action) {
         match action {
-            Action::Authenticate(login) => self.question = Some(login),
-            Action::Request(request) => self.world.request(self.id, request),
-            Action::Publish(publish) => self.world.publish(self.id, &publish.borrowed()),
+            Action::Authenticate(login) => self.pending_login = Some(login),
+            Action::Request(request) => self.broker.request(self.id, request),
+            Action::Publish(publish) => self.broker.publish(self.id, &publish.borrowed()),
             Action::Send(outgoing) => {
-                let peer = self.world.peers.get_mut(&self.id).unwrap();
+                let peer = self.broker.peers.get_mut(&self.id).unwrap();
                 peer.outbound.send(outgoing);
             }
             Action::Denied { .. } => {
-                self.world.peers.get_mut(&self.id).unwrap().denied += 1;
+                self.broker.peers.get_mut(&self.id).unwrap().denied += 1;
             }
             Action::Close { reason } => {
-                let peer = self.world.peers.get_mut(&self.id).unwrap();
+                let peer = self.broker.peers.get_mut(&self.id).unwrap();
                 peer.closed = Some(reason);
             }
         }
     }
 
     fn publish(&mut self, publish: &TopicPublish<'_>) {
-        self.world.publish(self.id, publish);
+        self.broker.publish(self.id, publish);
     }
 
     fn may_publish(&mut self, topic: &[u8]) -> bool {
-        !topic.starts_with(self.world.forbidden)
+        !topic.starts_with(self.broker.forbidden)
     }
 
     fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
-        if filter.starts_with(self.world.forbidden) {
+        if filter.starts_with(self.broker.forbidden) {
             Permission::Denied(ReasonCode::NotAuthorized)
         } else {
             Permission::Granted
@@ -439,6 +445,6 @@ impl Sink for Executor<'_> {
     }
 
     fn answered(&mut self) -> u64 {
-        self.world.peers[&self.id].outbound.answered()
+        self.broker.peers[&self.id].outbound.answered()
     }
 }

@@ -10,9 +10,9 @@ use menzil_mqtt::codec::{
 use menzil_mqtt::{Action, Admission, Inbound, MqttConfig};
 use proptest::prelude::*;
 
-use crate::client::{Talk, list, name, v4, v5};
+use crate::broker::{anonymous, name as user};
+use crate::client::{Clients, list, name, v4, v5};
 use crate::operations::play;
-use crate::world::{anonymous, name as user};
 
 fn config() -> Arc<MqttConfig> {
     Arc::new(MqttConfig {
@@ -46,15 +46,15 @@ fn actions_with(
         inbound.receive(0, piece, &mut entropy, &mut now);
         loop {
             driver(&mut inbound, &mut now);
-            let mut asked = None;
+            let mut pending_login = None;
             for action in &now {
                 if let Action::Authenticate(login) = action {
-                    asked = Some(login.clone());
+                    pending_login = Some(login.clone());
                 }
             }
             all.append(&mut now);
             inbound.check_invariants();
-            let Some(login) = asked else {
+            let Some(login) = pending_login else {
                 break;
             };
             let admission = match &login.step {
@@ -163,14 +163,14 @@ fn conversation() -> impl Strategy<Value = Vec<u8>> {
     (version, any::<bool>()).prop_flat_map(move |(version, has_method)| {
         let packets = prop::collection::vec(packet(version), 0..20);
         (packets, flips.clone()).prop_map(move |(packets, flips)| {
-            let hello = match version {
+            let options = match version {
                 Version::V5 if has_method => v5("c")
                     .will("w", "gone", 1)
                     .with(Property::Text(PropertyId::AuthenticationMethod, b"M")),
                 Version::V5 => v5("c"),
                 Version::V3_1 | Version::V3_1_1 => v4("c"),
             };
-            let mut bytes = hello.encode();
+            let mut bytes = options.encode();
             bytes.extend(packets.concat());
             for (at, byte) in flips {
                 let at = at.index(bytes.len());
@@ -184,8 +184,8 @@ fn conversation() -> impl Strategy<Value = Vec<u8>> {
 /// Replays the corpus of the `session` fuzz target.
 #[test]
 fn invariants_hold_for_the_session_fuzz_corpus() {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/fuzz/corpus/session");
-    let files = std::fs::read_dir(folder).unwrap();
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/fuzz/corpus/session");
+    let files = std::fs::read_dir(directory).unwrap();
     let packets = files.map(|file| play(&std::fs::read(file.unwrap().path()).unwrap()));
     assert!(packets.sum::<usize>() > 1000);
 }
@@ -223,18 +223,18 @@ proptest! {
         packets in prop::collection::vec(packet(Version::V3_1_1), 0..12),
         sizes in prop::collection::vec(1..90_usize, 1..9),
     ) {
-        let (hello, publish) = (v4("gone").encode(), b"\x30\x03\x00\x01t");
-        let all = [&hello[..], publish, &packets.concat()].concat();
-        let skimmed = actions_with(&all, &sizes, |inbound, out| {
+        let (options, publish) = (v4("gone").encode(), b"\x30\x03\x00\x01t");
+        let all = [&options[..], publish, &packets.concat()].concat();
+        let scanned = actions_with(&all, &sizes, |inbound, out| {
             if inbound.is_blocked() {
-                inbound.skim();
+                inbound.scan_for_disconnect();
                 inbound.receive(0, &[], &mut || 1, out);
             }
             inbound.set_alarm(true);
         });
-        let goodbye = packets.into_iter().find(|packet| packet.starts_with(&[0xE0]));
-        let bare = [hello, goodbye.unwrap_or_default()].concat();
-        prop_assert_eq!(skimmed, actions(&bare, &[usize::MAX]));
+        let disconnect = packets.into_iter().find(|packet| packet.starts_with(&[0xE0]));
+        let bare = [options, disconnect.unwrap_or_default()].concat();
+        prop_assert_eq!(scanned, actions(&bare, &[usize::MAX]));
     }
 
     #[test]
@@ -251,21 +251,21 @@ proptest! {
     /// Clients send arbitrary packets to a shard while time passes.
     #[test]
     fn invariants_hold_for_random_packets(
-        talks in prop::collection::vec((conversation(), 0..20_u64, any::<bool>()), 1..8),
+        conversations in prop::collection::vec((conversation(), 0..20_u64, any::<bool>()), 1..8),
         commits in any::<bool>(),
     ) {
-        let mut talk = Talk::with((*config()).clone());
-        talk.world.commits = commits;
-        for (bytes, seconds, hangs_up) in talks {
-            let peer = talk.world.accept(&talk.config.clone());
+        let mut clients = Clients::with((*config()).clone());
+        clients.broker.commits = commits;
+        for (bytes, seconds, drops_socket) in conversations {
+            let peer = clients.broker.accept(&clients.config.clone());
             for piece in bytes.chunks(50) {
-                talk.world.send(peer, piece);
+                clients.broker.send(peer, piece);
             }
-            talk.world.pass(seconds * 1000);
-            if hangs_up {
-                talk.world.hang_up(peer);
+            clients.broker.advance_clock(seconds * 1000);
+            if drops_socket {
+                clients.broker.drop_socket(peer);
             }
-            talk.world.commit();
+            clients.broker.commit();
         }
     }
 }

@@ -6,18 +6,18 @@ use menzil_model::ChannelId;
 
 /// A map from channel number to `T`, stored as a sorted vector.
 #[derive(Debug)]
-pub(crate) struct ByChannel<T> {
+pub(crate) struct ChannelMap<T> {
     /// Sorted by channel number.
     items: Vec<(ChannelId, T)>,
 }
 
-impl<T> Default for ByChannel<T> {
+impl<T> Default for ChannelMap<T> {
     fn default() -> Self {
         Self { items: Vec::new() }
     }
 }
 
-impl<T> ByChannel<T> {
+impl<T> ChannelMap<T> {
     #[inline]
     fn find(&self, channel: ChannelId) -> Result<usize, usize> {
         let likely = usize::from(channel.number()) - 1;
@@ -46,8 +46,8 @@ impl<T> ByChannel<T> {
     pub(crate) fn insert(&mut self, channel: ChannelId, item: T) -> Option<T> {
         match self.find(channel) {
             Ok(at) => {
-                let place = self.items.get_mut(at)?;
-                Some(std::mem::replace(&mut place.1, item))
+                let target = self.items.get_mut(at)?;
+                Some(std::mem::replace(&mut target.1, item))
             }
             Err(at) => {
                 self.items.insert(at, (channel, item));
@@ -89,7 +89,7 @@ impl<T> ByChannel<T> {
     }
 }
 
-impl<T: Default> ByChannel<T> {
+impl<T: Default> ChannelMap<T> {
     /// Returns the channel's item, inserting a default if there is none. Never returns `None`.
     #[inline]
     pub(crate) fn or_default(&mut self, channel: ChannelId) -> Option<&mut T> {
@@ -115,7 +115,7 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_as_a_sorted_map(steps in prop::collection::vec((0..3_u8, 1..9_u16, 0..99), 0..60)) {
-            let (mut items, mut map) = (ByChannel::default(), BTreeMap::new());
+            let (mut items, mut map) = (ChannelMap::default(), BTreeMap::new());
             for (step, number, item) in steps {
                 let channel = ChannelId::new(number).unwrap();
                 if step == 0 {

@@ -15,7 +15,7 @@ impl Inbound {
     /// Closes the connection with the error from [`crate::Outbound::failure`].
     pub fn fail(&mut self, now_ms: u64, fault: Fault, out: &mut dyn Sink) {
         self.now_ms = now_ms;
-        self.violated(fault, out);
+        self.close_with_error(fault, out);
     }
 
     /// Closes the connection for the server or an operator, and publishes the will. `reason` is one
@@ -23,20 +23,20 @@ impl Inbound {
     /// or server moved. The last two are sent with the configured server reference.
     pub fn close(&mut self, now_ms: u64, reason: ReasonCode, out: &mut dyn Sink) {
         self.now_ms = now_ms;
-        let last = match self.phase {
+        let final_packet = match self.phase {
             Phase::Connect => None,
             Phase::Authenticating | Phase::Challenged => {
-                let in_conn_ack = if MOVED.contains(&reason) {
+                let in_conn_ack = if REDIRECT_REASONS.contains(&reason) {
                     reason
                 } else {
                     ReasonCode::ServerUnavailable
                 };
                 self.conn_ack(in_conn_ack, None)
             }
-            Phase::Running | Phase::Renewing => self.disconnect(reason, None),
+            Phase::Running | Phase::Reauthenticating => self.disconnect(reason, None),
             Phase::Ended => return,
         };
-        self.end(CloseReason::Stopped(reason), last, out);
+        self.close_socket(CloseReason::Stopped(reason), final_packet, out);
     }
 
     /// Closes the connection because the server is temporarily unavailable; the client should
@@ -47,11 +47,11 @@ impl Inbound {
             Phase::Authenticating | Phase::Challenged => {
                 self.refuse(ReasonCode::ServerUnavailable, text, out);
             }
-            Phase::Running | Phase::Renewing => {
-                let last = self.unavailable(true, text);
-                self.end(
+            Phase::Running | Phase::Reauthenticating => {
+                let final_packet = self.unavailable(true, text);
+                self.close_socket(
                     CloseReason::Stopped(ReasonCode::ServerUnavailable),
-                    last,
+                    final_packet,
                     out,
                 );
             }
@@ -83,67 +83,77 @@ impl Inbound {
 
     /// Closes the connection after a keep alive timeout, as if the network had failed
     /// (MQTT-3.1.2-22).
-    pub(super) fn keep_alive_is_over(&mut self, out: &mut dyn Sink) {
-        let last = self.disconnect(ReasonCode::KeepAliveTimeout, None);
-        self.end(CloseReason::KeepAliveTimeout, last, out);
+    pub(super) fn close_on_keep_alive_timeout(&mut self, out: &mut dyn Sink) {
+        let final_packet = self.disconnect(ReasonCode::KeepAliveTimeout, None);
+        self.close_socket(CloseReason::KeepAliveTimeout, final_packet, out);
     }
 
     /// Closes the connection with an error. A malformed CONNECT gets no reply.
-    pub(super) fn violated(&mut self, fault: Fault, out: &mut dyn Sink) {
+    pub(super) fn close_with_error(&mut self, fault: Fault, out: &mut dyn Sink) {
         let text = Some(fault.text.as_str());
-        let last = match self.phase {
+        let final_packet = match self.phase {
             Phase::Ended => return,
             _ if !fault.is_told => None,
             Phase::Connect => None,
             Phase::Authenticating | Phase::Challenged => self.conn_ack(fault.reason, text),
-            Phase::Running | Phase::Renewing => self.disconnect(fault.reason, text),
+            Phase::Running | Phase::Reauthenticating => self.disconnect(fault.reason, text),
         };
-        self.end(CloseReason::Violated(fault), last, out);
+        self.close_socket(CloseReason::Violated(fault), final_packet, out);
     }
 
     /// Refuses a CONNECT.
     pub(super) fn refuse(&mut self, reason: ReasonCode, text: &str, out: &mut dyn Sink) {
-        let last = self.conn_ack(reason, Some(text).filter(|text| !text.is_empty()));
-        self.end(CloseReason::Refused(reason), last, out);
+        let final_packet = self.conn_ack(reason, Some(text).filter(|text| !text.is_empty()));
+        self.close_socket(CloseReason::Refused(reason), final_packet, out);
     }
 
     /// Closes the connection after an unauthorized publish, which cannot be reported before 5.0.
     pub(super) fn close_denied(&mut self, out: &mut dyn Sink) {
-        self.end(CloseReason::Denied, None, out);
+        self.close_socket(CloseReason::Denied, None, out);
     }
 
     /// Closes the connection after the client's DISCONNECT.
-    pub(super) fn goodbye(&mut self, reason: ReasonCode, expiry: Option<u32>, out: &mut dyn Sink) {
-        if std::mem::take(&mut self.is_in_core) {
+    pub(super) fn close_by_client(
+        &mut self,
+        reason: ReasonCode,
+        expiry: Option<u32>,
+        out: &mut dyn Sink,
+    ) {
+        if std::mem::take(&mut self.is_registered) {
             // MQTT-3.1.2-10: only a normal disconnection discards the will.
             let with_will = reason != ReasonCode::Success;
             out.request(SessionRequest::Leave { with_will, expiry });
         }
-        self.end(CloseReason::Goodbye(reason), None, out);
+        self.close_socket(CloseReason::Goodbye(reason), None, out);
     }
 
     /// Sends the final packet, if any, and tells the driver to close the socket.
-    pub(super) fn end(&mut self, reason: CloseReason, last: Option<Vec<u8>>, out: &mut dyn Sink) {
-        if std::mem::take(&mut self.is_in_core) {
+    pub(super) fn close_socket(
+        &mut self,
+        reason: CloseReason,
+        final_packet: Option<Vec<u8>>,
+        out: &mut dyn Sink,
+    ) {
+        if std::mem::take(&mut self.is_registered) {
             out.request(SessionRequest::Leave {
                 with_will: true,
                 expiry: None,
             });
         }
-        self.forget();
-        let last = last.unwrap_or_default();
-        out.action(Action::Send(Outgoing::Last(last)));
+        self.clear_state();
+        let final_packet = final_packet.unwrap_or_default();
+        out.action(Action::Send(Outgoing::Last(final_packet)));
         out.action(Action::Close { reason });
     }
 
     /// Stops processing input and frees the connection's buffers.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn clear_state(&mut self) {
         self.phase = Phase::Ended;
-        self.patience_until_ms = None;
-        self.kept = Vec::new();
+        self.connect_deadline_ms = None;
+        self.buffered = Vec::new();
         self.scratch = Vec::new();
         self.assembly = None;
-        self.draft = None;
+        self.pending_connect = None;
         self.authentication = None;
     }
 
@@ -154,8 +164,8 @@ impl Inbound {
         } else {
             ConnAck::return_code(reason)
         };
-        let properties = self.last_properties(reason, text);
-        self.last(&Packet::ConnAck(ConnAck {
+        let properties = self.final_properties(reason, text);
+        self.encode_final(&Packet::ConnAck(ConnAck {
             is_session_present: false,
             code,
             properties: properties.as_properties(),
@@ -167,15 +177,15 @@ impl Inbound {
         if self.version != Version::V5 {
             return None;
         }
-        let properties = self.last_properties(reason, text);
-        self.last(&Packet::Disconnect(Disconnect {
+        let properties = self.final_properties(reason, text);
+        self.encode_final(&Packet::Disconnect(Disconnect {
             reason,
             properties: properties.as_properties(),
         }))
     }
 
     /// Returns the reason string and server reference for the final packet.
-    fn last_properties(&self, reason: ReasonCode, text: Option<&str>) -> PropertyList {
+    fn final_properties(&self, reason: ReasonCode, text: Option<&str>) -> PropertyList {
         let mut properties = PropertyList::default();
         if !self.version.is_5() {
             return properties;
@@ -184,7 +194,7 @@ impl Inbound {
             properties.push(Property::Text(PropertyId::ReasonString, text.as_bytes()));
         }
         if let Some(server) = &self.config.server_reference
-            && MOVED.contains(&reason)
+            && REDIRECT_REASONS.contains(&reason)
         {
             properties.push(Property::Text(
                 PropertyId::ServerReference,
@@ -194,7 +204,7 @@ impl Inbound {
         properties
     }
 
-    fn last(&self, packet: &Packet<'_>) -> Option<Vec<u8>> {
+    fn encode_final(&self, packet: &Packet<'_>) -> Option<Vec<u8>> {
         let mut out = Vec::new();
         let encoded = packet.encode_within(self.version, self.peer_packet_bytes_max, &mut out);
         encoded.is_ok().then_some(out)
@@ -202,4 +212,4 @@ impl Inbound {
 }
 
 /// The reason codes that redirect the client to another server.
-const MOVED: [ReasonCode; 2] = [ReasonCode::UseAnotherServer, ReasonCode::ServerMoved];
+const REDIRECT_REASONS: [ReasonCode; 2] = [ReasonCode::UseAnotherServer, ReasonCode::ServerMoved];

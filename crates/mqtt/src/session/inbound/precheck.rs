@@ -8,36 +8,42 @@ use crate::session::action::Sink;
 
 /// Whether [`Sink::can_answer`] is called before each packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Asking {
-    No,
-    Yes,
+pub(super) enum Precheck {
+    Disabled,
+    Enabled,
     /// A permission is not available yet, so input is buffered.
-    Waits,
+    Waiting,
 }
 
 impl Inbound {
     /// Calls [`Sink::can_answer`] before each later packet that needs a permission. If that returns
     /// false, the driver stops reading and fetches the permissions. It then calls this method
     /// again, followed by [`Inbound::receive`].
+    pub fn enable_permission_precheck(&mut self) {
+        self.precheck = Precheck::Enabled;
+    }
+
+    #[deprecated(note = "use `enable_permission_precheck`")]
+    #[doc(hidden)]
     pub fn ask_ahead(&mut self) {
-        self.asking = Asking::Yes;
+        self.enable_permission_precheck();
     }
 
     /// Whether the first packet of the input must wait for a permission lookup.
     #[cold]
     pub(super) fn must_wait(&mut self, input: &[u8], out: &mut dyn Sink) -> bool {
-        if self.asking == Asking::Yes
+        if self.precheck == Precheck::Enabled
             && self.phase == Phase::Running
-            && !self.can_decide(input, out)
+            && !self.has_permissions_ready(input, out)
         {
-            self.asking = Asking::Waits;
+            self.precheck = Precheck::Waiting;
         }
-        self.asking == Asking::Waits
+        self.precheck == Precheck::Waiting
     }
 
     /// Whether the permissions for the first packet are available. Invalid packets return true, so
     /// that normal processing reports the error.
-    fn can_decide(&mut self, input: &[u8], out: &mut dyn Sink) -> bool {
+    fn has_permissions_ready(&mut self, input: &[u8], out: &mut dyn Sink) -> bool {
         if let Some(assembly) = &self.assembly {
             return out.can_answer(Right::Write, assembly.topic());
         }

@@ -10,14 +10,14 @@ use bytes::Bytes;
 
 use menzil_core::{Output, Reply};
 
-use super::confirms::{Confirms, Verdict};
+use super::confirms::{Confirm, Confirms};
 use super::template::Template;
 use crate::violation::Violation;
 
 /// The pending output of one channel.
 #[derive(Debug, Default)]
-pub(super) struct Lane {
-    waiting: VecDeque<Waiting>,
+pub(super) struct ChannelBuffer {
+    waiting: VecDeque<PendingItem>,
     /// The total number of outputs released so far.
     released: u64,
     pub(super) confirms: Confirms,
@@ -26,13 +26,13 @@ pub(super) struct Lane {
     /// Whether the channel is closing, so that only a close-ok may still be sent.
     is_closing: bool,
     /// Whether to drop the next `channel.close-ok`, because the session requested that close.
-    hides_close_ok: bool,
+    suppresses_close_ok: bool,
     /// Whether the channel is in the connection's list of channels with pending output.
     pub(super) is_listed: bool,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingItem {
     after: u64,
     item: Item,
 }
@@ -50,16 +50,16 @@ pub(super) enum Item {
     CloseOk,
 }
 
-impl Lane {
+impl ChannelBuffer {
     /// Appends an item, or returns it if the channel must not send it.
     pub(super) fn push(&mut self, after: u64, item: Item) -> Option<Item> {
         match &item {
             Item::Output(Output::Reply(Reply::ChannelOpened)) => {
                 self.is_closing = false;
-                self.hides_close_ok = false;
+                self.suppresses_close_ok = false;
             }
             Item::Output(Output::Reply(Reply::ChannelClosed)) => {
-                if std::mem::take(&mut self.hides_close_ok) {
+                if std::mem::take(&mut self.suppresses_close_ok) {
                     return Some(item);
                 }
                 // Nothing is sent on a channel between its close-ok and the next open-ok.
@@ -70,33 +70,33 @@ impl Lane {
             Item::Close(_) => self.is_closing = true,
             Item::Output(_) | Item::Frame(_) => {}
         }
-        self.waiting.push_back(Waiting { after, item });
+        self.waiting.push_back(PendingItem { after, item });
         None
     }
 
     /// Suppresses the core's next close-ok, because the session itself closed the channel.
-    pub(super) fn hide_close_ok(&mut self) {
-        self.hides_close_ok = true;
+    pub(super) fn suppress_close_ok(&mut self) {
+        self.suppresses_close_ok = true;
     }
 
     /// Whether an output that needs no commit can bypass the buffer.
-    pub(super) fn is_clear(&self) -> bool {
+    pub(super) fn can_bypass(&self) -> bool {
         self.waiting.is_empty() && !self.is_closing
     }
 
     /// Counts an output that bypassed the empty buffer.
-    pub(super) fn passed(&mut self) {
+    pub(super) fn count_bypass(&mut self) {
         self.released += 1;
     }
 
     /// Buffers a publisher confirm, unless the channel is closing.
     pub(super) fn confirm(&mut self, sequence: u64, accepted: bool, after: u64) {
         if !self.is_closing {
-            self.confirms.push(Verdict {
+            self.confirms.push(Confirm {
                 sequence,
                 accepted,
                 after,
-                behind: self.released + self.waiting.len() as u64,
+                preceding_outputs: self.released + self.waiting.len() as u64,
             });
         }
     }
@@ -107,7 +107,7 @@ impl Lane {
     }
 
     /// Whether the first item is a close that is ready but must follow pending confirms.
-    pub(super) fn needs_fold(&self, committed: u64) -> bool {
+    pub(super) fn needs_coalesce(&self, committed: u64) -> bool {
         self.waiting.front().is_some_and(|first| {
             first.after <= committed && ends_channel(&first.item) && self.confirms_precede()
         })
@@ -126,7 +126,7 @@ impl Lane {
         }
         self.released += 1;
         if ends {
-            self.confirms.restart();
+            self.confirms.reset();
         }
         self.waiting.pop_front().map(|waiting| waiting.item)
     }

@@ -10,7 +10,7 @@ use crate::session::action::Accepted;
 
 /// A response or a PUBREL that has not been encoded yet.
 #[derive(Debug)]
-pub(super) enum Answer {
+pub(super) enum Response {
     /// CONNACK
     Opened { session_present: bool },
     /// PUBACK or PUBREC
@@ -31,7 +31,7 @@ pub(super) enum Answer {
     Packet(Vec<u8>),
 }
 
-impl Answer {
+impl Response {
     /// Whether this response completes a publish, freeing a slot of the Receive Maximum.
     #[inline]
     pub(super) fn ends_publish(&self) -> bool {
@@ -52,7 +52,7 @@ impl Answer {
         &self,
         version: Version,
         packet_bytes_max: u32,
-        explains: bool,
+        sends_reason_strings: bool,
         out: &mut Vec<u8>,
     ) -> bool {
         let found = |is_known: bool| {
@@ -114,8 +114,8 @@ impl Answer {
             out.put(&[kind.first_byte(), 2, high, low]);
             return true;
         }
-        let text = explanation(reason).filter(|_| explains);
-        failed(
+        let text = reason_string(reason).filter(|_| sends_reason_strings);
+        ack_with_reason(
             kind,
             packet_id,
             (reason, text),
@@ -128,7 +128,7 @@ impl Answer {
 const ACK_BYTES: u32 = 4;
 
 /// Appends an acknowledgement with a reason code and an optional reason string.
-fn failed(
+fn ack_with_reason(
     kind: PacketType,
     packet_id: PacketId,
     (reason, text): (ReasonCode, Option<&str>),
@@ -205,7 +205,7 @@ pub(super) fn conn_ack(session_present: bool, accepted: &Accepted, out: &mut Vec
 
 /// Encodes the CONNACK for a session that cannot be stored: quota exceeded in 5.0, and server
 /// unavailable in earlier versions (MQTT 3.1.1 §3.2.2.3).
-pub(super) fn no_room(version: Version, packet_bytes_max: u32) -> Vec<u8> {
+pub(super) fn conn_ack_disk_full(version: Version, packet_bytes_max: u32) -> Vec<u8> {
     const SERVER_UNAVAILABLE: u8 = 3;
     const TEXT: &[u8] = b"the disk is full: retry later, or without session expiry and will";
     let mut properties = PropertyList::default();
@@ -227,7 +227,7 @@ pub(super) fn no_room(version: Version, packet_bytes_max: u32) -> Vec<u8> {
 }
 
 /// Returns the reason string for a reason code.
-fn explanation(reason: ReasonCode) -> Option<&'static str> {
+fn reason_string(reason: ReasonCode) -> Option<&'static str> {
     const TEXTS: [(ReasonCode, &str); 3] = [
         (
             ReasonCode::NotAuthorized,

@@ -8,35 +8,39 @@ use crate::session::fault::Fault;
 
 /// How the next PUBLISH is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Gate {
+pub(super) enum AlarmState {
     /// Publishes are processed.
-    Open,
+    Clear,
     /// An alarm is active, so the next publish will block.
-    Shut,
+    Raised,
     /// A publish is blocked, and all input from it onwards is buffered.
     Blocked,
     /// All packets except DISCONNECT are skipped. Holds the bytes left of the current packet.
-    Skimming(usize),
+    ScanningForDisconnect(usize),
 }
 
 impl Inbound {
     /// Sets whether a resource alarm blocks publishes. A publish that is already blocked resumes
     /// only after [`Inbound::unblock`].
-    pub fn set_alarm(&mut self, stands: bool) {
-        if let Gate::Open | Gate::Shut = self.gate {
-            self.gate = if stands { Gate::Shut } else { Gate::Open };
+    pub fn set_alarm(&mut self, is_active: bool) {
+        if let AlarmState::Clear | AlarmState::Raised = self.alarm {
+            self.alarm = if is_active {
+                AlarmState::Raised
+            } else {
+                AlarmState::Clear
+            };
         }
     }
 
     /// Whether a publish is waiting for an alarm to clear. The driver must not read meanwhile.
     pub fn is_blocked(&self) -> bool {
-        self.gate == Gate::Blocked
+        self.alarm == AlarmState::Blocked
     }
 
     /// Resumes input after the alarm clears. Call [`Inbound::receive`] next, with an empty slice.
     pub fn unblock(&mut self) {
         if self.is_blocked() {
-            self.gate = Gate::Open;
+            self.alarm = AlarmState::Clear;
         }
     }
 
@@ -44,35 +48,49 @@ impl Inbound {
     /// (MQTT-3.14.4-3). Use this when the client has gone and its remaining publishes cannot be
     /// accepted. Acknowledgements are skipped too, because they may confirm work whose result was
     /// in a skipped publish.
-    pub fn skim(&mut self) {
-        if !self.is_skimming() {
-            let begun = self.assembly.take();
-            self.gate = Gate::Skimming(begun.map_or(0, |begun| begun.missing_bytes()));
+    pub fn scan_for_disconnect(&mut self) {
+        if !self.is_scanning_for_disconnect() {
+            let partial = self.assembly.take();
+            self.alarm = AlarmState::ScanningForDisconnect(
+                partial.map_or(0, |partial| partial.missing_bytes()),
+            );
             self.throttle = None;
-            self.asking = super::ahead::Asking::No;
+            self.precheck = super::precheck::Precheck::Disabled;
         }
     }
 
-    /// Whether [`Inbound::skim`] was called.
+    #[deprecated(note = "use `scan_for_disconnect`")]
+    #[doc(hidden)]
+    pub fn skim(&mut self) {
+        self.scan_for_disconnect();
+    }
+
+    /// Whether [`Inbound::scan_for_disconnect`] was called.
+    pub fn is_scanning_for_disconnect(&self) -> bool {
+        matches!(self.alarm, AlarmState::ScanningForDisconnect(_))
+    }
+
+    #[deprecated(note = "use `is_scanning_for_disconnect`")]
+    #[doc(hidden)]
     pub fn is_skimming(&self) -> bool {
-        matches!(self.gate, Gate::Skimming(_))
+        self.is_scanning_for_disconnect()
     }
 
     /// Like [`Inbound::packet`], during an alarm or while scanning for DISCONNECT.
     #[cold]
-    pub(super) fn packet_at_gate(
+    pub(super) fn packet_during_alarm(
         &mut self,
         input: &[u8],
         out: &mut dyn Sink,
     ) -> Result<usize, Fault> {
-        let left = match (self.gate, fixed_header(input)) {
-            (Gate::Blocked, _) => return Ok(0),
-            (Gate::Shut, _) if self.brings_message(input) => {
-                self.gate = Gate::Blocked;
+        let left = match (self.alarm, fixed_header(input)) {
+            (AlarmState::Blocked, _) => return Ok(0),
+            (AlarmState::Raised, _) if self.is_blockable_publish(input) => {
+                self.alarm = AlarmState::Blocked;
                 return Ok(0);
             }
-            (Gate::Skimming(left @ 1..), _) => left,
-            (Gate::Skimming(_), Ok(Some(header)))
+            (AlarmState::ScanningForDisconnect(left @ 1..), _) => left,
+            (AlarmState::ScanningForDisconnect(_), Ok(Some(header)))
                 if PacketType::of(header.first) != Some(PacketType::Disconnect) =>
             {
                 header.packet_bytes()
@@ -80,13 +98,13 @@ impl Inbound {
             _ => return self.packet(input, out),
         };
         let skipped = left.min(input.len());
-        self.gate = Gate::Skimming(left - skipped);
+        self.alarm = AlarmState::ScanningForDisconnect(left - skipped);
         Ok(skipped)
     }
 
     /// Whether the first packet is a publish that an alarm blocks. Clearing a retained message
     /// frees space and is allowed, so a small retained publish is judged only once it is complete.
-    fn brings_message(&self, input: &[u8]) -> bool {
+    fn is_blockable_publish(&self, input: &[u8]) -> bool {
         let is_publish = |first: &u8| PacketType::of(*first) == Some(PacketType::Publish);
         let Some(first) = input.first().copied().filter(is_publish) else {
             return false;

@@ -10,7 +10,7 @@ use menzil_core::{Body, PublishRef};
 use menzil_model::wire::Reader;
 use menzil_model::{ChannelId, DeliveryTag};
 
-use super::channel::{BODY_BYTES_CAP, Slot};
+use super::channel::{BODY_BYTES_CAP, ChannelState};
 use super::{Inbound, Phase};
 use crate::action::Sink;
 use crate::frame::{BODY, FRAME_END, FRAME_HEADER_BYTES, HEADER, METHOD, payload_bytes_max};
@@ -19,7 +19,7 @@ impl Inbound {
     /// Handles a publish or ack at the start of the input. Returns the bytes consumed, 0 if an
     /// alarm blocks the publish, or `None` if the general path is needed.
     #[inline]
-    pub(super) fn quick(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
+    pub(super) fn fast_path(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
         if !matches!(self.phase, Phase::Running) {
             return None;
         }
@@ -30,21 +30,21 @@ impl Inbound {
                 self.is_blocked = true;
                 Some(0)
             }
-            [METHOD, .., 0, 60, 0, 40] => self.quick_publish(input, out),
-            [METHOD, .., 0, 60, 0, 80] => self.quick_acks(input, out),
+            [METHOD, .., 0, 60, 0, 40] => self.fast_publish(input, out),
+            [METHOD, .., 0, 60, 0, 80] => self.fast_acks(input, out),
             _ => None,
         }
     }
 
-    fn quick_publish(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
+    fn fast_publish(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
         let mut reader = Reader::new(input);
         let (channel, method) = frame(&mut reader, METHOD, self.frame_bytes_max)?;
         let (exchange, routing_key, mandatory) = publish_fields(method)?;
         let (header_channel, header) = frame(&mut reader, HEADER, self.frame_bytes_max)?;
         let (body_bytes, properties) = content_header(header)?;
-        let most = self.config.message_bytes_max.min(BODY_BYTES_CAP);
+        let max = self.config.message_bytes_max.min(BODY_BYTES_CAP);
         if header_channel != channel
-            || body_bytes > most
+            || body_bytes > max
             || body_bytes > self.config.chunk_bytes as u64
         {
             return None;
@@ -59,11 +59,11 @@ impl Inbound {
             body
         };
         let channel = ChannelId::new(channel)?;
-        let takes = match self.channels.get_mut(channel)? {
-            Slot::Open(open) => open.is_idle() && open.takes(properties),
-            Slot::Leaving | Slot::Closing => false,
+        let is_accepted = match self.channels.get_mut(channel)? {
+            ChannelState::Open(open) => open.is_idle() && open.has_valid_properties(properties),
+            ChannelState::ClosedByClient | ChannelState::Closing => false,
         };
-        if !takes {
+        if !is_accepted {
             return None;
         }
         let publish = |body| PublishRef {
@@ -75,20 +75,20 @@ impl Inbound {
         };
         let key = self.key(channel);
         out.publish(key, &publish(body));
-        self.look_ahead(reader, out);
+        self.prefetch_periodically(reader, out);
         let length = input.len() - reader.rest().len();
         if body.is_empty() {
             return Some(length);
         }
-        let (unit, mut rest) = input.split_at_checked(length)?;
-        let start = unit.get(..length - body.len() - 1)?;
+        let (first_publish, mut rest) = input.split_at_checked(length)?;
+        let start = first_publish.get(..length - body.len() - 1)?;
         let mut used = length;
-        while let Some((next, behind)) = rest.split_at_checked(length)
+        while let Some((next, remainder)) = rest.split_at_checked(length)
             && let Some([body @ .., FRAME_END]) = next.strip_prefix(start)
         {
             out.publish(key, &publish(body));
             used += length;
-            rest = behind;
+            rest = remainder;
         }
         Some(used)
     }
@@ -96,15 +96,15 @@ impl Inbound {
     /// Periodically gives the sink the routing keys of the next publishes, so that it can prefetch
     /// their routing data into the CPU cache in one batch.
     #[inline]
-    fn look_ahead(&mut self, reader: Reader<'_>, out: &mut dyn Sink) {
-        match self.foreseen.checked_sub(1) {
-            Some(left) => self.foreseen = left,
-            None => self.foreseen = foresee(reader, self.frame_bytes_max, out),
+    fn prefetch_periodically(&mut self, reader: Reader<'_>, out: &mut dyn Sink) {
+        match self.publishes_until_hint.checked_sub(1) {
+            Some(left) => self.publishes_until_hint = left,
+            None => self.publishes_until_hint = prefetch(reader, self.frame_bytes_max, out),
         }
     }
 
     /// Handles a run of `basic.ack` frames on one channel that do not set `multiple`.
-    fn quick_acks(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
+    fn fast_acks(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
         let (frames, _) = input.as_chunks::<ACK_FRAME_BYTES>();
         let start: &[u8; METHOD_START_BYTES] = input.first_chunk()?;
         let [_, c0, c1, 0, 0, 0, ACK_PAYLOAD_BYTES, ..] = *start else {
@@ -112,16 +112,18 @@ impl Inbound {
         };
         let channel = ChannelId::new(u16::from_be_bytes([c0, c1]))?;
         match self.channels.get(channel)? {
-            Slot::Open(open) if open.is_idle() => {}
-            Slot::Open(_) | Slot::Leaving | Slot::Closing => return None,
+            ChannelState::Open(open) if open.is_idle() => {}
+            ChannelState::Open(_) | ChannelState::ClosedByClient | ChannelState::Closing => {
+                return None;
+            }
         }
-        let mut tags = [DeliveryTag(0); ACKS_AT_ONCE];
+        let mut tags = [DeliveryTag(0); ACK_BATCH_MAX];
         let mut count = 0;
-        for (place, frame) in tags.iter_mut().zip(frames) {
+        for (target, frame) in tags.iter_mut().zip(frames) {
             let Some(tag) = delivery_tag(frame, start) else {
                 break;
             };
-            *place = tag;
+            *target = tag;
             count += 1;
         }
         let tags = tags.get(..count).filter(|tags| !tags.is_empty())?;
@@ -132,17 +134,17 @@ impl Inbound {
 
 /// Passes the keys of the publishes in `reader` to the sink. Returns the number of publishes to
 /// process before the next hint.
-fn foresee(mut reader: Reader<'_>, bytes_max: u32, out: &mut dyn Sink) -> usize {
+fn prefetch(mut reader: Reader<'_>, bytes_max: u32, out: &mut dyn Sink) -> usize {
     if !out.has_foresight() {
-        return FORESEEN_MAX;
+        return PREFETCH_KEYS_MAX;
     }
-    let mut keys = [(&[][..], &[][..]); FORESEEN_MAX];
+    let mut keys = [(&[][..], &[][..]); PREFETCH_KEYS_MAX];
     let mut count = 0;
-    for place in &mut keys {
+    for target in &mut keys {
         let Some(key) = key_of_publish(&mut reader, bytes_max) else {
             break;
         };
-        *place = key;
+        *target = key;
         count += 1;
     }
     out.foresee(keys.get(..count).unwrap_or_default());
@@ -211,7 +213,7 @@ fn content_header(header: &[u8]) -> Option<(u64, &[u8])> {
 
 /// The maximum publishes per prefetch hint: enough to overlap the memory loads, and few enough that
 /// the data is still cached when it is used.
-const FORESEEN_MAX: usize = 16;
+const PREFETCH_KEYS_MAX: usize = 16;
 const METHOD_ID_BYTES: usize = 4;
 const TICKET_BYTES: usize = 2;
 const METHOD_START_BYTES: usize = FRAME_HEADER_BYTES + METHOD_ID_BYTES;
@@ -219,4 +221,4 @@ const METHOD_START_BYTES: usize = FRAME_HEADER_BYTES + METHOD_ID_BYTES;
 const ACK_PAYLOAD_BYTES: u8 = 13;
 const ACK_FRAME_BYTES: usize = METHOD_START_BYTES + 10;
 /// The maximum acks per batch, which covers a typical prefetch count.
-const ACKS_AT_ONCE: usize = 256;
+const ACK_BATCH_MAX: usize = 256;
