@@ -1,0 +1,5 @@
+//! Tests of the single-node and cluster simulations.
+
+mod cluster;
+mod fixed_seeds;
+mod planted_bugs;
