@@ -1,35 +1,50 @@
-//! What the simulation is worth: bugs that are planted around the real parts, and the seed that
-//! catches each (`PLANTED.md`).
+//! Checks that the single-node simulation catches each planted bug (`PLANTED.md`).
 
 use menzil_sim::{Sabotage, Settings};
 
-/// The bug is caught by that seed, and says so.
-fn is_caught(bug: Sabotage, seed: u64, steps: u64, says: &str) {
-    catches(bug, &Settings::new(seed, steps), says);
+/// The number of seeds to try. Some bugs appear in only one of several hundred seeds.
+const SEEDS_MAX: u64 = 1000;
+
+/// Searches with the basic workload.
+fn is_caught(bug: Sabotage, first_seed: u64, steps: u64, symptom: &str) {
+    search(bug, &Settings::new(first_seed, steps), symptom);
 }
 
-/// The same, with dead letters and priorities.
-fn is_caught_later(bug: Sabotage, seed: u64, steps: u64, says: &str) {
-    catches(bug, &Settings::new(seed, steps).later(1), says);
+/// Searches with dead-lettering and priorities added to the workload.
+fn is_caught_later(bug: Sabotage, first_seed: u64, steps: u64, symptom: &str) {
+    search(bug, &Settings::new(first_seed, steps).later(1), symptom);
 }
 
-/// The same, with delays, delivery limits, groups, deduplication and policies too.
-fn is_caught_with_all(bug: Sabotage, seed: u64, steps: u64, says: &str) {
-    catches(bug, &Settings::new(seed, steps).later(2), says);
+/// Searches with all features, including delays, message groups, deduplication and policies.
+fn is_caught_with_all(bug: Sabotage, first_seed: u64, steps: u64, symptom: &str) {
+    search(bug, &Settings::new(first_seed, steps).later(2), symptom);
 }
 
-fn catches(bug: Sabotage, honest: &Settings, says: &str) {
-    let settings = honest.clone().with(bug);
-    let Err(failure) = menzil_sim::run(&settings) else {
-        panic!("{bug:?} is not caught\nrepeat: {}", settings.command());
-    };
-    assert!(
-        failure.what.contains(says),
-        "{bug:?} shows otherwise: {failure}"
-    );
-    if let Err(failure) = menzil_sim::run(honest) {
-        panic!("without a bug: {failure}\nrepeat: {}", honest.command());
+/// Tries seeds from `first.seed` until one fails with `symptom`, and checks that this seed passes
+/// without the bug. A fixed seed would not do: any change to the broker changes what a seed does.
+fn search(bug: Sabotage, first: &Settings, symptom: &str) {
+    let mut others = Vec::new();
+    for seed in first.seed..first.seed + SEEDS_MAX {
+        let settings = Settings {
+            seed,
+            ..first.clone()
+        };
+        match menzil_sim::run(&settings.clone().with(bug)) {
+            Err(failure) if failure.what.contains(symptom) => {
+                if let Err(failure) = menzil_sim::run(&settings) {
+                    panic!("without a bug: {failure}\nrepeat: {}", settings.command());
+                }
+                return;
+            }
+            Err(failure) => others.push((seed, failure.what)),
+            Ok(_) => {}
+        }
     }
+    panic!(
+        "no seed shows {bug:?} as {symptom:?}; other failures: {others:#?}\n\
+         repeat: {} --seeds {SEEDS_MAX}",
+        first.clone().with(bug).command()
+    );
 }
 
 #[test]
