@@ -1,4 +1,7 @@
-//! Fixed seeds, so that every change is tried on the same hundred crashes.
+//! Runs the single-node simulation on fixed seeds. CI runs some seeds of each workload, and
+//! `make soak` runs the rest.
+
+use std::ops::Range;
 
 use menzil_sim::Settings;
 
@@ -9,7 +12,7 @@ fn holds(settings: &Settings) -> menzil_sim::Report {
     }
 }
 
-fn seeds_hold(seeds: std::ops::Range<u64>, steps: u64) {
+fn seeds_hold(seeds: Range<u64>, steps: u64) {
     let mut crashes = 0;
     let mut confirmed = 0;
     for seed in seeds {
@@ -26,33 +29,56 @@ fn seeds_1_to_8_hold() {
 }
 
 #[test]
+#[ignore = "make soak runs it"]
 fn seeds_9_to_16_hold() {
     seeds_hold(9..17, 2000);
 }
 
 #[test]
+#[ignore = "make soak runs it"]
 fn seeds_17_to_32_hold() {
     seeds_hold(17..33, 2500);
 }
 
 #[test]
+#[ignore = "make soak runs it"]
 fn seeds_33_to_48_hold() {
     seeds_hold(33..49, 2500);
 }
 
 #[test]
-fn seeds_1_to_16_hold_with_dead_letters() {
+fn seeds_1_to_8_hold_with_dead_letters() {
+    run_with_dead_letters(1..9);
+}
+
+#[test]
+#[ignore = "make soak runs it"]
+fn seeds_9_to_16_hold_with_dead_letters() {
+    run_with_dead_letters(9..17);
+}
+
+fn run_with_dead_letters(seeds: Range<u64>) {
     let mut letters = 0;
-    for seed in 1..17 {
+    for seed in seeds {
         letters += holds(&Settings::new(seed, 1500).later(1)).tally.letters;
     }
     assert!(letters > 0, "no dead letter was put to the test");
 }
 
 #[test]
-fn seeds_1_to_12_hold_with_delays_groups_and_policies() {
+fn seeds_1_to_6_hold_with_all_features() {
+    run_with_all_features(1..7);
+}
+
+#[test]
+#[ignore = "make soak runs it"]
+fn seeds_7_to_12_hold_with_all_features() {
+    run_with_all_features(7..13);
+}
+
+fn run_with_all_features(seeds: Range<u64>) {
     let (mut delayed, mut resent) = (0, 0);
-    for seed in 1..13 {
+    for seed in seeds {
         let tally = holds(&Settings::new(seed, 1500).later(2)).tally;
         delayed += tally.delayed;
         resent += tally.resent;
@@ -64,6 +90,7 @@ fn seeds_1_to_12_hold_with_delays_groups_and_policies() {
 }
 
 #[test]
+#[ignore = "make soak runs it"]
 fn a_long_run_holds() {
     seeds_hold(100..101, 8000);
 }
