@@ -10,11 +10,11 @@ use menzil_journal::testing::MemoryDisk;
 use menzil_model::{ChannelId, ConnectionId, Name, Table};
 
 use crate::body;
-use crate::catalogue::{Level, QUEUES, queue_number, queues, routes};
 use crate::node::{Node, NodeSettings};
-use crate::oracle::{Recovered, Thing};
+use crate::oracle::{Recovered, Resource};
 use crate::policy;
-use crate::workload::{CHAOS_EXCHANGES, CHAOS_QUEUES};
+use crate::topology::{FeatureLevel, QUEUES, queue_number, queues, routes};
+use crate::workload::{DYNAMIC_EXCHANGES, DYNAMIC_QUEUES};
 
 /// What a node finds on that disk, which is used up.
 pub(crate) fn audit(disk: &MemoryDisk, settings: &NodeSettings, now: u64) -> Recovered {
@@ -23,9 +23,9 @@ pub(crate) fn audit(disk: &MemoryDisk, settings: &NodeSettings, now: u64) -> Rec
     settings.journal.prepared_segments = 1;
     settings.room_bytes = None;
     match Node::start(disk, &settings, now) {
-        Ok(node) => Auditor::new(node, now, settings.later).look(),
+        Ok(node) => Auditor::new(node, now, settings.level).run(),
         Err(why) => Recovered {
-            trouble: Some(format!("the node does not start: {why}")),
+            error: Some(format!("the node does not start: {why}")),
             ..Recovered::default()
         },
     }
@@ -34,23 +34,23 @@ pub(crate) fn audit(disk: &MemoryDisk, settings: &NodeSettings, now: u64) -> Rec
 struct Auditor {
     node: Node,
     now: u64,
-    later: Level,
+    level: FeatureLevel,
     channels: u16,
     found: Recovered,
 }
 
 impl Auditor {
-    fn new(node: Node, now: u64, later: Level) -> Self {
+    fn new(node: Node, now: u64, level: FeatureLevel) -> Self {
         Self {
             node,
             now,
-            later,
+            level,
             channels: 0,
             found: Recovered::default(),
         }
     }
 
-    fn look(mut self) -> Recovered {
+    fn run(mut self) -> Recovered {
         self.node.shard.check_invariants();
         self.execute(Command::ConnectionOpened {
             connection: CONNECTION,
@@ -58,27 +58,27 @@ impl Auditor {
             cancel_notify: false,
         });
         for queue in self.node.shard.queues() {
-            if CHAOS_QUEUES
+            if DYNAMIC_QUEUES
                 .iter()
                 .any(|name| name.as_bytes() == queue.name.as_bytes())
             {
                 self.found
-                    .things
-                    .insert(Thing::Queue(queue.name.to_string()));
+                    .resources
+                    .insert(Resource::Queue(queue.name.to_string()));
             }
         }
-        for exchange in CHAOS_EXCHANGES {
+        for exchange in DYNAMIC_EXCHANGES {
             if self.has_exchange(exchange) {
                 self.found
-                    .things
-                    .insert(Thing::Exchange(exchange.to_owned()));
+                    .resources
+                    .insert(Resource::Exchange(exchange.to_owned()));
             }
         }
         let mut key = self.open_channel();
-        if self.later > 0 {
-            self.come_to_rest();
-            while self.drain_all(&mut key) || self.has_more() {
-                self.come_to_rest();
+        if self.level > 0 {
+            self.run_until_idle();
+            while self.drain_all(&mut key) || self.has_ready_messages() {
+                self.run_until_idle();
             }
         } else {
             // Nothing moves by itself, so clients may be as fast as they like.
@@ -87,7 +87,7 @@ impl Auditor {
         self.found.policy = policy::limit_of(&self.node.shard);
         self.await_delays(&mut key);
         if self.node.shard.counters().damaged > 0 {
-            self.trouble("a message was damaged".to_owned());
+            self.fail("a message was damaged".to_owned());
         }
         self.probe_routes(key);
         self.node.shard.check_invariants();
@@ -97,22 +97,22 @@ impl Auditor {
     /// Lets time go on until all delayed messages have come.
     fn await_delays(&mut self, key: &mut ChannelKey) {
         let before = self.found.queues.clone();
-        for _ in 0..DELAY_TURNS_MAX {
+        for _ in 0..DELAY_SECONDS_MAX {
             if self.node.shard.summary().delayed == 0 {
                 break;
             }
             self.now += 1000;
-            self.come_to_rest();
+            self.run_until_idle();
             self.drain_all(key);
         }
         if self.node.shard.summary().delayed > 0 {
-            self.trouble("delayed messages do not come".to_owned());
+            self.fail("delayed messages do not come".to_owned());
         }
         for (queue, messages) in &self.found.queues {
             let early = before.get(queue).map_or(0, Vec::len);
             let late = messages.iter().skip(early);
             let late = late.map(|(number, _)| (*queue, *number));
-            self.found.waited.extend(late);
+            self.found.still_delayed.extend(late);
         }
     }
 
@@ -136,15 +136,15 @@ impl Auditor {
     }
 
     /// Whether dead letters came in the meantime.
-    fn has_more(&self) -> bool {
+    fn has_ready_messages(&self) -> bool {
         let queues = self.node.shard.queues();
         (queues.iter())
             .any(|queue| queue_number(queue.name.as_bytes()).is_some() && queue.ready > 0)
     }
 
     /// Lets happen what is due now: expired messages move.
-    fn come_to_rest(&mut self) {
-        for _ in 0..TURNS_MAX {
+    fn run_until_idle(&mut self) {
+        for _ in 0..ROUNDS_MAX {
             let is_due = |at: u64| at <= self.now;
             if !self.node.shard.deadline().is_some_and(is_due) && self.node.fetches.is_empty() {
                 return;
@@ -156,14 +156,14 @@ impl Auditor {
                 self.execute(command);
             }
         }
-        self.trouble("it never comes to rest".to_owned());
+        self.fail("it never comes to rest".to_owned());
     }
 
     /// Writes what there is, so that there is room for more.
     fn commit(&mut self) {
         let done = self.node.step().map(|_| ());
         if let Err(why) = done.and_then(|()| self.node.journal.prepare().map(|_| ())) {
-            self.trouble(format!("the journal fails: {why}"));
+            self.fail(format!("the journal fails: {why}"));
         }
     }
 
@@ -176,7 +176,7 @@ impl Auditor {
                 let read = self.node.read(&fetch, wanted, 1);
                 if let Err(why) = &read {
                     let index = wanted.origin.index;
-                    self.trouble(format!("record {index} cannot be read: {why}"));
+                    self.fail(format!("record {index} cannot be read: {why}"));
                 }
                 messages.push((wanted.sequence, read.ok()));
             }
@@ -186,8 +186,8 @@ impl Auditor {
         commands
     }
 
-    fn trouble(&mut self, what: String) {
-        self.found.trouble.get_or_insert(what);
+    fn fail(&mut self, what: String) {
+        self.found.error.get_or_insert(what);
     }
 
     fn open_channel(&mut self) -> ChannelKey {
@@ -272,14 +272,14 @@ impl Auditor {
             let parts: Vec<Bytes> = message.body_parts().collect();
             match body::number(&parts) {
                 Ok((number, _)) => messages.push((number, redelivered)),
-                Err(why) => self.trouble(format!("in queue {queue}: {why}")),
+                Err(why) => self.fail(format!("in queue {queue}: {why}")),
             }
         }
     }
 
     /// Every binding of the catalogue must still be there.
     fn probe_routes(&mut self, key: ChannelKey) {
-        for route in routes(self.later) {
+        for route in routes(self.level) {
             let before = self.ready();
             let publish = Publish {
                 exchange: Name::from(route.exchange),
@@ -302,13 +302,13 @@ impl Auditor {
                 .filter(|queue| QUEUES[*queue].durable)
                 .collect();
             if reached != expected {
-                self.trouble(format!(
+                self.fail(format!(
                     "bindings are lost: '{}' with '{}' reaches {reached:?} instead of \
                      {expected:?}",
                     route.exchange, route.key
                 ));
             }
-            for queue in queues(self.later) {
+            for queue in queues(self.level) {
                 let purge = Request::QueuePurge {
                     queue: Name::from(queue.name),
                     nowait: true,
@@ -331,9 +331,9 @@ impl Auditor {
 }
 
 /// Turns in which everything that is due must be done.
-const TURNS_MAX: usize = 10_000;
+const ROUNDS_MAX: usize = 10_000;
 
 /// Seconds in which everything that is delayed must have come.
-const DELAY_TURNS_MAX: usize = 20;
+const DELAY_SECONDS_MAX: usize = 20;
 
 const CONNECTION: ConnectionId = ConnectionId(1);

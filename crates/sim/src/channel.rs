@@ -17,15 +17,15 @@ pub(crate) enum Role {
     /// Consumes, acknowledges, rejects, requeues, cancels.
     Consumer,
     /// Consumes without acknowledgements.
-    Sink,
+    AutoAckConsumer,
     /// `basic.get`, and now and then a purge.
     Getter,
     /// Publishes and settles in transactions.
     Transactor,
     /// Publishes without confirms.
-    Careless,
+    UnconfirmedPublisher,
     /// Declares, binds and deletes.
-    Chaos,
+    TopologyChanger,
 }
 
 /// How far a channel is.
@@ -41,7 +41,7 @@ pub(crate) enum State {
 
 /// What a reply answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Asked {
+pub(crate) enum RequestKind {
     Open,
     Close,
     ConfirmSelect,
@@ -71,7 +71,7 @@ pub(crate) struct Channel {
     pub(crate) role: Role,
     pub(crate) state: State,
     /// Requests that wait for their reply, in order.
-    pub(crate) asked: VecDeque<Asked>,
+    pub(crate) pending: VecDeque<RequestKind>,
     pub(crate) sequence: u64,
     pub(crate) unconfirmed: BTreeMap<u64, MessageNumber>,
     /// Deliveries that are to be settled.
@@ -79,11 +79,11 @@ pub(crate) struct Channel {
     /// Consumer tags that were asked for and not cancelled, and whether they settle by
     /// themselves.
     pub(crate) consumers: BTreeMap<Vec<u8>, bool>,
-    pub(crate) consumers_made: u64,
+    pub(crate) consumer_count: u64,
     /// A `basic.get` is out and settles by itself.
     pub(crate) get_no_ack: bool,
     /// Publishes and settles in the open transaction.
-    pub(crate) held: u64,
+    pub(crate) transaction_operations: u64,
     pub(crate) is_set_up: bool,
 }
 
@@ -93,38 +93,38 @@ impl Channel {
             number,
             role,
             state: State::Closed,
-            asked: VecDeque::new(),
+            pending: VecDeque::new(),
             sequence: 0,
             unconfirmed: BTreeMap::new(),
             deliveries: Vec::new(),
             consumers: BTreeMap::new(),
-            consumers_made: 0,
+            consumer_count: 0,
             get_no_ack: false,
-            held: 0,
+            transaction_operations: 0,
             is_set_up: false,
         }
     }
 
     /// Whether a `basic.get` is out.
     pub(crate) fn is_getting(&self) -> bool {
-        self.asked.contains(&Asked::Get)
+        self.pending.contains(&RequestKind::Get)
     }
 
-    pub(crate) fn answered(&mut self, reply: &Reply, oracle: &mut Oracle) {
+    pub(crate) fn on_reply(&mut self, reply: &Reply, oracle: &mut Oracle) {
         if *reply == Reply::ChannelClosed {
             // A get that still waited for its message is dropped with the channel.
-            self.asked.retain(|asked| *asked != Asked::Get);
+            self.pending.retain(|pending| *pending != RequestKind::Get);
         }
         if *reply == Reply::RecoverOk {
             self.deliveries.clear();
         }
-        let asked = self.asked.pop_front();
-        if asked != Some(question(reply)) {
-            oracle.fail(format!("{reply:?} answers {asked:?}"));
+        let pending = self.pending.pop_front();
+        if pending != Some(request_kind(reply)) {
+            oracle.fail(format!("{reply:?} answers {pending:?}"));
         }
     }
 
-    pub(crate) fn delivered(
+    pub(crate) fn on_delivery(
         &mut self,
         consumer_tag: Option<&[u8]>,
         delivery_tag: u64,
@@ -134,7 +134,7 @@ impl Channel {
         let no_ack = if let Some(tag) = consumer_tag {
             let Some(no_ack) = self.consumers.get(tag) else {
                 // Cancelled, and on its way before the node knew.
-                if self.asked.contains(&Asked::Cancel) {
+                if self.pending.contains(&RequestKind::Cancel) {
                     self.deliveries.push(delivery_tag);
                 } else {
                     oracle.fail("a delivery for a consumer that is not there".to_owned());
@@ -143,7 +143,7 @@ impl Channel {
             };
             *no_ack
         } else {
-            if self.asked.pop_front() != Some(Asked::Get) {
+            if self.pending.pop_front() != Some(RequestKind::Get) {
                 oracle.fail("basic.get-ok that nobody asked for".to_owned());
             }
             self.get_no_ack
@@ -153,7 +153,7 @@ impl Channel {
         }
     }
 
-    pub(crate) fn confirmed(
+    pub(crate) fn on_confirm(
         &mut self,
         key: ChannelKey,
         sequence: u64,
@@ -174,32 +174,32 @@ impl Channel {
             ));
         }
         for number in covered {
-            oracle.verdict(number, accepted);
+            oracle.record_confirm(number, accepted);
         }
     }
 }
 
-fn question(reply: &Reply) -> Asked {
+fn request_kind(reply: &Reply) -> RequestKind {
     match reply {
-        Reply::ChannelOpened => Asked::Open,
-        Reply::ChannelClosed => Asked::Close,
-        Reply::ExchangeDeclareOk => Asked::ExchangeDeclare,
-        Reply::ExchangeDeleteOk => Asked::ExchangeDelete,
-        Reply::ExchangeBindOk => Asked::ExchangeBind,
-        Reply::ExchangeUnbindOk => Asked::ExchangeUnbind,
-        Reply::QueueDeclareOk { .. } => Asked::QueueDeclare,
-        Reply::QueueBindOk => Asked::QueueBind,
-        Reply::QueueUnbindOk => Asked::QueueUnbind,
-        Reply::QueuePurgeOk { .. } => Asked::Purge,
-        Reply::QueueDeleteOk { .. } => Asked::QueueDelete,
-        Reply::QosOk => Asked::Qos,
-        Reply::ConsumeOk { .. } => Asked::Consume,
-        Reply::CancelOk { .. } => Asked::Cancel,
-        Reply::GetEmpty => Asked::Get,
-        Reply::RecoverOk => Asked::Recover,
-        Reply::ConfirmSelectOk => Asked::ConfirmSelect,
-        Reply::TxSelectOk => Asked::TxSelect,
-        Reply::TxCommitOk => Asked::TxCommit,
-        Reply::TxRollbackOk => Asked::TxRollback,
+        Reply::ChannelOpened => RequestKind::Open,
+        Reply::ChannelClosed => RequestKind::Close,
+        Reply::ExchangeDeclareOk => RequestKind::ExchangeDeclare,
+        Reply::ExchangeDeleteOk => RequestKind::ExchangeDelete,
+        Reply::ExchangeBindOk => RequestKind::ExchangeBind,
+        Reply::ExchangeUnbindOk => RequestKind::ExchangeUnbind,
+        Reply::QueueDeclareOk { .. } => RequestKind::QueueDeclare,
+        Reply::QueueBindOk => RequestKind::QueueBind,
+        Reply::QueueUnbindOk => RequestKind::QueueUnbind,
+        Reply::QueuePurgeOk { .. } => RequestKind::Purge,
+        Reply::QueueDeleteOk { .. } => RequestKind::QueueDelete,
+        Reply::QosOk => RequestKind::Qos,
+        Reply::ConsumeOk { .. } => RequestKind::Consume,
+        Reply::CancelOk { .. } => RequestKind::Cancel,
+        Reply::GetEmpty => RequestKind::Get,
+        Reply::RecoverOk => RequestKind::Recover,
+        Reply::ConfirmSelectOk => RequestKind::ConfirmSelect,
+        Reply::TxSelectOk => RequestKind::TxSelect,
+        Reply::TxCommitOk => RequestKind::TxCommit,
+        Reply::TxRollbackOk => RequestKind::TxRollback,
     }
 }

@@ -3,9 +3,9 @@
 use menzil_core::{ChannelKey, Reply};
 use menzil_model::{ChannelId, ConnectionId};
 
-use crate::channel::{Asked, Channel, Role, State};
+use crate::channel::{Channel, RequestKind, Role, State};
+use crate::message::{ServerMessage, ServerMethod};
 use crate::oracle::Oracle;
-use crate::speech::{Heard, What};
 
 /// See the module.
 #[derive(Debug)]
@@ -14,7 +14,7 @@ pub(crate) struct Client {
     pub(crate) connection: Option<ConnectionId>,
     pub(crate) channels: Vec<Channel>,
     /// It said `connection.close`.
-    pub(crate) is_leaving: bool,
+    pub(crate) is_closing_connection: bool,
     pub(crate) roles: Vec<Role>,
 }
 
@@ -24,7 +24,7 @@ impl Client {
             number,
             connection: None,
             channels: Vec::new(),
-            is_leaving: false,
+            is_closing_connection: false,
             roles,
         }
     }
@@ -32,7 +32,7 @@ impl Client {
     /// A new connection.
     pub(crate) fn connect(&mut self, connection: ConnectionId) {
         self.connection = Some(connection);
-        self.is_leaving = false;
+        self.is_closing_connection = false;
         self.channels = (1..)
             .zip(&self.roles)
             .map(|(number, role)| Channel::new(number, *role))
@@ -40,67 +40,70 @@ impl Client {
     }
 
     /// The connection is gone.
-    pub(crate) fn cut(&mut self) {
+    pub(crate) fn disconnect(&mut self) {
         self.connection = None;
         self.channels.clear();
-        self.is_leaving = false;
+        self.is_closing_connection = false;
     }
 
     /// Takes in what was heard. False where the connection is over.
-    pub(crate) fn hear(&mut self, heard: Heard, oracle: &mut Oracle) -> bool {
+    pub(crate) fn receive(&mut self, message: ServerMessage, oracle: &mut Oracle) -> bool {
         let Some(connection) = self.connection else {
             return false;
         };
-        let Some(id) = ChannelId::new(heard.channel) else {
+        let Some(id) = ChannelId::new(message.channel) else {
             return false;
         };
         let key = ChannelKey {
             connection,
             channel: id,
         };
-        let Some(channel) = self.channels.get_mut(usize::from(heard.channel) - 1) else {
+        let Some(channel) = self.channels.get_mut(usize::from(message.channel) - 1) else {
             oracle.fail(format!(
                 "something came for channel {id:?}, which is not open"
             ));
             return true;
         };
         if channel.state == State::Closed {
-            oracle.fail(format!("{:?} came on a closed channel", heard.what));
+            oracle.fail(format!("{:?} came on a closed channel", message.method));
             return true;
         }
-        match heard.what {
-            What::Reply(Reply::ChannelClosed) => {
+        match message.method {
+            ServerMethod::Reply(Reply::ChannelClosed) => {
                 if oracle.is_refused(key) {
                     // The two closes crossed, and the broker's was not said any more.
-                    channel.asked.retain(|asked| *asked == Asked::Close);
+                    channel
+                        .pending
+                        .retain(|pending| *pending == RequestKind::Close);
                 }
-                channel.answered(&Reply::ChannelClosed, oracle);
-                oracle.replied(key, &Reply::ChannelClosed);
+                channel.on_reply(&Reply::ChannelClosed, oracle);
+                oracle.record_reply(key, &Reply::ChannelClosed);
                 *channel = Channel::new(channel.number, channel.role);
             }
-            What::Reply(reply) => {
-                channel.answered(&reply, oracle);
-                oracle.replied(key, &reply);
+            ServerMethod::Reply(reply) => {
+                channel.on_reply(&reply, oracle);
+                oracle.record_reply(key, &reply);
             }
-            What::Content {
+            ServerMethod::Content {
                 consumer_tag,
                 delivery_tag,
                 redelivered,
                 body,
             } => {
-                let Some(content) = oracle.received(key, delivery_tag, redelivered, &body) else {
+                let Some(content) = oracle.record_delivery(key, delivery_tag, redelivered, &body)
+                else {
                     return true;
                 };
-                channel.delivered(consumer_tag.as_deref(), delivery_tag, content, oracle);
+                channel.on_delivery(consumer_tag.as_deref(), delivery_tag, content, oracle);
             }
-            What::Returned { body } => oracle.returned(key, &body),
-            What::Confirm {
+            ServerMethod::Returned { body } => oracle.record_return(key, &body),
+            ServerMethod::Confirm {
                 sequence,
                 multiple,
                 accepted,
-            } => channel.confirmed(key, sequence, multiple, accepted, oracle),
-            What::Cancelled => {}
-            What::Refused { why } => {
+            } => channel.on_confirm(key, sequence, multiple, accepted, oracle),
+            ServerMethod::Cancelled => {}
+            ServerMethod::Refused { why } => {
                 if why.is_empty() {
                     oracle.fail("a refusal without a reason".to_owned());
                 }
@@ -109,11 +112,11 @@ impl Client {
                 if is_closing {
                     // The two closes crossed; the answer to ours is still to come.
                     channel.state = State::Closing;
-                    channel.asked.push_back(Asked::Close);
+                    channel.pending.push_back(RequestKind::Close);
                 }
-                oracle.refusal_heard(key);
+                oracle.record_channel_error(key);
             }
-            What::Gone => return false,
+            ServerMethod::ConnectionClosed => return false,
         }
         true
     }

@@ -34,7 +34,7 @@ pub use scenario::{Bug, Report, Settings};
 use crate::Failure;
 
 /// The error is a violation, in words.
-type Checked<T = ()> = Result<T, String>;
+type CheckResult<T = ()> = Result<T, String>;
 
 /// Runs one seed. A panic counts as a failure too.
 pub fn run(settings: &Settings) -> Result<Report, Failure> {
@@ -53,6 +53,6 @@ pub fn run(settings: &Settings) -> Result<Report, Failure> {
     })
 }
 
-fn ensure(holds: bool, violation: impl FnOnce() -> String) -> Checked {
-    if holds { Ok(()) } else { Err(violation()) }
+fn ensure(condition: bool, violation: impl FnOnce() -> String) -> CheckResult {
+    if condition { Ok(()) } else { Err(violation()) }
 }

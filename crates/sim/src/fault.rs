@@ -51,51 +51,51 @@ impl Fault {
 impl World {
     pub(crate) fn fault(&mut self, fault: Fault) {
         match fault {
-            Fault::PowerLoss => self.stop_hard(true),
+            Fault::PowerLoss => self.crash_and_restart(true),
             Fault::PowerLossAfter(changes) => self.power_off_after(changes),
-            Fault::Kill => self.stop_hard(false),
+            Fault::Kill => self.crash_and_restart(false),
             Fault::CleanStop => self.stop_cleanly(),
             Fault::SyncFails(nth) => {
-                self.is_doomed = true;
+                self.has_pending_io_fault = true;
                 self.disk.fail_sync(nth);
             }
             Fault::WriteFails(nth) => {
-                self.is_doomed = true;
+                self.has_pending_io_fault = true;
                 self.disk.fail_write(nth);
             }
             Fault::DiskFull { left, steps } => {
                 self.disk.set_capacity(Some(self.disk.used() + left));
                 self.full_until = Some(self.step_number() + steps);
             }
-            Fault::LeadershipLost if self.is_doomed => self.stop_hard(true),
+            Fault::LeadershipLost if self.has_pending_io_fault => self.crash_and_restart(true),
             Fault::LeadershipLost => {
                 self.crashes += 1;
                 self.node = None;
-                self.forget_connections();
+                self.drop_connections();
                 self.restart(false);
             }
         }
     }
 
     /// The node dies, with the machine or alone, and starts again.
-    pub(crate) fn stop_hard(&mut self, with_power: bool) {
+    pub(crate) fn crash_and_restart(&mut self, cuts_power: bool) {
         self.crashes += 1;
-        self.is_doomed = false;
+        self.has_pending_io_fault = false;
         self.trace
-            .note(format_args!("stop, with the power: {with_power}"));
+            .note(format_args!("stop, with the power: {cuts_power}"));
         self.node = None;
-        self.forget_connections();
-        if with_power {
+        self.drop_connections();
+        if cuts_power {
             let prng = &mut self.prng;
             self.disk.crash(&mut |bound| prng.below(bound));
         } else {
             self.disk.kill();
         }
-        self.have_room();
+        self.lift_disk_limit();
         self.restart(false);
     }
 
-    fn have_room(&mut self) {
+    fn lift_disk_limit(&mut self) {
         self.disk.set_capacity(None);
         self.full_until = None;
     }
@@ -109,30 +109,30 @@ impl World {
             let _ = node.step();
             let _ = node.install();
         }
-        self.stop_hard(true);
+        self.crash_and_restart(true);
     }
 
     fn stop_cleanly(&mut self) {
         self.close_links();
         let Some(node) = self.node.take() else { return };
         let stopped = node.stop();
-        self.forget_connections();
+        self.drop_connections();
         match stopped {
             Ok(()) => {
-                self.is_doomed = false;
+                self.has_pending_io_fault = false;
                 if self.prng.one_in(2) {
                     let prng = &mut self.prng;
                     self.disk.crash(&mut |bound| prng.below(bound));
                 } else {
                     self.disk.kill();
                 }
-                self.have_room();
+                self.lift_disk_limit();
                 self.restart(true);
             }
             Err(error) => {
                 self.trace
                     .note(format_args!("the clean stop fails: {error}"));
-                self.stop_hard(true);
+                self.crash_and_restart(true);
             }
         }
     }

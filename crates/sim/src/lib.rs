@@ -18,30 +18,30 @@
     reason = "a simulation that stumbles over itself should say so at once"
 )]
 
+mod amqp_transport;
 mod audit;
 mod body;
-mod brief;
-mod catalogue;
 mod channel;
 mod client;
 pub mod cluster;
 mod codec;
+mod describe;
 mod disk;
 mod fault;
 mod link;
 mod log;
-mod misplaced;
+mod message;
 mod node;
 mod oracle;
 mod outbox;
 mod policy;
 mod prng;
 mod recovery;
+mod requeue_at_tail;
 mod sabotage;
 mod scenario;
-mod speech;
+mod topology;
 mod trace;
-mod wire;
 mod workload;
 mod world;
 

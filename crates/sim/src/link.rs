@@ -7,10 +7,10 @@ use menzil_amqp::Outgoing;
 use menzil_core::{ChannelKey, Command, Effect};
 use menzil_model::{ChannelId, ConnectionId, Name};
 
+use crate::amqp_transport::{AmqpTransport, Task};
+use crate::message::{ClientMessage, ServerMessage};
 use crate::outbox::Outbox;
 use crate::prng::Prng;
-use crate::speech::{Heard, Say};
-use crate::wire::{Task, Wire};
 
 /// See the module.
 #[derive(Debug)]
@@ -24,30 +24,30 @@ pub(crate) struct Link {
 #[derive(Debug)]
 enum Transport {
     Direct(Direct),
-    Amqp(Box<Wire>),
+    Amqp(Box<AmqpTransport>),
 }
 
 /// Commands and effects without a protocol.
 #[derive(Debug)]
 struct Direct {
     id: ConnectionId,
-    up: VecDeque<Say>,
+    to_node: VecDeque<ClientMessage>,
     outbox: Outbox,
-    down: VecDeque<Heard>,
+    to_client: VecDeque<ServerMessage>,
     /// The node knows the connection.
     is_open: bool,
 }
 
 impl Link {
     /// A connection without a protocol.
-    pub(crate) fn direct(id: ConnectionId, hasty: bool) -> Self {
+    pub(crate) fn direct(id: ConnectionId, confirms_early: bool) -> Self {
         let mut outbox = Outbox::default();
-        outbox.hasty = hasty;
+        outbox.confirms_early = confirms_early;
         let direct = Direct {
             id,
-            up: VecDeque::new(),
+            to_node: VecDeque::new(),
             outbox,
-            down: VecDeque::new(),
+            to_client: VecDeque::new(),
             is_open: false,
         };
         Self {
@@ -58,7 +58,7 @@ impl Link {
     }
 
     /// A connection that speaks AMQP.
-    pub(crate) fn amqp(wire: Wire, id: ConnectionId) -> Self {
+    pub(crate) fn amqp(wire: AmqpTransport, id: ConnectionId) -> Self {
         Self {
             id,
             transport: Transport::Amqp(Box::new(wire)),
@@ -67,40 +67,40 @@ impl Link {
     }
 
     /// The client says something.
-    pub(crate) fn say(&mut self, say: Say) {
+    pub(crate) fn client_send(&mut self, message: ClientMessage) {
         match &mut self.transport {
-            Transport::Direct(direct) => direct.up.push_back(say),
-            Transport::Amqp(wire) => wire.client.say(say),
+            Transport::Direct(direct) => direct.to_node.push_back(message),
+            Transport::Amqp(wire) => wire.client.send(message),
         }
     }
 
-    pub(crate) fn has_up(&self) -> bool {
+    pub(crate) fn has_client_output(&self) -> bool {
         match &self.transport {
-            Transport::Direct(direct) => !direct.up.is_empty() || !direct.is_open,
-            Transport::Amqp(wire) => wire.client.has_up(),
+            Transport::Direct(direct) => !direct.to_node.is_empty() || !direct.is_open,
+            Transport::Amqp(wire) => wire.client.has_client_output(),
         }
     }
 
-    pub(crate) fn has_down(&self) -> bool {
+    pub(crate) fn has_node_output(&self) -> bool {
         match &self.transport {
-            Transport::Direct(direct) => !direct.down.is_empty(),
-            Transport::Amqp(wire) => wire.has_down(),
+            Transport::Direct(direct) => !direct.to_client.is_empty(),
+            Transport::Amqp(wire) => wire.has_node_output(),
         }
     }
 
     pub(crate) fn is_idle(&self) -> bool {
         let waits = match &self.transport {
             Transport::Direct(direct) => !direct.outbox.is_empty(),
-            Transport::Amqp(wire) => wire.waits(),
+            Transport::Amqp(wire) => wire.awaits_commit(),
         };
-        !self.has_up() && !self.has_down() && !waits
+        !self.has_client_output() && !self.has_node_output() && !waits
     }
 
     /// Some of what the client said arrives, as one socket read.
-    pub(crate) fn arrive(&mut self, now: u64, prng: &mut Prng) -> Vec<Task> {
+    pub(crate) fn node_receive(&mut self, now: u64, prng: &mut Prng) -> Vec<Task> {
         match &mut self.transport {
-            Transport::Direct(direct) => direct.arrive(prng),
-            Transport::Amqp(wire) => wire.arrive(now, prng),
+            Transport::Direct(direct) => direct.node_receive(prng),
+            Transport::Amqp(wire) => wire.node_receive(now, prng),
         }
     }
 
@@ -122,23 +122,23 @@ impl Link {
     /// Sends what may go out.
     pub(crate) fn release(&mut self, now: u64, committed: u64) {
         self.drained += match &mut self.transport {
-            Transport::Direct(direct) => direct.outbox.release(committed, &mut direct.down),
+            Transport::Direct(direct) => direct.outbox.release(committed, &mut direct.to_client),
             Transport::Amqp(wire) => wire.release(now, committed),
         };
     }
 
     /// Some of what the node said arrives.
-    pub(crate) fn flow_down(&mut self, prng: &mut Prng) {
+    pub(crate) fn transfer_to_client(&mut self, prng: &mut Prng) {
         if let Transport::Amqp(wire) = &mut self.transport {
-            wire.flow_down(prng);
+            wire.transfer_to_client(prng);
         }
     }
 
     /// The client hears something.
-    pub(crate) fn hear(&mut self) -> Option<Heard> {
+    pub(crate) fn client_receive(&mut self) -> Option<ServerMessage> {
         match &mut self.transport {
-            Transport::Direct(direct) => direct.down.pop_front(),
-            Transport::Amqp(wire) => wire.client.hear(),
+            Transport::Direct(direct) => direct.to_client.pop_front(),
+            Transport::Amqp(wire) => wire.client.next_message(),
         }
     }
 
@@ -162,7 +162,7 @@ impl Link {
 }
 
 impl Direct {
-    fn arrive(&mut self, prng: &mut Prng) -> Vec<Task> {
+    fn node_receive(&mut self, prng: &mut Prng) -> Vec<Task> {
         let mut commands = Vec::new();
         if !self.is_open {
             self.is_open = true;
@@ -172,9 +172,12 @@ impl Direct {
                 cancel_notify: true,
             });
         }
-        let count = 1 + prng.index(self.up.len().min(12));
-        let said: Vec<Say> = self.up.drain(..count.min(self.up.len())).collect();
-        commands.extend(said.into_iter().map(|say| self.command(say)));
+        let count = 1 + prng.index(self.to_node.len().min(12));
+        let outgoing: Vec<ClientMessage> = self
+            .to_node
+            .drain(..count.min(self.to_node.len()))
+            .collect();
+        commands.extend(outgoing.into_iter().map(|message| self.command(message)));
         commands.into_iter().map(Task::Command).collect()
     }
 
@@ -185,15 +188,15 @@ impl Direct {
         }
     }
 
-    fn command(&self, say: Say) -> Command {
-        match say {
-            Say::OpenChannel(channel) => Command::ChannelOpened(self.key(channel)),
-            Say::CloseChannel(channel) => Command::ChannelClosed(self.key(channel)),
-            Say::Request(channel, request) => Command::Request {
+    fn command(&self, message: ClientMessage) -> Command {
+        match message {
+            ClientMessage::OpenChannel(channel) => Command::ChannelOpened(self.key(channel)),
+            ClientMessage::CloseChannel(channel) => Command::ChannelClosed(self.key(channel)),
+            ClientMessage::Request(channel, request) => Command::Request {
                 channel: self.key(channel),
                 request,
             },
-            Say::Bye => Command::ConnectionClosed {
+            ClientMessage::CloseConnection => Command::ConnectionClosed {
                 connection: self.id,
             },
         }

@@ -60,7 +60,7 @@ impl<'a> NodeLog<'a> {
     }
 
     /// Writes the publish that was held back, behind a settle that should have followed it.
-    pub(crate) fn let_go(&mut self, settle: Option<&Fact>) -> u64 {
+    pub(crate) fn write_held_publish(&mut self, settle: Option<&Fact>) -> u64 {
         let Some(held) = self.held.take() else {
             return self.last();
         };
@@ -91,7 +91,7 @@ impl<'a> NodeLog<'a> {
         }
     }
 
-    fn altered(&self, fact: &Fact) -> Option<Vec<Fact>> {
+    fn sabotage_fact(&self, fact: &Fact) -> Option<Vec<Fact>> {
         match (self.sabotage, fact) {
             (Some(Sabotage::GroupSplit), Fact::Group(facts)) => {
                 let is_publish = |fact: &&Fact| matches!(fact, Fact::Published(_));
@@ -100,11 +100,11 @@ impl<'a> NodeLog<'a> {
                 (publishes.len() < 2)
                     .then(|| others.into_iter().chain(publishes).cloned().collect())
             }
-            (Some(bug), Fact::Group(facts)) if bug.is_of_letters() => {
-                letter(bug, facts).map(|facts| vec![Fact::Group(facts)])
+            (Some(bug), Fact::Group(facts)) if bug.affects_dead_letters() => {
+                sabotage_dead_letter(bug, facts).map(|facts| vec![Fact::Group(facts)])
             }
-            (Some(bug), Fact::Group(facts)) if bug.is_of_delays() => {
-                sent_on(bug, facts).map(|facts| vec![Fact::Group(facts)])
+            (Some(bug), Fact::Group(facts)) if bug.affects_delays() => {
+                sabotage_delayed_routing(bug, facts).map(|facts| vec![Fact::Group(facts)])
             }
             (Some(Sabotage::DelayEarly), Fact::Published(published)) => {
                 let mut published = published.clone();
@@ -149,8 +149,8 @@ impl Log for NodeLog<'_> {
         if self.is_lost(fact) {
             return self.last();
         }
-        self.let_go(None);
-        if let Some(facts) = self.altered(fact) {
+        self.write_held_publish(None);
+        if let Some(facts) = self.sabotage_fact(fact) {
             return facts
                 .iter()
                 .map(|fact| self.write(fact, references))
@@ -169,7 +169,7 @@ impl Log for NodeLog<'_> {
             return self.last();
         }
         if self.held.is_some() {
-            return self.let_go(Some(fact));
+            return self.write_held_publish(Some(fact));
         }
         let position = self
             .journal
@@ -198,12 +198,12 @@ impl Log for NodeLog<'_> {
 
 impl Drop for NodeLog<'_> {
     fn drop(&mut self) {
-        self.let_go(None);
+        self.write_held_publish(None);
     }
 }
 
 /// The record of a dead letter as a planted bug writes it; `None` where it is none.
-fn letter(bug: Sabotage, facts: &[Fact]) -> Option<Vec<Fact>> {
+fn sabotage_dead_letter(bug: Sabotage, facts: &[Fact]) -> Option<Vec<Fact>> {
     let [
         Fact::Published(published),
         settled @ Fact::Settled { why, .. },
@@ -230,7 +230,7 @@ fn letter(bug: Sabotage, facts: &[Fact]) -> Option<Vec<Fact>> {
 
 /// The record of a delayed message that is sent on, as a planted bug writes it; `None` where it
 /// is none.
-fn sent_on(bug: Sabotage, facts: &[Fact]) -> Option<Vec<Fact>> {
+fn sabotage_delayed_routing(bug: Sabotage, facts: &[Fact]) -> Option<Vec<Fact>> {
     let [
         Fact::Published(published),
         settled @ Fact::Settled { queue, .. },

@@ -8,14 +8,14 @@ use menzil_journal::{CheckpointError, Freeze, Journal, Options, Space, StorageEr
 use menzil_model::fact::{Content, Origin, Published};
 use menzil_model::{DeliveryTag, Fact, Message, Name, Position, Properties, QueueId, RecordIndex};
 
-use crate::catalogue::Level;
 use crate::disk::SimDisk;
 use crate::log::{NodeLog, SHARD};
-use crate::misplaced::Misplaced;
 use crate::policy;
 use crate::prng::Prng;
 use crate::recovery::{Recovery, write_checkpoint_fact};
+use crate::requeue_at_tail::RequeueAtTail;
 use crate::sabotage::Sabotage;
+use crate::topology::FeatureLevel;
 
 /// How a node is set up.
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ pub(crate) struct NodeSettings {
     pub(crate) sabotage: Option<Sabotage>,
     pub(crate) seed: u64,
     /// How much of the catalogue is there.
-    pub(crate) later: Level,
+    pub(crate) level: FeatureLevel,
     /// Room in the journal that a publish must find; `None` where nobody asks.
     pub(crate) room_bytes: Option<u64>,
 }
@@ -55,7 +55,7 @@ pub(crate) struct Node {
     frozen: Option<Frozen>,
     /// Batches that the journal had written by the last checkpoint.
     checkpoint_at: u64,
-    misplaced: Misplaced,
+    requeue_at_tail: RequeueAtTail,
     prng: Prng,
     settings: NodeSettings,
 }
@@ -93,7 +93,7 @@ impl Node {
             fetches: Vec::new(),
             frozen: None,
             checkpoint_at: 0,
-            misplaced: Misplaced::default(),
+            requeue_at_tail: RequeueAtTail::default(),
             prng,
             settings: settings.clone(),
         })
@@ -126,9 +126,9 @@ impl Node {
         while let Some(command) = commands.next() {
             effect(&self.shard, Some(&command), Vec::new());
             let mut effects = Vec::new();
-            if let Some((channel, first)) = acknowledged(&command) {
+            if let Some((channel, first)) = single_ack(&command) {
                 let mut tags = vec![first];
-                while let Some((next, tag)) = commands.peek().and_then(acknowledged)
+                while let Some((next, tag)) = commands.peek().and_then(single_ack)
                     && next == channel
                 {
                     effect(&self.shard, commands.next().as_ref(), Vec::new());
@@ -137,10 +137,10 @@ impl Node {
                 self.shard
                     .acknowledge_each(now, channel, &tags, &mut log, &mut effects);
             } else if self.settings.sabotage == Some(Sabotage::RequeueAtEnd) {
-                self.misplaced
+                self.requeue_at_tail
                     .execute(&mut self.shard, now, command, &mut log, &mut effects);
             } else {
-                let command = uncounted(self.settings.sabotage, command);
+                let command = sabotage_rejection(self.settings.sabotage, command);
                 self.shard.execute(now, command, &mut log, &mut effects);
             }
             note_fetches(&mut self.fetches, &effects);
@@ -152,7 +152,7 @@ impl Node {
 
     /// The journal was told of more entries gone than it was told of before. Planted bugs may
     /// make it so, and are to be caught by what comes of it.
-    pub(crate) fn releases_too_much(&self) -> bool {
+    pub(crate) fn has_excess_releases(&self) -> bool {
         self.settings.sabotage.is_none() && self.journal.counters().released_unknown > 0
     }
 
@@ -315,7 +315,7 @@ impl Node {
 const FULL_BATCHES_MAX: u64 = 4;
 
 /// The delivery that a command acknowledges, if it is just one.
-fn acknowledged(command: &Command) -> Option<(ChannelKey, DeliveryTag)> {
+fn single_ack(command: &Command) -> Option<(ChannelKey, DeliveryTag)> {
     let Command::Request { channel, request } = command else {
         return None;
     };
@@ -370,7 +370,7 @@ pub(crate) fn read_message(
 }
 
 /// What a planted bug makes of a rejected message.
-fn uncounted(sabotage: Option<Sabotage>, mut command: Command) -> Command {
+fn sabotage_rejection(sabotage: Option<Sabotage>, mut command: Command) -> Command {
     if sabotage == Some(Sabotage::LimitIgnored)
         && let Command::Request {
             request: Request::Reject { method, .. },

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use menzil_core::{ConnectionOutput, Effect, Output, Reply, credit_bytes};
 
-use crate::speech::{Heard, What};
+use crate::message::{ServerMessage, ServerMethod};
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -13,7 +13,7 @@ pub(crate) struct Outbox {
     channels: BTreeMap<u16, VecDeque<(u64, Output)>>,
     connection: VecDeque<(u64, ConnectionOutput)>,
     /// Confirms wait for nothing: a planted bug.
-    pub(crate) hasty: bool,
+    pub(crate) confirms_early: bool,
 }
 
 impl Outbox {
@@ -21,7 +21,7 @@ impl Outbox {
         match effect {
             Effect::Channel { to, after, output } => {
                 let after = match output {
-                    Output::Confirm { .. } if self.hasty => 0,
+                    Output::Confirm { .. } if self.confirms_early => 0,
                     _ => after,
                 };
                 let channel = to.channel.number();
@@ -40,7 +40,7 @@ impl Outbox {
     }
 
     /// Moves what may go out to `out`. Returns the bytes of deliveries in it.
-    pub(crate) fn release(&mut self, committed: u64, out: &mut VecDeque<Heard>) -> u64 {
+    pub(crate) fn release(&mut self, committed: u64, out: &mut VecDeque<ServerMessage>) -> u64 {
         let mut drained = 0;
         for (channel, outputs) in &mut self.channels {
             let mut is_held = false;
@@ -61,9 +61,9 @@ impl Outbox {
                     // Nothing may follow the end of a channel, late confirms neither.
                     kept.clear();
                 }
-                out.push_back(Heard {
+                out.push_back(ServerMessage {
                     channel: *channel,
-                    what: heard(&output),
+                    method: server_method(&output),
                 });
             }
             *outputs = kept;
@@ -73,25 +73,25 @@ impl Outbox {
                 break;
             }
             self.connection.pop_front();
-            out.push_back(Heard {
+            out.push_back(ServerMessage {
                 channel: 0,
-                what: What::Gone,
+                method: ServerMethod::ConnectionClosed,
             });
         }
         drained
     }
 }
 
-fn heard(output: &Output) -> What {
+fn server_method(output: &Output) -> ServerMethod {
     match output {
-        Output::Reply(reply) => What::Reply(reply.clone()),
+        Output::Reply(reply) => ServerMethod::Reply(reply.clone()),
         Output::Deliver {
             consumer_tag,
             delivery_tag,
             redelivered,
             message,
             properties: _,
-        } => What::Content {
+        } => ServerMethod::Content {
             consumer_tag: Some(consumer_tag.as_bytes().to_vec()),
             delivery_tag: delivery_tag.0,
             redelivered: *redelivered,
@@ -102,25 +102,25 @@ fn heard(output: &Output) -> What {
             redelivered,
             message,
             ..
-        } => What::Content {
+        } => ServerMethod::Content {
             consumer_tag: None,
             delivery_tag: delivery_tag.0,
             redelivered: *redelivered,
             body: message.body_parts().collect(),
         },
-        Output::Return { message } => What::Returned {
+        Output::Return { message } => ServerMethod::Returned {
             body: message.body_parts().collect(),
         },
-        Output::Confirm { sequence, accepted } => What::Confirm {
+        Output::Confirm { sequence, accepted } => ServerMethod::Confirm {
             sequence: *sequence,
             multiple: false,
             accepted: *accepted,
         },
-        Output::Cancelled { .. } => What::Cancelled,
-        Output::Link(output) => What::Refused {
+        Output::Cancelled { .. } => ServerMethod::Cancelled,
+        Output::Link(output) => ServerMethod::Refused {
             why: format!("output for a link: {output:?}"),
         },
-        Output::Refused { refusal, .. } => What::Refused {
+        Output::Refused { refusal, .. } => ServerMethod::Refused {
             why: format!("{refusal:?}"),
         },
     }

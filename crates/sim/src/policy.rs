@@ -34,7 +34,7 @@ pub(crate) fn limit_of(shard: &Shard) -> Option<u64> {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PolicyLog {
     /// The limit that the operator was told of last.
-    told: Option<u64>,
+    acknowledged: Option<u64>,
     /// Later changes, with the index that each is committed with.
     pending: Vec<(u64, Option<u64>)>,
 }
@@ -51,22 +51,27 @@ impl PolicyLog {
             if index > committed {
                 return;
             }
-            self.told = limit;
+            self.acknowledged = limit;
             self.pending.remove(0);
         }
     }
 
     /// Compares with what a recovery found: the last that the operator was told, or a later one.
     /// A life that ends here leaves what was found.
-    pub(crate) fn audit(&mut self, found: Option<u64>, for_good: bool) -> Result<(), String> {
-        let is_known = self.told == found || self.pending.iter().any(|(_, limit)| *limit == found);
+    pub(crate) fn audit(
+        &mut self,
+        found: Option<u64>,
+        is_real_restart: bool,
+    ) -> Result<(), String> {
+        let is_known =
+            self.acknowledged == found || self.pending.iter().any(|(_, limit)| *limit == found);
         if !is_known {
             return Err(format!(
                 "the policy says {found:?}, and should say {self:?}"
             ));
         }
-        if for_good {
-            self.told = found;
+        if is_real_restart {
+            self.acknowledged = found;
             self.pending.clear();
         }
         Ok(())

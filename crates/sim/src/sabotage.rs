@@ -97,12 +97,12 @@ impl Sabotage {
     ];
 
     /// Whether it is one of how dead letters are written.
-    pub(crate) fn is_of_letters(self) -> bool {
+    pub(crate) fn affects_dead_letters(self) -> bool {
         matches!(self, Self::LetterKept | Self::LetterLost)
     }
 
     /// Whether it is one of how delayed messages are sent on.
-    pub(crate) fn is_of_delays(self) -> bool {
+    pub(crate) fn affects_delays(self) -> bool {
         matches!(self, Self::DelayKept | Self::DelayLost)
     }
 

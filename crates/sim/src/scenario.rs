@@ -75,20 +75,20 @@ pub(crate) struct Scenario {
     pub(crate) node: NodeSettings,
     pub(crate) chunk_bytes: usize,
     /// Clients speak AMQP to protocol sessions, instead of commands to the shard.
-    pub(crate) speaks_amqp: bool,
+    pub(crate) uses_amqp: bool,
     pub(crate) large_bytes: usize,
     pub(crate) window: u64,
     pub(crate) transient_one_in: u64,
     pub(crate) purge_one_in: u64,
     /// How much goes to queues of the later features.
-    pub(crate) later_percent: u64,
+    pub(crate) feature_percent: u64,
     pub(crate) close_channel_one_in: u64,
     pub(crate) clients: u64,
     /// How likely a fault is in a step: once in so many.
     pub(crate) fault_one_in: u64,
     /// The disk is full most of the time.
     pub(crate) is_short_of_space: bool,
-    pub(crate) cut_one_in: u64,
+    pub(crate) disconnect_one_in: u64,
     /// How often an operator changes a policy.
     pub(crate) policy_one_in: u64,
     pub(crate) audit_one_in: u64,
@@ -137,15 +137,15 @@ impl Scenario {
                 sabotage: settings.sabotage,
                 seed: settings.seed,
                 room_bytes,
-                later: settings.later,
+                level: settings.later,
             },
             chunk_bytes,
-            speaks_amqp: !prng.one_in(3),
+            uses_amqp: !prng.one_in(3),
             large_bytes: 9000,
             window: prng.pick(&[1, 8, 30]),
             transient_one_in: prng.pick(&[2, 6, 20]),
             purge_one_in: prng.pick(&[8, 60]),
-            later_percent: if settings.later > 0 {
+            feature_percent: if settings.later > 0 {
                 prng.pick(&[40, 90])
             } else {
                 0
@@ -154,7 +154,7 @@ impl Scenario {
             clients: 3 + prng.below(4),
             fault_one_in: prng.pick(&[200, 600, 1500]),
             is_short_of_space: prng.one_in(4),
-            cut_one_in: prng.pick(&[100, 400, 3000]),
+            disconnect_one_in: prng.pick(&[100, 400, 3000]),
             audit_one_in: prng.pick(&[80, 250]),
             policy_one_in: 150,
             check_one_in: 8,

@@ -6,15 +6,15 @@ use menzil_model::table::TableBuilder;
 use menzil_model::{DeliveryTag, Name, Properties, Table, Value};
 
 use crate::body::{MessageNumber, body};
-use crate::catalogue::{
-    DEDUPLICATED, DELAYING, GROUP_HEADER, Level, QUEUES, QueueNumber, Route, declarations, queues,
-    routes,
-};
-use crate::channel::{Asked, Channel, Role, State};
-use crate::oracle::{Oracle, Sent};
+use crate::channel::{Channel, RequestKind, Role, State};
+use crate::message::ClientMessage;
+use crate::oracle::{Oracle, SentMessage};
 use crate::prng::Prng;
 use crate::scenario::Scenario;
-use crate::speech::Say;
+use crate::topology::{
+    DEDUPLICATED, DELAYED_EXCHANGES, FeatureLevel, GROUP_HEADER, QUEUES, QueueNumber, Route,
+    declarations, queues, routes,
+};
 
 /// What a channel says next: nothing, or some of it.
 pub(crate) struct Workload<'a> {
@@ -22,7 +22,7 @@ pub(crate) struct Workload<'a> {
     pub(crate) oracle: &'a mut Oracle,
     pub(crate) scenario: &'a Scenario,
     pub(crate) client: u64,
-    pub(crate) said: Vec<Say>,
+    pub(crate) outgoing: Vec<ClientMessage>,
 }
 
 impl Workload<'_> {
@@ -38,13 +38,14 @@ impl Workload<'_> {
         }
         if self.prng.one_in(self.scenario.close_channel_one_in) {
             channel.state = State::Closing;
-            channel.asked.push_back(Asked::Close);
-            self.said.push(Say::CloseChannel(channel.number));
+            channel.pending.push_back(RequestKind::Close);
+            self.outgoing
+                .push(ClientMessage::CloseChannel(channel.number));
             return;
         }
         match channel.role {
             Role::Publisher => self.publish_some(channel),
-            Role::Careless => self.publish(channel),
+            Role::UnconfirmedPublisher => self.publish(channel),
             Role::Worker => {
                 if self.prng.one_in(2) {
                     self.settle(channel);
@@ -52,40 +53,47 @@ impl Workload<'_> {
                     self.publish_some(channel);
                 }
             }
-            Role::Consumer | Role::Sink => self.consume_or_settle(channel),
+            Role::Consumer | Role::AutoAckConsumer => self.consume_or_settle(channel),
             Role::Getter => self.get_or_settle(channel),
             Role::Transactor => self.transact(channel),
-            Role::Chaos => self.chaos(channel),
+            Role::TopologyChanger => self.change_topology(channel),
         }
     }
 
-    fn ask(&mut self, channel: &mut Channel, asked: Asked, request: Request) {
-        channel.asked.push_back(asked);
-        self.said.push(Say::Request(channel.number, request));
+    fn call(&mut self, channel: &mut Channel, pending: RequestKind, request: Request) {
+        channel.pending.push_back(pending);
+        self.outgoing
+            .push(ClientMessage::Request(channel.number, request));
     }
 
-    fn tell(&mut self, channel: &Channel, request: Request) {
-        self.said.push(Say::Request(channel.number, request));
+    fn send_async(&mut self, channel: &Channel, request: Request) {
+        self.outgoing
+            .push(ClientMessage::Request(channel.number, request));
     }
 
     fn open(&mut self, channel: &mut Channel) {
         *channel = Channel::new(channel.number, channel.role);
         channel.state = State::Open;
-        channel.asked.push_back(Asked::Open);
-        self.said.push(Say::OpenChannel(channel.number));
+        channel.pending.push_back(RequestKind::Open);
+        self.outgoing
+            .push(ClientMessage::OpenChannel(channel.number));
     }
 
     fn set_up(&mut self, channel: &mut Channel) {
         match channel.role {
             Role::Publisher | Role::Worker => {
-                self.ask(
+                self.call(
                     channel,
-                    Asked::ConfirmSelect,
+                    RequestKind::ConfirmSelect,
                     Request::ConfirmSelect { nowait: false },
                 );
             }
-            Role::Transactor => self.ask(channel, Asked::TxSelect, Request::TxSelect),
-            Role::Consumer | Role::Sink | Role::Getter | Role::Careless | Role::Chaos => {}
+            Role::Transactor => self.call(channel, RequestKind::TxSelect, Request::TxSelect),
+            Role::Consumer
+            | Role::AutoAckConsumer
+            | Role::Getter
+            | Role::UnconfirmedPublisher
+            | Role::TopologyChanger => {}
         }
         if matches!(channel.role, Role::Worker | Role::Consumer) {
             let qos = Request::Qos {
@@ -93,7 +101,7 @@ impl Workload<'_> {
                 prefetch_count: self.prng.pick(&[1, 2, 5, 10, 0]),
                 global: self.prng.one_in(3),
             };
-            self.ask(channel, Asked::Qos, qos);
+            self.call(channel, RequestKind::Qos, qos);
         }
         if channel.role == Role::Worker {
             self.consume(channel);
@@ -101,15 +109,15 @@ impl Workload<'_> {
     }
 
     /// Declares what every run has; on a channel of the first client, before all else.
-    pub(crate) fn declare_catalogue(&mut self, channel: &mut Channel) {
-        for request in declarations(self.scenario.node.later) {
-            let asked = match request {
-                Request::ExchangeDeclare(_) => Asked::ExchangeDeclare,
-                Request::QueueDeclare(_) => Asked::QueueDeclare,
-                Request::ExchangeBind(_) => Asked::ExchangeBind,
-                _ => Asked::QueueBind,
+    pub(crate) fn declare_topology(&mut self, channel: &mut Channel) {
+        for request in declarations(self.scenario.node.level) {
+            let pending = match request {
+                Request::ExchangeDeclare(_) => RequestKind::ExchangeDeclare,
+                Request::QueueDeclare(_) => RequestKind::QueueDeclare,
+                Request::ExchangeBind(_) => RequestKind::ExchangeBind,
+                _ => RequestKind::QueueBind,
             };
-            self.ask(channel, asked, request);
+            self.call(channel, pending, request);
         }
     }
 
@@ -130,28 +138,28 @@ impl Workload<'_> {
         }
         let deduplicates = route.key == DEDUPLICATED;
         if deduplicates && is_confirmed(channel) && self.prng.one_in(3) {
-            return self.publish_again(channel, route);
+            return self.resend(channel, route);
         }
         let persistent = !self.prng.one_in(self.scenario.transient_one_in) || deduplicates;
         let length = self.length();
         let ttl_ms = self.prng.one_in(15).then_some(EXPIRATION_MS);
         let ttl_ms = ttl_ms.filter(|_| !deduplicates);
-        let priority = if self.scenario.node.later > 0 {
+        let priority = if self.scenario.node.level > 0 {
             self.prng.pick(&[0, 0, 1, 2, 5])
         } else {
             0
         };
-        let delays = DELAYING.contains(&route.exchange) && !self.prng.one_in(6);
-        let group_key = if self.scenario.node.later > 1 {
+        let delays = DELAYED_EXCHANGES.contains(&route.exchange) && !self.prng.one_in(6);
+        let group_key = if self.scenario.node.level > 1 {
             self.prng.pick(&[None, Some(1), Some(2), Some(3)])
         } else {
             None
         };
-        let sent = Sent {
+        let sent = SentMessage {
             delay_ms: delays.then(|| self.prng.pick(&DELAYS_MS)),
             group_key,
             resends: None,
-            group: (self.client, channel.number),
+            publisher: (self.client, channel.number),
             targets: route.queues,
             atomic: route.atomic,
             persistent,
@@ -160,17 +168,17 @@ impl Workload<'_> {
             priority,
             confirm: is_confirmed(channel),
         };
-        let number = self.oracle.sent(&sent);
+        let number = self.oracle.record_publish(&sent);
         let mandatory = self.prng.one_in(4);
         self.send(channel, route, number, &sent, mandatory);
     }
 
     /// The level of the features that what comes next is of.
-    fn level(&mut self) -> Level {
-        let highest = self.scenario.node.later;
-        let is_later = highest > 0 && self.prng.below(100) < self.scenario.later_percent;
+    fn level(&mut self) -> FeatureLevel {
+        let highest = self.scenario.node.level;
+        let uses_features = highest > 0 && self.prng.below(100) < self.scenario.feature_percent;
         match highest {
-            _ if !is_later => 0,
+            _ if !uses_features => 0,
             0 | 1 => highest,
             _ if self.prng.one_in(4) => 1,
             _ => highest,
@@ -198,8 +206,8 @@ impl Workload<'_> {
             queues: &[],
             atomic: false,
         };
-        let sent = Sent {
-            group: (self.client, channel.number),
+        let sent = SentMessage {
+            publisher: (self.client, channel.number),
             targets: &[],
             atomic: false,
             persistent: true,
@@ -211,18 +219,18 @@ impl Workload<'_> {
             group_key: None,
             resends: None,
         };
-        let number = self.oracle.sent(&sent);
+        let number = self.oracle.record_publish(&sent);
         let mandatory = number.is_multiple_of(2);
         self.send(channel, route, number, &sent, mandatory);
     }
 
     /// Publishes something again that was published before: in doubt, or by mistake.
-    fn publish_again(&mut self, channel: &mut Channel, route: Route) {
+    fn resend(&mut self, channel: &mut Channel, route: Route) {
         let Some((number, length)) = self.oracle.resendable(self.prng) else {
             return;
         };
-        let sent = Sent {
-            group: (self.client, channel.number),
+        let sent = SentMessage {
+            publisher: (self.client, channel.number),
             targets: &[],
             atomic: false,
             persistent: true,
@@ -234,7 +242,7 @@ impl Workload<'_> {
             group_key: None,
             resends: Some(number),
         };
-        let again = self.oracle.sent(&sent);
+        let again = self.oracle.record_publish(&sent);
         self.send(channel, route, again, &sent, false);
     }
 
@@ -252,7 +260,7 @@ impl Workload<'_> {
         channel: &mut Channel,
         route: Route,
         number: MessageNumber,
-        sent: &Sent,
+        sent: &SentMessage,
         mandatory: bool,
     ) {
         if sent.confirm {
@@ -273,12 +281,12 @@ impl Workload<'_> {
             properties: properties(number, sent),
             body: parts,
         };
-        self.tell(channel, Request::Publish(publish));
+        self.send_async(channel, Request::Publish(publish));
     }
 
     /// Consumes from every queue there is.
     pub(crate) fn consume_all(&mut self, channel: &mut Channel) {
-        for queue in 0..queues(self.scenario.node.later).len() {
+        for queue in 0..queues(self.scenario.node.level).len() {
             self.consume_from(channel, queue);
         }
     }
@@ -289,13 +297,13 @@ impl Workload<'_> {
     }
 
     fn consume_from(&mut self, channel: &mut Channel, queue: usize) {
-        let no_ack = channel.role == Role::Sink;
-        channel.consumers_made += 1;
+        let no_ack = channel.role == Role::AutoAckConsumer;
+        channel.consumer_count += 1;
         let tag = format!(
             "{}|{}|{}",
             QUEUES[queue].name,
             if no_ack { "n" } else { "a" },
-            channel.consumers_made
+            channel.consumer_count
         );
         channel.consumers.insert(tag.clone().into_bytes(), no_ack);
         let consume = Consume {
@@ -309,7 +317,7 @@ impl Workload<'_> {
             entropy: 0,
             reply_entropy: 0,
         };
-        self.ask(channel, Asked::Consume, Request::Consume(consume));
+        self.call(channel, RequestKind::Consume, Request::Consume(consume));
     }
 
     fn consume_or_settle(&mut self, channel: &mut Channel) {
@@ -325,7 +333,7 @@ impl Workload<'_> {
                 consumer_tag: Name::cut(&tag),
                 nowait: false,
             };
-            return self.ask(channel, Asked::Cancel, cancel);
+            return self.call(channel, RequestKind::Cancel, cancel);
         }
         if self.prng.one_in(40) && channel.role == Role::Consumer {
             channel.deliveries.clear();
@@ -333,7 +341,7 @@ impl Workload<'_> {
                 requeue: true,
                 reply: true,
             };
-            return self.ask(channel, Asked::Recover, recover);
+            return self.call(channel, RequestKind::Recover, recover);
         }
         self.settle(channel);
     }
@@ -344,7 +352,7 @@ impl Workload<'_> {
             return;
         }
         // What was delivered while a recover was out is no longer this channel's to settle.
-        if channel.asked.contains(&Asked::Recover) {
+        if channel.pending.contains(&RequestKind::Recover) {
             return;
         }
         let at = self.prng.index(channel.deliveries.len());
@@ -377,13 +385,13 @@ impl Workload<'_> {
                 method: self.rejection(multiple),
             },
         };
-        channel.held += 1;
-        self.tell(channel, request);
+        channel.transaction_operations += 1;
+        self.send_async(channel, request);
     }
 
     /// Only what is rejected counts as failed.
     fn rejection(&mut self, multiple: bool) -> Rejection {
-        if self.scenario.node.later > 1 && !multiple && self.prng.one_in(2) {
+        if self.scenario.node.level > 1 && !multiple && self.prng.one_in(2) {
             Rejection::Reject
         } else {
             Rejection::Nack
@@ -403,20 +411,20 @@ impl Workload<'_> {
                 queue,
                 nowait: false,
             };
-            return self.ask(channel, Asked::Purge, purge);
+            return self.call(channel, RequestKind::Purge, purge);
         }
         let no_ack = self.prng.one_in(3);
         channel.get_no_ack = no_ack;
-        self.ask(channel, Asked::Get, Request::Get { queue, no_ack });
+        self.call(channel, RequestKind::Get, Request::Get { queue, no_ack });
     }
 
     fn transact(&mut self, channel: &mut Channel) {
-        if channel.is_getting() || channel.asked.contains(&Asked::TxCommit) {
+        if channel.is_getting() || channel.pending.contains(&RequestKind::TxCommit) {
             return;
         }
         match self.prng.below(10) {
             0..=3 => {
-                channel.held += 2;
+                channel.transaction_operations += 2;
                 self.publish(channel);
                 self.publish(channel);
             }
@@ -428,31 +436,32 @@ impl Workload<'_> {
                     queue,
                     no_ack: false,
                 };
-                self.ask(channel, Asked::Get, get);
+                self.call(channel, RequestKind::Get, get);
             }
-            7..=8 if channel.held > 0 => {
-                channel.held = 0;
-                self.ask(channel, Asked::TxCommit, Request::TxCommit);
+            7..=8 if channel.transaction_operations > 0 => {
+                channel.transaction_operations = 0;
+                self.call(channel, RequestKind::TxCommit, Request::TxCommit);
             }
             9 if self.prng.one_in(8) => {
                 // Rolled-back settles are outstanding again; closing the channel gives all back.
                 channel.state = State::Closing;
-                channel.asked.push_back(Asked::TxRollback);
-                channel.asked.push_back(Asked::Close);
-                self.said
-                    .push(Say::Request(channel.number, Request::TxRollback));
-                self.said.push(Say::CloseChannel(channel.number));
+                channel.pending.push_back(RequestKind::TxRollback);
+                channel.pending.push_back(RequestKind::Close);
+                self.outgoing
+                    .push(ClientMessage::Request(channel.number, Request::TxRollback));
+                self.outgoing
+                    .push(ClientMessage::CloseChannel(channel.number));
             }
             _ => {}
         }
     }
 
-    fn chaos(&mut self, channel: &mut Channel) {
-        if channel.asked.len() > 6 {
+    fn change_topology(&mut self, channel: &mut Channel) {
+        if channel.pending.len() > 6 {
             return;
         }
-        let queue = Name::from(CHAOS_QUEUES[self.prng.index(CHAOS_QUEUES.len())]);
-        let exchange = Name::from(CHAOS_EXCHANGES[self.prng.index(CHAOS_EXCHANGES.len())]);
+        let queue = Name::from(DYNAMIC_QUEUES[self.prng.index(DYNAMIC_QUEUES.len())]);
+        let exchange = Name::from(DYNAMIC_EXCHANGES[self.prng.index(DYNAMIC_EXCHANGES.len())]);
         let bind = QueueBind {
             queue: queue.clone(),
             exchange: exchange.clone(),
@@ -461,7 +470,7 @@ impl Workload<'_> {
             arguments: Table::empty(),
         };
         match self.prng.below(12) {
-            0..=3 => self.declare_chaos_queue(channel, queue),
+            0..=3 => self.declare_dynamic_queue(channel, queue),
             4..=5 => {
                 let declare = ExchangeDeclare {
                     exchange,
@@ -473,14 +482,18 @@ impl Workload<'_> {
                     nowait: false,
                     arguments: Table::empty(),
                 };
-                self.ask(
+                self.call(
                     channel,
-                    Asked::ExchangeDeclare,
+                    RequestKind::ExchangeDeclare,
                     Request::ExchangeDeclare(declare),
                 );
             }
-            6..=7 => self.ask(channel, Asked::QueueBind, Request::QueueBind(bind)),
-            8 => self.ask(channel, Asked::QueueUnbind, Request::QueueUnbind(bind)),
+            6..=7 => self.call(channel, RequestKind::QueueBind, Request::QueueBind(bind)),
+            8 => self.call(
+                channel,
+                RequestKind::QueueUnbind,
+                Request::QueueUnbind(bind),
+            ),
             9 => {
                 let delete = Request::QueueDelete {
                     queue,
@@ -488,7 +501,7 @@ impl Workload<'_> {
                     if_empty: false,
                     nowait: false,
                 };
-                self.ask(channel, Asked::QueueDelete, delete);
+                self.call(channel, RequestKind::QueueDelete, delete);
             }
             10 => {
                 let delete = Request::ExchangeDelete {
@@ -496,7 +509,7 @@ impl Workload<'_> {
                     if_unused: false,
                     nowait: false,
                 };
-                self.ask(channel, Asked::ExchangeDelete, delete);
+                self.call(channel, RequestKind::ExchangeDelete, delete);
             }
             _ => {
                 let publish = Publish {
@@ -506,12 +519,12 @@ impl Workload<'_> {
                     properties: Bytes::from_static(&[0x10, 0, 2]),
                     body: vec![Bytes::from_static(b"chaos")],
                 };
-                self.tell(channel, Request::Publish(publish));
+                self.send_async(channel, Request::Publish(publish));
             }
         }
     }
 
-    fn declare_chaos_queue(&mut self, channel: &mut Channel, queue: Name) {
+    fn declare_dynamic_queue(&mut self, channel: &mut Channel, queue: Name) {
         let mut arguments = TableBuilder::new();
         if self.prng.one_in(5) {
             arguments = arguments.field("x-expires", Value::I64(300));
@@ -526,7 +539,11 @@ impl Workload<'_> {
             arguments: arguments.build(),
             entropy: u128::from(self.prng.next()),
         };
-        self.ask(channel, Asked::QueueDeclare, Request::QueueDeclare(declare));
+        self.call(
+            channel,
+            RequestKind::QueueDeclare,
+            Request::QueueDeclare(declare),
+        );
     }
 }
 
@@ -536,7 +553,7 @@ fn is_confirmed(channel: &Channel) -> bool {
 }
 
 /// Property flags and list.
-fn properties(number: MessageNumber, sent: &Sent) -> Bytes {
+fn properties(number: MessageNumber, sent: &SentMessage) -> Bytes {
     let mut headers = TableBuilder::new();
     if let Some(delay) = sent.delay_ms {
         headers = headers.field("x-delay", Value::I64(i64::try_from(delay).unwrap_or(0)));
@@ -571,6 +588,6 @@ const EXPIRATION_MS: u64 = 300;
 /// How long messages are delayed that are.
 const DELAYS_MS: [u64; 5] = [1, 30, 200, 700, 1500];
 /// Queues that come and go.
-pub(crate) const CHAOS_QUEUES: [&str; 4] = ["c0", "c1", "c2", "c3"];
+pub(crate) const DYNAMIC_QUEUES: [&str; 4] = ["c0", "c1", "c2", "c3"];
 /// Exchanges that come and go.
-pub(crate) const CHAOS_EXCHANGES: [&str; 2] = ["x0", "x1"];
+pub(crate) const DYNAMIC_EXCHANGES: [&str; 2] = ["x0", "x1"];

@@ -7,20 +7,20 @@ use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Space, StorageError};
 use menzil_model::ConnectionId;
 
+use crate::amqp_transport::{AmqpTransport, Task};
 use crate::audit::audit;
-use crate::brief;
 use crate::channel::{Role, State};
 use crate::client::Client;
+use crate::describe;
 use crate::fault::Fault;
 use crate::link::Link;
+use crate::message::ClientMessage;
 use crate::node::Node;
 use crate::oracle::{Oracle, Tally};
 use crate::prng::Prng;
 use crate::sabotage::Sabotage;
 use crate::scenario::{Scenario, Settings};
-use crate::speech::Say;
 use crate::trace::Trace;
-use crate::wire::{Task, Wire};
 use crate::workload::Workload;
 
 /// What a run came to.
@@ -75,7 +75,7 @@ pub(crate) struct World {
     pub(crate) node: Option<Node>,
     links: BTreeMap<ConnectionId, Link>,
     clients: Vec<Client>,
-    connections_made: u64,
+    connection_count: u64,
     pub(crate) now: u64,
     step: u64,
     commands: u64,
@@ -84,7 +84,7 @@ pub(crate) struct World {
     pub(crate) evacuated: u64,
     fetches: u64,
     /// A write or sync is going to fail.
-    pub(crate) is_doomed: bool,
+    pub(crate) has_pending_io_fault: bool,
     /// The step at which a full disk has room again.
     pub(crate) full_until: Option<u64>,
 }
@@ -108,7 +108,7 @@ impl World {
             node: None,
             links: BTreeMap::new(),
             clients,
-            connections_made: 0,
+            connection_count: 0,
             now: 1_700_000_000_000,
             step: 0,
             commands: 0,
@@ -116,7 +116,7 @@ impl World {
             checkpoints: 0,
             evacuated: 0,
             fetches: 0,
-            is_doomed: false,
+            has_pending_io_fault: false,
             full_until: None,
             scenario,
             prng,
@@ -125,7 +125,7 @@ impl World {
 
     /// Runs to the end, or to the first thing that must not be.
     pub(crate) fn run(mut self) -> Result<Report, Failure> {
-        let run = std::panic::AssertUnwindSafe(|| self.run_through());
+        let run = std::panic::AssertUnwindSafe(|| self.run_steps());
         if let Err(panic) = std::panic::catch_unwind(run) {
             let text = panic
                 .downcast_ref::<String>()
@@ -153,7 +153,7 @@ impl World {
         }
     }
 
-    fn run_through(&mut self) {
+    fn run_steps(&mut self) {
         self.start();
         self.set_up();
         while self.step < self.settings.steps && self.oracle.failure().is_none() {
@@ -161,7 +161,7 @@ impl World {
             self.one_step();
         }
         if self.oracle.failure().is_none() {
-            self.wind_up();
+            self.finish();
         }
     }
 
@@ -176,16 +176,16 @@ impl World {
     /// The first client declares what every run has, and nobody else does anything before.
     fn set_up(&mut self) {
         self.connect(0);
-        self.declare_catalogue();
-        self.settle_down();
+        self.declare_topology();
+        self.run_until_idle();
         if let Some(client) = self.clients.first_mut() {
-            client.cut();
+            client.disconnect();
         }
         self.close_links();
-        self.settle_down();
+        self.run_until_idle();
     }
 
-    fn declare_catalogue(&mut self) {
+    fn declare_topology(&mut self) {
         self.with_client(0, |client, workload| {
             let Some(channel) = client.channels.first_mut() else {
                 return;
@@ -193,7 +193,7 @@ impl World {
             channel.state = State::Closed;
             channel.is_set_up = true;
             workload.act(channel);
-            workload.declare_catalogue(channel);
+            workload.declare_topology(channel);
         });
     }
 
@@ -210,11 +210,11 @@ impl World {
             self.fault(fault);
             return;
         }
-        if self.prng.one_in(self.scenario.cut_one_in) {
-            return self.cut_one();
+        if self.prng.one_in(self.scenario.disconnect_one_in) {
+            return self.disconnect_random();
         }
         if self.prng.one_in(self.scenario.audit_one_in) {
-            return self.imagine_crash();
+            return self.audit_crashed_copy();
         }
         if self.settings.later > 1 && self.prng.one_in(self.scenario.policy_one_in) {
             return self.change_policy();
@@ -232,8 +232,8 @@ impl World {
         ];
         match self.prng.weighted(&weights) {
             0 => self.act(),
-            1 => self.arrive(),
-            2 => self.hear(),
+            1 => self.node_receive(),
+            2 => self.client_receive(),
             3 => self.commit(),
             4 => self.fetch(),
             5 => self.tick(),
@@ -253,14 +253,14 @@ impl World {
     }
 
     fn connect(&mut self, client: usize) {
-        self.connections_made += 1;
-        let id = ConnectionId(self.connections_made);
-        let hasty = self.settings.sabotage == Some(Sabotage::ConfirmEarly);
-        let link = if self.scenario.speaks_amqp {
+        self.connection_count += 1;
+        let id = ConnectionId(self.connection_count);
+        let confirms_early = self.settings.sabotage == Some(Sabotage::ConfirmEarly);
+        let link = if self.scenario.uses_amqp {
             let chunk = self.scenario.chunk_bytes;
-            Link::amqp(Wire::new(id, self.now, chunk, hasty), id)
+            Link::amqp(AmqpTransport::new(id, self.now, chunk, confirms_early), id)
         } else {
-            Link::direct(id, hasty)
+            Link::direct(id, confirms_early)
         };
         self.links.insert(id, link);
         self.clients[client].connect(id);
@@ -277,20 +277,20 @@ impl World {
             oracle: &mut self.oracle,
             scenario: &self.scenario,
             client: client.number,
-            said: Vec::new(),
+            outgoing: Vec::new(),
         };
         act(client, &mut workload);
-        let said = workload.said;
+        let outgoing = workload.outgoing;
         let Some(link) = client.connection.and_then(|id| self.links.get_mut(&id)) else {
             return;
         };
-        for say in said {
+        for message in outgoing {
             self.trace.note(format_args!(
                 "{} client {at} {}",
                 self.step,
-                brief::of_say(&say)
+                describe::client_message(&message)
             ));
-            link.say(say);
+            link.client_send(message);
         }
     }
 
@@ -300,20 +300,20 @@ impl World {
         if self.clients[at].connection.is_none() {
             self.connect(at);
             if at == 0 {
-                self.declare_catalogue();
+                self.declare_topology();
             }
             return;
         }
-        if self.clients[at].is_leaving {
+        if self.clients[at].is_closing_connection {
             return;
         }
         if self.prng.one_in(400) {
-            self.clients[at].is_leaving = true;
+            self.clients[at].is_closing_connection = true;
             if let Some(link) = self.clients[at]
                 .connection
                 .and_then(|id| self.links.get_mut(&id))
             {
-                link.say(Say::Bye);
+                link.client_send(ClientMessage::CloseConnection);
             }
             self.trace
                 .note(format_args!("{} client {at} leaves", self.step));
@@ -336,14 +336,14 @@ impl World {
     }
 
     /// Something that a client said arrives.
-    fn arrive(&mut self) {
-        let Some(id) = self.any_link(Link::has_up) else {
+    fn node_receive(&mut self) {
+        let Some(id) = self.any_link(Link::has_client_output) else {
             return;
         };
         let Some(link) = self.links.get_mut(&id) else {
             return;
         };
-        let tasks = link.arrive(self.now, &mut self.prng);
+        let tasks = link.node_receive(self.now, &mut self.prng);
         let mut commands = Vec::new();
         for task in tasks {
             match task {
@@ -368,21 +368,21 @@ impl World {
         let is_checked = self.prng.one_in(self.scenario.check_one_in);
         let is_split = node.batch(now, commands, &mut |shard: &Shard, command, effects| {
             if let Some(command) = command {
-                trace.note(format_args!("{step} > {}", brief::of_command(command)));
-                oracle.executed(now, command);
+                trace.note(format_args!("{step} > {}", describe::of_command(command)));
+                oracle.record_command(now, command);
             } else if is_checked {
                 shard.check_invariants();
             }
-            hand_out(step, effects, oracle, links, trace);
+            dispatch_effects(step, effects, oracle, links, trace);
         });
-        if node.releases_too_much() {
+        if node.has_excess_releases() {
             let what = "a record was released more often than it was needed";
             self.oracle.fail(what.to_owned());
         }
         self.release();
-        self.relieve();
+        self.checkpoint_if_full();
         if is_split && self.step > 0 && self.prng.one_in(4) {
-            self.imagine_crash();
+            self.audit_crashed_copy();
         }
     }
 
@@ -410,8 +410,8 @@ impl World {
     }
 
     /// A client hears something.
-    fn hear(&mut self) {
-        let Some(id) = self.any_link(Link::has_down) else {
+    fn client_receive(&mut self) {
+        let Some(id) = self.any_link(Link::has_node_output) else {
             return;
         };
         let count = 1 + self.prng.index(8);
@@ -421,22 +421,24 @@ impl World {
         let Some(link) = self.links.get_mut(&id) else {
             return;
         };
-        link.flow_down(&mut self.prng);
+        link.transfer_to_client(&mut self.prng);
         if let Some(why) = link.failure() {
             self.oracle.fail(why.to_owned());
         }
         for _ in 0..count {
-            let Some(heard) = link.hear() else { break };
+            let Some(message) = link.client_receive() else {
+                break;
+            };
             self.trace.note(format_args!(
                 "{} client {} hears on {}: {}",
                 self.step,
                 client.number,
-                heard.channel,
-                brief::of_what(&heard.what)
+                message.channel,
+                describe::server_method(&message.method)
             ));
-            if !client.hear(heard, &mut self.oracle) {
-                client.cut();
-                self.cut(id);
+            if !client.receive(message, &mut self.oracle) {
+                client.disconnect();
+                self.disconnect(id);
                 break;
             }
         }
@@ -454,14 +456,14 @@ impl World {
                         .note(format_args!("{} committed {committed}", self.step));
                 }
                 self.release();
-                self.relieve();
+                self.checkpoint_if_full();
             }
             Err(error) => self.storage_failed(&error),
         }
     }
 
     /// A checkpoint where the disk is full and one is due.
-    fn relieve(&mut self) {
+    fn checkpoint_if_full(&mut self) {
         let Some(node) = &mut self.node else { return };
         if !node.is_checkpoint_due() {
             return;
@@ -484,7 +486,7 @@ impl World {
             self.oracle.fail("a full disk stopped the node".to_owned());
         }
         let is_power_off = self.prng.one_in(2);
-        self.stop_hard(is_power_off);
+        self.crash_and_restart(is_power_off);
     }
 
     /// Something that was asked for has been read.
@@ -522,7 +524,7 @@ impl World {
             0 => 500,
             _ => self.prng.below(20),
         };
-        self.oracle.at(self.now);
+        self.oracle.set_time(self.now);
         self.expire();
     }
 
@@ -532,7 +534,7 @@ impl World {
             return;
         }
         let effects = node.expire(self.now);
-        hand_out(
+        dispatch_effects(
             self.step,
             effects,
             &mut self.oracle,
@@ -561,7 +563,7 @@ impl World {
                 Err(why) => {
                     self.trace
                         .note(format_args!("{} evacuation fails: {why}", self.step));
-                    self.stop_hard(false);
+                    self.crash_and_restart(false);
                 }
             }
         }
@@ -579,7 +581,7 @@ impl World {
             Err(why) => {
                 self.trace
                     .note(format_args!("{} checkpoint fails: {why}", self.step));
-                self.stop_hard(false);
+                self.crash_and_restart(false);
             }
         }
     }
@@ -601,18 +603,18 @@ impl World {
     }
 
     /// A connection breaks; both sides see it at once.
-    fn cut_one(&mut self) {
+    fn disconnect_random(&mut self) {
         let Some(id) = self.any_link(|_| true) else {
             return;
         };
         self.trace
             .note(format_args!("{} connection {id} breaks", self.step));
-        self.cut(id);
+        self.disconnect(id);
     }
 
-    fn cut(&mut self, id: ConnectionId) {
+    fn disconnect(&mut self, id: ConnectionId) {
         if let Some(client) = self.clients.iter_mut().find(|c| c.connection == Some(id)) {
-            client.cut();
+            client.disconnect();
         }
         let Some(mut link) = self.links.remove(&id) else {
             return;
@@ -620,26 +622,26 @@ impl World {
         if let Some(command) = link.disconnected() {
             self.execute(vec![command]);
         }
-        self.oracle.connection_over(id);
+        self.oracle.record_disconnect(id);
     }
 
     pub(crate) fn close_links(&mut self) {
         let ids: Vec<_> = self.links.keys().copied().collect();
         for id in ids {
-            self.cut(id);
+            self.disconnect(id);
         }
     }
 
     /// The node is gone, and all connections with it.
-    pub(crate) fn forget_connections(&mut self) {
+    pub(crate) fn drop_connections(&mut self) {
         self.links.clear();
         for client in &mut self.clients {
-            client.cut();
+            client.disconnect();
         }
     }
 
     /// What if the power went now? The run goes on as if nothing had been.
-    fn imagine_crash(&mut self) {
+    fn audit_crashed_copy(&mut self) {
         let copy = self.disk.fork();
         let prng = &mut self.prng;
         copy.crash(&mut |bound| prng.below(bound));
@@ -658,22 +660,22 @@ impl World {
     }
 
     /// Lets everything that is under way come to its end.
-    fn settle_down(&mut self) {
+    fn run_until_idle(&mut self) {
         for _ in 0..1_000_000 {
-            if self.oracle.failure().is_some() || self.is_quiet() {
+            if self.oracle.failure().is_some() || self.is_idle() {
                 return;
             }
-            self.arrive();
+            self.node_receive();
             self.fetch();
             self.expire();
             self.commit();
             self.drain();
-            self.hear();
+            self.client_receive();
         }
         self.oracle.fail("it never comes to rest".to_owned());
     }
 
-    fn is_quiet(&self) -> bool {
+    fn is_idle(&self) -> bool {
         let Some(node) = &self.node else { return true };
         node.fetches.is_empty()
             && node.shard.deadline().is_none_or(|at| at > self.now)
@@ -685,11 +687,11 @@ impl World {
     }
 
     /// The end of a run: faults cease, everything is answered, all queues are emptied.
-    fn wind_up(&mut self) {
+    fn finish(&mut self) {
         self.disk.set_capacity(None);
         self.full_until = None;
-        if self.is_doomed {
-            self.stop_hard(true);
+        if self.has_pending_io_fault {
+            self.crash_and_restart(true);
         }
         if let Some(node) = &self.node
             && node
@@ -700,10 +702,10 @@ impl World {
             self.oracle
                 .fail("the disk has room and the journal does not see it".to_owned());
         }
-        self.settle_down();
+        self.run_until_idle();
         self.check_answers();
         self.close_links();
-        self.settle_down();
+        self.run_until_idle();
         if self.oracle.failure().is_none() {
             self.empty_queues();
         }
@@ -724,7 +726,7 @@ impl World {
         }
         for client in &self.clients {
             for channel in &client.channels {
-                if !channel.asked.is_empty() || !channel.unconfirmed.is_empty() {
+                if !channel.pending.is_empty() || !channel.unconfirmed.is_empty() {
                     let what = format!("never answered to client {}: {channel:?}", client.number);
                     return self.oracle.fail(what);
                 }
@@ -734,32 +736,32 @@ impl World {
     }
 
     fn empty_queues(&mut self) {
-        self.clients = vec![Client::new(1000, vec![Role::Sink])];
+        self.clients = vec![Client::new(1000, vec![Role::AutoAckConsumer])];
         self.connect(0);
         self.with_client(0, |client, workload| {
             if let Some(channel) = client.channels.first_mut() {
                 channel.is_set_up = true;
                 workload.act(channel);
-                workload.declare_catalogue(channel);
+                workload.declare_topology(channel);
                 workload.consume_all(channel);
             }
         });
-        self.settle_down();
+        self.run_until_idle();
         // Dead letters that a queue or the disk refused are tried again each second; delayed
         // messages come.
         for _ in 0..RETRIES_MAX {
-            if !self.has_dying() || self.oracle.failure().is_some() {
+            if !self.has_pending_messages() || self.oracle.failure().is_some() {
                 return;
             }
             self.now += 1000;
-            self.oracle.at(self.now);
-            self.settle_down();
+            self.oracle.set_time(self.now);
+            self.run_until_idle();
         }
         self.oracle
             .fail("letters or delays wait, and nothing is in their way".to_owned());
     }
 
-    fn has_dying(&self) -> bool {
+    fn has_pending_messages(&self) -> bool {
         self.node.as_ref().is_some_and(|node| {
             let queues = node.shard.queues();
             queues.iter().any(|queue| queue.dying > 0) || node.shard.summary().delayed > 0
@@ -779,17 +781,17 @@ fn client(number: u64, prng: &mut Prng) -> Client {
         Role::Worker,
         Role::Consumer,
         Role::Consumer,
-        Role::Sink,
+        Role::AutoAckConsumer,
         Role::Getter,
         Role::Getter,
         Role::Transactor,
         Role::Transactor,
         Role::Transactor,
-        Role::Careless,
+        Role::UnconfirmedPublisher,
     ];
     let mut roles = vec![Role::Publisher; usize::from(number < 2)];
     if number == 1 {
-        roles.push(Role::Chaos);
+        roles.push(Role::TopologyChanger);
     }
     for _ in 0..=prng.below(3) {
         roles.push(prng.pick(&ROLES));
@@ -797,7 +799,7 @@ fn client(number: u64, prng: &mut Prng) -> Client {
     Client::new(number, roles)
 }
 
-fn hand_out(
+fn dispatch_effects(
     step: u64,
     effects: Vec<Effect>,
     oracle: &mut Oracle,
@@ -815,8 +817,8 @@ fn hand_out(
                 continue;
             }
         };
-        trace.note(format_args!("{step}   {}", brief::of_effect(&effect)));
-        oracle.emitted(&effect);
+        trace.note(format_args!("{step}   {}", describe::of_effect(&effect)));
+        oracle.record_effect(&effect);
         if let Some(link) = links.get_mut(&to) {
             link.handle(effect);
         }

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, VecDeque};
 use menzil_core::{Consume, Effect, Output, Publish, Rejection, Reply, Request};
 use menzil_model::{DeliveryTag, Name, Properties, Table};
 
-use super::Checked;
-use super::client::{Role, Turn};
+use super::CheckResult;
+use super::client::{ClientContext, Role};
 use super::history::{Delivery, Target};
 use crate::body::MessageNumber;
-use topology::{FAN_OUT, QUEUES, SWITCH, binding, name_of, open, request};
+use topology::{FAN_OUT, QUEUES, REBOUND_EXCHANGE, binding, name_of, open, request};
 
 const UNCONFIRMED_MAX: usize = 128;
 
@@ -57,11 +57,11 @@ pub(super) fn roles() -> Vec<Box<dyn Role>> {
 }
 
 /// A full disk can refuse a declaration or a transaction, which closes the channel.
-fn output_of(effect: Effect, turn: &mut Turn<'_>) -> Option<Output> {
+fn output_of(effect: Effect, context: &mut ClientContext<'_>) -> Option<Output> {
     let Effect::Channel { output, .. } = effect else {
         return None;
     };
-    turn.closes |= matches!(output, Output::Refused { .. });
+    context.closes |= matches!(output, Output::Refused { .. });
     Some(output)
 }
 
@@ -74,15 +74,15 @@ impl Publisher {
         }
     }
 
-    fn publish(&mut self, turn: &mut Turn<'_>) -> MessageNumber {
-        let (exchange, targets): (_, &[Target]) = match turn.env.prng.below(4) {
-            _ if self.mode == Mode::Mandatory => (SWITCH, &[Target::Bound]),
+    fn publish(&mut self, context: &mut ClientContext<'_>) -> MessageNumber {
+        let (exchange, targets): (_, &[Target]) = match context.env.prng.below(4) {
+            _ if self.mode == Mode::Mandatory => (REBOUND_EXCHANGE, &[Target::Bound]),
             0 => ("", &[Target::Work]),
-            1 => ("", &[Target::Brief]),
+            1 => ("", &[Target::Expiring]),
             _ => ("amq.fanout", &FAN_OUT),
         };
-        let (number, is_persistent) = (turn.new_message(targets), !turn.env.prng.one_in(12));
-        turn.env.history.message(number).is_persistent = is_persistent;
+        let (number, is_persistent) = (context.new_message(targets), !context.env.prng.one_in(12));
+        context.env.history.message(number).is_persistent = is_persistent;
         let mut properties = Vec::new();
         let delivery_mode = Some(1 + u8::from(is_persistent));
         Properties {
@@ -95,9 +95,9 @@ impl Publisher {
             routing_key: name_of(targets[0]),
             mandatory: self.mode == Mode::Mandatory,
             properties: properties.into(),
-            body: turn.body(number),
+            body: context.body(number),
         };
-        turn.operate(request(turn, Request::Publish(publish)));
+        context.send_operation(request(context, Request::Publish(publish)));
         self.sequence += 1;
         self.unconfirmed.insert(self.sequence, number);
         number
@@ -105,10 +105,10 @@ impl Publisher {
 }
 
 impl Role for Publisher {
-    fn connect(&mut self, turn: &mut Turn<'_>) {
+    fn connect(&mut self, context: &mut ClientContext<'_>) {
         (self.unconfirmed, self.sequence) = (BTreeMap::new(), 0);
         open(
-            turn,
+            context,
             [match self.mode {
                 Mode::Transactions => Request::TxSelect,
                 Mode::Confirms | Mode::Mandatory => Request::ConfirmSelect { nowait: true },
@@ -116,47 +116,47 @@ impl Role for Publisher {
         );
     }
 
-    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked {
-        match output_of(effect, turn) {
-            Some(Output::Return { message }) => turn.env.history.returned(&message),
+    fn receive(&mut self, effect: Effect, context: &mut ClientContext<'_>) -> CheckResult {
+        match output_of(effect, context) {
+            Some(Output::Return { message }) => context.env.history.returned(&message),
             Some(Output::Confirm { sequence, accepted }) => {
                 let number = self
                     .unconfirmed
                     .remove(&sequence)
                     .ok_or("a second confirm")?;
                 if accepted {
-                    turn.confirmed(number)
+                    context.confirmed(number)
                 } else {
                     Ok(())
                 }
             }
             Some(Output::Reply(Reply::TxCommitOk)) => (std::mem::take(&mut self.unconfirmed)
                 .into_values())
-            .try_for_each(|number| turn.confirmed(number)),
+            .try_for_each(|number| context.confirmed(number)),
             _ => Ok(()),
         }
     }
 
-    fn act(&mut self, turn: &mut Turn<'_>) {
-        if turn.env.is_recovering || self.unconfirmed.len() >= UNCONFIRMED_MAX {
+    fn act(&mut self, context: &mut ClientContext<'_>) {
+        if context.env.is_recovering || self.unconfirmed.len() >= UNCONFIRMED_MAX {
             return;
         }
         if self.mode != Mode::Transactions {
             let count_max = if self.mode == Mode::Mandatory {
                 3
             } else {
-                turn.env.scenario.batch_max
+                context.env.scenario.batch_max
             };
-            for _ in 0..turn.env.prng.below(count_max) {
-                self.publish(turn);
+            for _ in 0..context.env.prng.below(count_max) {
+                self.publish(context);
             }
         } else if self.unconfirmed.is_empty() {
-            let first = turn.env.history.next_number();
-            for _ in 0..=turn.env.prng.below(4) {
-                let number = self.publish(turn);
-                turn.env.history.message(number).transaction = first;
+            let first = context.env.history.next_number();
+            for _ in 0..=context.env.prng.below(4) {
+                let number = self.publish(context);
+                context.env.history.message(number).transaction = first;
             }
-            turn.operate(request(turn, Request::TxCommit));
+            context.send_operation(request(context, Request::TxCommit));
         }
     }
 
@@ -166,14 +166,14 @@ impl Role for Publisher {
 }
 
 impl Role for Consumer {
-    fn connect(&mut self, turn: &mut Turn<'_>) {
+    fn connect(&mut self, context: &mut ClientContext<'_>) {
         self.unsettled.clear();
         let qos = Request::Qos {
             prefetch_size: 0,
-            prefetch_count: if turn.env.is_recovering {
+            prefetch_count: if context.env.is_recovering {
                 200
             } else {
-                turn.env.prng.pick(&[3, 40, 200])
+                context.env.prng.pick(&[3, 40, 200])
             },
             global: false,
         };
@@ -188,21 +188,21 @@ impl Role for Consumer {
             entropy: 0,
             reply_entropy: 0,
         };
-        open(turn, [qos, Request::Consume(consume)]);
+        open(context, [qos, Request::Consume(consume)]);
     }
 
-    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked {
+    fn receive(&mut self, effect: Effect, context: &mut ClientContext<'_>) -> CheckResult {
         if let Some(Output::Deliver {
             delivery_tag,
             redelivered,
             message,
             ..
-        }) = output_of(effect, turn)
+        }) = output_of(effect, context)
         {
-            let number = turn.env.history.delivered(Delivery {
+            let number = context.env.history.delivered(Delivery {
                 message: &message,
                 target: self.target,
-                term: turn.term,
+                term: context.term,
                 may_repeat: redelivered,
             })?;
             self.unsettled.push_back((delivery_tag, number));
@@ -210,13 +210,13 @@ impl Role for Consumer {
         Ok(())
     }
 
-    fn act(&mut self, turn: &mut Turn<'_>) {
-        let is_recovering = turn.env.is_recovering;
+    fn act(&mut self, context: &mut ClientContext<'_>) {
+        let is_recovering = context.env.is_recovering;
         // It keeps some messages for long, so that their records are evacuated.
         let kept = if is_recovering {
             0
         } else {
-            turn.env.prng.pick(&[1, 1, 2, 10])
+            context.env.prng.pick(&[1, 1, 2, 10])
         };
         while let Some((delivery_tag, number)) = self.unsettled.remove(kept) {
             let reject = |requeue| Request::Reject {
@@ -225,18 +225,18 @@ impl Role for Consumer {
                 requeue,
                 method: Rejection::Nack,
             };
-            let settle = match turn.env.prng.below(16) {
+            let settle = match context.env.prng.below(16) {
                 0 if !is_recovering => reject(true),
                 1..6 if self.target == Target::Work => reject(false),
                 _ => {
-                    turn.env.history.acknowledged(number, self.target);
+                    context.env.history.acknowledged(number, self.target);
                     Request::Ack {
                         delivery_tag,
                         multiple: false,
                     }
                 }
             };
-            turn.operate(request(turn, settle));
+            context.send_operation(request(context, settle));
         }
     }
 
@@ -244,44 +244,47 @@ impl Role for Consumer {
         self.unsettled.is_empty()
     }
 
-    fn absence_max(&self) -> u64 {
+    fn offline_steps_max(&self) -> u64 {
         match self.target {
-            Target::Backlog | Target::Brief => 300,
+            Target::Backlog | Target::Expiring => 300,
             _ => 5,
         }
     }
 }
 
 impl Role for Binder {
-    fn connect(&mut self, turn: &mut Turn<'_>) {
+    fn connect(&mut self, context: &mut ClientContext<'_>) {
         self.is_waiting = false;
-        open(turn, []);
+        open(context, []);
     }
 
-    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked {
+    fn receive(&mut self, effect: Effect, context: &mut ClientContext<'_>) -> CheckResult {
         if let Some(Output::Reply(reply @ (Reply::QueueBindOk | Reply::QueueUnbindOk))) =
-            output_of(effect, turn)
+            output_of(effect, context)
         {
-            let history = &mut turn.env.history;
+            let history = &mut context.env.history;
             let bound_from = (reply == Reply::QueueBindOk).then(|| history.next_number());
-            history.group(turn.group).bound_from = bound_from;
+            history.group(context.group).bound_from = bound_from;
             (self.is_waiting, self.binds) = (false, bound_from.is_none());
         }
         Ok(())
     }
 
-    fn act(&mut self, turn: &mut Turn<'_>) {
-        if self.is_waiting || turn.env.is_recovering || !turn.env.prng.one_in(20) {
+    fn act(&mut self, context: &mut ClientContext<'_>) {
+        if self.is_waiting || context.env.is_recovering || !context.env.prng.one_in(20) {
             return;
         }
         self.is_waiting = true;
-        turn.env.history.group(turn.group).bound_from = None;
+        context.env.history.group(context.group).bound_from = None;
         let change = if self.binds {
             Request::QueueBind
         } else {
             Request::QueueUnbind
         };
-        turn.operate(request(turn, change(binding(SWITCH, Target::Bound, false))));
+        context.send_operation(request(
+            context,
+            change(binding(REBOUND_EXCHANGE, Target::Bound, false)),
+        ));
     }
 
     fn is_done(&self) -> bool {

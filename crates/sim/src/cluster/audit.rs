@@ -9,7 +9,7 @@ use menzil_model::{Fact, QueueId, RecordIndex};
 
 use super::host::Host;
 use super::world::World;
-use super::{Checked, ensure};
+use super::{CheckResult, ensure};
 
 /// States that are kept for comparison, of each group.
 const STATES_MAX: usize = 16;
@@ -25,7 +25,7 @@ struct State {
 }
 
 impl World {
-    pub(super) fn audit(&mut self) -> Checked {
+    pub(super) fn audit(&mut self) -> CheckResult {
         let checks_records = !self.env.has_lossy_snapshot;
         for group in self.plan().placements.keys().copied().collect::<Vec<_>>() {
             for host in self.hosts.values() {
@@ -53,7 +53,7 @@ impl World {
     }
 
     /// Once nothing is uncommitted, leaders must equal their followers too.
-    pub(super) fn audit_all(&mut self) -> Checked {
+    pub(super) fn audit_all(&mut self) -> CheckResult {
         for host in self.hosts.values() {
             for group in self.plan().virtual_hosts() {
                 let leading =
@@ -69,7 +69,7 @@ impl World {
 }
 
 impl States {
-    fn compare(&mut self, group: GroupId, fact: u64, node: NodeId, shard: &Shard) -> Checked {
+    fn compare(&mut self, group: GroupId, fact: u64, node: NodeId, shard: &Shard) -> CheckResult {
         let (states, state) = (self.0.entry(group).or_default(), State::of(shard));
         if let Some((other, known)) = states.get(&fact) {
             return ensure(state == *known, || {
@@ -120,7 +120,7 @@ impl State {
 }
 
 impl Host {
-    fn check_records(&self, group: GroupId, shard: &Shard) -> Checked {
+    fn check_records(&self, group: GroupId, shard: &Shard) -> CheckResult {
         let (id, mut facts) = (self.id, BTreeMap::<u64, u32>::new());
         shard.needs(&mut |first, records, references| {
             (first..first + records).for_each(|fact| *facts.entry(fact).or_default() += references);

@@ -15,32 +15,32 @@ use super::history::Target;
 use super::host::Host;
 use super::stream::StreamClient;
 use super::world::Env;
-use super::{Bug, Checked, amqp, mqtt};
+use super::{Bug, CheckResult, amqp, mqtt};
 use crate::body::MessageNumber;
 
 pub(super) struct Client {
     pub(super) group: GroupId,
     pub(super) role: Box<dyn Role>,
-    link: Option<Link>,
-    away_until: u64,
+    link: Option<Connection>,
+    offline_until: u64,
 }
 
 #[derive(Clone, Copy)]
-struct Link {
+struct Connection {
     node: NodeId,
     connection: ConnectionId,
     /// Steps of silence after which it reconnects.
-    patience: u64,
-    silence: u64,
+    timeout_steps: u64,
+    silent_steps: u64,
     /// It was opened after the faults. Earlier ones may have a prefetch too small to drain a backlog.
-    is_final: bool,
+    opened_after_faults: bool,
 }
 
 /// What a client does.
 pub(super) trait Role {
-    fn connect(&mut self, turn: &mut Turn<'_>);
-    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked;
-    fn act(&mut self, turn: &mut Turn<'_>);
+    fn connect(&mut self, context: &mut ClientContext<'_>);
+    fn receive(&mut self, effect: Effect, context: &mut ClientContext<'_>) -> CheckResult;
+    fn act(&mut self, context: &mut ClientContext<'_>);
     /// Whether it waits for nothing.
     fn is_done(&self) -> bool;
     /// Whether it moves to a new leader at once, as if a load balancer had closed its connection.
@@ -48,13 +48,13 @@ pub(super) trait Role {
         false
     }
     /// Steps that it stays away at most after it has closed its connection.
-    fn absence_max(&self) -> u64 {
+    fn offline_steps_max(&self) -> u64 {
         5
     }
 }
 
 /// One turn of a connected client.
-pub(super) struct Turn<'a> {
+pub(super) struct ClientContext<'a> {
     pub(super) env: &'a mut Env,
     pub(super) group: GroupId,
     pub(super) connection: ConnectionId,
@@ -64,7 +64,7 @@ pub(super) struct Turn<'a> {
     pub(super) closes: bool,
 }
 
-impl<'a> Turn<'a> {
+impl<'a> ClientContext<'a> {
     pub(super) fn new(
         env: &'a mut Env,
         group: GroupId,
@@ -92,7 +92,7 @@ impl<'a> Turn<'a> {
     }
 
     /// Sends a request that counts as an operation.
-    pub(super) fn operate(&mut self, input: Input) {
+    pub(super) fn send_operation(&mut self, input: Input) {
         self.env.operations += 1;
         self.inputs.push(input);
     }
@@ -109,7 +109,7 @@ impl<'a> Turn<'a> {
         (self.env.history).body(number, self.env.scenario.shard.chunk_bytes)
     }
 
-    pub(super) fn confirmed(&mut self, number: MessageNumber) -> Checked {
+    pub(super) fn confirmed(&mut self, number: MessageNumber) -> CheckResult {
         self.env.report.note("messages confirmed", 1);
         self.env.history.confirmed(number)
     }
@@ -126,11 +126,11 @@ impl Client {
             group,
             role,
             link: None,
-            away_until: 0,
+            offline_until: 0,
         })
     }
 
-    pub(super) fn run(&mut self, hosts: &mut BTreeMap<NodeId, Host>, env: &mut Env) -> Checked {
+    pub(super) fn run(&mut self, hosts: &mut BTreeMap<NodeId, Host>, env: &mut Env) -> CheckResult {
         let is_new = self.link.is_none();
         let Some(mut link) = self.link.take().or_else(|| self.choose(hosts, env)) else {
             return Ok(());
@@ -152,14 +152,14 @@ impl Client {
         let Some(output) = driver.outputs.get_mut(&connection) else {
             return Ok(());
         };
-        let mut turn = Turn::new(env, self.group, connection, driver.leadership.term);
-        link.silence += 1;
+        let mut context = ClientContext::new(env, self.group, connection, driver.leadership.term);
+        link.silent_steps += 1;
         if is_served {
             if is_new {
-                self.role.connect(&mut turn);
+                self.role.connect(&mut context);
             }
-            let is_planted = turn.env.bug == Some(Bug::OldConfirm);
-            let is_early = turn.env.bug == Some(Bug::EarlyStream);
+            let is_planted = context.env.bug == Some(Bug::OldConfirm);
+            let is_early = context.env.bug == Some(Bug::EarlyStream);
             let is_due = |(after, effect): &mut (u64, Effect)| {
                 *after <= driver.leadership.committed()
                     || is_early
@@ -173,49 +173,55 @@ impl Client {
                     || is_planted && host.engine.locate(self.group, *after).is_some()
             };
             let mut bytes = 0;
-            while !turn.closes
+            while !context.closes
                 && let Some((_, effect)) = output.pop_front_if(is_due)
             {
-                link.silence = 0;
+                link.silent_steps = 0;
                 bytes += credit_of(&effect);
-                self.role.hear(effect, &mut turn)?;
+                self.role.receive(effect, &mut context)?;
             }
             if bytes > 0 {
-                (turn.inputs).push(Input::Command(Command::Drained { connection, bytes }));
+                (context.inputs).push(Input::Command(Command::Drained { connection, bytes }));
             }
-            turn.closes |= is_outdated || turn.env.is_recovering && !link.is_final;
-            if !turn.closes {
-                self.role.act(&mut turn);
+            context.closes |= is_outdated || context.env.is_recovering && !link.opened_after_faults;
+            if !context.closes {
+                self.role.act(&mut context);
             }
-            if !turn.inputs.is_empty() {
-                driver.batch(now_ms, turn.inputs);
+            if !context.inputs.is_empty() {
+                driver.batch(now_ms, context.inputs);
                 let regrouped = std::mem::take(&mut driver.regrouped);
-                turn.env.report.note("stream records regrouped", regrouped);
+                context
+                    .env
+                    .report
+                    .note("stream records regrouped", regrouped);
             }
         }
-        let closes = turn.closes;
-        if closes || !env.is_recovering && (link.silence > link.patience || env.prng.one_in(300)) {
+        let closes = context.closes;
+        if closes
+            || !env.is_recovering
+                && (link.silent_steps > link.timeout_steps || env.prng.one_in(300))
+        {
             driver.outputs.remove(&connection);
             driver.queued.extend(closing(connection));
-            self.away_until = env.step + env.prng.below(self.role.absence_max());
+            self.offline_until = env.step + env.prng.below(self.role.offline_steps_max());
         } else {
             self.link = Some(link);
         }
         Ok(())
     }
 
-    fn choose(&self, hosts: &BTreeMap<NodeId, Host>, env: &mut Env) -> Option<Link> {
+    fn choose(&self, hosts: &BTreeMap<NodeId, Host>, env: &mut Env) -> Option<Connection> {
         let leads = |host: &&Host| {
             (host.drivers.get(&self.group)).is_some_and(|one| !one.leadership.is_over())
         };
         let leaders: Vec<NodeId> = hosts.values().filter(leads).map(|host| host.id).collect();
-        let is_back = env.is_recovering || env.step >= self.away_until;
-        (is_back && !leaders.is_empty()).then(|| Link {
+        let is_back = env.is_recovering || env.step >= self.offline_until;
+        (is_back && !leaders.is_empty()).then(|| Connection {
             node: env.prng.pick(&leaders),
             connection: ConnectionId(env.last_connection + 1),
-            patience: env.prng.pick(&[15, 60, 400]),
-            silence: 0,
-            is_final: env.is_recovering,
+            timeout_steps: env.prng.pick(&[15, 60, 400]),
+            silent_steps: 0,
+            opened_after_faults: env.is_recovering,
         })
     }
 }

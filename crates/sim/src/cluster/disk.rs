@@ -15,13 +15,13 @@ pub(super) const MARKER: [u8; 4] = *b"\xF0SIM";
 
 /// For each message, a bit for each node that has synced it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Holders(Arc<Mutex<menzil_model::Map<MessageNumber, u64>>>);
+pub(super) struct SyncedReplicas(Arc<Mutex<menzil_model::Map<MessageNumber, u64>>>);
 
 #[derive(Clone, Debug)]
 pub(super) struct NodeDisk {
     pub(super) memory: MemoryDisk,
     node: NodeId,
-    holders: Holders,
+    synced_on: SyncedReplicas,
     is_damaged: Arc<AtomicBool>,
 }
 
@@ -32,7 +32,7 @@ pub(super) struct NodeFile {
     unsynced: Mutex<Vec<MessageNumber>>,
 }
 
-impl Holders {
+impl SyncedReplicas {
     pub(super) fn has(&self, node: NodeId, number: MessageNumber) -> bool {
         let all = self.0.lock().expect("one thread");
         all.get(&number).is_some_and(|bits| bits >> node & 1 == 1)
@@ -40,13 +40,13 @@ impl Holders {
 }
 
 impl NodeDisk {
-    pub(super) fn new(node: NodeId, seed: u64, holders: Holders) -> Self {
+    pub(super) fn new(node: NodeId, seed: u64, synced_on: SyncedReplicas) -> Self {
         let memory = MemoryDisk::new(seed);
         memory.pad_to_sectors();
         Self {
             memory,
             node,
-            holders,
+            synced_on,
             is_damaged: Arc::default(),
         }
     }
@@ -112,9 +112,9 @@ impl Disk for NodeDisk {
 
 impl NodeFile {
     fn note_synced(&self) {
-        let mut holders = self.disk.holders.0.lock().expect("one thread");
+        let mut synced_on = self.disk.synced_on.0.lock().expect("one thread");
         for number in self.unsynced.lock().expect("one thread").drain(..) {
-            *holders.entry(number).or_default() |= 1 << self.disk.node;
+            *synced_on.entry(number).or_default() |= 1 << self.disk.node;
         }
     }
 }

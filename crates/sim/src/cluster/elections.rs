@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use menzil_cluster::{GroupId, NodeId};
 use menzil_model::wire::Reader;
 
-use super::{Checked, ensure};
+use super::{CheckResult, ensure};
 
 const APPEND: u8 = 0;
 const HEARTBEAT: u8 = 2;
@@ -21,7 +21,7 @@ pub(super) struct Elections {
 }
 
 impl Elections {
-    pub(super) fn sent(&mut self, from: NodeId, to: NodeId, message: &[u8]) -> Checked {
+    pub(super) fn sent(&mut self, from: NodeId, to: NodeId, message: &[u8]) -> CheckResult {
         let [
             kind @ (APPEND | HEARTBEAT | REQUEST_VOTE | VOTE),
             flags,
@@ -41,14 +41,14 @@ impl Elections {
         }
     }
 
-    pub(super) fn leads(&mut self, group: GroupId, term: u64, node: NodeId) -> Checked {
+    pub(super) fn leads(&mut self, group: GroupId, term: u64, node: NodeId) -> CheckResult {
         let first = *self.leaders.entry((group, term)).or_insert(node);
         ensure(first == node, || {
             format!("{group:?} has two leaders in term {term}: nodes {first} and {node}")
         })
     }
 
-    fn votes(&mut self, group: GroupId, voter: NodeId, term: u64, node: NodeId) -> Checked {
+    fn votes(&mut self, group: GroupId, voter: NodeId, term: u64, node: NodeId) -> CheckResult {
         let first = *self.votes.entry((group, voter, term)).or_insert(node);
         ensure(first == node, || {
             format!("node {voter} votes twice in term {term} of {group:?}")
@@ -56,7 +56,7 @@ impl Elections {
     }
 
     /// A replica whose term is below that of its last vote could vote in that term again.
-    pub(super) fn check_term(&self, group: GroupId, node: NodeId, term: u64) -> Checked {
+    pub(super) fn check_term(&self, group: GroupId, node: NodeId, term: u64) -> CheckResult {
         let mut later = (self.votes).range((group, node, term + 1)..=(group, node, u64::MAX));
         later.next().map_or(Ok(()), |((_, _, voted), _)| {
             Err(format!(

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use menzil_cluster::{GroupId, NodeId};
 use menzil_model::Message;
 
-use super::disk::{Holders, MARKER};
-use super::{Checked, ensure};
+use super::disk::{MARKER, SyncedReplicas};
+use super::{CheckResult, ensure};
 use crate::body::{self, MessageNumber};
 
 /// A queue or an MQTT subscriber.
@@ -21,9 +21,9 @@ pub(super) enum Target {
     /// Its consumer rejects some messages.
     Work,
     /// Its messages expire.
-    Brief,
-    /// It gets the dead letters of `Work` and `Brief`.
-    Dead,
+    Expiring,
+    /// It gets the dead letters of `Work` and `Expiring`.
+    DeadLetters,
     /// It is bound and unbound in turn.
     Bound,
     Subscriber,
@@ -32,8 +32,8 @@ pub(super) enum Target {
 
 #[derive(Default)]
 pub(super) struct History {
-    pub(super) holders: Holders,
-    messages: Vec<Sent>,
+    pub(super) synced_on: SyncedReplicas,
+    messages: Vec<SentMessage>,
     groups: BTreeMap<GroupId, Group>,
     /// The newest message that a target has got of a publisher's connection.
     newest: BTreeMap<(u64, Target), MessageNumber>,
@@ -51,7 +51,7 @@ pub(super) struct Group {
     pub(super) retained: Option<MessageNumber>,
 }
 
-pub(super) struct Sent {
+pub(super) struct SentMessage {
     group: GroupId,
     length: usize,
     /// The position in [`Group::voters`] when it was sent.
@@ -111,7 +111,7 @@ impl History {
     ) -> MessageNumber {
         let number = self.next_number();
         let voters_from = self.group(group).voters.len().saturating_sub(1);
-        self.messages.push(Sent {
+        self.messages.push(SentMessage {
             group,
             length,
             voters_from,
@@ -129,7 +129,7 @@ impl History {
         number
     }
 
-    pub(super) fn message(&mut self, number: MessageNumber) -> &mut Sent {
+    pub(super) fn message(&mut self, number: MessageNumber) -> &mut SentMessage {
         &mut self.messages[usize::try_from(number).expect("a message's number")]
     }
 
@@ -139,7 +139,7 @@ impl History {
     }
 
     /// The number of a message whose body is intact.
-    pub(super) fn identify(&mut self, message: &Message) -> Checked<MessageNumber> {
+    pub(super) fn identify(&mut self, message: &Message) -> CheckResult<MessageNumber> {
         let whole = Bytes::from(message.body_parts().collect::<Vec<_>>().concat());
         ensure(whole.starts_with(&MARKER), || "a body is damaged".into())?;
         let (number, length) = body::number(&[whole.slice(MARKER.len()..)])?;
@@ -149,13 +149,13 @@ impl History {
         Ok(number)
     }
 
-    pub(super) fn returned(&mut self, message: &Message) -> Checked {
+    pub(super) fn returned(&mut self, message: &Message) -> CheckResult {
         let number = self.identify(message)?;
         self.message(number).is_returned = true;
         Ok(())
     }
 
-    pub(super) fn confirmed(&mut self, number: MessageNumber) -> Checked {
+    pub(super) fn confirmed(&mut self, number: MessageNumber) -> CheckResult {
         let sent = self.message(number);
         if sent.is_returned {
             let group = sent.group;
@@ -171,13 +171,13 @@ impl History {
         self.check_majority(number, "confirmed")
     }
 
-    pub(super) fn check_majority(&mut self, number: MessageNumber, what: &str) -> Checked {
-        let Sent {
+    pub(super) fn check_majority(&mut self, number: MessageNumber, what: &str) -> CheckResult {
+        let SentMessage {
             group, voters_from, ..
         } = *self.message(number);
         let is_majority = |voters: &Vec<NodeId>| {
-            let holders = voters.iter().filter(|id| self.holders.has(**id, number));
-            2 * holders.count() > voters.len()
+            let synced_on = voters.iter().filter(|id| self.synced_on.has(**id, number));
+            2 * synced_on.count() > voters.len()
         };
         let since = &self.groups[&group].voters[voters_from..];
         ensure(since.iter().any(is_majority), || {
@@ -185,7 +185,7 @@ impl History {
         })
     }
 
-    pub(super) fn delivered(&mut self, delivery: Delivery<'_>) -> Checked<MessageNumber> {
+    pub(super) fn delivered(&mut self, delivery: Delivery<'_>) -> CheckResult<MessageNumber> {
         let (number, target) = (self.identify(delivery.message)?, delivery.target);
         let sent = self.message(number);
         if !sent.is_persistent {
@@ -196,13 +196,13 @@ impl History {
         })?;
         let is_first = sent.delivered & target.bit() == 0;
         // A deposed leader does not know what its successor has delivered.
-        let is_excused = delivery.may_repeat || delivery.term < sent.term;
-        ensure(is_first || is_excused && !sent.is_exactly_once, || {
+        let is_allowed = delivery.may_repeat || delivery.term < sent.term;
+        ensure(is_first || is_allowed && !sent.is_exactly_once, || {
             format!("message {number} is doubled in {target:?}")
         })?;
         sent.delivered |= target.bit();
         sent.term = sent.term.max(delivery.term);
-        let is_ordered = is_first && !matches!(target, Target::Brief | Target::Dead);
+        let is_ordered = is_first && !matches!(target, Target::Expiring | Target::DeadLetters);
         if let Some(publisher) = sent.publisher.filter(|_| is_ordered) {
             let before = self.newest.insert((publisher, target), number);
             ensure(before < Some(number), || {
@@ -215,14 +215,14 @@ impl History {
 
     pub(super) fn acknowledged(&mut self, number: MessageNumber, target: Target) {
         self.message(number).acknowledged |= match target {
-            Target::Dead => Target::Work.bit() | Target::Brief.bit(),
+            Target::DeadLetters => Target::Work.bit() | Target::Expiring.bit(),
             _ => target.bit(),
         };
     }
 
     /// Once all queues are drained: if a message, or another of its transaction, was confirmed or
     /// delivered, then the consumers of all its targets have acknowledged it.
-    pub(super) fn check_drained(&self, exists: impl Fn(GroupId) -> bool) -> Checked {
+    pub(super) fn check_drained(&self, exists: impl Fn(GroupId) -> bool) -> CheckResult {
         let known = (self.messages.iter()).filter(|sent| sent.is_confirmed || sent.delivered != 0);
         let committed: menzil_model::Set<_> = known.map(|sent| sent.transaction).collect();
         for (number, sent) in self.messages.iter().enumerate() {

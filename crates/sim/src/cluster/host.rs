@@ -15,7 +15,7 @@ use super::driver::{Driver, Input};
 use super::network;
 use super::storage::{Job, Storage};
 use super::world::{Env, STEP_MS};
-use super::{Bug, Checked, ensure, plan};
+use super::{Bug, CheckResult, ensure, plan};
 
 pub(super) struct Host {
     pub(super) id: NodeId,
@@ -48,9 +48,9 @@ impl Host {
         disk: &NodeDisk,
         epoch_ms: u64,
         env: &mut Env,
-    ) -> Checked<Self> {
+    ) -> CheckResult<Self> {
         let scenario = &env.scenario;
-        let mut replay = Replayed(Recovery::new(scenario.shard.clone()), env.bug);
+        let mut replay = HostRecovery(Recovery::new(scenario.shard.clone()), env.bug);
         let journal = Journal::open(disk.clone(), scenario.journal.clone(), &mut replay);
         let journal = Arc::new(journal.map_err(|why| format!("cannot open the journal: {why}"))?);
         let recovered = replay.0.finish();
@@ -97,7 +97,7 @@ impl Host {
         self.epoch_ms + env.step * STEP_MS
     }
 
-    pub(super) fn run_engine(&mut self, env: &mut Env) -> Checked {
+    pub(super) fn run_engine(&mut self, env: &mut Env) -> CheckResult {
         let now_ms = self.now_ms(env);
         while let Some(input) = env.network.take(self.id, env.step) {
             match input {
@@ -122,7 +122,7 @@ impl Host {
         self.dispatch(env)
     }
 
-    fn dispatch(&mut self, env: &mut Env) -> Checked {
+    fn dispatch(&mut self, env: &mut Env) -> CheckResult {
         let mut frames: BTreeMap<(NodeId, bool), Vec<u8>> = BTreeMap::new();
         for event in self.engine.take_events() {
             match event {
@@ -169,7 +169,7 @@ impl Host {
         }
     }
 
-    pub(super) fn run_leadership(&mut self, env: &mut Env) -> Checked {
+    pub(super) fn run_leadership(&mut self, env: &mut Env) -> CheckResult {
         match self.changes.pop_front() {
             Some(Event::Promoted { leadership, shard }) => {
                 let (group, term) = (leadership.group, leadership.term);
@@ -221,7 +221,7 @@ impl Host {
         Ok(())
     }
 
-    pub(super) fn run_reads(&mut self, env: &mut Env) -> Checked {
+    pub(super) fn run_reads(&mut self, env: &mut Env) -> CheckResult {
         let Some(read) = self.reads.pop_front() else {
             return Ok(());
         };
@@ -253,10 +253,10 @@ impl Host {
 }
 
 /// The real recovery, unless [`Bug::NoTombstone`] is planted.
-struct Replayed(Recovery, Option<Bug>);
+struct HostRecovery(Recovery, Option<Bug>);
 
-impl Replay for Replayed {
-    fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> Checked {
+impl Replay for HostRecovery {
+    fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> CheckResult {
         let payload = match (self.1, payload) {
             (Some(Bug::NoTombstone), [_, _, _, _, 0xC1, 5, ..]) => &[0, 0, 0, 3, 0xC1, 5, 0],
             _ => payload,
@@ -264,7 +264,7 @@ impl Replay for Replayed {
         self.0.checkpoint(shard, index, payload)
     }
 
-    fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Checked {
+    fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> CheckResult {
         self.0.record(position, class, payload)
     }
 

@@ -10,10 +10,10 @@ use menzil_core::{
 };
 use menzil_model::Name;
 
-use super::client::{Role, Turn};
+use super::client::{ClientContext, Role};
 use super::driver::Input;
 use super::history::{Delivery, Target};
-use super::{Checked, ensure};
+use super::{CheckResult, ensure};
 use crate::body::MessageNumber;
 
 const IN_FLIGHT_MAX: usize = 32;
@@ -53,7 +53,7 @@ struct Subscriber {
 #[derive(Default)]
 struct RetainedReader {
     /// The retained message that was acknowledged when it connected.
-    least: Option<MessageNumber>,
+    retained_min: Option<MessageNumber>,
     is_done: bool,
 }
 
@@ -71,22 +71,22 @@ pub(super) fn roles() -> Vec<Box<dyn Role>> {
     ]
 }
 
-fn send(turn: &mut Turn<'_>, request: SessionRequest) {
-    let connection = turn.connection;
-    turn.operate(Input::Command(Command::Session {
+fn send(context: &mut ClientContext<'_>, request: SessionRequest) {
+    let connection = context.connection;
+    context.send_operation(Input::Command(Command::Session {
         connection,
         request,
     }));
 }
 
-fn subscribe(turn: &mut Turn<'_>, filter: &'static [u8]) {
+fn subscribe(context: &mut ClientContext<'_>, filter: &'static [u8]) {
     let filters = vec![Filter {
         filter: Bytes::from_static(filter),
         options: Options(2),
         refused: None,
     }];
     send(
-        turn,
+        context,
         SessionRequest::Subscribe {
             packet_id: 1,
             id: 0,
@@ -95,32 +95,36 @@ fn subscribe(turn: &mut Turn<'_>, filter: &'static [u8]) {
     );
 }
 
-fn connect(turn: &mut Turn<'_>, client_id: String, expiry: u32) {
+fn connect(context: &mut ClientContext<'_>, client_id: String, expiry: u32) {
     let request = SessionRequest::Open(Box::new(SessionOpen {
         repeats_refused: false,
         client_id: client_id.into(),
         user: Name::from("guest"),
         clean_start: expiry == 0,
         expiry,
-        receive_max: turn.env.prng.pick(&[20, 100]),
+        receive_max: context.env.prng.pick(&[20, 100]),
         will: None,
         exchange: None,
         rights: None,
     }));
-    let connection = turn.connection;
-    (turn.inputs).push(Input::Command(Command::Session {
+    let connection = context.connection;
+    (context.inputs).push(Input::Command(Command::Session {
         connection,
         request,
     }));
 }
 
 impl Session {
-    fn connect(&mut self, turn: &mut Turn<'_>, client_id: String) {
+    fn connect(&mut self, context: &mut ClientContext<'_>, client_id: String) {
         self.is_open = false;
-        connect(turn, client_id, u32::MAX);
+        connect(context, client_id, u32::MAX);
     }
 
-    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked<Option<SessionOutput>> {
+    fn receive(
+        &mut self,
+        effect: Effect,
+        context: &mut ClientContext<'_>,
+    ) -> CheckResult<Option<SessionOutput>> {
         let Effect::Session { output, .. } = effect else {
             return Ok(None);
         };
@@ -130,15 +134,15 @@ impl Session {
             })?;
             (self.exists, self.is_open) = (true, true);
         }
-        turn.closes |= matches!(output, SessionOutput::Ended(_));
+        context.closes |= matches!(output, SessionOutput::Ended(_));
         Ok(Some(output))
     }
 }
 
 impl Packet {
-    fn send(self, turn: &mut Turn<'_>) {
+    fn send(self, context: &mut ClientContext<'_>) {
         if self.is_received {
-            return send(turn, SessionRequest::Release { packet_id: self.id });
+            return send(context, SessionRequest::Release { packet_id: self.id });
         }
         let publish = TopicPublish {
             packet_id: self.id,
@@ -153,13 +157,18 @@ impl Packet {
             expiry: None,
             payload: Body::Whole(&[]),
         };
-        let body = turn.body(self.number);
-        turn.operate(Input::Topic(turn.connection, publish, body));
+        let body = context.body(self.number);
+        context.send_operation(Input::Topic(context.connection, publish, body));
     }
 }
 
 impl Publisher {
-    fn answered(&mut self, id: u16, verdict: Verdict, turn: &mut Turn<'_>) -> Checked {
+    fn answered(
+        &mut self,
+        id: u16,
+        verdict: Verdict,
+        context: &mut ClientContext<'_>,
+    ) -> CheckResult {
         let at = self.in_flight.iter().position(|one| one.id == id);
         let at = at.ok_or("an answer to no PUBLISH")?;
         let packet = self.in_flight[at];
@@ -167,34 +176,34 @@ impl Publisher {
             self.in_flight.remove(at);
         } else {
             self.in_flight[at].is_received = true;
-            self.in_flight[at].send(turn);
+            self.in_flight[at].send(context);
         }
         if verdict == Verdict::Full {
             return Ok(());
         }
         if packet.retain {
-            turn.env.history.group(turn.group).retained = Some(packet.number);
+            context.env.history.group(context.group).retained = Some(packet.number);
         }
-        turn.confirmed(packet.number)
+        context.confirmed(packet.number)
     }
 }
 
 impl Role for Publisher {
-    fn connect(&mut self, turn: &mut Turn<'_>) {
-        self.session.connect(turn, "publisher".into());
+    fn connect(&mut self, context: &mut ClientContext<'_>) {
+        self.session.connect(context, "publisher".into());
     }
 
-    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked {
-        match self.session.hear(effect, turn)? {
+    fn receive(&mut self, effect: Effect, context: &mut ClientContext<'_>) -> CheckResult {
+        match self.session.receive(effect, context)? {
             Some(SessionOutput::Opened { .. }) => {
                 for packet in &self.in_flight {
-                    turn.env.history.message(packet.number).publisher = None;
-                    packet.send(turn);
+                    context.env.history.message(packet.number).publisher = None;
+                    packet.send(context);
                 }
             }
             Some(SessionOutput::Published {
                 packet_id, verdict, ..
-            }) => self.answered(packet_id, verdict, turn)?,
+            }) => self.answered(packet_id, verdict, context)?,
             Some(SessionOutput::Completed { packet_id, .. }) => {
                 self.in_flight.retain(|one| one.id != packet_id);
             }
@@ -203,26 +212,28 @@ impl Role for Publisher {
         Ok(())
     }
 
-    fn act(&mut self, turn: &mut Turn<'_>) {
-        if !self.session.is_open || turn.env.is_recovering || self.in_flight.len() >= IN_FLIGHT_MAX
+    fn act(&mut self, context: &mut ClientContext<'_>) {
+        if !self.session.is_open
+            || context.env.is_recovering
+            || self.in_flight.len() >= IN_FLIGHT_MAX
         {
             return;
         }
-        let targets = turn.env.history.group(turn.group).subscribers.clone();
-        for _ in 0..turn.env.prng.below(turn.env.scenario.batch_max / 2) {
+        let targets = context.env.history.group(context.group).subscribers.clone();
+        for _ in 0..context.env.prng.below(context.env.scenario.batch_max / 2) {
             // Few identifiers, so that each is used again soon.
             self.last_id = self.last_id % 500 + 1;
-            let qos = turn.env.prng.pick(&[1, 2]);
+            let qos = context.env.prng.pick(&[1, 2]);
             let packet = Packet {
                 id: self.last_id,
-                number: turn.new_message(&targets),
+                number: context.new_message(&targets),
                 qos,
-                retain: qos == 1 && turn.env.prng.one_in(8),
+                retain: qos == 1 && context.env.prng.one_in(8),
                 is_received: false,
             };
-            turn.env.history.message(packet.number).is_exactly_once = qos == 2;
+            context.env.history.message(packet.number).is_exactly_once = qos == 2;
             self.in_flight.push(packet);
-            packet.send(turn);
+            packet.send(context);
         }
     }
 
@@ -232,20 +243,24 @@ impl Role for Publisher {
 }
 
 impl Subscriber {
-    fn take(&mut self, copy: &OwnedCopy, turn: &mut Turn<'_>) -> Checked {
+    fn receive_publish(
+        &mut self,
+        copy: &OwnedCopy,
+        context: &mut ClientContext<'_>,
+    ) -> CheckResult {
         let packet_id = copy.packet_id;
         if !copy.retain && (copy.qos == 1 || self.unreleased.insert(packet_id)) {
-            let number = turn.env.history.delivered(Delivery {
+            let number = context.env.history.delivered(Delivery {
                 message: &copy.message,
                 target: self.target,
-                term: turn.term,
+                term: context.term,
                 may_repeat: copy.qos == 1,
             })?;
-            turn.env.history.acknowledged(number, self.target);
+            context.env.history.acknowledged(number, self.target);
         }
         let is_refused = false;
         send(
-            turn,
+            context,
             match copy.qos {
                 1 => SessionRequest::Acknowledge { packet_id },
                 _ => SessionRequest::Received {
@@ -259,35 +274,35 @@ impl Subscriber {
 }
 
 impl Role for Subscriber {
-    fn connect(&mut self, turn: &mut Turn<'_>) {
-        self.session.connect(turn, format!("{:?}", self.target));
-        if !(turn.env.history.group(turn.group).subscribers).contains(&self.target) {
-            subscribe(turn, b"t/#");
+    fn connect(&mut self, context: &mut ClientContext<'_>) {
+        self.session.connect(context, format!("{:?}", self.target));
+        if !(context.env.history.group(context.group).subscribers).contains(&self.target) {
+            subscribe(context, b"t/#");
         }
     }
 
-    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked {
-        match self.session.hear(effect, turn)? {
+    fn receive(&mut self, effect: Effect, context: &mut ClientContext<'_>) -> CheckResult {
+        match self.session.receive(effect, context)? {
             Some(SessionOutput::Subscribed { codes, .. }) if codes == [2] => {
-                (turn.env.history.group(turn.group).subscribers).push(self.target);
+                (context.env.history.group(context.group).subscribers).push(self.target);
             }
-            Some(SessionOutput::Copy(copy)) => self.take(&copy, turn)?,
+            Some(SessionOutput::Copy(copy)) => self.receive_publish(&copy, context)?,
             Some(SessionOutput::Release { packet_id, .. }) => {
                 self.unreleased.remove(&packet_id);
-                send(turn, SessionRequest::Complete { packet_id });
+                send(context, SessionRequest::Complete { packet_id });
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn act(&mut self, _: &mut Turn<'_>) {}
+    fn act(&mut self, _: &mut ClientContext<'_>) {}
 
     fn is_done(&self) -> bool {
         self.session.is_open && self.unreleased.is_empty()
     }
 
-    fn absence_max(&self) -> u64 {
+    fn offline_steps_max(&self) -> u64 {
         if self.target == Target::SlowSubscriber {
             300
         } else {
@@ -297,38 +312,41 @@ impl Role for Subscriber {
 }
 
 impl Role for RetainedReader {
-    fn connect(&mut self, turn: &mut Turn<'_>) {
-        self.least = turn.env.history.group(turn.group).retained;
+    fn connect(&mut self, context: &mut ClientContext<'_>) {
+        self.retained_min = context.env.history.group(context.group).retained;
         self.is_done = false;
-        connect(turn, "reader".into(), 0);
-        subscribe(turn, RETAINED_TOPIC);
+        connect(context, "reader".into(), 0);
+        subscribe(context, RETAINED_TOPIC);
     }
 
-    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked {
+    fn receive(&mut self, effect: Effect, context: &mut ClientContext<'_>) -> CheckResult {
         let Effect::Session { output, .. } = effect else {
             return Ok(());
         };
-        turn.closes |= matches!(output, SessionOutput::Ended(_));
+        context.closes |= matches!(output, SessionOutput::Ended(_));
         if let SessionOutput::Copy(copy) = output {
-            let number = turn.env.history.identify(&copy.message)?;
-            ensure(!copy.retain || Some(number) >= self.least, || {
-                format!("retained message {number} is older than {:?}", self.least)
+            let number = context.env.history.identify(&copy.message)?;
+            ensure(!copy.retain || Some(number) >= self.retained_min, || {
+                format!(
+                    "retained message {number} is older than {:?}",
+                    self.retained_min
+                )
             })?;
-            (self.is_done, turn.closes) = (true, !turn.env.is_recovering);
+            (self.is_done, context.closes) = (true, !context.env.is_recovering);
             if copy.retain {
-                turn.env.history.check_majority(number, "delivered")?;
+                context.env.history.check_majority(number, "delivered")?;
             }
         }
         Ok(())
     }
 
-    fn act(&mut self, _: &mut Turn<'_>) {}
+    fn act(&mut self, _: &mut ClientContext<'_>) {}
 
     fn is_done(&self) -> bool {
-        self.is_done || self.least.is_none()
+        self.is_done || self.retained_min.is_none()
     }
 
-    fn absence_max(&self) -> u64 {
+    fn offline_steps_max(&self) -> u64 {
         100
     }
 }

@@ -4,7 +4,7 @@ use menzil_cluster::{GroupId, NodeId};
 
 use super::host::Host;
 use super::world::World;
-use super::{Checked, ensure};
+use super::{CheckResult, ensure};
 
 /// The limit for each phase: one minute.
 const STEPS_MAX: u64 = 6000;
@@ -12,7 +12,7 @@ const STEPS_MAX: u64 = 6000;
 const SEGMENTS_MAX: u64 = 3;
 
 impl World {
-    pub(super) fn recover(&mut self) -> Checked {
+    pub(super) fn recover(&mut self) -> CheckResult {
         self.env.is_recovering = true;
         self.env.note(format_args!("the faults end"));
         for machine in self.machines.values_mut() {
@@ -24,15 +24,15 @@ impl World {
             self.stop(id, false);
         }
         self.recover_without_one()?;
-        self.wait_for(Self::check_settled)?;
+        self.wait_for(Self::check_converged)?;
         let plan = self.plan();
         (self.env.history).check_drained(|group| plan.placements.contains_key(&group))?;
-        self.wait_for(|world| world.check_settled().and_then(|()| world.check_space()))?;
+        self.wait_for(|world| world.check_converged().and_then(|()| world.check_space()))?;
         self.audit_all()
     }
 
     /// A majority must be enough: while one node stays down, every group commits all that it has.
-    fn recover_without_one(&mut self) -> Checked {
+    fn recover_without_one(&mut self) -> CheckResult {
         let nodes: Vec<_> = self.machines.keys().copied().collect();
         let absent = self.env.prng.pick(&nodes);
         self.stop(absent, true);
@@ -81,7 +81,7 @@ impl World {
         each.collect::<Vec<_>>().concat()
     }
 
-    fn wait_for(&mut self, check: impl Fn(&Self) -> Checked) -> Checked {
+    fn wait_for(&mut self, check: impl Fn(&Self) -> CheckResult) -> CheckResult {
         for _ in 0..STEPS_MAX / 10 {
             (0..10).try_for_each(|_| self.step())?;
             if check(self).is_ok() {
@@ -91,7 +91,7 @@ impl World {
         check(self).map_err(|why| format!("no recovery: {why}"))
     }
 
-    fn check_settled(&self) -> Checked {
+    fn check_converged(&self) -> CheckResult {
         let plan = self.plan();
         ensure(self.hosts.len() == self.machines.len(), || {
             "a node is down".into()
@@ -126,7 +126,7 @@ impl World {
         })
     }
 
-    fn check_group(&self, group: GroupId) -> Checked {
+    fn check_group(&self, group: GroupId) -> CheckResult {
         let members = &self.plan().placements[&group].members;
         let status_of = |host: &Host| host.engine.status(group);
         let leads =
@@ -178,7 +178,7 @@ impl World {
         )
     }
 
-    fn check_space(&self) -> Checked {
+    fn check_space(&self) -> CheckResult {
         self.hosts.values().try_for_each(|host| {
             let files = host.journal.segments();
             let bytes: u64 = files.iter().map(|file| file.length).sum();

@@ -6,18 +6,18 @@ use menzil_journal::Journal;
 use menzil_model::{ConnectionId, Fact, Name, ShardId};
 
 use super::amqp::Publisher;
-use super::client::{Role, Turn};
+use super::client::{ClientContext, Role};
 use super::disk::NodeDisk;
 use super::driver::Input;
 use super::world::{EPOCH_MS, Env};
-use super::{Checked, plan};
+use super::{CheckResult, plan};
 
 const SHARD: ShardId = ShardId(1);
 
 struct SingleLog<'a>(&'a Journal<NodeDisk>, ShardId);
 
 /// Writes a catalog, and a virtual host with confirmed messages before and after a checkpoint.
-pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> Checked {
+pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> CheckResult {
     let (settings, group) = (env.scenario.shard.clone(), GroupId(1));
     let mut nothing = Recovery::new(settings.clone());
     let journal = Journal::open(disk.clone(), env.scenario.journal.clone(), &mut nothing);
@@ -30,19 +30,19 @@ pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> Checked {
     shard.start(EPOCH_MS, &Name::from("/"), &mut log);
     let checkpoint_round = env.prng.below(12);
     let mut publisher = Publisher::confirming();
-    let mut turn = Turn::new(env, group, ConnectionId(1), 0);
-    publisher.connect(&mut turn);
+    let mut context = ClientContext::new(env, group, ConnectionId(1), 0);
+    publisher.connect(&mut context);
     for round in 0..8 {
-        publisher.act(&mut turn);
+        publisher.act(&mut context);
         let mut effects = Vec::new();
-        for input in turn.inputs.drain(..) {
+        for input in context.inputs.drain(..) {
             if let Input::Command(command) = input {
                 shard.execute(EPOCH_MS, command, &mut log, &mut effects);
             }
         }
         shard.finish(&mut log);
         journal.step().map_err(|why| why.to_string())?;
-        (effects.into_iter()).try_for_each(|effect| publisher.hear(effect, &mut turn))?;
+        (effects.into_iter()).try_for_each(|effect| publisher.receive(effect, &mut context))?;
         if round == checkpoint_round {
             let mut payload = Vec::new();
             (shard.freeze()).write(&mut |fact| write_checkpoint_fact(fact, &mut payload));

@@ -11,7 +11,7 @@ use menzil_core::Frozen;
 use menzil_journal::CheckpointError;
 use menzil_model::ShardId;
 
-use super::Checked;
+use super::CheckResult;
 use super::host::Host;
 use super::transfer::Transfer;
 use super::world::Env;
@@ -61,7 +61,7 @@ impl Host {
         (self.storage.jobs).extend(checkpoints.chain(releases).chain([Job::RenewReserve]));
     }
 
-    pub(super) fn run_storage(&mut self, env: &mut Env) -> Checked {
+    pub(super) fn run_storage(&mut self, env: &mut Env) -> CheckResult {
         if let Some(stage) = self.storage.stage.take() {
             self.storage.stage = self.advance(stage, env)?;
         } else if let Some((group, to, source)) = self.storage.snapshot.take() {
@@ -75,7 +75,7 @@ impl Host {
         Ok(())
     }
 
-    fn begin(&mut self, job: Job) -> Checked<Option<Stage>> {
+    fn begin(&mut self, job: Job) -> CheckResult<Option<Stage>> {
         Ok(match job {
             Job::Checkpoint(group) => {
                 (self.engine.wants_checkpoint(group)).then_some(Stage::Freeze(group))
@@ -107,7 +107,7 @@ impl Host {
         })
     }
 
-    fn advance(&mut self, stage: Stage, env: &mut Env) -> Checked<Option<Stage>> {
+    fn advance(&mut self, stage: Stage, env: &mut Env) -> CheckResult<Option<Stage>> {
         let (id, now_ms) = (self.id, self.now_ms(env));
         Ok(match stage {
             Stage::Freeze(group) => Some(match self.engine.freeze(group) {
@@ -158,7 +158,7 @@ impl Host {
 }
 
 /// A checkpoint may fail only for lack of space.
-fn unless_full<T>(outcome: Result<T, CheckpointError>) -> Checked<Option<T>> {
+fn unless_full<T>(outcome: Result<T, CheckpointError>) -> CheckResult<Option<T>> {
     match outcome {
         Ok(done) => Ok(Some(done)),
         Err(CheckpointError::Full) => Ok(None),

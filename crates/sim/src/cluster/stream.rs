@@ -9,9 +9,9 @@ use menzil_core::{
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{ConnectionId, Name};
 
-use super::client::{Role, Turn};
+use super::client::{ClientContext, Role};
 use super::driver::Input;
-use super::{Checked, ensure};
+use super::{CheckResult, ensure};
 
 const STREAM: &[u8] = b"stream";
 const UNCONFIRMED_MAX: u64 = 128;
@@ -69,12 +69,12 @@ pub(super) struct StreamClient {
     truncated: (u64, u64),
 }
 
-fn send(turn: &mut Turn<'_>, request: Request) {
-    turn.operate(Input::Stream(turn.connection, request));
+fn send(context: &mut ClientContext<'_>, request: Request) {
+    context.send_operation(Input::Stream(context.connection, request));
 }
 
 impl StreamClient {
-    fn check_end(&mut self, end: u64) -> Checked {
+    fn check_end(&mut self, end: u64) -> CheckResult {
         self.end = Some(end);
         let (confirmed, read) = (self.confirmed, self.read.len() as u64);
         ensure(end >= confirmed.max(read), || {
@@ -84,7 +84,7 @@ impl StreamClient {
         })
     }
 
-    fn check_chunk(&mut self, chunk: &Chunk) -> Checked {
+    fn check_chunk(&mut self, chunk: &Chunk) -> CheckResult {
         let mut data = Vec::new();
         let first = chunk.write(&mut data).first_offset;
         ensure(first == self.position, || {
@@ -114,11 +114,11 @@ impl StreamClient {
 }
 
 impl Role for StreamClient {
-    fn connect(&mut self, turn: &mut Turn<'_>) {
+    fn connect(&mut self, context: &mut ClientContext<'_>) {
         let oldest = self.truncated.0;
-        self.position = oldest + turn.env.prng.below(self.read.len() as u64 - oldest + 1);
+        self.position = oldest + context.env.prng.below(self.read.len() as u64 - oldest + 1);
         (self.sent, self.end, self.truncated.1) = (self.confirmed, None, 0);
-        turn.inputs = vec![Input::Stream(turn.connection, Request::Open)];
+        context.inputs = vec![Input::Stream(context.connection, Request::Open)];
         let stream = STREAM;
         let (name, arguments, properties) = (&b"once"[..], Vec::new(), Vec::new());
         let (publisher, subscription, start) = (0, 0, StartOffset::Offset(self.position));
@@ -141,11 +141,11 @@ impl Role for StreamClient {
                 properties,
             },
         ] {
-            send(turn, Request::Action(action));
+            send(context, Request::Action(action));
         }
     }
 
-    fn hear(&mut self, effect: Effect, turn: &mut Turn<'_>) -> Checked {
+    fn receive(&mut self, effect: Effect, context: &mut ClientContext<'_>) -> CheckResult {
         let Effect::Stream { output, .. } = effect else {
             return Ok(());
         };
@@ -153,12 +153,13 @@ impl Role for StreamClient {
             StreamOutput::Reply { result, .. } => match result {
                 Ok(StreamReply::Number(end)) => return self.check_end(end),
                 Ok(_) | Err(StreamError::StreamExists) => {}
-                Err(_) => turn.closes = true,
+                Err(_) => context.closes = true,
             },
             StreamOutput::Confirm {
                 ids, error: None, ..
             } => {
-                turn.env
+                context
+                    .env
                     .report
                     .note("stream messages confirmed", ids.len() as u64);
                 self.confirmed = ids.into_iter().fold(self.confirmed, u64::max);
@@ -166,40 +167,42 @@ impl Role for StreamClient {
             StreamOutput::Chunk(chunk) => {
                 let (subscription, credit) = (0, 1);
                 send(
-                    turn,
+                    context,
                     Request::Action(StreamAction::Credit {
                         subscription,
                         credit,
                     }),
                 );
-                turn.env.report.note("stream chunks read", 1);
+                context.env.report.note("stream chunks read", 1);
                 return self.check_chunk(&chunk);
             }
-            _ => turn.closes = true,
+            _ => context.closes = true,
         }
         Ok(())
     }
 
-    fn act(&mut self, turn: &mut Turn<'_>) {
-        let is_recovering = turn.env.is_recovering;
-        if self.position > self.truncated.1 && (is_recovering || turn.env.prng.one_in(100)) {
+    fn act(&mut self, context: &mut ClientContext<'_>) {
+        let is_recovering = context.env.is_recovering;
+        if self.position > self.truncated.1 && (is_recovering || context.env.prng.one_in(100)) {
             self.truncated = (self.position, self.position);
-            send(turn, Request::Truncate(self.position));
+            send(context, Request::Truncate(self.position));
         }
-        if is_recovering || self.sent > self.confirmed + UNCONFIRMED_MAX || !turn.env.prng.one_in(3)
+        if is_recovering
+            || self.sent > self.confirmed + UNCONFIRMED_MAX
+            || !context.env.prng.one_in(3)
         {
             return;
         }
-        let count = 1 + turn.env.prng.below(turn.env.scenario.batch_max);
+        let count = 1 + context.env.prng.below(context.env.scenario.batch_max);
         let entries = (self.sent..self.sent + count).map(|number| {
-            let (mut entry, both) = (Vec::new(), [number, turn.connection.0]);
+            let (mut entry, both) = (Vec::new(), [number, context.connection.0]);
             entry.put_long_string(&both.map(u64::to_be_bytes).concat());
             (number + 1, entry)
         });
         let entries: Vec<_> = entries.collect();
         self.sent += count;
-        for frame in entries.chunks(turn.env.prng.pick(&[1, 1, 100])) {
-            send(turn, Request::Publish(frame.to_vec()));
+        for frame in entries.chunks(context.env.prng.pick(&[1, 1, 100])) {
+            send(context, Request::Publish(frame.to_vec()));
         }
     }
 

@@ -10,7 +10,7 @@ use menzil_model::fact::{read_chunk, read_message};
 use super::driver::Input;
 use super::host::Host;
 use super::world::World;
-use super::{Bug, Checked, ensure};
+use super::{Bug, CheckResult, ensure};
 
 pub(super) struct Transfer {
     group: GroupId,
@@ -39,7 +39,7 @@ impl Transfer {
 }
 
 impl World {
-    pub(super) fn run_transfers(&mut self) -> Checked {
+    pub(super) fn run_transfers(&mut self) -> CheckResult {
         for mut transfer in std::mem::take(&mut self.env.transfers) {
             let (group, (from, started), to) = (transfer.group, transfer.from, transfer.to);
             let is_sent = match self.advance(&mut transfer) {
@@ -60,27 +60,29 @@ impl World {
                 }
             };
             if let Some((incoming, started)) = transfer.incoming
-                && let Some(host) = self.same_host((to, started))
+                && let Some(host) = self.host_unless_restarted((to, started))
             {
                 host.engine.abandon_snapshot(&incoming);
             }
-            if let Some(host) = self.same_host((from, started)) {
+            if let Some(host) = self.host_unless_restarted((from, started)) {
                 host.engine.end_snapshot(group, to, is_sent);
             }
         }
         Ok(())
     }
 
-    fn same_host(&mut self, (id, started): (NodeId, u64)) -> Option<&mut Host> {
+    fn host_unless_restarted(&mut self, (id, started): (NodeId, u64)) -> Option<&mut Host> {
         (self.hosts.get_mut(&id)).filter(|host| host.started == started)
     }
 
     /// Returns whether the snapshot is installed. An error only ends the transfer.
-    fn advance(&mut self, transfer: &mut Transfer) -> Checked<bool> {
+    fn advance(&mut self, transfer: &mut Transfer) -> CheckResult<bool> {
         let (group, from, to) = (transfer.group, transfer.from.0, transfer.to);
         if self.env.prng.one_in(2) {
             if transfer.pieces.is_empty() && transfer.staged.is_none() {
-                let sender = self.same_host(transfer.from).ok_or("the sender is down")?;
+                let sender = self
+                    .host_unless_restarted(transfer.from)
+                    .ok_or("the sender is down")?;
                 (sender.engine).check_snapshot_source(group, &transfer.outgoing)?;
                 ensure(self.env.network.connects(from, to), || {
                     "no connection".into()
@@ -93,11 +95,11 @@ impl World {
                 };
                 let piece = (transfer.outgoing).next_piece(&self.hosts[&from].journal, &mut ask);
                 // Only a full disk lets the sender set records free during a snapshot.
-                let is_excused = self.env.scenario.has_damage
+                let is_allowed = self.env.scenario.has_damage
                     || self.env.has_lossy_snapshot
                     || self.was_full.contains(&from);
                 assert!(
-                    is_excused || !has_asked,
+                    is_allowed || !has_asked,
                     "a record for a snapshot cannot be read on node {from}"
                 );
                 self.env.has_lossy_snapshot |= is_lossy;
@@ -141,7 +143,7 @@ impl World {
     }
 
     /// Answers the fetches of the shards that the node leads, once their records are committed.
-    pub(super) fn run_fetches(&mut self, id: NodeId) -> Checked {
+    pub(super) fn run_fetches(&mut self, id: NodeId) -> CheckResult {
         let drivers = self.hosts[&id].drivers.iter();
         let each = drivers.flat_map(|(group, one)| std::iter::repeat_n(*group, one.fetches.len()));
         for group in each.collect::<Vec<_>>() {

@@ -16,14 +16,14 @@ use super::network::Network;
 use super::plan::{Operator, Plan};
 use super::scenario::Scenario;
 use super::transfer::Transfer;
-use super::{Bug, Checked, Report, Settings, single};
+use super::{Bug, CheckResult, Report, Settings, single};
 use crate::prng::Prng;
 use crate::trace::Trace;
 
 pub(super) const STEP_MS: u64 = 10;
 pub(super) const EPOCH_MS: u64 = 1_800_000_000_000;
 /// Turns that the threads of a node get in one step.
-const TURNS: usize = 10;
+const THREAD_RUNS: usize = 10;
 const AUDIT_ONE_IN: u64 = 40;
 
 pub(super) struct World {
@@ -120,7 +120,7 @@ impl World {
         }
     }
 
-    pub(super) fn run(&mut self) -> Checked<Report> {
+    pub(super) fn run(&mut self) -> CheckResult<Report> {
         self.follow_plan();
         single::write_journal(&self.machines[&1].disk, &mut self.env)?;
         while self.env.step < self.steps {
@@ -143,7 +143,7 @@ impl World {
         let (nodes, groups) = (self.plan().nodes.clone(), self.plan().virtual_hosts());
         for id in nodes {
             self.machines.entry(id).or_insert_with(|| Machine {
-                disk: NodeDisk::new(id, self.env.prng.next(), self.env.history.holders.clone()),
+                disk: NodeDisk::new(id, self.env.prng.next(), self.env.history.synced_on.clone()),
                 epoch_ms: EPOCH_MS + self.env.prng.below(1000),
                 starts_at: 0,
                 full_until: 0,
@@ -159,15 +159,15 @@ impl World {
         }
     }
 
-    pub(super) fn step(&mut self) -> Checked {
+    pub(super) fn step(&mut self) -> CheckResult {
         self.env.step += 1;
         self.end_faults();
         self.start_nodes()?;
         let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
         let is_idle = self.env.step < self.idle_until;
         let clients = if is_idle { 0 } else { self.clients.len() / 2 };
-        for _ in 0..nodes.len() * TURNS + clients {
-            if self.env.prng.index(nodes.len() * TURNS + clients) < clients {
+        for _ in 0..nodes.len() * THREAD_RUNS + clients {
+            if self.env.prng.index(nodes.len() * THREAD_RUNS + clients) < clients {
                 let at = self.env.prng.index(self.clients.len());
                 self.clients[at].run(&mut self.hosts, &mut self.env)?;
             } else {
@@ -184,7 +184,7 @@ impl World {
         Ok(())
     }
 
-    fn start_nodes(&mut self) -> Checked {
+    fn start_nodes(&mut self) -> CheckResult {
         let env = &mut self.env;
         for (&id, machine) in &mut self.machines {
             if self.hosts.contains_key(&id) {
@@ -205,7 +205,7 @@ impl World {
         Ok(())
     }
 
-    fn run_thread(&mut self, id: NodeId) -> Checked {
+    fn run_thread(&mut self, id: NodeId) -> CheckResult {
         let env = &mut self.env;
         let Some(host) = self
             .hosts
@@ -215,7 +215,7 @@ impl World {
             return Ok(());
         };
         let can_write = host.stalled_until <= env.step;
-        match env.prng.index(TURNS) {
+        match env.prng.index(THREAD_RUNS) {
             0..3 => host.run_engine(env)?,
             3 => host.run_leadership(env)?,
             4 => host.run_shards(env),

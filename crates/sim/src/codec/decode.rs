@@ -5,8 +5,8 @@ use menzil_core::Reply;
 use menzil_model::Name;
 use menzil_model::wire::{Reader, Truncated};
 
-use super::{Assembly, Codec, Phase, encode};
-use crate::speech::{Heard, What};
+use super::{Codec, PartialMessage, Phase, encode};
+use crate::message::{ServerMessage, ServerMethod};
 
 /// One frame.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl Codec {
         }
         match frame.kind {
             1 => {
-                if self.assemblies.contains_key(&frame.channel) {
+                if self.partial_messages.contains_key(&frame.channel) {
                     return Err("a method in the middle of a content".to_owned());
                 }
                 self.method(frame)
@@ -58,8 +58,8 @@ impl Codec {
     }
 
     fn header(&mut self, frame: &Frame) -> Result<(), String> {
-        let assembly = self.assemblies.get_mut(&frame.channel);
-        let Some(assembly) = assembly.filter(|assembly| assembly.missing.is_none()) else {
+        let partial = self.partial_messages.get_mut(&frame.channel);
+        let Some(partial) = partial.filter(|partial| partial.missing.is_none()) else {
             return Err("a header that nobody waits for".to_owned());
         };
         let mut reader = Reader::new(&frame.payload);
@@ -68,17 +68,17 @@ impl Codec {
             reader.u16()?;
             reader.u64()
         })();
-        assembly.missing = Some(size.map_err(|Truncated| "it ends early".to_owned())?);
+        partial.missing = Some(size.map_err(|Truncated| "it ends early".to_owned())?);
         self.complete(frame.channel);
         Ok(())
     }
 
     fn body(&mut self, frame: &Frame) -> Result<(), String> {
-        let Some(Assembly {
+        let Some(PartialMessage {
             missing: Some(missing),
             parts,
             ..
-        }) = self.assemblies.get_mut(&frame.channel)
+        }) = self.partial_messages.get_mut(&frame.channel)
         else {
             return Err("a body that nobody waits for".to_owned());
         };
@@ -94,21 +94,23 @@ impl Codec {
     /// Hands out a message that is whole.
     fn complete(&mut self, channel: u16) {
         let whole = self
-            .assemblies
+            .partial_messages
             .get(&channel)
             .is_some_and(|a| a.missing == Some(0));
         if !whole {
             return;
         }
-        let Some(mut assembly) = self.assemblies.remove(&channel) else {
+        let Some(mut partial) = self.partial_messages.remove(&channel) else {
             return;
         };
-        if let What::Content { body, .. } | What::Returned { body } = &mut assembly.what {
-            *body = assembly.parts;
+        if let ServerMethod::Content { body, .. } | ServerMethod::Returned { body } =
+            &mut partial.method
+        {
+            *body = partial.parts;
         }
-        self.heard.push_back(Heard {
+        self.received.push_back(ServerMessage {
             channel,
-            what: assembly.what,
+            method: partial.method,
         });
     }
 
@@ -121,23 +123,23 @@ impl Codec {
         let what = match id {
             (20, 40) => {
                 let (code, text) = (reader.u16()?, reader.short_string()?);
-                What::Refused {
+                ServerMethod::Refused {
                     why: format!("{code} {}", String::from_utf8_lossy(text)),
                 }
             }
-            (60, 30) => What::Cancelled,
-            (60, 80) => What::Confirm {
+            (60, 30) => ServerMethod::Cancelled,
+            (60, 80) => ServerMethod::Confirm {
                 sequence: reader.u64()?,
                 multiple: reader.u8()? & 1 == 1,
                 accepted: true,
             },
-            (60, 120) => What::Confirm {
+            (60, 120) => ServerMethod::Confirm {
                 sequence: reader.u64()?,
                 multiple: reader.u8()? & 1 == 1,
                 accepted: false,
             },
             (60, 60) => {
-                let what = What::Content {
+                let what = ServerMethod::Content {
                     consumer_tag: Some(reader.short_string()?.to_vec()),
                     delivery_tag: reader.u64()?,
                     redelivered: reader.u8()? & 1 == 1,
@@ -147,7 +149,7 @@ impl Codec {
                 return Ok(Ok(()));
             }
             (60, 71) => {
-                let what = What::Content {
+                let what = ServerMethod::Content {
                     consumer_tag: None,
                     delivery_tag: reader.u64()?,
                     redelivered: reader.u8()? & 1 == 1,
@@ -160,27 +162,27 @@ impl Codec {
                 if reader.u16()? != 312 {
                     return Ok(Err("a return that is not 312".to_owned()));
                 }
-                let what = What::Returned { body: Vec::new() };
+                let what = ServerMethod::Returned { body: Vec::new() };
                 self.assemble(frame.channel, what);
                 return Ok(Ok(()));
             }
             _ => match reply(id, &mut reader)? {
-                Some(reply) => What::Reply(reply),
+                Some(reply) => ServerMethod::Reply(reply),
                 None => return Ok(Err(format!("no such method: {id:?}"))),
             },
         };
-        self.heard.push_back(Heard {
+        self.received.push_back(ServerMessage {
             channel: frame.channel,
-            what,
+            method: what,
         });
         Ok(Ok(()))
     }
 
-    fn assemble(&mut self, channel: u16, what: What) {
-        self.assemblies.insert(
+    fn assemble(&mut self, channel: u16, what: ServerMethod) {
+        self.partial_messages.insert(
             channel,
-            Assembly {
-                what,
+            PartialMessage {
+                method: what,
                 missing: None,
                 parts: Vec::new(),
             },
@@ -190,23 +192,23 @@ impl Codec {
     fn connection_method(&mut self, id: (u16, u16), reader: &mut Reader<'_>) -> Result<(), String> {
         match (id, self.phase) {
             ((10, 10), Phase::Start) => {
-                encode::start_ok(&mut self.up);
+                encode::start_ok(&mut self.outgoing);
                 self.phase = Phase::Tune;
             }
             ((10, 30), Phase::Tune) => {
-                encode::tune_ok(&mut self.up);
-                encode::open(&mut self.up);
+                encode::tune_ok(&mut self.outgoing);
+                encode::open(&mut self.outgoing);
                 self.phase = Phase::Open;
             }
             ((10, 41), Phase::Open) => {
                 self.phase = Phase::Running;
-                for say in std::mem::take(&mut self.held) {
-                    encode::say(&mut self.up, &say);
+                for message in std::mem::take(&mut self.deferred) {
+                    encode::write_message(&mut self.outgoing, &message);
                 }
             }
-            ((10, 51), Phase::Running) => self.heard.push_back(Heard {
+            ((10, 51), Phase::Running) => self.received.push_back(ServerMessage {
                 channel: 0,
-                what: What::Gone,
+                method: ServerMethod::ConnectionClosed,
             }),
             ((10, 50), _) => {
                 let code = reader.u16().unwrap_or_default();

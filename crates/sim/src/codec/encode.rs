@@ -5,7 +5,7 @@ use menzil_model::Value;
 use menzil_model::table::TableBuilder;
 use menzil_model::wire::Writer;
 
-use crate::speech::Say;
+use crate::message::ClientMessage;
 
 /// The largest frame that was agreed on.
 pub(super) const FRAME_BYTES_MAX: usize = 4096;
@@ -67,18 +67,20 @@ pub(super) fn open(out: &mut Vec<u8>) {
     });
 }
 
-pub(super) fn say(out: &mut Vec<u8>, say: &Say) {
-    match say {
-        Say::OpenChannel(channel) => method(out, *channel, (20, 10), |out| {
+pub(super) fn write_message(out: &mut Vec<u8>, message: &ClientMessage) {
+    match message {
+        ClientMessage::OpenChannel(channel) => method(out, *channel, (20, 10), |out| {
             out.put_short_string(b"");
         }),
-        Say::CloseChannel(channel) => method(out, *channel, (20, 40), goodbye),
-        Say::Bye => method(out, 0, (10, 50), goodbye),
-        Say::Request(channel, request) => write_request(out, *channel, request),
+        ClientMessage::CloseChannel(channel) => {
+            method(out, *channel, (20, 40), write_close_arguments)
+        }
+        ClientMessage::CloseConnection => method(out, 0, (10, 50), write_close_arguments),
+        ClientMessage::Request(channel, request) => write_request(out, *channel, request),
     }
 }
 
-fn goodbye(out: &mut Vec<u8>) {
+fn write_close_arguments(out: &mut Vec<u8>) {
     out.put_u16(200);
     out.put_short_string(b"bye");
     out.put_u16(0);

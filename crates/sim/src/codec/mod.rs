@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use crate::speech::{Heard, Say, What};
+use crate::message::{ClientMessage, ServerMessage, ServerMethod};
 
 /// What the handshake waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,8 +21,8 @@ enum Phase {
 
 /// A message on its way in.
 #[derive(Debug)]
-struct Assembly {
-    what: What,
+struct PartialMessage {
+    method: ServerMethod,
     /// `None` before the content header.
     missing: Option<u64>,
     parts: Vec<Bytes>,
@@ -33,13 +33,13 @@ struct Assembly {
 pub(crate) struct Codec {
     phase: Phase,
     /// What waits for the handshake.
-    held: Vec<Say>,
+    deferred: Vec<ClientMessage>,
     /// To the broker.
-    up: Vec<u8>,
+    outgoing: Vec<u8>,
     /// From the broker: not yet a whole frame.
-    kept: Vec<u8>,
-    assemblies: BTreeMap<u16, Assembly>,
-    heard: VecDeque<Heard>,
+    incoming: Vec<u8>,
+    partial_messages: BTreeMap<u16, PartialMessage>,
+    received: VecDeque<ServerMessage>,
     /// The broker broke the protocol.
     failure: Option<String>,
 }
@@ -48,49 +48,51 @@ impl Codec {
     pub(crate) fn new() -> Self {
         Self {
             phase: Phase::Start,
-            held: Vec::new(),
-            up: b"AMQP\0\0\x09\x01".to_vec(),
-            kept: Vec::new(),
-            assemblies: BTreeMap::new(),
-            heard: VecDeque::new(),
+            deferred: Vec::new(),
+            outgoing: b"AMQP\0\0\x09\x01".to_vec(),
+            incoming: Vec::new(),
+            partial_messages: BTreeMap::new(),
+            received: VecDeque::new(),
             failure: None,
         }
     }
 
-    pub(crate) fn say(&mut self, say: Say) {
+    pub(crate) fn send(&mut self, message: ClientMessage) {
         if self.phase == Phase::Running {
-            encode::say(&mut self.up, &say);
+            encode::write_message(&mut self.outgoing, &message);
         } else {
-            self.held.push(say);
+            self.deferred.push(message);
         }
     }
 
     /// Whether bytes wait to be sent.
-    pub(crate) fn has_up(&self) -> bool {
-        !self.up.is_empty()
+    pub(crate) fn has_client_output(&self) -> bool {
+        !self.outgoing.is_empty()
     }
 
     /// Takes the first bytes that are to be sent.
-    pub(crate) fn take_up(&mut self, count: usize) -> Vec<u8> {
-        self.up.drain(..count.min(self.up.len())).collect()
+    pub(crate) fn take_outgoing(&mut self, count: usize) -> Vec<u8> {
+        self.outgoing
+            .drain(..count.min(self.outgoing.len()))
+            .collect()
     }
 
-    pub(crate) fn up_bytes(&self) -> usize {
-        self.up.len()
+    pub(crate) fn outgoing_bytes(&self) -> usize {
+        self.outgoing.len()
     }
 
     /// What comes next. A channel that the broker closed is confirmed closed now, not when the
     /// bytes came: until now the client went on talking on it.
-    pub(crate) fn hear(&mut self) -> Option<Heard> {
-        let heard = self.heard.pop_front()?;
-        if matches!(heard.what, What::Refused { .. }) {
-            encode::method(&mut self.up, heard.channel, (20, 41), |_| {});
+    pub(crate) fn next_message(&mut self) -> Option<ServerMessage> {
+        let message = self.received.pop_front()?;
+        if matches!(message.method, ServerMethod::Refused { .. }) {
+            encode::method(&mut self.outgoing, message.channel, (20, 41), |_| {});
         }
-        Some(heard)
+        Some(message)
     }
 
-    pub(crate) fn has_heard(&self) -> bool {
-        !self.heard.is_empty()
+    pub(crate) fn has_received(&self) -> bool {
+        !self.received.is_empty()
     }
 
     pub(crate) fn failure(&self) -> Option<&str> {
@@ -99,8 +101,8 @@ impl Codec {
 
     /// Takes bytes of the broker, split anywhere.
     pub(crate) fn receive(&mut self, bytes: &[u8]) {
-        self.kept.extend_from_slice(bytes);
-        while let Some(frame) = decode::split(&mut self.kept) {
+        self.incoming.extend_from_slice(bytes);
+        while let Some(frame) = decode::split(&mut self.incoming) {
             if let Err(why) = self.frame(&frame) {
                 let what = format!("the broker's frame {frame:?} is wrong: {why}");
                 self.failure.get_or_insert(what);

@@ -4,11 +4,11 @@
 //! What *may* be gone follows from what the node executed; what *must* be there or be gone
 //! follows from what clients heard. The oracle shares no code and no state with the node.
 
-mod again;
-mod chaos;
-mod emitted;
-mod executed;
-mod letters;
+mod commands;
+mod dead_letters;
+mod deduplication;
+mod dynamic_topology;
+mod effects;
 mod model;
 mod recovered;
 
@@ -19,23 +19,23 @@ use menzil_core::{ChannelKey, Reply};
 use menzil_model::ConnectionId;
 
 use crate::body::{self, MessageNumber};
-use crate::catalogue::{Level, QUEUES, QueueNumber};
 use crate::policy::PolicyLog;
-use chaos::Chaos;
-pub(crate) use chaos::Thing;
-use model::{Belief, MessageModel, QueueModel, Transaction};
+use crate::topology::{FeatureLevel, QUEUES, QueueNumber};
+pub(crate) use dynamic_topology::Resource;
+use dynamic_topology::TopologyModel;
+use model::{MessageModel, Presence, QueueModel, Transaction};
 
 pub(crate) use recovered::Recovered;
 
 /// What a channel's replies mean, in the order of the requests.
 #[derive(Clone, Debug)]
-enum Awaited {
+enum PendingReply {
     /// These were ready when the purge was executed.
     Purge(QueueNumber, Vec<MessageNumber>),
     /// A transaction, by number.
     Commit(u64),
     /// Something about an object that comes and goes.
-    Topology(Option<chaos::Claim>),
+    Topology(Option<dynamic_topology::ExpectedState>),
 }
 
 /// A channel as the node should see it.
@@ -43,16 +43,16 @@ enum Awaited {
 struct ChannelModel {
     is_confirm: bool,
     /// The open transaction.
-    draft: Option<Transaction>,
-    out: BTreeMap<u64, (QueueNumber, MessageNumber)>,
+    transaction: Option<Transaction>,
+    unacknowledged: BTreeMap<u64, (QueueNumber, MessageNumber)>,
     /// Out again after a rollback, to the end of the channel.
     rolled_back: Vec<(QueueNumber, MessageNumber)>,
     gets: VecDeque<(Option<QueueNumber>, bool)>,
-    awaited: VecDeque<Awaited>,
+    pending_replies: VecDeque<PendingReply>,
     /// Publishes in confirm mode, in order.
     published: Vec<Option<MessageNumber>>,
     /// Sent and not yet heard.
-    emissions: VecDeque<(u64, Option<QueueNumber>, MessageNumber, bool)>,
+    in_flight: VecDeque<(u64, Option<QueueNumber>, MessageNumber, bool)>,
     returned: VecDeque<MessageNumber>,
     /// The node has closed it.
     is_refused: bool,
@@ -60,9 +60,9 @@ struct ChannelModel {
 
 /// A message that a client sends.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sent {
+pub(crate) struct SentMessage {
     /// Client and channel number.
-    pub(crate) group: (u64, u16),
+    pub(crate) publisher: (u64, u16),
     pub(crate) targets: &'static [QueueNumber],
     pub(crate) atomic: bool,
     pub(crate) persistent: bool,
@@ -127,45 +127,45 @@ impl Tally {
 #[derive(Debug)]
 pub(crate) struct Oracle {
     /// How much of the catalogue is there.
-    later: Level,
+    level: FeatureLevel,
     messages: Vec<MessageModel>,
     queues: Vec<QueueModel>,
     channels: BTreeMap<ChannelKey, ChannelModel>,
     transactions: BTreeMap<u64, Transaction>,
-    transactions_made: u64,
+    transaction_count: u64,
     /// Settles in the order of their commands, until something later is durable.
     settled: VecDeque<(u64, QueueNumber, MessageNumber)>,
-    chaos: Chaos,
+    topology: TopologyModel,
     pub(crate) policies: PolicyLog,
     /// The whole catalogue is there. After a restart its transient part is not, until somebody
     /// has seen to it.
     is_declared: bool,
     /// Commands so far.
-    executed: u64,
+    command_count: u64,
     /// Time of the node.
     now: u64,
     /// Moments of the run: every call is one.
-    moment: u64,
+    logical_time: u64,
     failure: Option<String>,
     pub(crate) tally: Tally,
 }
 
 impl Oracle {
-    pub(crate) fn new(later: Level) -> Self {
+    pub(crate) fn new(level: FeatureLevel) -> Self {
         Self {
-            later,
+            level,
             messages: Vec::new(),
             queues: vec![QueueModel::default(); QUEUES.len()],
             channels: BTreeMap::new(),
             transactions: BTreeMap::new(),
-            transactions_made: 0,
+            transaction_count: 0,
             settled: VecDeque::new(),
-            chaos: Chaos::default(),
+            topology: TopologyModel::default(),
             policies: PolicyLog::default(),
             is_declared: false,
-            executed: 0,
+            command_count: 0,
             now: 0,
-            moment: 0,
+            logical_time: 0,
             failure: None,
             tally: Tally::default(),
         }
@@ -183,7 +183,7 @@ impl Oracle {
     }
 
     /// The node's clock.
-    pub(crate) fn at(&mut self, now: u64) {
+    pub(crate) fn set_time(&mut self, now: u64) {
         self.now = now;
     }
 
@@ -198,11 +198,11 @@ impl Oracle {
     }
 
     /// A client sends a message. Returns its number.
-    pub(crate) fn sent(&mut self, sent: &Sent) -> MessageNumber {
-        self.moment += 1;
+    pub(crate) fn record_publish(&mut self, sent: &SentMessage) -> MessageNumber {
+        self.logical_time += 1;
         self.tally.published += 1;
         self.messages.push(MessageModel {
-            group: sent.group,
+            publisher: sent.publisher,
             targets: sent.targets,
             atomic: sent.atomic,
             persistent: sent.persistent,
@@ -215,24 +215,24 @@ impl Oracle {
             resends: sent.resends,
             is_resent: false,
             is_routed: false,
-            executed: 0,
-            verdict: None,
-            sent_at: self.moment,
+            command_number: 0,
+            confirm_result: None,
+            sent_at: self.logical_time,
             acked_at: 0,
         });
         self.messages.len() as u64
     }
 
     /// A client heard the verdict on a publish.
-    pub(crate) fn verdict(&mut self, number: MessageNumber, accepted: bool) {
-        self.moment += 1;
-        let moment = self.moment;
+    pub(crate) fn record_confirm(&mut self, number: MessageNumber, accepted: bool) {
+        self.logical_time += 1;
+        let moment = self.logical_time;
         let Some(message) = self.message_mut(number) else {
             return self.fail(format!("a verdict on message {number}, which nobody sent"));
         };
-        let second = message.verdict.replace(accepted).is_some();
+        let second = message.confirm_result.replace(accepted).is_some();
         message.acked_at = moment;
-        let (executed, is_durable) = (message.executed, message.is_durable());
+        let (executed, is_durable) = (message.command_number, message.is_durable());
         if second {
             return self.fail(format!("a second verdict on message {number}"));
         }
@@ -259,20 +259,20 @@ impl Oracle {
                 break;
             }
             self.settled.pop_front();
-            self.bury_for_good(queue, number);
+            self.remove_permanently(queue, number);
             self.tally.settled += 1;
         }
     }
 
     /// A client received a message. Returns its number, where it is of the catalogue's.
-    pub(crate) fn received(
+    pub(crate) fn record_delivery(
         &mut self,
         key: ChannelKey,
         tag: u64,
         redelivered: bool,
         parts: &[Bytes],
     ) -> Option<MessageNumber> {
-        self.moment += 1;
+        self.logical_time += 1;
         let (number, length) = match body::number(parts) {
             Ok(found) => found,
             Err(why) => {
@@ -292,7 +292,7 @@ impl Oracle {
         let emitted = self
             .channels
             .get_mut(&key)
-            .and_then(|c| c.emissions.pop_front());
+            .and_then(|c| c.in_flight.pop_front());
         let Some((sent_tag, queue, sent, flag)) = emitted else {
             self.fail(format!("message {number} was received and never sent"));
             return None;
@@ -305,13 +305,13 @@ impl Oracle {
             return None;
         }
         if let Some(entry) = queue.and_then(|q| self.queues[q].entries.get_mut(&number)) {
-            entry.is_seen = true;
+            entry.was_received = true;
         }
         Some(number)
     }
 
     /// A client got an unroutable message back.
-    pub(crate) fn returned(&mut self, key: ChannelKey, parts: &[Bytes]) {
+    pub(crate) fn record_return(&mut self, key: ChannelKey, parts: &[Bytes]) {
         let number = body::number(parts).map(|(number, _)| number);
         let sent = self
             .channels
@@ -337,40 +337,40 @@ impl Oracle {
     }
 
     /// A client heard the answer to a request.
-    pub(crate) fn replied(&mut self, key: ChannelKey, reply: &Reply) {
-        self.moment += 1;
+    pub(crate) fn record_reply(&mut self, key: ChannelKey, reply: &Reply) {
+        self.logical_time += 1;
         match reply {
             Reply::ChannelClosed => {
                 self.channels.remove(&key);
             }
             Reply::QueuePurgeOk { message_count } => {
-                if let Some(Awaited::Purge(queue, numbers)) = self.awaited(key)
+                if let Some(PendingReply::Purge(queue, numbers)) = self.next_pending_reply(key)
                     && *message_count > 0
                 {
                     for number in numbers {
-                        self.bury_for_good(queue, number);
+                        self.remove_permanently(queue, number);
                     }
                 }
             }
             Reply::TxCommitOk => {
-                if let Some(Awaited::Commit(number)) = self.awaited(key) {
-                    self.committed(number);
+                if let Some(PendingReply::Commit(number)) = self.next_pending_reply(key) {
+                    self.record_commit(number);
                 }
             }
             Reply::QueueDeclareOk { .. }
             | Reply::QueueDeleteOk { .. }
             | Reply::ExchangeDeclareOk
             | Reply::ExchangeDeleteOk => {
-                if let Some(Awaited::Topology(Some(claim))) = self.awaited(key) {
-                    self.chaos.hold(&claim);
+                if let Some(PendingReply::Topology(Some(expected))) = self.next_pending_reply(key) {
+                    self.topology.confirm(&expected);
                 }
             }
             _ => {}
         }
     }
 
-    fn awaited(&mut self, key: ChannelKey) -> Option<Awaited> {
-        let awaited = self.channels.get_mut(&key)?.awaited.pop_front();
+    fn next_pending_reply(&mut self, key: ChannelKey) -> Option<PendingReply> {
+        let awaited = self.channels.get_mut(&key)?.pending_replies.pop_front();
         if awaited.is_none() {
             self.fail(format!("an answer on {key:?} that nobody waits for"));
         }
@@ -378,16 +378,16 @@ impl Oracle {
     }
 
     /// A client heard `tx.commit-ok`.
-    fn committed(&mut self, number: u64) {
+    fn record_commit(&mut self, number: u64) {
         let Some(transaction) = self.transactions.remove(&number) else {
             return;
         };
         self.tally.transactions += 1;
-        let moment = self.moment;
+        let moment = self.logical_time;
         let mut is_durable = false;
         for number in &transaction.publishes {
             if let Some(message) = self.message_mut(*number) {
-                message.verdict = Some(true);
+                message.confirm_result = Some(true);
                 message.acked_at = moment;
                 is_durable |= message.is_durable();
             }
@@ -397,7 +397,7 @@ impl Oracle {
             is_durable |= entry.is_some_and(|entry| entry.durable);
         }
         if is_durable {
-            self.settles_are_durable(transaction.executed + 1);
+            self.settles_are_durable(transaction.command_number + 1);
         }
     }
 
@@ -409,20 +409,20 @@ impl Oracle {
     }
 
     /// A client heard that its channel was closed by the broker.
-    pub(crate) fn refusal_heard(&mut self, key: ChannelKey) {
+    pub(crate) fn record_channel_error(&mut self, key: ChannelKey) {
         self.channels.remove(&key);
     }
 
     /// The connection is gone, and the node knows.
-    pub(crate) fn connection_over(&mut self, connection: ConnectionId) {
+    pub(crate) fn record_disconnect(&mut self, connection: ConnectionId) {
         self.channels.retain(|key, _| key.connection != connection);
     }
 
     /// Nothing is under way any more: everything that was asked must have been answered.
     pub(crate) fn check_answered(&mut self) {
         let unanswered = self.channels.iter().find(|(_, channel)| {
-            !channel.awaited.is_empty()
-                || !channel.emissions.is_empty()
+            !channel.pending_replies.is_empty()
+                || !channel.in_flight.is_empty()
                 || !channel.gets.is_empty()
                 || !channel.returned.is_empty()
         });
@@ -433,20 +433,20 @@ impl Oracle {
 
     /// The node stopped, by accident or not, and forgot what is not on disk.
     pub(crate) fn restarted(&mut self, is_clean: bool) {
-        self.moment += 1;
+        self.logical_time += 1;
         self.is_declared = false;
         self.channels.clear();
         self.settled.clear();
-        self.chaos.restarted();
+        self.topology.restarted();
         for (number, queue) in self.queues.iter_mut().enumerate() {
-            let is_attached = queue.is_attached;
+            let had_consumer = queue.had_consumer;
             // What was passed over, for its group was out, is below the mark of deliveries.
             let is_marked = !is_clean || QUEUES[number].is_grouped;
             for entry in queue.entries.values_mut() {
-                entry.out = None;
-                entry.is_emitted_now = false;
-                entry.fails_now = 0;
-                entry.is_flaggable |= is_marked && is_attached;
+                entry.delivered_on = None;
+                entry.was_sent_since_start = false;
+                entry.failures_since_start = 0;
+                entry.may_be_redelivered |= is_marked && had_consumer;
             }
             let transient: Vec<_> = queue
                 .entries
@@ -455,10 +455,10 @@ impl Oracle {
                 .map(|(number, _)| *number)
                 .collect();
             for number in transient {
-                queue.bury(number);
+                queue.remove(number);
             }
             if !QUEUES[number].durable {
-                queue.is_attached = false;
+                queue.had_consumer = false;
             }
         }
     }
@@ -468,22 +468,24 @@ impl Oracle {
     }
 
     /// Whether a client may count on the entry being in the queue, out or not.
-    fn is_owed(&self, queue: QueueNumber, number: MessageNumber) -> bool {
-        self.is_certain(queue, number) && self.is_promised(queue, number)
+    fn is_required(&self, queue: QueueNumber, number: MessageNumber) -> bool {
+        self.is_present(queue, number) && self.is_guaranteed(queue, number)
     }
 
     /// Whether a client may count on the message, or a recovery has found it.
-    fn is_promised(&self, queue: QueueNumber, number: MessageNumber) -> bool {
+    fn is_guaranteed(&self, queue: QueueNumber, number: MessageNumber) -> bool {
         let entry = self.queues[queue].entries.get(&number);
         self.message(number).is_some_and(MessageModel::is_acked)
             || entry.is_some_and(|entry| entry.is_recovered)
     }
 
     /// Whether the entry is there if its message is.
-    fn is_certain(&self, queue: QueueNumber, number: MessageNumber) -> bool {
+    fn is_present(&self, queue: QueueNumber, number: MessageNumber) -> bool {
         let model = &self.queues[queue];
         model.entries.get(&number).is_some_and(|entry| {
-            entry.belief == Belief::Live && !entry.is_potential && !self.may_be_away(queue, entry)
+            entry.presence == Presence::Present
+                && !entry.is_potential
+                && !self.may_have_left(queue, entry)
         })
     }
 }

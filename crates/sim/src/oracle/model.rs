@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use menzil_core::ChannelKey;
 
 use crate::body::MessageNumber;
-use crate::catalogue::{QUEUES, QueueNumber};
+use crate::topology::{QUEUES, QueueNumber};
 
 /// A message that a client sent.
 #[derive(Clone, Debug)]
 pub(crate) struct MessageModel {
     /// Client and channel number: messages of one group keep their order in every queue.
-    pub(super) group: (u64, u16),
+    pub(super) publisher: (u64, u16),
     pub(super) targets: &'static [QueueNumber],
     /// One refusal and no queue has it.
     pub(super) atomic: bool,
@@ -32,8 +32,8 @@ pub(crate) struct MessageModel {
     /// It was routed while every queue of the catalogue was there.
     pub(super) is_routed: bool,
     /// In the order of the node's commands; 0 while it was not executed.
-    pub(super) executed: u64,
-    pub(super) verdict: Option<bool>,
+    pub(super) command_number: u64,
+    pub(super) confirm_result: Option<bool>,
     /// Moments of the run.
     pub(super) sent_at: u64,
     pub(super) acked_at: u64,
@@ -41,7 +41,7 @@ pub(crate) struct MessageModel {
 
 impl MessageModel {
     pub(super) fn is_acked(&self) -> bool {
-        self.verdict == Some(true) || self.is_resent
+        self.confirm_result == Some(true) || self.is_resent
     }
 
     /// It is in the journal where a durable queue took it.
@@ -52,29 +52,29 @@ impl MessageModel {
 
 /// Whether a place in a queue may have been left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Belief {
+pub(super) enum Presence {
     /// Nobody has settled it.
-    Live,
+    Present,
     /// It may be there or not.
-    Maybe,
+    Uncertain,
 }
 
 /// The place of a message in one queue.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
     pub(super) durable: bool,
-    pub(super) belief: Belief,
+    pub(super) presence: Presence,
     /// It was settled in this life of the node, and its queue knows.
     pub(super) is_settled: bool,
     /// Who has it now.
-    pub(super) out: Option<ChannelKey>,
+    pub(super) delivered_on: Option<ChannelKey>,
     /// The node sent it out in this life, or at any time.
-    pub(super) is_emitted_now: bool,
-    pub(super) is_emitted: bool,
+    pub(super) was_sent_since_start: bool,
+    pub(super) was_sent: bool,
     /// A client has seen it.
-    pub(super) is_seen: bool,
+    pub(super) was_received: bool,
     /// After a crash it may be flagged redelivered though it never went out.
-    pub(super) is_flaggable: bool,
+    pub(super) may_be_redelivered: bool,
     /// A recovery has found it.
     pub(super) is_recovered: bool,
     /// A dead letter that may come, or be there: nobody has seen it.
@@ -84,13 +84,13 @@ pub(super) struct Entry {
     /// It was delayed, and must not come before that.
     pub(super) not_before: Option<u64>,
     /// Once it has come it is in memory only.
-    pub(super) is_brief: bool,
+    pub(super) is_transient_when_due: bool,
     /// The node refused it, or lost it in a crash before it was on disk.
     pub(super) is_refused: bool,
     /// How often it came back from a consumer that failed, in any life of the node at most, and
     /// in this one at least.
-    pub(super) fails: u64,
-    pub(super) fails_now: u64,
+    pub(super) failures: u64,
+    pub(super) failures_since_start: u64,
     /// The consumer that has it, by tag; a get has none.
     pub(super) consumer: Vec<u8>,
     /// It is gone from then on.
@@ -104,8 +104,8 @@ pub(super) struct Entry {
 
 impl Entry {
     /// Whether it is in its queue, and not in the exchange that delays it.
-    pub(super) fn is_in_place(&self) -> bool {
-        self.not_before.is_none() || self.is_emitted_now
+    pub(super) fn is_enqueued(&self) -> bool {
+        self.not_before.is_none() || self.was_sent_since_start
     }
 }
 
@@ -114,30 +114,30 @@ impl Entry {
 pub(super) struct QueueModel {
     pub(super) entries: BTreeMap<MessageNumber, Entry>,
     /// Left for ever: must never be seen again.
-    pub(super) gone: BTreeSet<MessageNumber>,
+    pub(super) removed: BTreeSet<MessageNumber>,
     /// Of those, what was never on disk.
     pub(super) lost: BTreeSet<MessageNumber>,
     /// Of those, what may have been on disk or not.
-    pub(super) unclear: BTreeSet<MessageNumber>,
+    pub(super) maybe_lost: BTreeSet<MessageNumber>,
     /// A consumer or a get was there.
-    pub(super) is_attached: bool,
+    pub(super) had_consumer: bool,
     pub(super) count: u64,
     pub(super) bytes: u64,
 }
 
 impl QueueModel {
     pub(super) fn is_gone(&self, number: MessageNumber) -> bool {
-        self.gone.contains(&number)
+        self.removed.contains(&number)
     }
 
-    pub(super) fn bury(&mut self, number: MessageNumber) {
+    pub(super) fn remove(&mut self, number: MessageNumber) {
         if self.entries.remove(&number).is_some() {
-            self.gone.insert(number);
+            self.removed.insert(number);
         }
     }
 
     /// Whether a letter may come there, and has not been seen.
-    pub(super) fn is_only_possible(&self, number: MessageNumber) -> bool {
+    pub(super) fn is_potential_dead_letter(&self, number: MessageNumber) -> bool {
         let entry = self.entries.get(&number);
         entry.is_some_and(|entry| entry.is_potential)
     }
@@ -154,12 +154,12 @@ impl QueueModel {
         lowest.min().is_some_and(|max| later >= max)
             || spec
                 .bytes_max
-                .is_some_and(|max| later_bytes + LARGEST > max)
+                .is_some_and(|max| later_bytes + BODY_BYTES_MAX > max)
     }
 }
 
 /// More than the largest body, for sums that leave out the own one.
-const LARGEST: u64 = 16 << 10;
+const BODY_BYTES_MAX: u64 = 16 << 10;
 
 /// A transaction whose commit was executed.
 #[derive(Clone, Debug, Default)]
@@ -169,6 +169,6 @@ pub(super) struct Transaction {
     /// Rejected in queues that dead-letter: moved after the commit, each by itself.
     pub(super) rejects: Vec<(QueueNumber, MessageNumber)>,
     /// Of the settles, those that were certainly there before.
-    pub(super) certain: Vec<(QueueNumber, MessageNumber)>,
-    pub(super) executed: u64,
+    pub(super) certainly_present: Vec<(QueueNumber, MessageNumber)>,
+    pub(super) command_number: u64,
 }

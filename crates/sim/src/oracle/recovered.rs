@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Oracle;
-use super::chaos::Thing;
-use super::model::{Belief, Entry};
+use super::dynamic_topology::Resource;
+use super::model::{Entry, Presence};
 use crate::body::MessageNumber;
-use crate::catalogue::{QUEUES, QueueNumber, queues, source_of};
+use crate::topology::{QUEUES, QueueNumber, queues, source_of};
 
 /// A disk as a new node sees it.
 #[derive(Clone, Debug, Default)]
@@ -15,56 +15,56 @@ pub(crate) struct Recovered {
     /// flagged redelivered.
     pub(crate) queues: BTreeMap<QueueNumber, Vec<(MessageNumber, bool)>>,
     /// Which of the things that come and go are there.
-    pub(crate) things: BTreeSet<Thing>,
+    pub(crate) resources: BTreeSet<Resource>,
     /// Of those, what an exchange still delayed when the clock was where it is.
-    pub(crate) waited: BTreeSet<(QueueNumber, MessageNumber)>,
+    pub(crate) still_delayed: BTreeSet<(QueueNumber, MessageNumber)>,
     /// The length limit that the policy sets.
     pub(crate) policy: Option<u64>,
     /// What does not hold by itself.
-    pub(crate) trouble: Option<String>,
+    pub(crate) error: Option<String>,
 }
 
 impl Oracle {
     /// Compares a recovered disk with what must be. A life of the node that ends here, unlike
     /// one that is only thought of, is `for_good`: what is not there then is gone, and what is
     /// there must stay.
-    pub(crate) fn audit(&mut self, recovered: &Recovered, for_good: bool) {
-        self.moment += 1;
+    pub(crate) fn audit(&mut self, recovered: &Recovered, is_real_restart: bool) {
+        self.logical_time += 1;
         self.tally.audits += 1;
-        if let Some(trouble) = &recovered.trouble {
+        if let Some(trouble) = &recovered.error {
             return self.fail(trouble.clone());
         }
-        self.audit_things(recovered);
-        if let Err(why) = self.policies.audit(recovered.policy, for_good) {
+        self.audit_resources(recovered);
+        if let Err(why) = self.policies.audit(recovered.policy, is_real_restart) {
             self.fail(why);
         }
-        for (queue, spec) in queues(self.later).iter().enumerate() {
+        for (queue, spec) in queues(self.level).iter().enumerate() {
             if spec.durable {
-                self.audit_queue(queue, recovered, for_good);
+                self.audit_queue(queue, recovered, is_real_restart);
             } else if recovered.queues.contains_key(&queue) {
                 self.fail(format!("transient queue {} is there", spec.name));
             }
         }
-        self.audit_letters(recovered);
+        self.audit_dead_letters(recovered);
         self.audit_fan_out(recovered);
         self.audit_transactions(recovered);
-        if for_good && self.failure.is_none() {
+        if is_real_restart && self.failure.is_none() {
             self.resume(recovered);
         }
     }
 
-    fn audit_things(&mut self, recovered: &Recovered) {
+    fn audit_resources(&mut self, recovered: &Recovered) {
         let wrong = self
-            .chaos
+            .topology
             .expected()
-            .find(|(thing, is_there)| recovered.things.contains(thing) != *is_there)
-            .map(|(thing, is_there)| format!("{thing:?} should be there: {is_there}"));
+            .find(|(resource, exists)| recovered.resources.contains(resource) != *exists)
+            .map(|(resource, exists)| format!("{resource:?} should be there: {exists}"));
         if let Some(wrong) = wrong {
             self.fail(wrong);
         }
     }
 
-    fn audit_queue(&mut self, queue: QueueNumber, recovered: &Recovered, for_good: bool) {
+    fn audit_queue(&mut self, queue: QueueNumber, recovered: &Recovered, is_real_restart: bool) {
         let name = QUEUES[queue].name;
         let Some(found) = recovered.queues.get(&queue) else {
             return self.fail(format!("lost: queue {name}"));
@@ -77,13 +77,13 @@ impl Oracle {
             if !seen.insert(*number) {
                 return self.fail(format!("doubled: message {number} in queue {name}"));
             }
-            if let Some(why) = self.audit_entry(queue, *number, *redelivered, for_good) {
+            if let Some(why) = self.audit_entry(queue, *number, *redelivered, is_real_restart) {
                 return self.fail(format!("message {number} in queue {name}: {why}"));
             }
             let entry = self.queues[queue].entries.get(number);
             let not_before = entry.and_then(|entry| entry.not_before);
             if not_before.is_some_and(|at| at > self.now)
-                && !recovered.waited.contains(&(queue, *number))
+                && !recovered.still_delayed.contains(&(queue, *number))
             {
                 return self.fail(format!("message {number} came early to queue {name}"));
             }
@@ -99,7 +99,7 @@ impl Oracle {
                     "queue {name} has message {number} behind one of a lower priority"
                 ));
             }
-            let before = last.insert((message.group, priority), *number);
+            let before = last.insert((message.publisher, priority), *number);
             if let Some(before) = before.filter(|before| before > number) {
                 return self.fail(format!(
                     "queue {name} has message {before} before message {number} of one channel"
@@ -109,14 +109,14 @@ impl Oracle {
     }
 
     /// Everything that clients may count on is in its queue or in those of its letters.
-    fn audit_letters(&mut self, recovered: &Recovered) {
+    fn audit_dead_letters(&mut self, recovered: &Recovered) {
         let found: Vec<BTreeSet<MessageNumber>> = (0..QUEUES.len())
             .map(|queue| found_in(recovered, queue).map(|(n, _)| *n).collect())
             .collect();
         let is_found = |queue: QueueNumber, number: MessageNumber| found[queue].contains(&number);
         for queue in 0..QUEUES.len() {
             let twice = found[queue].iter().find_map(|number| {
-                let other = Self::found_on_the_way(queue, *number, &is_found)?;
+                let other = Self::find_downstream(queue, *number, &is_found)?;
                 Some((*number, other))
             });
             if let Some((number, other)) = twice {
@@ -125,14 +125,14 @@ impl Oracle {
                     "doubled: message {number} in queue {one} and, as its dead letter, in {other}"
                 ));
             }
-            if let Some(why) = self.lost_from(queue, |entry| entry.durable, &is_found) {
+            if let Some(why) = self.find_lost(queue, |entry| entry.durable, &is_found) {
                 return self.fail(why);
             }
         }
     }
 
     /// What is neither there nor where its letters go.
-    fn lost_from(
+    fn find_lost(
         &self,
         queue: QueueNumber,
         counts: impl Fn(&Entry) -> bool,
@@ -142,9 +142,9 @@ impl Oracle {
         let mut promised = entries
             .filter(|(_, entry)| counts(entry) && !entry.is_potential)
             .map(|(number, _)| *number)
-            .filter(|number| self.is_promised(queue, *number));
-        let (number, lacking) =
-            promised.find_map(|number| Some((number, self.missing(queue, number, is_found)?)))?;
+            .filter(|number| self.is_guaranteed(queue, *number));
+        let (number, lacking) = promised
+            .find_map(|number| Some((number, self.find_missing(queue, number, is_found)?)))?;
         let entry = self.queues[lacking].entries.get(&number);
         let (name, lacking) = (QUEUES[queue].name, QUEUES[lacking].name);
         Some(format!(
@@ -158,7 +158,7 @@ impl Oracle {
         queue: QueueNumber,
         number: MessageNumber,
         redelivered: bool,
-        for_good: bool,
+        is_real_restart: bool,
     ) -> Option<String> {
         if self.queues[queue].is_gone(number) {
             return Some("resurrected: it was settled for good".to_owned());
@@ -169,7 +169,7 @@ impl Oracle {
         if !entry.durable {
             return Some("resurrected: it was transient".to_owned());
         }
-        if let Some(why) = self.letter_trouble(queue, number) {
+        if let Some(why) = self.recovered_dead_letter_violation(queue, number) {
             return Some(why);
         }
         if self.is_expired(entry.expires_at) {
@@ -178,19 +178,19 @@ impl Oracle {
         if self.must_be_dropped(queue, number, entry) {
             return Some("resurrected: the length limit dropped it".to_owned());
         }
-        if for_good {
-            return self.flag_objection(queue, number, entry, redelivered);
+        if is_real_restart {
+            return self.redelivered_violation(queue, number, entry, redelivered);
         }
-        if entry.is_seen && !redelivered && self.source_with(queue, number).is_none() {
+        if entry.was_received && !redelivered && self.source_holding(queue, number).is_none() {
             return Some("it was delivered and is not flagged redelivered".to_owned());
         }
-        (redelivered && !entry.is_emitted && !self.queues[queue].is_attached)
+        (redelivered && !entry.was_sent && !self.queues[queue].had_consumer)
             .then(|| "it is flagged redelivered in a queue that nobody ever used".to_owned())
     }
 
     /// Where an unsettled message is, and where it is not though it might be. Queues that may
     /// have left it are not asked.
-    fn places(
+    fn partition_targets(
         &self,
         number: MessageNumber,
         recovered: &Recovered,
@@ -203,7 +203,7 @@ impl Oracle {
             .iter()
             .copied()
             .filter(|queue| QUEUES[*queue].durable && (message.atomic || !QUEUES[*queue].rejects))
-            .filter(|queue| self.is_certain(*queue, number))
+            .filter(|queue| self.is_present(*queue, number))
             .partition(|queue| is_in(recovered, *queue, number))
     }
 
@@ -215,7 +215,7 @@ impl Oracle {
             .flat_map(|queue| queue.entries.keys().copied())
             .collect();
         for number in numbers {
-            let (there, lacking) = self.places(number, recovered);
+            let (there, lacking) = self.partition_targets(number, recovered);
             if !there.is_empty() && !lacking.is_empty() {
                 return self.fail(format!(
                     "half of a publish: message {number} is in queues {there:?} and not in \
@@ -230,7 +230,7 @@ impl Oracle {
         for (id, transaction) in &self.transactions {
             let (mut done, mut undone) = (Vec::new(), Vec::new());
             for number in &transaction.publishes {
-                let (there, lacking) = self.places(*number, recovered);
+                let (there, lacking) = self.partition_targets(*number, recovered);
                 done.extend(
                     there
                         .iter()
@@ -242,7 +242,7 @@ impl Oracle {
                         .map(|queue| format!("publish {number} to {queue}")),
                 );
             }
-            for (queue, number) in &transaction.certain {
+            for (queue, number) in &transaction.certainly_present {
                 let model = &self.queues[*queue];
                 let Some(entry) = model.entries.get(number).filter(|entry| entry.durable) else {
                     continue;
@@ -289,26 +289,26 @@ impl Oracle {
         is_found: &dyn Fn(QueueNumber, MessageNumber) -> bool,
     ) {
         let is_here = is_found(queue, number);
-        let letters = QUEUES[queue].letters;
-        let may_move = Self::found_on_the_way(queue, number, is_found).is_some()
-            && (letters.iter()).any(|target| self.queues[*target].is_only_possible(number));
-        let source = self.source_with(queue, number);
+        let letters = QUEUES[queue].dead_letter_queues;
+        let may_move = Self::find_downstream(queue, number, is_found).is_some()
+            && (letters.iter()).any(|target| self.queues[*target].is_potential_dead_letter(number));
+        let source = self.source_holding(queue, number);
         if !is_here && !may_move && source.is_none() {
             let model = &mut self.queues[queue];
             let entry = model.entries.get(&number);
-            if entry.is_some_and(|entry| entry.belief == Belief::Live || entry.is_refused) {
+            if entry.is_some_and(|entry| entry.presence == Presence::Present || entry.is_refused) {
                 model.lost.insert(number);
             } else {
-                model.unclear.insert(number);
+                model.maybe_lost.insert(number);
             }
-            return model.bury(number);
+            return model.remove(number);
         }
         let Some(entry) = self.queues[queue].entries.get_mut(&number) else {
             return;
         };
         // A letter that has come and gone, as by a purge, does not come again.
         if is_here || may_move || source.is_some_and(|source| is_found(source, number)) {
-            entry.belief = Belief::Live;
+            entry.presence = Presence::Present;
         }
         entry.is_settled = false;
         entry.is_recovered = is_here || may_move;
@@ -316,11 +316,11 @@ impl Oracle {
         entry.is_refused &= !is_here;
         if is_here && let Some(limit) = QUEUES[queue].delivery_limit {
             // What is known to be there has not failed too often.
-            entry.fails = entry.fails.min(limit);
+            entry.failures = entry.failures.min(limit);
         }
         if source.is_some() {
             entry.is_potential = true;
-            (entry.is_seen, entry.is_emitted) = (false, false);
+            (entry.was_received, entry.was_sent) = (false, false);
         }
     }
 
@@ -328,7 +328,7 @@ impl Oracle {
     /// there, transient or not.
     pub(crate) fn check_drained(&mut self) {
         let lost =
-            (0..QUEUES.len()).find_map(|queue| self.lost_from(queue, |_| true, &|_, _| false));
+            (0..QUEUES.len()).find_map(|queue| self.find_lost(queue, |_| true, &|_, _| false));
         if let Some(lost) = lost {
             self.fail(format!("at the end {lost}"));
         }

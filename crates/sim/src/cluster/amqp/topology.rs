@@ -6,7 +6,7 @@ use menzil_core::{ChannelKey, Command, QueueBind, QueueDeclare, Request};
 use menzil_model::table::TableBuilder;
 use menzil_model::{ChannelId, Name, Table, Value};
 
-use crate::cluster::client::Turn;
+use crate::cluster::client::ClientContext;
 use crate::cluster::driver::Input;
 use crate::cluster::history::Target;
 
@@ -14,21 +14,21 @@ pub(super) const QUEUES: [Target; 7] = [
     Target::First,
     Target::Second,
     Target::Backlog,
-    Target::Dead,
+    Target::DeadLetters,
     Target::Work,
-    Target::Brief,
+    Target::Expiring,
     Target::Bound,
 ];
 pub(super) const FAN_OUT: [Target; 3] = [Target::First, Target::Second, Target::Backlog];
 /// The exchange whose binding changes.
-pub(super) const SWITCH: &str = "amq.direct";
+pub(super) const REBOUND_EXCHANGE: &str = "amq.direct";
 
 pub(super) fn name_of(target: Target) -> Name {
     Name::cut(&[b'a' + target as u8])
 }
 
-pub(super) fn request(turn: &Turn<'_>, request: Request) -> Input {
-    let channel = channel_of(turn);
+pub(super) fn request(context: &ClientContext<'_>, request: Request) -> Input {
+    let channel = channel_of(context);
     Input::Command(Command::Request { channel, request })
 }
 
@@ -43,9 +43,9 @@ pub(super) fn binding(exchange: &'static str, target: Target, nowait: bool) -> Q
 }
 
 /// Opens the channel, declares everything, and sends these requests.
-pub(super) fn open(turn: &mut Turn<'_>, requests: impl IntoIterator<Item = Request>) {
-    let opened = Command::ChannelOpened(channel_of(turn));
-    turn.inputs.push(Input::Command(opened));
+pub(super) fn open(context: &mut ClientContext<'_>, requests: impl IntoIterator<Item = Request>) {
+    let opened = Command::ChannelOpened(channel_of(context));
+    context.inputs.push(Input::Command(opened));
     let bindings = FAN_OUT.map(|target| Request::QueueBind(binding("amq.fanout", target, true)));
     for one in QUEUES
         .map(declaration)
@@ -53,22 +53,22 @@ pub(super) fn open(turn: &mut Turn<'_>, requests: impl IntoIterator<Item = Reque
         .chain(bindings)
         .chain(requests)
     {
-        let input = request(turn, one);
-        turn.inputs.push(input);
+        let input = request(context, one);
+        context.inputs.push(input);
     }
 }
 
-fn channel_of(turn: &Turn<'_>) -> ChannelKey {
+fn channel_of(context: &ClientContext<'_>) -> ChannelKey {
     ChannelKey {
-        connection: turn.connection,
+        connection: context.connection,
         channel: ChannelId(NonZeroU16::MIN),
     }
 }
 
 fn declaration(target: Target) -> Request {
     let mut arguments = TableBuilder::new();
-    if matches!(target, Target::Work | Target::Brief) {
-        let dead = name_of(Target::Dead);
+    if matches!(target, Target::Work | Target::Expiring) {
+        let dead = name_of(Target::DeadLetters);
         arguments = arguments
             .field("x-dead-letter-exchange", Value::LongString(b""))
             .field(
@@ -76,7 +76,7 @@ fn declaration(target: Target) -> Request {
                 Value::LongString(dead.as_bytes()),
             );
     }
-    if target == Target::Brief {
+    if target == Target::Expiring {
         arguments = arguments.field("x-message-ttl", Value::I64(300));
     }
     Request::QueueDeclare(QueueDeclare {

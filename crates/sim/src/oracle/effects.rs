@@ -4,13 +4,13 @@ use menzil_core::{ChannelKey, Effect, Output, Reply};
 use menzil_model::Message;
 
 use super::Oracle;
-use super::model::{Belief, Entry};
+use super::model::{Entry, Presence};
 use crate::body;
-use crate::catalogue::{QUEUES, QueueNumber, queue_number, source_of};
+use crate::topology::{QUEUES, QueueNumber, queue_number, source_of};
 
 /// One message on its way out.
 #[derive(Clone, Copy)]
-struct Emission<'a> {
+struct Delivery<'a> {
     consumer: &'a [u8],
     key: ChannelKey,
     queue: Option<QueueNumber>,
@@ -22,7 +22,7 @@ struct Emission<'a> {
 
 impl Oracle {
     /// The node has decided something.
-    pub(crate) fn emitted(&mut self, effect: &Effect) {
+    pub(crate) fn record_effect(&mut self, effect: &Effect) {
         let Effect::Channel { to, output, .. } = effect else {
             return;
         };
@@ -38,9 +38,9 @@ impl Oracle {
                 let mut parts = tag.split(|byte| *byte == b'|');
                 let queue = parts.next().and_then(queue_number);
                 let no_ack = parts.next() == Some(b"n");
-                self.sent_out(
+                self.check_outgoing(
                     message,
-                    &Emission {
+                    &Delivery {
                         consumer: tag,
                         key: *to,
                         queue,
@@ -61,9 +61,9 @@ impl Oracle {
                 let Some((queue, no_ack)) = get else {
                     return self.fail(format!("get-ok on {to:?}, which asked nothing"));
                 };
-                self.sent_out(
+                self.check_outgoing(
                     message,
-                    &Emission {
+                    &Delivery {
                         consumer: b"",
                         key: *to,
                         queue,
@@ -74,28 +74,30 @@ impl Oracle {
                     },
                 );
             }
-            Output::Reply(Reply::GetEmpty) => self.found_empty(*to),
+            Output::Reply(Reply::GetEmpty) => self.check_get_empty(*to),
             Output::Return { message } => match number_of(message) {
-                Ok(number) => self.on(*to, |channel| channel.returned.push_back(number)),
+                Ok(number) => {
+                    self.update_channel(*to, |channel| channel.returned.push_back(number))
+                }
                 Err(why) => self.fail(why),
             },
-            Output::Confirm { sequence, accepted } => self.judged(*to, *sequence, *accepted),
+            Output::Confirm { sequence, accepted } => self.apply_confirm(*to, *sequence, *accepted),
             Output::Refused { refusal, method } => {
                 if *method == (90, 20) {
                     self.commit_refused(*to);
                 }
-                self.on(*to, |channel| channel.is_refused = true);
+                self.update_channel(*to, |channel| channel.is_refused = true);
                 if refusal.is_hard() {
-                    self.give_up_all(to.connection);
+                    self.close_connection(to.connection);
                 } else {
-                    self.give_up(*to);
+                    self.close_channel(*to);
                 }
             }
             Output::Reply(_) | Output::Cancelled { .. } | Output::Link(_) => {}
         }
     }
 
-    fn sent_out(&mut self, message: &Message, emission: &Emission<'_>) {
+    fn check_outgoing(&mut self, message: &Message, delivery: &Delivery<'_>) {
         match number_of(message) {
             Ok(number)
                 if self.message(number).map(|m| m.length as u64) != Some(message.body_bytes()) =>
@@ -105,16 +107,16 @@ impl Oracle {
                     message.body_bytes()
                 ));
             }
-            Ok(number) => self.deliver(&Emission {
+            Ok(number) => self.deliver(&Delivery {
                 number,
-                ..*emission
+                ..*delivery
             }),
             Err(why) => self.fail(why),
         }
     }
 
-    fn deliver(&mut self, emission: &Emission<'_>) {
-        let Emission {
+    fn deliver(&mut self, delivery: &Delivery<'_>) {
+        let Delivery {
             consumer,
             key,
             queue,
@@ -122,10 +124,10 @@ impl Oracle {
             tag,
             redelivered,
             no_ack,
-        } = *emission;
-        self.on(key, |channel| {
+        } = *delivery;
+        self.update_channel(key, |channel| {
             channel
-                .emissions
+                .in_flight
                 .push_back((tag, queue, number, redelivered));
         });
         let Some(queue) = queue else { return };
@@ -141,33 +143,34 @@ impl Oracle {
                 "message {number} is delivered from queue {name}, where it never was"
             ));
         };
-        let objection = self.letter_objection(queue, number);
-        let objection = objection.or_else(|| self.objection(queue, number, &entry, redelivered));
-        let objection = objection.or_else(|| self.group_objection((queue, number), key, consumer));
-        if let Some(why) = objection {
+        let violation = self.dead_letter_violation(queue, number);
+        let violation =
+            violation.or_else(|| self.delivery_violation(queue, number, &entry, redelivered));
+        let violation = violation.or_else(|| self.group_violation((queue, number), key, consumer));
+        if let Some(why) = violation {
             return self.fail(format!(
                 "message {number} of queue {name}: {why} ({entry:?})"
             ));
         }
-        self.letter_seen(queue, number);
-        self.tally.delayed += u64::from(!entry.is_in_place());
+        self.record_dead_letter(queue, number);
+        self.tally.delayed += u64::from(!entry.is_enqueued());
         if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
-            entry.is_emitted = true;
-            entry.is_emitted_now = true;
-            entry.out = Some(key);
+            entry.was_sent = true;
+            entry.was_sent_since_start = true;
+            entry.delivered_on = Some(key);
             entry.consumer = consumer.to_vec();
         }
         if no_ack {
             self.settle(queue, number);
         } else {
-            self.on(key, |channel| {
-                channel.out.insert(tag, (queue, number));
+            self.update_channel(key, |channel| {
+                channel.unacknowledged.insert(tag, (queue, number));
             });
         }
     }
 
     /// Why that delivery must not be.
-    fn objection(
+    fn delivery_violation(
         &self,
         queue: QueueNumber,
         number: body::MessageNumber,
@@ -177,7 +180,7 @@ impl Oracle {
         if entry.is_settled {
             return Some("delivered after it was settled".to_owned());
         }
-        if let Some(other) = entry.out {
+        if let Some(other) = entry.delivered_on {
             return Some(format!("doubled: it is still out on {other:?}"));
         }
         if let Some(due_at) = entry.not_before.filter(|at| *at > self.now) {
@@ -186,7 +189,7 @@ impl Oracle {
         if entry.expires_at.is_some_and(|at| at < self.now) {
             return Some(format!("delivered at {} after it expired", self.now));
         }
-        if let Some(why) = self.flag_objection(queue, number, entry, redelivered) {
+        if let Some(why) = self.redelivered_violation(queue, number, entry, redelivered) {
             return Some(why);
         }
         if self.must_be_dropped(queue, number, entry) {
@@ -197,7 +200,7 @@ impl Oracle {
     }
 
     /// Why the flag must not be so.
-    pub(super) fn flag_objection(
+    pub(super) fn redelivered_violation(
         &self,
         queue: QueueNumber,
         number: body::MessageNumber,
@@ -205,9 +208,9 @@ impl Oracle {
         redelivered: bool,
     ) -> Option<String> {
         // A letter that a crash undid comes anew.
-        let is_anew = self.source_with(queue, number).is_some();
-        let must = (entry.is_seen && !is_anew) || entry.is_emitted_now;
-        let may = entry.is_emitted || (entry.is_flaggable && self.queues[queue].is_attached);
+        let is_recreated = self.source_holding(queue, number).is_some();
+        let must = (entry.was_received && !is_recreated) || entry.was_sent_since_start;
+        let may = entry.was_sent || (entry.may_be_redelivered && self.queues[queue].had_consumer);
         if must && !redelivered {
             return Some("it was delivered before and is not flagged".to_owned());
         }
@@ -232,13 +235,13 @@ impl Oracle {
         if spec.dead_letters() {
             return false;
         }
-        if spec.rejects || entry.is_emitted || (spec.length_max, spec.bytes_max) == (None, None) {
+        if spec.rejects || entry.was_sent || (spec.length_max, spec.bytes_max) == (None, None) {
             return false;
         }
         let later = self.queues[queue].entries.iter().filter(|(later, entry)| {
             entry.durable
-                && entry.belief == Belief::Live
-                && !entry.is_emitted
+                && entry.presence == Presence::Present
+                && !entry.was_sent
                 && entry.expires_at.is_none()
                 && self
                     .message(**later)
@@ -265,35 +268,37 @@ impl Oracle {
         if source_of(queue).is_some() || !QUEUES[queue].is_ordered() {
             return None;
         }
-        let (group, priority) = self.rank(queue, number)?;
+        let (group, priority) = self.ordering(queue, number)?;
         let comes_first = |other: body::MessageNumber| {
-            self.rank(queue, other)
+            self.ordering(queue, other)
                 .is_some_and(|(other_group, other_priority)| {
                     let is_earlier = other < number && other_group == group;
                     other_priority > priority || (is_earlier && other_priority == priority)
                 })
         };
-        let is_prior = QUEUES[queue].priority_max > 0;
-        let end = if is_prior { u64::MAX } else { number };
+        let has_priorities = QUEUES[queue].priority_max > 0;
+        let end = if has_priorities { u64::MAX } else { number };
         let earlier = self.queues[queue]
             .entries
             .range(..end)
             .find(|(earlier, entry)| {
-                entry.out.is_none() && comes_first(**earlier) && self.is_owed(queue, **earlier)
+                entry.delivered_on.is_none()
+                    && comes_first(**earlier)
+                    && self.is_required(queue, **earlier)
             });
         earlier.map(|(earlier, _)| *earlier)
     }
 
     /// What decides the order of messages in that queue: who sent it, and its priority there.
-    pub(super) fn rank(
+    pub(super) fn ordering(
         &self,
         queue: QueueNumber,
         number: body::MessageNumber,
-    ) -> Option<(Order, u8)> {
+    ) -> Option<(OrderingKey, u8)> {
         let message = self.message(number)?;
         let priority = message.priority.min(QUEUES[queue].priority_max);
         let group_key = message.group_key.filter(|_| QUEUES[queue].is_grouped);
-        Some(((message.group, group_key), priority))
+        Some(((message.publisher, group_key), priority))
     }
 
     /// The message group of an entry, where its queue has groups.
@@ -303,7 +308,7 @@ impl Oracle {
     }
 
     /// What is out of the same message group.
-    fn out_of_group(
+    fn unacknowledged_in_group(
         &self,
         queue: QueueNumber,
         number: body::MessageNumber,
@@ -313,39 +318,43 @@ impl Oracle {
         entries.filter(move |(other, entry)| {
             group.is_some()
                 && *other != number
-                && entry.out.is_some()
+                && entry.delivered_on.is_some()
                 && self.group_of(queue, *other) == group
         })
     }
 
     /// Why a message of its group must not go to that consumer.
-    fn group_objection(
+    fn group_violation(
         &self,
         (queue, number): (QueueNumber, body::MessageNumber),
         key: ChannelKey,
         consumer: &[u8],
     ) -> Option<String> {
         let is_elsewhere = |entry: &Entry| {
-            entry.out != Some(key) || consumer.is_empty() || entry.consumer != consumer
+            entry.delivered_on != Some(key) || consumer.is_empty() || entry.consumer != consumer
         };
         let (other, entry) = self
-            .out_of_group(queue, number)
+            .unacknowledged_in_group(queue, number)
             .find(|(_, entry)| is_elsewhere(entry))?;
         Some(format!(
             "message {other} of its group is out with another consumer ({entry:?})"
         ))
     }
 
-    fn found_empty(&mut self, key: ChannelKey) {
+    fn check_get_empty(&mut self, key: ChannelKey) {
         let get = self.channels.get_mut(&key).and_then(|c| c.gets.pop_front());
         let Some((Some(queue), _)) = get else { return };
         let lost = self.queues[queue]
             .entries
             .iter()
-            .filter(|(_, entry)| entry.out.is_none() && entry.is_in_place())
+            .filter(|(_, entry)| entry.delivered_on.is_none() && entry.is_enqueued())
             .map(|(number, _)| *number)
             .find(|number| {
-                self.is_owed(queue, *number) && self.out_of_group(queue, *number).next().is_none()
+                self.is_required(queue, *number)
+                    && self
+                        .unacknowledged_in_group(queue, *number)
+                        .next()
+                        .is_none()
             });
         if let Some(number) = lost {
             let name = QUEUES[queue].name;
@@ -355,7 +364,7 @@ impl Oracle {
         }
     }
 
-    fn judged(&mut self, key: ChannelKey, sequence: u64, accepted: bool) {
+    fn apply_confirm(&mut self, key: ChannelKey, sequence: u64, accepted: bool) {
         let number = self.channels.get(&key).and_then(|channel| {
             let at = usize::try_from(sequence).ok()?.checked_sub(1)?;
             channel.published.get(at).copied().flatten()
@@ -367,9 +376,9 @@ impl Oracle {
         let atomic = self.message(number).is_some_and(|message| message.atomic);
         for queue in &mut self.queues {
             if atomic {
-                queue.bury(number);
+                queue.remove(number);
             } else if let Some(entry) = queue.entries.get_mut(&number) {
-                entry.belief = Belief::Maybe;
+                entry.presence = Presence::Uncertain;
                 entry.is_refused = true;
             }
         }
@@ -377,7 +386,7 @@ impl Oracle {
 }
 
 /// Who sent it, and its message group where the queue has groups.
-pub(super) type Order = ((u64, u16), Option<u8>);
+pub(super) type OrderingKey = ((u64, u16), Option<u8>);
 
 fn number_of(message: &Message) -> Result<body::MessageNumber, String> {
     let parts: Vec<_> = message.body_parts().collect();

@@ -5,14 +5,16 @@ use menzil_core::{Command, Effect, Output, Request};
 use menzil_model::Message;
 
 use crate::body;
-use crate::speech::{Say, What};
+use crate::message::{ClientMessage, ServerMethod};
 
-pub(crate) fn of_say(say: &Say) -> String {
-    match say {
-        Say::OpenChannel(channel) => format!("opens {channel}"),
-        Say::CloseChannel(channel) => format!("closes {channel}"),
-        Say::Request(channel, request) => format!("on {channel}: {}", of_request(request)),
-        Say::Bye => "closes the connection".to_owned(),
+pub(crate) fn client_message(message: &ClientMessage) -> String {
+    match message {
+        ClientMessage::OpenChannel(channel) => format!("opens {channel}"),
+        ClientMessage::CloseChannel(channel) => format!("closes {channel}"),
+        ClientMessage::Request(channel, request) => {
+            format!("on {channel}: {}", of_request(request))
+        }
+        ClientMessage::CloseConnection => "closes the connection".to_owned(),
     }
 }
 
@@ -87,15 +89,15 @@ fn of_output(output: &Output) -> String {
     }
 }
 
-pub(crate) fn of_what(what: &What) -> String {
+pub(crate) fn server_method(what: &ServerMethod) -> String {
     match what {
-        What::Content {
+        ServerMethod::Content {
             delivery_tag,
             redelivered,
             body,
             ..
         } => format!("message {} as {delivery_tag} {redelivered}", of_body(body)),
-        What::Returned { body } => format!("{} back", of_body(body)),
+        ServerMethod::Returned { body } => format!("{} back", of_body(body)),
         other => format!("{other:?}"),
     }
 }

@@ -21,16 +21,21 @@ pub(crate) enum Task {
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Wire {
+pub(crate) struct AmqpTransport {
     pub(crate) client: Codec,
     session: AmqpSession,
     /// From the broker, not yet with the client.
-    down: Vec<u8>,
-    hasty: bool,
+    to_client: Vec<u8>,
+    confirms_early: bool,
 }
 
-impl Wire {
-    pub(crate) fn new(id: ConnectionId, now: u64, chunk_bytes: usize, hasty: bool) -> Self {
+impl AmqpTransport {
+    pub(crate) fn new(
+        id: ConnectionId,
+        now: u64,
+        chunk_bytes: usize,
+        confirms_early: bool,
+    ) -> Self {
         let config = SessionConfig {
             chunk_bytes,
             handshake_ms: 1 << 40,
@@ -39,15 +44,15 @@ impl Wire {
         Self {
             client: Codec::new(),
             session: AmqpSession::new(Arc::new(config), id, now),
-            down: Vec::new(),
-            hasty,
+            to_client: Vec::new(),
+            confirms_early,
         }
     }
 
     /// Some bytes of the client arrive.
-    pub(crate) fn arrive(&mut self, now: u64, prng: &mut Prng) -> Vec<Task> {
-        let count = piece(self.client.up_bytes(), prng);
-        let bytes = self.client.take_up(count);
+    pub(crate) fn node_receive(&mut self, now: u64, prng: &mut Prng) -> Vec<Task> {
+        let count = read_size(self.client.outgoing_bytes(), prng);
+        let bytes = self.client.take_outgoing(count);
         let mut actions = Vec::new();
         let mut entropy = prng.clone();
         prng.next();
@@ -86,7 +91,7 @@ impl Wire {
             output: menzil_core::Output::Confirm { .. },
             ..
         } = &mut effect
-            && self.hasty
+            && self.confirms_early
         {
             *after = 0;
         }
@@ -98,22 +103,22 @@ impl Wire {
         self.session.committed(committed);
         let (bytes, credit) = self.session.poll_transmit(now);
         self.session.outbound.check_invariants();
-        self.down.extend_from_slice(&bytes);
+        self.to_client.extend_from_slice(&bytes);
         credit
     }
 
-    pub(crate) fn waits(&self) -> bool {
+    pub(crate) fn awaits_commit(&self) -> bool {
         self.session.outbound.waits_for().is_some()
     }
 
-    pub(crate) fn has_down(&self) -> bool {
-        !self.down.is_empty() || self.client.has_heard()
+    pub(crate) fn has_node_output(&self) -> bool {
+        !self.to_client.is_empty() || self.client.has_received()
     }
 
     /// Some bytes of the broker arrive.
-    pub(crate) fn flow_down(&mut self, prng: &mut Prng) {
-        let count = piece(self.down.len(), prng);
-        let bytes: Vec<u8> = self.down.drain(..count).collect();
+    pub(crate) fn transfer_to_client(&mut self, prng: &mut Prng) {
+        let count = read_size(self.to_client.len(), prng);
+        let bytes: Vec<u8> = self.to_client.drain(..count).collect();
         self.client.receive(&bytes);
     }
 
@@ -124,7 +129,7 @@ impl Wire {
 }
 
 /// How many of so many bytes come together.
-fn piece(bytes: usize, prng: &mut Prng) -> usize {
+fn read_size(bytes: usize, prng: &mut Prng) -> usize {
     let most = match prng.below(8) {
         0 => 1,
         1 => 20,

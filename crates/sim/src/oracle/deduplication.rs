@@ -1,10 +1,10 @@
 //! Messages that are published again: a queue that deduplicates has each of them once.
 
 use super::Oracle;
-use super::model::{Belief, MessageModel};
+use super::model::{MessageModel, Presence};
 use crate::body::MessageNumber;
-use crate::catalogue::QUEUES;
 use crate::prng::Prng;
+use crate::topology::QUEUES;
 
 impl Oracle {
     /// A message to publish again, and its length: one of which it is known whether the queue
@@ -14,7 +14,7 @@ impl Oracle {
         let model = &self.queues[queue];
         let is_known = |number: &MessageNumber| {
             model.entries.contains_key(number)
-                || (model.is_gone(*number) && !model.unclear.contains(number))
+                || (model.is_gone(*number) && !model.maybe_lost.contains(number))
         };
         let sent = self.messages.iter().enumerate().rev();
         // What became of a publish that nobody answers is not known.
@@ -24,19 +24,19 @@ impl Oracle {
         let recent: Vec<_> = sent
             .map(|(at, message)| (at as u64 + 1, message))
             .filter(|(number, _)| is_known(number))
-            .take(RECENT)
+            .take(RESEND_CANDIDATES_MAX)
             .map(|(number, message)| (number, message.length))
             .collect();
         (!recent.is_empty()).then(|| recent[prng.index(recent.len())])
     }
 
     /// The node is about to execute a publish of what was published before.
-    pub(super) fn resent(&mut self, again: MessageNumber) {
-        let executed = self.executed;
-        let Some(message) = self.message_mut(again) else {
+    pub(super) fn record_resend(&mut self, resend: MessageNumber) {
+        let executed = self.command_count;
+        let Some(message) = self.message_mut(resend) else {
             return;
         };
-        message.executed = executed;
+        message.command_number = executed;
         let Some(number) = message.resends else {
             return;
         };
@@ -45,19 +45,19 @@ impl Oracle {
             return;
         };
         // The queue does not know it, so it takes it now, or refuses it.
-        self.queues[queue].gone.remove(&number);
+        self.queues[queue].removed.remove(&number);
         if let Some(message) = self.message(number).cloned() {
-            self.enter_queue(&message, (queue, number), self.now, false);
+            self.enqueue(&message, (queue, number), self.now, false);
         }
         if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
-            entry.belief = Belief::Maybe;
+            entry.presence = Presence::Uncertain;
             entry.is_refused = true;
         }
     }
 
     /// The node accepts it: the queue has it now, if it had not before.
-    pub(super) fn resend_accepted(&mut self, again: MessageNumber) {
-        let Some(number) = self.message(again).and_then(|message| message.resends) else {
+    pub(super) fn resend_accepted(&mut self, resend: MessageNumber) {
+        let Some(number) = self.message(resend).and_then(|message| message.resends) else {
             return;
         };
         for queue in &mut self.queues {
@@ -65,14 +65,14 @@ impl Oracle {
                 && std::mem::take(&mut entry.is_refused)
                 && !entry.is_settled
             {
-                entry.belief = Belief::Live;
+                entry.presence = Presence::Present;
             }
         }
     }
 
     /// The client heard so.
-    pub(super) fn resend_acked(&mut self, again: MessageNumber) {
-        let Some(number) = self.message(again).and_then(|message| message.resends) else {
+    pub(super) fn resend_acked(&mut self, resend: MessageNumber) {
+        let Some(number) = self.message(resend).and_then(|message| message.resends) else {
             return;
         };
         self.tally.resent += 1;
@@ -83,4 +83,4 @@ impl Oracle {
 }
 
 /// How many messages back are published again.
-const RECENT: usize = 30;
+const RESEND_CANDIDATES_MAX: usize = 30;

@@ -2,22 +2,22 @@
 //! and never in none.
 
 use super::Oracle;
-use super::model::{Belief, Entry};
+use super::model::{Entry, Presence};
 use crate::body::MessageNumber;
-use crate::catalogue::{QUEUES, QueueNumber, source_of};
+use crate::topology::{QUEUES, QueueNumber, source_of};
 
 impl Oracle {
     /// Whether the entry may have left its queue by itself.
-    pub(super) fn may_be_away(&self, queue: QueueNumber, entry: &Entry) -> bool {
+    pub(super) fn may_have_left(&self, queue: QueueNumber, entry: &Entry) -> bool {
         self.is_expired(entry.may_expire_at)
             || self.queues[queue].may_be_dropped(queue, entry)
             || (entry.is_rejected && QUEUES[queue].dead_letters())
-            || (QUEUES[queue].delivery_limit).is_some_and(|limit| entry.fails > limit)
-            || (entry.is_brief && self.is_expired(entry.not_before))
+            || (QUEUES[queue].delivery_limit).is_some_and(|limit| entry.failures > limit)
+            || (entry.is_transient_when_due && self.is_expired(entry.not_before))
     }
 
     /// The queue that a letter there came from, where it may be still.
-    pub(super) fn source_with(
+    pub(super) fn source_holding(
         &self,
         queue: QueueNumber,
         number: MessageNumber,
@@ -26,7 +26,7 @@ impl Oracle {
     }
 
     /// Why no letter may be delivered from there.
-    pub(super) fn letter_objection(
+    pub(super) fn dead_letter_violation(
         &self,
         queue: QueueNumber,
         number: MessageNumber,
@@ -40,7 +40,7 @@ impl Oracle {
         let Some(origin) = self.queues[source].entries.get(&number) else {
             return Some(format!("a dead letter of {name}, which had left it before"));
         };
-        if let Some(holder) = origin.out {
+        if let Some(holder) = origin.delivered_on {
             return Some(format!("doubled: it is out of queue {name} on {holder:?}"));
         }
         if origin.is_settled && !origin.is_rejected {
@@ -48,66 +48,66 @@ impl Oracle {
                 "a dead letter, and it was settled in queue {name} ({origin:?})"
             ));
         }
-        if !self.may_be_away(source, origin) {
+        if !self.may_have_left(source, origin) {
             return Some(format!("a dead letter, and it did not die in queue {name}"));
         }
-        self.letter_objection(source, number)
+        self.dead_letter_violation(source, number)
     }
 
     /// Why no letter may be found there after a crash.
-    pub(super) fn letter_trouble(
+    pub(super) fn recovered_dead_letter_violation(
         &self,
         queue: QueueNumber,
         number: MessageNumber,
     ) -> Option<String> {
-        let source = self.source_with(queue, number)?;
+        let source = self.source_holding(queue, number)?;
         let origin = self.queues[source].entries.get(&number)?;
-        if !self.may_be_away(source, origin) {
+        if !self.may_have_left(source, origin) {
             let name = QUEUES[source].name;
             return Some(format!("a dead letter, and it did not die in queue {name}"));
         }
-        self.letter_trouble(source, number)
+        self.recovered_dead_letter_violation(source, number)
     }
 
     /// A letter is delivered: it has left where it came from, and is wherever it was to go.
-    pub(super) fn letter_seen(&mut self, queue: QueueNumber, number: MessageNumber) {
+    pub(super) fn record_dead_letter(&mut self, queue: QueueNumber, number: MessageNumber) {
         let entry = self.queues[queue].entries.get(&number);
         let Some(source) = source_of(queue).filter(|_| entry.is_some_and(|e| e.is_potential))
         else {
             return;
         };
         self.tally.letters += 1;
-        for target in QUEUES[source].letters {
+        for target in QUEUES[source].dead_letter_queues {
             if let Some(entry) = self.queues[*target].entries.get_mut(&number) {
                 entry.is_potential = false;
             }
         }
-        self.letter_seen(source, number);
+        self.record_dead_letter(source, number);
         if let Some(origin) = self.queues[source].entries.get_mut(&number) {
             origin.is_settled = true;
-            self.settled.push_back((self.executed, source, number));
+            self.settled.push_back((self.command_count, source, number));
         }
     }
 
     /// The entry has left for good, and with it what can come of it no more, or what it came
     /// from.
-    pub(super) fn bury_for_good(&mut self, queue: QueueNumber, number: MessageNumber) {
-        self.queues[queue].bury(number);
-        for target in QUEUES[queue].letters {
-            if self.queues[*target].is_only_possible(number) {
-                self.bury_for_good(*target, number);
+    pub(super) fn remove_permanently(&mut self, queue: QueueNumber, number: MessageNumber) {
+        self.queues[queue].remove(number);
+        for target in QUEUES[queue].dead_letter_queues {
+            if self.queues[*target].is_potential_dead_letter(number) {
+                self.remove_permanently(*target, number);
             }
         }
         let mut from = source_of(queue);
         while let Some(source) = from {
-            self.queues[source].bury(number);
+            self.queues[source].remove(number);
             from = source_of(source);
         }
     }
 
     /// The queue in which a message is missing that must be there, or in all of those that its
     /// letters go to, as far as it was not settled.
-    pub(super) fn missing(
+    pub(super) fn find_missing(
         &self,
         queue: QueueNumber,
         number: MessageNumber,
@@ -117,16 +117,17 @@ impl Oracle {
             return None;
         }
         let entry = self.queues[queue].entries.get(&number)?;
-        if entry.belief == Belief::Maybe || Self::is_undone(queue, number, entry, is_found) {
+        if entry.presence == Presence::Uncertain || Self::is_undone(queue, number, entry, is_found)
+        {
             return None;
         }
         let spec = QUEUES[queue];
-        if !self.may_be_away(queue, entry) {
+        if !self.may_have_left(queue, entry) {
             return Some(queue);
         }
-        spec.letters
+        spec.dead_letter_queues
             .iter()
-            .find_map(|target| self.missing(*target, number, is_found))
+            .find_map(|target| self.find_missing(*target, number, is_found))
     }
 
     /// Whether a crash undid the move of a letter of which no client has seen anything.
@@ -136,7 +137,7 @@ impl Oracle {
         entry: &Entry,
         is_found: &dyn Fn(QueueNumber, MessageNumber) -> bool,
     ) -> bool {
-        if entry.is_seen {
+        if entry.was_received {
             return false;
         }
         let mut sources = std::iter::successors(source_of(queue), |queue| source_of(*queue));
@@ -144,16 +145,20 @@ impl Oracle {
     }
 
     /// A queue further on in which it is as well.
-    pub(super) fn found_on_the_way(
+    pub(super) fn find_downstream(
         queue: QueueNumber,
         number: MessageNumber,
         is_found: &dyn Fn(QueueNumber, MessageNumber) -> bool,
     ) -> Option<QueueNumber> {
-        QUEUES[queue].letters.iter().copied().find_map(|target| {
-            if is_found(target, number) {
-                return Some(target);
-            }
-            Self::found_on_the_way(target, number, is_found)
-        })
+        QUEUES[queue]
+            .dead_letter_queues
+            .iter()
+            .copied()
+            .find_map(|target| {
+                if is_found(target, number) {
+                    return Some(target);
+                }
+                Self::find_downstream(target, number, is_found)
+            })
     }
 }

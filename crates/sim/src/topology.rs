@@ -16,12 +16,12 @@ pub(crate) struct QueueSpec {
     /// `reject-publish` instead of `drop-head`.
     pub(crate) rejects: bool,
     /// Where its dead letters go: nobody publishes there, and they come from here alone.
-    pub(crate) letters: &'static [QueueNumber],
+    pub(crate) dead_letter_queues: &'static [QueueNumber],
     /// A letter that a target refuses stays.
     pub(crate) at_least_once: bool,
     pub(crate) priority_max: u8,
     /// Delayed messages come there, in the order in which they are due.
-    pub(crate) is_late: bool,
+    pub(crate) receives_delayed: bool,
     /// `x-delivery-limit`.
     pub(crate) delivery_limit: Option<u64>,
     /// By the header [`GROUP_HEADER`].
@@ -36,11 +36,11 @@ impl QueueSpec {
     /// Whether messages of one channel stand there as they were published. Delayed ones stand as
     /// they are due, and what was lost and published again stands where it came then.
     pub(crate) fn is_ordered(&self) -> bool {
-        !self.is_late && !self.deduplicates
+        !self.receives_delayed && !self.deduplicates
     }
 
     pub(crate) fn dead_letters(&self) -> bool {
-        !self.letters.is_empty()
+        !self.dead_letter_queues.is_empty()
     }
 }
 
@@ -54,10 +54,10 @@ const PLAIN: QueueSpec = QueueSpec {
     length_max: None,
     bytes_max: None,
     rejects: false,
-    letters: &[],
+    dead_letter_queues: &[],
     at_least_once: false,
     priority_max: 0,
-    is_late: false,
+    receives_delayed: false,
     delivery_limit: None,
     is_grouped: false,
     deduplicates: false,
@@ -112,24 +112,24 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
     QueueSpec {
         name: "e0",
         ttl_ms: Some(400),
-        letters: &[15],
+        dead_letter_queues: &[15],
         ..PLAIN
     },
     QueueSpec {
         name: "m0",
         length_max: Some(6),
-        letters: &[16],
+        dead_letter_queues: &[16],
         ..PLAIN
     },
     QueueSpec {
         name: "r0",
-        letters: &[17, 18],
+        dead_letter_queues: &[17, 18],
         ..PLAIN
     },
     QueueSpec {
         name: "s0",
         ttl_ms: Some(300),
-        letters: &[19],
+        dead_letter_queues: &[19],
         at_least_once: true,
         ..PLAIN
     },
@@ -141,13 +141,13 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
     QueueSpec {
         name: "p1",
         priority_max: 2,
-        letters: &[20],
+        dead_letter_queues: &[20],
         ..PLAIN
     },
     QueueSpec {
         name: "g0",
         ttl_ms: Some(500),
-        letters: &[21],
+        dead_letter_queues: &[21],
         ..PLAIN
     },
     QueueSpec {
@@ -179,17 +179,17 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
     },
     QueueSpec {
         name: "l0",
-        is_late: true,
+        receives_delayed: true,
         ..PLAIN
     },
     QueueSpec {
         name: "l1",
-        is_late: true,
+        receives_delayed: true,
         ..PLAIN
     },
     QueueSpec {
         name: "l2",
-        is_late: true,
+        receives_delayed: true,
         length_max: Some(4),
         rejects: true,
         ..PLAIN
@@ -197,7 +197,7 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
     QueueSpec {
         name: "v0",
         delivery_limit: Some(1),
-        letters: &[30],
+        dead_letter_queues: &[30],
         ..PLAIN
     },
     QueueSpec {
@@ -209,7 +209,7 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
         name: "k1",
         is_grouped: true,
         delivery_limit: Some(2),
-        letters: &[31],
+        dead_letter_queues: &[31],
         ..PLAIN
     },
     QueueSpec {
@@ -220,7 +220,7 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
     QueueSpec {
         name: "q0",
         policy_max: Some(2),
-        letters: &[32],
+        dead_letter_queues: &[32],
         ..PLAIN
     },
     QueueSpec {
@@ -244,7 +244,7 @@ pub(crate) const DEDUPLICATED: &str = "u0";
 pub(crate) const GROUP_HEADER: &str = "group";
 
 /// Exchanges that delay.
-pub(crate) const DELAYING: [&str; 2] = ["late", "slow"];
+pub(crate) const DELAYED_EXCHANGES: [&str; 2] = ["late", "slow"];
 
 /// Queues from here on are of the later features.
 pub(crate) const PLAIN_QUEUES: usize = 9;
@@ -335,13 +335,13 @@ const EXCHANGES: [(&str, &str); 9] = [
     ("atom", "fanout"),
     ("fan2", "fanout"),
     ("mix", "direct"),
-    (DEAD_LETTERS, "direct"),
-    (DELAYING[0], "x-delayed-message"),
-    (DELAYING[1], "fanout"),
+    (DEAD_LETTER_EXCHANGE, "direct"),
+    (DELAYED_EXCHANGES[0], "x-delayed-message"),
+    (DELAYED_EXCHANGES[1], "fanout"),
 ];
 
 /// The dead-letter exchange; its keys are the names of the queues that letters come from.
-const DEAD_LETTERS: &str = "dead";
+const DEAD_LETTER_EXCHANGE: &str = "dead";
 
 const BINDINGS: [(&str, &str, QueueNumber); 47] = [
     ("fan", "", 0),
@@ -394,15 +394,15 @@ const BINDINGS: [(&str, &str, QueueNumber); 47] = [
 ];
 
 /// How much of the catalogue takes part, from 0 to 2.
-pub(crate) type Level = usize;
+pub(crate) type FeatureLevel = usize;
 
 /// The queues of a run.
-pub(crate) fn queues(level: Level) -> &'static [QueueSpec] {
+pub(crate) fn queues(level: FeatureLevel) -> &'static [QueueSpec] {
     &QUEUES[..QUEUE_COUNTS[level]]
 }
 
 /// The routes of a run.
-pub(crate) fn routes(level: Level) -> &'static [Route] {
+pub(crate) fn routes(level: FeatureLevel) -> &'static [Route] {
     &ROUTES[..ROUTE_COUNTS[level]]
 }
 
@@ -414,7 +414,7 @@ pub(crate) fn queue_number(name: &[u8]) -> Option<QueueNumber> {
 }
 
 /// Everything that sets the catalogue up; it may be asked again at any time.
-pub(crate) fn declarations(level: Level) -> Vec<Request> {
+pub(crate) fn declarations(level: FeatureLevel) -> Vec<Request> {
     let mut all = Vec::new();
     for (name, kind) in EXCHANGES.into_iter().take(EXCHANGE_COUNTS[level]) {
         let (argument, value) = match name {
@@ -448,8 +448,8 @@ pub(crate) fn declarations(level: Level) -> Vec<Request> {
         all.push(bind(exchange, key, queue));
     }
     for queue in queues(level) {
-        for target in queue.letters {
-            all.push(bind(DEAD_LETTERS, queue.name, *target));
+        for target in queue.dead_letter_queues {
+            all.push(bind(DEAD_LETTER_EXCHANGE, queue.name, *target));
         }
     }
     all.push(Request::ExchangeBind(menzil_core::ExchangeBind {
@@ -476,7 +476,7 @@ fn bind(exchange: &'static str, key: &'static str, queue: QueueNumber) -> Reques
 pub(crate) fn source_of(target: QueueNumber) -> Option<QueueNumber> {
     QUEUES
         .iter()
-        .position(|queue| queue.letters.contains(&target))
+        .position(|queue| queue.dead_letter_queues.contains(&target))
 }
 
 fn declare(queue: &QueueSpec) -> QueueDeclare {
@@ -498,7 +498,7 @@ fn declare(queue: &QueueSpec) -> QueueDeclare {
         arguments = arguments
             .field(
                 "x-dead-letter-exchange",
-                Value::LongString(DEAD_LETTERS.as_bytes()),
+                Value::LongString(DEAD_LETTER_EXCHANGE.as_bytes()),
             )
             .field(
                 "x-dead-letter-routing-key",

@@ -5,7 +5,7 @@ use menzil_core::{Reply, Request};
 
 /// What a client says on a connection.
 #[derive(Clone, Debug)]
-pub(crate) enum Say {
+pub(crate) enum ClientMessage {
     /// `channel.open`
     OpenChannel(u16),
     /// `channel.close`
@@ -13,19 +13,19 @@ pub(crate) enum Say {
     /// A method.
     Request(u16, Request),
     /// `connection.close`
-    Bye,
+    CloseConnection,
 }
 
 /// What a client hears on a channel; 0 is the connection.
 #[derive(Clone, Debug)]
-pub(crate) struct Heard {
+pub(crate) struct ServerMessage {
     pub(crate) channel: u16,
-    pub(crate) what: What,
+    pub(crate) method: ServerMethod,
 }
 
-/// See [`Heard`].
+/// See [`ServerMessage`].
 #[derive(Clone, Debug)]
-pub(crate) enum What {
+pub(crate) enum ServerMethod {
     /// The answer to a request.
     Reply(Reply),
     /// A delivery, to a consumer or, without a tag, to a `basic.get`.
@@ -48,5 +48,5 @@ pub(crate) enum What {
     /// The broker closed the channel, or with channel 0 the connection.
     Refused { why: String },
     /// The connection is over, as the client wanted.
-    Gone,
+    ConnectionClosed,
 }

@@ -10,12 +10,12 @@ use bytes::Bytes;
 
 /// Remembers what went out, so that it can be published again.
 #[derive(Debug, Default)]
-pub(crate) struct Misplaced {
-    out: BTreeMap<(ChannelKey, u64), (Name, Arc<Message>)>,
+pub(crate) struct RequeueAtTail {
+    delivered: BTreeMap<(ChannelKey, u64), (Name, Arc<Message>)>,
     is_open: bool,
 }
 
-impl Misplaced {
+impl RequeueAtTail {
     pub(crate) fn execute(
         &mut self,
         shard: &mut Shard,
@@ -24,8 +24,13 @@ impl Misplaced {
         log: &mut dyn Log,
         effects: &mut Vec<Effect>,
     ) {
-        let again = self.requeued(&command);
-        shard.execute(now, settled(command, again.is_some()), log, effects);
+        let again = self.publish_for_requeue(&command);
+        shard.execute(
+            now,
+            replace_with_ack(command, again.is_some()),
+            log,
+            effects,
+        );
         if let Some(publish) = again {
             self.publish(shard, now, publish, log, effects);
         }
@@ -44,13 +49,13 @@ impl Misplaced {
             {
                 let queue = consumer_tag.as_bytes().split(|byte| *byte == b'|').next();
                 let queue = Name::cut(queue.unwrap_or_default());
-                self.out
+                self.delivered
                     .insert((*to, delivery_tag.0), (queue, Arc::clone(message)));
             }
         }
     }
 
-    fn requeued(&mut self, command: &Command) -> Option<Publish> {
+    fn publish_for_requeue(&mut self, command: &Command) -> Option<Publish> {
         let Command::Request {
             channel,
             request:
@@ -64,7 +69,7 @@ impl Misplaced {
         else {
             return None;
         };
-        let (queue, message) = self.out.remove(&(*channel, delivery_tag.0))?;
+        let (queue, message) = self.delivered.remove(&(*channel, delivery_tag.0))?;
         Some(Publish {
             exchange: Name::empty(),
             routing_key: queue,
@@ -101,7 +106,7 @@ impl Misplaced {
     }
 }
 
-fn settled(command: Command, is_again: bool) -> Command {
+fn replace_with_ack(command: Command, is_again: bool) -> Command {
     match command {
         Command::Request {
             channel,

@@ -3,14 +3,14 @@
 use menzil_core::{ChannelKey, Command, Rejection, Request};
 use menzil_model::{ConnectionId, Properties};
 
-use super::model::{Belief, Entry, MessageModel, Transaction};
-use super::{Awaited, ChannelModel, Oracle};
+use super::model::{Entry, MessageModel, Presence, Transaction};
+use super::{ChannelModel, Oracle, PendingReply};
 use crate::body::MessageNumber;
-use crate::catalogue::{QUEUES, QueueNumber, queue_number};
+use crate::topology::{QUEUES, QueueNumber, queue_number};
 
 /// What a client says of a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum Settlement {
     Acknowledge,
     Reject,
     Requeue,
@@ -20,20 +20,20 @@ enum Verdict {
 
 impl Oracle {
     /// The node is about to execute a command.
-    pub(crate) fn executed(&mut self, now: u64, command: &Command) {
+    pub(crate) fn record_command(&mut self, now: u64, command: &Command) {
         self.now = now;
-        self.executed += 1;
-        self.moment += 1;
+        self.command_count += 1;
+        self.logical_time += 1;
         match command {
             Command::ChannelOpened(key) => {
                 self.channels.insert(*key, ChannelModel::default());
             }
-            Command::ChannelClosed(key) => self.give_up(*key),
-            Command::ConnectionClosed { connection } => self.give_up_all(*connection),
+            Command::ChannelClosed(key) => self.close_channel(*key),
+            Command::ConnectionClosed { connection } => self.close_connection(*connection),
             Command::Request { channel, request } => {
                 // What was sent before the refusal was heard has no effect.
                 if self.channels.contains_key(channel) && !self.is_refused(*channel) {
-                    self.requested(*channel, request);
+                    self.record_request(*channel, request);
                 }
             }
             Command::ConnectionOpened { .. }
@@ -43,62 +43,66 @@ impl Oracle {
         }
     }
 
-    fn requested(&mut self, key: ChannelKey, request: &Request) {
+    fn record_request(&mut self, key: ChannelKey, request: &Request) {
         match request {
             Request::Publish(publish) => {
-                if let Some(again) = resend_of(&publish.properties) {
-                    self.on(key, |channel| channel.published.push(Some(again)));
-                    return self.resent(again);
+                if let Some(resend) = resend_of(&publish.properties) {
+                    self.update_channel(key, |channel| channel.published.push(Some(resend)));
+                    return self.record_resend(resend);
                 }
                 let number = publish
                     .body
                     .first()
                     .and_then(|part| part.first_chunk::<8>())
                     .map(|bytes| u64::from_be_bytes(*bytes));
-                let is_catalogued = number.is_some_and(|n| self.message(n).is_some());
-                self.published(key, number.filter(|_| is_catalogued));
+                let is_tracked = number.is_some_and(|n| self.message(n).is_some());
+                self.apply_publish(key, number.filter(|_| is_tracked));
             }
             Request::Ack {
                 delivery_tag,
                 multiple,
-            } => self.settled_tags(key, delivery_tag.0, *multiple, Verdict::Acknowledge),
+            } => self.settle_tags(key, delivery_tag.0, *multiple, Settlement::Acknowledge),
             Request::Reject {
                 delivery_tag,
                 multiple,
                 requeue,
                 method,
             } => {
-                let verdict = match (requeue, method) {
-                    (true, Rejection::Reject) => Verdict::Fail,
-                    (true, Rejection::Nack) => Verdict::Requeue,
-                    (false, _) => Verdict::Reject,
+                let outcome = match (requeue, method) {
+                    (true, Rejection::Reject) => Settlement::Fail,
+                    (true, Rejection::Nack) => Settlement::Requeue,
+                    (false, _) => Settlement::Reject,
                 };
-                self.settled_tags(key, delivery_tag.0, *multiple, verdict);
+                self.settle_tags(key, delivery_tag.0, *multiple, outcome);
             }
-            Request::Recover { .. } => self.give_back(key, false),
+            Request::Recover { .. } => self.requeue_all(key, false),
             Request::Get { queue, no_ack } => {
                 let queue = queue_number(queue.as_bytes());
                 if let Some(queue) = queue {
-                    self.queues[queue].is_attached = true;
+                    self.queues[queue].had_consumer = true;
                 }
-                self.on(key, |channel| channel.gets.push_back((queue, *no_ack)));
+                self.update_channel(key, |channel| channel.gets.push_back((queue, *no_ack)));
             }
             Request::Consume(consume) => {
                 if let Some(queue) = queue_number(consume.queue.as_bytes()) {
-                    self.queues[queue].is_attached = true;
+                    self.queues[queue].had_consumer = true;
                 }
             }
-            Request::QueuePurge { queue, .. } => self.purged(key, queue.as_bytes()),
-            Request::ConfirmSelect { .. } => self.on(key, |channel| channel.is_confirm = true),
+            Request::QueuePurge { queue, .. } => self.apply_purge(key, queue.as_bytes()),
+            Request::ConfirmSelect { .. } => {
+                self.update_channel(key, |channel| channel.is_confirm = true)
+            }
             Request::TxSelect => {
-                self.on(key, |channel| channel.draft = Some(Transaction::default()));
+                self.update_channel(key, |channel| {
+                    channel.transaction = Some(Transaction::default())
+                });
             }
             Request::TxCommit => self.commit(key),
-            Request::TxRollback => self.on(key, |channel| {
-                let draft = channel.draft.replace(Transaction::default());
+            Request::TxRollback => self.update_channel(key, |channel| {
+                let open_transaction = channel.transaction.replace(Transaction::default());
                 let Transaction {
                     settles, rejects, ..
-                } = draft.unwrap_or_default();
+                } = open_transaction.unwrap_or_default();
                 channel.rolled_back.extend(settles);
                 channel.rolled_back.extend(rejects);
             }),
@@ -106,9 +110,11 @@ impl Oracle {
             | Request::QueueDelete { .. }
             | Request::ExchangeDeclare(_)
             | Request::ExchangeDelete { .. } => {
-                let claim = self.chaos.execute(request, self.executed);
-                self.on(key, |channel| {
-                    channel.awaited.push_back(Awaited::Topology(claim));
+                let expected = self.topology.execute(request, self.command_count);
+                self.update_channel(key, |channel| {
+                    channel
+                        .pending_replies
+                        .push_back(PendingReply::Topology(expected));
                 });
             }
             Request::ExchangeBind(_) => {
@@ -125,13 +131,17 @@ impl Oracle {
         }
     }
 
-    pub(super) fn on(&mut self, key: ChannelKey, change: impl FnOnce(&mut ChannelModel)) {
+    pub(super) fn update_channel(
+        &mut self,
+        key: ChannelKey,
+        change: impl FnOnce(&mut ChannelModel),
+    ) {
         if let Some(channel) = self.channels.get_mut(&key) {
             change(channel);
         }
     }
 
-    fn published(&mut self, key: ChannelKey, number: Option<MessageNumber>) {
+    fn apply_publish(&mut self, key: ChannelKey, number: Option<MessageNumber>) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
@@ -146,30 +156,30 @@ impl Oracle {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
-        match &mut channel.draft {
-            Some(draft) => draft.publishes.push(number),
-            None => self.enter(number),
+        match &mut channel.transaction {
+            Some(open_transaction) => open_transaction.publishes.push(number),
+            None => self.route(number),
         }
     }
 
     /// The message takes its places, unless a queue refuses.
-    fn enter(&mut self, number: MessageNumber) {
-        let (now, executed) = (self.now, self.executed);
+    fn route(&mut self, number: MessageNumber) {
+        let (now, executed) = (self.now, self.command_count);
         let Some(message) = self.message_mut(number) else {
             return;
         };
-        message.executed = executed;
+        message.command_number = executed;
         let message = message.clone();
         for queue in message.targets.iter().copied() {
             let model = &mut self.queues[queue];
             model.count += 1;
             model.bytes += message.length as u64;
-            self.enter_queue(&message, (queue, number), now, false);
+            self.enqueue(&message, (queue, number), now, false);
         }
     }
 
     /// The message takes its place in a queue, or may as a dead letter.
-    pub(super) fn enter_queue(
+    pub(super) fn enqueue(
         &mut self,
         message: &MessageModel,
         (queue, number): (QueueNumber, MessageNumber),
@@ -185,25 +195,25 @@ impl Oracle {
         let model = &mut self.queues[queue];
         let entry = Entry {
             durable: (message.persistent || not_before.is_some()) && spec.durable,
-            belief: if message.confirm && (message.is_routed || spec.durable) {
-                Belief::Live
+            presence: if message.confirm && (message.is_routed || spec.durable) {
+                Presence::Present
             } else {
-                Belief::Maybe
+                Presence::Uncertain
             },
             is_settled: false,
-            out: None,
-            is_emitted_now: false,
-            is_emitted: false,
-            is_seen: false,
-            is_flaggable: false,
+            delivered_on: None,
+            was_sent_since_start: false,
+            was_sent: false,
+            was_received: false,
+            may_be_redelivered: false,
             is_recovered: false,
             is_potential,
             is_rejected: false,
             not_before,
-            is_brief: not_before.is_some() && !message.persistent,
+            is_transient_when_due: not_before.is_some() && !message.persistent,
             is_refused: false,
-            fails: 0,
-            fails_now: 0,
+            failures: 0,
+            failures_since_start: 0,
             consumer: Vec::new(),
             // When it comes nobody knows, only not before.
             expires_at: may_expire_at.filter(|_| !is_potential && not_before.is_none()),
@@ -212,64 +222,70 @@ impl Oracle {
             bytes: model.bytes,
         };
         model.entries.insert(number, entry);
-        for target in spec.letters {
-            self.enter_queue(message, (*target, number), now, true);
+        for target in spec.dead_letter_queues {
+            self.enqueue(message, (*target, number), now, true);
         }
     }
 
-    fn settled_tags(&mut self, key: ChannelKey, tag: u64, multiple: bool, verdict: Verdict) {
+    fn settle_tags(&mut self, key: ChannelKey, tag: u64, multiple: bool, outcome: Settlement) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
         let tags: Vec<u64> = match (multiple, tag) {
             (false, _) => vec![tag],
-            (true, 0) => channel.out.keys().copied().collect(),
-            (true, _) => channel.out.range(..=tag).map(|(tag, _)| *tag).collect(),
+            (true, 0) => channel.unacknowledged.keys().copied().collect(),
+            (true, _) => channel
+                .unacknowledged
+                .range(..=tag)
+                .map(|(tag, _)| *tag)
+                .collect(),
         };
         let is_waiting = !channel.gets.is_empty();
         let places: Vec<_> = tags
             .iter()
-            .filter_map(|tag| channel.out.remove(tag))
+            .filter_map(|tag| channel.unacknowledged.remove(tag))
             .collect();
-        let dies = |queue: QueueNumber| verdict == Verdict::Reject && QUEUES[queue].dead_letters();
-        if let Some(draft) = &mut channel.draft {
-            let (rejects, settles): (Vec<_>, Vec<_>) =
-                places.into_iter().partition(|(queue, _)| dies(*queue));
-            draft.settles.extend(settles);
-            draft.rejects.extend(rejects);
+        let is_dead_lettered =
+            |queue: QueueNumber| outcome == Settlement::Reject && QUEUES[queue].dead_letters();
+        if let Some(open_transaction) = &mut channel.transaction {
+            let (rejects, settles): (Vec<_>, Vec<_>) = places
+                .into_iter()
+                .partition(|(queue, _)| is_dead_lettered(*queue));
+            open_transaction.settles.extend(settles);
+            open_transaction.rejects.extend(rejects);
             return;
         }
         for (queue, number) in places {
-            match verdict {
-                Verdict::Requeue => self.returned_to(queue, number),
-                Verdict::Fail => self.failed(queue, number),
-                Verdict::Reject if dies(queue) => self.reject(queue, number),
-                Verdict::Reject | Verdict::Acknowledge => self.settle(queue, number),
+            match outcome {
+                Settlement::Requeue => self.requeue(queue, number),
+                Settlement::Fail => self.record_failed_delivery(queue, number),
+                Settlement::Reject if is_dead_lettered(queue) => self.reject(queue, number),
+                Settlement::Reject | Settlement::Acknowledge => self.settle(queue, number),
             }
-            if is_waiting && self.settled.back() == Some(&(self.executed, queue, number)) {
+            if is_waiting && self.settled.back() == Some(&(self.command_count, queue, number)) {
                 // Behind a get that waits for the journal: who knows before what it is written.
                 self.settled.pop_back();
             }
         }
     }
 
-    fn returned_to(&mut self, queue: QueueNumber, number: MessageNumber) {
+    fn requeue(&mut self, queue: QueueNumber, number: MessageNumber) {
         if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
-            entry.out = None;
+            entry.delivered_on = None;
         }
     }
 
     /// A consumer failed: so often, and the message is a dead letter.
-    fn failed(&mut self, queue: QueueNumber, number: MessageNumber) {
-        self.returned_to(queue, number);
+    fn record_failed_delivery(&mut self, queue: QueueNumber, number: MessageNumber) {
+        self.requeue(queue, number);
         let Some(entry) = self.queues[queue].entries.get_mut(&number) else {
             return;
         };
-        entry.fails += 1;
-        entry.fails_now += 1;
+        entry.failures += 1;
+        entry.failures_since_start += 1;
         if QUEUES[queue]
             .delivery_limit
-            .is_some_and(|limit| entry.fails_now > limit)
+            .is_some_and(|limit| entry.failures_since_start > limit)
         {
             self.reject(queue, number);
         }
@@ -278,52 +294,55 @@ impl Oracle {
     /// The entry leaves the queue, in this life of the node for certain.
     pub(super) fn settle(&mut self, queue: QueueNumber, number: MessageNumber) {
         if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
-            entry.out = None;
-            entry.belief = Belief::Maybe;
+            entry.delivered_on = None;
+            entry.presence = Presence::Uncertain;
             entry.is_settled = true;
-            self.settled.push_back((self.executed, queue, number));
+            self.settled.push_back((self.command_count, queue, number));
         }
     }
 
     /// The entry is going to be a dead letter: from now on it is on its way.
     fn reject(&mut self, queue: QueueNumber, number: MessageNumber) {
         if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
-            entry.out = None;
+            entry.delivered_on = None;
             entry.is_settled = true;
             entry.is_rejected = true;
         }
     }
 
     /// Everything that is out on the channel goes back.
-    fn give_back(&mut self, key: ChannelKey, has_failed: bool) {
+    fn requeue_all(&mut self, key: ChannelKey, has_failed: bool) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
-        for (queue, number) in std::mem::take(&mut channel.out).into_values() {
+        for (queue, number) in std::mem::take(&mut channel.unacknowledged).into_values() {
             if has_failed {
-                self.failed(queue, number);
+                self.record_failed_delivery(queue, number);
             } else {
-                self.returned_to(queue, number);
+                self.requeue(queue, number);
             }
         }
     }
 
     /// The channel ends.
-    pub(super) fn give_up(&mut self, key: ChannelKey) {
-        self.give_back(key, true);
+    pub(super) fn close_channel(&mut self, key: ChannelKey) {
+        self.requeue_all(key, true);
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
         channel.gets.clear();
-        let draft = channel.draft.take().unwrap_or_default();
+        let open_transaction = channel.transaction.take().unwrap_or_default();
         let rolled_back = std::mem::take(&mut channel.rolled_back);
-        let held = draft.settles.into_iter().chain(draft.rejects);
+        let held = open_transaction
+            .settles
+            .into_iter()
+            .chain(open_transaction.rejects);
         for (queue, number) in held.chain(rolled_back) {
-            self.failed(queue, number);
+            self.record_failed_delivery(queue, number);
         }
     }
 
-    pub(super) fn give_up_all(&mut self, connection: ConnectionId) {
+    pub(super) fn close_connection(&mut self, connection: ConnectionId) {
         let keys: Vec<_> = self
             .channels
             .keys()
@@ -331,11 +350,11 @@ impl Oracle {
             .copied()
             .collect();
         for key in keys {
-            self.give_up(key);
+            self.close_channel(key);
         }
     }
 
-    fn purged(&mut self, key: ChannelKey, queue: &[u8]) {
+    fn apply_purge(&mut self, key: ChannelKey, queue: &[u8]) {
         let Some(queue) = queue_number(queue) else {
             return;
         };
@@ -345,41 +364,48 @@ impl Oracle {
             .filter(|(_, entry)| {
                 // What was refused is not there to be purged, and may be published again.
                 let is_absent = entry.is_refused && QUEUES[queue].deduplicates;
-                entry.out.is_none() && !entry.is_settled && !is_absent
+                entry.delivered_on.is_none() && !entry.is_settled && !is_absent
             })
             .map(|(number, _)| *number)
             .collect();
         // What is to be a dead letter is not purged; one that may have come is, if it has.
         let (ready, unsure): (Vec<_>, Vec<_>) = ready.into_iter().partition(|number| {
             let entry = &self.queues[queue].entries[number];
-            let may_die = QUEUES[queue].dead_letters() && self.may_be_away(queue, entry);
-            !may_die && !entry.is_potential && entry.is_in_place()
+            let may_be_dead_lettered =
+                QUEUES[queue].dead_letters() && self.may_have_left(queue, entry);
+            !may_be_dead_lettered && !entry.is_potential && entry.is_enqueued()
         });
         for number in &ready {
             if let Some(entry) = self.queues[queue].entries.get_mut(number) {
-                entry.belief = Belief::Maybe;
+                entry.presence = Presence::Uncertain;
                 entry.is_settled = true;
             }
         }
         for number in unsure {
             if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
-                entry.belief = Belief::Maybe;
+                entry.presence = Presence::Uncertain;
             }
         }
-        self.on(key, |channel| {
-            channel.awaited.push_back(Awaited::Purge(queue, ready));
+        self.update_channel(key, |channel| {
+            channel
+                .pending_replies
+                .push_back(PendingReply::Purge(queue, ready));
         });
     }
 
     fn commit(&mut self, key: ChannelKey) {
-        let Some(draft) = self.channels.get_mut(&key).and_then(|c| c.draft.as_mut()) else {
+        let Some(open_transaction) = self
+            .channels
+            .get_mut(&key)
+            .and_then(|c| c.transaction.as_mut())
+        else {
             return;
         };
-        let mut transaction = std::mem::take(draft);
-        transaction.executed = self.executed;
+        let mut transaction = std::mem::take(open_transaction);
+        transaction.command_number = self.command_count;
         for (queue, number) in transaction.settles.clone() {
-            if self.is_owed(queue, number) {
-                transaction.certain.push((queue, number));
+            if self.is_required(queue, number) {
+                transaction.certainly_present.push((queue, number));
             }
             self.settle(queue, number);
         }
@@ -387,7 +413,7 @@ impl Oracle {
             self.reject(queue, number);
         }
         for number in transaction.publishes.clone() {
-            self.enter(number);
+            self.route(number);
             let is_routed = self
                 .message(number)
                 .is_some_and(|message| message.is_routed);
@@ -395,27 +421,29 @@ impl Oracle {
                 if let Some(entry) = queue.entries.get_mut(&number) {
                     // A refusal would refuse all of it.
                     if entry.durable || is_routed {
-                        entry.belief = Belief::Live;
+                        entry.presence = Presence::Present;
                     }
                 }
             }
         }
         // What is settled from now on is written behind the transaction.
-        self.executed += 1;
-        self.transactions_made += 1;
-        let number = self.transactions_made;
+        self.command_count += 1;
+        self.transaction_count += 1;
+        let number = self.transaction_count;
         self.transactions.insert(number, transaction);
-        self.on(key, |channel| {
-            channel.awaited.push_back(Awaited::Commit(number));
+        self.update_channel(key, |channel| {
+            channel
+                .pending_replies
+                .push_back(PendingReply::Commit(number));
         });
     }
 
     /// The node refused the commit: nothing of it happened.
     pub(super) fn commit_refused(&mut self, key: ChannelKey) {
-        let Some(Awaited::Commit(number)) = self
+        let Some(PendingReply::Commit(number)) = self
             .channels
             .get_mut(&key)
-            .and_then(|channel| channel.awaited.pop_back())
+            .and_then(|channel| channel.pending_replies.pop_back())
         else {
             return self.fail(format!("a commit is refused on {key:?} that was not asked"));
         };
@@ -424,25 +452,25 @@ impl Oracle {
         };
         for number in &transaction.publishes {
             for queue in &mut self.queues {
-                queue.bury(*number);
-                queue.unclear.insert(*number);
+                queue.remove(*number);
+                queue.maybe_lost.insert(*number);
             }
         }
         self.settled
-            .retain(|(executed, _, _)| *executed != transaction.executed);
+            .retain(|(executed, _, _)| *executed != transaction.command_number);
         for (queue, number) in &transaction.rejects {
             if let Some(entry) = self.queues[*queue].entries.get_mut(number) {
                 entry.is_settled = false;
-                entry.fails += 1;
+                entry.failures += 1;
             }
         }
         for (queue, number) in &transaction.settles {
-            let is_certain = transaction.certain.contains(&(*queue, *number));
+            let is_present = transaction.certainly_present.contains(&(*queue, *number));
             if let Some(entry) = self.queues[*queue].entries.get_mut(number) {
                 entry.is_settled = false;
-                entry.fails += 1;
-                if is_certain {
-                    entry.belief = Belief::Live;
+                entry.failures += 1;
+                if is_present {
+                    entry.presence = Presence::Present;
                 }
             }
         }
