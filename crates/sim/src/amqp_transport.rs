@@ -1,5 +1,5 @@
-//! A connection that speaks AMQP: a client's codec, the broker's protocol session, and bytes
-//! between them that come in pieces.
+//! An AMQP connection: the client's codec, the broker's protocol session, and the bytes between
+//! them, which arrive in pieces of random size.
 
 use std::sync::Arc;
 
@@ -10,21 +10,21 @@ use menzil_model::{ConnectionId, Name};
 use crate::codec::Codec;
 use crate::prng::Prng;
 
-/// What the broker's side has to do next.
+/// Work that the broker must do after reading from a connection.
 #[derive(Debug)]
 pub(crate) enum Task {
-    /// Execute it.
+    /// Execute a command on the shard.
     Command(Command),
-    /// Give it to the session to send.
+    /// Pass output to the session for sending.
     Send(Outgoing),
 }
 
-/// See the module.
+/// Both ends of an AMQP connection.
 #[derive(Debug)]
 pub(crate) struct AmqpTransport {
     pub(crate) client: Codec,
     session: AmqpSession,
-    /// From the broker, not yet with the client.
+    /// Bytes that the broker has sent and the client has not received yet.
     to_client: Vec<u8>,
     confirms_early: bool,
 }
@@ -49,7 +49,7 @@ impl AmqpTransport {
         }
     }
 
-    /// Some bytes of the client arrive.
+    /// Passes a random number of the client's bytes to the broker's session.
     pub(crate) fn node_receive(&mut self, now: u64, prng: &mut Prng) -> Vec<Task> {
         let count = read_size(self.client.outgoing_bytes(), prng);
         let bytes = self.client.take_outgoing(count);
@@ -98,7 +98,7 @@ impl AmqpTransport {
         self.session.handle(effect);
     }
 
-    /// Sends what may go out. Returns the credit of deliveries in it.
+    /// Sends the output whose records are committed. Returns the credit bytes of its deliveries.
     pub(crate) fn release(&mut self, now: u64, committed: u64) -> u64 {
         self.session.committed(committed);
         let (bytes, credit) = self.session.poll_transmit(now);
@@ -115,20 +115,20 @@ impl AmqpTransport {
         !self.to_client.is_empty() || self.client.has_received()
     }
 
-    /// Some bytes of the broker arrive.
+    /// Passes a random number of the broker's bytes to the client.
     pub(crate) fn transfer_to_client(&mut self, prng: &mut Prng) {
         let count = read_size(self.to_client.len(), prng);
         let bytes: Vec<u8> = self.to_client.drain(..count).collect();
         self.client.receive(&bytes);
     }
 
-    /// The socket has ended. Returns what the core must still hear.
+    /// Handles the closed socket. Returns the command that informs the shard.
     pub(crate) fn disconnected(&mut self) -> Option<Command> {
         self.session.inbound.disconnected()
     }
 }
 
-/// How many of so many bytes come together.
+/// Picks how many of the available `bytes` one socket read returns.
 fn read_size(bytes: usize, prng: &mut Prng) -> usize {
     let most = match prng.below(8) {
         0 => 1,

@@ -1,4 +1,4 @@
-//! Recovers a copy of a disk and takes everything out of it, as a client would.
+//! Starts a node on a copy of a disk and drains every queue, as a client would.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::policy;
 use crate::topology::{FeatureLevel, QUEUES, queue_number, queues, routes};
 use crate::workload::{DYNAMIC_EXCHANGES, DYNAMIC_QUEUES};
 
-/// What a node finds on that disk, which is used up.
+/// Returns the state that a node recovers from `disk`. Draining changes the disk, so pass a copy.
 pub(crate) fn audit(disk: &MemoryDisk, settings: &NodeSettings, now: u64) -> Recovered {
     disk.set_capacity(None);
     let mut settings = settings.clone();
@@ -81,7 +81,7 @@ impl Auditor {
                 self.run_until_idle();
             }
         } else {
-            // Nothing moves by itself, so clients may be as fast as they like.
+            // Without dead-lettering no message moves between queues, so one pass is enough.
             self.drain_all(&mut key);
         }
         self.found.policy = policy::limit_of(&self.node.shard);
@@ -94,7 +94,7 @@ impl Auditor {
         self.found
     }
 
-    /// Lets time go on until all delayed messages have come.
+    /// Advances the clock until all delayed messages have been routed, and drains them.
     fn await_delays(&mut self, key: &mut ChannelKey) {
         let before = self.found.queues.clone();
         for _ in 0..DELAY_SECONDS_MAX {
@@ -116,8 +116,8 @@ impl Auditor {
         }
     }
 
-    /// Takes everything out of all queues. True where there was something: it may have made room
-    /// for dead letters.
+    /// Drains all queues. Returns whether any had a message, because draining may make room for
+    /// dead letters.
     fn drain_all(&mut self, key: &mut ChannelKey) -> bool {
         let mut has_found = false;
         for queue in self.node.shard.queues() {
@@ -135,14 +135,14 @@ impl Auditor {
         has_found
     }
 
-    /// Whether dead letters came in the meantime.
+    /// Whether a queue has received dead letters since it was drained.
     fn has_ready_messages(&self) -> bool {
         let queues = self.node.shard.queues();
         (queues.iter())
             .any(|queue| queue_number(queue.name.as_bytes()).is_some() && queue.ready > 0)
     }
 
-    /// Lets happen what is due now: expired messages move.
+    /// Runs due timers and pending reads until none is left, which dead-letters expired messages.
     fn run_until_idle(&mut self) {
         for _ in 0..ROUNDS_MAX {
             let is_due = |at: u64| at <= self.now;
@@ -159,7 +159,7 @@ impl Auditor {
         self.fail("it never comes to rest".to_owned());
     }
 
-    /// Writes what there is, so that there is room for more.
+    /// Commits pending records and prepares a segment, so that the journal has room for more.
     fn commit(&mut self) {
         let done = self.node.step().map(|_| ());
         if let Err(why) = done.and_then(|()| self.node.journal.prepare().map(|_| ())) {
@@ -167,7 +167,7 @@ impl Auditor {
         }
     }
 
-    /// Reads what was asked for.
+    /// Reads the messages that the shard has requested from the journal.
     fn fetch(&mut self) -> Vec<Command> {
         let mut commands = Vec::new();
         for fetch in std::mem::take(&mut self.node.fetches) {
@@ -200,7 +200,7 @@ impl Auditor {
         key
     }
 
-    /// Executes a command, and the reads that it asks for.
+    /// Executes a command and the journal reads that it causes.
     fn execute(&mut self, command: Command) -> Vec<Output> {
         self.commit();
         let mut outputs = Vec::new();
@@ -264,7 +264,7 @@ impl Auditor {
             else {
                 return messages;
             };
-            // It is taken at once, so the credit comes back.
+            // The auditor consumes the message at once, so its credit is returned.
             self.execute(Command::Drained {
                 connection: key.connection,
                 bytes: credit_bytes(&message),
@@ -277,7 +277,7 @@ impl Auditor {
         }
     }
 
-    /// Every binding of the catalogue must still be there.
+    /// Publishes on each route to check that no binding of the fixed topology is lost.
     fn probe_routes(&mut self, key: ChannelKey) {
         for route in routes(self.level) {
             let before = self.ready();
@@ -330,10 +330,10 @@ impl Auditor {
     }
 }
 
-/// Turns in which everything that is due must be done.
+/// The most timer rounds that the node may need to become idle.
 const ROUNDS_MAX: usize = 10_000;
 
-/// Seconds in which everything that is delayed must have come.
+/// The seconds within which all delayed messages must be routed.
 const DELAY_SECONDS_MAX: usize = 20;
 
 const CONNECTION: ConnectionId = ConnectionId(1);

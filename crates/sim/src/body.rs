@@ -1,12 +1,12 @@
-//! Message bodies that tell who they are: the number first, then bytes that follow from it, so
-//! that a wrong, cut or mixed-up body shows.
+//! Self-checking message bodies: the message number, then bytes derived from it. A swapped,
+//! truncated or corrupt body is therefore detectable.
 
 use bytes::Bytes;
 
-/// A published message, numbered in the order of sending.
+/// Identifies a published message. Numbers are assigned in publish order.
 pub(crate) type MessageNumber = u64;
 
-/// The body of that message, at least eight bytes long.
+/// Builds the body of message `number`, at least eight bytes long.
 pub(crate) fn body(number: MessageNumber, length: usize) -> Vec<u8> {
     let mut bytes = number.to_be_bytes().to_vec();
     bytes.extend((8..length).map(|at| filler(number, at)));
@@ -20,7 +20,7 @@ fn filler(number: MessageNumber, at: usize) -> u8 {
     mixed.to_le_bytes()[1]
 }
 
-/// The number in a body, if everything behind it belongs to that number.
+/// Checks a body, and returns its message number and length.
 pub(crate) fn number(parts: &[Bytes]) -> Result<(MessageNumber, usize), String> {
     let bytes = parts.concat();
     let number = bytes
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_names_itself_and_damage_shows() {
+    fn a_body_encodes_its_number_and_corruption_is_detected() {
         let mut bytes = body(77, 5000);
         assert_eq!(number(&[Bytes::from(bytes.clone())]), Ok((77, 5000)));
         bytes.copy_within(100..200, 4196);

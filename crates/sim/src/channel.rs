@@ -1,4 +1,4 @@
-//! A channel as its client sees it.
+//! The client-side state of a channel.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,7 +7,7 @@ use menzil_core::{ChannelKey, Reply};
 use crate::body::MessageNumber;
 use crate::oracle::Oracle;
 
-/// What a channel is used for.
+/// The kind of traffic that a channel generates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     /// Publishes in confirm mode.
@@ -18,28 +18,28 @@ pub(crate) enum Role {
     Consumer,
     /// Consumes without acknowledgements.
     AutoAckConsumer,
-    /// `basic.get`, and now and then a purge.
+    /// Uses `basic.get`, and occasionally purges a queue.
     Getter,
     /// Publishes and settles in transactions.
     Transactor,
     /// Publishes without confirms.
     UnconfirmedPublisher,
-    /// Declares, binds and deletes.
+    /// Declares, binds and deletes queues and exchanges at random.
     TopologyChanger,
 }
 
-/// How far a channel is.
+/// The lifecycle state of a channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
     /// Not opened.
     Closed,
-    /// `channel.open` is said; everything else may follow at once.
+    /// `channel.open` was sent. Other requests may follow without waiting for the reply.
     Open,
-    /// `channel.close` is said.
+    /// `channel.close` was sent.
     Closing,
 }
 
-/// What a reply answers.
+/// The kind of a request that expects a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestKind {
     Open,
@@ -64,7 +64,7 @@ pub(crate) enum RequestKind {
     QueueUnbind,
 }
 
-/// See the module.
+/// A channel's pending requests, unconfirmed publishes, deliveries and consumers.
 #[derive(Debug)]
 pub(crate) struct Channel {
     pub(crate) number: u16,
@@ -74,15 +74,14 @@ pub(crate) struct Channel {
     pub(crate) pending: VecDeque<RequestKind>,
     pub(crate) sequence: u64,
     pub(crate) unconfirmed: BTreeMap<u64, MessageNumber>,
-    /// Deliveries that are to be settled.
+    /// The tags of unacknowledged deliveries.
     pub(crate) deliveries: Vec<u64>,
-    /// Consumer tags that were asked for and not cancelled, and whether they settle by
-    /// themselves.
+    /// The `no_ack` flag of each consumer that has not been cancelled, by consumer tag.
     pub(crate) consumers: BTreeMap<Vec<u8>, bool>,
     pub(crate) consumer_count: u64,
-    /// A `basic.get` is out and settles by itself.
+    /// The `no_ack` flag of the pending `basic.get`.
     pub(crate) get_no_ack: bool,
-    /// Publishes and settles in the open transaction.
+    /// The number of publishes and settlements in the open transaction.
     pub(crate) transaction_operations: u64,
     pub(crate) is_set_up: bool,
 }
@@ -105,14 +104,14 @@ impl Channel {
         }
     }
 
-    /// Whether a `basic.get` is out.
+    /// Whether a `basic.get` is waiting for its reply.
     pub(crate) fn is_getting(&self) -> bool {
         self.pending.contains(&RequestKind::Get)
     }
 
     pub(crate) fn on_reply(&mut self, reply: &Reply, oracle: &mut Oracle) {
         if *reply == Reply::ChannelClosed {
-            // A get that still waited for its message is dropped with the channel.
+            // Closing the channel drops a `basic.get` that is still waiting for its message.
             self.pending.retain(|pending| *pending != RequestKind::Get);
         }
         if *reply == Reply::RecoverOk {
@@ -133,7 +132,7 @@ impl Channel {
     ) {
         let no_ack = if let Some(tag) = consumer_tag {
             let Some(no_ack) = self.consumers.get(tag) else {
-                // Cancelled, and on its way before the node knew.
+                // The node may have sent the delivery before it received the cancel.
                 if self.pending.contains(&RequestKind::Cancel) {
                     self.deliveries.push(delivery_tag);
                 } else {

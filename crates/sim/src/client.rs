@@ -1,4 +1,4 @@
-//! A client: one connection at a time and some channels on it, each with its own kind of work.
+//! A simulated client. It has one connection at a time, and each of its channels has a role.
 
 use menzil_core::{ChannelKey, Reply};
 use menzil_model::{ChannelId, ConnectionId};
@@ -7,13 +7,13 @@ use crate::channel::{Channel, RequestKind, Role, State};
 use crate::message::{ServerMessage, ServerMethod};
 use crate::oracle::Oracle;
 
-/// See the module.
+/// A client's connection and channels.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) number: u64,
     pub(crate) connection: Option<ConnectionId>,
     pub(crate) channels: Vec<Channel>,
-    /// It said `connection.close`.
+    /// Whether the client has sent `connection.close`.
     pub(crate) is_closing_connection: bool,
     pub(crate) roles: Vec<Role>,
 }
@@ -29,7 +29,7 @@ impl Client {
         }
     }
 
-    /// A new connection.
+    /// Resets the client's state for a new connection.
     pub(crate) fn connect(&mut self, connection: ConnectionId) {
         self.connection = Some(connection);
         self.is_closing_connection = false;
@@ -39,14 +39,14 @@ impl Client {
             .collect();
     }
 
-    /// The connection is gone.
+    /// Discards the connection and its channels.
     pub(crate) fn disconnect(&mut self) {
         self.connection = None;
         self.channels.clear();
         self.is_closing_connection = false;
     }
 
-    /// Takes in what was heard. False where the connection is over.
+    /// Handles a message from the broker. Returns false if the connection has ended.
     pub(crate) fn receive(&mut self, message: ServerMessage, oracle: &mut Oracle) -> bool {
         let Some(connection) = self.connection else {
             return false;
@@ -71,7 +71,7 @@ impl Client {
         match message.method {
             ServerMethod::Reply(Reply::ChannelClosed) => {
                 if oracle.is_refused(key) {
-                    // The two closes crossed, and the broker's was not said any more.
+                    // Both sides closed the channel at once, and the broker's close was never sent.
                     channel
                         .pending
                         .retain(|pending| *pending == RequestKind::Close);
@@ -110,7 +110,7 @@ impl Client {
                 let is_closing = channel.state == State::Closing;
                 *channel = Channel::new(channel.number, channel.role);
                 if is_closing {
-                    // The two closes crossed; the answer to ours is still to come.
+                    // Both sides closed the channel at once; the client's close-ok is still due.
                     channel.state = State::Closing;
                     channel.pending.push_back(RequestKind::Close);
                 }

@@ -33,7 +33,7 @@ pub use scenario::{Bug, Report, Settings};
 
 use crate::Failure;
 
-/// The error is a violation, in words.
+/// The result of a check. The error describes the violation.
 type CheckResult<T = ()> = Result<T, String>;
 
 /// Runs one seed. A panic counts as a failure too.

@@ -1,4 +1,4 @@
-//! Commands, effects and speech in a line of the trace.
+//! Formats commands, effects and protocol messages as trace lines.
 
 use bytes::Bytes;
 use menzil_core::{Command, Effect, Output, Request};

@@ -1,4 +1,4 @@
-//! The journal's disk, with one planted bug: syncs that lie.
+//! The journal's disk, with the planted bugs that skip a sync or ignore its failure.
 
 use std::io::{self, IoSlice};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,7 +8,7 @@ use menzil_journal::{Disk, DiskFile};
 
 use crate::sabotage::Sabotage;
 
-/// A disk in memory, honest or not.
+/// An in-memory disk with an optional planted bug.
 #[derive(Clone, Debug)]
 pub(crate) struct SimDisk {
     memory: MemoryDisk,
@@ -72,7 +72,7 @@ impl Disk for SimDisk {
 pub(crate) struct SimFile {
     file: MemoryFile,
     is_cold: bool,
-    /// It was synced once, which prepares it. All later syncs are commits.
+    /// Whether the file has had its first sync, which prepares it. All later syncs are commits.
     is_prepared: AtomicBool,
     sabotage: Option<Sabotage>,
 }

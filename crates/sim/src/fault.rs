@@ -1,31 +1,31 @@
-//! What goes wrong with the node and its disk.
+//! Injects faults into the node and its disk.
 
 use crate::prng::Prng;
 use crate::world::World;
 
-/// See the module.
+/// A failure of the node or its disk, or a clean stop.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Fault {
-    /// The power goes between two steps.
+    /// The power fails between two steps.
     PowerLoss,
-    /// The power goes after that many changes of the disk, in the middle of a step.
+    /// The power fails during a step, after the given number of disk operations.
     PowerLossAfter(u64),
-    /// The process dies; what it wrote stays in the system's cache.
+    /// The process is killed. Its unsynced writes stay in the page cache.
     Kill,
     /// The operator stops the node.
     CleanStop,
-    /// That sync from now on fails, and all after it.
+    /// Syncs fail, starting with the `n`th from now.
     SyncFails(u64),
-    /// That write from now on fails, and all after it.
+    /// Writes fail, starting with the `n`th from now.
     WriteFails(u64),
     /// The disk is full for some steps.
     DiskFull {
-        /// Bytes that are left.
+        /// The free space in bytes.
         left: u64,
-        /// For how long.
+        /// The duration of the fault.
         steps: u64,
     },
-    /// Somebody else leads: what is not committed is thrown away, without a crash.
+    /// Another node becomes the leader: uncommitted state is discarded without a crash.
     LeadershipLost,
 }
 
@@ -77,7 +77,7 @@ impl World {
         }
     }
 
-    /// The node dies, with the machine or alone, and starts again.
+    /// Kills the node or cuts its power, and restarts it.
     pub(crate) fn crash_and_restart(&mut self, cuts_power: bool) {
         self.crashes += 1;
         self.has_pending_io_fault = false;

@@ -1,21 +1,21 @@
-//! A deterministic simulation of a whole node: clients, connections, shard, journal, disk and
-//! everything that goes wrong with them, from one seed.
+//! A deterministic simulation of a single node, with its clients, connections, shard, journal, disk
+//! and faults. [`cluster`] simulates several nodes.
 //!
 //! ```text
 //! seed ─► prng ─► world: a step is one of
-//!   client acts ─► link ─► node (shard + journal) ─► link ─► client hears
-//!   commit · fetch · timer · checkpoint · cut · crash · full disk · lost leadership
-//!        every one of them told to ──► oracle: what must be there, what must not
+//!   client sends ─► link ─► node (shard + journal) ─► link ─► client receives
+//!   commit · fetch · timer · checkpoint · disconnect · crash · full disk · lost leadership
+//!        each is reported to ──► oracle: which messages must exist, and which must not
 //! ```
 //!
-//! Lacks threads, sockets, real time and any chance that does not come from the seed: one seed
-//! gives one trace. `PLANTED.md` lists the bugs that it is known to find.
+//! The simulation uses no threads, sockets or real time, and all randomness comes from the seed, so
+//! a seed always gives the same trace. `PLANTED.md` lists the bugs that it is known to find.
 
 #![expect(
     clippy::indexing_slicing,
     clippy::expect_used,
     clippy::wildcard_enum_match_arm,
-    reason = "a simulation that stumbles over itself should say so at once"
+    reason = "a bug in the simulation itself should panic at once"
 )]
 
 mod amqp_transport;
@@ -53,7 +53,7 @@ pub use world::{Failure, Report};
 /// Runs one seed. A panic of the node counts as a failure too.
 ///
 /// # Errors
-/// The first thing that must not be.
+/// Returns the first violation that the oracle detects.
 pub fn run(settings: &Settings) -> Result<Report, Failure> {
     world::World::new(settings).run()
 }

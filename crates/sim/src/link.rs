@@ -1,5 +1,5 @@
-//! One connection: what a client says on its way to the node, and back. With or without a
-//! protocol between them.
+//! A simulated connection between a client and the node. It carries either AMQP frames, or commands
+//! and effects directly.
 
 use std::collections::VecDeque;
 
@@ -12,12 +12,12 @@ use crate::message::{ClientMessage, ServerMessage};
 use crate::outbox::Outbox;
 use crate::prng::Prng;
 
-/// See the module.
+/// One client connection and its transport.
 #[derive(Debug)]
 pub(crate) struct Link {
     pub(crate) id: ConnectionId,
     transport: Transport,
-    /// Bytes of deliveries that left since the shard was last told.
+    /// The bytes of deliveries sent since the last `Command::Drained`.
     pub(crate) drained: u64,
 }
 
@@ -27,19 +27,19 @@ enum Transport {
     Amqp(Box<AmqpTransport>),
 }
 
-/// Commands and effects without a protocol.
+/// A transport that passes commands and effects without encoding them.
 #[derive(Debug)]
 struct Direct {
     id: ConnectionId,
     to_node: VecDeque<ClientMessage>,
     outbox: Outbox,
     to_client: VecDeque<ServerMessage>,
-    /// The node knows the connection.
+    /// Whether `Command::ConnectionOpened` was issued.
     is_open: bool,
 }
 
 impl Link {
-    /// A connection without a protocol.
+    /// Creates a connection that passes commands and effects directly.
     pub(crate) fn direct(id: ConnectionId, confirms_early: bool) -> Self {
         let mut outbox = Outbox::default();
         outbox.confirms_early = confirms_early;
@@ -57,7 +57,7 @@ impl Link {
         }
     }
 
-    /// A connection that speaks AMQP.
+    /// Creates a connection that uses AMQP.
     pub(crate) fn amqp(wire: AmqpTransport, id: ConnectionId) -> Self {
         Self {
             id,
@@ -66,7 +66,7 @@ impl Link {
         }
     }
 
-    /// The client says something.
+    /// Queues a message from the client to the node.
     pub(crate) fn client_send(&mut self, message: ClientMessage) {
         match &mut self.transport {
             Transport::Direct(direct) => direct.to_node.push_back(message),
@@ -96,7 +96,7 @@ impl Link {
         !self.has_client_output() && !self.has_node_output() && !waits
     }
 
-    /// Some of what the client said arrives, as one socket read.
+    /// Passes a random amount of the client's output to the node, as one socket read.
     pub(crate) fn node_receive(&mut self, now: u64, prng: &mut Prng) -> Vec<Task> {
         match &mut self.transport {
             Transport::Direct(direct) => direct.node_receive(prng),
@@ -104,7 +104,7 @@ impl Link {
         }
     }
 
-    /// The node has something for the client.
+    /// Queues an effect of the shard for the client.
     pub(crate) fn handle(&mut self, effect: Effect) {
         match &mut self.transport {
             Transport::Direct(direct) => direct.outbox.handle(effect),
@@ -112,14 +112,14 @@ impl Link {
         }
     }
 
-    /// The protocol session has something for the client.
+    /// Queues output of the protocol session for the client.
     pub(crate) fn send(&mut self, outgoing: Outgoing) {
         if let Transport::Amqp(wire) = &mut self.transport {
             wire.send(outgoing);
         }
     }
 
-    /// Sends what may go out.
+    /// Sends the output whose records are committed.
     pub(crate) fn release(&mut self, now: u64, committed: u64) {
         self.drained += match &mut self.transport {
             Transport::Direct(direct) => direct.outbox.release(committed, &mut direct.to_client),
@@ -127,14 +127,14 @@ impl Link {
         };
     }
 
-    /// Some of what the node said arrives.
+    /// Passes a random amount of the node's output to the client.
     pub(crate) fn transfer_to_client(&mut self, prng: &mut Prng) {
         if let Transport::Amqp(wire) = &mut self.transport {
             wire.transfer_to_client(prng);
         }
     }
 
-    /// The client hears something.
+    /// Returns the next message that the client has received.
     pub(crate) fn client_receive(&mut self) -> Option<ServerMessage> {
         match &mut self.transport {
             Transport::Direct(direct) => direct.to_client.pop_front(),
@@ -142,7 +142,7 @@ impl Link {
         }
     }
 
-    /// How the node broke the protocol.
+    /// Returns the node's first protocol violation, if any.
     pub(crate) fn failure(&self) -> Option<&str> {
         match &self.transport {
             Transport::Direct(_) => None,
@@ -150,7 +150,7 @@ impl Link {
         }
     }
 
-    /// The connection breaks. Returns what the node must hear.
+    /// Handles the loss of the connection. Returns the command that informs the shard.
     pub(crate) fn disconnected(&mut self) -> Option<Command> {
         match &mut self.transport {
             Transport::Direct(direct) => direct.is_open.then_some(Command::ConnectionClosed {

@@ -1,4 +1,4 @@
-//! The shard's way into the journal, where facts are lost, split and moved on purpose.
+//! Connects the shard to the journal. Planted bugs drop, split and reorder facts here.
 
 use menzil_core::Log;
 use menzil_journal::Journal;
@@ -9,18 +9,18 @@ use crate::disk::SimDisk;
 use crate::prng::Prng;
 use crate::sabotage::Sabotage;
 
-/// The one shard of a node.
+/// The node's only shard.
 pub(crate) const SHARD: ShardId = ShardId(1);
 
-/// See the module.
+/// The shard's [`Log`] for one batch of commands.
 pub(crate) struct NodeLog<'a> {
     journal: &'a Journal<SimDisk>,
     sabotage: Option<Sabotage>,
-    /// Decides when the writer takes what is pending: between any two appends.
+    /// Decides when the journal commits, which can happen between any two appends.
     prng: &'a mut Prng,
-    /// As in [`crate::node::NodeSettings`].
+    /// See [`crate::node::NodeSettings::room_bytes`].
     room_bytes: Option<u64>,
-    /// It did.
+    /// Whether the journal committed during this batch.
     pub(crate) has_committed: bool,
     /// A fact held back by a planted bug.
     held: Option<Fact>,
@@ -51,15 +51,15 @@ impl<'a> NodeLog<'a> {
         position.index
     }
 
-    /// As the writer's thread might, in the middle of a batch. A failure shows at the next
-    /// commit.
+    /// Occasionally commits in the middle of a batch, as the writer thread might. A failure is
+    /// reported by the next commit.
     fn commit_sometimes(&mut self) {
         if self.prng.one_in(16) {
             self.has_committed |= self.journal.step().is_ok();
         }
     }
 
-    /// Writes the publish that was held back, behind a settle that should have followed it.
+    /// Writes the publish that was held back, after a settlement that should have followed it.
     pub(crate) fn write_held_publish(&mut self, settle: Option<&Fact>) -> u64 {
         let Some(held) = self.held.take() else {
             return self.last();
@@ -96,7 +96,8 @@ impl<'a> NodeLog<'a> {
             (Some(Sabotage::GroupSplit), Fact::Group(facts)) => {
                 let is_publish = |fact: &&Fact| matches!(fact, Fact::Published(_));
                 let (publishes, others): (Vec<_>, Vec<_>) = facts.iter().partition(is_publish);
-                // The names of several messages hang on their places in the group.
+                // A message's origin includes its position in the group, so a group with several
+                // messages cannot be split.
                 (publishes.len() < 2)
                     .then(|| others.into_iter().chain(publishes).cloned().collect())
             }
@@ -202,7 +203,7 @@ impl Drop for NodeLog<'_> {
     }
 }
 
-/// The record of a dead letter as a planted bug writes it; `None` where it is none.
+/// Applies a planted bug to a dead-letter record. Returns `None` for any other record.
 fn sabotage_dead_letter(bug: Sabotage, facts: &[Fact]) -> Option<Vec<Fact>> {
     let [
         Fact::Published(published),
@@ -228,8 +229,8 @@ fn sabotage_dead_letter(bug: Sabotage, facts: &[Fact]) -> Option<Vec<Fact>> {
     Some(vec![Fact::Published(published), settled.clone()])
 }
 
-/// The record of a delayed message that is sent on, as a planted bug writes it; `None` where it
-/// is none.
+/// Applies a planted bug to the record that routes a delayed message. Returns `None` for any other
+/// record.
 fn sabotage_delayed_routing(bug: Sabotage, facts: &[Fact]) -> Option<Vec<Fact>> {
     let [
         Fact::Published(published),
@@ -249,10 +250,10 @@ fn sabotage_delayed_routing(bug: Sabotage, facts: &[Fact]) -> Option<Vec<Fact>> 
     Some(vec![Fact::Published(published), settled.clone()])
 }
 
-/// How much too early a planted bug has delayed messages come, in milliseconds.
+/// The milliseconds by which [`Sabotage::DelayEarly`] shortens a delay.
 const EARLY_MS: u64 = 600;
 
-/// A publish whose body is in its own record.
+/// Whether the fact is a publish that contains its body, without separate chunks.
 fn is_inline(fact: &Fact) -> bool {
     matches!(fact, Fact::Published(published) if published.extent.chunks.count == 0)
 }

@@ -1,29 +1,29 @@
-//! What clients say and hear, whatever the transport between them and the node is.
+//! The messages between clients and the node, independent of the transport.
 
 use bytes::Bytes;
 use menzil_core::{Reply, Request};
 
-/// What a client says on a connection.
+/// A message from a client to the broker.
 #[derive(Clone, Debug)]
 pub(crate) enum ClientMessage {
     /// `channel.open`
     OpenChannel(u16),
     /// `channel.close`
     CloseChannel(u16),
-    /// A method.
+    /// Any other method, with its channel number.
     Request(u16, Request),
     /// `connection.close`
     CloseConnection,
 }
 
-/// What a client hears on a channel; 0 is the connection.
+/// A message from the broker to a client. Channel 0 is the connection.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerMessage {
     pub(crate) channel: u16,
     pub(crate) method: ServerMethod,
 }
 
-/// See [`ServerMessage`].
+/// The method in a [`ServerMessage`].
 #[derive(Clone, Debug)]
 pub(crate) enum ServerMethod {
     /// The answer to a request.
@@ -35,7 +35,7 @@ pub(crate) enum ServerMethod {
         redelivered: bool,
         body: Vec<Bytes>,
     },
-    /// An unroutable message comes back.
+    /// `basic.return` of an unroutable message.
     Returned { body: Vec<Bytes> },
     /// `basic.ack` or `basic.nack` of the broker.
     Confirm {
@@ -43,10 +43,10 @@ pub(crate) enum ServerMethod {
         multiple: bool,
         accepted: bool,
     },
-    /// The broker ended a consumer.
+    /// The broker cancelled a consumer.
     Cancelled,
     /// The broker closed the channel, or with channel 0 the connection.
     Refused { why: String },
-    /// The connection is over, as the client wanted.
+    /// The connection closed at the client's request.
     ConnectionClosed,
 }

@@ -17,16 +17,16 @@ use crate::requeue_at_tail::RequeueAtTail;
 use crate::sabotage::Sabotage;
 use crate::topology::FeatureLevel;
 
-/// How a node is set up.
+/// The configuration of a node.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeSettings {
     pub(crate) shard: ShardSettings,
     pub(crate) journal: Options,
     pub(crate) sabotage: Option<Sabotage>,
     pub(crate) seed: u64,
-    /// How much of the catalogue is there.
+    /// The features that the run uses.
     pub(crate) level: FeatureLevel,
-    /// Room in the journal that a publish must find; `None` where nobody asks.
+    /// The free journal space that a publish requires. `None` disables the check.
     pub(crate) room_bytes: Option<u64>,
 }
 
@@ -37,23 +37,23 @@ pub(crate) struct Fetch {
     pub(crate) wanted: Vec<Wanted>,
 }
 
-/// Hears of each command before it is executed, and of its effects after.
+/// A callback that receives each command before it is executed, and its effects afterwards.
 pub(crate) type Listener<'a> = dyn FnMut(&Shard, Option<&Command>, Vec<Effect>) + 'a;
 
-/// A frozen state that waits until it is committed.
+/// A checkpoint that cannot be installed until its last record is committed.
 #[derive(Debug)]
 struct Frozen {
     freeze: Freeze,
     payload: Vec<u8>,
 }
 
-/// See the module.
+/// A running node: its shard, journal and pending reads.
 pub(crate) struct Node {
     pub(crate) shard: Shard,
     pub(crate) journal: Journal<SimDisk>,
     pub(crate) fetches: Vec<Fetch>,
     frozen: Option<Frozen>,
-    /// Batches that the journal had written by the last checkpoint.
+    /// The number of batches that the journal had written at the last checkpoint.
     checkpoint_at: u64,
     requeue_at_tail: RequeueAtTail,
     prng: Prng,
@@ -61,7 +61,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Starts on that disk: recovers what is there.
+    /// Starts a node, recovering its state from `disk`.
     pub(crate) fn start(
         disk: &MemoryDisk,
         settings: &NodeSettings,
@@ -107,9 +107,9 @@ impl Node {
         self.journal.appended(SHARD)
     }
 
-    /// Carries out one batch of commands, as one socket read brings it, handing effects to
-    /// `effect` as they come. Acknowledgements that follow each other are carried out as one run.
-    /// True where the writer committed in the middle of it.
+    /// Executes the commands from one socket read, and passes their effects to `effect`.
+    /// Consecutive acknowledgements are executed together. Returns whether the journal committed
+    /// during the batch.
     pub(crate) fn batch(
         &mut self,
         now: u64,
@@ -150,13 +150,13 @@ impl Node {
         log.has_committed
     }
 
-    /// The journal was told of more entries gone than it was told of before. Planted bugs may
-    /// make it so, and are to be caught by what comes of it.
+    /// Whether the shard released more references to a record than it held. This is ignored with a
+    /// planted bug, which must be caught by its visible symptoms.
     pub(crate) fn has_excess_releases(&self) -> bool {
         self.settings.sabotage.is_none() && self.journal.counters().released_unknown > 0
     }
 
-    /// Does what is due.
+    /// Runs the shard's due timers.
     pub(crate) fn expire(&mut self, now: u64) -> Vec<Effect> {
         let mut log = NodeLog::new(
             &self.journal,
@@ -170,8 +170,7 @@ impl Node {
         effects
     }
 
-    /// An operator sets the policy, or clears it. Returns the index that this is committed with,
-    /// where there was something to do.
+    /// Sets or clears the policy. Returns the record index of the change, if there was one.
     pub(crate) fn set_policy(&mut self, now: u64, limit: Option<u64>) -> Option<u64> {
         let mut log = NodeLog::new(
             &self.journal,
@@ -192,7 +191,8 @@ impl Node {
         index
     }
 
-    /// Reads one of the messages that were asked for; `number` counts them.
+    /// Reads one message of a fetch. `number` counts the reads, so that planted bugs can affect
+    /// only some.
     pub(crate) fn read(
         &self,
         fetch: &Fetch,
@@ -218,7 +218,7 @@ impl Node {
         Ok(message)
     }
 
-    /// Freezes the state for a checkpoint, unless one waits already.
+    /// Freezes the state for a checkpoint, unless one is already pending.
     pub(crate) fn freeze(&mut self) {
         if self.frozen.is_some() {
             return;
@@ -245,7 +245,7 @@ impl Node {
         self.frozen = Some(Frozen { freeze, payload });
     }
 
-    /// Gives up records that are needed.
+    /// Releases half of the records that are still needed, for a planted bug.
     fn release_half(&self) {
         let mut needed = Vec::new();
         self.shard.needs(&mut |first, count, references| {
@@ -258,14 +258,14 @@ impl Node {
         }
     }
 
-    /// Whether a server would make a checkpoint: on a full disk it makes one each second, in
-    /// which settles that gather fill a few batches.
+    /// Whether the server would write a checkpoint now. On a full disk it writes one each second,
+    /// and a second's settlements fill a few batches.
     pub(crate) fn is_checkpoint_due(&self) -> bool {
         let written = self.journal.counters().batches - self.checkpoint_at;
         self.journal.space() == Space::Full && written >= FULL_BATCHES_MAX
     }
 
-    /// Installs the frozen checkpoint, if it is committed. True where one was installed.
+    /// Installs the pending checkpoint if its records are committed. Returns whether it did.
     pub(crate) fn install(&mut self) -> Result<bool, String> {
         let committed = self.committed();
         let Some(frozen) = self
@@ -284,7 +284,7 @@ impl Node {
         }
     }
 
-    /// One step of evacuation: how many records moved.
+    /// Runs one step of space reclamation. Returns the number of records moved.
     pub(crate) fn evacuate(&self) -> Result<u64, String> {
         let evacuated = self.journal.evacuate_step();
         evacuated
@@ -292,12 +292,12 @@ impl Node {
             .map_err(|error| error.to_string())
     }
 
-    /// One group commit.
+    /// Runs one group commit. Returns whether there was anything to commit.
     pub(crate) fn step(&self) -> Result<bool, StorageError> {
         self.journal.step().map(|commit| commit.is_some())
     }
 
-    /// A clean stop.
+    /// Stops the node cleanly.
     pub(crate) fn stop(mut self) -> Result<(), StorageError> {
         let mut log = NodeLog::new(
             &self.journal,
@@ -311,10 +311,10 @@ impl Node {
     }
 }
 
-/// Of the 15 that the journal's short segment has.
+/// The batches between checkpoints on a full disk. The journal's short segment holds 15.
 const FULL_BATCHES_MAX: u64 = 4;
 
-/// The delivery that a command acknowledges, if it is just one.
+/// Returns the channel and delivery tag if the command acknowledges a single delivery.
 fn single_ack(command: &Command) -> Option<(ChannelKey, DeliveryTag)> {
     let Command::Request { channel, request } = command else {
         return None;
@@ -340,7 +340,7 @@ fn note_fetches(fetches: &mut Vec<Fetch>, effects: &[Effect]) {
     }
 }
 
-/// A message as the journal has it.
+/// Reads a message and its body chunks from the journal.
 pub(crate) fn read_message(
     journal: &Journal<SimDisk>,
     origin: Origin,
@@ -369,7 +369,8 @@ pub(crate) fn read_message(
     Ok(Arc::new(whole.with_notes(message.notes())))
 }
 
-/// What a planted bug makes of a rejected message.
+/// Turns `basic.reject` into `basic.nack`, which does not count towards the delivery limit, for
+/// [`Sabotage::LimitIgnored`].
 fn sabotage_rejection(sabotage: Option<Sabotage>, mut command: Command) -> Command {
     if sabotage == Some(Sabotage::LimitIgnored)
         && let Command::Request {
@@ -382,7 +383,7 @@ fn sabotage_rejection(sabotage: Option<Sabotage>, mut command: Command) -> Comma
     command
 }
 
-/// The message as a planted bug reads it.
+/// Removes a message's headers, for [`Sabotage::GroupForgotten`].
 fn without_headers(message: &Message) -> Message {
     let properties = Properties::parse(message.properties()).unwrap_or_default();
     let mut bytes = Vec::new();
@@ -412,7 +413,7 @@ fn read_record(journal: &Journal<SimDisk>, index: u64) -> Result<Fact, String> {
     Fact::decode(&bytes, Content::Keep).map_err(|error| error.to_string())
 }
 
-/// The message of a record, alone or in a group with what follows from it.
+/// Extracts the publish at position `part` of a record, which may be a group of facts.
 fn published(record: Fact, part: u32) -> Option<Published> {
     match record {
         Fact::Published(published) if part == 0 => Some(published),

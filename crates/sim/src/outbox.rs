@@ -1,5 +1,5 @@
-//! What a node has for one client: held back until the commit it waits for, in the order of
-//! each channel. Stands in for the protocol session where a run has none.
+//! Holds the output for one client until its records are committed, in order within each channel.
+//! Replaces the protocol session in runs that do not use AMQP.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,12 +7,12 @@ use menzil_core::{ConnectionOutput, Effect, Output, Reply, credit_bytes};
 
 use crate::message::{ServerMessage, ServerMethod};
 
-/// See the module.
+/// Pending output, each item with the record index that must commit first.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     channels: BTreeMap<u16, VecDeque<(u64, Output)>>,
     connection: VecDeque<(u64, ConnectionOutput)>,
-    /// Confirms wait for nothing: a planted bug.
+    /// A planted bug: confirms do not wait for their commit.
     pub(crate) confirms_early: bool,
 }
 
@@ -39,7 +39,7 @@ impl Outbox {
         self.channels.values().all(VecDeque::is_empty) && self.connection.is_empty()
     }
 
-    /// Moves what may go out to `out`. Returns the bytes of deliveries in it.
+    /// Moves committed output to `out`. Returns the credit bytes of the deliveries moved.
     pub(crate) fn release(&mut self, committed: u64, out: &mut VecDeque<ServerMessage>) -> u64 {
         let mut drained = 0;
         for (channel, outputs) in &mut self.channels {
@@ -58,7 +58,7 @@ impl Outbox {
                     output,
                     Output::Reply(Reply::ChannelClosed) | Output::Refused { .. }
                 ) {
-                    // Nothing may follow the end of a channel, late confirms neither.
+                    // No output may follow a channel's close, not even pending confirms.
                     kept.clear();
                 }
                 out.push_back(ServerMessage {

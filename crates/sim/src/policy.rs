@@ -1,14 +1,14 @@
-//! A policy that an operator sets and clears while the node runs, and what must be left of it.
+//! A policy that is set and cleared during a run, and the check that its changes survive restarts.
 
 use menzil_core::Shard;
 use menzil_model::fact::{ApplyTo, PolicyDefinition};
 use menzil_model::table::TableBuilder;
 use menzil_model::{Name, Value};
 
-/// Its name.
+/// The name of the policy.
 pub(crate) const POLICY: &str = "limit";
 
-/// The policy that limits the queue of the catalogue that is made for it.
+/// Builds the policy, which limits the length of queue `q0`.
 pub(crate) fn policy(length_max: u64) -> PolicyDefinition {
     let value = Value::I64(i64::try_from(length_max).unwrap_or(i64::MAX));
     PolicyDefinition {
@@ -21,7 +21,7 @@ pub(crate) fn policy(length_max: u64) -> PolicyDefinition {
     }
 }
 
-/// The limit that the policy of a shard sets.
+/// Returns the length limit of the shard's policy, if it is set.
 pub(crate) fn limit_of(shard: &Shard) -> Option<u64> {
     let policy = shard
         .policies()
@@ -30,22 +30,22 @@ pub(crate) fn limit_of(shard: &Shard) -> Option<u64> {
     u64::try_from(value.as_integer()?).ok()
 }
 
-/// What the operator did.
+/// The history of policy changes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PolicyLog {
-    /// The limit that the operator was told of last.
+    /// The last limit that was committed and acknowledged to the operator.
     acknowledged: Option<u64>,
-    /// Later changes, with the index that each is committed with.
+    /// Uncommitted changes, each with its record index.
     pending: Vec<(u64, Option<u64>)>,
 }
 
 impl PolicyLog {
-    /// The node made a change.
+    /// Records a change that the node has executed.
     pub(crate) fn changed(&mut self, index: u64, limit: Option<u64>) {
         self.pending.push((index, limit));
     }
 
-    /// The operator is told of what is committed.
+    /// Marks the changes up to index `committed` as acknowledged.
     pub(crate) fn committed(&mut self, committed: u64) {
         while let Some((index, limit)) = self.pending.first().copied() {
             if index > committed {
@@ -56,8 +56,8 @@ impl PolicyLog {
         }
     }
 
-    /// Compares with what a recovery found: the last that the operator was told, or a later one.
-    /// A life that ends here leaves what was found.
+    /// Checks that the recovered limit is the last acknowledged one or a later one. After a real
+    /// restart, it becomes the current limit.
     pub(crate) fn audit(
         &mut self,
         found: Option<u64>,

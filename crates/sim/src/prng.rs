@@ -1,6 +1,6 @@
-//! The one source of chance: xoshiro256**, seeded through splitmix64.
+//! The simulation's only source of randomness: xoshiro256**, seeded through splitmix64.
 
-/// See the module.
+/// A seeded pseudo-random number generator.
 #[derive(Clone, Debug)]
 pub(crate) struct Prng([u64; 4]);
 
@@ -23,27 +23,27 @@ impl Prng {
         result
     }
 
-    /// A number below `bound`, 0 where that is 0.
+    /// Returns a number below `bound`, or 0 if `bound` is 0.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         if bound == 0 { 0 } else { self.next() % bound }
     }
 
-    /// An index into something of that length.
+    /// Returns a random index below `length`.
     pub(crate) fn index(&mut self, length: usize) -> usize {
         usize::try_from(self.below(length as u64)).unwrap_or(0)
     }
 
-    /// True once in `n` times.
+    /// Returns true with probability `1 / n`.
     pub(crate) fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
 
-    /// One of these.
+    /// Returns a random element of `choices`.
     pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.index(choices.len())]
     }
 
-    /// The index of one of the weights, each as likely as it weighs.
+    /// Returns an index into `weights`, with a probability proportional to its weight.
     pub(crate) fn weighted(&mut self, weights: &[u64]) -> usize {
         let mut left = self.below(weights.iter().sum());
         for (index, weight) in weights.iter().enumerate() {
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_seed_gives_one_sequence_and_bounds_hold() {
+    fn the_same_seed_gives_the_same_sequence_within_bounds() {
         let (mut a, mut b) = (Prng::new(7), Prng::new(7));
         for _ in 0..1000 {
             let number = a.below(10);

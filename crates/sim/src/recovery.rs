@@ -1,4 +1,4 @@
-//! From a disk to a shard: checkpoint and tail are applied as they are read.
+//! Rebuilds a shard from disk by applying the checkpoint and the later records as they are read.
 
 use menzil_core::{Shard, ShardSettings};
 use menzil_journal::{Damage, Replay};
@@ -9,7 +9,7 @@ use menzil_model::{Class, Fact, Position, ShardId};
 use crate::prng::Prng;
 use crate::sabotage::Sabotage;
 
-/// A shard in the making.
+/// A shard that is being recovered.
 pub(crate) struct Recovery {
     pub(crate) shard: Shard,
     pub(crate) quarantined: Vec<Position>,

@@ -1,4 +1,4 @@
-//! A planted bug: what is requeued goes to the end of its queue, as a new message.
+//! A planted bug: a requeued message is published again at the tail of its queue.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use menzil_model::{ChannelId, ConnectionId, Message, Name};
 
 use bytes::Bytes;
 
-/// Remembers what went out, so that it can be published again.
+/// Keeps delivered messages, so that they can be published again.
 #[derive(Debug, Default)]
 pub(crate) struct RequeueAtTail {
     delivered: BTreeMap<(ChannelKey, u64), (Name, Arc<Message>)>,

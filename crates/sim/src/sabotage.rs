@@ -1,70 +1,70 @@
-//! Bugs that are planted on purpose, in the driver, the log and the disk around the real parts:
-//! what the simulation is worth is which of them it finds (`PLANTED.md`).
+//! Bugs injected into the simulated driver, log and disk to show that the simulation detects them
+//! (`PLANTED.md`).
 
 /// A planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Sabotage {
-    /// The `fdatasync` of a commit returns without having done anything.
+    /// The `fdatasync` of a commit is skipped.
     SyncSkipped,
-    /// Confirms go out without waiting for the commit.
+    /// Confirms are sent without waiting for the commit.
     ConfirmEarly,
-    /// A settle is written before the publishes that the same batch wrote ahead of it.
+    /// A settlement is written before a publish that preceded it in the same batch.
     SettleBeforePublish,
-    /// A checkpoint holds what is not committed yet.
+    /// A checkpoint includes uncommitted state.
     CheckpointUncommitted,
-    /// A checkpoint forgets some of the records that the state still needs.
+    /// A checkpoint releases records that the state still needs.
     LiveSegmentRecycled,
-    /// The mark of what may have been delivered is not written.
+    /// The record that marks messages as possibly delivered is not written.
     DeliveringLost,
-    /// What a length limit dropped is not written.
+    /// Drops caused by a length limit are not written.
     OverflowLost,
-    /// A group is written as one record for each of its facts.
+    /// An atomic group of facts is written as one record for each fact.
     GroupSplit,
     /// A message for many queues is written as one record for each queue.
     FanOutSplit,
     /// A requeued message goes to the end of its queue.
     RequeueAtEnd,
-    /// Now and then a settle is not written.
+    /// Some settlements are not written.
     SettleLost,
-    /// Now and then recovery applies a settle or a publish twice, the second time as new.
+    /// Recovery applies some publishes twice, the second time as a new message.
     RecordTwice,
-    /// A fetch is now and then answered with another message.
+    /// Some reads from the journal return a different message.
     FetchSwapped,
-    /// A fetch now and then misses the last part of a large body.
+    /// Some reads from the journal omit the last chunk of a large body.
     ChunkMissing,
     /// Purges are not written.
     PurgeLost,
     /// The expiry time of an entry is not written.
     ExpiryLost,
-    /// After a failed sync the node goes on as if it had worked.
+    /// The node ignores a failed sync.
     FailedSyncIgnored,
-    /// Publishes are taken though the disk has no room for them.
+    /// Publishes are accepted although the disk has no room for them.
     RoomIgnored,
-    /// A dead letter is written without the leaving of its queue.
+    /// A dead letter is written without its removal from the source queue.
     LetterKept,
-    /// A dead letter leaves its queue, and its places are not written.
+    /// A dead letter is removed from its source queue, but its new entries are not written.
     LetterLost,
-    /// What is evacuated is not synced before it counts.
+    /// A cold file is used without being synced.
     ColdUnsynced,
     /// A delayed message is written as due before its time.
     DelayEarly,
-    /// A delayed message is sent on, and that it left its exchange is not written.
+    /// A delayed message is routed, but its removal from the exchange is not written.
     DelayKept,
-    /// A delayed message leaves its exchange, and its places are not written.
+    /// A delayed message is removed from its exchange, but its queue entries are not written.
     DelayLost,
-    /// A rejected message is given back without being counted.
+    /// A rejected message is requeued without counting towards the delivery limit.
     LimitIgnored,
-    /// A message that is read from the journal has no headers, and so no group.
+    /// A message read from the journal loses its headers, and therefore its message group.
     GroupForgotten,
-    /// The keys of what a queue deduplicates are not written.
+    /// Deduplication keys are not written.
     KeyLost,
-    /// That a policy was set is not written.
+    /// Setting a policy is not written.
     PolicyLost,
 }
 
 impl Sabotage {
-    /// All of them.
+    /// All planted bugs.
     pub const ALL: [Self; 28] = [
         Self::SyncSkipped,
         Self::ConfirmEarly,
@@ -96,17 +96,17 @@ impl Sabotage {
         Self::PolicyLost,
     ];
 
-    /// Whether it is one of how dead letters are written.
+    /// Whether the bug alters dead-letter records.
     pub(crate) fn affects_dead_letters(self) -> bool {
         matches!(self, Self::LetterKept | Self::LetterLost)
     }
 
-    /// Whether it is one of how delayed messages are sent on.
+    /// Whether the bug alters the records that route delayed messages.
     pub(crate) fn affects_delays(self) -> bool {
         matches!(self, Self::DelayKept | Self::DelayLost)
     }
 
-    /// The bug of that name, as `Debug` writes it.
+    /// Looks up a bug by its variant name, ignoring case.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL
             .into_iter()

@@ -1,4 +1,4 @@
-//! What a run is like: everything follows from the seed, and the bug that is planted.
+//! The settings of a run, and the parameters derived from its seed.
 
 use menzil_core::ShardSettings;
 use menzil_core::testing::MemoryScratch;
@@ -8,27 +8,27 @@ use crate::node::NodeSettings;
 use crate::prng::Prng;
 use crate::sabotage::Sabotage;
 
-/// How to run.
+/// The settings of a run.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Where all chance comes from.
+    /// The seed for all random choices.
     pub seed: u64,
-    /// How many steps.
+    /// The number of steps to run.
     pub steps: u64,
-    /// A bug that is planted.
+    /// The planted bug, if any.
     pub sabotage: Option<Sabotage>,
-    /// What takes part: 1, queues and routes with dead letters and priorities; 2, delays,
-    /// delivery limits, groups, deduplication and policies too.
+    /// The feature level. Level 1 adds dead-lettering and priorities. Level 2 also adds delays,
+    /// delivery limits, message groups, deduplication and policies.
     pub later: usize,
     /// Lines of the trace to keep for a failure; 0 keeps none.
     pub trace_lines: usize,
 }
 
 impl Settings {
-    /// The highest level.
+    /// The highest feature level.
     pub const LATER_MAX: usize = 2;
 
-    /// A run of that seed and length.
+    /// Creates the settings for a run at feature level 0, without a planted bug.
     pub fn new(seed: u64, steps: u64) -> Self {
         Self {
             seed,
@@ -54,14 +54,14 @@ impl Settings {
         )
     }
 
-    /// The same on that level, from 0 to [`Self::LATER_MAX`].
+    /// Sets the feature level, from 0 to [`Self::LATER_MAX`].
     #[must_use]
     pub fn later(mut self, level: usize) -> Self {
         self.later = level.min(Self::LATER_MAX);
         self
     }
 
-    /// The same with a bug planted.
+    /// Plants a bug.
     #[must_use]
     pub fn with(mut self, sabotage: Sabotage) -> Self {
         self.sabotage = Some(sabotage);
@@ -69,33 +69,33 @@ impl Settings {
     }
 }
 
-/// What the seed makes of a run.
+/// The parameters of a run that are derived from its seed.
 #[derive(Clone, Debug)]
 pub(crate) struct Scenario {
     pub(crate) node: NodeSettings,
     pub(crate) chunk_bytes: usize,
-    /// Clients speak AMQP to protocol sessions, instead of commands to the shard.
+    /// Whether clients use AMQP sessions instead of sending commands directly to the shard.
     pub(crate) uses_amqp: bool,
     pub(crate) large_bytes: usize,
     pub(crate) window: u64,
     pub(crate) transient_one_in: u64,
     pub(crate) purge_one_in: u64,
-    /// How much goes to queues of the later features.
+    /// The percentage of traffic that goes to the queues of feature levels 1 and 2.
     pub(crate) feature_percent: u64,
     pub(crate) close_channel_one_in: u64,
     pub(crate) clients: u64,
-    /// How likely a fault is in a step: once in so many.
+    /// A fault occurs in one of this many steps, on average.
     pub(crate) fault_one_in: u64,
     /// The disk is full most of the time.
     pub(crate) is_short_of_space: bool,
     pub(crate) disconnect_one_in: u64,
-    /// How often an operator changes a policy.
+    /// The policy changes in one of this many steps, on average.
     pub(crate) policy_one_in: u64,
     pub(crate) audit_one_in: u64,
     pub(crate) check_one_in: u64,
-    /// How often the journal commits, by weight.
+    /// The relative probability that a step is a journal commit.
     pub(crate) commit_weight: u64,
-    /// How fast clients act, by weight.
+    /// The relative probability that a step is a client action.
     pub(crate) act_weight: u64,
 }
 
@@ -128,7 +128,7 @@ impl Scenario {
             evacuate_bytes: 8 << 10,
             ..Options::default()
         };
-        // The largest message, in chunks, and what goes with it.
+        // Enough for the chunks of the largest message and their overhead.
         let room_bytes = Some(12_000);
         Self {
             node: NodeSettings {

@@ -1,11 +1,12 @@
-//! The queues and routes that every run has and that nobody deletes: what the oracle knows by
-//! heart. What is declared and deleted at random is `chaos`.
+//! The fixed topology: the queues, exchanges and bindings that every run declares and never
+//! deletes. The oracle tracks each message in these queues. Randomly declared and deleted resources
+//! are modelled in `oracle::dynamic_topology`.
 
 use menzil_core::{ExchangeDeclare, QueueBind, QueueDeclare, Request};
 use menzil_model::table::TableBuilder;
 use menzil_model::{Name, Table, Value};
 
-/// A queue that every run has.
+/// The settings of a queue in the fixed topology.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QueueSpec {
     pub(crate) name: &'static str,
@@ -13,28 +14,28 @@ pub(crate) struct QueueSpec {
     pub(crate) ttl_ms: Option<u64>,
     pub(crate) length_max: Option<u64>,
     pub(crate) bytes_max: Option<u64>,
-    /// `reject-publish` instead of `drop-head`.
+    /// Whether `x-overflow` is `reject-publish` instead of `drop-head`.
     pub(crate) rejects: bool,
-    /// Where its dead letters go: nobody publishes there, and they come from here alone.
+    /// The queues that receive this queue's dead letters. They receive no other messages.
     pub(crate) dead_letter_queues: &'static [QueueNumber],
-    /// A letter that a target refuses stays.
+    /// Whether a dead letter stays in this queue while a target queue refuses it.
     pub(crate) at_least_once: bool,
     pub(crate) priority_max: u8,
-    /// Delayed messages come there, in the order in which they are due.
+    /// Whether the queue receives delayed messages, which arrive in order of due time.
     pub(crate) receives_delayed: bool,
     /// `x-delivery-limit`.
     pub(crate) delivery_limit: Option<u64>,
-    /// By the header [`GROUP_HEADER`].
+    /// Whether the queue has message groups, keyed by the header [`GROUP_HEADER`].
     pub(crate) is_grouped: bool,
-    /// By `message_id`.
+    /// Whether the queue deduplicates by `message_id`.
     pub(crate) deduplicates: bool,
-    /// The lowest length limit that a policy sets on it now and then.
+    /// The lowest length limit that the changing policy sets on the queue.
     pub(crate) policy_max: Option<u64>,
 }
 
 impl QueueSpec {
-    /// Whether messages of one channel stand there as they were published. Delayed ones stand as
-    /// they are due, and what was lost and published again stands where it came then.
+    /// Whether messages from one channel keep their publish order. Delayed messages are ordered by
+    /// due time, and a lost message that is resent takes the position of the resend.
     pub(crate) fn is_ordered(&self) -> bool {
         !self.receives_delayed && !self.deduplicates
     }
@@ -237,31 +238,31 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
     },
 ];
 
-/// The queue that deduplicates.
+/// The name of the deduplicating queue.
 pub(crate) const DEDUPLICATED: &str = "u0";
 
-/// Messages with the same value of it are in one group.
+/// The header whose value selects the message group.
 pub(crate) const GROUP_HEADER: &str = "group";
 
-/// Exchanges that delay.
+/// The names of the delayed-message exchanges.
 pub(crate) const DELAYED_EXCHANGES: [&str; 2] = ["late", "slow"];
 
-/// Queues from here on are of the later features.
+/// The number of queues at feature level 0.
 pub(crate) const PLAIN_QUEUES: usize = 9;
 
-/// How many queues, routes, exchanges and bindings there are on each level.
+/// The number of queues, routes, exchanges and bindings at each feature level.
 const QUEUE_COUNTS: [usize; 3] = [PLAIN_QUEUES, 22, QUEUES.len()];
 const ROUTE_COUNTS: [usize; 3] = [PLAIN_ROUTES, 31, ROUTES.len()];
 const EXCHANGE_COUNTS: [usize; 3] = [5, 7, EXCHANGES.len()];
 const BINDING_COUNTS: [usize; 3] = [23, 34, BINDINGS.len()];
 
-/// Where a publish may go and which queues it reaches.
+/// An exchange and routing key, with the queues that they route to.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Route {
     pub(crate) exchange: &'static str,
     pub(crate) key: &'static str,
     pub(crate) queues: &'static [QueueNumber],
-    /// One refusal and no queue has it.
+    /// Whether routing is atomic: if one queue refuses the message, no queue gets it.
     pub(crate) atomic: bool,
 }
 
@@ -274,7 +275,7 @@ const fn route(exchange: &'static str, key: &'static str, queues: &'static [usiz
     }
 }
 
-/// Routes to the first queues.
+/// The number of routes at feature level 0.
 pub(crate) const PLAIN_ROUTES: usize = 20;
 
 pub(crate) static ROUTES: [Route; 45] = [
@@ -340,7 +341,7 @@ const EXCHANGES: [(&str, &str); 9] = [
     (DELAYED_EXCHANGES[1], "fanout"),
 ];
 
-/// The dead-letter exchange; its keys are the names of the queues that letters come from.
+/// The dead-letter exchange. Its binding keys are the names of the source queues.
 const DEAD_LETTER_EXCHANGE: &str = "dead";
 
 const BINDINGS: [(&str, &str, QueueNumber); 47] = [
@@ -393,27 +394,27 @@ const BINDINGS: [(&str, &str, QueueNumber); 47] = [
     ("mix", "w", 29),
 ];
 
-/// How much of the catalogue takes part, from 0 to 2.
+/// Selects the features and the part of the topology that a run uses, from 0 to 2.
 pub(crate) type FeatureLevel = usize;
 
-/// The queues of a run.
+/// Returns the queues used at `level`.
 pub(crate) fn queues(level: FeatureLevel) -> &'static [QueueSpec] {
     &QUEUES[..QUEUE_COUNTS[level]]
 }
 
-/// The routes of a run.
+/// Returns the routes used at `level`.
 pub(crate) fn routes(level: FeatureLevel) -> &'static [Route] {
     &ROUTES[..ROUTE_COUNTS[level]]
 }
 
-/// The queue of that name.
+/// Looks up a queue by name.
 pub(crate) fn queue_number(name: &[u8]) -> Option<QueueNumber> {
     QUEUES
         .iter()
         .position(|queue| queue.name.as_bytes() == name)
 }
 
-/// Everything that sets the catalogue up; it may be asked again at any time.
+/// Returns the requests that declare the topology. They can be repeated at any time.
 pub(crate) fn declarations(level: FeatureLevel) -> Vec<Request> {
     let mut all = Vec::new();
     for (name, kind) in EXCHANGES.into_iter().take(EXCHANGE_COUNTS[level]) {
@@ -472,7 +473,7 @@ fn bind(exchange: &'static str, key: &'static str, queue: QueueNumber) -> Reques
     })
 }
 
-/// The queue whose dead letters come there.
+/// Returns the queue that dead-letters into `target`.
 pub(crate) fn source_of(target: QueueNumber) -> Option<QueueNumber> {
     QUEUES
         .iter()

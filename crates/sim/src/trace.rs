@@ -1,10 +1,10 @@
-//! What happened, as one number: two runs of one seed must end with the same. The last lines
-//! are kept for whoever has to understand a failure.
+//! Hashes the events of a run: two runs of one seed must produce the same hash. The last lines are
+//! kept to help diagnose a failure.
 
 use std::collections::VecDeque;
 use std::fmt::{self, Write};
 
-/// See the module.
+/// The hash of all events so far, and the most recent lines.
 #[derive(Debug)]
 pub(crate) struct Trace {
     hash: u64,
@@ -23,7 +23,7 @@ impl Trace {
         }
     }
 
-    /// Notes something that happened.
+    /// Records an event.
     pub(crate) fn note(&mut self, what: fmt::Arguments<'_>) {
         self.line.clear();
         // Writing to a string does not fail.

@@ -1,4 +1,4 @@
-//! What clients do next, by chance and by the role of the channel.
+//! Generates random client requests according to each channel's role.
 
 use bytes::Bytes;
 use menzil_core::{Consume, ExchangeDeclare, Publish, QueueBind, QueueDeclare, Rejection, Request};
@@ -16,7 +16,7 @@ use crate::topology::{
     declarations, queues, routes,
 };
 
-/// What a channel says next: nothing, or some of it.
+/// Generates one client's next requests, and collects them in `outgoing`.
 pub(crate) struct Workload<'a> {
     pub(crate) prng: &'a mut Prng,
     pub(crate) oracle: &'a mut Oracle,
@@ -108,7 +108,7 @@ impl Workload<'_> {
         }
     }
 
-    /// Declares what every run has; on a channel of the first client, before all else.
+    /// Declares the fixed topology. The first client does this before any other request.
     pub(crate) fn declare_topology(&mut self, channel: &mut Channel) {
         for request in declarations(self.scenario.node.level) {
             let pending = match request {
@@ -173,7 +173,7 @@ impl Workload<'_> {
         self.send(channel, route, number, &sent, mandatory);
     }
 
-    /// The level of the features that what comes next is of.
+    /// Picks the feature level of the next request.
     fn level(&mut self) -> FeatureLevel {
         let highest = self.scenario.node.level;
         let uses_features = highest > 0 && self.prng.below(100) < self.scenario.feature_percent;
@@ -185,14 +185,14 @@ impl Workload<'_> {
         }
     }
 
-    /// One to the first queues, or to those of the later features.
+    /// Picks a feature level, then one of the routes that it adds.
     fn route(&mut self) -> Route {
         let level = self.level();
         let below = level.checked_sub(1).map_or(0, |below| routes(below).len());
         self.prng.pick(&routes(level)[below..])
     }
 
-    /// One of the first queues, or of those of the later features.
+    /// Picks a feature level, then one of the queues that it adds.
     fn queue(&mut self) -> QueueNumber {
         let level = self.level();
         let below = level.checked_sub(1).map_or(0, |below| queues(below).len());
@@ -224,7 +224,7 @@ impl Workload<'_> {
         self.send(channel, route, number, &sent, mandatory);
     }
 
-    /// Publishes something again that was published before: in doubt, or by mistake.
+    /// Resends an earlier message, as a publisher does after a lost confirm or by mistake.
     fn resend(&mut self, channel: &mut Channel, route: Route) {
         let Some((number, length)) = self.oracle.resendable(self.prng) else {
             return;
@@ -284,7 +284,7 @@ impl Workload<'_> {
         self.send_async(channel, Request::Publish(publish));
     }
 
-    /// Consumes from every queue there is.
+    /// Starts a consumer on every queue of the fixed topology.
     pub(crate) fn consume_all(&mut self, channel: &mut Channel) {
         for queue in 0..queues(self.scenario.node.level).len() {
             self.consume_from(channel, queue);
@@ -346,18 +346,18 @@ impl Workload<'_> {
         self.settle(channel);
     }
 
-    /// Settles one delivery, or all up to it.
+    /// Settles a random delivery, sometimes with `multiple`.
     fn settle(&mut self, channel: &mut Channel) {
         if channel.deliveries.is_empty() {
             return;
         }
-        // What was delivered while a recover was out is no longer this channel's to settle.
+        // A pending `basic.recover` may requeue these deliveries, which invalidates their tags.
         if channel.pending.contains(&RequestKind::Recover) {
             return;
         }
         let at = self.prng.index(channel.deliveries.len());
         let tag = channel.deliveries[at];
-        // Behind a get that waits for the journal nobody can say when a message goes back.
+        // Do not requeue behind a pending `basic.get`: the oracle cannot know when it takes effect.
         let is_getting = channel.is_getting();
         let multiple = self.prng.one_in(5);
         if multiple {
@@ -389,7 +389,7 @@ impl Workload<'_> {
         self.send_async(channel, request);
     }
 
-    /// Only what is rejected counts as failed.
+    /// Picks `basic.reject` or `basic.nack`. Only `basic.reject` counts as a failed delivery.
     fn rejection(&mut self, multiple: bool) -> Rejection {
         if self.scenario.node.level > 1 && !multiple && self.prng.one_in(2) {
             Rejection::Reject
@@ -443,7 +443,8 @@ impl Workload<'_> {
                 self.call(channel, RequestKind::TxCommit, Request::TxCommit);
             }
             9 if self.prng.one_in(8) => {
-                // Rolled-back settles are outstanding again; closing the channel gives all back.
+                // Rolled-back settlements leave their deliveries unacknowledged; closing the
+                // channel requeues them.
                 channel.state = State::Closing;
                 channel.pending.push_back(RequestKind::TxRollback);
                 channel.pending.push_back(RequestKind::Close);
@@ -547,12 +548,12 @@ impl Workload<'_> {
     }
 }
 
-/// Whether publishes of the channel are answered.
+/// Whether the channel is in confirm mode.
 fn is_confirmed(channel: &Channel) -> bool {
     matches!(channel.role, Role::Publisher | Role::Worker)
 }
 
-/// Property flags and list.
+/// Encodes the property flags and property list of a message.
 fn properties(number: MessageNumber, sent: &SentMessage) -> Bytes {
     let mut headers = TableBuilder::new();
     if let Some(delay) = sent.delay_ms {
@@ -562,7 +563,7 @@ fn properties(number: MessageNumber, sent: &SentMessage) -> Bytes {
         headers = headers.field(GROUP_HEADER, Value::I64(key.into()));
     }
     let headers = headers.build();
-    // Numbers the publish, where the body numbers what it publishes again.
+    // A resend's body has the original's number, so `correlation_id` carries its own.
     let again = sent.resends.map(|_| number.to_string());
     let deduplicates = (sent.targets.iter()).any(|queue| QUEUES[*queue].deduplicates);
     let own = deduplicates.then_some(number);
@@ -583,11 +584,11 @@ fn properties(number: MessageNumber, sent: &SentMessage) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// The expiration of those messages that have one.
+/// The per-message TTL, for messages that have one.
 const EXPIRATION_MS: u64 = 300;
-/// How long messages are delayed that are.
+/// The possible delays of a delayed message.
 const DELAYS_MS: [u64; 5] = [1, 30, 200, 700, 1500];
-/// Queues that come and go.
+/// The queues that are declared and deleted at random.
 pub(crate) const DYNAMIC_QUEUES: [&str; 4] = ["c0", "c1", "c2", "c3"];
-/// Exchanges that come and go.
+/// The exchanges that are declared and deleted at random.
 pub(crate) const DYNAMIC_EXCHANGES: [&str; 2] = ["x0", "x1"];

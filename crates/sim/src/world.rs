@@ -1,4 +1,4 @@
-//! Everything together: clients, connections, a node, its disk, a clock, and what goes wrong.
+//! The main loop of the single-node simulation: clients, connections, node, disk, clock and faults.
 
 use std::collections::BTreeMap;
 
@@ -23,33 +23,33 @@ use crate::scenario::{Scenario, Settings};
 use crate::trace::Trace;
 use crate::workload::Workload;
 
-/// What a run came to.
+/// The results of a successful run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// One number for everything that happened.
+    /// The hash of the trace.
     pub trace: u64,
     /// Commands that the node executed.
     pub commands: u64,
     /// Power failures, kills, failed disks, lost leaderships.
     pub crashes: u64,
-    /// Checkpoints that became current.
+    /// Checkpoints installed.
     pub checkpoints: u64,
-    /// Records that were evacuated.
+    /// Records moved by space reclamation.
     pub evacuated: u64,
     /// Messages read back from the journal.
     pub fetches: u64,
-    /// What clients and audits counted.
+    /// The counters of clients and audits.
     pub tally: Tally,
 }
 
-/// Something that must not be has happened.
+/// A violated guarantee, or a panic.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// The seed that shows it.
+    /// The seed of the failed run.
     pub seed: u64,
-    /// The step at which it showed.
+    /// The step at which the failure was detected.
     pub step: u64,
-    /// What.
+    /// The description of the failure.
     pub what: String,
     /// The last lines of the trace.
     pub tail: String,
@@ -83,7 +83,7 @@ pub(crate) struct World {
     pub(crate) checkpoints: u64,
     pub(crate) evacuated: u64,
     fetches: u64,
-    /// A write or sync is going to fail.
+    /// Whether a write or sync is scheduled to fail.
     pub(crate) has_pending_io_fault: bool,
     /// The step at which a full disk has room again.
     pub(crate) full_until: Option<u64>,
@@ -123,7 +123,7 @@ impl World {
         }
     }
 
-    /// Runs to the end, or to the first thing that must not be.
+    /// Runs until the last step or the first violation.
     pub(crate) fn run(mut self) -> Result<Report, Failure> {
         let run = std::panic::AssertUnwindSafe(|| self.run_steps());
         if let Err(panic) = std::panic::catch_unwind(run) {
@@ -165,7 +165,7 @@ impl World {
         }
     }
 
-    /// Starts a node on the disk as it is.
+    /// Starts a node from the current contents of the disk.
     pub(crate) fn start(&mut self) {
         match Node::start(&self.disk, &self.scenario.node, self.now) {
             Ok(node) => self.node = Some(node),
@@ -173,7 +173,7 @@ impl World {
         }
     }
 
-    /// The first client declares what every run has, and nobody else does anything before.
+    /// Has the first client declare the fixed topology before any other client acts.
     fn set_up(&mut self) {
         self.connect(0);
         self.declare_topology();
@@ -294,7 +294,7 @@ impl World {
         }
     }
 
-    /// A client does something.
+    /// Lets a random client connect, disconnect or send requests.
     fn act(&mut self) {
         let at = self.prng.index(self.clients.len());
         if self.clients[at].connection.is_none() {
@@ -335,7 +335,7 @@ impl World {
         (!links.is_empty()).then(|| links[self.prng.index(links.len())])
     }
 
-    /// Something that a client said arrives.
+    /// Has the node read from a random connection and execute the resulting commands.
     fn node_receive(&mut self) {
         let Some(id) = self.any_link(Link::has_client_output) else {
             return;
@@ -359,7 +359,7 @@ impl World {
         self.execute(commands);
     }
 
-    /// A batch of commands, and who is to hear of it.
+    /// Executes a batch of commands, and dispatches its effects to the oracle and the connections.
     fn execute(&mut self, commands: Vec<Command>) {
         let Some(node) = &mut self.node else { return };
         self.commands += commands.len() as u64;
@@ -399,7 +399,7 @@ impl World {
         self.expire();
     }
 
-    /// Sends what may go out.
+    /// Sends the output whose records are committed, on all connections.
     fn release(&mut self) {
         let Some(node) = &self.node else { return };
         let committed = node.committed();
@@ -409,7 +409,7 @@ impl World {
         }
     }
 
-    /// A client hears something.
+    /// Lets a random client handle some messages from the node.
     fn client_receive(&mut self) {
         let Some(id) = self.any_link(Link::has_node_output) else {
             return;
@@ -444,7 +444,7 @@ impl World {
         }
     }
 
-    /// One group commit.
+    /// Runs one group commit.
     fn commit(&mut self) {
         let Some(node) = &mut self.node else { return };
         let before = node.committed();
@@ -462,7 +462,7 @@ impl World {
         }
     }
 
-    /// A checkpoint where the disk is full and one is due.
+    /// Writes a checkpoint if the disk is full and one is due.
     fn checkpoint_if_full(&mut self) {
         let Some(node) = &mut self.node else { return };
         if !node.is_checkpoint_due() {
@@ -478,7 +478,8 @@ impl World {
         }
     }
 
-    /// The node must stop: nothing more is acknowledged. What was released before stands.
+    /// Stops and restarts the node after a storage error. Nothing more is acknowledged, but earlier
+    /// acknowledgements must remain valid.
     pub(crate) fn storage_failed(&mut self, error: &StorageError) {
         self.trace
             .note(format_args!("{} the journal fails: {error}", self.step));
@@ -489,7 +490,7 @@ impl World {
         self.crash_and_restart(is_power_off);
     }
 
-    /// Something that was asked for has been read.
+    /// Completes a random pending read from the journal.
     fn fetch(&mut self) {
         let Some(node) = &mut self.node else { return };
         if node.fetches.is_empty() {
@@ -507,7 +508,8 @@ impl World {
         }
         let queue = fetch.queue;
         self.execute(vec![Command::Fetched { queue, messages }]);
-        // A record that nobody needs any more may be gone by now; one that is needed may not.
+        // A read may fail only if the record is no longer needed. Otherwise the shard counts it as
+        // damaged.
         let damaged = self
             .node
             .as_ref()
@@ -518,7 +520,7 @@ impl World {
         }
     }
 
-    /// Time goes on.
+    /// Advances the clock and runs due timers.
     fn tick(&mut self) {
         self.now += match self.prng.below(20) {
             0 => 500,
@@ -550,7 +552,7 @@ impl World {
         }
     }
 
-    /// Evacuates what is worth it. What that sets free goes with the next checkpoint.
+    /// Reclaims space until no file qualifies. The next checkpoint frees the emptied files.
     fn evacuate(&mut self) {
         while let Some(node) = &self.node {
             match node.evacuate() {
@@ -586,7 +588,7 @@ impl World {
         }
     }
 
-    /// The shard hears of the room that deliveries left.
+    /// Returns the credit of sent deliveries to the shard.
     fn drain(&mut self) {
         let drained: Vec<Command> = self
             .links
@@ -602,7 +604,7 @@ impl World {
         }
     }
 
-    /// A connection breaks; both sides see it at once.
+    /// Breaks a random connection. Both sides notice at once.
     fn disconnect_random(&mut self) {
         let Some(id) = self.any_link(|_| true) else {
             return;
@@ -632,7 +634,7 @@ impl World {
         }
     }
 
-    /// The node is gone, and all connections with it.
+    /// Discards all connections after the node has stopped.
     pub(crate) fn drop_connections(&mut self) {
         self.links.clear();
         for client in &mut self.clients {
@@ -640,7 +642,8 @@ impl World {
         }
     }
 
-    /// What if the power went now? The run goes on as if nothing had been.
+    /// Simulates a power cut on a copy of the disk and audits the copy. The run itself is
+    /// unaffected.
     fn audit_crashed_copy(&mut self) {
         let copy = self.disk.fork();
         let prng = &mut self.prng;
@@ -650,7 +653,7 @@ impl World {
         self.oracle.audit(&recovered, false);
     }
 
-    /// The power comes back: recovers, and compares.
+    /// Restarts the node, and compares the recovered state with the model.
     pub(crate) fn restart(&mut self, is_clean: bool) {
         self.oracle.restarted(is_clean);
         self.start();
@@ -659,7 +662,7 @@ impl World {
         self.tick();
     }
 
-    /// Lets everything that is under way come to its end.
+    /// Runs the node and the connections until no work is pending.
     fn run_until_idle(&mut self) {
         for _ in 0..1_000_000 {
             if self.oracle.failure().is_some() || self.is_idle() {
@@ -686,7 +689,8 @@ impl World {
                 .all(|link| link.is_idle() && link.drained == 0)
     }
 
-    /// The end of a run: faults cease, everything is answered, all queues are emptied.
+    /// Ends the run: stops the faults, checks that all requests are answered, and drains the
+    /// queues.
     fn finish(&mut self) {
         self.disk.set_capacity(None);
         self.full_until = None;
@@ -719,7 +723,7 @@ impl World {
         }
     }
 
-    /// Exactly one verdict for each publish, one answer for each question.
+    /// Checks that every publish has received its confirm, and every request its reply.
     fn check_answers(&mut self) {
         if self.oracle.failure().is_some() {
             return;
@@ -747,8 +751,8 @@ impl World {
             }
         });
         self.run_until_idle();
-        // Dead letters that a queue or the disk refused are tried again each second; delayed
-        // messages come.
+        // Advance the clock: dead letters refused by a queue or a full disk are retried each
+        // second, and delayed messages become due.
         for _ in 0..RETRIES_MAX {
             if !self.has_pending_messages() || self.oracle.failure().is_some() {
                 return;
@@ -769,7 +773,7 @@ impl World {
     }
 }
 
-/// Seconds in which everything that waits must have gone.
+/// The seconds within which all pending dead letters and delayed messages must be routed.
 const RETRIES_MAX: usize = 100;
 
 fn client(number: u64, prng: &mut Prng) -> Client {

@@ -50,7 +50,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs at least so many seeds, and more until they have done so many operations or one has failed.
+/// Runs `--seeds` seeds, then continues until `--operations` is reached or a seed has failed.
 fn run_cluster(mut words: impl Iterator<Item = String>) -> Result<ExitCode, String> {
     let (mut settings, mut seeds, mut operations) = (cluster::Settings::new(1, 3000), 1, 0);
     while let Some(option) = words.next() {

@@ -17,7 +17,7 @@ const UNCONFIRMED_MAX: usize = 128;
 
 pub(super) struct Publisher {
     mode: Mode,
-    /// By their sequence numbers on the channel.
+    /// Unconfirmed messages by publish sequence number.
     unconfirmed: BTreeMap<u64, MessageNumber>,
     sequence: u64,
 }
@@ -26,7 +26,7 @@ pub(super) struct Publisher {
 enum Mode {
     Confirms,
     Transactions,
-    /// With confirms, to the queue whose binding changes.
+    /// Publishes mandatory messages with confirms, to the queue whose binding changes.
     Mandatory,
 }
 
@@ -212,7 +212,8 @@ impl Role for Consumer {
 
     fn act(&mut self, context: &mut ClientContext<'_>) {
         let is_recovering = context.env.is_recovering;
-        // It keeps some messages for long, so that their records are evacuated.
+        // Some messages stay unacknowledged for a long time, so that space reclamation moves their
+        // records.
         let kept = if is_recovering {
             0
         } else {

@@ -11,10 +11,10 @@ use super::host::Host;
 use super::world::World;
 use super::{CheckResult, ensure};
 
-/// States that are kept for comparison, of each group.
+/// The number of states kept for comparison in each group.
 const STATES_MAX: usize = 16;
 
-/// Recent states by fact index, each with the node that had it.
+/// Recent replica states by group and fact index, each with the node that reported it.
 #[derive(Default)]
 pub(super) struct States(BTreeMap<GroupId, BTreeMap<u64, (NodeId, State)>>);
 
@@ -52,7 +52,7 @@ impl World {
         Ok(())
     }
 
-    /// Once nothing is uncommitted, leaders must equal their followers too.
+    /// Compares leaders with their followers too. All facts must be committed.
     pub(super) fn audit_all(&mut self) -> CheckResult {
         for host in self.hosts.values() {
             for group in self.plan().virtual_hosts() {
@@ -100,8 +100,8 @@ impl State {
             } => entries.extend(page.entries().map(|entry| (*queue, entry))),
             // A leader's checkpoint has counters that its transient traffic has advanced.
             Fact::Numbering { .. } | Fact::QueueState { .. } | Fact::Delivering { .. } => {}
-            // On a full disk a new leader notes that a client has left without recording it, and
-            // its successor notes that again.
+            // On a full disk a new leader marks a client as disconnected without writing a record,
+            // so the next leader sets a different time.
             Fact::Session {
                 session,
                 change: SessionChange::State(state),

@@ -1,5 +1,5 @@
-//! A client: it connects to a node that believes to lead its group, and reconnects when that ends
-//! or stays silent.
+//! A simulated client. It connects to a node that acts as the leader of its group, and reconnects
+//! when the node steps down or stops responding.
 
 use std::collections::BTreeMap;
 
@@ -29,31 +29,33 @@ pub(super) struct Client {
 struct Connection {
     node: NodeId,
     connection: ConnectionId,
-    /// Steps of silence after which it reconnects.
+    /// The number of steps without output after which the client reconnects.
     timeout_steps: u64,
     silent_steps: u64,
-    /// It was opened after the faults. Earlier ones may have a prefetch too small to drain a backlog.
+    /// Whether the connection was opened after the faults ended. An earlier one may have a prefetch
+    /// too small to drain a backlog.
     opened_after_faults: bool,
 }
 
-/// What a client does.
+/// The protocol-specific behaviour of a client.
 pub(super) trait Role {
     fn connect(&mut self, context: &mut ClientContext<'_>);
     fn receive(&mut self, effect: Effect, context: &mut ClientContext<'_>) -> CheckResult;
     fn act(&mut self, context: &mut ClientContext<'_>);
-    /// Whether it waits for nothing.
+    /// Whether the client has no outstanding work.
     fn is_done(&self) -> bool;
-    /// Whether it moves to a new leader at once, as if a load balancer had closed its connection.
+    /// Whether the client moves to a new leader at once, as if a load balancer had closed its
+    /// connection.
     fn follows_leader(&self) -> bool {
         false
     }
-    /// Steps that it stays away at most after it has closed its connection.
+    /// The most steps that the client stays offline after closing its connection.
     fn offline_steps_max(&self) -> u64 {
         5
     }
 }
 
-/// One turn of a connected client.
+/// The context in which a connected client handles output and sends one batch of requests.
 pub(super) struct ClientContext<'a> {
     pub(super) env: &'a mut Env,
     pub(super) group: GroupId,
@@ -118,7 +120,7 @@ impl<'a> ClientContext<'a> {
 impl Client {
     pub(super) fn all_of(group: GroupId, bug: Option<Bug>) -> impl Iterator<Item = Self> {
         let mut roles: Vec<_> = amqp::roles().into_iter().chain(mqtt::roles()).collect();
-        // The other planted bugs are found sooner without it.
+        // The other planted bugs are found sooner without a stream client.
         if matches!(bug, None | Some(Bug::EarlyStream)) {
             roles.push(Box::<StreamClient>::default());
         }

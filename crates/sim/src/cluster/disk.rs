@@ -1,4 +1,4 @@
-//! A node's disk. It tells the oracle which messages it has synced, and can damage bodies.
+//! A node's disk. It reports synced messages to the oracle, and can corrupt bodies on reads.
 
 use std::io::{self, IoSlice};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,7 @@ use menzil_journal::{Disk, DiskFile};
 
 use crate::body::MessageNumber;
 
-/// The first bytes of every body. Its number follows.
+/// The first bytes of every body. The message number follows.
 pub(super) const MARKER: [u8; 4] = *b"\xF0SIM";
 
 /// For each message, a bit for each node that has synced it.
@@ -51,12 +51,14 @@ impl NodeDisk {
         }
     }
 
-    /// While it is set, every third body is read with a flipped bit. Returns the previous value.
+    /// Turns read corruption on or off: every third body is read with a flipped bit. Returns the
+    /// previous setting.
     pub(super) fn set_damaged(&self, is_damaged: bool) -> bool {
         self.is_damaged.swap(is_damaged, Ordering::Relaxed)
     }
 
-    /// Runs something that reads the log, whose damage would stop the node.
+    /// Runs `work` with read corruption off. Use it to replay the log, where damage would stop the
+    /// node.
     pub(super) fn undamaged<T>(&self, work: impl FnOnce() -> T) -> T {
         let was_damaged = self.set_damaged(false);
         let done = work();
@@ -119,7 +121,7 @@ impl NodeFile {
     }
 }
 
-/// What is written as the power fails may survive, so it counts as synced.
+/// A write that is interrupted by a power cut may survive, so it counts as synced.
 impl DiskFile for NodeFile {
     fn write_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         let bytes = slices.iter().map(|one| &**one).collect::<Vec<_>>().concat();

@@ -16,7 +16,7 @@ pub(super) struct Driver {
     pub(super) leadership: Arc<Leadership>,
     pub(super) shard: Box<Shard>,
     journal: Arc<Journal<NodeDisk>>,
-    /// What each connection has yet to get, with the fact index that it waits for.
+    /// The pending output of each connection, with the fact index that must commit first.
     pub(super) outputs: BTreeMap<ConnectionId, VecDeque<(u64, Effect)>>,
     pub(super) fetches: VecDeque<(QueueId, Vec<Wanted>)>,
     /// Commands that run before the next batch.
@@ -24,7 +24,7 @@ pub(super) struct Driver {
     bug: Option<Bug>,
     /// With [`Bug::StaleFacts`]: the encoded facts, by index.
     pub(super) facts: Vec<(u64, Vec<u8>)>,
-    /// Records with regrouped entries of a stream that are not in the report yet.
+    /// The number of records with regrouped stream entries that are not in the report yet.
     pub(super) regrouped: u64,
 }
 

@@ -16,7 +16,7 @@ const REJECTS: u8 = 2;
 #[derive(Default)]
 pub(super) struct Elections {
     leaders: BTreeMap<(GroupId, u64), NodeId>,
-    /// By group, voter and term.
+    /// The candidate that received each vote, by group, voter and term.
     votes: BTreeMap<(GroupId, NodeId, u64), NodeId>,
 }
 
@@ -65,7 +65,7 @@ impl Elections {
         })
     }
 
-    /// The terms that had a leader.
+    /// Returns the number of terms that had a leader.
     pub(super) fn won(&self) -> u64 {
         self.leaders.len() as u64
     }

@@ -1,4 +1,4 @@
-//! What goes wrong with nodes, disks, clocks and the network.
+//! Injects faults into nodes, disks, clocks and the network.
 
 use menzil_cluster::NodeId;
 
@@ -6,7 +6,7 @@ use super::Bug;
 use super::world::{EPOCH_MS, World};
 use crate::prng::Prng;
 
-/// The most by which two clocks differ at the start of a node.
+/// The maximum clock skew between two nodes at startup.
 const SKEW_MS: u64 = 20_000;
 
 #[derive(Clone, Copy)]
@@ -163,7 +163,7 @@ impl World {
         self.damage_one(id);
     }
 
-    /// Makes one follower of each group drop its replica, however current that is.
+    /// Makes one follower of each group rebuild its replica, even if it is up to date.
     fn rebuild(&mut self) -> &'static str {
         for engine in self.hosts.values_mut().map(|host| &mut host.engine) {
             for group in engine.groups() {
@@ -178,7 +178,7 @@ impl World {
         "requests to rebuild replicas"
     }
 
-    /// From the first fault at which every group has several voters, one node reads damaged bodies.
+    /// Turns on read corruption on one node, once every group has at least three voters.
     fn damage_one(&mut self, id: NodeId) {
         let is_replicated = |group| {
             let mut statuses = self
@@ -257,7 +257,7 @@ impl World {
         "power cuts during writes"
     }
 
-    /// Kills a node, or cuts its power. It starts again after a while.
+    /// Kills a node or cuts its power. The node restarts after a random delay.
     pub(super) fn stop(&mut self, id: NodeId, cuts_power: bool) -> &'static str {
         let (prng, step) = (&mut self.env.prng, self.env.step);
         let machine = self.machines.get_mut(&id).expect("it exists");
@@ -280,7 +280,7 @@ impl World {
         "kills"
     }
 
-    /// Ends the faults whose time is over, or all of them while the cluster is to recover.
+    /// Ends the faults that have expired, or all faults during the recovery phase.
     pub(super) fn end_faults(&mut self) {
         let step = if self.env.is_recovering {
             u64::MAX

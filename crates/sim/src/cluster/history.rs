@@ -1,5 +1,5 @@
-//! What clients sent and received, and what must follow from it. It uses nothing of the broker but
-//! the leaders' reports of who the voters are.
+//! Records the messages that clients sent and received, and checks the delivery guarantees. The
+//! only broker state that it uses is each leader's list of voters.
 
 use std::collections::BTreeMap;
 
@@ -16,15 +16,15 @@ use crate::body::{self, MessageNumber};
 pub(super) enum Target {
     First,
     Second,
-    /// Its consumer is mostly away.
+    /// A queue whose consumer is mostly offline.
     Backlog,
-    /// Its consumer rejects some messages.
+    /// A queue whose consumer rejects some messages.
     Work,
-    /// Its messages expire.
+    /// A queue with a message TTL.
     Expiring,
-    /// It gets the dead letters of `Work` and `Expiring`.
+    /// The queue that receives the dead letters of `Work` and `Expiring`.
     DeadLetters,
-    /// It is bound and unbound in turn.
+    /// A queue that is alternately bound and unbound.
     Bound,
     Subscriber,
     SlowSubscriber,
@@ -35,14 +35,14 @@ pub(super) struct History {
     pub(super) synced_on: SyncedReplicas,
     messages: Vec<SentMessage>,
     groups: BTreeMap<GroupId, Group>,
-    /// The newest message that a target has got of a publisher's connection.
+    /// The newest message that each target has received from each publisher connection.
     newest: BTreeMap<(u64, Target), MessageNumber>,
 }
 
-/// What clients have been told of a group.
+/// The state of a group, as reported to clients.
 #[derive(Default)]
 pub(super) struct Group {
-    /// Its voters over time.
+    /// The group's successive sets of voters.
     pub(super) voters: Vec<Vec<NodeId>>,
     /// While `Bound` is certainly bound: the first message that was sent after the bind-ok.
     pub(super) bound_from: Option<MessageNumber>,
@@ -54,25 +54,25 @@ pub(super) struct Group {
 pub(super) struct SentMessage {
     group: GroupId,
     length: usize,
-    /// The position in [`Group::voters`] when it was sent.
+    /// The index in [`Group::voters`] that was current when the message was sent.
     voters_from: usize,
-    /// Its connection, unless it was sent again.
+    /// The publisher's connection, or `None` if the message was resent.
     pub(super) publisher: Option<u64>,
-    /// The first message of its transaction, or itself.
+    /// The first message of the transaction, or this message if there is no transaction.
     pub(super) transaction: MessageNumber,
     pub(super) is_persistent: bool,
     pub(super) is_exactly_once: bool,
-    /// Sets of targets.
+    /// This field and the next two are bit sets of [`Target`].
     targets: u16,
     delivered: u16,
     acknowledged: u16,
-    /// The highest term in which it was delivered.
+    /// The highest term in which the message was delivered.
     term: u64,
     is_confirmed: bool,
     is_returned: bool,
 }
 
-/// A message as a consumer gets it.
+/// A message delivered to a consumer.
 #[derive(Clone, Copy)]
 pub(super) struct Delivery<'a> {
     pub(super) message: &'a Message,
@@ -138,7 +138,7 @@ impl History {
         (whole.chunks(chunk_bytes).map(Bytes::copy_from_slice)).collect()
     }
 
-    /// The number of a message whose body is intact.
+    /// Checks that the body is intact, and returns the message number.
     pub(super) fn identify(&mut self, message: &Message) -> CheckResult<MessageNumber> {
         let whole = Bytes::from(message.body_parts().collect::<Vec<_>>().concat());
         ensure(whole.starts_with(&MARKER), || "a body is damaged".into())?;
@@ -220,8 +220,9 @@ impl History {
         };
     }
 
-    /// Once all queues are drained: if a message, or another of its transaction, was confirmed or
-    /// delivered, then the consumers of all its targets have acknowledged it.
+    /// Checks, once all queues are drained, that no message is lost. If any message of a
+    /// transaction was confirmed or delivered, each of its messages must have been acknowledged in
+    /// every target.
     pub(super) fn check_drained(&self, exists: impl Fn(GroupId) -> bool) -> CheckResult {
         let known = (self.messages.iter()).filter(|sent| sent.is_confirmed || sent.delivered != 0);
         let committed: menzil_model::Set<_> = known.map(|sent| sent.transaction).collect();

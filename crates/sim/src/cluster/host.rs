@@ -1,4 +1,4 @@
-//! A running node. Each `run_` method is one turn of one of the server's threads.
+//! A running node. Each `run_` method simulates one iteration of a server thread.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,25 +19,25 @@ use super::{Bug, CheckResult, ensure, plan};
 
 pub(super) struct Host {
     pub(super) id: NodeId,
-    /// The step at which it started.
+    /// The step at which the node started.
     pub(super) started: u64,
     pub(super) disk: NodeDisk,
     pub(super) journal: Arc<Journal<NodeDisk>>,
     pub(super) engine: Engine<NodeDisk>,
     pub(super) drivers: BTreeMap<GroupId, Driver>,
     pub(super) catalog_leadership: Option<Arc<Leadership>>,
-    /// The plan that its catalog has in force.
+    /// The version of the plan in the node's catalog.
     pub(super) plan: Option<usize>,
     pub(super) storage: Storage,
     /// Events for the leadership thread.
     changes: VecDeque<Event>,
     reads: VecDeque<LogRead>,
-    /// Its clock at step 0.
+    /// The node's clock at step 0.
     pub(super) epoch_ms: u64,
     tick_step: u64,
     pub(super) has_more: bool,
     pub(super) paused_until: u64,
-    /// Its writer makes no progress before this step.
+    /// The journal writer makes no progress before this step.
     pub(super) stalled_until: u64,
     pub(super) memory_alarm_until: u64,
 }
@@ -229,7 +229,7 @@ impl Host {
         self.engine.finish_read(read.run(&self.journal))
     }
 
-    /// Runs the timers and the queued commands of the shards that it leads.
+    /// Runs the timers and queued commands of the shards that this node leads.
     pub(super) fn run_shards(&mut self, env: &Env) {
         let now_ms = self.now_ms(env);
         for driver in self.drivers.values_mut() {
@@ -242,7 +242,7 @@ impl Host {
         }
     }
 
-    /// Its answer to a replica that cannot read that record.
+    /// Reads a record on behalf of a replica that cannot read its own copy.
     pub(super) fn copy_of(&self, group: GroupId, fact: u64) -> RecordCopy {
         match self.engine.locate(group, fact) {
             Some(at) => (self.journal.payload(at.shard, RecordIndex(at.index)))

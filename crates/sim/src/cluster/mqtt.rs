@@ -19,7 +19,7 @@ use crate::body::MessageNumber;
 const IN_FLIGHT_MAX: usize = 32;
 const RETAINED_TOPIC: &[u8] = b"t/retained";
 
-/// What a client knows of its session.
+/// The client-side state of a session.
 #[derive(Default)]
 struct Session {
     exists: bool,
@@ -52,7 +52,7 @@ struct Subscriber {
 
 #[derive(Default)]
 struct RetainedReader {
-    /// The retained message that was acknowledged when it connected.
+    /// The last retained message that was acknowledged before the reader connected.
     retained_min: Option<MessageNumber>,
     is_done: bool,
 }
@@ -221,7 +221,7 @@ impl Role for Publisher {
         }
         let targets = context.env.history.group(context.group).subscribers.clone();
         for _ in 0..context.env.prng.below(context.env.scenario.batch_max / 2) {
-            // Few identifiers, so that each is used again soon.
+            // The range of packet identifiers is small, so that each is soon reused.
             self.last_id = self.last_id % 500 + 1;
             let qos = context.env.prng.pick(&[1, 2]);
             let packet = Packet {

@@ -9,18 +9,18 @@ use crate::prng::Prng;
 
 #[derive(Default)]
 pub(super) struct Network {
-    /// By receiver, step of arrival and serial number.
+    /// Inputs in transit, by receiver, arrival step and serial number.
     inputs: BTreeMap<(NodeId, u64, u64), Input>,
     serial: u64,
-    /// Pairs of sender and receiver between which nothing passes.
+    /// Pairs of sender and receiver whose traffic is dropped.
     pub(super) cuts: BTreeSet<(NodeId, NodeId)>,
-    /// The share of frames that is lost, and likewise that is repeated and that is late.
+    /// The percentage of frames that are lost. The same percentage is duplicated, and delayed.
     pub(super) unreliable_percent: u64,
 }
 
 pub(super) enum Input {
     Frame(NodeId, Bytes),
-    /// The connection from that node has closed.
+    /// The connection from the given node has closed.
     Lost(NodeId),
 }
 
@@ -62,7 +62,7 @@ impl Network {
         }
     }
 
-    /// The next input that has arrived at that node.
+    /// Removes and returns the next input that has arrived at `node`.
     pub(super) fn take(&mut self, node: NodeId, step: u64) -> Option<Input> {
         let (&key, _) = (self.inputs.range((node, 0, 0)..(node, step + 1, 0))).next()?;
         self.inputs.remove(&key)

@@ -1,5 +1,5 @@
-//! The operator, who changes nodes, groups and placements through the catalog. The catalog stores
-//! only the number of a plan.
+//! A simulated operator that changes nodes, groups and placements through the catalog. A plan is
+//! the desired layout of the cluster; the catalog stores only its version number.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::world::World;
 use crate::prng::Prng;
 
 const GROUPS_MAX: usize = 3;
-/// The oracle has a bit for each node.
+/// The oracle stores sets of nodes as 64-bit masks.
 const NODE_ID_MAX: NodeId = 63;
 
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ pub(super) struct Operator {
 }
 
 impl Plan {
-    /// The groups of a converted node gain the other nodes.
+    /// The initial plan, which extends the groups of a converted single node to the other nodes.
     pub(super) fn first(nodes: u64) -> Self {
         let placement = |voters: u64| Placement {
             founders: Vec::new(),
@@ -92,7 +92,7 @@ impl World {
         self.env.plans.last().expect("a first plan")
     }
 
-    /// Returns what kind of change it was.
+    /// Makes a random change to the plan. Returns the kind of change, for the report.
     pub(super) fn change_plan(&mut self) -> &'static str {
         let mut plan = self.plan().clone();
         let (groups, prng) = (plan.virtual_hosts(), &mut self.env.prng);
@@ -155,7 +155,7 @@ impl World {
         }
     }
 
-    /// Shuts a replaced node down for good once every group's leader has removed it.
+    /// Shuts a replaced node down permanently once every group's leader has removed it.
     pub(super) fn retire_replaced(&mut self) {
         let plan = self.plan();
         let Some(old) = self

@@ -6,9 +6,9 @@ use super::host::Host;
 use super::world::World;
 use super::{CheckResult, ensure};
 
-/// The limit for each phase: one minute.
+/// The time limit for each phase of recovery: one minute.
 const STEPS_MAX: u64 = 6000;
-/// A drained node keeps no more log than this many segments.
+/// The most segments' worth of log that a drained node may keep.
 const SEGMENTS_MAX: u64 = 3;
 
 impl World {
@@ -19,7 +19,7 @@ impl World {
             machine.fails_after_checkpoint = false;
             machine.disk.set_damaged(false);
         }
-        // Evacuation skips a file with a damaged record until the next start.
+        // Space reclamation skips a file with a damaged record until the next start.
         if let Some(id) = self.damaged.filter(|id| self.hosts.contains_key(id)) {
             self.stop(id, false);
         }
@@ -31,7 +31,7 @@ impl World {
         self.audit_all()
     }
 
-    /// A majority must be enough: while one node stays down, every group commits all that it has.
+    /// Checks that a majority is enough: with one node down, every group commits all its facts.
     fn recover_without_one(&mut self) -> CheckResult {
         let nodes: Vec<_> = self.machines.keys().copied().collect();
         let absent = self.env.prng.pick(&nodes);
@@ -63,7 +63,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether the group may lack a majority without that node.
+    /// Whether the group may lack a majority without `node`.
     fn may_need(&self, group: GroupId, node: NodeId) -> bool {
         let statuses = self
             .hosts

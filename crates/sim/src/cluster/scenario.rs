@@ -1,4 +1,4 @@
-//! The settings of a run, what its seed chooses, and its report.
+//! The settings of a run, the parameters derived from its seed, and its report.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,10 +8,10 @@ use menzil_core::testing::MemoryScratch;
 
 use crate::prng::Prng;
 
-/// How to run.
+/// The settings of a run.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The source of all choices. An even seed has three nodes, an odd one five.
+    /// The seed for all random choices. An even seed has three nodes, an odd one five.
     pub seed: u64,
     /// Steps with faults, of 10 ms each.
     pub steps: u64,
@@ -42,7 +42,7 @@ pub enum Bug {
     EarlyStream,
 }
 
-/// What a run did.
+/// The results of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// The hash of the trace.
@@ -50,10 +50,10 @@ pub struct Report {
     counts: BTreeMap<&'static str, u64>,
 }
 
-/// What the seed chooses.
+/// The parameters of a run that are derived from its seed.
 pub(super) struct Scenario {
     pub(super) nodes: u64,
-    /// Messages that a publisher sends at once.
+    /// The upper bound on the messages that a publisher sends at once.
     pub(super) batch_max: u64,
     pub(super) shard: ShardSettings,
     pub(super) journal: menzil_journal::Options,
@@ -67,7 +67,7 @@ pub(super) struct Scenario {
 }
 
 impl Settings {
-    /// A run of that seed and length.
+    /// Creates the settings for a run without a planted bug.
     pub fn new(seed: u64, steps: u64) -> Self {
         Self {
             seed,
@@ -86,7 +86,7 @@ impl Settings {
 }
 
 impl Bug {
-    /// The bug of that name.
+    /// Looks up a bug by its variant name.
     pub fn from_name(name: &str) -> Option<Self> {
         let all = [
             Self::OldConfirm,
@@ -103,8 +103,8 @@ impl Bug {
 }
 
 impl Report {
-    /// How often that happened. `operations` are the requests of clients, without those that set up
-    /// a connection.
+    /// Returns the counter named `what`. `operations` counts client requests, except those that set
+    /// up a connection.
     pub fn count(&self, what: &str) -> u64 {
         self.counts.get(what).copied().unwrap_or(0)
     }

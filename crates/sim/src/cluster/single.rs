@@ -1,4 +1,4 @@
-//! The journal of a single node, which becomes the first member.
+//! Writes the journal of a single node, which is then converted into the cluster's first member.
 
 use menzil_cluster::{GroupId, Recovery, write_checkpoint_fact};
 use menzil_core::{Log, Shard};

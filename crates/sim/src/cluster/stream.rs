@@ -1,6 +1,7 @@
-//! A client of the stream protocol: it publishes under a name, reads, and truncates what it has read.
+//! A stream protocol client. It publishes as a named publisher, reads the stream, and truncates the
+//! part that it has read.
 //!
-//! It sends again whatever was not confirmed, so the message at offset `n` must be its `n`th.
+//! It resends every unconfirmed message, so offset `n` must hold its `n`th message.
 
 use menzil_core::{
     Chunk, Effect, Effects, Log, Shard, StartOffset, StreamAction, StreamEntry, StreamError,
@@ -16,7 +17,7 @@ use super::{CheckResult, ensure};
 const STREAM: &[u8] = b"stream";
 const UNCONFIRMED_MAX: u64 = 128;
 
-/// What a client sends.
+/// A request of the stream client.
 pub(super) enum Request {
     Open,
     Action(StreamAction<'static>),
@@ -54,7 +55,7 @@ impl Request {
     }
 }
 
-/// Counts are of messages, from the start of the stream.
+/// The stream client's state. Its counters are in messages, from the start of the stream.
 #[derive(Default)]
 pub(super) struct StreamClient {
     sent: u64,
@@ -65,7 +66,7 @@ pub(super) struct StreamClient {
     end: Option<u64>,
     /// The offset that this connection reads next.
     position: u64,
-    /// What any connection has truncated at most, and what this one has.
+    /// The highest truncation offset requested by any connection, and by this connection.
     truncated: (u64, u64),
 }
 

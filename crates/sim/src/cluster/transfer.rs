@@ -1,4 +1,4 @@
-//! What nodes do on connections of their own: they send snapshots, and ask each other for records.
+//! Transfers that use separate connections between nodes: snapshots, and requests for records.
 
 use std::collections::VecDeque;
 
@@ -19,7 +19,7 @@ pub(super) struct Transfer {
     to: NodeId,
     outgoing: Outgoing,
     pieces: VecDeque<Vec<u8>>,
-    /// With the step at which the receiver started.
+    /// The receiver's state, and the step at which the receiver started.
     incoming: Option<(Incoming, u64)>,
     staged: Option<Staged>,
 }
@@ -94,7 +94,7 @@ impl World {
                     copy
                 };
                 let piece = (transfer.outgoing).next_piece(&self.hosts[&from].journal, &mut ask);
-                // Only a full disk lets the sender set records free during a snapshot.
+                // Only a full disk lets the sender free records during a snapshot.
                 let is_allowed = self.env.scenario.has_damage
                     || self.env.has_lossy_snapshot
                     || self.was_full.contains(&from);
@@ -186,7 +186,8 @@ impl World {
         Ok(())
     }
 
-    /// A message's records: none if no replica can read one, `None` if that is not known yet.
+    /// Reads a message's records. Returns an empty list if one is damaged on every replica, and
+    /// `None` if the read must be retried.
     fn read(
         &self,
         id: NodeId,

@@ -1,4 +1,4 @@
-//! The nodes and clients of a run, and the order in which their threads take turns.
+//! The nodes and clients of a run, and the scheduling of their threads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,14 +22,14 @@ use crate::trace::Trace;
 
 pub(super) const STEP_MS: u64 = 10;
 pub(super) const EPOCH_MS: u64 = 1_800_000_000_000;
-/// Turns that the threads of a node get in one step.
+/// The average number of times that a node's threads are scheduled in one step.
 const THREAD_RUNS: usize = 10;
 const AUDIT_ONE_IN: u64 = 40;
 
 pub(super) struct World {
     pub(super) env: Env,
     pub(super) machines: BTreeMap<NodeId, Machine>,
-    /// The nodes that run.
+    /// The running nodes.
     pub(super) hosts: BTreeMap<NodeId, Host>,
     pub(super) clients: Vec<Client>,
     pub(super) operator: Operator,
@@ -42,7 +42,7 @@ pub(super) struct World {
     steps: u64,
 }
 
-/// What nodes and clients share.
+/// The state shared by all nodes and clients.
 pub(super) struct Env {
     pub(super) step: u64,
     pub(super) prng: Prng,
@@ -62,14 +62,14 @@ pub(super) struct Env {
     /// A snapshot lacked a record that its sender could not read and the others no longer needed.
     /// Records are then checked only at the end.
     pub(super) has_lossy_snapshot: bool,
-    /// With [`Bug::StaleFacts`]: what the next leader appends.
+    /// With [`Bug::StaleFacts`]: the facts that the next leader of each group appends.
     pub(super) stale_facts: BTreeMap<GroupId, Vec<Vec<u8>>>,
 }
 
-/// What outlives a node's process.
+/// The state of a node that survives a restart of its process.
 pub(super) struct Machine {
     pub(super) disk: NodeDisk,
-    /// Its clock at step 0, as of its next start.
+    /// The clock at step 0, which takes effect when the node next starts.
     pub(super) epoch_ms: u64,
     pub(super) starts_at: u64,
     pub(super) full_until: u64,

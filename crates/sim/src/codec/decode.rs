@@ -1,4 +1,4 @@
-//! What a broker says, from frames.
+//! Decodes the broker's frames.
 
 use bytes::Bytes;
 use menzil_core::Reply;
@@ -8,7 +8,7 @@ use menzil_model::wire::{Reader, Truncated};
 use super::{Codec, PartialMessage, Phase, encode};
 use crate::message::{ServerMessage, ServerMethod};
 
-/// One frame.
+/// A raw AMQP 0-9-1 frame.
 #[derive(Debug)]
 pub(super) struct Frame {
     kind: u8,
@@ -17,7 +17,7 @@ pub(super) struct Frame {
     end: u8,
 }
 
-/// Takes the first whole frame out of `kept`.
+/// Removes and returns the first complete frame in the buffer.
 pub(super) fn split(kept: &mut Vec<u8>) -> Option<Frame> {
     let mut reader = Reader::new(kept);
     let kind = reader.u8().ok()?;
@@ -91,7 +91,7 @@ impl Codec {
         Ok(())
     }
 
-    /// Hands out a message that is whole.
+    /// Passes the channel's message to the client if its body is complete.
     fn complete(&mut self, channel: u16) {
         let whole = self
             .partial_messages

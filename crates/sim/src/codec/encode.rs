@@ -1,4 +1,4 @@
-//! What a client says, as frames.
+//! Encodes the client's frames.
 
 use menzil_core::{Publish, Rejection, Request};
 use menzil_model::Value;
@@ -7,7 +7,7 @@ use menzil_model::wire::Writer;
 
 use crate::message::ClientMessage;
 
-/// The largest frame that was agreed on.
+/// The negotiated maximum frame size.
 pub(super) const FRAME_BYTES_MAX: usize = 4096;
 
 /// Appends a frame.
@@ -87,7 +87,7 @@ fn write_close_arguments(out: &mut Vec<u8>) {
     out.put_u16(0);
 }
 
-/// Flags as bits, the first one lowest.
+/// Packs flags into a byte, with the first flag in the lowest bit.
 fn bits(flags: &[bool]) -> u8 {
     flags
         .iter()

@@ -1,5 +1,5 @@
-//! A small client's side of AMQP 0-9-1, written on its own so that a mistake of the broker's
-//! codec is not made twice.
+//! A minimal AMQP 0-9-1 client codec. It is independent of the broker's codec, so that the two do
+//! not share bugs.
 
 mod decode;
 mod encode;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::message::{ClientMessage, ServerMessage, ServerMethod};
 
-/// What the handshake waits for.
+/// The phase of the connection handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Start,
@@ -19,28 +19,28 @@ enum Phase {
     Running,
 }
 
-/// A message on its way in.
+/// An incoming message whose content frames have not all arrived.
 #[derive(Debug)]
 struct PartialMessage {
     method: ServerMethod,
-    /// `None` before the content header.
+    /// The body bytes still expected, or `None` before the content header.
     missing: Option<u64>,
     parts: Vec<Bytes>,
 }
 
-/// See the module.
+/// The client's codec for one connection.
 #[derive(Debug)]
 pub(crate) struct Codec {
     phase: Phase,
-    /// What waits for the handshake.
+    /// Messages to send once the handshake is complete.
     deferred: Vec<ClientMessage>,
-    /// To the broker.
+    /// Bytes to send to the broker.
     outgoing: Vec<u8>,
-    /// From the broker: not yet a whole frame.
+    /// Received bytes that do not form a complete frame yet.
     incoming: Vec<u8>,
     partial_messages: BTreeMap<u16, PartialMessage>,
     received: VecDeque<ServerMessage>,
-    /// The broker broke the protocol.
+    /// The broker's first protocol violation.
     failure: Option<String>,
 }
 
@@ -70,7 +70,7 @@ impl Codec {
         !self.outgoing.is_empty()
     }
 
-    /// Takes the first bytes that are to be sent.
+    /// Removes and returns up to `count` bytes to send.
     pub(crate) fn take_outgoing(&mut self, count: usize) -> Vec<u8> {
         self.outgoing
             .drain(..count.min(self.outgoing.len()))
@@ -81,8 +81,8 @@ impl Codec {
         self.outgoing.len()
     }
 
-    /// What comes next. A channel that the broker closed is confirmed closed now, not when the
-    /// bytes came: until now the client went on talking on it.
+    /// Returns the next message from the broker. A `channel.close` is answered here, not when it is
+    /// decoded, because the client keeps using the channel until it sees the close.
     pub(crate) fn next_message(&mut self) -> Option<ServerMessage> {
         let message = self.received.pop_front()?;
         if matches!(message.method, ServerMethod::Refused { .. }) {
@@ -99,7 +99,7 @@ impl Codec {
         self.failure.as_deref()
     }
 
-    /// Takes bytes of the broker, split anywhere.
+    /// Decodes bytes from the broker, which may be split at any point.
     pub(crate) fn receive(&mut self, bytes: &[u8]) {
         self.incoming.extend_from_slice(bytes);
         while let Some(frame) = decode::split(&mut self.incoming) {

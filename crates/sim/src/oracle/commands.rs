@@ -1,4 +1,4 @@
-//! What the node was told to do, in the order in which it was told.
+//! Applies the node's commands to the model, in execution order.
 
 use menzil_core::{ChannelKey, Command, Rejection, Request};
 use menzil_model::{ConnectionId, Properties};
@@ -8,18 +8,18 @@ use super::{ChannelModel, Oracle, PendingReply};
 use crate::body::MessageNumber;
 use crate::topology::{QUEUES, QueueNumber, queue_number};
 
-/// What a client says of a delivery.
+/// The way in which a client settles a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Settlement {
     Acknowledge,
     Reject,
     Requeue,
-    /// Requeue, and count it.
+    /// Requeue, and count the attempt towards the delivery limit.
     Fail,
 }
 
 impl Oracle {
-    /// The node is about to execute a command.
+    /// Records a command that the node is about to execute.
     pub(crate) fn record_command(&mut self, now: u64, command: &Command) {
         self.now = now;
         self.command_count += 1;
@@ -31,7 +31,7 @@ impl Oracle {
             Command::ChannelClosed(key) => self.close_channel(*key),
             Command::ConnectionClosed { connection } => self.close_connection(*connection),
             Command::Request { channel, request } => {
-                // What was sent before the refusal was heard has no effect.
+                // The node ignores requests on a channel that it has closed with an error.
                 if self.channels.contains_key(channel) && !self.is_refused(*channel) {
                     self.record_request(*channel, request);
                 }
@@ -118,7 +118,7 @@ impl Oracle {
                 });
             }
             Request::ExchangeBind(_) => {
-                // The last of the catalogue.
+                // The exchange binding is the last declaration of the fixed topology.
                 self.is_declared = true;
             }
             Request::ExchangeUnbind(_)
@@ -162,7 +162,7 @@ impl Oracle {
         }
     }
 
-    /// The message takes its places, unless a queue refuses.
+    /// Adds the message to all its target queues. A queue may still refuse it.
     fn route(&mut self, number: MessageNumber) {
         let (now, executed) = (self.now, self.command_count);
         let Some(message) = self.message_mut(number) else {
@@ -178,7 +178,8 @@ impl Oracle {
         }
     }
 
-    /// The message takes its place in a queue, or may as a dead letter.
+    /// Adds the message to a queue, and as a potential dead letter to that queue's dead-letter
+    /// queues.
     pub(super) fn enqueue(
         &mut self,
         message: &MessageModel,
@@ -187,7 +188,7 @@ impl Oracle {
         is_potential: bool,
     ) {
         let spec = QUEUES[queue];
-        // A letter has no expiration of its own any more, and who knows when it comes.
+        // Dead-lettering removes the per-message TTL, and happens at an unknown time.
         let own_ttl = message.ttl_ms.filter(|_| !is_potential);
         let ttl = [spec.ttl_ms, own_ttl].into_iter().flatten().min();
         let not_before = message.delay_ms.map(|delay| now + delay);
@@ -215,7 +216,7 @@ impl Oracle {
             failures: 0,
             failures_since_start: 0,
             consumer: Vec::new(),
-            // When it comes nobody knows, only not before.
+            // For dead letters and delayed messages, only the earliest arrival time is known.
             expires_at: may_expire_at.filter(|_| !is_potential && not_before.is_none()),
             may_expire_at,
             count: model.count,
@@ -263,7 +264,8 @@ impl Oracle {
                 Settlement::Reject | Settlement::Acknowledge => self.settle(queue, number),
             }
             if is_waiting && self.settled.back() == Some(&(self.command_count, queue, number)) {
-                // Behind a get that waits for the journal: who knows before what it is written.
+                // The settlement waits behind a `basic.get` that is reading the journal, so its
+                // position in the journal is unknown.
                 self.settled.pop_back();
             }
         }
@@ -275,7 +277,8 @@ impl Oracle {
         }
     }
 
-    /// A consumer failed: so often, and the message is a dead letter.
+    /// Requeues an entry after a failed delivery, or dead-letters it once it exceeds the delivery
+    /// limit.
     fn record_failed_delivery(&mut self, queue: QueueNumber, number: MessageNumber) {
         self.requeue(queue, number);
         let Some(entry) = self.queues[queue].entries.get_mut(&number) else {
@@ -291,7 +294,7 @@ impl Oracle {
         }
     }
 
-    /// The entry leaves the queue, in this life of the node for certain.
+    /// Marks the entry as settled. A crash can undo this until the settlement is durable.
     pub(super) fn settle(&mut self, queue: QueueNumber, number: MessageNumber) {
         if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
             entry.delivered_on = None;
@@ -301,7 +304,7 @@ impl Oracle {
         }
     }
 
-    /// The entry is going to be a dead letter: from now on it is on its way.
+    /// Marks the entry as awaiting dead-lettering.
     fn reject(&mut self, queue: QueueNumber, number: MessageNumber) {
         if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
             entry.delivered_on = None;
@@ -310,7 +313,7 @@ impl Oracle {
         }
     }
 
-    /// Everything that is out on the channel goes back.
+    /// Requeues all unacknowledged deliveries of the channel.
     fn requeue_all(&mut self, key: ChannelKey, has_failed: bool) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
@@ -324,7 +327,8 @@ impl Oracle {
         }
     }
 
-    /// The channel ends.
+    /// Requeues the deliveries of a closed channel, including those settled in an uncommitted
+    /// transaction.
     pub(super) fn close_channel(&mut self, key: ChannelKey) {
         self.requeue_all(key, true);
         let Some(channel) = self.channels.get_mut(&key) else {
@@ -362,13 +366,14 @@ impl Oracle {
             .entries
             .iter()
             .filter(|(_, entry)| {
-                // What was refused is not there to be purged, and may be published again.
+                // A refused message is not in the queue to be purged, and may be resent.
                 let is_absent = entry.is_refused && QUEUES[queue].deduplicates;
                 entry.delivered_on.is_none() && !entry.is_settled && !is_absent
             })
             .map(|(number, _)| *number)
             .collect();
-        // What is to be a dead letter is not purged; one that may have come is, if it has.
+        // A purge skips messages awaiting dead-lettering, and removes dead letters and delayed
+        // messages only if they have arrived. The outcome for these is unknown.
         let (ready, unsure): (Vec<_>, Vec<_>) = ready.into_iter().partition(|number| {
             let entry = &self.queues[queue].entries[number];
             let may_be_dead_lettered =
@@ -419,14 +424,14 @@ impl Oracle {
                 .is_some_and(|message| message.is_routed);
             for queue in &mut self.queues {
                 if let Some(entry) = queue.entries.get_mut(&number) {
-                    // A refusal would refuse all of it.
+                    // If any queue refuses a message, the whole transaction is refused.
                     if entry.durable || is_routed {
                         entry.presence = Presence::Present;
                     }
                 }
             }
         }
-        // What is settled from now on is written behind the transaction.
+        // Later settlements are written after the transaction.
         self.command_count += 1;
         self.transaction_count += 1;
         let number = self.transaction_count;
@@ -438,7 +443,7 @@ impl Oracle {
         });
     }
 
-    /// The node refused the commit: nothing of it happened.
+    /// Undoes a transaction whose commit the node refused.
     pub(super) fn commit_refused(&mut self, key: ChannelKey) {
         let Some(PendingReply::Commit(number)) = self
             .channels
@@ -477,7 +482,7 @@ impl Oracle {
     }
 }
 
-/// The number of a publish of what was published before.
+/// Returns the number of a resend, which is stored in `correlation_id`.
 fn resend_of(properties: &[u8]) -> Option<MessageNumber> {
     let number = Properties::parse(properties).ok()?.correlation_id?;
     std::str::from_utf8(number).ok()?.parse().ok()

@@ -1,5 +1,5 @@
-//! Dead letters: a message is in its queue or in all those that its letters go to, never in both
-//! and never in none.
+//! Models dead-lettering: a message is either in its source queue or in all of that queue's
+//! dead-letter queues, never in both and never in neither.
 
 use super::Oracle;
 use super::model::{Entry, Presence};
@@ -7,7 +7,7 @@ use crate::body::MessageNumber;
 use crate::topology::{QUEUES, QueueNumber, source_of};
 
 impl Oracle {
-    /// Whether the entry may have left its queue by itself.
+    /// Whether the broker may have expired, dropped or dead-lettered the entry.
     pub(super) fn may_have_left(&self, queue: QueueNumber, entry: &Entry) -> bool {
         self.is_expired(entry.may_expire_at)
             || self.queues[queue].may_be_dropped(queue, entry)
@@ -16,7 +16,7 @@ impl Oracle {
             || (entry.is_transient_when_due && self.is_expired(entry.not_before))
     }
 
-    /// The queue that a letter there came from, where it may be still.
+    /// Returns the queue that dead-letters into `queue`, if it may still hold the message.
     pub(super) fn source_holding(
         &self,
         queue: QueueNumber,
@@ -25,7 +25,8 @@ impl Oracle {
         source_of(queue).filter(|source| self.queues[*source].entries.contains_key(&number))
     }
 
-    /// Why no letter may be delivered from there.
+    /// Returns the reason why the message cannot be delivered from `queue` as a dead letter, if
+    /// any.
     pub(super) fn dead_letter_violation(
         &self,
         queue: QueueNumber,
@@ -54,7 +55,7 @@ impl Oracle {
         self.dead_letter_violation(source, number)
     }
 
-    /// Why no letter may be found there after a crash.
+    /// Returns the reason why the message cannot be a dead letter in `queue` after a crash, if any.
     pub(super) fn recovered_dead_letter_violation(
         &self,
         queue: QueueNumber,
@@ -69,7 +70,8 @@ impl Oracle {
         self.recovered_dead_letter_violation(source, number)
     }
 
-    /// A letter is delivered: it has left where it came from, and is wherever it was to go.
+    /// Records the delivery of a dead letter, which proves that it left its source queue and
+    /// reached all dead-letter queues.
     pub(super) fn record_dead_letter(&mut self, queue: QueueNumber, number: MessageNumber) {
         let entry = self.queues[queue].entries.get(&number);
         let Some(source) = source_of(queue).filter(|_| entry.is_some_and(|e| e.is_potential))
@@ -89,8 +91,8 @@ impl Oracle {
         }
     }
 
-    /// The entry has left for good, and with it what can come of it no more, or what it came
-    /// from.
+    /// Removes a durably settled entry, its potential dead letters, and the entries from which it
+    /// was dead-lettered.
     pub(super) fn remove_permanently(&mut self, queue: QueueNumber, number: MessageNumber) {
         self.queues[queue].remove(number);
         for target in QUEUES[queue].dead_letter_queues {
@@ -105,8 +107,8 @@ impl Oracle {
         }
     }
 
-    /// The queue in which a message is missing that must be there, or in all of those that its
-    /// letters go to, as far as it was not settled.
+    /// Returns the queue from which a message is missing, if any. An unsettled message must be in
+    /// `queue` or in all of its dead-letter queues.
     pub(super) fn find_missing(
         &self,
         queue: QueueNumber,
@@ -130,7 +132,8 @@ impl Oracle {
             .find_map(|target| self.find_missing(*target, number, is_found))
     }
 
-    /// Whether a crash undid the move of a letter of which no client has seen anything.
+    /// Whether a crash undid the dead-lettering of a message that no client has received as a dead
+    /// letter.
     fn is_undone(
         queue: QueueNumber,
         number: MessageNumber,
@@ -144,7 +147,7 @@ impl Oracle {
         sources.any(|source| is_found(source, number))
     }
 
-    /// A queue further on in which it is as well.
+    /// Finds a direct or indirect dead-letter queue of `queue` that holds the message.
     pub(super) fn find_downstream(
         queue: QueueNumber,
         number: MessageNumber,

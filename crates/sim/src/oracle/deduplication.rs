@@ -1,4 +1,4 @@
-//! Messages that are published again: a queue that deduplicates has each of them once.
+//! Models resent messages: a deduplicating queue must accept each message only once.
 
 use super::Oracle;
 use super::model::{MessageModel, Presence};
@@ -7,8 +7,8 @@ use crate::prng::Prng;
 use crate::topology::QUEUES;
 
 impl Oracle {
-    /// A message to publish again, and its length: one of which it is known whether the queue
-    /// that deduplicates has or had it.
+    /// Picks a message to resend, and returns its number and length. The oracle must know whether
+    /// the deduplicating queue ever stored it.
     pub(crate) fn resendable(&self, prng: &mut Prng) -> Option<(MessageNumber, usize)> {
         let queue = QUEUES.iter().position(|queue| queue.deduplicates)?;
         let model = &self.queues[queue];
@@ -17,7 +17,7 @@ impl Oracle {
                 || (model.is_gone(*number) && !model.maybe_lost.contains(number))
         };
         let sent = self.messages.iter().enumerate().rev();
-        // What became of a publish that nobody answers is not known.
+        // The outcome of a publish without a confirm is unknown.
         let is_answered = |message: &MessageModel| message.confirm || message.is_acked();
         let sent =
             sent.filter(|(_, message)| message.targets.contains(&queue) && is_answered(message));
@@ -30,7 +30,7 @@ impl Oracle {
         (!recent.is_empty()).then(|| recent[prng.index(recent.len())])
     }
 
-    /// The node is about to execute a publish of what was published before.
+    /// Records a resend that the node is about to execute.
     pub(super) fn record_resend(&mut self, resend: MessageNumber) {
         let executed = self.command_count;
         let Some(message) = self.message_mut(resend) else {
@@ -44,7 +44,7 @@ impl Oracle {
         let Some(queue) = queue.filter(|queue| self.queues[*queue].lost.remove(&number)) else {
             return;
         };
-        // The queue does not know it, so it takes it now, or refuses it.
+        // The queue lost the original, so it now accepts or refuses the resend as a new message.
         self.queues[queue].removed.remove(&number);
         if let Some(message) = self.message(number).cloned() {
             self.enqueue(&message, (queue, number), self.now, false);
@@ -55,7 +55,8 @@ impl Oracle {
         }
     }
 
-    /// The node accepts it: the queue has it now, if it had not before.
+    /// Records that the node accepted a resend, so the queue has the message even if it lost the
+    /// original.
     pub(super) fn resend_accepted(&mut self, resend: MessageNumber) {
         let Some(number) = self.message(resend).and_then(|message| message.resends) else {
             return;
@@ -70,7 +71,7 @@ impl Oracle {
         }
     }
 
-    /// The client heard so.
+    /// Records that the client received the confirm for a resend.
     pub(super) fn resend_acked(&mut self, resend: MessageNumber) {
         let Some(number) = self.message(resend).and_then(|message| message.resends) else {
             return;
@@ -82,5 +83,5 @@ impl Oracle {
     }
 }
 
-/// How many messages back are published again.
+/// The number of recent messages from which a resend is picked.
 const RESEND_CANDIDATES_MAX: usize = 30;

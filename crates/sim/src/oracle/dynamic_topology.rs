@@ -1,4 +1,5 @@
-//! Queues and exchanges that come and go: what was answered ok must hold.
+//! Models the queues and exchanges that clients declare and delete at random. An acknowledged
+//! change to a durable resource must survive a restart.
 
 use std::collections::BTreeMap;
 
@@ -13,34 +14,34 @@ pub(crate) enum Resource {
     Exchange(String),
 }
 
-/// What a reply will say.
+/// The state that a resource has if a pending request succeeds.
 #[derive(Clone, Debug)]
 pub(super) struct ExpectedState {
     resource: Resource,
-    /// It is there; or it is not.
+    /// Whether the resource exists after the request.
     exists: bool,
     is_durable: bool,
     command: u64,
 }
 
-/// What is known of one of them.
+/// The known state of a resource.
 #[derive(Clone, Copy, Debug, Default)]
 struct ResourceState {
     exists: Option<bool>,
     is_durable: bool,
-    /// The last command that may have changed it.
+    /// The last command that may have changed the resource.
     command: u64,
 }
 
-/// See the module.
+/// The known state of each dynamic queue and exchange.
 #[derive(Debug, Default)]
 pub(super) struct TopologyModel {
     known: BTreeMap<Resource, ResourceState>,
 }
 
 impl TopologyModel {
-    /// A request that may change one of them is executed. Returns what its ok would mean, as
-    /// far as that lasts.
+    /// Records a request that may change a resource. Returns the state that success implies, unless
+    /// the broker may later delete the resource automatically.
     pub(super) fn execute(&mut self, request: &Request, command: u64) -> Option<ExpectedState> {
         let (resource, exists, is_durable, is_stable) = match request {
             Request::QueueDeclare(declare) if !declare.passive => (
@@ -78,7 +79,7 @@ impl TopologyModel {
         })
     }
 
-    /// The ok was heard.
+    /// Records that the client received the reply to a successful request.
     pub(super) fn confirm(&mut self, expected: &ExpectedState) {
         let state = self.known.entry(expected.resource.clone()).or_default();
         if state.command == expected.command {
@@ -95,7 +96,7 @@ impl TopologyModel {
         }
     }
 
-    /// What must be there after a restart, or must not.
+    /// Returns each resource in a known state, and whether it must exist after a restart.
     pub(super) fn expected(&self) -> impl Iterator<Item = (&Resource, bool)> {
         self.known.iter().filter_map(|(resource, state)| {
             let exists = state.exists?;

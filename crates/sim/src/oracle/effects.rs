@@ -1,4 +1,4 @@
-//! What the node says, in the order in which it decides it.
+//! Checks the node's effects, in the order in which the shard produces them.
 
 use menzil_core::{ChannelKey, Effect, Output, Reply};
 use menzil_model::Message;
@@ -8,7 +8,7 @@ use super::model::{Entry, Presence};
 use crate::body;
 use crate::topology::{QUEUES, QueueNumber, queue_number, source_of};
 
-/// One message on its way out.
+/// A delivery produced by the shard.
 #[derive(Clone, Copy)]
 struct Delivery<'a> {
     consumer: &'a [u8],
@@ -21,7 +21,7 @@ struct Delivery<'a> {
 }
 
 impl Oracle {
-    /// The node has decided something.
+    /// Checks an effect and updates the model.
     pub(crate) fn record_effect(&mut self, effect: &Effect) {
         let Effect::Channel { to, output, .. } = effect else {
             return;
@@ -169,7 +169,7 @@ impl Oracle {
         }
     }
 
-    /// Why that delivery must not be.
+    /// Returns the reason why a delivery is invalid, if any.
     fn delivery_violation(
         &self,
         queue: QueueNumber,
@@ -199,7 +199,7 @@ impl Oracle {
             .map(|earlier| format!("overtook message {earlier}, which was ready before it"))
     }
 
-    /// Why the flag must not be so.
+    /// Returns the reason why the `redelivered` flag is wrong, if any.
     pub(super) fn redelivered_violation(
         &self,
         queue: QueueNumber,
@@ -207,7 +207,7 @@ impl Oracle {
         entry: &Entry,
         redelivered: bool,
     ) -> Option<String> {
-        // A letter that a crash undid comes anew.
+        // If a crash undid the dead-lettering, the message is dead-lettered again as a new entry.
         let is_recreated = self.source_holding(queue, number).is_some();
         let must = (entry.was_received && !is_recreated) || entry.was_sent_since_start;
         let may = entry.was_sent || (entry.may_be_redelivered && self.queues[queue].had_consumer);
@@ -220,7 +220,8 @@ impl Oracle {
         None
     }
 
-    /// Whether so many certain messages are behind it that the limit has dropped it.
+    /// Whether so many confirmed messages follow the entry that the length limit must have dropped
+    /// it.
     pub(super) fn must_be_dropped(
         &self,
         queue: QueueNumber,
@@ -231,7 +232,8 @@ impl Oracle {
         let Some(message) = self.message(number).filter(|message| message.is_acked()) else {
             return false;
         };
-        // Of a queue that dead-letters they go after the others have come.
+        // A queue with dead-lettering removes the excess only after the newer messages have
+        // arrived.
         if spec.dead_letters() {
             return false;
         }
@@ -258,8 +260,8 @@ impl Oracle {
             || spec.bytes_max.is_some_and(|max| count > 0 && bytes > max)
     }
 
-    /// A message that should have gone out first: an earlier one of the same channel, or one of
-    /// a higher priority.
+    /// Finds a message that should have been delivered first: an earlier one from the same channel,
+    /// or one with a higher priority.
     fn overtaken(
         &self,
         queue: QueueNumber,
@@ -289,7 +291,7 @@ impl Oracle {
         earlier.map(|(earlier, _)| *earlier)
     }
 
-    /// What decides the order of messages in that queue: who sent it, and its priority there.
+    /// Returns a message's ordering key and its effective priority in `queue`.
     pub(super) fn ordering(
         &self,
         queue: QueueNumber,
@@ -301,13 +303,13 @@ impl Oracle {
         Some(((message.publisher, group_key), priority))
     }
 
-    /// The message group of an entry, where its queue has groups.
+    /// Returns the message group of an entry, if its queue has message groups.
     fn group_of(&self, queue: QueueNumber, number: body::MessageNumber) -> Option<u8> {
         let key = self.message(number)?.group_key;
         key.filter(|_| QUEUES[queue].is_grouped)
     }
 
-    /// What is out of the same message group.
+    /// Returns the other unacknowledged entries of the same message group.
     fn unacknowledged_in_group(
         &self,
         queue: QueueNumber,
@@ -323,7 +325,7 @@ impl Oracle {
         })
     }
 
-    /// Why a message of its group must not go to that consumer.
+    /// Reports a violation if another consumer has an unacknowledged message of the same group.
     fn group_violation(
         &self,
         (queue, number): (QueueNumber, body::MessageNumber),
@@ -385,7 +387,8 @@ impl Oracle {
     }
 }
 
-/// Who sent it, and its message group where the queue has groups.
+/// The publishing client and channel, and the message group if the queue has groups. Messages with
+/// the same key and priority keep their order.
 pub(super) type OrderingKey = ((u64, u16), Option<u8>);
 
 fn number_of(message: &Message) -> Result<body::MessageNumber, String> {

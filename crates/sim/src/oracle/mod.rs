@@ -1,8 +1,8 @@
-//! What must hold, whatever happened: a shadow of the node, fed by what it was told to do, what
-//! it said, and what clients heard of it.
+//! The oracle: a reference model that checks the node's guarantees. Its inputs are the node's
+//! commands and effects, and the messages that clients receive.
 //!
-//! What *may* be gone follows from what the node executed; what *must* be there or be gone
-//! follows from what clients heard. The oracle shares no code and no state with the node.
+//! Executed commands determine which messages *may* be gone. Replies that clients received
+//! determine which *must* be present or gone. The oracle shares no code or state with the node.
 
 mod commands;
 mod dead_letters;
@@ -27,34 +27,35 @@ use model::{MessageModel, Presence, QueueModel, Transaction};
 
 pub(crate) use recovered::Recovered;
 
-/// What a channel's replies mean, in the order of the requests.
+/// The model change to apply when a request's reply reaches the client.
 #[derive(Clone, Debug)]
 enum PendingReply {
-    /// These were ready when the purge was executed.
+    /// A purge, with the messages that were ready when it was executed.
     Purge(QueueNumber, Vec<MessageNumber>),
     /// A transaction, by number.
     Commit(u64),
-    /// Something about an object that comes and goes.
+    /// A declaration or deletion of a queue or an exchange.
     Topology(Option<dynamic_topology::ExpectedState>),
 }
 
-/// A channel as the node should see it.
+/// The expected state of a channel on the node.
 #[derive(Clone, Debug, Default)]
 struct ChannelModel {
     is_confirm: bool,
     /// The open transaction.
     transaction: Option<Transaction>,
     unacknowledged: BTreeMap<u64, (QueueNumber, MessageNumber)>,
-    /// Out again after a rollback, to the end of the channel.
+    /// Deliveries whose settlement was rolled back. They stay unacknowledged until the channel
+    /// closes.
     rolled_back: Vec<(QueueNumber, MessageNumber)>,
     gets: VecDeque<(Option<QueueNumber>, bool)>,
     pending_replies: VecDeque<PendingReply>,
     /// Publishes in confirm mode, in order.
     published: Vec<Option<MessageNumber>>,
-    /// Sent and not yet heard.
+    /// Deliveries that the node has sent and the client has not received yet.
     in_flight: VecDeque<(u64, Option<QueueNumber>, MessageNumber, bool)>,
     returned: VecDeque<MessageNumber>,
-    /// The node has closed it.
+    /// Whether the node has closed the channel with an error.
     is_refused: bool,
 }
 
@@ -72,11 +73,11 @@ pub(crate) struct SentMessage {
     pub(crate) confirm: bool,
     pub(crate) delay_ms: Option<u64>,
     pub(crate) group_key: Option<u8>,
-    /// The body is that message's.
+    /// For a resend, the original message, whose body it repeats.
     pub(crate) resends: Option<MessageNumber>,
 }
 
-/// What the run is worth, in numbers.
+/// Counters that show how much a run exercised.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Messages sent.
@@ -87,26 +88,26 @@ pub struct Tally {
     pub nacked: u64,
     /// Deliveries that clients received.
     pub delivered: u64,
-    /// Of them, flagged redelivered.
+    /// Received deliveries that had the `redelivered` flag.
     pub redelivered: u64,
-    /// Places in queues that were left for good.
+    /// Queue entries whose settlement is known to be durable.
     pub settled: u64,
     /// Transactions committed.
     pub transactions: u64,
-    /// States of the disk that were recovered and compared.
+    /// Disk states that were recovered and compared with the model.
     pub audits: u64,
-    /// Places in queues compared in audits.
+    /// Queue entries compared in audits.
     pub audited: u64,
     /// Deliveries of dead letters.
     pub letters: u64,
     /// First deliveries of delayed messages.
     pub delayed: u64,
-    /// Acknowledged publishes of what had been published before.
+    /// Acknowledged publishes that repeated an earlier message.
     pub resent: u64,
 }
 
 impl Tally {
-    /// Adds another run's.
+    /// Adds the counters of another run.
     pub fn add(&mut self, other: &Self) {
         self.published += other.published;
         self.confirmed += other.confirmed;
@@ -123,28 +124,28 @@ impl Tally {
     }
 }
 
-/// See the module.
+/// The reference model of the node, and the first violation found.
 #[derive(Debug)]
 pub(crate) struct Oracle {
-    /// How much of the catalogue is there.
+    /// The features that the run uses.
     level: FeatureLevel,
     messages: Vec<MessageModel>,
     queues: Vec<QueueModel>,
     channels: BTreeMap<ChannelKey, ChannelModel>,
     transactions: BTreeMap<u64, Transaction>,
     transaction_count: u64,
-    /// Settles in the order of their commands, until something later is durable.
+    /// Settlements in command order, kept until a later command is known to be durable.
     settled: VecDeque<(u64, QueueNumber, MessageNumber)>,
     topology: TopologyModel,
     pub(crate) policies: PolicyLog,
-    /// The whole catalogue is there. After a restart its transient part is not, until somebody
-    /// has seen to it.
+    /// Whether the whole fixed topology exists. After a restart, its transient queues are missing
+    /// until a client declares them again.
     is_declared: bool,
-    /// Commands so far.
+    /// The number of commands executed.
     command_count: u64,
-    /// Time of the node.
+    /// The node's clock, in milliseconds.
     now: u64,
-    /// Moments of the run: every call is one.
+    /// A logical clock that orders the events reported to the oracle.
     logical_time: u64,
     failure: Option<String>,
     pub(crate) tally: Tally,
@@ -171,7 +172,7 @@ impl Oracle {
         }
     }
 
-    /// Something that must not be has happened. The first one counts.
+    /// Records a violation. Only the first is kept.
     pub(crate) fn fail(&mut self, what: String) {
         if self.failure.is_none() {
             self.failure = Some(what);
@@ -182,7 +183,7 @@ impl Oracle {
         self.failure.as_deref()
     }
 
-    /// The node's clock.
+    /// Updates the oracle's copy of the node's clock.
     pub(crate) fn set_time(&mut self, now: u64) {
         self.now = now;
     }
@@ -197,7 +198,7 @@ impl Oracle {
         self.messages.get_mut(at)
     }
 
-    /// A client sends a message. Returns its number.
+    /// Records a message that a client publishes. Returns its number.
     pub(crate) fn record_publish(&mut self, sent: &SentMessage) -> MessageNumber {
         self.logical_time += 1;
         self.tally.published += 1;
@@ -223,7 +224,7 @@ impl Oracle {
         self.messages.len() as u64
     }
 
-    /// A client heard the verdict on a publish.
+    /// Records the ack or nack that a client received for a publish.
     pub(crate) fn record_confirm(&mut self, number: MessageNumber, accepted: bool) {
         self.logical_time += 1;
         let moment = self.logical_time;
@@ -252,7 +253,7 @@ impl Oracle {
         }
     }
 
-    /// Everything settled before that command is on disk.
+    /// Marks all settlements before command number `executed` as durable.
     fn settles_are_durable(&mut self, executed: u64) {
         while let Some((settled, queue, number)) = self.settled.front().copied() {
             if settled >= executed {
@@ -264,7 +265,8 @@ impl Oracle {
         }
     }
 
-    /// A client received a message. Returns its number, where it is of the catalogue's.
+    /// Checks a delivery that a client received. Returns the message number if the delivery is
+    /// valid.
     pub(crate) fn record_delivery(
         &mut self,
         key: ChannelKey,
@@ -310,7 +312,7 @@ impl Oracle {
         Some(number)
     }
 
-    /// A client got an unroutable message back.
+    /// Checks an unroutable message that was returned to its publisher.
     pub(crate) fn record_return(&mut self, key: ChannelKey, parts: &[Bytes]) {
         let number = body::number(parts).map(|(number, _)| number);
         let sent = self
@@ -336,7 +338,7 @@ impl Oracle {
         }
     }
 
-    /// A client heard the answer to a request.
+    /// Records a reply that a client received.
     pub(crate) fn record_reply(&mut self, key: ChannelKey, reply: &Reply) {
         self.logical_time += 1;
         match reply {
@@ -377,7 +379,7 @@ impl Oracle {
         awaited
     }
 
-    /// A client heard `tx.commit-ok`.
+    /// Records a `tx.commit-ok` that a client received.
     fn record_commit(&mut self, number: u64) {
         let Some(transaction) = self.transactions.remove(&number) else {
             return;
@@ -401,24 +403,24 @@ impl Oracle {
         }
     }
 
-    /// Whether the node has closed the channel by itself.
+    /// Whether the node has closed the channel with an error.
     pub(crate) fn is_refused(&self, key: ChannelKey) -> bool {
         self.channels
             .get(&key)
             .is_some_and(|channel| channel.is_refused)
     }
 
-    /// A client heard that its channel was closed by the broker.
+    /// Records that a client received the broker's `channel.close`.
     pub(crate) fn record_channel_error(&mut self, key: ChannelKey) {
         self.channels.remove(&key);
     }
 
-    /// The connection is gone, and the node knows.
+    /// Records that the node has handled the end of a connection.
     pub(crate) fn record_disconnect(&mut self, connection: ConnectionId) {
         self.channels.retain(|key, _| key.connection != connection);
     }
 
-    /// Nothing is under way any more: everything that was asked must have been answered.
+    /// Checks that every request has been answered. The node and the clients must be idle.
     pub(crate) fn check_answered(&mut self) {
         let unanswered = self.channels.iter().find(|(_, channel)| {
             !channel.pending_replies.is_empty()
@@ -431,7 +433,7 @@ impl Oracle {
         }
     }
 
-    /// The node stopped, by accident or not, and forgot what is not on disk.
+    /// Records a crash or a clean restart, in which the node loses all state that is not on disk.
     pub(crate) fn restarted(&mut self, is_clean: bool) {
         self.logical_time += 1;
         self.is_declared = false;
@@ -440,7 +442,8 @@ impl Oracle {
         self.topology.restarted();
         for (number, queue) in self.queues.iter_mut().enumerate() {
             let had_consumer = queue.had_consumer;
-            // What was passed over, for its group was out, is below the mark of deliveries.
+            // An entry skipped because its message group was busy lies below the queue's delivery
+            // mark, so it may be flagged redelivered even after a clean stop.
             let is_marked = !is_clean || QUEUES[number].is_grouped;
             for entry in queue.entries.values_mut() {
                 entry.delivered_on = None;
@@ -467,19 +470,19 @@ impl Oracle {
         expires_at.is_some_and(|at| at <= self.now)
     }
 
-    /// Whether a client may count on the entry being in the queue, out or not.
+    /// Whether the entry must be in the queue, either ready or unacknowledged.
     fn is_required(&self, queue: QueueNumber, number: MessageNumber) -> bool {
         self.is_present(queue, number) && self.is_guaranteed(queue, number)
     }
 
-    /// Whether a client may count on the message, or a recovery has found it.
+    /// Whether the message was confirmed to its publisher or found by a recovery.
     fn is_guaranteed(&self, queue: QueueNumber, number: MessageNumber) -> bool {
         let entry = self.queues[queue].entries.get(&number);
         self.message(number).is_some_and(MessageModel::is_acked)
             || entry.is_some_and(|entry| entry.is_recovered)
     }
 
-    /// Whether the entry is there if its message is.
+    /// Whether the entry must be in the queue, provided that the message was stored.
     fn is_present(&self, queue: QueueNumber, number: MessageNumber) -> bool {
         let model = &self.queues[queue];
         model.entries.get(&number).is_some_and(|entry| {

@@ -1,4 +1,4 @@
-//! What the oracle believes of messages and their places in queues.
+//! The oracle's model of messages, queues and queue entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,31 +10,31 @@ use crate::topology::{QUEUES, QueueNumber};
 /// A message that a client sent.
 #[derive(Clone, Debug)]
 pub(crate) struct MessageModel {
-    /// Client and channel number: messages of one group keep their order in every queue.
+    /// Client and channel number. Messages from one channel keep their order in every queue.
     pub(super) publisher: (u64, u16),
     pub(super) targets: &'static [QueueNumber],
-    /// One refusal and no queue has it.
+    /// Whether routing is atomic: if one queue refuses the message, no queue gets it.
     pub(super) atomic: bool,
     pub(super) persistent: bool,
     pub(super) length: usize,
-    /// Its own time to live, from the moment it enters a queue.
+    /// The per-message TTL, counted from when the message enters a queue.
     pub(super) ttl_ms: Option<u64>,
     pub(super) priority: u8,
     pub(super) confirm: bool,
-    /// How long it waits in its exchange.
+    /// The time that the message waits in a delayed-message exchange.
     pub(super) delay_ms: Option<u64>,
-    /// Its message group.
+    /// The message group.
     pub(super) group_key: Option<u8>,
-    /// It is that message once more.
+    /// For a resend, the original message.
     pub(super) resends: Option<MessageNumber>,
-    /// It was published again, and that was acknowledged.
+    /// Whether a resend of this message was confirmed.
     pub(super) is_resent: bool,
-    /// It was routed while every queue of the catalogue was there.
+    /// Whether the whole fixed topology existed when the message was routed.
     pub(super) is_routed: bool,
-    /// In the order of the node's commands; 0 while it was not executed.
+    /// The number of the command that published the message, or 0 before it is executed.
     pub(super) command_number: u64,
     pub(super) confirm_result: Option<bool>,
-    /// Moments of the run.
+    /// The logical times of the publish and of its confirm.
     pub(super) sent_at: u64,
     pub(super) acked_at: u64,
 }
@@ -44,82 +44,84 @@ impl MessageModel {
         self.confirm_result == Some(true) || self.is_resent
     }
 
-    /// It is in the journal where a durable queue took it.
+    /// Whether the message is persistent and routed to a durable queue.
     pub(super) fn is_durable(&self) -> bool {
         self.persistent && self.targets.iter().any(|queue| QUEUES[*queue].durable)
     }
 }
 
-/// Whether a place in a queue may have been left.
+/// Whether an entry is known to be in its queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Presence {
-    /// Nobody has settled it.
+    /// The entry has not been settled.
     Present,
-    /// It may be there or not.
+    /// The entry may or may not be in the queue.
     Uncertain,
 }
 
-/// The place of a message in one queue.
+/// A message's membership of one queue.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
     pub(super) durable: bool,
     pub(super) presence: Presence,
-    /// It was settled in this life of the node, and its queue knows.
+    /// Whether the node has settled the entry since it last started.
     pub(super) is_settled: bool,
-    /// Who has it now.
+    /// The channel on which the entry is unacknowledged.
     pub(super) delivered_on: Option<ChannelKey>,
-    /// The node sent it out in this life, or at any time.
+    /// Whether the node has delivered the entry since it last started.
     pub(super) was_sent_since_start: bool,
     pub(super) was_sent: bool,
-    /// A client has seen it.
+    /// Whether a client has received the entry.
     pub(super) was_received: bool,
-    /// After a crash it may be flagged redelivered though it never went out.
+    /// Whether a restart allows the `redelivered` flag even if the entry was never delivered.
     pub(super) may_be_redelivered: bool,
-    /// A recovery has found it.
+    /// Whether a recovery has found the entry.
     pub(super) is_recovered: bool,
-    /// A dead letter that may come, or be there: nobody has seen it.
+    /// Whether the entry is a dead letter that may arrive or have arrived, but has not been
+    /// delivered.
     pub(super) is_potential: bool,
-    /// A consumer has rejected it, in this life of the node or an earlier one.
+    /// Whether a consumer has rejected the entry, before or after the last restart.
     pub(super) is_rejected: bool,
-    /// It was delayed, and must not come before that.
+    /// For a delayed message, the earliest time at which it may enter the queue.
     pub(super) not_before: Option<u64>,
-    /// Once it has come it is in memory only.
+    /// Whether the entry is a delayed message that becomes transient once it is routed.
     pub(super) is_transient_when_due: bool,
-    /// The node refused it, or lost it in a crash before it was on disk.
+    /// Whether the node refused the message, or lost it in a crash before it was on disk.
     pub(super) is_refused: bool,
-    /// How often it came back from a consumer that failed, in any life of the node at most, and
-    /// in this one at least.
+    /// An upper bound on the failed deliveries across all restarts. The next field is a lower bound
+    /// since the last start.
     pub(super) failures: u64,
     pub(super) failures_since_start: u64,
-    /// The consumer that has it, by tag; a get has none.
+    /// The tag of the consumer that holds the entry. Empty for `basic.get`.
     pub(super) consumer: Vec<u8>,
-    /// It is gone from then on.
+    /// The time from which the entry must have expired.
     pub(super) expires_at: Option<u64>,
-    /// It may be gone from then on.
+    /// The time from which the entry may have expired.
     pub(super) may_expire_at: Option<u64>,
-    /// Entries, and bytes, that entered the queue up to this one.
+    /// The total entries and bytes that had entered the queue, up to and including this entry.
     pub(super) count: u64,
     pub(super) bytes: u64,
 }
 
 impl Entry {
-    /// Whether it is in its queue, and not in the exchange that delays it.
+    /// Whether the entry is known to be in its queue, and not waiting in a delayed-message
+    /// exchange.
     pub(super) fn is_enqueued(&self) -> bool {
         self.not_before.is_none() || self.was_sent_since_start
     }
 }
 
-/// A queue of the catalogue.
+/// The model of a queue in the fixed topology.
 #[derive(Clone, Debug, Default)]
 pub(super) struct QueueModel {
     pub(super) entries: BTreeMap<MessageNumber, Entry>,
-    /// Left for ever: must never be seen again.
+    /// Messages that were permanently removed and must never reappear.
     pub(super) removed: BTreeSet<MessageNumber>,
-    /// Of those, what was never on disk.
+    /// Removed messages that were never on disk.
     pub(super) lost: BTreeSet<MessageNumber>,
-    /// Of those, what may have been on disk or not.
+    /// Removed messages that may or may not have been on disk.
     pub(super) maybe_lost: BTreeSet<MessageNumber>,
-    /// A consumer or a get was there.
+    /// Whether the queue has had a consumer or a `basic.get`.
     pub(super) had_consumer: bool,
     pub(super) count: u64,
     pub(super) bytes: u64,
@@ -136,7 +138,7 @@ impl QueueModel {
         }
     }
 
-    /// Whether a letter may come there, and has not been seen.
+    /// Whether the message may be in this queue as a dead letter that has not been delivered yet.
     pub(super) fn is_potential_dead_letter(&self, number: MessageNumber) -> bool {
         let entry = self.entries.get(&number);
         entry.is_some_and(|entry| entry.is_potential)
@@ -158,17 +160,17 @@ impl QueueModel {
     }
 }
 
-/// More than the largest body, for sums that leave out the own one.
+/// An upper bound on a body's size, used in place of the entry's own size in byte totals.
 const BODY_BYTES_MAX: u64 = 16 << 10;
 
-/// A transaction whose commit was executed.
+/// The publishes and settlements of a transaction.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Transaction {
     pub(super) publishes: Vec<MessageNumber>,
     pub(super) settles: Vec<(QueueNumber, MessageNumber)>,
-    /// Rejected in queues that dead-letter: moved after the commit, each by itself.
+    /// Entries rejected in queues with dead-lettering. Each is moved separately after the commit.
     pub(super) rejects: Vec<(QueueNumber, MessageNumber)>,
-    /// Of the settles, those that were certainly there before.
+    /// The settled entries that were certainly in their queues before the commit.
     pub(super) certainly_present: Vec<(QueueNumber, MessageNumber)>,
     pub(super) command_number: u64,
 }

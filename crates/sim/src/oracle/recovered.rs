@@ -1,4 +1,4 @@
-//! What a recovery has found, against what must be there.
+//! Compares the state recovered from a disk with the model.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,26 +8,27 @@ use super::model::{Entry, Presence};
 use crate::body::MessageNumber;
 use crate::topology::{QUEUES, QueueNumber, queues, source_of};
 
-/// A disk as a new node sees it.
+/// The state that a node recovered from a disk.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Recovered {
-    /// Every queue of the catalogue that is there: its messages in order, and whether they are
-    /// flagged redelivered.
+    /// The messages of each recovered queue of the fixed topology, in order, with their
+    /// `redelivered` flags.
     pub(crate) queues: BTreeMap<QueueNumber, Vec<(MessageNumber, bool)>>,
-    /// Which of the things that come and go are there.
+    /// The dynamic queues and exchanges that exist.
     pub(crate) resources: BTreeSet<Resource>,
-    /// Of those, what an exchange still delayed when the clock was where it is.
+    /// The entries of `queues` that were still in a delayed-message exchange at the time of
+    /// recovery.
     pub(crate) still_delayed: BTreeSet<(QueueNumber, MessageNumber)>,
     /// The length limit that the policy sets.
     pub(crate) policy: Option<u64>,
-    /// What does not hold by itself.
+    /// The first error found while recovering and draining the node.
     pub(crate) error: Option<String>,
 }
 
 impl Oracle {
-    /// Compares a recovered disk with what must be. A life of the node that ends here, unlike
-    /// one that is only thought of, is `for_good`: what is not there then is gone, and what is
-    /// there must stay.
+    /// Compares a recovered state with the model. If `is_real_restart` is set, the run continues
+    /// from that state: missing messages are gone, and recovered ones must stay. Otherwise the
+    /// state comes from a copy of the disk.
     pub(crate) fn audit(&mut self, recovered: &Recovered, is_real_restart: bool) {
         self.logical_time += 1;
         self.tally.audits += 1;
@@ -108,7 +109,8 @@ impl Oracle {
         }
     }
 
-    /// Everything that clients may count on is in its queue or in those of its letters.
+    /// Checks that each confirmed message is in either its queue or that queue's dead-letter
+    /// queues.
     fn audit_dead_letters(&mut self, recovered: &Recovered) {
         let found: Vec<BTreeSet<MessageNumber>> = (0..QUEUES.len())
             .map(|queue| found_in(recovered, queue).map(|(n, _)| *n).collect())
@@ -131,7 +133,7 @@ impl Oracle {
         }
     }
 
-    /// What is neither there nor where its letters go.
+    /// Describes the first confirmed message that is in neither `queue` nor its dead-letter queues.
     fn find_lost(
         &self,
         queue: QueueNumber,
@@ -152,7 +154,7 @@ impl Oracle {
         ))
     }
 
-    /// Why that entry must not be there, or not like that.
+    /// Returns the reason why a recovered entry or its `redelivered` flag is invalid, if any.
     fn audit_entry(
         &self,
         queue: QueueNumber,
@@ -188,8 +190,8 @@ impl Oracle {
             .then(|| "it is flagged redelivered in a queue that nobody ever used".to_owned())
     }
 
-    /// Where an unsettled message is, and where it is not though it might be. Queues that may
-    /// have left it are not asked.
+    /// Splits a message's target queues into those that recovered it and those that did not. Skips
+    /// queues that may have removed or refused it.
     fn partition_targets(
         &self,
         number: MessageNumber,
@@ -207,7 +209,7 @@ impl Oracle {
             .partition(|queue| is_in(recovered, *queue, number))
     }
 
-    /// Everywhere or nowhere.
+    /// Checks that each message is in all of its target queues or in none.
     fn audit_fan_out(&mut self, recovered: &Recovered) {
         let numbers: BTreeSet<MessageNumber> = self
             .queues
@@ -225,7 +227,7 @@ impl Oracle {
         }
     }
 
-    /// All of a transaction or nothing.
+    /// Checks that each transaction was recovered completely or not at all.
     fn audit_transactions(&mut self, recovered: &Recovered) {
         for (id, transaction) in &self.transactions {
             let (mut done, mut undone) = (Vec::new(), Vec::new());
@@ -264,14 +266,14 @@ impl Oracle {
         }
     }
 
-    /// The node goes on from there.
+    /// Updates the model to the recovered state, from which the node continues.
     fn resume(&mut self, recovered: &Recovered) {
         self.transactions.clear();
         let found: Vec<BTreeSet<MessageNumber>> = (0..QUEUES.len())
             .map(|queue| found_in(recovered, queue).map(|(n, _)| *n).collect())
             .collect();
         let is_found = |queue: QueueNumber, number: MessageNumber| found[queue].contains(&number);
-        // Sources come before what their letters go to.
+        // A source queue has a lower number than its dead-letter queues, so it is updated first.
         for queue in 0..QUEUES.len() {
             let numbers: Vec<_> = self.queues[queue].entries.keys().copied().collect();
             for number in numbers {
@@ -280,8 +282,8 @@ impl Oracle {
         }
     }
 
-    /// An entry that was found is there. A letter that the audit found may not have moved yet in
-    /// the node that goes on, and one that it did not find may come.
+    /// Updates one entry after a restart. The audit ran on a copy, so the running node may not yet
+    /// have moved a dead letter that the audit found, and may later move one that it did not find.
     fn resume_entry(
         &mut self,
         queue: QueueNumber,
@@ -306,7 +308,8 @@ impl Oracle {
         let Some(entry) = self.queues[queue].entries.get_mut(&number) else {
             return;
         };
-        // A letter that has come and gone, as by a purge, does not come again.
+        // A dead letter that arrived and was removed, for example by a purge, does not arrive
+        // again.
         if is_here || may_move || source.is_some_and(|source| is_found(source, number)) {
             entry.presence = Presence::Present;
         }
@@ -315,7 +318,7 @@ impl Oracle {
         entry.is_rejected &= !is_here;
         entry.is_refused &= !is_here;
         if is_here && let Some(limit) = QUEUES[queue].delivery_limit {
-            // What is known to be there has not failed too often.
+            // A recovered entry cannot have exceeded the delivery limit.
             entry.failures = entry.failures.min(limit);
         }
         if source.is_some() {
@@ -324,8 +327,8 @@ impl Oracle {
         }
     }
 
-    /// Everything that is left is taken out of a node that lives: compares it with what must be
-    /// there, transient or not.
+    /// Checks that no confirmed message, persistent or transient, is left undelivered after all
+    /// queues are drained.
     pub(crate) fn check_drained(&mut self) {
         let lost =
             (0..QUEUES.len()).find_map(|queue| self.find_lost(queue, |_| true, &|_, _| false));

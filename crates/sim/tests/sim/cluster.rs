@@ -1,16 +1,17 @@
-//! A few seeds of the cluster simulation, and the bugs that it must catch (`PLANTED.md`).
+//! Runs the cluster simulation on a few seeds, and checks that it catches each planted bug
+//! (`PLANTED.md`).
 
 use menzil_sim::cluster::{self, Bug, Report, Settings};
 
-fn holds(seed: u64, steps: u64) -> Report {
+fn run_seed(seed: u64, steps: u64) -> Report {
     let settings = Settings::new(seed, steps);
     cluster::run(&settings).unwrap_or_else(|why| panic!("{why}\nrepeat: {}", settings.command()))
 }
 
-fn hold(seeds: [u64; 2]) {
+fn run_seeds(seeds: [u64; 2]) {
     let mut total = Report::default();
     for seed in seeds {
-        total.add(&holds(seed, 500));
+        total.add(&run_seed(seed, 500));
     }
     for what in [
         "messages confirmed",
@@ -25,8 +26,9 @@ fn hold(seeds: [u64; 2]) {
     }
 }
 
-/// Every change of the broker changes what a seed does, so it tries several.
-fn is_caught(bug: Bug, steps: u64, symptom: &str) {
+/// Tries seeds until one fails with `symptom`. A fixed seed would not do: any change to the broker
+/// changes what a seed does.
+fn assert_caught(bug: Bug, steps: u64, symptom: &str) {
     let mut others = Vec::new();
     for seed in (2..=80).step_by(2) {
         let bug = Some(bug);
@@ -43,58 +45,58 @@ fn is_caught(bug: Bug, steps: u64, symptom: &str) {
 }
 
 #[test]
-fn three_nodes_hold() {
-    hold([2, 4]);
+fn three_nodes_keep_their_guarantees() {
+    run_seeds([2, 4]);
 }
 
 #[test]
-fn five_nodes_hold() {
-    hold([1, 3]);
+fn five_nodes_keep_their_guarantees() {
+    run_seeds([1, 3]);
 }
 
 #[test]
-fn one_seed_gives_one_trace() {
-    let first = holds(6, 150);
-    assert_eq!(first, holds(6, 150));
-    assert_ne!(first.trace, holds(8, 150).trace);
+fn the_same_seed_gives_the_same_trace() {
+    let first = run_seed(6, 150);
+    assert_eq!(first, run_seed(6, 150));
+    assert_ne!(first.trace, run_seed(8, 150).trace);
 }
 
 #[test]
-fn a_confirm_that_another_leaders_entry_releases_is_caught() {
-    is_caught(Bug::OldConfirm, 800, "before a majority");
+fn a_confirm_from_a_deposed_leader_is_caught() {
+    assert_caught(Bug::OldConfirm, 800, "before a majority");
 }
 
 #[test]
 fn stale_facts_in_a_new_leaders_log_are_caught() {
-    is_caught(Bug::StaleFacts, 800, "differ at fact");
+    assert_caught(Bug::StaleFacts, 800, "differ at fact");
 }
 
 #[test]
 fn a_stale_unroutable_confirm_is_caught() {
-    is_caught(Bug::NoBarrier, 2000, "confirmed as unroutable");
+    assert_caught(Bug::NoBarrier, 2000, "confirmed as unroutable");
 }
 
 #[test]
 fn a_body_freed_by_an_uncommitted_acknowledgement_is_caught() {
-    is_caught(Bug::EarlyRelease, 2000, "cannot be read");
+    assert_caught(Bug::EarlyRelease, 2000, "cannot be read");
 }
 
 #[test]
 fn a_batch_that_ends_between_chunks_and_their_publish_is_caught() {
-    is_caught(Bug::SplitBatch, 500, "reference count");
+    assert_caught(Bug::SplitBatch, 500, "reference count");
 }
 
 #[test]
 fn a_message_dropped_for_one_bad_disk_is_caught() {
-    is_caught(Bug::DropDamaged, 300, "is lost");
+    assert_caught(Bug::DropDamaged, 300, "is lost");
 }
 
 #[test]
 fn a_recreated_replica_that_could_vote_twice_is_caught() {
-    is_caught(Bug::NoTombstone, 1500, "vote");
+    assert_caught(Bug::NoTombstone, 1500, "vote");
 }
 
 #[test]
 fn a_stream_confirm_before_its_commit_is_caught() {
-    is_caught(Bug::EarlyStream, 500, "a stream has lost messages");
+    assert_caught(Bug::EarlyStream, 500, "a stream has lost messages");
 }

@@ -42,7 +42,7 @@ pub(super) fn binding(exchange: &'static str, target: Target, nowait: bool) -> Q
     }
 }
 
-/// Opens the channel, declares everything, and sends these requests.
+/// Opens the channel, declares the topology, and sends `requests`.
 pub(super) fn open(context: &mut ClientContext<'_>, requests: impl IntoIterator<Item = Request>) {
     let opened = Command::ChannelOpened(channel_of(context));
     context.inputs.push(Input::Command(opened));
