@@ -89,8 +89,8 @@ fn of_output(output: &Output) -> String {
     }
 }
 
-pub(crate) fn server_method(what: &ServerMethod) -> String {
-    match what {
+pub(crate) fn server_method(method: &ServerMethod) -> String {
+    match method {
         ServerMethod::Content {
             delivery_tag,
             redelivered,

@@ -58,10 +58,10 @@ impl Link {
     }
 
     /// Creates a connection that uses AMQP.
-    pub(crate) fn amqp(wire: AmqpTransport, id: ConnectionId) -> Self {
+    pub(crate) fn amqp(amqp: AmqpTransport, id: ConnectionId) -> Self {
         Self {
             id,
-            transport: Transport::Amqp(Box::new(wire)),
+            transport: Transport::Amqp(Box::new(amqp)),
             drained: 0,
         }
     }
@@ -70,28 +70,28 @@ impl Link {
     pub(crate) fn client_send(&mut self, message: ClientMessage) {
         match &mut self.transport {
             Transport::Direct(direct) => direct.to_node.push_back(message),
-            Transport::Amqp(wire) => wire.client.send(message),
+            Transport::Amqp(amqp) => amqp.client.send(message),
         }
     }
 
     pub(crate) fn has_client_output(&self) -> bool {
         match &self.transport {
             Transport::Direct(direct) => !direct.to_node.is_empty() || !direct.is_open,
-            Transport::Amqp(wire) => wire.client.has_client_output(),
+            Transport::Amqp(amqp) => amqp.client.has_client_output(),
         }
     }
 
     pub(crate) fn has_node_output(&self) -> bool {
         match &self.transport {
             Transport::Direct(direct) => !direct.to_client.is_empty(),
-            Transport::Amqp(wire) => wire.has_node_output(),
+            Transport::Amqp(amqp) => amqp.has_node_output(),
         }
     }
 
     pub(crate) fn is_idle(&self) -> bool {
         let waits = match &self.transport {
             Transport::Direct(direct) => !direct.outbox.is_empty(),
-            Transport::Amqp(wire) => wire.awaits_commit(),
+            Transport::Amqp(amqp) => amqp.awaits_commit(),
         };
         !self.has_client_output() && !self.has_node_output() && !waits
     }
@@ -100,7 +100,7 @@ impl Link {
     pub(crate) fn node_receive(&mut self, now: u64, prng: &mut Prng) -> Vec<Task> {
         match &mut self.transport {
             Transport::Direct(direct) => direct.node_receive(prng),
-            Transport::Amqp(wire) => wire.node_receive(now, prng),
+            Transport::Amqp(amqp) => amqp.node_receive(now, prng),
         }
     }
 
@@ -108,14 +108,14 @@ impl Link {
     pub(crate) fn handle(&mut self, effect: Effect) {
         match &mut self.transport {
             Transport::Direct(direct) => direct.outbox.handle(effect),
-            Transport::Amqp(wire) => wire.handle(effect),
+            Transport::Amqp(amqp) => amqp.handle(effect),
         }
     }
 
     /// Queues output of the protocol session for the client.
     pub(crate) fn send(&mut self, outgoing: Outgoing) {
-        if let Transport::Amqp(wire) = &mut self.transport {
-            wire.send(outgoing);
+        if let Transport::Amqp(amqp) = &mut self.transport {
+            amqp.send(outgoing);
         }
     }
 
@@ -123,14 +123,14 @@ impl Link {
     pub(crate) fn release(&mut self, now: u64, committed: u64) {
         self.drained += match &mut self.transport {
             Transport::Direct(direct) => direct.outbox.release(committed, &mut direct.to_client),
-            Transport::Amqp(wire) => wire.release(now, committed),
+            Transport::Amqp(amqp) => amqp.release(now, committed),
         };
     }
 
     /// Passes a random amount of the node's output to the client.
     pub(crate) fn transfer_to_client(&mut self, prng: &mut Prng) {
-        if let Transport::Amqp(wire) = &mut self.transport {
-            wire.transfer_to_client(prng);
+        if let Transport::Amqp(amqp) = &mut self.transport {
+            amqp.transfer_to_client(prng);
         }
     }
 
@@ -138,7 +138,7 @@ impl Link {
     pub(crate) fn client_receive(&mut self) -> Option<ServerMessage> {
         match &mut self.transport {
             Transport::Direct(direct) => direct.to_client.pop_front(),
-            Transport::Amqp(wire) => wire.client.next_message(),
+            Transport::Amqp(amqp) => amqp.client.next_message(),
         }
     }
 
@@ -146,7 +146,7 @@ impl Link {
     pub(crate) fn failure(&self) -> Option<&str> {
         match &self.transport {
             Transport::Direct(_) => None,
-            Transport::Amqp(wire) => wire.client.failure(),
+            Transport::Amqp(amqp) => amqp.client.failure(),
         }
     }
 
@@ -156,7 +156,7 @@ impl Link {
             Transport::Direct(direct) => direct.is_open.then_some(Command::ConnectionClosed {
                 connection: self.id,
             }),
-            Transport::Amqp(wire) => wire.disconnected(),
+            Transport::Amqp(amqp) => amqp.disconnected(),
         }
     }
 }

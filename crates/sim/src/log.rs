@@ -212,13 +212,13 @@ fn sabotage_dead_letter(bug: Sabotage, facts: &[Fact]) -> Option<Vec<Fact>> {
     else {
         return None;
     };
-    let dies = [
+    let dead_letter_reasons = [
         Why::Expired,
         Why::Rejected,
         Why::Overflow,
         Why::DeliveryLimit,
     ];
-    if !dies.contains(why) {
+    if !dead_letter_reasons.contains(why) {
         return None;
     }
     let mut published = published.clone();

@@ -24,14 +24,14 @@ impl RequeueAtTail {
         log: &mut dyn Log,
         effects: &mut Vec<Effect>,
     ) {
-        let again = self.publish_for_requeue(&command);
+        let republish = self.publish_for_requeue(&command);
         shard.execute(
             now,
-            replace_with_ack(command, again.is_some()),
+            replace_with_ack(command, republish.is_some()),
             log,
             effects,
         );
-        if let Some(publish) = again {
+        if let Some(publish) = republish {
             self.publish(shard, now, publish, log, effects);
         }
         for effect in effects {
@@ -106,12 +106,12 @@ impl RequeueAtTail {
     }
 }
 
-fn replace_with_ack(command: Command, is_again: bool) -> Command {
+fn replace_with_ack(command: Command, is_republished: bool) -> Command {
     match command {
         Command::Request {
             channel,
             request: Request::Reject { delivery_tag, .. },
-        } if is_again => Command::Request {
+        } if is_republished => Command::Request {
             channel,
             request: Request::Ack {
                 delivery_tag,

@@ -242,8 +242,8 @@ impl Workload<'_> {
             group_key: None,
             resends: Some(number),
         };
-        let again = self.oracle.record_publish(&sent);
-        self.send(channel, route, again, &sent, false);
+        let resend = self.oracle.record_publish(&sent);
+        self.send(channel, route, resend, &sent, false);
     }
 
     fn length(&mut self) -> usize {
@@ -564,7 +564,7 @@ fn properties(number: MessageNumber, sent: &SentMessage) -> Bytes {
     }
     let headers = headers.build();
     // A resend's body has the original's number, so `correlation_id` carries its own.
-    let again = sent.resends.map(|_| number.to_string());
+    let resend = sent.resends.map(|_| number.to_string());
     let deduplicates = (sent.targets.iter()).any(|queue| QUEUES[*queue].deduplicates);
     let own = deduplicates.then_some(number);
     let id = sent.resends.or(own);
@@ -576,7 +576,7 @@ fn properties(number: MessageNumber, sent: &SentMessage) -> Bytes {
         expiration: expiration.as_deref().map(str::as_bytes),
         headers: (!headers.is_empty()).then_some(headers.as_bytes()),
         message_id: id.as_deref().map(str::as_bytes),
-        correlation_id: again.as_deref().map(str::as_bytes),
+        correlation_id: resend.as_deref().map(str::as_bytes),
         ..Properties::default()
     };
     let mut bytes = Vec::new();

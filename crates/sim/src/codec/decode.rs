@@ -120,7 +120,7 @@ impl Codec {
         if frame.channel == 0 {
             return Ok(self.connection_method(id, &mut reader));
         }
-        let what = match id {
+        let method = match id {
             (20, 40) => {
                 let (code, text) = (reader.u16()?, reader.short_string()?);
                 ServerMethod::Refused {
@@ -139,31 +139,31 @@ impl Codec {
                 accepted: false,
             },
             (60, 60) => {
-                let what = ServerMethod::Content {
+                let method = ServerMethod::Content {
                     consumer_tag: Some(reader.short_string()?.to_vec()),
                     delivery_tag: reader.u64()?,
                     redelivered: reader.u8()? & 1 == 1,
                     body: Vec::new(),
                 };
-                self.assemble(frame.channel, what);
+                self.assemble(frame.channel, method);
                 return Ok(Ok(()));
             }
             (60, 71) => {
-                let what = ServerMethod::Content {
+                let method = ServerMethod::Content {
                     consumer_tag: None,
                     delivery_tag: reader.u64()?,
                     redelivered: reader.u8()? & 1 == 1,
                     body: Vec::new(),
                 };
-                self.assemble(frame.channel, what);
+                self.assemble(frame.channel, method);
                 return Ok(Ok(()));
             }
             (60, 50) => {
                 if reader.u16()? != 312 {
                     return Ok(Err("a return that is not 312".to_owned()));
                 }
-                let what = ServerMethod::Returned { body: Vec::new() };
-                self.assemble(frame.channel, what);
+                let method = ServerMethod::Returned { body: Vec::new() };
+                self.assemble(frame.channel, method);
                 return Ok(Ok(()));
             }
             _ => match reply(id, &mut reader)? {
@@ -173,16 +173,16 @@ impl Codec {
         };
         self.received.push_back(ServerMessage {
             channel: frame.channel,
-            method: what,
+            method,
         });
         Ok(Ok(()))
     }
 
-    fn assemble(&mut self, channel: u16, what: ServerMethod) {
+    fn assemble(&mut self, channel: u16, method: ServerMethod) {
         self.partial_messages.insert(
             channel,
             PartialMessage {
-                method: what,
+                method,
                 missing: None,
                 parts: Vec::new(),
             },

@@ -73,7 +73,7 @@ pub(super) fn write_message(out: &mut Vec<u8>, message: &ClientMessage) {
             out.put_short_string(b"");
         }),
         ClientMessage::CloseChannel(channel) => {
-            method(out, *channel, (20, 40), write_close_arguments)
+            method(out, *channel, (20, 40), write_close_arguments);
         }
         ClientMessage::CloseConnection => method(out, 0, (10, 50), write_close_arguments),
         ClientMessage::Request(channel, request) => write_request(out, *channel, request),

@@ -90,11 +90,11 @@ impl Oracle {
             }
             Request::QueuePurge { queue, .. } => self.apply_purge(key, queue.as_bytes()),
             Request::ConfirmSelect { .. } => {
-                self.update_channel(key, |channel| channel.is_confirm = true)
+                self.update_channel(key, |channel| channel.is_confirm = true);
             }
             Request::TxSelect => {
                 self.update_channel(key, |channel| {
-                    channel.transaction = Some(Transaction::default())
+                    channel.transaction = Some(Transaction::default());
                 });
             }
             Request::TxCommit => self.commit(key),

@@ -77,7 +77,7 @@ impl Oracle {
             Output::Reply(Reply::GetEmpty) => self.check_get_empty(*to),
             Output::Return { message } => match number_of(message) {
                 Ok(number) => {
-                    self.update_channel(*to, |channel| channel.returned.push_back(number))
+                    self.update_channel(*to, |channel| channel.returned.push_back(number));
                 }
                 Err(why) => self.fail(why),
             },

@@ -32,8 +32,8 @@ impl Oracle {
     pub(crate) fn audit(&mut self, recovered: &Recovered, is_real_restart: bool) {
         self.logical_time += 1;
         self.tally.audits += 1;
-        if let Some(trouble) = &recovered.error {
-            return self.fail(trouble.clone());
+        if let Some(error) = &recovered.error {
+            return self.fail(error.clone());
         }
         self.audit_resources(recovered);
         if let Err(why) = self.policies.audit(recovered.policy, is_real_restart) {
