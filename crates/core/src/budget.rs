@@ -40,7 +40,7 @@ impl Budget {
     }
 
     /// Returns the steps left for work that cannot wait.
-    pub(crate) fn reserve(&self) -> u64 {
+    pub(crate) fn remaining(&self) -> u64 {
         STEPS_MAX.saturating_sub(self.spent)
     }
 }

@@ -8,6 +8,7 @@ mod api;
 mod arguments;
 mod budget;
 mod delivery;
+mod deprecated;
 mod headers;
 mod memory;
 mod mqtt;
@@ -22,12 +23,13 @@ pub mod testing;
 mod topology;
 
 pub use api::{
-    Body, Carried, ChannelKey, Command, ConnectionOutput, Consume, DIRECT_REPLY_TO, Delivering,
-    Effect, Effects, ExchangeBind, ExchangeDeclare, Given, Log, Object, Outbox, Output, Publish,
-    PublishRef, QueueBind, QueueDeclare, Refusal, Rejection, Reply, Request, Right, Sending,
-    Subject, Wanted, Warning, credit_bytes,
+    ArgumentValue, Body, ChannelKey, Command, ConnectionOutput, Consume, DIRECT_REPLY_TO,
+    Delivering, DeliveryContent, Effect, Effects, ExchangeBind, ExchangeDeclare, FetchRequest, Log,
+    Object, Outbox, Output, Publish, PublishRef, QueueBind, QueueDeclare, Refusal, Rejection,
+    Reply, Request, Right, SendBuffer, Subject, Warning, credit_bytes,
 };
 pub use api::{LinkOutput, LinkRequest, QueueInfo, Terminus, forwarding};
+pub use deprecated::*;
 pub use headers::LastDeath;
 pub use memory::{PAGED, Pager, Scratch};
 pub use menzil_amqp1_codec::plain_body;
@@ -39,7 +41,7 @@ pub use mqtt::{
 #[doc(hidden)]
 pub use policy::Inclusion;
 pub use policy::{
-    Applied, Pattern, PoliciesView, PolicyMistake, PolicyOutcome, PolicyRequest, PolicyTrial,
+    Applied, Pattern, PoliciesView, PolicyError, PolicyOutcome, PolicyRequest, PolicyTrial,
     Reach as PolicyReach,
 };
 pub use queue::{EntryState, QueueCounters};
@@ -50,16 +52,16 @@ pub use shard::{
     UnroutableExchange, UnroutableFate, UnroutableKey, UnroutableSample,
 };
 pub use shard::{
-    Census, ChannelView, ConsumerView, Definition, Definitions, Delay, DelaySummary, Draft,
-    Effective, Frozen, Outline, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, QueueView,
-    RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionSummary, Setting,
-    SettingOrigin, SettingValue, Shard, ShardSettings, SharedStrategy, Stays, Stray, Summary,
-    VirtualHostTerms,
+    ChannelView, ConsumerView, Definition, Definitions, Delay, DelaySummary, Draft, Effective,
+    Frozen, MoveError, Outline, QUEUES_COUNTED, QUEUES_PER_SCAN, QueueSummary, QueueView,
+    RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionStats, SessionSummary,
+    Setting, SettingOrigin, SettingValue, Shard, ShardSettings, SharedStrategy, Summary,
+    UnroutableDelayed, VirtualHostOptions,
 };
 pub use shard::{ConsumerProgress, Notice, NoticeKind, RoutingCost};
 pub use shard::{Discard, DiscardReason, DiscardSource, Permitted, SessionClient};
 pub use shard::{Holder, PeekedEntry, QueueHead, QueueSlice, ReplayTarget};
-pub use statistics::{Consumed, Counters, Manners, Publishes, Traffic};
+pub use statistics::{Consumed, Counters, DeliveryCounters, Publishes, Traffic};
 pub use stream::{
     Chunk, ChunkContent, Pairs, PublisherView, ReaderKind, ReaderView, StartOffset, StreamAction,
     StreamEntry, StreamError, StreamMessages, StreamOutput, StreamPublish, StreamReply, StreamRun,
@@ -67,6 +69,6 @@ pub use stream::{
 };
 pub use topology::federation;
 pub use topology::{
-    BindingView, Bindings, ExchangeView, Grounds, Routed, RoutingKeys, Targets, Topology,
-    VIEWED_AT_ONCE, check_binding, check_exchange, explain, strip_bcc,
+    BindingView, Bindings, ExchangeView, RouteDependency, Routed, RoutingKeys, Targets, Topology,
+    VIEW_PAGE_SLOTS, check_binding, check_exchange, explain, strip_bcc,
 };

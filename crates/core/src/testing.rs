@@ -14,10 +14,10 @@ use crate::memory::Scratch;
 
 /// An in-memory implementation of [`Scratch`].
 #[derive(Debug, Default)]
-pub struct MemoryScratch(Mutex<Places>);
+pub struct MemoryScratch(Mutex<Pages>);
 
 #[derive(Debug, Default)]
-struct Places {
+struct Pages {
     pages: BTreeMap<u64, Packed>,
     next: u64,
 }

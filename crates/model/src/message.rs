@@ -158,7 +158,11 @@ fn fill(bytes: &mut [u8], parts: [&[u8]; 4]) {
 /// Returns the properties and the packed lengths. Oversized properties, which no valid frame can
 /// carry, are dropped.
 #[inline]
-fn measured<'a>(exchange: &[u8], routing_key: &[u8], properties: &'a [u8]) -> (&'a [u8], Lengths) {
+fn checked_lengths<'a>(
+    exchange: &[u8],
+    routing_key: &[u8],
+    properties: &'a [u8],
+) -> (&'a [u8], Lengths) {
     let lengths = |properties| Lengths::new(exchange.len(), routing_key.len(), properties, 0);
     match lengths(properties.len()) {
         Some(found) => (properties, found),
@@ -179,7 +183,7 @@ impl Message {
         let body_bytes: usize = parts.iter().map(Bytes::len).sum();
         let inline = body_bytes <= inline_bytes_max;
         let (exchange, routing_key) = (exchange.as_bytes(), routing_key.as_bytes());
-        let (properties, lengths) = measured(exchange, routing_key, properties);
+        let (properties, lengths) = checked_lengths(exchange, routing_key, properties);
         let mut data = Vec::with_capacity(
             exchange.len()
                 + routing_key.len()
@@ -214,7 +218,7 @@ impl Message {
     pub fn copied(exchange: &[u8], routing_key: &[u8], properties: &[u8], body: &[u8]) -> Self {
         let exchange = exchange.get(..Name::BYTES_MAX).unwrap_or(exchange);
         let routing_key = routing_key.get(..Name::BYTES_MAX).unwrap_or(routing_key);
-        let (properties, lengths) = measured(exchange, routing_key, properties);
+        let (properties, lengths) = checked_lengths(exchange, routing_key, properties);
         Self {
             data: Data::of([exchange, routing_key, properties, body]),
             lengths,

@@ -59,7 +59,7 @@ pub enum Effect {
         /// The queue that needs the messages.
         queue: QueueId,
         /// The messages to read, in delivery order.
-        wanted: Vec<Wanted>,
+        wanted: Vec<FetchRequest>,
         /// Unused message allocations that the driver may reuse, at most one for each requested
         /// message.
         spare: Vec<Arc<Message>>,
@@ -117,14 +117,14 @@ pub struct Delivering<'a> {
     /// The message may have been delivered before.
     pub redelivered: bool,
     /// The content.
-    pub content: Carried<'a>,
+    pub content: DeliveryContent<'a>,
     /// Properties in place of the content's, where headers are added for this delivery.
     pub properties: Option<&'a [u8]>,
 }
 
 /// The content of a delivery.
 #[derive(Clone, Copy, Debug)]
-pub enum Carried<'a> {
+pub enum DeliveryContent<'a> {
     /// A message that was stored in a queue.
     Stored(&'a Arc<Message>),
     /// A message that goes directly from the publisher to the consumer, unchanged.
@@ -145,8 +145,8 @@ impl Delivering<'_> {
             redelivered: self.redelivered,
             properties: self.properties.map(Bytes::copy_from_slice),
             message: match self.content {
-                Carried::Stored(message) => Arc::clone(message),
-                Carried::Passing { publish, .. } => Arc::new(publish.message(usize::MAX)),
+                DeliveryContent::Stored(message) => Arc::clone(message),
+                DeliveryContent::Passing { publish, .. } => Arc::new(publish.message(usize::MAX)),
             },
         }
     }
@@ -154,15 +154,17 @@ impl Delivering<'_> {
     /// As [`credit_bytes`].
     pub fn credit_bytes(&self) -> u64 {
         match self.content {
-            Carried::Stored(message) => credit_bytes(message),
-            Carried::Passing { publish, .. } => publish.total_bytes() + DELIVERY_OVERHEAD_BYTES,
+            DeliveryContent::Stored(message) => credit_bytes(message),
+            DeliveryContent::Passing { publish, .. } => {
+                publish.total_bytes() + DELIVERY_OVERHEAD_BYTES
+            }
         }
     }
 }
 
 /// A message that a queue wants read from the journal or the pager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct FetchRequest {
     /// The entry's position in the queue.
     pub sequence: Sequence,
     /// The message's location; [`menzil_model::fact::read_message`] extracts it from its record.
@@ -171,7 +173,7 @@ pub struct Wanted {
     pub chunks: Chunks,
 }
 
-impl Wanted {
+impl FetchRequest {
     /// Whether the shard's [`crate::Pager`] has the message, and not the journal.
     pub fn is_paged(&self) -> bool {
         crate::memory::is_paged(self.origin.index)

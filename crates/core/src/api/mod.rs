@@ -20,13 +20,14 @@ pub use command::{
 pub(crate) use context::Context;
 pub(crate) use effect::DELIVERY_OVERHEAD_BYTES;
 pub use effect::{
-    Carried, ConnectionOutput, Delivering, Effect, Effects, Output, Reply, Wanted, credit_bytes,
+    ConnectionOutput, Delivering, DeliveryContent, Effect, Effects, FetchRequest, Output, Reply,
+    credit_bytes,
 };
 pub(crate) use generated_name::generated_name;
 pub use link::{LinkOutput, LinkRequest, QueueInfo, Terminus};
 pub use log::Log;
-pub use outbox::{Outbox, Sending};
+pub use outbox::{Outbox, SendBuffer};
 pub use permission::{Right, Subject};
-pub use refusal::{Given, Object, Refusal};
+pub use refusal::{ArgumentValue, Object, Refusal};
 pub use warning::Warning;
 pub(crate) use warning::Warnings;

@@ -19,16 +19,16 @@ pub struct Outbox {
     sent: usize,
     pending_bytes: usize,
     /// The total number of bytes sent.
-    left_bytes: u64,
+    sent_bytes_total: u64,
     credits: VecDeque<Credit>,
 }
 
 /// Bytes moved out of a connection's [`Outbox`] for sending, so that other threads can write to the
 /// outbox meanwhile.
 #[derive(Debug, Default)]
-pub struct Sending(Outbox);
+pub struct SendBuffer(Outbox);
 
-impl Sending {
+impl SendBuffer {
     /// Bytes that are not sent yet.
     pub fn pending_bytes(&self) -> usize {
         self.0.pending_bytes
@@ -65,7 +65,7 @@ impl Sending {
         }
         let end = outbox.end();
         std::mem::swap(&mut self.0, outbox);
-        outbox.left_bytes = end;
+        outbox.sent_bytes_total = end;
     }
 }
 
@@ -104,7 +104,7 @@ impl Outbox {
     pub fn mark(&mut self, start: u64, bytes: u64) {
         let end = self.end();
         match self.credits.back_mut() {
-            Some(last) if end - last.start <= MARKED_BYTES_MAX => {
+            Some(last) if end - last.start <= CREDIT_BATCH_BYTES_MAX => {
                 last.end = end;
                 last.bytes += bytes;
             }
@@ -114,7 +114,7 @@ impl Outbox {
 
     /// The position of the stream at which the next byte is written.
     pub fn end(&self) -> u64 {
-        self.left_bytes + self.pending_bytes as u64
+        self.sent_bytes_total + self.pending_bytes as u64
     }
 
     /// Bytes that are not sent yet.
@@ -139,7 +139,7 @@ impl Outbox {
     pub fn advance(&mut self, count: usize) -> u64 {
         let count = count.min(self.pending_bytes);
         self.pending_bytes -= count;
-        self.left_bytes += count as u64;
+        self.sent_bytes_total += count as u64;
         self.sent += count;
         while let Some(first) = self.parts.front() {
             let Some(rest) = self.sent.checked_sub(first.len()) else {
@@ -153,7 +153,7 @@ impl Outbox {
         }
         let mut credit = 0;
         while let Some(first) = self.credits.front() {
-            if first.end > self.left_bytes {
+            if first.end > self.sent_bytes_total {
                 break;
             }
             credit += first.bytes;
@@ -199,7 +199,7 @@ impl Outbox {
 /// A smaller part is copied: one more entry of a vectored write costs about as much.
 const SHARED_BYTES_MIN: usize = 4096;
 /// Deliveries within this many bytes return their credit together.
-const MARKED_BYTES_MAX: u64 = 16 << 10;
+const CREDIT_BATCH_BYTES_MAX: u64 = 16 << 10;
 /// Capacity that is kept for the next batch.
 const KEPT_BYTES_MAX: usize = 256 << 10;
 const SLICES_MAX: usize = 64;

@@ -16,7 +16,7 @@ pub enum Object {
 
 /// The requested or current value of a property or argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Given {
+pub enum ArgumentValue {
     /// The argument is absent.
     Absent,
     /// A flag of the method.
@@ -59,9 +59,9 @@ pub enum Refusal {
         /// The property or argument.
         argument: Name,
         /// The requested value.
-        received: Given,
+        received: ArgumentValue,
         /// The current value.
-        current: Given,
+        current: ArgumentValue,
     },
     /// `if-unused` does not hold.
     InUse(Object),

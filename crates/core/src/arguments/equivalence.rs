@@ -2,7 +2,7 @@
 
 use menzil_model::{Escaped, Name, Table, Value};
 
-use crate::api::{Given, Object, Refusal};
+use crate::api::{ArgumentValue, Object, Refusal};
 
 /// The queue or exchange that is being compared.
 #[derive(Clone, Copy)]
@@ -11,7 +11,12 @@ pub(crate) struct Compared<'a> {
 }
 
 impl Compared<'_> {
-    fn differs(self, argument: &'static str, received: Given, current: Given) -> Refusal {
+    fn inequivalent(
+        self,
+        argument: &'static str,
+        received: ArgumentValue,
+        current: ArgumentValue,
+    ) -> Refusal {
         let object = self.object.clone();
         Refusal::Inequivalent {
             object,
@@ -32,7 +37,11 @@ pub(crate) fn compare_flag(
     if received == current {
         return Ok(());
     }
-    Err(of.differs(name, Given::Flag(received), Given::Flag(current)))
+    Err(of.inequivalent(
+        name,
+        ArgumentValue::Flag(received),
+        ArgumentValue::Flag(current),
+    ))
 }
 
 /// Compares a string field of the declaration, such as the exchange type.
@@ -46,7 +55,7 @@ pub(crate) fn compare_text(
         return Ok(());
     }
     // RabbitMQ prints an Erlang atom, which is quoted if it contains a hyphen.
-    let given = |text: &str| Given::Value {
+    let given = |text: &str| ArgumentValue::Value {
         text: if text.contains('-') {
             format!("'{text}'")
         } else {
@@ -54,7 +63,7 @@ pub(crate) fn compare_text(
         },
         kind: "",
     };
-    Err(of.differs(name, given(received), given(current)))
+    Err(of.inequivalent(name, given(received), given(current)))
 }
 
 /// Compares the argument `name`. An absent argument counts as `default`.
@@ -76,22 +85,22 @@ pub(crate) fn compare_argument(
         return Ok(());
     }
     let given = |value: Option<Value<'_>>| match value {
-        None => Given::Absent,
-        Some(value) => Given::Value {
-            text: printed(&value),
+        None => ArgumentValue::Absent,
+        Some(value) => ArgumentValue::Value {
+            text: format_value(&value),
             kind: value.type_name(),
         },
     };
-    Err(of.differs(name, given(received), given(current)))
+    Err(of.inequivalent(name, given(received), given(current)))
 }
 
 /// Integers of any width and timestamps are compared by value, as are floats of either width. Other
 /// values must have the same type and content.
 fn same_value(a: &Value<'_>, b: &Value<'_>) -> bool {
-    if let (Some(a), Some(b)) = (whole(a), whole(b)) {
+    if let (Some(a), Some(b)) = (as_whole_number(a), as_whole_number(b)) {
         return a == b;
     }
-    if let (Some(a), Some(b)) = (fraction(a), fraction(b)) {
+    if let (Some(a), Some(b)) = (as_float(a), as_float(b)) {
         return a.to_bits() == b.to_bits();
     }
     let bytes = |value: &Value<'_>| {
@@ -102,14 +111,14 @@ fn same_value(a: &Value<'_>, b: &Value<'_>) -> bool {
     bytes(a) == bytes(b)
 }
 
-fn whole(value: &Value<'_>) -> Option<i128> {
+fn as_whole_number(value: &Value<'_>) -> Option<i128> {
     if let Value::Timestamp(seconds) = value {
         return Some(i128::from(*seconds));
     }
     value.as_integer()
 }
 
-fn fraction(value: &Value<'_>) -> Option<f64> {
+fn as_float(value: &Value<'_>) -> Option<f64> {
     if let Value::F32(number) = value {
         return Some(f64::from(*number));
     }
@@ -121,11 +130,11 @@ fn fraction(value: &Value<'_>) -> Option<f64> {
 }
 
 /// Formats a value as RabbitMQ does in its error messages.
-fn printed(value: &Value<'_>) -> String {
-    if let Some(whole) = whole(value) {
+fn format_value(value: &Value<'_>) -> String {
+    if let Some(whole) = as_whole_number(value) {
         return whole.to_string();
     }
-    if let Some(number) = fraction(value) {
+    if let Some(number) = as_float(value) {
         return format!("{number:?}");
     }
     match value {
@@ -159,11 +168,11 @@ mod tests {
         let object = Object::Exchange(Name::from("x"));
         let of = Compared { object: &object };
         let refused = compare_text(of, "type", "x-random", "direct");
-        let given = |text: &str| Given::Value {
+        let given = |text: &str| ArgumentValue::Value {
             text: text.to_owned(),
             kind: "",
         };
-        let expected = of.differs("type", given("'x-random'"), given("direct"));
+        let expected = of.inequivalent("type", given("'x-random'"), given("direct"));
         assert_eq!(refused, Err(expected));
     }
 }

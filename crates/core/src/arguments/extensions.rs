@@ -6,12 +6,12 @@
 
 use menzil_model::{Name, Table, Value};
 
-use super::shown;
+use super::display_value;
 use crate::api::{Object, Refusal};
 
 /// The kind of object that has the arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Holder {
+pub(crate) enum ArgumentOwner {
     Queue,
     Exchange,
     Binding,
@@ -22,16 +22,16 @@ pub(crate) enum Holder {
 struct Family {
     prefix: &'static [u8],
     /// The argument names for each kind of object.
-    known: &'static [(Holder, &'static [&'static str])],
+    known: &'static [(ArgumentOwner, &'static [&'static str])],
     /// The list of accepted arguments, for error messages.
-    list: &'static str,
+    accepted_text: &'static str,
 }
 
 const FAMILIES: [Family; 8] = [
     Family {
         prefix: b"x-deduplication",
         known: &[(
-            Holder::Queue,
+            ArgumentOwner::Queue,
             &[
                 DEDUPLICATION,
                 "x-deduplication-header",
@@ -39,56 +39,56 @@ const FAMILIES: [Family; 8] = [
                 "x-deduplication-age",
             ],
         )],
-        list: "queues accept x-deduplication, x-deduplication-header, x-deduplication-size and \
+        accepted_text: "queues accept x-deduplication, x-deduplication-header, x-deduplication-size and \
                x-deduplication-age",
     },
     Family {
         prefix: b"x-group",
-        known: &[(Holder::Queue, &["x-group-header"])],
-        list: "queues accept x-group-header",
+        known: &[(ArgumentOwner::Queue, &["x-group-header"])],
+        accepted_text: "queues accept x-group-header",
     },
     Family {
         prefix: b"atomic",
-        known: &[(Holder::Exchange, &["atomic-routing"])],
-        list: "exchanges accept atomic-routing",
+        known: &[(ArgumentOwner::Exchange, &["atomic-routing"])],
+        accepted_text: "exchanges accept atomic-routing",
     },
     Family {
         prefix: b"x-empty-match",
-        known: &[(Holder::Exchange, &["x-empty-matches-any"])],
-        list: "exchanges accept x-empty-matches-any",
+        known: &[(ArgumentOwner::Exchange, &["x-empty-matches-any"])],
+        accepted_text: "exchanges accept x-empty-matches-any",
     },
     Family {
         prefix: b"x-max-w",
-        known: &[(Holder::Exchange, &["x-max-weight"])],
-        list: "exchanges accept x-max-weight",
+        known: &[(ArgumentOwner::Exchange, &["x-max-weight"])],
+        accepted_text: "exchanges accept x-max-weight",
     },
     Family {
         prefix: b"x-retain",
         known: &[(
-            Holder::Exchange,
+            ArgumentOwner::Exchange,
             &["x-retain-messages", "x-retain-bytes", "x-retain-age"],
         )],
-        list: "exchanges accept x-retain-messages, x-retain-bytes and x-retain-age",
+        accepted_text: "exchanges accept x-retain-messages, x-retain-bytes and x-retain-age",
     },
     Family {
         prefix: b"x-replay",
-        known: &[(Holder::Binding, &["x-replay-from"])],
-        list: "bindings accept x-replay-from",
+        known: &[(ArgumentOwner::Binding, &["x-replay-from"])],
+        accepted_text: "bindings accept x-replay-from",
     },
     Family {
         prefix: b"x-delayed",
         known: &[
             (
-                Holder::Queue,
+                ArgumentOwner::Queue,
                 &[
                     "x-delayed-retry-type",
                     "x-delayed-retry-min",
                     "x-delayed-retry-max",
                 ],
             ),
-            (Holder::Exchange, &["x-delayed", "x-delayed-type"]),
+            (ArgumentOwner::Exchange, &["x-delayed", "x-delayed-type"]),
         ],
-        list: "queues accept x-delayed-retry-type, -min and -max; exchanges accept x-delayed and \
+        accepted_text: "queues accept x-delayed-retry-type, -min and -max; exchanges accept x-delayed and \
                x-delayed-type",
     },
 ];
@@ -96,9 +96,9 @@ const FAMILIES: [Family; 8] = [
 const DEDUPLICATION: &str = "x-deduplication";
 
 /// RabbitMQ's arguments that are often passed to the wrong kind of object.
-const STANDARD: [(Holder, &[&str]); 2] = [
+const STANDARD: [(ArgumentOwner, &[&str]); 2] = [
     (
-        Holder::Exchange,
+        ArgumentOwner::Exchange,
         &[
             "alternate-exchange",
             "hash-header",
@@ -107,7 +107,7 @@ const STANDARD: [(Holder, &[&str]); 2] = [
         ],
     ),
     (
-        Holder::Queue,
+        ArgumentOwner::Queue,
         &[
             "x-dead-letter-exchange",
             "x-dead-letter-routing-key",
@@ -123,12 +123,12 @@ const STANDARD: [(Holder, &[&str]); 2] = [
 ];
 
 /// The arguments that belong to another kind of object, and so have no effect.
-pub(crate) fn misplaced(holder: Holder, table: &Table) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn misplaced(holder: ArgumentOwner, table: &Table) -> impl Iterator<Item = &[u8]> {
     let names = table.fields().map(|(name, _)| name);
-    names.filter(move |name| holder_of(name).is_some_and(|other| other != holder))
+    names.filter(move |name| owner_of(name).is_some_and(|other| other != holder))
 }
 
-fn holder_of(name: &[u8]) -> Option<Holder> {
+fn owner_of(name: &[u8]) -> Option<ArgumentOwner> {
     let mut all = FAMILIES
         .iter()
         .flat_map(|family| family.known)
@@ -139,27 +139,31 @@ fn holder_of(name: &[u8]) -> Option<Holder> {
 
 /// Refuses unknown arguments that start like one of Menzil's own. Call it only for a new object:
 /// an existing one was accepted once.
-pub(crate) fn check_own(holder: Holder, table: &Table, object: &Object) -> Result<(), Refusal> {
+pub(crate) fn check_extension_arguments(
+    holder: ArgumentOwner,
+    table: &Table,
+    object: &Object,
+) -> Result<(), Refusal> {
     for (name, _) in table.fields() {
         let Some(family) = FAMILIES.iter().find(|one| name.starts_with(one.prefix)) else {
             continue;
         };
-        if holder_of(name).is_none() {
+        if owner_of(name).is_none() {
             return Err(Refusal::UnknownArgument {
                 object: object.clone(),
                 argument: Name::cut(name),
-                known: family.list,
+                known: family.accepted_text,
             });
         }
     }
-    if holder == Holder::Queue {
-        check_switch(table, object)?;
+    if holder == ArgumentOwner::Queue {
+        check_deduplication_enabled(table, object)?;
     }
     Ok(())
 }
 
 /// Refuses deduplication options that are given without `x-deduplication`.
-fn check_switch(table: &Table, object: &Object) -> Result<(), Refusal> {
+fn check_deduplication_enabled(table: &Table, object: &Object) -> Result<(), Refusal> {
     if table.find(DEDUPLICATION.as_bytes()).is_some() {
         return Ok(());
     }
@@ -175,7 +179,7 @@ fn check_switch(table: &Table, object: &Object) -> Result<(), Refusal> {
 }
 
 /// Builds the refusal for an invalid argument value, with the expected and the actual value.
-pub(crate) fn mistaken(
+pub(crate) fn invalid_argument(
     object: Object,
     argument: &'static str,
     value: Value<'_>,
@@ -184,7 +188,7 @@ pub(crate) fn mistaken(
     Refusal::InvalidArgument {
         object,
         argument: Name::from(argument),
-        reason: format!("must be {wanted}, got {}", shown(value)),
+        reason: format!("must be {wanted}, got {}", display_value(value)),
     }
 }
 
@@ -200,8 +204,8 @@ mod tests {
         fields.build()
     }
 
-    fn check(holder: Holder, names: &[&str]) -> Result<(), Refusal> {
-        check_own(holder, &table(names), &Object::Queue(Name::from("q")))
+    fn check(holder: ArgumentOwner, names: &[&str]) -> Result<(), Refusal> {
+        check_extension_arguments(holder, &table(names), &Object::Queue(Name::from("q")))
     }
 
     #[test]
@@ -217,9 +221,9 @@ mod tests {
                     };
                     assert_eq!(check(*holder, names), Ok(()), "{name}");
                     assert_eq!(misplaced(*holder, &table(names)).count(), 0, "{name}");
-                    assert_eq!(check(Holder::Consumer, &[name]), Ok(()), "{name}");
+                    assert_eq!(check(ArgumentOwner::Consumer, &[name]), Ok(()), "{name}");
                     assert_eq!(
-                        misplaced(Holder::Consumer, &table(&[name])).count(),
+                        misplaced(ArgumentOwner::Consumer, &table(&[name])).count(),
                         1,
                         "{name}"
                     );
@@ -231,17 +235,17 @@ mod tests {
     #[test]
     fn misspelled_arguments_are_refused_with_the_accepted_names() {
         for (holder, name) in [
-            (Holder::Queue, "x-deduplication-heder"),
-            (Holder::Queue, "x-group-heading"),
-            (Holder::Queue, "x-delayed-retry-mim"),
-            (Holder::Queue, "x-retain-message"),
-            (Holder::Exchange, "x-retain-message"),
-            (Holder::Exchange, "x-delayed-typ"),
-            (Holder::Exchange, "atomic-routng"),
-            (Holder::Exchange, "x-max-weigth"),
-            (Holder::Exchange, "x-empty-match-any"),
-            (Holder::Binding, "x-replay-form"),
-            (Holder::Consumer, "x-replay-form"),
+            (ArgumentOwner::Queue, "x-deduplication-heder"),
+            (ArgumentOwner::Queue, "x-group-heading"),
+            (ArgumentOwner::Queue, "x-delayed-retry-mim"),
+            (ArgumentOwner::Queue, "x-retain-message"),
+            (ArgumentOwner::Exchange, "x-retain-message"),
+            (ArgumentOwner::Exchange, "x-delayed-typ"),
+            (ArgumentOwner::Exchange, "atomic-routng"),
+            (ArgumentOwner::Exchange, "x-max-weigth"),
+            (ArgumentOwner::Exchange, "x-empty-match-any"),
+            (ArgumentOwner::Binding, "x-replay-form"),
+            (ArgumentOwner::Consumer, "x-replay-form"),
         ] {
             let Err(Refusal::UnknownArgument {
                 argument, known, ..
@@ -258,7 +262,7 @@ mod tests {
             "deduplication",
             "x-delay",
         ] {
-            assert_eq!(check(Holder::Queue, &[name]), Ok(()));
+            assert_eq!(check(ArgumentOwner::Queue, &[name]), Ok(()));
         }
     }
 
@@ -266,14 +270,17 @@ mod tests {
     fn deduplication_options_require_x_deduplication() {
         let Err(Refusal::InvalidArgument {
             argument, reason, ..
-        }) = check(Holder::Queue, &["x-deduplication-age"])
+        }) = check(ArgumentOwner::Queue, &["x-deduplication-age"])
         else {
             panic!("it was accepted")
         };
         assert_eq!(argument, Name::from("x-deduplication-age"));
         assert!(reason.contains("x-deduplication=true"), "{reason}");
         assert_eq!(
-            check(Holder::Queue, &["x-deduplication-age", DEDUPLICATION]),
+            check(
+                ArgumentOwner::Queue,
+                &["x-deduplication-age", DEDUPLICATION]
+            ),
             Ok(())
         );
     }

@@ -7,6 +7,8 @@ mod term;
 mod time;
 
 pub(crate) use equivalence::{Compared, compare_argument, compare_flag, compare_text};
-pub(crate) use extensions::{Holder, check_own, misplaced, mistaken};
-pub(crate) use term::{Term, shown};
-pub(crate) use time::{TTL_MAX, interval_of, milliseconds_of, parse_expiration, within};
+pub(crate) use extensions::{
+    ArgumentOwner, check_extension_arguments, invalid_argument, misplaced,
+};
+pub(crate) use term::{Term, display_value};
+pub(crate) use time::{TTL_MAX, integer_in_range, interval_of, milliseconds_of, parse_expiration};

@@ -16,7 +16,7 @@ impl fmt::Display for Term<'_> {
 }
 
 /// A value as error messages show it, truncated if it is long.
-pub(crate) fn shown(value: Value<'_>) -> String {
+pub(crate) fn display_value(value: Value<'_>) -> String {
     let text = if let Value::LongString(bytes) | Value::Binary(bytes) = value {
         format!("\"{}\"", menzil_model::Escaped(bytes))
     } else if matches!(value, Value::Void) {
@@ -24,13 +24,13 @@ pub(crate) fn shown(value: Value<'_>) -> String {
     } else {
         Term(value).to_string()
     };
-    match text.char_indices().nth(SHOWN_CHARS_MAX) {
+    match text.char_indices().nth(DISPLAY_CHARS_MAX) {
         Some((end, _)) => format!("{}…", text.get(..end).unwrap_or_default()),
         None => text,
     }
 }
 
-const SHOWN_CHARS_MAX: usize = 80;
+const DISPLAY_CHARS_MAX: usize = 80;
 
 fn write_term(f: &mut fmt::Formatter<'_>, value: Value<'_>, depth: usize) -> fmt::Result {
     match value {
@@ -91,7 +91,7 @@ fn write_binary(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
         return f.write_str("<<>>");
     }
     match std::str::from_utf8(bytes) {
-        Ok(text) if text.chars().all(prints) => {
+        Ok(text) if text.chars().all(is_printable) => {
             f.write_str("<<\"")?;
             for character in text.chars() {
                 match character {
@@ -120,7 +120,7 @@ fn write_binary(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
 }
 
 /// Whether Erlang's shell treats the character as printable by default (Latin-1 only).
-fn prints(character: char) -> bool {
+fn is_printable(character: char) -> bool {
     matches!(character, ' '..='~' | '\u{a0}'..='\u{ff}' | '\u{8}'..='\r' | '\u{1b}')
 }
 

@@ -8,7 +8,7 @@ use crate::api::Refusal;
 pub(crate) const TTL_MAX: u64 = 315_360_000_000;
 
 /// Returns the value if it is an integer in `first..=last`.
-pub(crate) fn within(value: Value<'_>, first: u64, last: u64) -> Option<u64> {
+pub(crate) fn integer_in_range(value: Value<'_>, first: u64, last: u64) -> Option<u64> {
     let number = u64::try_from(value.as_integer()?).ok()?;
     (first..=last).contains(&number).then_some(number)
 }
@@ -18,7 +18,7 @@ pub(crate) fn interval_of(value: Value<'_>) -> Option<u64> {
     if let Value::LongString(text) = value {
         return milliseconds_of(text).filter(|time| (1..=TTL_MAX).contains(time));
     }
-    within(value, 1, TTL_MAX)
+    integer_in_range(value, 1, TTL_MAX)
 }
 
 /// Converts an interval such as `1h` to milliseconds. The units are those of RabbitMQ's

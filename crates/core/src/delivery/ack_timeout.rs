@@ -26,7 +26,7 @@ struct Slice {
     first: DeliveryTag,
     since: u64,
     until: u64,
-    out: u64,
+    unacked: u64,
 }
 
 impl AckTimeout {
@@ -49,13 +49,13 @@ impl AckTimeout {
         match self.slices.back_mut() {
             Some(last) if now.saturating_sub(last.since) <= self.limit / SLICES => {
                 last.until = now;
-                last.out += 1;
+                last.unacked += 1;
             }
             _ => self.slices.push_back(Slice {
                 first: tag,
                 since: now,
                 until: now,
-                out: 1,
+                unacked: 1,
             }),
         }
     }
@@ -65,9 +65,9 @@ impl AckTimeout {
         let after = self.slices.partition_point(|slice| slice.first <= tag);
         let slice = after.checked_sub(1).and_then(|at| self.slices.get_mut(at));
         if let Some(slice) = slice {
-            slice.out = slice.out.saturating_sub(1);
+            slice.unacked = slice.unacked.saturating_sub(1);
         }
-        while self.slices.front().is_some_and(|slice| slice.out == 0) {
+        while self.slices.front().is_some_and(|slice| slice.unacked == 0) {
             self.slices.pop_front();
         }
     }

@@ -8,12 +8,12 @@ use menzil_model::{DeliveryTag, Message, Name, QueueId};
 use super::consumer::ConsumerId;
 use super::deliveries::{Deliveries, Delivery};
 use super::get_timeouts::GetTimeouts;
-use super::ids::Announced;
+use super::ids::PendingPublishIds;
 use crate::api::Request;
-use crate::memory::Place;
+use crate::memory::SlotIndex;
 use crate::mqtt::SessionTarget;
 use crate::routing::Route;
-use crate::statistics::{Consumed, Manners, Publishes};
+use crate::statistics::{Consumed, DeliveryCounters, Publishes};
 
 /// An open channel with its consumers, unacknowledged deliveries and publishing mode.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub(crate) struct Channel {
     /// The channel-wide prefetch count; 0 means unlimited.
     pub(crate) prefetch_channel: u64,
     /// The number of unacknowledged deliveries to consumers, excluding `basic.get`.
-    pub(crate) consumed_unsettled: u64,
+    pub(crate) consumer_unacked: u64,
     /// Queues that each reserve one unit of the channel's prefetch while a message is read from
     /// disk.
     pub(crate) reserved: Vec<QueueId>,
@@ -35,7 +35,7 @@ pub(crate) struct Channel {
     /// `Some` if the channel is an AMQP 1.0 link.
     pub(crate) link: Option<Box<Link>>,
     /// `Some` once the client has sent [`Request::Identify`].
-    pub(crate) announced: Option<Box<Announced>>,
+    pub(crate) publish_ids: Option<Box<PendingPublishIds>>,
     /// The channel has had a shovel or federation consumer, so closing it does not count as a
     /// failed delivery.
     pub(crate) forwards: bool,
@@ -46,13 +46,13 @@ pub(crate) struct Channel {
     /// The route of the last publish; most publishers repeat it.
     pub(crate) route: Option<Box<Route>>,
     /// The channel's direct reply-to consumer.
-    pub(crate) replies: Option<Box<Replies>>,
+    pub(crate) replies: Option<Box<ReplyConsumer>>,
     /// Acknowledgement timeouts for `basic.get`, for queues that have one.
     pub(crate) get_timeouts: Option<Box<GetTimeouts>>,
     /// A request that waits for the journal.
-    pub(crate) parked: Option<Parked>,
+    pub(crate) blocked: Option<BlockedRequests>,
     pub(crate) publishes: Publishes,
-    pub(crate) manners: Manners,
+    pub(crate) delivery_counters: DeliveryCounters,
     /// The number of deliveries that the client acknowledged.
     pub(crate) acknowledged: u64,
 }
@@ -76,7 +76,7 @@ pub(crate) struct Link {
 
 /// A consumer of direct replies.
 #[derive(Debug)]
-pub(crate) struct Replies {
+pub(crate) struct ReplyConsumer {
     pub(crate) consumer_tag: Name,
     /// The address to which replies are published.
     pub(crate) name: Name,
@@ -116,7 +116,7 @@ pub(crate) struct HeldPublish {
     /// The MQTT sessions that receive the message.
     pub(crate) sessions: Vec<SessionTarget>,
     /// The queues of MQTT shared subscriptions that receive the message.
-    pub(crate) groups: Vec<(QueueId, Place)>,
+    pub(crate) groups: Vec<(QueueId, SlotIndex)>,
     /// The message becomes the retained message of its topic.
     pub(crate) retain: bool,
     /// The direct reply-to addresses that receive the message.
@@ -128,7 +128,7 @@ pub(crate) struct HeldPublish {
 }
 
 impl HeldPublish {
-    pub(crate) fn is_for_nobody(&self) -> bool {
+    pub(crate) fn has_no_recipients(&self) -> bool {
         self.targets.is_empty() && self.sessions.is_empty() && self.groups.is_empty()
     }
 }
@@ -137,12 +137,12 @@ impl HeldPublish {
 #[derive(Debug)]
 pub(crate) struct HeldSettle {
     pub(crate) delivery: Delivery,
-    pub(crate) verdict: Verdict,
+    pub(crate) verdict: Settlement,
 }
 
 /// How a consumer settles a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Verdict {
+pub(crate) enum Settlement {
     /// The message was processed.
     Acknowledge,
     /// The message is rejected without requeue.
@@ -155,7 +155,7 @@ pub(crate) enum Verdict {
 
 /// The operation that a blocked channel waits for.
 #[derive(Debug)]
-pub(crate) enum Waiting {
+pub(crate) enum BlockedOn {
     /// The message of a `basic.get`.
     Get { queue: QueueId, no_ack: bool },
     /// The replay with this number.
@@ -164,11 +164,11 @@ pub(crate) enum Waiting {
 
 /// A request in progress, and the channel's later requests that wait behind it.
 #[derive(Debug)]
-pub(crate) struct Parked {
-    pub(crate) waiting: Waiting,
-    pub(crate) behind: VecDeque<Request>,
+pub(crate) struct BlockedRequests {
+    pub(crate) waiting: BlockedOn,
+    pub(crate) queued: VecDeque<Request>,
     /// The total size of the publishes in `behind`.
-    pub(crate) behind_bytes: u64,
+    pub(crate) queued_bytes: u64,
 }
 
 impl Channel {
@@ -176,7 +176,7 @@ impl Channel {
     pub(crate) fn consumed(&self) -> Consumed {
         Consumed {
             ack: self.acknowledged,
-            ..self.manners.consumed(self.last_tag, 0)
+            ..self.delivery_counters.consumed(self.last_tag, 0)
         }
     }
 
@@ -197,7 +197,7 @@ impl Channel {
         match self.prefetch_channel {
             0 => (self.link.as_ref())
                 .map_or(u64::MAX, |link| link.tag_max.saturating_sub(self.last_tag)),
-            limit => limit.saturating_sub(self.consumed_unsettled + self.reserved.len() as u64),
+            limit => limit.saturating_sub(self.consumer_unacked + self.reserved.len() as u64),
         }
     }
 }

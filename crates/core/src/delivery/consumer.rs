@@ -5,7 +5,7 @@ use menzil_model::{DeliveryTag, Name, QueueId, Table};
 use super::ack_timeout::AckTimeout;
 use super::ids::IdSource;
 use crate::api::ChannelKey;
-use crate::memory::Place;
+use crate::memory::SlotIndex;
 
 /// A consumer's number; never reused while the shard lives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -13,17 +13,17 @@ pub(crate) struct ConsumerId(pub(crate) u64);
 
 /// A queue's reference to a consumer: its ID and slot index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Taker {
+pub(crate) struct ConsumerRef {
     pub(crate) consumer: ConsumerId,
-    pub(crate) place: Place,
+    pub(crate) slot: SlotIndex,
 }
 
 /// The state of one consumer.
 #[derive(Clone, Debug)]
 pub(crate) struct Consumer {
     pub(crate) channel: ChannelKey,
-    pub(crate) channel_place: Place,
-    pub(crate) connection_place: Place,
+    pub(crate) channel_slot: SlotIndex,
+    pub(crate) connection_slot: SlotIndex,
     pub(crate) tag: Name,
     pub(crate) queue: QueueId,
     /// Deliveries are acknowledged automatically when they are sent.
@@ -37,7 +37,7 @@ pub(crate) struct Consumer {
     /// The number of unacknowledged deliveries.
     pub(crate) unsettled: u64,
     /// The connection's round-robin counter when this consumer was last served; 0 if never.
-    pub(crate) last_turn: u64,
+    pub(crate) last_served: u64,
     /// The acknowledgement timeout, if there is one.
     pub(crate) ack_timeout: Option<Box<AckTimeout>>,
     /// `Some` if deliveries carry message identifiers.
@@ -55,7 +55,7 @@ impl Consumer {
     /// Records a delivery that awaits acknowledgement. Returns true if the shard must register the
     /// consumer's timeout.
     #[inline]
-    pub(crate) fn went_out(&mut self, tag: DeliveryTag, now: u64) -> bool {
+    pub(crate) fn record_delivery(&mut self, tag: DeliveryTag, now: u64) -> bool {
         self.unsettled += 1;
         match &mut self.ack_timeout {
             None => false,
@@ -68,7 +68,7 @@ impl Consumer {
 
     /// Records that a delivery was settled.
     #[inline]
-    pub(crate) fn came_back(&mut self, tag: DeliveryTag) {
+    pub(crate) fn record_settlement(&mut self, tag: DeliveryTag) {
         self.unsettled -= 1;
         if let Some(timeout) = &mut self.ack_timeout {
             timeout.stop(tag);

@@ -7,18 +7,18 @@ use std::collections::VecDeque;
 
 use menzil_model::{DeliveryTag, QueueId, Sequence};
 
-use super::consumer::Taker;
-use crate::memory::Place;
+use super::consumer::ConsumerRef;
+use crate::memory::SlotIndex;
 
 /// An unacknowledged delivery on a channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Delivery {
     pub(crate) tag: DeliveryTag,
     pub(crate) queue: QueueId,
-    pub(crate) queue_place: Place,
+    pub(crate) queue_slot: SlotIndex,
     pub(crate) sequence: Sequence,
     /// The recipient; `None` for `basic.get`.
-    pub(crate) consumer: Option<Taker>,
+    pub(crate) consumer: Option<ConsumerRef>,
 }
 
 impl Delivery {
@@ -28,7 +28,7 @@ impl Delivery {
         let void = Self {
             tag: self.tag,
             queue: NO_QUEUE,
-            queue_place: Place::default(),
+            queue_slot: SlotIndex::default(),
             sequence: Sequence(0),
             consumer: None,
         };
@@ -42,7 +42,7 @@ impl Delivery {
 
     /// Whether both deliveries have the same queue and consumer.
     #[inline]
-    pub(crate) fn is_like(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_queue_and_consumer(&self, other: &Self) -> bool {
         self.queue == other.queue && self.consumer == other.consumer
     }
 }
@@ -101,10 +101,10 @@ impl Deliveries {
             }
             return delivery;
         }
-        self.take_out_of_turn(tag)
+        self.take_out_of_order(tag)
     }
 
-    fn take_out_of_turn(&mut self, tag: DeliveryTag) -> Option<Delivery> {
+    fn take_out_of_order(&mut self, tag: DeliveryTag) -> Option<Delivery> {
         let at = self.slots.partition_point(|(other, _)| *other < tag);
         let slot = self.slots.get_mut(at).filter(|(other, _)| *other == tag)?;
         let delivery = slot.1.take()?;
@@ -130,7 +130,7 @@ impl Deliveries {
     }
 
     /// Replaces the matching deliveries with placeholders, and returns the originals in order.
-    pub(crate) fn void(&mut self, is_wanted: impl Fn(&Delivery) -> bool) -> Vec<Delivery> {
+    pub(crate) fn void_matching(&mut self, is_wanted: impl Fn(&Delivery) -> bool) -> Vec<Delivery> {
         let live = self.slots.iter_mut().filter_map(|(_, slot)| slot.as_mut());
         let wanted = live.filter(|delivery| is_wanted(delivery));
         wanted.map(Delivery::make_void).collect()
@@ -185,7 +185,7 @@ mod tests {
         Delivery {
             tag: DeliveryTag(tag),
             queue: QueueId(1),
-            queue_place: Place::default(),
+            queue_slot: SlotIndex::default(),
             sequence: Sequence(tag),
             consumer: None,
         }

@@ -79,7 +79,7 @@ impl IdSource {
 
 /// The identifiers of a channel's next publishes.
 #[derive(Debug)]
-pub(crate) struct Announced {
+pub(crate) struct PendingPublishIds {
     pub(crate) link: u64,
     pub(crate) keep: u32,
     pub(crate) ids: VecDeque<u64>,
@@ -94,7 +94,7 @@ pub(crate) struct PublishId {
     pub(crate) is_resent: bool,
 }
 
-impl Announced {
+impl PendingPublishIds {
     pub(crate) fn next(&mut self) -> Option<PublishId> {
         self.ids.pop_front().map(|id| PublishId {
             link: self.link,

@@ -10,9 +10,10 @@ mod settle_batch;
 
 pub(crate) use ack_timeout::AckTimeout;
 pub(crate) use channel::{
-    Channel, HeldPublish, HeldSettle, Link, Mode, Parked, Replies, Transaction, Verdict, Waiting,
+    BlockedOn, BlockedRequests, Channel, HeldPublish, HeldSettle, Link, Mode, ReplyConsumer,
+    Settlement, Transaction,
 };
-pub(crate) use consumer::{Consumer, ConsumerId, Taker};
+pub(crate) use consumer::{Consumer, ConsumerId, ConsumerRef};
 pub(crate) use deliveries::Delivery;
-pub(crate) use ids::{Announced, Epoch, IdSource, PublishId};
+pub(crate) use ids::{Epoch, IdSource, PendingPublishIds, PublishId};
 pub(crate) use settle_batch::{SettleBatch, add_in_order, ranges_of};

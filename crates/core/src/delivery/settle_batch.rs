@@ -18,16 +18,16 @@ pub(crate) struct SettleBatch {
     pub(crate) written: u64,
     runs: Vec<(QueueId, Why, Ranges)>,
     /// Requeued entries, which are written first.
-    returned: Vec<(QueueId, Vec<Returned>)>,
+    requeued: Vec<(QueueId, Vec<Returned>)>,
     /// Entries that wait to be dead-lettered, in order.
-    dying: Vec<((QueueId, Why), Ranges)>,
+    dead_letters: Vec<((QueueId, Why), Ranges)>,
     /// The batch contains a change that a client requested.
-    is_asked: bool,
+    has_client_request: bool,
 }
 
 /// The number of recent runs that are searched for one to extend. A consumer that alternates
 /// between acknowledging and rejecting, on several queues, thus still produces few facts.
-const RUNS_AT_ONCE: usize = 8;
+const RUNS_SEARCHED_MAX: usize = 8;
 
 /// Ranges in one fact: keeps a record small.
 const RANGES_MAX: usize = 1024;
@@ -35,16 +35,16 @@ const RANGES_MAX: usize = 1024;
 impl SettleBatch {
     /// Records that a client settled an entry.
     pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
-        self.is_asked = true;
-        self.note(queue, sequence, why);
+        self.has_client_request = true;
+        self.record(queue, sequence, why);
     }
 
     /// Records that a client settled all entries in a range.
     pub(crate) fn add_range(&mut self, queue: QueueId, range: Range, why: Why) {
-        self.is_asked = true;
+        self.has_client_request = true;
         if let Some((last_queue, last_why, ranges)) = self.runs.last_mut()
             && (*last_queue, *last_why) == (queue, why)
-            && is_range_added(ranges, range)
+            && try_append_range(ranges, range)
         {
             return;
         }
@@ -52,53 +52,53 @@ impl SettleBatch {
     }
 
     /// Records the automatic acknowledgement of a delivery to a `no-ack` consumer.
-    pub(crate) fn add_unasked(&mut self, queue: QueueId, sequence: Sequence) {
-        self.note(queue, sequence, Why::Acknowledged);
+    pub(crate) fn add_auto_ack(&mut self, queue: QueueId, sequence: Sequence) {
+        self.record(queue, sequence, Why::Acknowledged);
     }
 
     /// Records that an entry was requeued.
-    pub(crate) fn add_returned(&mut self, queue: QueueId, returned: Returned) {
-        self.is_asked = true;
-        match self.returned.last_mut() {
+    pub(crate) fn add_requeued(&mut self, queue: QueueId, returned: Returned) {
+        self.has_client_request = true;
+        match self.requeued.last_mut() {
             Some((last, entries)) if *last == queue && entries.len() < RANGES_MAX => {
                 entries.push(returned);
             }
-            _ => self.returned.push((queue, vec![returned])),
+            _ => self.requeued.push((queue, vec![returned])),
         }
     }
 
     /// Records that an entry waits to be dead-lettered, after those recorded earlier.
-    pub(crate) fn add_dying(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
-        self.is_asked = true;
-        add_in_order(&mut self.dying, (queue, why), sequence);
+    pub(crate) fn add_dead_letter(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
+        self.has_client_request = true;
+        add_in_order(&mut self.dead_letters, (queue, why), sequence);
     }
 
-    fn note(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
-        let recent = self.runs.len().saturating_sub(RUNS_AT_ONCE);
+    fn record(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
+        let recent = self.runs.len().saturating_sub(RUNS_SEARCHED_MAX);
         let mut runs = self.runs.iter_mut().skip(recent);
         if let Some((_, _, ranges)) = runs.find(|(q, w, _)| *q == queue && *w == why)
-            && is_added(ranges, sequence)
+            && try_append(ranges, sequence)
         {
             return;
         }
         self.runs
-            .push((queue, why, Ranges::from_slice(&[one(sequence)])));
+            .push((queue, why, Ranges::from_slice(&[single_range(sequence)])));
     }
 
     /// Writes the batch if it contains a change that a client requested.
-    pub(crate) fn write_asked(&mut self, log: &mut dyn Log) {
-        if self.is_asked {
+    pub(crate) fn write_if_requested(&mut self, log: &mut dyn Log) {
+        if self.has_client_request {
             self.write(log);
         }
     }
 
     /// Writes the batch to the journal.
     pub(crate) fn write(&mut self, log: &mut dyn Log) {
-        self.is_asked = false;
-        for (queue, entries) in self.returned.drain(..) {
+        self.has_client_request = false;
+        for (queue, entries) in self.requeued.drain(..) {
             self.written = log.append_lazy(&Fact::Returned { queue, entries });
         }
-        for ((queue, why), ranges) in self.dying.drain(..) {
+        for ((queue, why), ranges) in self.dead_letters.drain(..) {
             self.written = log.append_lazy(&Fact::Dying { queue, why, ranges });
         }
         for (queue, why, ranges) in self.runs.drain(..) {
@@ -112,22 +112,22 @@ impl SettleBatch {
 pub(crate) fn add_in_order<T: PartialEq>(runs: &mut Vec<(T, Ranges)>, of: T, sequence: Sequence) {
     if let Some((last_of, ranges)) = runs.last_mut()
         && *last_of == of
-        && is_added(ranges, sequence)
+        && try_append(ranges, sequence)
     {
         return;
     }
-    runs.push((of, Ranges::from_slice(&[one(sequence)])));
+    runs.push((of, Ranges::from_slice(&[single_range(sequence)])));
 }
 
 /// Appends `sequence` to ascending ranges. Returns false if it is out of order or the ranges are
 /// full.
 #[inline]
-fn is_added(ranges: &mut Ranges, sequence: Sequence) -> bool {
-    is_range_added(ranges, one(sequence))
+fn try_append(ranges: &mut Ranges, sequence: Sequence) -> bool {
+    try_append_range(ranges, single_range(sequence))
 }
 
 #[inline]
-fn is_range_added(ranges: &mut Ranges, range: Range) -> bool {
+fn try_append_range(ranges: &mut Ranges, range: Range) -> bool {
     let many = ranges.len() >= RANGES_MAX;
     match ranges.last_mut() {
         Some(last) if last.last.0 + 1 == range.first.0 => {
@@ -142,7 +142,7 @@ fn is_range_added(ranges: &mut Ranges, range: Range) -> bool {
     }
 }
 
-fn one(sequence: Sequence) -> Range {
+fn single_range(sequence: Sequence) -> Range {
     Range {
         first: sequence,
         last: sequence,

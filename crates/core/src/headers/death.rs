@@ -73,7 +73,7 @@ pub(crate) struct Death<'a> {
     /// The dead-letter routing key. If `None`, the message keeps its routing keys.
     pub(crate) routing_key: Option<&'a Name>,
     /// Whether to trust an `x-death` header that a client published, as RabbitMQ did before 4.0.
-    pub(crate) counts_client_headers: bool,
+    pub(crate) trusts_client_headers: bool,
 }
 
 /// Maximum number of `x-death` entries. The oldest are dropped.
@@ -88,8 +88,8 @@ const PROPERTIES_BYTES_MAX: usize = (128 << 10) - 20;
 
 /// Flags in the first byte of a message's notes.
 const HISTORY: u8 = 1;
-const LOST: u8 = 2;
-const LEFT: u8 = 4;
+const HISTORY_OMITTED: u8 = 2;
+const PENDING_QUEUES: u8 = 4;
 const TRACE: u8 = 8;
 
 /// Separates the routing keys from the queue ids that follow. No key can have this length.
@@ -104,7 +104,7 @@ const BCC: &[u8] = b"BCC";
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Notes<'a> {
     /// Whether the broker wrote the `x-death` history.
-    is_history: bool,
+    has_broker_history: bool,
     /// Whether the history was omitted because the headers were too large.
     is_lost: bool,
     /// Whether the message was a firehose trace before it was dead-lettered.
@@ -112,7 +112,7 @@ pub(crate) struct Notes<'a> {
     /// The routing keys of the removed `BCC` header.
     keys: &'a [u8],
     /// Ids of the queues that have yet to receive a partly delivered message.
-    left: &'a [u8],
+    pending_queue_ids: &'a [u8],
 }
 
 impl<'a> Notes<'a> {
@@ -123,17 +123,17 @@ impl<'a> Notes<'a> {
         };
         match notes.split_first() {
             Some((flags, rest)) => {
-                let (keys, left) = if *flags & LEFT == 0 {
+                let (keys, left) = if *flags & PENDING_QUEUES == 0 {
                     (rest, &[][..])
                 } else {
-                    split_left(rest).unwrap_or_default()
+                    split_pending_queues(rest).unwrap_or_default()
                 };
                 Self {
-                    is_history: *flags & HISTORY != 0,
-                    is_lost: *flags & LOST != 0,
+                    has_broker_history: *flags & HISTORY != 0,
+                    is_lost: *flags & HISTORY_OMITTED != 0,
                     is_trace: *flags & TRACE != 0,
                     keys,
-                    left,
+                    pending_queue_ids: left,
                 }
             }
             None => Self::default(),
@@ -141,14 +141,14 @@ impl<'a> Notes<'a> {
     }
 
     /// Returns the queues that have yet to receive the message. Empty if it has to be routed.
-    pub(crate) fn queues_left(&self) -> impl Iterator<Item = QueueId> + use<'a> {
-        let (ids, _) = self.left.as_chunks();
+    pub(crate) fn pending_queues(&self) -> impl Iterator<Item = QueueId> + use<'a> {
+        let (ids, _) = self.pending_queue_ids.as_chunks();
         ids.iter().map(|id| QueueId(u64::from_be_bytes(*id)))
     }
 
     /// Encodes the notes with these pending queues. The caller must keep the list within 64 KiB.
-    pub(crate) fn with_queues_left(&self, queues: &[QueueId]) -> Vec<u8> {
-        let mut notes = Self::write(self.flags() | LEFT, self.keys);
+    pub(crate) fn with_pending_queues(&self, queues: &[QueueId]) -> Vec<u8> {
+        let mut notes = Self::write(self.flags() | PENDING_QUEUES, self.keys);
         notes.put(&KEYS_END);
         for queue in queues {
             notes.put(&queue.0.to_be_bytes());
@@ -167,8 +167,8 @@ impl<'a> Notes<'a> {
     }
 
     fn flags(&self) -> u8 {
-        let history = if self.is_history { HISTORY } else { 0 };
-        let lost = if self.is_lost { LOST } else { 0 };
+        let history = if self.has_broker_history { HISTORY } else { 0 };
+        let lost = if self.is_lost { HISTORY_OMITTED } else { 0 };
         let trace = if self.is_trace { TRACE } else { 0 };
         history | lost | trace
     }
@@ -180,8 +180,8 @@ impl<'a> Notes<'a> {
     }
 
     /// Whether the message is a dead letter.
-    pub(crate) fn is_letter(&self) -> bool {
-        self.is_history
+    pub(crate) fn is_dead_letter(&self) -> bool {
+        self.has_broker_history
     }
 
     /// Whether the message was dead-lettered before, but its history was omitted.
@@ -197,7 +197,7 @@ impl<'a> Notes<'a> {
 }
 
 /// Splits `keys, KEYS_END, queue ids, id count` into the keys and the ids.
-fn split_left(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_pending_queues(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (rest, count) = bytes.split_last_chunk()?;
     let ids_bytes = usize::from(u16::from_be_bytes(*count)) * size_of::<u64>();
     let (rest, ids) = rest.split_at_checked(rest.len().checked_sub(ids_bytes)?)?;
@@ -236,10 +236,10 @@ pub(crate) fn is_trace(message: &Message) -> bool {
 }
 
 /// Builds the dead-lettered copy of a message.
-pub(crate) fn letter(message: &Message, death: &Death<'_>) -> Message {
+pub(crate) fn build_dead_letter(message: &Message, death: &Death<'_>) -> Message {
     let mut properties = Properties::of_stored(message.properties());
     let notes = Notes::of(message);
-    let counts = notes.is_history || death.counts_client_headers;
+    let counts = notes.has_broker_history || death.trusts_client_headers;
     properties.expiration = None;
     let (mut flags, mut written) = (HISTORY, Vec::new());
     if is_trace(message) {
@@ -248,7 +248,7 @@ pub(crate) fn letter(message: &Message, death: &Death<'_>) -> Message {
     for remembered in [DEATHS_MAX, 1, 0] {
         let headers = headers_of(message, death, counts, remembered);
         if remembered == 0 {
-            flags |= LOST;
+            flags |= HISTORY_OMITTED;
         }
         let headers = Some(headers.as_slice());
         written = Properties {
@@ -256,7 +256,7 @@ pub(crate) fn letter(message: &Message, death: &Death<'_>) -> Message {
             ..properties
         }
         .replacing(message.properties());
-        if fits(&written) {
+        if fits_in_frame(&written) {
             break;
         }
     }
@@ -269,7 +269,7 @@ pub(crate) fn letter(message: &Message, death: &Death<'_>) -> Message {
 }
 
 /// Whether stored properties fit into a content header.
-pub(crate) fn fits(properties: &[u8]) -> bool {
+pub(crate) fn fits_in_frame(properties: &[u8]) -> bool {
     Properties::split(properties).1.len() <= PROPERTIES_BYTES_MAX
 }
 
@@ -317,7 +317,7 @@ fn headers_of(message: &Message, death: &Death<'_>, counts: bool, remembered: us
         put("x-last-death-exchange", message.exchange());
     }
     let without = death.routing_key.map(|_| CC);
-    merged(&ours, properties.headers.unwrap_or_default(), without)
+    merge_tables(&ours, properties.headers.unwrap_or_default(), without)
 }
 
 fn has_first_death(properties: &Properties<'_>) -> bool {
@@ -365,8 +365,8 @@ fn write_deaths<'a>(
     };
     let mut deaths = Vec::new();
     match past.clone().find(is_this) {
-        Some(again) => put_table(&mut deaths, &counted_again(again)),
-        None => put_table(&mut deaths, &first(message, properties, death)),
+        Some(again) => put_table(&mut deaths, &increment_count(again)),
+        None => put_table(&mut deaths, &new_death_entry(message, properties, death)),
     }
     for other in past.filter(|fields| !is_this(fields)).take(remembered - 1) {
         if deaths.len() + other.rest().len() > DEATHS_BYTES_MAX {
@@ -385,7 +385,7 @@ fn put_table(out: &mut Vec<u8>, content: &[u8]) {
 }
 
 /// Builds a new `x-death` entry for this queue and reason.
-fn first(message: &Message, properties: &Properties<'_>, death: &Death<'_>) -> Vec<u8> {
+fn new_death_entry(message: &Message, properties: &Properties<'_>, death: &Death<'_>) -> Vec<u8> {
     let mut table = Vec::new();
     let mut put = |name: &str, value: Value<'_>| {
         table.put_short_string(name.as_bytes());
@@ -415,7 +415,7 @@ fn first(message: &Message, properties: &Properties<'_>, death: &Death<'_>) -> V
 }
 
 /// Copies an `x-death` entry and increments its count.
-fn counted_again(fields: Fields<'_>) -> Vec<u8> {
+fn increment_count(fields: Fields<'_>) -> Vec<u8> {
     let mut table = Vec::new();
     for (name, value) in fields {
         table.put_short_string(name);
@@ -432,14 +432,14 @@ fn counted_again(fields: Fields<'_>) -> Vec<u8> {
 /// Adds headers to stored properties, replacing any with the same names.
 pub(crate) fn with_headers(stored: &[u8], ours: &[u8]) -> Vec<u8> {
     let mut properties = Properties::of_stored(stored);
-    let headers = merged(ours, properties.headers.unwrap_or_default(), None);
+    let headers = merge_tables(ours, properties.headers.unwrap_or_default(), None);
     properties.headers = Some(&headers);
     properties.replacing(stored)
 }
 
 /// Merges two tables, sorted by field name, as RabbitMQ does when it adds to a table. Of fields
 /// with the same name, the first is kept.
-pub(crate) fn merged(ours: &[u8], theirs: &[u8], without: Option<&[u8]>) -> Vec<u8> {
+pub(crate) fn merge_tables(ours: &[u8], theirs: &[u8], without: Option<&[u8]>) -> Vec<u8> {
     let mut fields: Vec<(&[u8], &[u8])> = Fields::of(ours)
         .encoded()
         .chain(Fields::of(theirs).encoded())
@@ -502,7 +502,7 @@ mod tests {
             now: 7_500,
             exchange,
             routing_key: None,
-            counts_client_headers: false,
+            trusts_client_headers: false,
         }
     }
 
@@ -547,7 +547,7 @@ mod tests {
             .build();
         let message = message(Some(&table), Some(b"0100"));
         let (queue, exchange) = (Name::from("work"), Name::from("dlx"));
-        let letter = letter(&message, &death(&queue, Reason::Rejected, &exchange));
+        let letter = build_dead_letter(&message, &death(&queue, Reason::Rejected, &exchange));
         assert_eq!(
             headers(&letter),
             [
@@ -587,7 +587,7 @@ mod tests {
                 now,
                 ..death(queue, reason, &exchange)
             };
-            dead = letter(&dead, &death);
+            dead = build_dead_letter(&dead, &death);
         }
         let found = headers(&dead);
         assert_eq!(
@@ -616,7 +616,7 @@ mod tests {
             (&two, Reason::MaxLength),
             (&one, Reason::Expired),
         ] {
-            message = letter(&message, &death(queue, reason, &exchange));
+            message = build_dead_letter(&message, &death(queue, reason, &exchange));
         }
         let properties = Properties::parse(message.properties()).unwrap();
         assert!(is_cycle(&properties, &one) && is_cycle(&properties, &two));
@@ -625,19 +625,19 @@ mod tests {
     #[test]
     fn client_x_death_headers_count_only_if_enabled() {
         let (queue, exchange) = (Name::from("work"), Name::from("dlx"));
-        let once = letter(
+        let once = build_dead_letter(
             &message(None, None),
             &death(&queue, Reason::Rejected, &exchange),
         );
         // A client that republishes a message copies its headers, but not its notes.
         let carried = once.with_notes(b"");
-        let anew = letter(&carried, &death(&queue, Reason::Rejected, &exchange));
+        let anew = build_dead_letter(&carried, &death(&queue, Reason::Rejected, &exchange));
         assert!(headers(&anew)[0].contains("count:1l"));
         let death = Death {
-            counts_client_headers: true,
+            trusts_client_headers: true,
             ..death(&queue, Reason::Rejected, &exchange)
         };
-        assert!(headers(&letter(&carried, &death))[0].contains("count:2l"));
+        assert!(headers(&build_dead_letter(&carried, &death))[0].contains("count:2l"));
     }
 
     #[test]
@@ -646,13 +646,13 @@ mod tests {
         let mut notes = Vec::new();
         notes.put_long_string(b"hidden");
         let message = message(None, None).with_notes(&Notes::write(0, &notes));
-        let kept = letter(&message, &death(&queue, Reason::Expired, &exchange));
+        let kept = build_dead_letter(&message, &death(&queue, Reason::Expired, &exchange));
         assert_eq!(Notes::of(&kept).keys().collect::<Vec<_>>(), [b"hidden"]);
         let death = Death {
             routing_key: Some(&key),
             ..death(&queue, Reason::Expired, &exchange)
         };
-        let renamed = letter(&message, &death);
+        let renamed = build_dead_letter(&message, &death);
         assert_eq!(renamed.routing_key(), b"new");
         assert_eq!(Notes::of(&renamed).keys().count(), 0);
     }
@@ -665,7 +665,7 @@ mod tests {
             .field("k", Value::LongString(&huge))
             .build();
         let message = message(Some(&table), None);
-        let letter = letter(&message, &death(&queue, Reason::Expired, &exchange));
+        let letter = build_dead_letter(&message, &death(&queue, Reason::Expired, &exchange));
         assert_eq!(headers(&letter).len(), 1);
         assert!(letter.properties().len() <= PROPERTIES_BYTES_MAX);
         assert!(Notes::of(&letter).is_lost() && !Notes::of(&message).is_lost());
@@ -677,7 +677,7 @@ mod tests {
         let mut message = message(None, None);
         for number in 0..1_100 {
             let queue = Name::cut(format!("a queue, number {number}").as_bytes());
-            message = letter(&message, &death(&queue, Reason::Expired, &exchange));
+            message = build_dead_letter(&message, &death(&queue, Reason::Expired, &exchange));
         }
         let properties = Properties::parse(message.properties()).unwrap();
         let deaths: Vec<_> = history(&properties).collect();

@@ -10,7 +10,7 @@ use menzil_model::{Name, Properties, Table, Value};
 
 use super::rewrite::rewrite_headers;
 use crate::api::{Object, Refusal};
-use crate::arguments::mistaken;
+use crate::arguments::invalid_argument;
 
 const HEADER: &[u8] = b"x-delay";
 
@@ -30,15 +30,15 @@ fn delay_in(headers: &[u8]) -> Option<i128> {
         return std::str::from_utf8(text).ok()?.parse().ok();
     }
     if let Value::F32(number) = value {
-        return whole(number.into());
+        return truncate_float(number.into());
     }
     if let Value::F64(number) = value {
-        return whole(number);
+        return truncate_float(number);
     }
     value.as_integer()
 }
 
-fn whole(number: f64) -> Option<i128> {
+fn truncate_float(number: f64) -> Option<i128> {
     // NaN, infinite and out-of-range values mean no delay.
     let is_near = number.is_finite() && number.abs() < 1e15;
     #[expect(clippy::cast_possible_truncation, reason = "the range is checked")]
@@ -47,7 +47,7 @@ fn whole(number: f64) -> Option<i128> {
 
 /// Returns the properties of a released message, with `x-delay` negated. Returns `None` if there is
 /// nothing to change.
-pub(crate) fn arrived(properties: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn negate_delay(properties: &[u8]) -> Option<Vec<u8>> {
     let headers = Properties::of_stored(properties).headers?;
     let delay = i64::try_from(-delay_in(headers)?).ok()?;
     rewrite_headers(properties, |name, field, out| {
@@ -71,7 +71,7 @@ pub(crate) fn check_delayed(
         None | Some(Value::Bool(_)) => {}
         Some(value) => {
             let wanted = "true or false";
-            return Err(mistaken(object.clone(), "x-delayed", value, wanted));
+            return Err(invalid_argument(object.clone(), "x-delayed", value, wanted));
         }
     }
     if kind != ExchangeKind::Delayed {
@@ -153,10 +153,10 @@ mod tests {
             ("x-delay", Value::I32(-3000)),
             ("b", Value::I32(7)),
         ]);
-        assert_eq!(arrived(&before).unwrap(), after);
+        assert_eq!(negate_delay(&before).unwrap(), after);
         assert_eq!(delay_of(&Properties::parse(&after).unwrap()), None);
         let long = properties(&[("x-delay", Value::I64(4_000_000_000))]);
         let after = properties(&[("x-delay", Value::I64(-4_000_000_000))]);
-        assert_eq!(arrived(&long).unwrap(), after);
+        assert_eq!(negate_delay(&long).unwrap(), after);
     }
 }

@@ -28,7 +28,7 @@ pub struct LastDeath<'a> {
     /// How often it was replayed before.
     pub replays: u32,
     /// The keys of its `CC` header at that time.
-    copies: Vec<&'a [u8]>,
+    cc_keys: Vec<&'a [u8]>,
 }
 
 impl<'a> LastDeath<'a> {
@@ -54,9 +54,9 @@ impl<'a> LastDeath<'a> {
             exchange: name(b"exchange")?,
             routing_key,
             time,
-            is_from_client: !Notes::of(message).is_letter(),
+            is_from_client: !Notes::of(message).is_dead_letter(),
             replays: replays_of(&properties).unwrap_or(0),
-            copies: copies.to_vec(),
+            cc_keys: copies.to_vec(),
         })
     }
 
@@ -64,7 +64,7 @@ impl<'a> LastDeath<'a> {
     /// Headers are added only if they fit in a frame.
     pub fn restore(&self, dead_letter: &Message) -> Message {
         let written = death::with_headers(dead_letter.properties(), &self.added_headers());
-        let properties = if death::fits(&written) {
+        let properties = if death::fits_in_frame(&written) {
             &written
         } else {
             dead_letter.properties()
@@ -79,9 +79,9 @@ impl<'a> LastDeath<'a> {
         headers.put_short_string(REPLAY_COUNT);
         write_value(&mut headers, Value::I64(i64::from(self.replays) + 1));
         // A dead-letter routing key removes the `CC` header.
-        if !self.copies.is_empty() {
+        if !self.cc_keys.is_empty() {
             let mut keys = Vec::new();
-            for key in &self.copies {
+            for key in &self.cc_keys {
                 write_value(&mut keys, Value::LongString(key));
             }
             headers.put_short_string(b"CC");

@@ -6,6 +6,6 @@ mod last_death;
 mod rewrite;
 
 pub(crate) use death::{Death, Notes, Reason, TRACE_EXCHANGE, is_trace, notes_of_bcc};
-pub(crate) use delay::{arrived, check_delayed, delay_of};
+pub(crate) use delay::{check_delayed, delay_of, negate_delay};
 pub use last_death::LastDeath;
 pub(crate) use rewrite::rewrite_headers;

@@ -14,20 +14,20 @@ use crate::queue::{Index, Item, Queue};
 
 /// The memory accounting of one queue.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Holding {
+pub(crate) struct QueueMemory {
     /// The queue's contribution to the total.
     bytes: u64,
     /// Bytes of messages that are only in memory and were not paged out at the last attempt.
     pinned: u64,
-    in_line: bool,
+    is_listed: bool,
     /// The queue delivered entries since it was last considered for eviction.
-    is_warm: bool,
+    is_recently_used: bool,
 }
 
-impl Holding {
+impl QueueMemory {
     /// Marks the queue as recently used.
-    pub(crate) fn warm(&mut self) {
-        self.is_warm = true;
+    pub(crate) fn mark_used(&mut self) {
+        self.is_recently_used = true;
     }
 
     /// Whether the queue has grown by messages that are only in memory since it was last counted.
@@ -56,9 +56,9 @@ impl Holding {
 pub(crate) struct ContentMemory {
     bytes: u64,
     bytes_max: u64,
-    line: VecDeque<QueueId>,
+    eviction_list: VecDeque<QueueId>,
     /// The number of deleted queues that are still in the eviction list.
-    gone: usize,
+    deleted_count: usize,
     /// Queues for whose messages the pager had no room, and when they try again.
     refused: BTreeSet<QueueId>,
     retry_at: Option<u64>,
@@ -83,22 +83,27 @@ impl ContentMemory {
     }
 
     /// Whether messages must be evicted.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_over_limit(&self) -> bool {
         self.bytes > self.bytes_max
     }
 
     /// Returns how many bytes of messages a queue may keep in memory behind its head. A queue
     /// without consumers keeps none, so that idle queues do not take memory from active ones.
     #[inline]
-    pub(crate) fn reach(&self, has_consumers: bool) -> u64 {
+    pub(crate) fn resident_limit(&self, has_consumers: bool) -> u64 {
         if has_consumers { self.bytes_max / 2 } else { 0 }
     }
 
     /// The [reach](Self::reach) of a queue for a new entry. A message that would have to be
     /// written to disk first stays in memory without a consumer too, unless the queue is lazy.
     #[inline]
-    pub(crate) fn reach_for(&self, queue: &Queue, item: &Item, has_consumers: bool) -> u64 {
-        self.reach((!item.is_stored() || has_consumers) && !queue.settings.is_lazy)
+    pub(crate) fn resident_limit_for(
+        &self,
+        queue: &Queue,
+        item: &Item,
+        has_consumers: bool,
+    ) -> u64 {
+        self.resident_limit((!item.is_stored() || has_consumers) && !queue.settings.is_lazy)
     }
 
     /// Pages out the messages of a queue; see [`Index::page_out`].
@@ -125,74 +130,87 @@ impl ContentMemory {
     }
 
     /// Returns how many bytes a queue may read from disk at once.
-    pub(crate) fn run_bytes(&self) -> u64 {
-        let (half, others) = (self.bytes_max / 2, self.line.len().max(1) as u64);
-        (half / others).clamp(half.min(RUN_BYTES_LEAST), RUN_BYTES_MAX)
+    pub(crate) fn read_batch_bytes(&self) -> u64 {
+        let (half, others) = (self.bytes_max / 2, self.eviction_list.len().max(1) as u64);
+        (half / others).clamp(half.min(READ_BATCH_BYTES_MIN), READ_BATCH_BYTES_MAX)
     }
 
     /// Records a queue's current memory use.
-    pub(crate) fn note(&mut self, queue: QueueId, holding: &mut Holding, bytes: u64) {
+    pub(crate) fn record_usage(&mut self, queue: QueueId, holding: &mut QueueMemory, bytes: u64) {
         self.bytes = self.bytes - holding.bytes + bytes;
         holding.bytes = bytes;
-        if bytes > 0 && !holding.in_line {
-            holding.in_line = true;
-            self.line.push_back(queue);
+        if bytes > 0 && !holding.is_listed {
+            holding.is_listed = true;
+            self.eviction_list.push_back(queue);
         }
     }
 
     /// Removes a deleted queue from the total; `is_there` tells whether a queue still exists.
     /// Deleted queues stay in the eviction list until they outnumber the others.
-    pub(crate) fn forget(&mut self, holding: Holding, is_there: impl Fn(&QueueId) -> bool) {
+    pub(crate) fn remove_queue(
+        &mut self,
+        holding: QueueMemory,
+        is_there: impl Fn(&QueueId) -> bool,
+    ) {
         self.bytes -= holding.bytes;
-        self.gone += usize::from(holding.in_line);
-        if self.gone > GONE_MAX && 2 * self.gone > self.line.len() {
-            self.line.retain(is_there);
-            self.gone = 0;
+        self.deleted_count += usize::from(holding.is_listed);
+        if self.deleted_count > DELETED_MAX && 2 * self.deleted_count > self.eviction_list.len() {
+            self.eviction_list.retain(is_there);
+            self.deleted_count = 0;
         }
     }
 
     /// Records that the queue taken from the eviction list no longer exists.
-    pub(crate) fn was_gone(&mut self) {
-        self.gone = self.gone.saturating_sub(1);
+    pub(crate) fn record_deleted_popped(&mut self) {
+        self.deleted_count = self.deleted_count.saturating_sub(1);
     }
 
     /// Returns the length of the eviction list.
-    pub(crate) fn line_len(&self) -> usize {
-        self.line.len()
+    pub(crate) fn eviction_list_len(&self) -> usize {
+        self.eviction_list.len()
     }
 
     /// Removes and returns the next queue to evict messages from.
     pub(crate) fn next(&mut self) -> Option<QueueId> {
-        self.line.pop_front()
+        self.eviction_list.pop_front()
     }
 
     /// Moves a recently used queue to the end of the eviction list, so that it keeps its messages.
     /// Returns false if the queue was not used since it was last skipped.
-    pub(crate) fn spare(&mut self, queue: QueueId, holding: &mut Holding) -> bool {
-        if std::mem::take(&mut holding.is_warm) {
-            self.line.push_back(queue);
+    pub(crate) fn skip_if_recently_used(
+        &mut self,
+        queue: QueueId,
+        holding: &mut QueueMemory,
+    ) -> bool {
+        if std::mem::take(&mut holding.is_recently_used) {
+            self.eviction_list.push_back(queue);
             return true;
         }
         false
     }
 
     /// Records that a queue evicted all it could and still holds `bytes`.
-    pub(crate) fn stripped(&mut self, queue: QueueId, holding: &mut Holding, bytes: u64) {
-        holding.in_line = false;
-        self.note(queue, holding, bytes);
+    pub(crate) fn record_eviction(
+        &mut self,
+        queue: QueueId,
+        holding: &mut QueueMemory,
+        bytes: u64,
+    ) {
+        holding.is_listed = false;
+        self.record_usage(queue, holding, bytes);
     }
 
     /// Moves a queue to the end of the eviction list without evicting from it.
-    pub(crate) fn put_back(&mut self, queue: QueueId) {
-        self.line.push_back(queue);
+    pub(crate) fn postpone(&mut self, queue: QueueId) {
+        self.eviction_list.push_back(queue);
     }
 
     /// Checks the sum; for tests.
-    pub(crate) fn check_invariants(&self, holdings: impl Iterator<Item = Holding>) {
+    pub(crate) fn check_invariants(&self, holdings: impl Iterator<Item = QueueMemory>) {
         let mut bytes = 0;
         for holding in holdings {
             bytes += holding.bytes;
-            assert!(holding.bytes == 0 || holding.in_line);
+            assert!(holding.bytes == 0 || holding.is_listed);
         }
         assert_eq!(self.bytes, bytes, "content bytes are off");
     }
@@ -205,11 +223,11 @@ const UNCOUNTED_BYTES_MAX: u64 = 8 << 10;
 const RETRY_MS: u64 = 1000;
 
 /// The most that is read at once for one queue.
-pub(crate) const RUN_BYTES_MAX: u64 = 256 << 10;
-const RUN_BYTES_LEAST: u64 = 16 << 10;
+pub(crate) const READ_BATCH_BYTES_MAX: u64 = 256 << 10;
+const READ_BATCH_BYTES_MIN: u64 = 16 << 10;
 
 /// The number of deleted queues that are tolerated in the eviction list.
-const GONE_MAX: usize = 64;
+const DELETED_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests {
@@ -219,11 +237,11 @@ mod tests {
     fn deleted_queues_do_not_fill_the_eviction_list() {
         let mut memory = ContentMemory::new(1 << 20);
         for id in 0..10_000 {
-            let mut holding = Holding::default();
-            memory.note(QueueId(id), &mut holding, 100);
-            memory.forget(holding, |_| false);
+            let mut holding = QueueMemory::default();
+            memory.record_usage(QueueId(id), &mut holding, 100);
+            memory.remove_queue(holding, |_| false);
         }
         assert_eq!(memory.bytes(), 0);
-        assert!(memory.line_len() <= 2 * GONE_MAX);
+        assert!(memory.eviction_list_len() <= 2 * DELETED_MAX);
     }
 }

@@ -29,7 +29,7 @@ pub(crate) struct MessagePool {
 impl MessagePool {
     /// Adds a message that an entry released. Other references to it may still exist.
     #[inline]
-    pub(crate) fn keep(&mut self, message: Option<Arc<Message>>) {
+    pub(crate) fn recycle(&mut self, message: Option<Arc<Message>>) {
         let Some(message) = message else { return };
         let is_kept = if message.is_one_piece() {
             self.messages.len() < SHORT_MAX
@@ -63,7 +63,7 @@ impl MessagePool {
 
     /// Builds a message that only MQTT sessions hold.
     #[inline]
-    pub(crate) fn noted(&mut self, notes: &[u8], body: &[u8]) -> Arc<Message> {
+    pub(crate) fn message_with_notes(&mut self, notes: &[u8], body: &[u8]) -> Arc<Message> {
         Message::noted_into(self.messages.pop(), notes, body)
     }
 
@@ -93,10 +93,10 @@ mod tests {
         let mut pool = MessagePool::default();
         let first = pool.message(&publish(b"one"));
         let at = Arc::as_ptr(&first);
-        pool.keep(Some(Arc::clone(&first)));
+        pool.recycle(Some(Arc::clone(&first)));
         let second = pool.message(&publish(b"two"));
         assert_eq!(first.inline_body(), b"one", "it is held here still");
-        pool.keep(Some(first));
+        pool.recycle(Some(first));
         let third = pool.message(&publish(b"three"));
         assert_eq!(
             (Arc::as_ptr(&third), third.inline_body()),
@@ -110,12 +110,12 @@ mod tests {
         let mut pool = MessagePool::default();
         let long = |length| Some(Arc::new(publish(&vec![7; length]).message(9999)));
         for _ in 0..2 * LONG_MAX {
-            pool.keep(long(5000));
-            pool.keep(long(1000));
+            pool.recycle(long(5000));
+            pool.recycle(long(1000));
         }
         assert_eq!(pool.messages.len(), LONG_MAX);
         for _ in 0..2 * SHORT_MAX {
-            pool.keep(long(1));
+            pool.recycle(long(1));
         }
         assert_eq!(pool.messages.len(), SHORT_MAX);
         assert_eq!(pool.take(7).len(), 7);

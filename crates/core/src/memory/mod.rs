@@ -8,11 +8,11 @@ mod releases;
 mod scratch;
 mod slots;
 
-pub(crate) use content::{ContentMemory, Holding, RUN_BYTES_MAX};
+pub(crate) use content::{ContentMemory, QueueMemory, READ_BATCH_BYTES_MAX};
 pub(crate) use message_pool::MessagePool;
 pub use pager::{PAGED, Pager};
 pub(crate) use pager::{is_paged, without_paged};
-pub(crate) use releases::{Counted, Releases};
+pub(crate) use releases::{Releases, RemovalCounter};
 pub use scratch::Scratch;
-pub(crate) use scratch::{Shelf, Shelved};
-pub(crate) use slots::{Place, Slots};
+pub(crate) use scratch::{PageBudget, StoredPage};
+pub(crate) use slots::{SlotIndex, Slots};

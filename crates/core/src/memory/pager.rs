@@ -32,7 +32,7 @@ pub(crate) fn without_paged(page: Packed) -> Option<Packed> {
 /// Stores the messages of one shard for as long as the process runs. It is called while the shard
 /// is locked, so it must not wait for the disk. Dropping it frees everything that it stores.
 ///
-/// The shard asks for a message with [`crate::Effect::Fetch`]; see [`crate::Wanted::is_paged`].
+/// The shard asks for a message with [`crate::Effect::Fetch`]; see [`crate::FetchRequest::is_paged`].
 pub trait Pager: fmt::Debug + Send + Sync {
     /// Whether [`Pager::store`] is likely to succeed.
     fn has_room(&self) -> bool;

@@ -7,9 +7,9 @@ use std::collections::VecDeque;
 use menzil_model::fact::{Origin, StoredEntry};
 
 use super::pager::is_paged;
-use super::scratch::Shelf;
+use super::scratch::PageBudget;
 use crate::api::Log;
-use crate::queue::{Amended, Form, Gone, Item, Page, needs_of};
+use crate::queue::{Item, PackedPage, Page, PageForm, RemovalSink, records_of};
 
 /// The maximum number of pages released in one call.
 const PAGES_AT_ONCE: usize = 512;
@@ -24,7 +24,7 @@ pub(crate) struct Releases {
     active: bool,
     /// Runs of consecutive records that each lose one reference: the first index and the count.
     runs: Vec<(u64, u64)>,
-    pages: VecDeque<Amended>,
+    pages: VecDeque<PackedPage>,
     /// Paged messages that each lose one reference.
     paged: Vec<Origin>,
 }
@@ -52,25 +52,25 @@ impl Releases {
         if item.is_paged() {
             self.paged.push(item.origin);
         } else if self.active {
-            needs_of(item, &mut |first, count| self.add(first, count));
+            records_of(item, &mut |first, count| self.add(first, count));
         }
     }
 
     fn page(&mut self, page: Page) {
         match page.form {
-            Form::Packed(page) if self.active => self.pages.push_back(page),
-            Form::Packed(_) => {}
-            Form::Plain(entries) => entries.iter().for_each(|held| self.entry(&held.item)),
+            PageForm::Packed(page) if self.active => self.pages.push_back(page),
+            PageForm::Packed(_) => {}
+            PageForm::Plain(entries) => entries.iter().for_each(|held| self.entry(&held.item)),
         }
     }
 
     /// Whether releases remain for a later call.
-    pub(crate) fn is_behind(&self) -> bool {
+    pub(crate) fn has_pending(&self) -> bool {
         !self.pages.is_empty()
     }
 
     /// Passes the next slice of releases to the journal and the pager.
-    pub(crate) fn write(&mut self, log: &mut dyn Log, shelf: &Shelf) {
+    pub(crate) fn write(&mut self, log: &mut dyn Log, shelf: &PageBudget) {
         let mut release = |first, count| match count {
             1 => log.release(first, 1),
             _ => log.release_run(first, count),
@@ -82,7 +82,7 @@ impl Releases {
             let Some(page) = self.pages.pop_front() else {
                 break;
             };
-            if page.needs(&mut release) {
+            if page.referenced_records(&mut release) {
                 page.for_each(|StoredEntry { origin, .. }| {
                     self.paged.extend(is_paged(origin.index).then_some(origin));
                 });
@@ -103,12 +103,12 @@ impl Releases {
 }
 
 /// Counts the entries removed from one queue and schedules their release.
-pub(crate) struct Counted<'a> {
+pub(crate) struct RemovalCounter<'a> {
     pub(crate) count: u64,
     pub(crate) releases: &'a mut Releases,
 }
 
-impl Gone for Counted<'_> {
+impl RemovalSink for RemovalCounter<'_> {
     fn entry(&mut self, item: &Item) {
         self.count += 1;
         self.releases.entry(item);

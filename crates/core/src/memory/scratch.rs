@@ -11,7 +11,7 @@ use menzil_model::fact::Packed;
 use super::pager::Pager;
 
 /// Pages smaller than this stay in memory, because moving them would save nothing.
-const AWAY_LEAST_BYTES: u64 = 128;
+const SPILL_BYTES_MIN: u64 = 128;
 
 /// Scratch space, which the driver provides. It is used while a shard is locked, so it should avoid
 /// waiting for the disk: the shard announces a page before it loads it.
@@ -37,17 +37,17 @@ pub trait Scratch: fmt::Debug + Send + Sync {
 
 /// Decides which pages of a shard stay in memory.
 #[derive(Debug, Default)]
-pub(crate) struct Shelf {
+pub(crate) struct PageBudget {
     scratch: Option<Arc<dyn Scratch>>,
     pager: Option<Box<dyn Pager>>,
     bytes_max: u64,
-    here: AtomicU64,
-    away: AtomicU64,
+    memory_bytes: AtomicU64,
+    scratch_bytes: AtomicU64,
     stored: AtomicU64,
     loaded: AtomicU64,
 }
 
-impl Shelf {
+impl PageBudget {
     pub(crate) fn new(scratch: Option<Arc<dyn Scratch>>, bytes_max: u64) -> Arc<Self> {
         Arc::new(Self {
             pager: scratch.as_ref().and_then(|scratch| scratch.pager()),
@@ -69,28 +69,31 @@ impl Shelf {
 
     /// Stores a page. Once the memory budget is used up, new pages go to scratch space, because
     /// they are at the end of their queue and are needed last.
-    pub(crate) fn put(self: &Arc<Self>, packed: Packed) -> Shelved {
+    pub(crate) fn put(self: &Arc<Self>, packed: Packed) -> StoredPage {
         let bytes = packed.as_bytes().len() as u64;
-        let is_over = self.here.load(Ordering::Relaxed) + bytes > self.bytes_max;
-        let is_worth_it = bytes >= AWAY_LEAST_BYTES || self.bytes_max == 0;
+        let is_over = self.memory_bytes.load(Ordering::Relaxed) + bytes > self.bytes_max;
+        let is_worth_it = bytes >= SPILL_BYTES_MIN || self.bytes_max == 0;
         let scratch = self.scratch.as_ref().filter(|_| is_over && is_worth_it);
         let away = scratch.and_then(|scratch| {
             let place = scratch.store(packed.as_bytes())?;
             self.stored.fetch_add(1, Ordering::Relaxed);
             let scratch = Arc::clone(scratch);
-            Some(At::Away {
+            Some(PageLocation::Spilled {
                 scratch,
                 place,
                 bytes,
             })
         });
         let (sum, at) = match away {
-            Some(away) => (&self.away, away),
-            None => (&self.here, At::Here(packed)),
+            Some(away) => (&self.scratch_bytes, away),
+            None => (&self.memory_bytes, PageLocation::Memory(packed)),
         };
         sum.fetch_add(bytes, Ordering::Relaxed);
         let shelf = Arc::clone(self);
-        Shelved(Arc::new(Slot { shelf, at }))
+        StoredPage(Arc::new(Slot {
+            budget: shelf,
+            location: at,
+        }))
     }
 
     /// Returns the number of pages written to and read from scratch space.
@@ -102,72 +105,72 @@ impl Shelf {
     }
 
     /// Bytes of pages in memory.
-    pub(crate) fn bytes_here(&self) -> u64 {
-        self.here.load(Ordering::Relaxed)
+    pub(crate) fn bytes_in_memory(&self) -> u64 {
+        self.memory_bytes.load(Ordering::Relaxed)
     }
 
     /// Bytes of pages in scratch space.
-    pub(crate) fn bytes_away(&self) -> u64 {
-        self.away.load(Ordering::Relaxed)
+    pub(crate) fn bytes_in_scratch(&self) -> u64 {
+        self.scratch_bytes.load(Ordering::Relaxed)
     }
 }
 
 /// A page in memory or in scratch space. Cheap to clone; dropping the last clone frees it.
 #[derive(Clone, Debug)]
-pub(crate) struct Shelved(Arc<Slot>);
+pub(crate) struct StoredPage(Arc<Slot>);
 
 #[derive(Debug)]
 struct Slot {
-    shelf: Arc<Shelf>,
-    at: At,
+    budget: Arc<PageBudget>,
+    location: PageLocation,
 }
 
 #[derive(Debug)]
-enum At {
-    Here(Packed),
-    Away {
+enum PageLocation {
+    Memory(Packed),
+    Spilled {
         scratch: Arc<dyn Scratch>,
         place: u64,
         bytes: u64,
     },
 }
 
-impl Shelved {
+impl StoredPage {
     /// Returns the page, loading it from scratch space if necessary.
     pub(crate) fn packed(&self) -> Packed {
-        match &self.0.at {
-            At::Here(packed) => packed.clone(),
-            At::Away {
+        match &self.0.location {
+            PageLocation::Memory(packed) => packed.clone(),
+            PageLocation::Spilled {
                 scratch,
                 place,
                 bytes,
             } => {
-                self.0.shelf.loaded.fetch_add(1, Ordering::Relaxed);
+                self.0.budget.loaded.fetch_add(1, Ordering::Relaxed);
                 scratch.load(*place, *bytes)
             }
         }
     }
 
     /// Whether the page is in memory.
-    pub(crate) fn is_here(&self) -> bool {
-        matches!(self.0.at, At::Here(_))
+    pub(crate) fn is_in_memory(&self) -> bool {
+        matches!(self.0.location, PageLocation::Memory(_))
     }
 
     /// Returns the page's size, whether in memory or in scratch space.
     pub(crate) fn bytes(&self) -> u64 {
-        match &self.0.at {
-            At::Here(packed) => packed.as_bytes().len() as u64,
-            At::Away { bytes, .. } => *bytes,
+        match &self.0.location {
+            PageLocation::Memory(packed) => packed.as_bytes().len() as u64,
+            PageLocation::Spilled { bytes, .. } => *bytes,
         }
     }
 
     /// Hints that the page will be loaded soon.
-    pub(crate) fn announce(&self) {
-        if let At::Away {
+    pub(crate) fn prefetch(&self) {
+        if let PageLocation::Spilled {
             scratch,
             place,
             bytes,
-        } = &self.0.at
+        } = &self.0.location
         {
             scratch.announce(*place, *bytes);
         }
@@ -176,17 +179,19 @@ impl Shelved {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        match &self.at {
-            At::Here(packed) => {
+        match &self.location {
+            PageLocation::Memory(packed) => {
                 let bytes = packed.as_bytes().len() as u64;
-                self.shelf.here.fetch_sub(bytes, Ordering::Relaxed);
+                self.budget.memory_bytes.fetch_sub(bytes, Ordering::Relaxed);
             }
-            At::Away {
+            PageLocation::Spilled {
                 scratch,
                 place,
                 bytes,
             } => {
-                self.shelf.away.fetch_sub(*bytes, Ordering::Relaxed);
+                self.budget
+                    .scratch_bytes
+                    .fetch_sub(*bytes, Ordering::Relaxed);
                 scratch.free(*place, *bytes);
             }
         }

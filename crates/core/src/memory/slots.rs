@@ -9,29 +9,29 @@ use menzil_model::Map;
 
 /// The index of an item's slot. Valid only together with the item's key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Place(u32);
+pub(crate) struct SlotIndex(u32);
 
 /// A map with lookup by key or by slot index.
 #[derive(Debug)]
 pub(crate) struct Slots<K, V> {
-    places: Map<K, Place>,
+    indexes: Map<K, SlotIndex>,
     items: Vec<Option<(K, Box<V>)>>,
-    free: Vec<Place>,
-    watch: Option<Box<Watch>>,
+    free: Vec<SlotIndex>,
+    tracker: Option<Box<ChangeTracker>>,
 }
 
 /// Tracks which items changed while the map is copied incrementally.
 #[derive(Debug, Default)]
-struct Watch {
+struct ChangeTracker {
     /// For each slot visited so far, whether its copy is up to date.
     is_copied: Vec<bool>,
     /// Slots that changed after they were copied.
-    changed: Vec<Place>,
+    changed: Vec<SlotIndex>,
 }
 
-impl Watch {
+impl ChangeTracker {
     #[cold]
-    fn note(&mut self, place: Place) {
+    fn record_change(&mut self, place: SlotIndex) {
         if let Some(is_copied) = self.is_copied.get_mut(place.0 as usize)
             && std::mem::take(is_copied)
         {
@@ -43,23 +43,23 @@ impl Watch {
 impl<K, V> Default for Slots<K, V> {
     fn default() -> Self {
         Self {
-            places: Map::default(),
+            indexes: Map::default(),
             items: Vec::new(),
             free: Vec::new(),
-            watch: None,
+            tracker: None,
         }
     }
 }
 
 impl<K: Copy + Eq + Hash, V> Slots<K, V> {
     /// Returns the slot index of the item with this key.
-    pub(crate) fn place(&self, key: &K) -> Option<Place> {
-        self.places.get(key).copied()
+    pub(crate) fn slot_of(&self, key: &K) -> Option<SlotIndex> {
+        self.indexes.get(key).copied()
     }
 
     /// Returns the item in this slot if it has this key.
     #[inline]
-    pub(crate) fn at(&self, place: Place, key: K) -> Option<&V> {
+    pub(crate) fn at(&self, place: SlotIndex, key: K) -> Option<&V> {
         match self.items.get(place.0 as usize) {
             Some(Some((found, item))) if *found == key => Some(item),
             _ => None,
@@ -68,8 +68,8 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
 
     /// As [`Slots::at`].
     #[inline]
-    pub(crate) fn at_mut(&mut self, place: Place, key: K) -> Option<&mut V> {
-        self.note(place);
+    pub(crate) fn at_mut(&mut self, place: SlotIndex, key: K) -> Option<&mut V> {
+        self.record_change(place);
         match self.items.get_mut(place.0 as usize) {
             Some(Some((found, item))) if *found == key => Some(item),
             _ => None,
@@ -77,56 +77,56 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
     }
 
     #[inline]
-    fn note(&mut self, place: Place) {
-        if let Some(watch) = &mut self.watch {
-            watch.note(place);
+    fn record_change(&mut self, place: SlotIndex) {
+        if let Some(watch) = &mut self.tracker {
+            watch.record_change(place);
         }
     }
 
     pub(crate) fn get(&self, key: &K) -> Option<&V> {
-        self.at(*self.places.get(key)?, *key)
+        self.at(*self.indexes.get(key)?, *key)
     }
 
     /// Returns the item with this key, and its slot index.
     pub(crate) fn get_indexed(&self, key: &K) -> Option<(usize, &V)> {
-        let place = self.place(key)?;
+        let place = self.slot_of(key)?;
         Some((place.0 as usize, self.at(place, *key)?))
     }
 
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        self.at_mut(*self.places.get(key)?, *key)
+        self.at_mut(*self.indexes.get(key)?, *key)
     }
 
     pub(crate) fn contains_key(&self, key: &K) -> bool {
-        self.places.contains_key(key)
+        self.indexes.contains_key(key)
     }
 
     /// Inserts an item, replacing any item with the same key.
-    pub(crate) fn insert(&mut self, key: K, item: V) -> Place {
-        let place = self.places.get(&key).copied().unwrap_or_else(|| {
+    pub(crate) fn insert(&mut self, key: K, item: V) -> SlotIndex {
+        let place = self.indexes.get(&key).copied().unwrap_or_else(|| {
             self.free.pop().unwrap_or_else(|| {
                 self.items.push(None);
-                Place(u32::try_from(self.items.len() - 1).unwrap_or(u32::MAX))
+                SlotIndex(u32::try_from(self.items.len() - 1).unwrap_or(u32::MAX))
             })
         });
         if let Some(slot) = self.items.get_mut(place.0 as usize) {
             *slot = Some((key, Box::new(item)));
-            self.places.insert(key, place);
+            self.indexes.insert(key, place);
         }
-        self.note(place);
+        self.record_change(place);
         place
     }
 
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
-        let place = self.places.remove(key)?;
+        let place = self.indexes.remove(key)?;
         let (_, item) = self.items.get_mut(place.0 as usize)?.take()?;
         self.free.push(place);
-        self.note(place);
+        self.record_change(place);
         Some(*item)
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.places.len()
+        self.indexes.len()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
@@ -135,12 +135,12 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
     }
 
     /// Iterates over the items in `count` slots starting at `from`; `None` past the last slot.
-    pub(crate) fn some(&self, from: usize, count: usize) -> Option<impl Iterator<Item = &V>> {
-        Some(self.some_with_keys(from, count)?.map(|(_, item)| item))
+    pub(crate) fn range(&self, from: usize, count: usize) -> Option<impl Iterator<Item = &V>> {
+        Some(self.range_with_keys(from, count)?.map(|(_, item)| item))
     }
 
-    /// Like [`Slots::some`], with the keys.
-    pub(crate) fn some_with_keys(
+    /// Like [`Slots::range`], with the keys.
+    pub(crate) fn range_with_keys(
         &self,
         from: usize,
         count: usize,
@@ -151,17 +151,17 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
     }
 
     /// Starts tracking changes for an incremental copy. No item counts as copied yet.
-    pub(crate) fn watch(&mut self) {
-        self.watch = Some(Box::default());
+    pub(crate) fn track_changes(&mut self) {
+        self.tracker = Some(Box::default());
     }
 
-    pub(crate) fn end_watch(&mut self) {
-        self.watch = None;
+    pub(crate) fn stop_tracking(&mut self) {
+        self.tracker = None;
     }
 
     /// Returns the next slot to copy, with its item if any, and marks the slot as copied.
     pub(crate) fn next_uncopied(&mut self) -> Option<(usize, Option<&V>)> {
-        let watch = self.watch.as_mut()?;
+        let watch = self.tracker.as_mut()?;
         let at = if watch.is_copied.len() < self.items.len() {
             watch.is_copied.push(true);
             watch.is_copied.len() - 1
@@ -176,13 +176,13 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
 
     /// Returns the number of slots that remain to be copied.
     pub(crate) fn uncopied_count(&self) -> usize {
-        self.watch.as_ref().map_or(0, |watch| {
+        self.tracker.as_ref().map_or(0, |watch| {
             self.items.len() - watch.is_copied.len() + watch.changed.len()
         })
     }
 
     /// Returns the number of slots, occupied or free.
-    pub(crate) fn place_count(&self) -> usize {
+    pub(crate) fn slot_count(&self) -> usize {
         self.items.len()
     }
 
@@ -226,7 +226,7 @@ mod tests {
                 assert_eq!(slots.uncopied_count(), left - 1);
                 true
             };
-            slots.watch();
+            slots.track_changes();
             for (step, key, value) in steps {
                 match step {
                     0 => drop(slots.remove(&key)),
@@ -237,7 +237,7 @@ mod tests {
             }
             while take(&mut slots, &mut copy) {}
             prop_assert!(slots.values().eq(copy.iter().flatten()));
-            prop_assert_eq!(slots.place_count(), copy.len());
+            prop_assert_eq!(slots.slot_count(), copy.len());
         }
 
         #[test]
@@ -256,7 +256,7 @@ mod tests {
                 for (key, value) in slots.iter() {
                     prop_assert_eq!(map.get(key), Some(value));
                     prop_assert_eq!(slots.get(key), Some(value));
-                    prop_assert_eq!(slots.place(key).and_then(|place| slots.at(place, *key)), Some(value));
+                    prop_assert_eq!(slots.slot_of(key).and_then(|place| slots.at(place, *key)), Some(value));
                 }
             }
         }

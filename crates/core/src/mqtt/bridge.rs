@@ -23,10 +23,10 @@ pub enum Translation {
 type Escape = (u8, [u8; 2]);
 
 /// Characters of a topic level that are escaped in a routing key.
-const IN_KEYS: [Escape; 2] = [(b'.', *b"2E"), (b'*', *b"2A")];
+const KEY_ESCAPES: [Escape; 2] = [(b'.', *b"2E"), (b'*', *b"2A")];
 
 /// Characters of a routing key's word that are escaped in a topic.
-const IN_TOPICS: [Escape; 3] = [(b'/', *b"2F"), (b'+', *b"2B"), (b'#', *b"23")];
+const TOPIC_ESCAPES: [Escape; 3] = [(b'/', *b"2F"), (b'+', *b"2B"), (b'#', *b"23")];
 
 impl Translation {
     /// Appends the routing key of a topic or the binding key of a filter, however long it is.
@@ -38,7 +38,7 @@ impl Translation {
         for level in text.split(|byte| *byte == b'/') {
             match level {
                 b"+" => out.push(b'*'),
-                _ => escape(&unescape(level, &IN_TOPICS), &IN_KEYS, out),
+                _ => escape(&unescape(level, &TOPIC_ESCAPES), &KEY_ESCAPES, out),
             }
             out.push(b'.');
         }
@@ -50,7 +50,11 @@ impl Translation {
         let is_plain = |byte: &u8| !matches!(byte, b'/' | b'.' | b'*' | b'+' | b'%');
         let key = match self {
             _ if topic.iter().all(is_plain) => Cow::Borrowed(topic),
-            Self::Reversible => Cow::Owned(translate(topic, (b'/', &IN_TOPICS), (b'.', &IN_KEYS))),
+            Self::Reversible => Cow::Owned(translate(
+                topic,
+                (b'/', &TOPIC_ESCAPES),
+                (b'.', &KEY_ESCAPES),
+            )),
             Self::Plain => Cow::Owned(topic.iter().copied().map(swapped).collect()),
         };
         (key.len() <= Name::BYTES_MAX).then_some(key)
@@ -62,7 +66,9 @@ impl Translation {
         let is_plain = |byte: &u8| !matches!(byte, b'/' | b'.' | b'*' | b'+' | b'#' | b'%' | 0);
         let topic = match self {
             _ if key.iter().all(is_plain) => Cow::Borrowed(key),
-            Self::Reversible => Cow::Owned(translate(key, (b'.', &IN_KEYS), (b'/', &IN_TOPICS))),
+            Self::Reversible => {
+                Cow::Owned(translate(key, (b'.', &KEY_ESCAPES), (b'/', &TOPIC_ESCAPES)))
+            }
             Self::Plain => Cow::Owned(key.iter().copied().map(swapped).collect()),
         };
         let is_topic = !topic.is_empty()
@@ -103,7 +109,7 @@ fn unescape<'a>(part: &'a [u8], escapes: &[Escape]) -> Cow<'a, [u8]> {
     let mut rest = part;
     while let Some((&byte, behind)) = rest.split_first() {
         rest = behind;
-        match escape_behind(byte, behind, escapes) {
+        match parse_escape(byte, behind, escapes) {
             None => out.push(byte),
             Some((0, character)) => {
                 out.push(character);
@@ -137,14 +143,14 @@ fn escape(part: &[u8], escapes: &[Escape], out: &mut Vec<u8>) {
             continue;
         }
         out.push(byte);
-        if escape_behind(byte, behind, escapes).is_some() {
+        if parse_escape(byte, behind, escapes).is_some() {
             out.extend_from_slice(b"25");
         }
     }
 }
 
 /// If an escape begins at this byte, returns its number of `25` pairs and its character.
-fn escape_behind(byte: u8, behind: &[u8], escapes: &[Escape]) -> Option<(usize, u8)> {
+fn parse_escape(byte: u8, behind: &[u8], escapes: &[Escape]) -> Option<(usize, u8)> {
     if byte != b'%' {
         return None;
     }

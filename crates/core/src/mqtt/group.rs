@@ -16,7 +16,7 @@ use menzil_model::{Map, Name, QueueId, Sequence, Value};
 use twox_hash::XxHash3_64;
 
 use super::tree::Options;
-use crate::memory::Place;
+use crate::memory::SlotIndex;
 
 /// The name prefix that is reserved for the queues of groups.
 pub(crate) const GROUP_PREFIX: &[u8] = b"mqtt.share/";
@@ -29,9 +29,9 @@ const HASH_BYTES: usize = 17;
 
 /// The location of a session's assigned entry in its group's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Link {
+pub(crate) struct GroupAssignment {
     pub(crate) group: QueueId,
-    pub(crate) there: Sequence,
+    pub(crate) group_sequence: Sequence,
     /// Whether the assignment is recorded, so that one fact settles both entries.
     pub(crate) durable: bool,
 }
@@ -39,7 +39,7 @@ pub(crate) struct Link {
 /// A session that shares the subscription.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Member {
-    pub(crate) place: Place,
+    pub(crate) slot: SlotIndex,
     pub(crate) options: Options,
     pub(crate) durable: bool,
     /// Its client may not read the subscription.
@@ -52,7 +52,7 @@ pub(crate) struct Group {
     pub(crate) queue: Option<QueueId>,
     members: BTreeMap<QueueId, Member>,
     /// The connected members, in round-robin order.
-    line: VecDeque<QueueId>,
+    rotation: VecDeque<QueueId>,
     durable: usize,
     suspended: usize,
     /// Members that subscribed with QoS 1 or 2.
@@ -68,7 +68,7 @@ impl Group {
     }
 
     /// Whether new messages are queued for it.
-    pub(crate) fn collects(&self) -> bool {
+    pub(crate) fn accepts_messages(&self) -> bool {
         self.members.len() > self.suspended
     }
 
@@ -79,12 +79,12 @@ impl Group {
 
     /// Whether a member is connected and all members subscribed with QoS 0.
     pub(crate) fn is_qos0(&self) -> bool {
-        self.acknowledging == 0 && self.is_attended()
+        self.acknowledging == 0 && self.has_connected_member()
     }
 
     /// Whether a connected member can receive messages.
-    pub(crate) fn is_attended(&self) -> bool {
-        !self.line.is_empty()
+    pub(crate) fn has_connected_member(&self) -> bool {
+        !self.rotation.is_empty()
     }
 
     /// Whether one of the members survives a restart.
@@ -93,8 +93,8 @@ impl Group {
     }
 
     /// Returns the connected members, in round-robin order.
-    pub(crate) fn line(&self) -> impl Iterator<Item = (QueueId, Member)> + '_ {
-        let members = self.line.iter();
+    pub(crate) fn rotation(&self) -> impl Iterator<Item = (QueueId, Member)> + '_ {
+        let members = self.rotation.iter();
         members.filter_map(|id| Some((*id, *self.members.get(id)?)))
     }
 
@@ -104,9 +104,9 @@ impl Group {
     }
 
     /// Advances the rotation past the member at this position.
-    pub(crate) fn has_turn(&mut self, at: usize) {
-        if at < self.line.len() {
-            self.line.rotate_left(at + 1);
+    pub(crate) fn rotate_past(&mut self, at: usize) {
+        if at < self.rotation.len() {
+            self.rotation.rotate_left(at + 1);
         }
     }
 
@@ -118,7 +118,7 @@ impl Group {
         Some(member)
     }
 
-    fn is_gone(&self) -> bool {
+    fn is_unused(&self) -> bool {
         self.queue.is_none() && self.members.is_empty()
     }
 }
@@ -157,7 +157,7 @@ impl Groups {
     }
 
     /// The queues of groups that have no members, and whether each keeps its backlog.
-    pub(crate) fn left_alone(&self) -> Vec<(QueueId, bool)> {
+    pub(crate) fn without_members(&self) -> Vec<(QueueId, bool)> {
         let alone = self.by_filter.values().filter(|group| !group.has_members());
         let queue = |group: &Group| Some((group.queue?, group.keeps_backlog));
         alone.filter_map(queue).collect()
@@ -177,7 +177,7 @@ impl Groups {
     }
 
     /// Unregisters a group's deleted queue.
-    pub(crate) fn forget_queue(&mut self, filter: &[u8], name: &Name) {
+    pub(crate) fn remove_queue(&mut self, filter: &[u8], name: &Name) {
         self.by_name.remove(name);
         self.change(filter, |group| group.queue = None);
     }
@@ -191,9 +191,9 @@ impl Groups {
         group.suspended += usize::from(member.is_suspended);
         group.acknowledging += usize::from(member.options.qos() > 0);
         if member.is_suspended {
-            self.left(filter, id);
+            self.member_disconnected(filter, id);
         } else if has_client {
-            self.came(filter, id);
+            self.member_connected(filter, id);
         }
     }
 
@@ -203,22 +203,22 @@ impl Groups {
             if let Some(member) = group.remove(id) {
                 group.keeps_backlog = member.is_suspended;
             }
-            group.line.retain(|other| *other != id);
+            group.rotation.retain(|other| *other != id);
         });
     }
 
     /// Adds a connected member to the rotation.
-    pub(crate) fn came(&mut self, filter: &[u8], id: QueueId) {
+    pub(crate) fn member_connected(&mut self, filter: &[u8], id: QueueId) {
         self.change(filter, |group| {
-            if !group.is_suspended(id) && !group.line.contains(&id) {
-                group.line.push_back(id);
+            if !group.is_suspended(id) && !group.rotation.contains(&id) {
+                group.rotation.push_back(id);
             }
         });
     }
 
     /// Removes a member from the rotation.
-    pub(crate) fn left(&mut self, filter: &[u8], id: QueueId) {
-        self.change(filter, |group| group.line.retain(|other| *other != id));
+    pub(crate) fn member_disconnected(&mut self, filter: &[u8], id: QueueId) {
+        self.change(filter, |group| group.rotation.retain(|other| *other != id));
     }
 
     fn change(&mut self, filter: &[u8], change: impl FnOnce(&mut Group)) {
@@ -226,7 +226,7 @@ impl Groups {
             return;
         };
         change(group);
-        if group.is_gone() {
+        if group.is_unused() {
             self.by_filter.remove(filter);
         }
     }
@@ -235,9 +235,14 @@ impl Groups {
         let queues = self.by_filter.values().filter_map(|group| group.queue);
         assert_eq!(queues.count(), self.by_name.len());
         for group in self.by_filter.values() {
-            assert!(!group.is_gone());
-            assert!(group.line.iter().all(|id| group.members.contains_key(id)));
-            assert!(!group.line.iter().any(|id| group.is_suspended(*id)));
+            assert!(!group.is_unused());
+            assert!(
+                group
+                    .rotation
+                    .iter()
+                    .all(|id| group.members.contains_key(id))
+            );
+            assert!(!group.rotation.iter().any(|id| group.is_suspended(*id)));
             let suspended = group.members.values().filter(|member| member.is_suspended);
             assert_eq!(suspended.count(), group.suspended);
             let durable = group.members.values().filter(|member| member.durable);

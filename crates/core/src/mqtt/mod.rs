@@ -5,10 +5,9 @@
 //! and the logic is in `shard/session/`. See ADR 0017.
 
 mod bridge;
-mod flight;
-mod frozen;
 mod glob;
 mod group;
+mod in_flight;
 mod notes;
 mod output;
 mod owner;
@@ -17,6 +16,7 @@ mod request;
 mod retained;
 mod rights;
 mod session;
+mod snapshot;
 mod subscriptions;
 mod topic_route;
 mod tree;
@@ -32,14 +32,15 @@ pub use rights::{TopicRights, overlaps};
 pub use subscriptions::plain_filter;
 pub use tree::{Options, matches};
 
-pub(crate) use flight::InFlight;
-pub(crate) use frozen::{FrozenSession, session_bytes};
 pub(crate) use group::{
-    GROUP_ARGUMENT, GROUP_PREFIX, Group, Groups, Link, Member, group_filter, name_of_group,
+    GROUP_ARGUMENT, GROUP_PREFIX, Group, GroupAssignment, Groups, Member, group_filter,
+    name_of_group,
 };
+pub(crate) use in_flight::InFlight;
 pub(crate) use properties::{RETAIN_HEADER, Sender, from_amqp, plain_text, to_amqp};
-pub(crate) use retained::{Allowance, Piece, RetainedTopics, Search};
-pub(crate) use session::{Grant, Sending, Session, SessionLink};
-pub(crate) use subscriptions::{Ids, Subscribed, shared_filter};
+pub(crate) use retained::{RetainedPage, RetainedTopics, SearchBudget, SearchResult};
+pub(crate) use session::{DeliveryFlags, RetainedCursor, Session, SessionConnection};
+pub(crate) use snapshot::{SessionSnapshot, session_bytes};
+pub(crate) use subscriptions::{Subscribed, SubscriptionIds, shared_filter};
 pub(crate) use topic_route::{SessionTarget, TopicRoute};
-pub(crate) use tree::{Found, Subscriber, Tree};
+pub(crate) use tree::{Subscriber, SubscriptionTree, TopicMatch};

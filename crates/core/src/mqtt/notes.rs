@@ -24,7 +24,7 @@ pub struct TopicNotes<'a> {
     pub properties: &'a [u8],
 }
 
-const OF_TOPIC: u8 = 0x80;
+const TOPIC_MARKER: u8 = 0x80;
 const HAS_OTHERS: u8 = 0x40;
 const QOS: u8 = 0x03;
 
@@ -36,7 +36,7 @@ impl<'a> TopicNotes<'a> {
         } else {
             HAS_OTHERS
         };
-        out.put_u8(OF_TOPIC | others | self.qos & QOS);
+        out.put_u8(TOPIC_MARKER | others | self.qos & QOS);
         out.put_varint(self.topic.len() as u64);
         out.put(self.topic);
         if others != 0 {
@@ -49,7 +49,7 @@ impl<'a> TopicNotes<'a> {
     /// Parses a message's notes; `None` if they contain no MQTT metadata.
     pub fn read(notes: &'a [u8]) -> Option<Self> {
         let mut reader = Reader::new(notes);
-        let first = reader.u8().ok().filter(|first| first & OF_TOPIC != 0)?;
+        let first = reader.u8().ok().filter(|first| first & TOPIC_MARKER != 0)?;
         let length = usize::try_from(reader.varint().ok()?).ok()?;
         let topic = reader.bytes(length).ok()?;
         let others = if first & HAS_OTHERS == 0 {

@@ -45,14 +45,14 @@ const OWN_PREFIX: &[u8] = b"x-mqtt-";
 
 /// The parsed MQTT properties of a message. User properties keep their order.
 #[derive(Debug, Default)]
-struct Forwarded<'a> {
+struct MqttProperties<'a> {
     content_type: Option<&'a [u8]>,
     response_topic: Option<&'a [u8]>,
     correlation_data: Option<&'a [u8]>,
     user: Vec<(&'a [u8], &'a [u8])>,
 }
 
-impl<'a> Forwarded<'a> {
+impl<'a> MqttProperties<'a> {
     /// Parses properties that were validated on receipt, and stops at the first unknown one.
     fn read(properties: &'a [u8]) -> Self {
         let mut read = Self::default();
@@ -109,7 +109,7 @@ pub(crate) fn to_amqp(
     translation: Translation,
     sender: Option<Sender<'_>>,
 ) -> Vec<u8> {
-    let forwarded = Forwarded::read(properties);
+    let forwarded = MqttProperties::read(properties);
     let is_short = |value: &[u8]| value.len() <= Name::BYTES_MAX;
     let is_text = |value: &[u8]| std::str::from_utf8(value).is_ok_and(|text| !text.contains('\0'));
     let content_type = forwarded.content_type.filter(|value| value.is_ascii());
@@ -363,7 +363,7 @@ mod tests {
         let names: Vec<_> = read.header_fields().map(|(name, _)| name).collect();
         assert_eq!(names, [&b"k"[..], b"l", RESPONSE_HEADER]);
         let back = from_amqp(&read, Translation::Reversible, b"amq.topic");
-        let forwarded = Forwarded::read(&back);
+        let forwarded = MqttProperties::read(&back);
         assert_eq!(forwarded.response_topic, Some(&b"a/b.c"[..]));
         assert_eq!(forwarded.correlation_data, Some(&b"id-7"[..]));
         let user: [(&[u8], &[u8]); 3] = [(b"k", b"1"), (b"k", b"3"), (b"l", b"2")];
@@ -382,7 +382,7 @@ mod tests {
         assert_eq!(read.delivery_mode, Some(1));
         let forwarded = from_amqp(&read, Translation::Reversible, b"amq.topic");
         assert_eq!(
-            Forwarded::read(&forwarded).correlation_data,
+            MqttProperties::read(&forwarded).correlation_data,
             Some(&[0xff, 0][..])
         );
     }
@@ -401,7 +401,7 @@ mod tests {
         };
         let out = from_amqp(&properties, Translation::Reversible, b"amq.topic");
         let user: [(&[u8], &[u8]); 2] = [(b"n", b"-5"), (b"b", b"true")];
-        assert_eq!(Forwarded::read(&out).user, user);
+        assert_eq!(MqttProperties::read(&out).user, user);
     }
 
     proptest! {

@@ -13,37 +13,37 @@ use std::sync::Arc;
 use menzil_model::fact::Kept;
 
 /// The most topics in one page. A larger page is split in half.
-const PIECE_TOPICS: usize = 256;
+const PAGE_TOPICS_MAX: usize = 256;
 
 /// A topic with its levels separated by U+0000.
 type Key = Box<[u8]>;
 
 /// A page of sorted topics.
-pub(crate) type Piece = Arc<Vec<(Key, Kept)>>;
+pub(crate) type RetainedPage = Arc<Vec<(Key, Kept)>>;
 
 /// A sorted map from topics to their retained messages.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RetainedTopics {
     /// The pages, by their first topic; none is empty.
-    pieces: BTreeMap<Key, Piece>,
+    pages: BTreeMap<Key, RetainedPage>,
     count: usize,
     bytes: u64,
 }
 
 /// The remaining budget of a search. A search always advances by at least one topic.
-pub(crate) struct Allowance {
+pub(crate) struct SearchBudget {
     pub(crate) topics: usize,
     /// The total size of the messages found.
     pub(crate) bytes: u64,
     /// Seeks past topics that do not match. After a `+`, every topic may need one.
-    pub(crate) leaps: usize,
+    pub(crate) seeks: usize,
 }
 
 /// The result of a search.
-pub(crate) struct Search {
+pub(crate) struct SearchResult {
     pub(crate) found: Vec<(Vec<u8>, Kept)>,
     /// The topic after which the search continues; `None` at the end.
-    pub(crate) behind: Option<Vec<u8>>,
+    pub(crate) resume_after: Option<Vec<u8>>,
 }
 
 fn key_of(topic: &[u8]) -> Key {
@@ -73,29 +73,27 @@ impl RetainedTopics {
     /// The topic's message.
     pub(crate) fn get(&self, topic: &[u8]) -> Option<Kept> {
         let key = key_of(topic);
-        let (_, piece) = self.piece_of(&key)?;
+        let (_, piece) = self.page_of(&key)?;
         let at = piece.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
         piece.get(at).map(|(_, kept)| *kept)
     }
 
     /// Returns the page that would contain a key.
-    fn piece_of(&self, key: &[u8]) -> Option<(&Key, &Piece)> {
+    fn page_of(&self, key: &[u8]) -> Option<(&Key, &RetainedPage)> {
         let until = (Bound::Unbounded, Bound::Included(key));
-        self.pieces.range::<[u8], _>(until).next_back()
+        self.pages.range::<[u8], _>(until).next_back()
     }
 
     /// Sets a topic's retained message. Returns the previous one.
     pub(crate) fn set(&mut self, topic: &[u8], kept: Kept) -> Option<Kept> {
         let key = key_of(topic);
-        let first = self
-            .piece_of(&key)
-            .or_else(|| self.pieces.first_key_value());
+        let first = self.page_of(&key).or_else(|| self.pages.first_key_value());
         let Some(first) = first.map(|(first, _)| first.clone()) else {
-            self.note_in(&key);
-            self.pieces.insert(key.clone(), Arc::new(vec![(key, kept)]));
+            self.count_inserted(&key);
+            self.pages.insert(key.clone(), Arc::new(vec![(key, kept)]));
             return None;
         };
-        let mut piece = self.pieces.remove(&first)?;
+        let mut piece = self.pages.remove(&first)?;
         let topics = Arc::make_mut(&mut piece);
         let before = match topics.binary_search_by(|(other, _)| other.cmp(&key)) {
             Ok(at) => {
@@ -103,21 +101,22 @@ impl RetainedTopics {
                 place.map(|place| std::mem::replace(place, kept))
             }
             Err(at) => {
-                self.note_in(&key);
+                self.count_inserted(&key);
                 topics.insert(at, (key, kept));
                 None
             }
         };
-        let behind = (topics.len() > PIECE_TOPICS).then(|| topics.split_off(PIECE_TOPICS / 2));
+        let behind =
+            (topics.len() > PAGE_TOPICS_MAX).then(|| topics.split_off(PAGE_TOPICS_MAX / 2));
         for piece in std::iter::once(piece).chain(behind.map(Arc::new)) {
             if let Some((first, _)) = piece.first() {
-                self.pieces.insert(first.clone(), piece);
+                self.pages.insert(first.clone(), piece);
             }
         }
         before
     }
 
-    fn note_in(&mut self, key: &[u8]) {
+    fn count_inserted(&mut self, key: &[u8]) {
         self.count += 1;
         self.bytes += key.len() as u64;
     }
@@ -125,13 +124,13 @@ impl RetainedTopics {
     /// Removes and returns a topic's retained message.
     pub(crate) fn clear(&mut self, topic: &[u8]) -> Option<Kept> {
         let key = key_of(topic);
-        let first = self.piece_of(&key)?.0.clone();
-        let piece = self.pieces.get(&first)?;
+        let first = self.page_of(&key)?.0.clone();
+        let piece = self.pages.get(&first)?;
         let at = piece.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
-        let mut piece = self.pieces.remove(&first)?;
+        let mut piece = self.pages.remove(&first)?;
         let (_, kept) = Arc::make_mut(&mut piece).remove(at);
         if let Some((first, _)) = piece.first() {
-            self.pieces.insert(first.clone(), piece);
+            self.pages.insert(first.clone(), piece);
         }
         self.count -= 1;
         self.bytes -= key.len() as u64;
@@ -144,8 +143,8 @@ impl RetainedTopics {
         &self,
         filter: &[u8],
         behind: Option<&[u8]>,
-        left: &mut Allowance,
-    ) -> Search {
+        left: &mut SearchBudget,
+    ) -> SearchResult {
         let levels: Vec<&[u8]> = filter.split(|byte| *byte == b'/').collect();
         let behind = behind.map(key_of);
         let mut from = match &behind {
@@ -168,15 +167,18 @@ impl RetainedTopics {
                     found.push((topic_of(key), kept));
                     from = Bound::Excluded(key.to_vec());
                 }
-                Step::Leap(_) if left.leaps == 0 => break Some(topic_of(key)),
-                Step::Leap(to) => {
-                    left.leaps -= 1;
+                Step::Seek(_) if left.seeks == 0 => break Some(topic_of(key)),
+                Step::Seek(to) => {
+                    left.seeks -= 1;
                     from = Bound::Included(to);
                 }
                 Step::End => break None,
             }
         };
-        Search { found, behind }
+        SearchResult {
+            found,
+            resume_after: behind,
+        }
     }
 
     /// Returns the first topic within a lower bound.
@@ -187,43 +189,39 @@ impl RetainedTopics {
             Bound::Unbounded => (&[][..], true),
         };
         let is_before = |other: &[u8]| if is_in { other < key } else { other <= key };
-        let in_piece = self.piece_of(key).and_then(|(_, piece)| {
+        let in_piece = self.page_of(key).and_then(|(_, piece)| {
             let at = piece.partition_point(|(other, _)| is_before(other));
             piece.get(at)
         });
         let found = in_piece.or_else(|| {
             let behind = (Bound::Excluded(key), Bound::Unbounded);
-            let (_, piece) = self.pieces.range::<[u8], _>(behind).next()?;
+            let (_, piece) = self.pages.range::<[u8], _>(behind).next()?;
             piece.first()
         });
         found.map(|(key, kept)| (key.as_ref(), *kept))
     }
 
     /// Returns a snapshot of all pages.
-    pub(crate) fn share(&self) -> Vec<Piece> {
-        self.pieces.values().map(Arc::clone).collect()
+    pub(crate) fn snapshot(&self) -> Vec<RetainedPage> {
+        self.pages.values().map(Arc::clone).collect()
     }
 
     /// Iterates over the topics of a page.
-    pub(crate) fn topics_of(piece: &Piece) -> impl Iterator<Item = (Vec<u8>, Kept)> + '_ {
+    pub(crate) fn topics_of(piece: &RetainedPage) -> impl Iterator<Item = (Vec<u8>, Kept)> + '_ {
         piece.iter().map(|(key, kept)| (topic_of(key), *kept))
     }
 
     pub(crate) fn check_invariants(&self) {
-        let all: Vec<_> = self
-            .pieces
-            .values()
-            .flat_map(|piece| piece.iter())
-            .collect();
+        let all: Vec<_> = self.pages.values().flat_map(|piece| piece.iter()).collect();
         assert_eq!(all.len(), self.count);
         assert_eq!(
             all.iter().map(|(key, _)| key.len() as u64).sum::<u64>(),
             self.bytes
         );
         assert!(all.is_sorted_by(|a, b| a.0 < b.0));
-        for (first, piece) in &self.pieces {
+        for (first, piece) in &self.pages {
             assert_eq!(Some(first), piece.first().map(|(first, _)| first));
-            assert!(piece.len() <= PIECE_TOPICS);
+            assert!(piece.len() <= PAGE_TOPICS_MAX);
         }
     }
 }
@@ -233,7 +231,7 @@ enum Step {
     /// The topic matches.
     Match,
     /// Seek to this key; no topic before it matches.
-    Leap(Vec<u8>),
+    Seek(Vec<u8>),
     /// Neither this topic nor any later one matches.
     End,
 }
@@ -243,7 +241,7 @@ fn next_step(filter: &[&[u8]], key: &[u8]) -> Step {
     let is_hidden = key.first() == Some(&b'$') && matches!(filter.first(), Some(&b"+" | &b"#"));
     if is_hidden {
         // Skip all topics that begin with `$`.
-        return Step::Leap(vec![b'$' + 1]);
+        return Step::Seek(vec![b'$' + 1]);
     }
     let levels: Vec<&[u8]> = key.split(|byte| *byte == 0).collect();
     let path = |count: usize| levels.get(..count).unwrap_or_default().join(&0);
@@ -253,7 +251,7 @@ fn next_step(filter: &[&[u8]], key: &[u8]) -> Step {
         }
         let Some(level) = levels.get(number) else {
             // The topic has too few levels; its descendants follow it directly.
-            return deeper(filter, key, number);
+            return seek_descendants(filter, key, number);
         };
         if *wanted == b"+" || wanted == level {
             continue;
@@ -264,9 +262,9 @@ fn next_step(filter: &[&[u8]], key: &[u8]) -> Step {
         }
         if *level < *wanted {
             to.extend_from_slice(wanted);
-            return Step::Leap(to);
+            return Step::Seek(to);
         }
-        return past(filter, &levels, number);
+        return seek_next_wildcard_name(filter, &levels, number);
     }
     if levels.len() == filter.len() {
         return Step::Match;
@@ -274,11 +272,11 @@ fn next_step(filter: &[&[u8]], key: &[u8]) -> Step {
     // The topic has too many levels, as do all others below the matched prefix.
     let mut to = path(filter.len());
     to.push(1);
-    Step::Leap(to)
+    Step::Seek(to)
 }
 
 /// Seeks to the descendants of a topic that has fewer levels than the filter.
-fn deeper(filter: &[&[u8]], key: &[u8], number: usize) -> Step {
+fn seek_descendants(filter: &[&[u8]], key: &[u8], number: usize) -> Step {
     let mut to = key.to_vec();
     to.push(0);
     if let Some(wanted) = filter
@@ -287,12 +285,12 @@ fn deeper(filter: &[&[u8]], key: &[u8], number: usize) -> Step {
     {
         to.extend_from_slice(wanted);
     }
-    Step::Leap(to)
+    Step::Seek(to)
 }
 
 /// Seeks on when level `number` sorts after the filter's level: to the next name at the nearest `+`
 /// level above it.
-fn past(filter: &[&[u8]], levels: &[&[u8]], number: usize) -> Step {
+fn seek_next_wildcard_name(filter: &[&[u8]], levels: &[&[u8]], number: usize) -> Step {
     let above = filter.get(..number).unwrap_or_default();
     let Some(any) = above.iter().rposition(|wanted| *wanted == b"+") else {
         return Step::End;
@@ -300,7 +298,7 @@ fn past(filter: &[&[u8]], levels: &[&[u8]], number: usize) -> Step {
     let mut to = levels.get(..=any).unwrap_or_default().join(&0);
     // This key sorts after the name's whole subtree and before the next name.
     to.push(1);
-    Step::Leap(to)
+    Step::Seek(to)
 }
 
 #[cfg(test)]
@@ -358,10 +356,10 @@ mod tests {
             retained.check_invariants();
             let (mut all, mut last) = (Vec::new(), None);
             loop {
-                let mut left = Allowance { topics: most, bytes: 0, leaps };
-                let Search { found, behind } = retained.find(filter.as_bytes(), last.as_deref(), &mut left);
+                let mut left = SearchBudget { topics: most, bytes: 0, seeks: leaps };
+                let SearchResult { found, resume_after: behind } = retained.find(filter.as_bytes(), last.as_deref(), &mut left);
                 prop_assert!(found.len() <= most);
-                prop_assert!(behind.is_none() || found.len() == most || left.leaps == 0);
+                prop_assert!(behind.is_none() || found.len() == most || left.seeks == 0);
                 all.extend(found);
                 last = behind;
                 if last.is_none() {
@@ -384,7 +382,7 @@ mod tests {
                 kept(number + 1),
             );
         }
-        let shared = retained.share();
+        let shared = retained.snapshot();
         for number in 0..5000 {
             retained.clear(format!("t/{number}").as_bytes());
         }

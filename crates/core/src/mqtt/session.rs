@@ -8,19 +8,19 @@ use menzil_model::fact::Range;
 use menzil_model::fact::SessionState;
 use menzil_model::{ConnectionId, Name, QueueId, Sequence};
 
-use super::flight::Flight;
 use super::glob::Glob;
-use super::group::Link;
+use super::group::GroupAssignment;
+use super::in_flight::InFlightWindow;
 use super::rights::TopicRights;
-use super::subscriptions::{Ids, Subscriptions};
+use super::subscriptions::{SubscriptionIds, Subscriptions};
 use super::topic_route::TopicRoute;
 use super::tree::Options;
-use crate::memory::Place;
+use crate::memory::SlotIndex;
 
 /// The QoS and flags with which an entry is delivered. They are the low bits of the entry's
 /// sequence, so they are stored wherever the sequence is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Grant {
+pub(crate) struct DeliveryFlags {
     /// Quality of service.
     pub(crate) qos: u8,
     /// The retain flag.
@@ -31,7 +31,7 @@ pub(crate) struct Grant {
     pub(crate) shared: bool,
 }
 
-impl Grant {
+impl DeliveryFlags {
     /// Encodes the flags as the low bits of a sequence.
     pub(crate) fn bits(self) -> u8 {
         self.qos & 3
@@ -54,9 +54,9 @@ impl Grant {
 
 /// The connection of a session's client.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SessionLink {
+pub(crate) struct SessionConnection {
     pub(crate) connection: ConnectionId,
-    pub(crate) place: Place,
+    pub(crate) slot: SlotIndex,
     /// The most QoS 1 and 2 messages that the client may have in flight.
     pub(crate) receive_max: u16,
     /// Delivery pauses once this many bytes are in flight.
@@ -67,10 +67,10 @@ pub(crate) struct SessionLink {
 
 /// The progress of sending retained messages to a new subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Sending {
+pub(crate) struct RetainedCursor {
     pub(crate) options: Options,
     /// The last topic that was searched; empty at the start.
-    pub(crate) behind: Bytes,
+    pub(crate) resume_after: Bytes,
 }
 
 /// The state of an MQTT session.
@@ -88,19 +88,19 @@ pub(crate) struct Session {
     pub(crate) state: SessionState,
     /// Whether a will was ever recorded. If so, the end of even a transient session is recorded.
     pub(crate) had_will: bool,
-    pub(crate) link: Option<SessionLink>,
+    pub(crate) connection: Option<SessionConnection>,
     pub(crate) subscriptions: Subscriptions,
     /// The entries that shared subscriptions have assigned to the session.
-    pub(crate) lent: BTreeMap<Sequence, Link>,
+    pub(crate) assigned: BTreeMap<Sequence, GroupAssignment>,
     /// The queue of the group that assigned an entry last.
     pub(crate) last_group: QueueId,
     /// Retained messages still to be sent, by subscription filter.
-    pub(crate) sending: BTreeMap<Bytes, Sending>,
+    pub(crate) retained_cursors: BTreeMap<Bytes, RetainedCursor>,
     /// The sequences of queued retained messages, with the identifier of the subscription that
     /// requested them. They are lost at a restart.
     retained_ids: Vec<(std::ops::Range<Sequence>, u32)>,
     /// The unacknowledged deliveries, in order.
-    pub(crate) in_flight: Flight,
+    pub(crate) in_flight: InFlightWindow,
     /// Packet identifiers of incoming QoS 2 messages that await PUBREL, each with the journal index
     /// that its PUBREC waits for.
     pub(crate) received: BTreeMap<u16, u64>,
@@ -127,13 +127,13 @@ impl Session {
             revoked_below: Sequence(0),
             state: SessionState::default(),
             had_will: false,
-            link: None,
+            connection: None,
             subscriptions: Subscriptions::default(),
             retained_ids: Vec::new(),
-            lent: BTreeMap::new(),
+            assigned: BTreeMap::new(),
             last_group: QueueId(0),
-            sending: BTreeMap::new(),
-            in_flight: Flight::default(),
+            retained_cursors: BTreeMap::new(),
+            in_flight: InFlightWindow::default(),
             received: BTreeMap::new(),
             released: BTreeSet::new(),
             ordered_until: Sequence(0),
@@ -145,39 +145,39 @@ impl Session {
 
     /// Whether the QoS 1 or 2 entry with this sequence can be sent now.
     #[inline]
-    pub(crate) fn has_room_for(&self, link: &SessionLink, sequence: Sequence) -> bool {
-        !self.is_window_full(link) && !self.in_flight.is_busy(sequence)
+    pub(crate) fn has_room_for(&self, link: &SessionConnection, sequence: Sequence) -> bool {
+        !self.is_window_full(link) && !self.in_flight.is_packet_id_in_use(sequence)
     }
 
     /// Whether the client has reached its limit of in-flight messages or bytes.
     #[inline]
-    pub(crate) fn is_window_full(&self, link: &SessionLink) -> bool {
+    pub(crate) fn is_window_full(&self, link: &SessionConnection) -> bool {
         self.in_flight.len() >= usize::from(link.receive_max)
             || self.in_flight.bytes() >= u64::from(link.bytes_max)
     }
 
     /// Updates `ordered_until` for a newly queued entry.
     #[inline]
-    pub(crate) fn note_waiting(&mut self, sequence: Sequence) {
-        if Grant::of(sequence).qos == 0 {
+    pub(crate) fn record_enqueued(&mut self, sequence: Sequence) {
+        if DeliveryFlags::of(sequence).qos == 0 {
             self.ordered_until = sequence;
         }
     }
 
     /// Returns an entry's subscription identifiers: for a retained message that of the subscription
     /// that requested it, otherwise those of all matching subscriptions (MQTT-3.3.4-3).
-    pub(crate) fn ids_of(&self, sequence: Sequence, topic: &[u8]) -> Ids {
+    pub(crate) fn ids_of(&self, sequence: Sequence, topic: &[u8]) -> SubscriptionIds {
         let mut retained = self.retained_ids.iter();
         match retained.find(|(places, _)| places.contains(&sequence)) {
-            Some((_, 0)) => Ids::new(),
-            Some((_, id)) => Ids::from_slice(&[*id]),
+            Some((_, 0)) => SubscriptionIds::new(),
+            Some((_, id)) => SubscriptionIds::from_slice(&[*id]),
             None => self.subscriptions.ids_of(topic),
         }
     }
 
     /// Records the sequences of a subscription's retained messages. No entry before `head` is
     /// ready.
-    pub(crate) fn note_retained(
+    pub(crate) fn record_retained_range(
         &mut self,
         places: std::ops::Range<Sequence>,
         filter: &[u8],
@@ -194,16 +194,16 @@ impl Session {
 
     /// Removes a subscription. Returns false if it does not exist.
     pub(crate) fn unsubscribe(&mut self, filter: &[u8]) -> bool {
-        self.stop_sending(filter);
+        self.stop_sending_retained(filter);
         self.subscriptions.remove(filter)
     }
 
     /// Stops sending retained messages to a subscription.
-    pub(crate) fn stop_sending(&mut self, filter: &[u8]) {
-        self.sending.remove(filter);
-        if self.sending.is_empty() {
+    pub(crate) fn stop_sending_retained(&mut self, filter: &[u8]) {
+        self.retained_cursors.remove(filter);
+        if self.retained_cursors.is_empty() {
             // An empty map keeps its first node, which is a third of an idle session.
-            self.sending.clear();
+            self.retained_cursors.clear();
         }
     }
 
@@ -235,11 +235,11 @@ impl Session {
     }
 
     /// Drops the state of removed entries. Returns those that groups had assigned.
-    pub(crate) fn forget(&mut self, ranges: &[Range]) -> Vec<(Sequence, Link)> {
+    pub(crate) fn remove_entries(&mut self, ranges: &[Range]) -> Vec<(Sequence, GroupAssignment)> {
         let mut gone = Vec::new();
         for range in ranges {
             let range = range.first..=range.last;
-            for (sequence, link) in self.lent.range(range.clone()) {
+            for (sequence, link) in self.assigned.range(range.clone()) {
                 gone.push((*sequence, *link));
             }
             let released: Vec<Sequence> = self.released.range(range).copied().collect();

@@ -10,9 +10,9 @@ use super::tree::{Options, matches};
 pub(crate) struct Subscriptions {
     by_filter: Vec<(Bytes, Subscribed)>,
     /// The number of subscriptions that have an identifier.
-    ids: usize,
+    id_count: usize,
     /// The number of shared subscriptions.
-    shares: usize,
+    shared_count: usize,
 }
 
 /// The options and identifier of a subscription.
@@ -24,7 +24,7 @@ pub(crate) struct Subscribed {
 }
 
 /// The subscription identifiers of one delivery.
-pub(crate) type Ids = SmallVec<[u32; 4]>;
+pub(crate) type SubscriptionIds = SmallVec<[u32; 4]>;
 
 impl Subscriptions {
     pub(crate) fn len(&self) -> usize {
@@ -41,7 +41,7 @@ impl Subscriptions {
 
     /// Returns the filters of the shared subscriptions.
     pub(crate) fn shared(&self) -> impl Iterator<Item = &Bytes> {
-        let filters = going_on(&self.by_filter, 0, SHARE)
+        let filters = narrow_by_prefix(&self.by_filter, 0, SHARE)
             .iter()
             .map(|(filter, _)| filter);
         filters.filter(|filter| shared_filter(filter).is_some())
@@ -59,9 +59,9 @@ impl Subscriptions {
             self.by_filter.reserve_exact(1);
         }
         let (Ok(at) | Err(at)) = self.find(&filter);
-        self.shares += usize::from(shared_filter(&filter).is_some());
+        self.shared_count += usize::from(shared_filter(&filter).is_some());
         self.by_filter.insert(at, (filter, subscribed));
-        self.ids += usize::from(subscribed.id != 0);
+        self.id_count += usize::from(subscribed.id != 0);
     }
 
     /// Removes a subscription. Returns false if it does not exist.
@@ -70,8 +70,8 @@ impl Subscriptions {
             return false;
         };
         let (_, subscribed) = self.by_filter.remove(at);
-        self.shares -= usize::from(shared_filter(filter).is_some());
-        self.ids -= usize::from(subscribed.id != 0);
+        self.shared_count -= usize::from(shared_filter(filter).is_some());
+        self.id_count -= usize::from(subscribed.id != 0);
         true
     }
 
@@ -93,19 +93,19 @@ impl Subscriptions {
     /// Whether any subscription is shared.
     #[inline]
     pub(crate) fn has_shared(&self) -> bool {
-        self.shares > 0
+        self.shared_count > 0
     }
 
     /// Whether any subscription has an identifier.
     #[inline]
     pub(crate) fn has_ids(&self) -> bool {
-        self.ids > 0
+        self.id_count > 0
     }
 
     /// Returns the identifiers of the non-shared subscriptions that match a topic (§3.3.4). The
     /// list is narrowed level by level, so filters that do not match cost almost nothing.
-    pub(crate) fn ids_of(&self, topic: &[u8]) -> Ids {
-        let mut ids = Ids::new();
+    pub(crate) fn ids_of(&self, topic: &[u8]) -> SubscriptionIds {
+        let mut ids = SubscriptionIds::new();
         let mut note = |some: &[(Bytes, Subscribed)], length: usize| {
             if let Some((filter, subscribed)) = some.first()
                 && filter.len() == length
@@ -121,7 +121,7 @@ impl Subscriptions {
         while let Some((some, at, left)) = open.pop() {
             let takes_wildcards = at > 0 || !topic.starts_with(b"$");
             if takes_wildcards {
-                note(going_on(some, at, b"#"), at + 1);
+                note(narrow_by_prefix(some, at, b"#"), at + 1);
             }
             let Some(left) = left else { continue };
             let mut parts = left.splitn(2, |byte| *byte == b'/');
@@ -130,11 +130,11 @@ impl Subscriptions {
                 .into_iter()
                 .chain(takes_wildcards.then_some(&b"+"[..]))
             {
-                let (some, end) = (going_on(some, at, word), at + word.len());
+                let (some, end) = (narrow_by_prefix(some, at, word), at + word.len());
                 if left.is_none() {
                     note(some, end);
                 }
-                let deeper = going_on(some, end, b"/");
+                let deeper = narrow_by_prefix(some, end, b"/");
                 if !deeper.is_empty() {
                     open.push((deeper, end + 1, left));
                 }
@@ -151,7 +151,7 @@ impl Subscriptions {
 }
 
 /// Narrows filters that share their first `at` bytes to those that continue with `text`.
-fn going_on<'a, T>(some: &'a [(Bytes, T)], at: usize, text: &[u8]) -> &'a [(Bytes, T)] {
+fn narrow_by_prefix<'a, T>(some: &'a [(Bytes, T)], at: usize, text: &[u8]) -> &'a [(Bytes, T)] {
     let order = |filter: &Bytes| filter.iter().skip(at).take(text.len()).cmp(text);
     let first = some.partition_point(|(filter, _)| order(filter).is_lt());
     let end = some.partition_point(|(filter, _)| order(filter).is_le());
@@ -186,7 +186,7 @@ mod tests {
             topic in r"((a|ab|\$a|)/){0,3}(a|ab|\$a|)",
         ) {
             let mut subscriptions = Subscriptions::default();
-            let mut expected = Ids::new();
+            let mut expected = SubscriptionIds::new();
             for (id, filter) in (1..).zip(filters) {
                 expected.extend(matches(filter.as_bytes(), topic.as_bytes()).then_some(id));
                 subscriptions.insert(filter.into(), Subscribed { options: Options(0), id });

@@ -4,15 +4,15 @@ use menzil_model::QueueId;
 use menzil_model::wire::is_same;
 
 use super::notes::TopicNotes;
-use super::tree::{Found, Options};
-use crate::memory::Place;
-use crate::topology::ExchangePlace;
+use super::tree::{Options, TopicMatch};
+use crate::memory::SlotIndex;
+use crate::topology::ExchangeSlot;
 
 /// A session that receives a PUBLISH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SessionTarget {
     pub(crate) session: QueueId,
-    pub(crate) place: Place,
+    pub(crate) slot: SlotIndex,
     /// The highest QoS of the matching subscriptions, and whether any has Retain As Published.
     pub(crate) options: Options,
 }
@@ -25,7 +25,7 @@ pub(crate) struct TopicRoute {
     /// The topology's generation when the route was computed.
     pub(crate) generation: u64,
     /// The exchange whose counters include the publish.
-    pub(crate) exchange: Option<ExchangePlace>,
+    pub(crate) exchange: Option<ExchangeSlot>,
     /// The notes of its messages, which end with topic and properties.
     pub(crate) notes: Vec<u8>,
     qos: u8,
@@ -38,11 +38,11 @@ pub(crate) struct TopicRoute {
     /// Whether any of `queues` is reached through the exchange.
     pub(crate) is_bridged: bool,
     /// Queues of groups, each once.
-    pub(crate) groups: Vec<(QueueId, Place)>,
+    pub(crate) groups: Vec<(QueueId, SlotIndex)>,
     /// Whether any receiving session or group member is durable.
     pub(crate) has_durable: bool,
     /// The route depended on a random choice or on the work budget, so it must not be cached.
-    pub(crate) holds_once: bool,
+    pub(crate) is_single_use: bool,
     /// The work of the Redis clients' patterns for each message.
     pub(crate) pattern_steps: u64,
 }
@@ -50,7 +50,7 @@ pub(crate) struct TopicRoute {
 impl TopicRoute {
     /// Whether the route is still valid, and is for this topic, QoS and properties.
     #[inline]
-    pub(crate) fn is_for(&self, generation: u64, notes: &TopicNotes<'_>) -> bool {
+    pub(crate) fn is_valid_for(&self, generation: u64, notes: &TopicNotes<'_>) -> bool {
         let properties = self.notes.get(self.properties_at..).unwrap_or_default();
         self.generation == generation
             && self.qos == notes.qos
@@ -60,17 +60,17 @@ impl TopicRoute {
 
     /// Whether it may serve the next publish, and is small enough for an idle client to keep.
     #[inline]
-    pub(crate) fn is_worth_keeping(&self) -> bool {
-        !self.holds_once && self.notes.len() <= KEPT_BYTES_MAX
+    pub(crate) fn is_cacheable(&self) -> bool {
+        !self.is_single_use && self.notes.len() <= CACHED_NOTES_BYTES_MAX
     }
 
     /// Whether the route has no recipients.
-    pub(crate) fn is_nowhere(&self) -> bool {
+    pub(crate) fn has_no_recipients(&self) -> bool {
         self.sessions.is_empty() && self.queues.is_empty() && self.groups.is_empty()
     }
 
     /// Resets the route for another topic, keeping its allocations.
-    pub(crate) fn restart(&mut self, generation: u64, notes: &TopicNotes<'_>) {
+    pub(crate) fn reset(&mut self, generation: u64, notes: &TopicNotes<'_>) {
         self.generation = generation;
         self.qos = notes.qos;
         self.notes.clear();
@@ -85,14 +85,14 @@ impl TopicRoute {
     }
 
     /// Adds a recipient.
-    pub(crate) fn add(&mut self, found: Found) {
+    pub(crate) fn add(&mut self, found: TopicMatch) {
         match found {
-            Found::Session(subscriber) => self.sessions.push(SessionTarget {
+            TopicMatch::Session(subscriber) => self.sessions.push(SessionTarget {
                 session: subscriber.session,
-                place: subscriber.place,
+                slot: subscriber.slot,
                 options: subscriber.options,
             }),
-            Found::Group(queue, place) => self.groups.push((queue, place)),
+            TopicMatch::Group(queue, place) => self.groups.push((queue, place)),
         }
     }
 
@@ -115,4 +115,4 @@ impl TopicRoute {
     }
 }
 
-const KEPT_BYTES_MAX: usize = 4096;
+const CACHED_NOTES_BYTES_MAX: usize = 4096;

@@ -6,14 +6,14 @@
 use menzil_model::QueueId;
 use smallvec::SmallVec;
 
-use crate::memory::Place;
+use crate::memory::SlotIndex;
 use crate::topology::{Syntax, Trie, TrieScratch};
 
 /// A session's subscription, as stored under its filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Subscriber {
     pub(crate) session: QueueId,
-    pub(crate) place: Place,
+    pub(crate) slot: SlotIndex,
     pub(crate) options: Options,
 }
 
@@ -87,21 +87,21 @@ struct Subscribers {
     /// Sorted by session id.
     sessions: SmallVec<[Subscriber; 1]>,
     /// The queues of the groups with this filter, sorted by id.
-    groups: Vec<(QueueId, Place)>,
+    groups: Vec<(QueueId, SlotIndex)>,
 }
 
 /// A subscriber that matches a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum TopicMatch {
     /// A session.
     Session(Subscriber),
     /// The queue of a group.
-    Group(QueueId, Place),
+    Group(QueueId, SlotIndex),
 }
 
 /// All subscriptions of a shard, by topic filter.
 #[derive(Debug)]
-pub(crate) struct Tree {
+pub(crate) struct SubscriptionTree {
     filters: Trie<Subscribers>,
     /// The number of subscriptions and groups.
     count: usize,
@@ -113,7 +113,7 @@ const MQTT: Syntax = Syntax {
     many: b"#",
 };
 
-impl Default for Tree {
+impl Default for SubscriptionTree {
     fn default() -> Self {
         Self {
             filters: Trie::new(MQTT),
@@ -122,7 +122,7 @@ impl Default for Tree {
     }
 }
 
-impl Tree {
+impl SubscriptionTree {
     /// Whether there are no subscriptions.
     pub(crate) fn is_empty(&self) -> bool {
         self.count == 0
@@ -163,12 +163,12 @@ impl Tree {
         };
         sessions.remove(at);
         self.count -= 1;
-        self.clear_away(filter);
+        self.remove_if_unused(filter);
         true
     }
 
     /// Adds the queue of a group.
-    pub(crate) fn share(&mut self, filter: &[u8], group: (QueueId, Place)) {
+    pub(crate) fn add_group(&mut self, filter: &[u8], group: (QueueId, SlotIndex)) {
         let Some(of_filter) = self.filters.entry(filter) else {
             return;
         };
@@ -180,7 +180,7 @@ impl Tree {
     }
 
     /// Removes the queue of a group.
-    pub(crate) fn unshare(&mut self, filter: &[u8], group: QueueId) {
+    pub(crate) fn remove_group(&mut self, filter: &[u8], group: QueueId) {
         let Some(of_filter) = self.filters.find_mut(filter) else {
             return;
         };
@@ -188,11 +188,11 @@ impl Tree {
         if let Ok(at) = groups.binary_search_by_key(&group, |(id, _)| *id) {
             groups.remove(at);
             self.count -= 1;
-            self.clear_away(filter);
+            self.remove_if_unused(filter);
         }
     }
 
-    fn clear_away(&mut self, filter: &[u8]) {
+    fn remove_if_unused(&mut self, filter: &[u8]) {
         let of_filter = self.filters.find(filter);
         if of_filter.is_some_and(|all| all.sessions.is_empty() && all.groups.is_empty()) {
             self.filters.remove(filter);
@@ -205,18 +205,19 @@ impl Tree {
         &self,
         topic: &[u8],
         scratch: &mut TrieScratch,
-        mut found: impl FnMut(Found),
+        mut found: impl FnMut(TopicMatch),
     ) {
         let mut each = |all: &Subscribers| {
             for subscriber in &all.sessions {
-                found(Found::Session(*subscriber));
+                found(TopicMatch::Session(*subscriber));
             }
             for (group, place) in &all.groups {
-                found(Found::Group(*group, *place));
+                found(TopicMatch::Group(*group, *place));
             }
         };
         if topic.first() == Some(&b'$') {
-            self.filters.matches_by_name(topic, scratch, &mut each);
+            self.filters
+                .matches_literal_first(topic, scratch, &mut each);
         } else {
             self.filters.matches(topic, scratch, &mut each);
         }
@@ -256,7 +257,7 @@ mod tests {
     fn subscriber(session: u64) -> Subscriber {
         Subscriber {
             session: QueueId(session),
-            place: Place::default(),
+            slot: SlotIndex::default(),
             options: Options(1),
         }
     }
@@ -311,7 +312,7 @@ mod tests {
             gone in prop::collection::vec(any::<prop::sample::Index>(), 0..20),
             topics in prop::collection::vec(path(&["a", "b", "", "$x"]), 1..8),
         ) {
-            let mut tree = Tree::default();
+            let mut tree = SubscriptionTree::default();
             let mut model = std::collections::BTreeSet::new();
             for (filter, session) in &filters {
                 tree.subscribe(filter.as_bytes(), subscriber(*session));
@@ -329,8 +330,8 @@ mod tests {
                 let mut found = Vec::new();
                 tree.find(topic.as_bytes(), &mut TrieScratch::default(), |one| found.push(one));
                 let mut found: Vec<_> = found.into_iter().map(|one| match one {
-                    Found::Session(subscriber) => subscriber.session.0,
-                    Found::Group(id, _) => id.0,
+                    TopicMatch::Session(subscriber) => subscriber.session.0,
+                    TopicMatch::Group(id, _) => id.0,
                 }).collect();
                 found.sort_unstable();
                 let wanted = model.iter().filter(|(filter, _)| matches(filter.as_bytes(), topic.as_bytes()));

@@ -3,8 +3,8 @@
 use menzil_model::fact::{ApplyTo, PolicyDefinition};
 use menzil_model::{Escaped, Name, Table, TableBuilder, Value};
 
-use super::keys::{Key, LAST, is_federation};
-use super::mistake::{PolicyMistake, given};
+use super::error::{PolicyError, describe_value};
+use super::keys::{CHECKED_LAST, Key, is_federation};
 use super::pattern::{PATTERN_BYTES_MAX, Pattern};
 use crate::arguments::Term;
 
@@ -31,9 +31,9 @@ const DEFINITION_BYTES_MAX: usize = 16 << 10;
 
 impl PolicyRequest<'_> {
     /// Validates the request. Returns one error for each invalid field, in RabbitMQ's order.
-    pub fn check(&self) -> Result<PolicyDefinition, Vec<PolicyMistake>> {
+    pub fn check(&self) -> Result<PolicyDefinition, Vec<PolicyError>> {
         let long = || {
-            PolicyMistake::new(
+            PolicyError::new(
                 "name must not exceed 255 bytes",
                 "the name is too long: 255 bytes at most",
             )
@@ -67,7 +67,7 @@ impl PolicyRequest<'_> {
         }
     }
 
-    fn priority(&self) -> Result<i64, PolicyMistake> {
+    fn priority(&self) -> Result<i64, PolicyError> {
         let Some(value) = self.priority else {
             return Ok(0);
         };
@@ -75,40 +75,46 @@ impl PolicyRequest<'_> {
         number
             .and_then(|number| i64::try_from(number).ok())
             .ok_or_else(|| {
-                PolicyMistake::new(
+                PolicyError::new(
                     format!("priority should be a number, actually was {}", Term(value)),
-                    format!("the priority must be an integer, got {}", given(value)),
+                    format!(
+                        "the priority must be an integer, got {}",
+                        describe_value(value)
+                    ),
                 )
             })
     }
 
-    fn pattern(&self) -> Result<Vec<u8>, PolicyMistake> {
+    fn pattern(&self) -> Result<Vec<u8>, PolicyError> {
         let value = self.pattern.unwrap_or(Value::Void);
         let Value::LongString(pattern) = value else {
-            return Err(PolicyMistake::new(
+            return Err(PolicyError::new(
                 format!("pattern should be a binary but was {}", Term(value)),
-                format!("the pattern must be a string, got {}", given(value)),
+                format!(
+                    "the pattern must be a string, got {}",
+                    describe_value(value)
+                ),
             ));
         };
         if pattern.len() > PATTERN_BYTES_MAX {
-            return Err(PolicyMistake::new(
+            return Err(PolicyError::new(
                 format!("pattern must not exceed {PATTERN_BYTES_MAX} bytes"),
                 format!("the pattern is too long: {PATTERN_BYTES_MAX} bytes at most"),
             ));
         }
         match Pattern::new(pattern) {
             Ok(_) => Ok(pattern.to_vec()),
-            Err(why) => Err(PolicyMistake::new(
+            Err(why) => Err(PolicyError::new(
                 format!("pattern should be regular expression but is invalid: {why}"),
                 format!(
                     "the pattern {} is not a valid regular expression: {why}",
-                    given(value)
+                    describe_value(value)
                 ),
             )),
         }
     }
 
-    fn apply_to(&self) -> Result<ApplyTo, PolicyMistake> {
+    fn apply_to(&self) -> Result<ApplyTo, PolicyError> {
         let Some(value) = self.apply_to else {
             return Ok(ApplyTo::All);
         };
@@ -120,7 +126,7 @@ impl PolicyRequest<'_> {
         } else {
             Term(value).to_string()
         };
-        Err(PolicyMistake::new(
+        Err(PolicyError::new(
             format!(
                 "apply-to '{named}' unrecognised; should be one of: 'queues', 'classic_queues',  \
                  'quorum_queues', 'streams', 'exchanges', or 'all'"
@@ -128,12 +134,12 @@ impl PolicyRequest<'_> {
             format!(
                 "apply-to must be all, exchanges, queues, classic_queues, quorum_queues or \
                  streams, got {}",
-                given(value)
+                describe_value(value)
             ),
         ))
     }
 
-    fn definition(&self) -> Result<Table, PolicyMistake> {
+    fn definition(&self) -> Result<Table, PolicyError> {
         let value = self.definition.unwrap_or(Value::Void);
         let Value::Table(fields) = value else {
             let validator = if self.is_operator {
@@ -141,21 +147,21 @@ impl PolicyRequest<'_> {
             } else {
                 "policy_validator"
             };
-            return Err(PolicyMistake::new(
+            return Err(PolicyError::new(
                 format!(
                     "parse error while reading policy definition: {}. Validator: {validator}.",
                     Term(value)
                 ),
                 format!(
                     "the definition must be a JSON object such as {{\"max-length\": 1000}}, got {}",
-                    given(value)
+                    describe_value(value)
                 ),
             ));
         };
         let mut fields: Vec<_> = fields.collect();
         fields.sort_by_key(|(name, _)| *name);
         if fields.is_empty() {
-            return Err(PolicyMistake::new(
+            return Err(PolicyError::new(
                 "no policy provided",
                 "the definition is empty: set at least one key, such as {\"max-length\": 1000}",
             ));
@@ -169,7 +175,7 @@ impl PolicyRequest<'_> {
             });
         let table = table.build();
         if table.as_bytes().len() > DEFINITION_BYTES_MAX {
-            return Err(PolicyMistake::new(
+            return Err(PolicyError::new(
                 format!("definition must not exceed {DEFINITION_BYTES_MAX} bytes"),
                 format!("the definition is too long: {DEFINITION_BYTES_MAX} bytes at most"),
             ));
@@ -177,7 +183,7 @@ impl PolicyRequest<'_> {
         Ok(table)
     }
 
-    fn check_fields(&self, fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyMistake> {
+    fn check_fields(&self, fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyError> {
         let is_known = |key: &Key| !self.is_operator || key.operator.is_some();
         let find = |name: &[u8]| Key::find(name).filter(|key| is_known(key));
         let known = || {
@@ -185,11 +191,11 @@ impl PolicyRequest<'_> {
                 .iter()
                 .filter_map(|(name, value)| Some((find(name)?, *value)))
         };
-        let is_last = |key: &Key| LAST.contains(&key.name);
+        let is_last = |key: &Key| CHECKED_LAST.contains(&key.name);
         let first = known().filter(|(key, _)| !is_last(key));
         for (key, value) in first.chain(known().filter(|(key, _)| is_last(key))) {
             if !(key.accepts)(value) {
-                return Err(PolicyMistake::value(key, value));
+                return Err(PolicyError::value(key, value));
             }
         }
         if known()
@@ -199,7 +205,7 @@ impl PolicyRequest<'_> {
         {
             let text = "cannot specify federation-upstream, federation-upstream-set or \
                         federation-upstream-pattern together";
-            return Err(PolicyMistake::new(text, text));
+            return Err(PolicyError::new(text, text));
         }
         check_delayed_retry(fields)?;
         let unknown: Vec<_> = fields
@@ -209,12 +215,12 @@ impl PolicyRequest<'_> {
         if unknown.is_empty() {
             return Ok(());
         }
-        Err(PolicyMistake::keys(&unknown, self.is_operator))
+        Err(PolicyError::keys(&unknown, self.is_operator))
     }
 }
 
 /// Checks that the delayed retry keys are consistent with each other.
-fn check_delayed_retry(fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyMistake> {
+fn check_delayed_retry(fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyError> {
     let find = |name: &str| {
         let mut found = fields.iter().filter(|(field, _)| *field == name.as_bytes());
         found.next().map(|(_, value)| *value)
@@ -224,7 +230,7 @@ fn check_delayed_retry(fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyMistak
     match find("delayed-retry-type") {
         Some(Value::LongString(kind)) if kind != b"disabled" && min.is_none() => {
             let kind = Escaped(kind);
-            return Err(PolicyMistake::new(
+            return Err(PolicyError::new(
                 format!("delayed-retry-min is required when delayed-retry-type is {kind}"),
                 format!("delayed-retry-type {kind} requires delayed-retry-min, in milliseconds"),
             ));
@@ -232,7 +238,7 @@ fn check_delayed_retry(fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyMistak
         _ => {}
     }
     match (min, max) {
-        (Some(min), Some(max)) if max < min => Err(PolicyMistake::new(
+        (Some(min), Some(max)) if max < min => Err(PolicyError::new(
             format!("delayed-retry-max ({max}) must not be smaller than delayed-retry-min ({min})"),
             format!("delayed-retry-max must be at least delayed-retry-min ({min}), got {max}"),
         )),

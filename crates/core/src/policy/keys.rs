@@ -5,9 +5,9 @@
 
 use menzil_model::{Name, Value};
 
-use super::Subject;
+use super::ObjectKind;
 use crate::arguments::{interval_of, milliseconds_of};
-use crate::queue::{Asked, Overflow, RetryKind};
+use crate::queue::{Overflow, RequestedSettings, RetryKind};
 
 /// A policy key and its rules.
 #[derive(Debug)]
@@ -16,9 +16,9 @@ pub(crate) struct Key {
     pub(crate) name: &'static str,
     pub(super) accepts: fn(Value<'_>) -> bool,
     /// RabbitMQ's error message for an invalid value.
-    pub(super) wrong: &'static str,
+    pub(super) rabbitmq_error: &'static str,
     /// A description of the valid values, which follows "must be" in error messages.
-    pub(super) wanted: &'static str,
+    pub(super) expected: &'static str,
     /// Precedence between a policy and an operator policy. `None` if operator policies cannot set
     /// the key.
     pub(super) operator: Option<Merge>,
@@ -46,15 +46,15 @@ pub(crate) enum Merge {
 
 impl Merge {
     /// Whether the own value wins.
-    pub(crate) fn keeps_own(self, own: Value<'_>, imposed: Value<'_>, subject: Subject) -> bool {
-        let numbers = measure(own).zip(measure(imposed));
+    pub(crate) fn keeps_own(self, own: Value<'_>, imposed: Value<'_>, subject: ObjectKind) -> bool {
+        let numbers = numeric_value(own).zip(numeric_value(imposed));
         let is_lower = numbers.is_some_and(|(own, imposed)| own <= imposed);
         let is_higher = numbers.is_some_and(|(own, imposed)| own >= imposed);
         let is_unlimited = numbers.is_some_and(|(own, imposed)| own < 0 || imposed < 0);
         match self {
             Self::Own => true,
             Self::Imposed => false,
-            Self::ByType => subject != Subject::QuorumQueue,
+            Self::ByType => subject != ObjectKind::QuorumQueue,
             Self::Higher => is_higher,
             Self::Limit if is_unlimited => is_higher,
             Self::Lower | Self::Limit => is_lower,
@@ -73,17 +73,17 @@ impl Key {
         &self,
         argument: Value<'_>,
         policy: Value<'_>,
-        subject: Subject,
+        subject: ObjectKind,
     ) -> bool {
-        subject != Subject::Stream && self.argument.keeps_own(argument, policy, subject)
+        subject != ObjectKind::Stream && self.argument.keeps_own(argument, policy, subject)
     }
 
     /// Whether this kind of queue or exchange supports the key. As in RabbitMQ, a policy with an
     /// unsupported key does not apply to the object at all.
-    pub(super) fn suits(&self, subject: Subject) -> bool {
+    pub(super) fn is_supported_by(&self, subject: ObjectKind) -> bool {
         let unfit: &[&str] = match subject {
-            Subject::Exchange => &[],
-            Subject::ClassicQueue => &[
+            ObjectKind::Exchange => &[],
+            ObjectKind::ClassicQueue => &[
                 "max-age",
                 "stream-max-segment-size-bytes",
                 "initial-cluster-size",
@@ -91,14 +91,14 @@ impl Key {
                 "max-in-memory-bytes",
                 "target-group-size",
             ],
-            Subject::QuorumQueue => &[
+            ObjectKind::QuorumQueue => &[
                 "queue-mode",
                 "queue-master-locator",
                 "max-age",
                 "stream-max-segment-size-bytes",
                 "initial-cluster-size",
             ],
-            Subject::Stream => &[
+            ObjectKind::Stream => &[
                 "expires",
                 "message-ttl",
                 "dead-letter-exchange",
@@ -118,7 +118,7 @@ impl Key {
     }
 
     /// Returns the equivalent exchange argument, if the key affects exchanges.
-    pub(crate) fn argument_of_exchanges(&self) -> Option<&'static str> {
+    pub(crate) fn exchange_argument(&self) -> Option<&'static str> {
         match self.name {
             "alternate-exchange" => Some("alternate-exchange"),
             RETAIN_MESSAGES => Some("x-retain-messages"),
@@ -129,7 +129,7 @@ impl Key {
     }
 
     /// Stores a value in a queue's requested settings. Keys that are only hints are ignored.
-    pub(crate) fn set(&self, value: Value<'_>, asked: &mut Asked) {
+    pub(crate) fn set(&self, value: Value<'_>, asked: &mut RequestedSettings) {
         match self.name {
             "max-length" => asked.length_max = unsigned(value),
             "max-length-bytes" => asked.bytes_max = unsigned(value),
@@ -146,7 +146,9 @@ impl Key {
             "queue-mode" => asked.is_lazy = text(value) == Some(b"lazy"),
             "overflow" => asked.overflow = text(value).and_then(Overflow::from_name),
             "delayed-retry-type" => asked.retry_kind = text(value).and_then(RetryKind::from_name),
-            "dead-letter-strategy" => asked.at_least_once = text(value).and_then(Asked::strategy),
+            "dead-letter-strategy" => {
+                asked.at_least_once = text(value).and_then(RequestedSettings::strategy)
+            }
             "dead-letter-exchange" => asked.dead_letter_exchange = text(value).and_then(Name::new),
             "dead-letter-routing-key" => {
                 asked.dead_letter_routing_key = text(value).and_then(Name::new);
@@ -173,7 +175,7 @@ fn unsigned(value: Value<'_>) -> Option<u64> {
 }
 
 /// Returns an integer value, or an interval such as `7D` in milliseconds.
-fn measure(value: Value<'_>) -> Option<i128> {
+fn numeric_value(value: Value<'_>) -> Option<i128> {
     let interval = || interval_of(value).map(i128::from);
     value.as_integer().or_else(interval)
 }
@@ -216,15 +218,15 @@ const fn key(
     Key {
         name,
         accepts,
-        wrong,
-        wanted,
+        rabbitmq_error: wrong,
+        expected: wanted,
         operator,
         argument,
     }
 }
 
 /// The keys that RabbitMQ checks together after all others.
-pub(super) const LAST: [&str; 5] = [
+pub(super) const CHECKED_LAST: [&str; 5] = [
     "target-group-size",
     "member-placement-tag",
     "delayed-retry-type",
@@ -300,7 +302,7 @@ pub(super) static KEYS: [Key; 34] = {
         ),
         key(
             "dead-letter-strategy",
-            |value| text(value).and_then(Asked::strategy).is_some(),
+            |value| text(value).and_then(RequestedSettings::strategy).is_some(),
             "is not a valid dead letter strategy",
             "\"at-most-once\" or \"at-least-once\"",
             None,

@@ -9,8 +9,8 @@
 //! kinds.
 
 mod check;
+mod error;
 mod keys;
-mod mistake;
 mod pattern;
 mod reach;
 mod settings;
@@ -27,8 +27,8 @@ pub use self::pattern::{Inclusion, Pattern};
 use crate::api::{Warning, Warnings};
 
 pub use check::PolicyRequest;
+pub use error::PolicyError;
 pub(crate) use keys::{Key, RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES};
-pub use mistake::PolicyMistake;
 pub use reach::Reach;
 pub(crate) use settings::{argument_of, settings_of, settings_or_warn};
 pub use trial::{PolicyOutcome, PolicyTrial};
@@ -36,7 +36,7 @@ pub use view::{Applied, PoliciesView};
 
 /// The kind of object that a policy applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Subject {
+pub(crate) enum ObjectKind {
     Exchange,
     ClassicQueue,
     QuorumQueue,
@@ -47,7 +47,7 @@ pub(crate) enum Subject {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Policies {
     /// Ordinary policies, in order of precedence.
-    own: Vec<Policy>,
+    ordinary: Vec<Policy>,
     operators: Vec<Policy>,
 }
 
@@ -58,7 +58,7 @@ struct Policy {
     is_layered: bool,
     /// Whether all of the policy's keys are supported by exchanges, classic queues, quorum queues
     /// and streams, in that order.
-    suits: [bool; 4],
+    supported_kinds: [bool; 4],
 }
 
 /// Maximum number of policies of each kind in a virtual host.
@@ -66,10 +66,10 @@ pub(crate) const POLICIES_MAX: usize = 1000;
 
 /// The effective value of a key, and the policy that set it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Given<'a> {
+pub(crate) struct EffectiveValue<'a> {
     pub(crate) key: &'static Key,
     pub(crate) value: Value<'a>,
-    pub(crate) by: &'a PolicyDefinition,
+    pub(crate) set_by: &'a PolicyDefinition,
 }
 
 impl Policy {
@@ -79,10 +79,10 @@ impl Policy {
             fields.filter_map(|(name, _)| Key::find(name))
         };
         let suits = [
-            Subject::Exchange,
-            Subject::ClassicQueue,
-            Subject::QuorumQueue,
-            Subject::Stream,
+            ObjectKind::Exchange,
+            ObjectKind::ClassicQueue,
+            ObjectKind::QuorumQueue,
+            ObjectKind::Stream,
         ];
         Self {
             pattern: Pattern::stored(&definition.pattern),
@@ -90,7 +90,7 @@ impl Policy {
                 definition.definition.find(LAYERED.as_bytes()),
                 Some(Value::Bool(true))
             ),
-            suits: suits.map(|subject| keys().all(|key| key.suits(subject))),
+            supported_kinds: suits.map(|subject| keys().all(|key| key.is_supported_by(subject))),
             definition,
         }
     }
@@ -102,18 +102,20 @@ impl Policy {
     }
 
     /// Whether the policy can apply to this kind of object.
-    fn is_for_kind(&self, subject: Subject) -> bool {
+    fn applies_to_kind(&self, subject: ObjectKind) -> bool {
         let (place, wanted) = match subject {
-            Subject::Exchange => (0, [ApplyTo::All, ApplyTo::Exchanges, ApplyTo::Exchanges]),
-            Subject::ClassicQueue => (1, [ApplyTo::All, ApplyTo::Queues, ApplyTo::ClassicQueues]),
-            Subject::QuorumQueue => (2, [ApplyTo::All, ApplyTo::Queues, ApplyTo::QuorumQueues]),
-            Subject::Stream => (3, [ApplyTo::All, ApplyTo::Queues, ApplyTo::Streams]),
+            ObjectKind::Exchange => (0, [ApplyTo::All, ApplyTo::Exchanges, ApplyTo::Exchanges]),
+            ObjectKind::ClassicQueue => {
+                (1, [ApplyTo::All, ApplyTo::Queues, ApplyTo::ClassicQueues])
+            }
+            ObjectKind::QuorumQueue => (2, [ApplyTo::All, ApplyTo::Queues, ApplyTo::QuorumQueues]),
+            ObjectKind::Stream => (3, [ApplyTo::All, ApplyTo::Queues, ApplyTo::Streams]),
         };
-        wanted.contains(&self.definition.apply_to) && self.suits.get(place) == Some(&true)
+        wanted.contains(&self.definition.apply_to) && self.supported_kinds.get(place) == Some(&true)
     }
 
-    fn is_for(&self, subject: Subject, name: &[u8]) -> bool {
-        self.is_for_kind(subject) && self.pattern.is_match(name)
+    fn applies_to(&self, subject: ObjectKind, name: &[u8]) -> bool {
+        self.applies_to_kind(subject) && self.pattern.is_match(name)
     }
 }
 
@@ -122,7 +124,7 @@ impl Policies {
         if is_operator {
             &self.operators
         } else {
-            &self.own
+            &self.ordinary
         }
     }
 
@@ -130,7 +132,7 @@ impl Policies {
         if is_operator {
             &mut self.operators
         } else {
-            &mut self.own
+            &mut self.ordinary
         }
     }
 
@@ -164,34 +166,38 @@ impl Policies {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.own.is_empty() && self.operators.is_empty()
+        self.ordinary.is_empty() && self.operators.is_empty()
     }
 
     /// How many patterns need the backtracking engine.
     pub(crate) fn backtracking_count(&self) -> usize {
-        let all = self.own.iter().chain(&self.operators);
+        let all = self.ordinary.iter().chain(&self.operators);
         all.filter(|policy| policy.pattern.backtracks()).count()
     }
 
     /// Returns ordinary policies and then operator policies, each in order of precedence.
     pub(crate) fn all(&self) -> impl Iterator<Item = &PolicyDefinition> {
-        let all = self.own.iter().chain(&self.operators);
+        let all = self.ordinary.iter().chain(&self.operators);
         all.map(|policy| &policy.definition)
     }
 
     /// Returns the effective policy values for an object, one per key.
-    pub(crate) fn given(&self, subject: Subject, name: &[u8]) -> Vec<Given<'_>> {
-        self.given_or_warn(subject, name, &mut Warnings::default())
+    pub(crate) fn effective_values(
+        &self,
+        subject: ObjectKind,
+        name: &[u8],
+    ) -> Vec<EffectiveValue<'_>> {
+        self.effective_values_or_warn(subject, name, &mut Warnings::default())
     }
 
-    /// As [`Policies::given`], with a warning for each pattern that exceeds its limit.
-    pub(crate) fn given_or_warn(
+    /// As [`Policies::effective_values`], with a warning for each pattern that exceeds its limit.
+    pub(crate) fn effective_values_or_warn(
         &self,
-        subject: Subject,
+        subject: ObjectKind,
         name: &[u8],
         warnings: &mut Warnings,
-    ) -> Vec<Given<'_>> {
-        let mut given = layered(&self.own, subject, name, warnings);
+    ) -> Vec<EffectiveValue<'_>> {
+        let mut given = layered(&self.ordinary, subject, name, warnings);
         for imposed in layered(&self.operators, subject, name, warnings) {
             let own = given
                 .iter_mut()
@@ -213,12 +219,15 @@ impl Policies {
 /// Returns the values of the first matching policy, and those that it inherits if it is layered.
 fn layered<'a>(
     policies: &'a [Policy],
-    subject: Subject,
+    subject: ObjectKind,
     name: &[u8],
     warnings: &mut Warnings,
-) -> Vec<Given<'a>> {
-    let mut given: Vec<Given<'a>> = Vec::new();
-    for policy in policies.iter().filter(|policy| policy.is_for_kind(subject)) {
+) -> Vec<EffectiveValue<'a>> {
+    let mut given: Vec<EffectiveValue<'a>> = Vec::new();
+    for policy in policies
+        .iter()
+        .filter(|policy| policy.applies_to_kind(subject))
+    {
         let is_match = policy.pattern.try_match(name).unwrap_or_else(|| {
             let (policy, name) = (policy.definition.name.clone(), Name::cut(name));
             warnings.add(Warning::PatternLimit { policy, name });
@@ -232,10 +241,10 @@ fn layered<'a>(
                 continue;
             };
             if !given.iter().any(|other| std::ptr::eq(other.key, key)) {
-                given.push(Given {
+                given.push(EffectiveValue {
                     key,
                     value,
-                    by: &policy.definition,
+                    set_by: &policy.definition,
                 });
             }
         }

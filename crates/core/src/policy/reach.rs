@@ -2,8 +2,8 @@
 
 use menzil_model::fact::PolicyDefinition;
 
-use super::{Key, Policy, Subject};
-use crate::queue::Asked;
+use super::{Key, ObjectKind, Policy};
+use crate::queue::RequestedSettings;
 
 /// The kinds of object that a policy affects if their name matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,15 +23,20 @@ impl Reach {
             fields.filter_map(|(name, value)| Some((Key::find(name)?, value)))
         };
         let of_queues = fields().any(|(key, value)| {
-            let mut asked = Asked::default();
+            let mut asked = RequestedSettings::default();
             key.set(value, &mut asked);
-            asked != Asked::default()
+            asked != RequestedSettings::default()
         });
-        let of_exchanges = fields().any(|(key, _)| key.argument_of_exchanges().is_some());
-        let mut queues = [Subject::ClassicQueue, Subject::QuorumQueue, Subject::Stream].into_iter();
+        let of_exchanges = fields().any(|(key, _)| key.exchange_argument().is_some());
+        let mut queues = [
+            ObjectKind::ClassicQueue,
+            ObjectKind::QuorumQueue,
+            ObjectKind::Stream,
+        ]
+        .into_iter();
         Self {
-            exchanges: of_exchanges && policy.is_for_kind(Subject::Exchange),
-            queues: of_queues && queues.any(|subject| policy.is_for_kind(subject)),
+            exchanges: of_exchanges && policy.applies_to_kind(ObjectKind::Exchange),
+            queues: of_queues && queues.any(|subject| policy.applies_to_kind(subject)),
         }
     }
 }

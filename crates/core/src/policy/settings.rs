@@ -3,11 +3,11 @@
 use menzil_model::Value;
 use menzil_model::fact::QueueDefinition;
 
-use super::{Policies, Subject};
+use super::{ObjectKind, Policies};
 use crate::api::Warnings;
-use crate::queue::{Asked, Settings};
+use crate::queue::{RequestedSettings, Settings};
 
-impl Subject {
+impl ObjectKind {
     pub(crate) fn of_queue(queue: &QueueDefinition) -> Self {
         match queue.arguments.find(b"x-queue-type") {
             Some(Value::LongString(b"quorum")) => Self::QuorumQueue,
@@ -28,15 +28,15 @@ pub(crate) fn settings_or_warn(
     policies: &Policies,
     warnings: &mut Warnings,
 ) -> Settings {
-    let subject = Subject::of_queue(queue);
+    let subject = ObjectKind::of_queue(queue);
     // The arguments were validated when the queue was declared.
-    let asked = Asked::of(&queue.name, &queue.arguments);
-    let mut asked = asked.unwrap_or_else(|_| Asked {
-        is_quorum: subject == Subject::QuorumQueue,
-        is_stream: subject == Subject::Stream,
-        ..Asked::default()
+    let asked = RequestedSettings::of(&queue.name, &queue.arguments);
+    let mut asked = asked.unwrap_or_else(|_| RequestedSettings {
+        is_quorum: subject == ObjectKind::QuorumQueue,
+        is_stream: subject == ObjectKind::Stream,
+        ..RequestedSettings::default()
     });
-    for given in policies.given_or_warn(subject, queue.name.as_bytes(), warnings) {
+    for given in policies.effective_values_or_warn(subject, queue.name.as_bytes(), warnings) {
         let argument = queue.arguments.find(&argument_of(given.key.name));
         let keeps = |own| given.key.keeps_argument(own, given.value, subject);
         if !argument.is_some_and(keeps) {

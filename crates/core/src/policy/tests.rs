@@ -4,7 +4,7 @@ use menzil_model::fact::{ApplyTo, PolicyDefinition, QueueDefinition};
 use menzil_model::{Name, QueueId, Table, TableBuilder, Value};
 use proptest::prelude::*;
 
-use super::{Policies, PolicyRequest, Reach, Subject, settings_of};
+use super::{ObjectKind, Policies, PolicyRequest, Reach, settings_of};
 use crate::queue::{Overflow, RetryKind, Settings};
 
 fn table(fields: &[(&str, Value<'_>)]) -> Table {
@@ -57,7 +57,7 @@ fn errors(is_operator: bool, definition: &[(&str, Value<'_>)]) -> Vec<String> {
     .map_or_else(Vec::new, texts)
 }
 
-fn texts(mistakes: Vec<super::PolicyMistake>) -> Vec<String> {
+fn texts(mistakes: Vec<super::PolicyError>) -> Vec<String> {
     mistakes.into_iter().map(|mistake| mistake.text).collect()
 }
 
@@ -308,7 +308,7 @@ fn a_policy_with_keys_of_another_type_does_not_apply() {
 
 /// A policy in the reference model.
 #[derive(Clone, Debug)]
-struct Said {
+struct ModelPolicy {
     name: &'static str,
     is_operator: bool,
     prefix: &'static str,
@@ -379,8 +379,8 @@ fn limit(a: i64, b: i64) -> i64 {
 }
 
 /// Returns the values of the winning policy, including inherited layers.
-fn chosen(said: &[Said], is_operator: bool, queue: &str, is_quorum: bool) -> Values {
-    let mut matching: Vec<&Said> = said
+fn winning_values(said: &[ModelPolicy], is_operator: bool, queue: &str, is_quorum: bool) -> Values {
+    let mut matching: Vec<&ModelPolicy> = said
         .iter()
         .filter(|one| one.is_operator == is_operator && queue.starts_with(one.prefix))
         .filter(|one| match one.apply_to {
@@ -402,9 +402,14 @@ fn chosen(said: &[Said], is_operator: bool, queue: &str, is_quorum: bool) -> Val
 }
 
 /// The reference model: the documented precedence rules, one line per key.
-fn twin(said: &[Said], arguments: &Values, name: &str, is_quorum: bool) -> Settings {
-    let own = chosen(said, false, name, is_quorum);
-    let operator = chosen(said, true, name, is_quorum);
+fn reference_settings(
+    said: &[ModelPolicy],
+    arguments: &Values,
+    name: &str,
+    is_quorum: bool,
+) -> Settings {
+    let own = winning_values(said, false, name, is_quorum);
+    let operator = winning_values(said, true, name, is_quorum);
     let policy = Values {
         max_length: either(own.max_length, operator.max_length, i64::min),
         message_ttl: either(own.message_ttl, operator.message_ttl, i64::min),
@@ -431,7 +436,7 @@ fn twin(said: &[Said], arguments: &Values, name: &str, is_quorum: bool) -> Setti
         expires: min(arguments.expires, policy.expires),
         is_quorum,
         stream: None,
-        counts_returns: is_quorum || unsigned(delivery_limit).is_some(),
+        counts_requeues: is_quorum || unsigned(delivery_limit).is_some(),
         delivery_limit: match delivery_limit {
             None => is_quorum.then_some(20),
             limit => unsigned(limit),
@@ -477,7 +482,7 @@ fn values() -> impl Strategy<Value = Values> {
         )
 }
 
-fn said() -> impl Strategy<Value = Said> {
+fn model_policy() -> impl Strategy<Value = ModelPolicy> {
     (
         prop::sample::select(vec!["a", "b", "c", "d", "e"]),
         any::<bool>(),
@@ -499,7 +504,7 @@ fn said() -> impl Strategy<Value = Said> {
                 if is_operator {
                     values.dead_letter_exchange = None;
                 }
-                Said {
+                ModelPolicy {
                     name,
                     is_operator,
                     prefix,
@@ -515,12 +520,12 @@ fn said() -> impl Strategy<Value = Said> {
 proptest! {
     #[test]
     fn settings_match_the_reference_model(
-        said in prop::collection::vec(said(), 0..8),
+        said in prop::collection::vec(model_policy(), 0..8),
         arguments in values(),
         is_quorum: bool,
     ) {
         let mut policies = Policies::default();
-        let mut living: Vec<Said> = Vec::new();
+        let mut living: Vec<ModelPolicy> = Vec::new();
         for one in said {
             living.retain(|other| (other.name, other.is_operator) != (one.name, one.is_operator));
             let mut fields = one.values.fields();
@@ -547,9 +552,9 @@ proptest! {
         }
         let queue = queue("q12", table(&fields));
         let settings = settings_of(&queue, &policies);
-        prop_assert_eq!(settings, twin(&living, &arguments, "q12", is_quorum));
-        let subject = Subject::of_queue(&queue);
-        let given = policies.given(subject, b"q12");
+        prop_assert_eq!(settings, reference_settings(&living, &arguments, "q12", is_quorum));
+        let subject = ObjectKind::of_queue(&queue);
+        let given = policies.effective_values(subject, b"q12");
         for (place, one) in given.iter().enumerate() {
             let twice = given[..place].iter().any(|other| other.key.name == one.key.name);
             prop_assert!(!twice, "{} comes twice", one.key.name);

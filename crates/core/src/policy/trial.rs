@@ -3,7 +3,7 @@
 use menzil_model::Name;
 use menzil_model::fact::{PolicyDefinition, QueueDefinition};
 
-use super::{PoliciesView, Policy, Subject};
+use super::{ObjectKind, PoliciesView, Policy};
 
 /// A candidate policy, and the existing policies of its kind: operator policies or ordinary ones.
 #[derive(Clone, Debug)]
@@ -38,7 +38,7 @@ impl PoliciesView {
 impl PolicyTrial {
     /// The effect on a queue.
     pub fn of_queue(&self, queue: &QueueDefinition) -> PolicyOutcome<'_> {
-        self.outcome(Subject::of_queue(queue), queue.name.as_bytes())
+        self.outcome(ObjectKind::of_queue(queue), queue.name.as_bytes())
     }
 
     /// The effect on an exchange. No policy applies to the default exchange.
@@ -46,12 +46,12 @@ impl PolicyTrial {
         if name.is_empty() {
             return PolicyOutcome::default();
         }
-        self.outcome(Subject::Exchange, name.as_bytes())
+        self.outcome(ObjectKind::Exchange, name.as_bytes())
     }
 
-    fn outcome(&self, subject: Subject, name: &[u8]) -> PolicyOutcome<'_> {
+    fn outcome(&self, subject: ObjectKind, name: &[u8]) -> PolicyOutcome<'_> {
         let is_replaced = |one: &Policy| one.definition.name == self.candidate.definition.name;
-        let is_for = |one: &&Policy| one.is_for(subject, name);
+        let is_for = |one: &&Policy| one.applies_to(subject, name);
         let candidate = Some(&self.candidate).filter(is_for);
         let replaced = || self.existing.iter().find(|one| is_replaced(one));
         if candidate.is_none() && replaced().as_ref().is_none_or(|one| !is_for(one)) {

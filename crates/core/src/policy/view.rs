@@ -3,7 +3,7 @@
 use menzil_model::fact::QueueDefinition;
 use menzil_model::{Name, Table, TableBuilder};
 
-use super::{Policies, Policy, Subject};
+use super::{ObjectKind, Policies, Policy};
 
 /// The policies of a virtual host at one moment.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ pub struct Applied {
 impl PoliciesView {
     /// Returns the policies that apply to a queue.
     pub fn of_queue(&self, queue: &QueueDefinition) -> Applied {
-        self.applied(Subject::of_queue(queue), queue.name.as_bytes())
+        self.applied(ObjectKind::of_queue(queue), queue.name.as_bytes())
     }
 
     /// Returns the policies that apply to an exchange. None applies to the default exchange.
@@ -31,20 +31,20 @@ impl PoliciesView {
         if name.is_empty() {
             return Applied::default();
         }
-        self.applied(Subject::Exchange, name.as_bytes())
+        self.applied(ObjectKind::Exchange, name.as_bytes())
     }
 
-    fn applied(&self, subject: Subject, name: &[u8]) -> Applied {
+    fn applied(&self, subject: ObjectKind, name: &[u8]) -> Applied {
         let first = |list: &[Policy]| {
-            let found = list.iter().find(|policy| policy.is_for(subject, name));
+            let found = list.iter().find(|policy| policy.applies_to(subject, name));
             found.map(|policy| policy.definition.name.clone())
         };
-        let given = self.0.given(subject, name).into_iter();
+        let given = self.0.effective_values(subject, name).into_iter();
         let definition = given.fold(TableBuilder::new(), |all, one| {
             all.field(one.key.name, one.value)
         });
         Applied {
-            policy: first(&self.0.own),
+            policy: first(&self.0.ordinary),
             operator_policy: first(&self.0.operators),
             definition: definition.build(),
         }

@@ -13,7 +13,7 @@ use super::Queue;
 const ENTRY_BYTES: u64 = 64;
 
 /// Smaller maps are not worth a sweep.
-const SWEEP_BYTES_LEAST: u64 = 4 << 10;
+const SWEEP_BYTES_MIN: u64 = 4 << 10;
 
 /// The added headers of a queue's entries, by sequence.
 #[derive(Clone, Debug, Default)]
@@ -38,7 +38,7 @@ impl Queue {
         if self
             .annotations
             .as_ref()
-            .is_some_and(|all| all.bytes > SWEEP_BYTES_LEAST.max(2 * all.swept_bytes))
+            .is_some_and(|all| all.bytes > SWEEP_BYTES_MIN.max(2 * all.swept_bytes))
         {
             self.sweep_annotations();
         }

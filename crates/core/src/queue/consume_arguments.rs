@@ -4,7 +4,7 @@ use menzil_model::{Name, Table};
 
 use super::settings::Arguments;
 use crate::api::{Object, Refusal};
-use crate::arguments::{Holder, check_own};
+use crate::arguments::{ArgumentOwner, check_extension_arguments};
 
 /// The parsed arguments of a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -16,7 +16,7 @@ pub(crate) struct ConsumeArguments {
 }
 
 /// Arguments that only consumers of streams have.
-const OF_STREAMS: [&str; 4] = [
+const STREAM_ARGUMENTS: [&str; 4] = [
     "x-stream-consumer-name",
     "x-stream-offset",
     "x-stream-filter",
@@ -34,7 +34,11 @@ impl ConsumeArguments {
         let priority = arguments.integer("x-priority")?.unwrap_or_default();
         let most = if priority < 0 { i64::MIN } else { i64::MAX };
         let timeout = arguments.number("x-consumer-timeout", 0)?;
-        let of_streams = |name: &[u8]| OF_STREAMS.iter().any(|other| other.as_bytes() == name);
+        let of_streams = |name: &[u8]| {
+            STREAM_ARGUMENTS
+                .iter()
+                .any(|other| other.as_bytes() == name)
+        };
         if queue_type != "stream"
             && let Some((argument, _)) = table.fields().find(|(name, _)| of_streams(name))
         {
@@ -44,7 +48,11 @@ impl ConsumeArguments {
                 kind: queue_type,
             });
         }
-        check_own(Holder::Consumer, table, &Object::Queue(queue.clone()))?;
+        check_extension_arguments(
+            ArgumentOwner::Consumer,
+            table,
+            &Object::Queue(queue.clone()),
+        )?;
         Ok(Self {
             priority: i64::try_from(priority).unwrap_or(most),
             timeout,
@@ -99,7 +107,7 @@ mod tests {
 
     #[test]
     fn refuses_stream_arguments_and_ignores_unknown_ones() {
-        for name in OF_STREAMS {
+        for name in STREAM_ARGUMENTS {
             let Err(Refusal::ArgumentOfOtherType { argument, kind, .. }) =
                 parse(name, Value::LongString(b"first"))
             else {

@@ -55,7 +55,7 @@ pub(crate) struct Groups {
     /// The entry that was put in a range last. No range ends after it.
     last_skipped: Option<(Sequence, Group)>,
     /// Unacknowledged entries that belong to a group.
-    out: BTreeMap<Sequence, Group>,
+    unacked: BTreeMap<Sequence, Group>,
     /// Entries that belong to a group and wait for a delayed retry.
     delayed: BTreeMap<Sequence, Group>,
     /// The first waiting entry of each free group.
@@ -66,7 +66,7 @@ pub(crate) struct Groups {
 
 #[derive(Debug, Default)]
 struct State {
-    out: u64,
+    unacked: u64,
     /// The consumer that has the unacknowledged entries; `None` for `basic.get`.
     holder: Option<ConsumerId>,
     waiting: BTreeSet<Sequence>,
@@ -87,7 +87,7 @@ struct Listed {
 
 /// The next step in dispatching from a queue with message groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Next {
+pub(crate) enum GroupStep {
     /// Deliver this entry to its group's holder, or to any consumer if there is none.
     Deliver {
         sequence: Sequence,
@@ -95,7 +95,7 @@ pub(crate) enum Next {
         holder: Option<ConsumerId>,
     },
     /// Scan the first ready entry in this range, which has not been scanned yet.
-    Look(Range),
+    Scan(Range),
     /// The group is unblocked: search this range for its next entry.
     Resume {
         range: Range,
@@ -115,7 +115,7 @@ impl Groups {
             seen_below: 0,
             range_count: 0,
             last_skipped: None,
-            out: BTreeMap::new(),
+            unacked: BTreeMap::new(),
             delayed: BTreeMap::new(),
             free: BTreeSet::new(),
             held: BTreeMap::new(),
@@ -138,7 +138,7 @@ impl Groups {
     }
 
     /// Returns the next step. `can_take` tells whether a consumer has capacity.
-    pub(crate) fn next(&self, can_take: impl Fn(ConsumerId) -> bool) -> Next {
+    pub(crate) fn next(&self, can_take: impl Fn(ConsumerId) -> bool) -> GroupStep {
         let free = self
             .free
             .first()
@@ -151,22 +151,22 @@ impl Groups {
             let (sequence, group) = firsts.first()?;
             Some((*sequence, *group, Some(*consumer)))
         });
-        self.first_of(held.chain(free).min())
+        self.step_for(held.chain(free).min())
     }
 
     /// Like [`Groups::next`], but considers only free groups.
-    pub(crate) fn next_free(&self) -> Next {
+    pub(crate) fn next_free(&self) -> GroupStep {
         let free = self.free.first();
-        self.first_of(free.map(|(sequence, group)| (*sequence, *group, None)))
+        self.step_for(free.map(|(sequence, group)| (*sequence, *group, None)))
     }
 
     /// Picks the step for a candidate entry. An earlier unscanned entry may belong to the same
     /// group, so it is scanned first.
-    fn first_of(&self, ready: Option<(Sequence, Group, Option<ConsumerId>)>) -> Next {
+    fn step_for(&self, ready: Option<(Sequence, Group, Option<ConsumerId>)>) -> GroupStep {
         let unseen = self.unseen.first().copied();
         let ready = ready.filter(|(sequence, ..)| unseen.is_none_or(|unseen| *sequence <= unseen));
         let Some((sequence, group, holder)) = ready else {
-            return Next::Look(Range {
+            return GroupStep::Scan(Range {
                 first: unseen.unwrap_or(Sequence(self.seen_below)),
                 last: Sequence(u64::MAX),
             });
@@ -174,12 +174,12 @@ impl Groups {
         let state = self.states.get(&group);
         let state = state.filter(|state| state.waiting.first() != Some(&sequence));
         match state.and_then(|state| state.skipped.front().copied()) {
-            Some(range) => Next::Resume {
+            Some(range) => GroupStep::Resume {
                 range,
                 group,
                 holder,
             },
-            None => Next::Deliver {
+            None => GroupStep::Deliver {
                 sequence,
                 group,
                 holder,
@@ -188,7 +188,12 @@ impl Groups {
     }
 
     /// Returns up to `most` waiting entries of the group, starting at `sequence`.
-    pub(crate) fn run_of(&self, sequence: Sequence, group: Group, most: usize) -> Vec<Sequence> {
+    pub(crate) fn waiting_from(
+        &self,
+        sequence: Sequence,
+        group: Group,
+        most: usize,
+    ) -> Vec<Sequence> {
         let waiting = self.states.get(&group).map(|state| &state.waiting);
         let run = waiting
             .into_iter()
@@ -197,7 +202,7 @@ impl Groups {
     }
 
     /// Records a new entry. In a priority queue it may be inserted before scanned entries.
-    pub(crate) fn came(&mut self, sequence: Sequence) {
+    pub(crate) fn record_insert(&mut self, sequence: Sequence) {
         if sequence.0 < self.seen_below {
             self.unseen.insert(sequence);
             self.trim();
@@ -205,7 +210,7 @@ impl Groups {
     }
 
     /// Records that an entry was scanned. Returns true if it must wait for others of its group.
-    pub(crate) fn looked_at(&mut self, sequence: Sequence, group: Group) -> bool {
+    pub(crate) fn record_scan(&mut self, sequence: Sequence, group: Group) -> bool {
         self.unseen.remove(&sequence);
         if sequence.0 >= self.seen_below {
             self.seen_below = sequence.0 + 1;
@@ -239,7 +244,7 @@ impl Groups {
                 self.range_count += 1;
             }
         }
-        self.list(group);
+        self.update_listing(group);
         true
     }
 
@@ -251,7 +256,7 @@ impl Groups {
     }
 
     /// Records the result of scanning the group's first range: its first ready entry, if any.
-    pub(crate) fn resumed(&mut self, group: Group, found: Option<(Sequence, Group)>) {
+    pub(crate) fn record_resume(&mut self, group: Group, found: Option<(Sequence, Group)>) {
         let Some(state) = self.states.get_mut(&group) else {
             return;
         };
@@ -273,22 +278,22 @@ impl Groups {
                 self.unseen.remove(&sequence);
                 self.wait(sequence, group);
             }
-            None => self.list(group),
+            None => self.update_listing(group),
         }
     }
 
     fn wait(&mut self, sequence: Sequence, group: Group) -> bool {
         self.waiting.insert(sequence, group);
         let state = self.states.entry(group).or_default();
-        let is_free = state.out == 0 && state.delayed.is_empty();
+        let is_free = state.unacked == 0 && state.delayed.is_empty();
         let is_behind = !is_free || !state.waiting.is_empty();
         state.waiting.insert(sequence);
-        self.list(group);
+        self.update_listing(group);
         group.is_some() && is_behind
     }
 
     /// Records the delivery of a waiting entry to `holder`, which is `None` for `basic.get`.
-    pub(crate) fn went_out(
+    pub(crate) fn record_delivery(
         &mut self,
         sequence: Sequence,
         group: Group,
@@ -298,47 +303,47 @@ impl Groups {
         if group.is_none() {
             return;
         }
-        self.out.insert(sequence, group);
+        self.unacked.insert(sequence, group);
         let state = self.states.entry(group).or_default();
-        state.out += 1;
+        state.unacked += 1;
         state.holder = holder;
-        self.list(group);
+        self.update_listing(group);
     }
 
     /// Records that an unacknowledged entry was settled.
-    pub(crate) fn settled(&mut self, sequence: Sequence) {
-        if let Some(group) = self.out.remove(&sequence) {
-            self.came_back(group);
+    pub(crate) fn record_settlement(&mut self, sequence: Sequence) {
+        if let Some(group) = self.unacked.remove(&sequence) {
+            self.decrement_unacked(group);
         }
     }
 
-    fn came_back(&mut self, group: Group) {
+    fn decrement_unacked(&mut self, group: Group) {
         if let Some(state) = self.states.get_mut(&group) {
-            state.out = state.out.saturating_sub(1);
+            state.unacked = state.unacked.saturating_sub(1);
         }
-        self.list(group);
+        self.update_listing(group);
     }
 
     /// Returns the group of an unacknowledged entry.
-    pub(crate) fn of_out(&self, sequence: Sequence) -> Group {
-        self.out.get(&sequence).copied().flatten()
+    pub(crate) fn group_of_unacked(&self, sequence: Sequence) -> Group {
+        self.unacked.get(&sequence).copied().flatten()
     }
 
     /// Returns the group of an entry that waits for a delayed retry.
-    pub(crate) fn of_delayed(&self, sequence: Sequence) -> Group {
+    pub(crate) fn group_of_delayed(&self, sequence: Sequence) -> Group {
         self.delayed.get(&sequence).copied().flatten()
     }
 
     /// Records that an entry waits for a delayed retry, after a requeue or during recovery. The
     /// later entries of its group wait for it.
-    pub(crate) fn delayed(&mut self, sequence: Sequence, group: Group) {
+    pub(crate) fn record_delay(&mut self, sequence: Sequence, group: Group) {
         if group.is_some() {
             self.delayed.insert(sequence, group);
             let state = self.states.entry(group).or_default();
             state.delayed.insert(sequence);
-            self.list(group);
+            self.update_listing(group);
         }
-        self.settled(sequence);
+        self.record_settlement(sequence);
     }
 
     /// Ends an entry's retry delay. Returns its group if it was delayed.
@@ -347,12 +352,12 @@ impl Groups {
         if let Some(state) = self.states.get_mut(&group) {
             state.delayed.remove(&sequence);
         }
-        self.list(group);
+        self.update_listing(group);
         Some(group)
     }
 
     /// Records that a requeued entry is ready again.
-    pub(crate) fn returned(&mut self, sequence: Sequence) {
+    pub(crate) fn record_requeue(&mut self, sequence: Sequence) {
         if let Some(group) = self.end_delay(sequence) {
             if sequence.0 < self.seen_below {
                 self.wait(sequence, group);
@@ -360,10 +365,10 @@ impl Groups {
             }
             return;
         }
-        match self.out.remove(&sequence) {
-            None => self.came(sequence),
+        match self.unacked.remove(&sequence) {
+            None => self.record_insert(sequence),
             Some(group) => {
-                self.came_back(group);
+                self.decrement_unacked(group);
                 if sequence.0 < self.seen_below {
                     self.wait(sequence, group);
                     self.trim();
@@ -373,7 +378,7 @@ impl Groups {
     }
 
     /// Records that the entries in these ranges were removed.
-    pub(crate) fn gone(&mut self, ranges: &[Range]) {
+    pub(crate) fn remove_ranges(&mut self, ranges: &[Range]) {
         for Range { first, last } in ranges {
             let waiting = self.waiting.range(*first..=*last);
             for sequence in waiting.map(|(sequence, _)| *sequence).collect::<Vec<_>>() {
@@ -383,9 +388,9 @@ impl Groups {
             for sequence in unseen.copied().collect::<Vec<_>>() {
                 self.unseen.remove(&sequence);
             }
-            let out = self.out.range(*first..=*last);
+            let out = self.unacked.range(*first..=*last);
             for sequence in out.map(|(sequence, _)| *sequence).collect::<Vec<_>>() {
-                self.settled(sequence);
+                self.record_settlement(sequence);
             }
             let delayed = self.delayed.range(*first..=*last);
             for sequence in delayed.map(|(sequence, _)| *sequence).collect::<Vec<_>>() {
@@ -396,7 +401,7 @@ impl Groups {
 
     /// Records that a consumer was cancelled. Its groups stay blocked until its deliveries are
     /// settled.
-    pub(crate) fn left(&mut self, consumer: ConsumerId) {
+    pub(crate) fn remove_consumer(&mut self, consumer: ConsumerId) {
         for (_, group) in self.held.remove(&consumer).unwrap_or_default() {
             if let Some(state) = self.states.get_mut(&group) {
                 state.listed = None;
@@ -412,20 +417,20 @@ impl Groups {
         if let Some(state) = self.states.get_mut(&group) {
             state.waiting.remove(&sequence);
         }
-        self.list(group);
+        self.update_listing(group);
     }
 
     /// Updates `free` and `held` with the group's first waiting entry.
-    fn list(&mut self, group: Group) {
+    fn update_listing(&mut self, group: Group) {
         let Some(state) = self.states.get_mut(&group) else {
             return;
         };
         let delayed = state.delayed.first().copied();
         let skipped = state.skipped.front().map(|range| &range.first);
         let first = state.waiting.first().into_iter().chain(skipped).min();
-        let is_idle = state.out == 0 && first.is_none() && delayed.is_none();
+        let is_idle = state.unacked == 0 && first.is_none() && delayed.is_none();
         let first = first.filter(|first| delayed.is_none_or(|delayed| **first < delayed));
-        let listed = match (first, state.out, state.holder) {
+        let listed = match (first, state.unacked, state.holder) {
             (None, ..) | (Some(_), 1.., None) => None,
             (Some(first), 0, _) => Some(Listed {
                 first: *first,
@@ -502,7 +507,7 @@ impl Groups {
         }
         self.last_skipped = last;
         for group in changed {
-            self.list(group);
+            self.update_listing(group);
         }
     }
 
@@ -529,14 +534,17 @@ impl Groups {
             assert!(is_known || is_skipped, "a ready entry is forgotten");
         }
         assert_eq!(known.next(), None, "an entry that waits is not ready");
-        assert!(self.out.keys().all(|sequence| is_out(*sequence)));
+        assert!(self.unacked.keys().all(|sequence| is_out(*sequence)));
         assert!(self.delayed.keys().all(|sequence| is_delayed(*sequence)));
         let delayed: usize = self.states.values().map(|state| state.delayed.len()).sum();
         assert_eq!(delayed, self.delayed.len());
         assert!(self.waiting.len() + self.unseen.len() <= 2 * WAITING_MAX + self.states.len());
         let waiting: usize = self.states.values().map(|state| state.waiting.len()).sum();
-        let out: u64 = self.states.values().map(|state| state.out).sum();
-        assert_eq!((waiting, out), (self.waiting.len(), self.out.len() as u64));
+        let out: u64 = self.states.values().map(|state| state.unacked).sum();
+        assert_eq!(
+            (waiting, out),
+            (self.waiting.len(), self.unacked.len() as u64)
+        );
         let held: usize = self.held.values().map(BTreeSet::len).sum();
         let listed = self.states.values().filter(|state| state.listed.is_some());
         assert_eq!(listed.count(), held + self.free.len());

@@ -16,15 +16,15 @@
 //! precede the tail; the head is empty only if the pages and the tail are; at least one form of the
 //! tail is empty.
 
-mod among;
-mod between;
+mod dead_letters;
 mod delayed;
-mod dying;
 mod expiry;
 mod fetch;
+mod insertion;
 mod paging;
+mod random_access;
 mod removal;
-mod returned;
+mod requeued;
 mod scan;
 mod size;
 mod slice;
@@ -37,16 +37,16 @@ use std::sync::Arc;
 use menzil_model::fact::{Packed, PackedSummary, Packing, Range, Ranges};
 use menzil_model::{Message, Sequence};
 
-use super::amended::ENTRY_PACKED_BYTES;
-use super::item::{HELD_OVERHEAD_BYTES, Held, Item};
+use super::item::{ENTRY_OVERHEAD_BYTES, Item, LoadedItem};
 use super::order::class_start;
-use super::page::{Form, Page};
+use super::packed_page::ENTRY_PACKED_BYTES;
+use super::page::{Page, PageForm};
 use super::unsettled::Unsettled;
-use crate::memory::Shelf;
+use crate::memory::PageBudget;
 
-pub(crate) use dying::Remains;
-pub(crate) use fetch::{Body, RunMax};
-pub(crate) use removal::Gone;
+pub(crate) use dead_letters::DeadLetterContent;
+pub(crate) use fetch::{ContentState, ReadLimits};
+pub(crate) use removal::RemovalSink;
 pub(crate) use scan::Scanned;
 pub use slice::EntryState;
 pub(crate) use slice::Slice;
@@ -73,7 +73,7 @@ pub(crate) struct Index {
     /// The queue is durable: the journal has the entries of its stored messages.
     durable: bool,
     /// Delivered entries stay until they are settled, regardless of expiry and length limits.
-    keeps_sent: bool,
+    retains_delivered: bool,
     /// The tail in packed form.
     packed_tail: Packing,
     expiry: expiry::Bound,
@@ -81,16 +81,16 @@ pub(crate) struct Index {
     transient_bytes: u64,
     /// All ones if the shard has a pager, else 0.
     pageable_mask: u64,
-    head: VecDeque<Held>,
+    head: VecDeque<LoadedItem>,
     pages: VecDeque<Page>,
-    tail: VecDeque<Held>,
-    returned: BTreeMap<Sequence, Held>,
+    tail: VecDeque<LoadedItem>,
+    requeued: BTreeMap<Sequence, LoadedItem>,
     unsettled: Unsettled,
     /// The entries that may have been delivered before a crash.
     recovered: Recovered,
-    fetching: fetch::Fetching,
-    shelf: Arc<Shelf>,
-    opened: Option<Box<between::Opened>>,
+    fetching: fetch::ReadAhead,
+    page_budget: Arc<PageBudget>,
+    opened: Option<Box<insertion::OpenPages>>,
     /// Requeued entries that wait for a delayed retry.
     delayed: Option<Box<delayed::Delayed>>,
 }
@@ -110,7 +110,7 @@ struct Recovered {
 
 impl Recovered {
     #[inline]
-    fn was_out(&self, sequence: Sequence) -> bool {
+    fn was_delivered(&self, sequence: Sequence) -> bool {
         sequence.0 < self.below && self.is_in_class(sequence)
             || sequence.0 & self.sent_bits != 0 && sequence.0 < self.end
     }
@@ -127,18 +127,18 @@ impl Recovered {
 }
 
 impl Index {
-    pub(crate) fn new(page_entries: usize, durable: bool, shelf: Arc<Shelf>) -> Self {
+    pub(crate) fn new(page_entries: usize, durable: bool, shelf: Arc<PageBudget>) -> Self {
         Self {
             page_entries: u32::try_from(page_entries.max(1)).unwrap_or(u32::MAX),
             durable,
-            keeps_sent: false,
+            retains_delivered: false,
             pageable_mask: shelf.pager().map_or(0, |_| u64::MAX),
-            shelf,
+            page_budget: shelf,
             head: VecDeque::new(),
             pages: VecDeque::new(),
             tail: VecDeque::new(),
             packed_tail: Packing::default(),
-            returned: BTreeMap::new(),
+            requeued: BTreeMap::new(),
             unsettled: Unsettled::default(),
             ready_count: 0,
             ready_bytes: 0,
@@ -147,7 +147,7 @@ impl Index {
             transient_bytes: 0,
             recovered: Recovered::default(),
             expiry: expiry::Bound::default(),
-            fetching: fetch::Fetching::default(),
+            fetching: fetch::ReadAhead::default(),
             opened: None,
             delayed: None,
         }
@@ -159,23 +159,24 @@ impl Index {
     }
 
     /// Makes delivered entries stay until they are settled, regardless of expiry and limits.
-    pub(crate) fn keep_sent(&mut self) {
-        self.keeps_sent = true;
+    pub(crate) fn retain_delivered(&mut self) {
+        self.retains_delivered = true;
     }
 
     /// Whether the entry is exempt from expiry and limits because it was delivered.
-    pub(crate) fn stays(&self, item: &Item) -> bool {
-        self.keeps_sent && (item.redelivered || self.recovered.was_out(item.sequence))
+    pub(crate) fn is_exempt_from_expiry(&self, item: &Item) -> bool {
+        self.retains_delivered && (item.redelivered || self.recovered.was_delivered(item.sequence))
     }
 
     /// Returns when the entry expires.
     pub(crate) fn expiry_of(&self, item: &Item) -> Option<u64> {
-        item.expires_at.filter(|_| !self.stays(item))
+        item.expires_at
+            .filter(|_| !self.is_exempt_from_expiry(item))
     }
 
-    /// See [`super::Queue::touch`].
+    /// See [`super::Queue::prefetch`].
     #[inline]
-    pub(crate) fn touch(&self) -> u64 {
+    pub(crate) fn prefetch(&self) -> u64 {
         let last = self.packed_tail.last().map_or(0, |last| last.0);
         self.ready_count ^ last
     }
@@ -224,10 +225,10 @@ impl Index {
     /// Returns the approximate size of the index in a checkpoint.
     pub(crate) fn packed_bytes(&self) -> u64 {
         let pages = self.pages.iter().map(|page| match &page.form {
-            Form::Packed(page) => page.bytes() + page.counted() * ENTRY_PACKED_BYTES,
-            Form::Plain(entries) => entries.len() as u64 * ENTRY_PACKED_BYTES,
+            PageForm::Packed(page) => page.bytes() + page.counted() * ENTRY_PACKED_BYTES,
+            PageForm::Plain(entries) => entries.len() as u64 * ENTRY_PACKED_BYTES,
         });
-        let plain = self.head.len() + self.tail.len() + self.returned.len();
+        let plain = self.head.len() + self.tail.len() + self.requeued.len();
         let plain = plain as u64 + self.unsettled.len() + 2 * self.delayed_count();
         let tail = if self.packed_tail.is_empty() {
             0
@@ -235,7 +236,7 @@ impl Index {
             self.packed_tail.bytes() + TAIL_OVERHEAD_BYTES
         };
         // Requeued entries need a second item for their delivery counts.
-        let returned = self.returned.len() as u64;
+        let returned = self.requeued.len() as u64;
         pages.sum::<u64>() + tail + (plain + returned) * ENTRY_PACKED_BYTES
     }
 
@@ -257,7 +258,7 @@ impl Index {
         reach: u64,
         content: impl FnOnce() -> Option<Arc<Message>>,
     ) {
-        let content = if self.ready_count == 0 || self.content_reach(&item) <= reach {
+        let content = if self.ready_count == 0 || self.resident_bytes_with(&item) <= reach {
             content()
         } else if item.is_stored() {
             None
@@ -273,7 +274,7 @@ impl Index {
         self.ready_count += 1;
         self.ready_bytes += item.extent.body_bytes;
         self.ready_total_bytes += item.extent.total_bytes;
-        self.expiry.note(item.expires_at);
+        self.expiry.record(item.expires_at);
         if !item.is_stored() {
             self.transient_bytes += item.content_cost();
         } else if content.is_some() {
@@ -281,8 +282,8 @@ impl Index {
         }
         match self.last_in_order() {
             Some(last) if last >= item.sequence => {
-                self.expiry.note_between(item.expires_at);
-                self.insert_between(Held::new(item, content));
+                self.expiry.record_out_of_order(item.expires_at);
+                self.insert_between(LoadedItem::new(item, content));
             }
             _ => self.push_back(item, content),
         }
@@ -290,11 +291,11 @@ impl Index {
 
     /// Returns the memory that the messages of all ready entries and of `item` would use.
     #[inline]
-    fn content_reach(&self, item: &Item) -> u64 {
-        self.ready_count * HELD_OVERHEAD_BYTES + self.ready_total_bytes + item.content_cost()
+    fn resident_bytes_with(&self, item: &Item) -> u64 {
+        self.ready_count * ENTRY_OVERHEAD_BYTES + self.ready_total_bytes + item.content_cost()
     }
 
-    fn count_in(&mut self, held: &Held) {
+    fn add_to_totals(&mut self, held: &LoadedItem) {
         self.ready_count += 1;
         self.ready_bytes += held.item.extent.body_bytes;
         self.ready_total_bytes += held.item.extent.total_bytes;
@@ -303,9 +304,9 @@ impl Index {
     /// The last sequence of head, pages and tail.
     #[inline]
     fn last_in_order(&self) -> Option<Sequence> {
-        let last = (self.packed_tail.last()).or_else(|| self.tail.back().map(Held::sequence));
+        let last = (self.packed_tail.last()).or_else(|| self.tail.back().map(LoadedItem::sequence));
         last.or_else(|| self.pages.back().map(|page| page.last))
-            .or_else(|| self.head.back().map(Held::sequence))
+            .or_else(|| self.head.back().map(LoadedItem::sequence))
     }
 
     #[inline]
@@ -320,12 +321,12 @@ impl Index {
         }
         let room = if is_packable { 1 } else { self.page_entries() };
         if self.pages.is_empty() && self.tail_len() == 0 && self.head.len() < room {
-            self.head.push_back(Held::new(item, content));
+            self.head.push_back(LoadedItem::new(item, content));
         } else if is_packable && self.tail.is_empty() {
             self.packed_tail.add(&item.to_stored());
         } else {
             self.unpack_tail();
-            self.tail.push_back(Held::new(item, content));
+            self.tail.push_back(LoadedItem::new(item, content));
         }
         if self.tail_len() >= self.page_entries() {
             self.seal_tail();
@@ -344,29 +345,31 @@ impl Index {
         if let Some(packed) = self.packed_tail.pack() {
             let summary = packed.summary();
             self.pages
-                .push_back(Page::packed(packed, summary, &self.shelf));
+                .push_back(Page::packed(packed, summary, &self.page_budget));
             self.packed_tail.clear();
         }
         let entries = std::mem::take(&mut self.tail);
-        self.pages.extend(Page::seal(entries.into(), &self.shelf));
+        self.pages
+            .extend(Page::seal(entries.into(), &self.page_budget));
     }
 
     /// Converts the tail to a plain list, for operations that a packed tail does not support.
     fn unpack_tail(&mut self) {
         let entries = self.packed_tail.entries();
-        let entries = entries.map(|entry| Held::new(Item::unpacked(entry, self.durable), None));
+        let entries =
+            entries.map(|entry| LoadedItem::new(Item::unpacked(entry, self.durable), None));
         self.tail.extend(entries);
         self.packed_tail.clear();
     }
 
     /// Edits the entries of a page, and removes the page if none are left.
-    fn edit_page(&mut self, at: usize, edit: impl FnOnce(&mut Vec<Held>)) {
+    fn edit_page(&mut self, at: usize, edit: impl FnOnce(&mut Vec<LoadedItem>)) {
         let Some(page) = self.pages.get_mut(at) else {
             return;
         };
         let mut entries = page.take_entries(self.durable);
         edit(&mut entries);
-        match Page::seal(entries, &self.shelf) {
+        match Page::seal(entries, &self.page_budget) {
             Some(sealed) => *page = sealed,
             None => {
                 self.pages.remove(at);
@@ -380,7 +383,7 @@ impl Index {
             if let Some(page) = self.pages.pop_front() {
                 self.head = page.open(self.durable).into();
                 if let Some(later) = self.pages.get(PAGES_AHEAD) {
-                    later.announce();
+                    later.prefetch();
                 }
             } else if !self.packed_tail.is_empty() {
                 self.open_tail();
@@ -393,7 +396,7 @@ impl Index {
         if self.ready_count == 0 {
             self.expiry = expiry::Bound::default();
             if self.unsettled.len() == 0 {
-                self.give_room_back();
+                self.release_buffers();
             }
         }
     }
@@ -401,14 +404,15 @@ impl Index {
     /// Appends the packed tail to the head. There must be no pages between them.
     fn open_tail(&mut self) {
         let entries = self.packed_tail.entries();
-        let entries = entries.map(|entry| Held::new(Item::unpacked(entry, self.durable), None));
+        let entries =
+            entries.map(|entry| LoadedItem::new(Item::unpacked(entry, self.durable), None));
         self.head.extend(entries);
         self.packed_tail.clear();
     }
 
     /// Frees the buffers of an empty queue. Not called while entries are unacknowledged, because
     /// such a queue is active and would need the buffers again at once.
-    fn give_room_back(&mut self) {
+    fn release_buffers(&mut self) {
         for list in [&mut self.head, &mut self.tail] {
             if list.capacity() > IDLE_CAPACITY {
                 *list = VecDeque::new();
@@ -421,13 +425,13 @@ impl Index {
         if self.packed_tail.capacity() > IDLE_TAIL_BYTES {
             self.packed_tail = Packing::default();
         }
-        self.unsettled.give_room_back();
+        self.unsettled.release_buffer();
     }
 
     #[inline]
-    fn next_held(&self) -> Option<&Held> {
+    fn next_entry(&self) -> Option<&LoadedItem> {
         let front = self.head.front();
-        match (front, self.returned.first_key_value()) {
+        match (front, self.requeued.first_key_value()) {
             (Some(front), Some((returned, held))) if *returned < front.sequence() => Some(held),
             (Some(front), _) => Some(front),
             (None, returned) => returned.map(|(_, held)| held),
@@ -436,12 +440,12 @@ impl Index {
 
     /// Returns the next entry to deliver.
     pub(crate) fn head(&self) -> Option<&Item> {
-        self.next_held().map(|held| &held.item)
+        self.next_entry().map(|held| &held.item)
     }
 
     /// Returns the message of the next entry to deliver, if it is in memory.
     pub(crate) fn content(&self) -> Option<&Arc<Message>> {
-        self.next_held()?.content.as_ref()
+        self.next_entry()?.content.as_ref()
     }
 
     /// Whether the entry exists and is ready.
@@ -453,11 +457,11 @@ impl Index {
 
     /// Whether the entry is ready or unacknowledged.
     pub(crate) fn has(&self, sequence: Sequence) -> bool {
-        self.is_out(sequence) || self.has_ready(sequence)
+        self.is_unacked(sequence) || self.has_ready(sequence)
     }
 
     /// Iterates over the unacknowledged entries, in no particular order.
-    pub(crate) fn all_out(&self) -> impl Iterator<Item = &Item> {
+    pub(crate) fn unacked_items(&self) -> impl Iterator<Item = &Item> {
         self.unsettled.iter().map(|held| &held.item)
     }
 
@@ -481,7 +485,7 @@ impl Index {
             .chain(self.packed_tail_items())
             .chain(self.tail.iter().map(|held| held.item))
             .peekable();
-        let mut returned = self.returned.values().map(|held| held.item).peekable();
+        let mut returned = self.requeued.values().map(|held| held.item).peekable();
         std::iter::from_fn(move || match (front.peek(), returned.peek()) {
             (Some(f), Some(r)) if r.sequence < f.sequence => returned.next(),
             (Some(_), _) => front.next(),
@@ -507,23 +511,23 @@ impl Index {
 
     /// Marks the next entry as unacknowledged and returns it with its message. A message that
     /// cannot be read again from disk stays in the index for a possible requeue; see
-    /// [`Index::content_out`].
+    /// [`Index::unacked_content`].
     pub(crate) fn take_head(&mut self) -> Option<(Item, Option<Arc<Message>>)> {
-        let is_returned = match (self.head.front(), self.returned.first_key_value()) {
+        let is_returned = match (self.head.front(), self.requeued.first_key_value()) {
             (Some(front), Some((returned, _))) => *returned < front.sequence(),
             (front, _) => front.is_none(),
         };
         let held = if is_returned {
-            self.returned.pop_first()?.1
+            self.requeued.pop_first()?.1
         } else {
             self.head.pop_front()?
         };
-        Some(self.send_out(held))
+        Some(self.mark_unacked(held))
     }
 
     #[inline]
-    fn send_out(&mut self, mut held: Held) -> (Item, Option<Arc<Message>>) {
-        self.count_out(&held);
+    fn mark_unacked(&mut self, mut held: LoadedItem) -> (Item, Option<Arc<Message>>) {
+        self.subtract_from_totals(&held);
         if self.head.is_empty() {
             self.refill();
         }
@@ -531,39 +535,39 @@ impl Index {
         if content.is_some() {
             self.content_bytes -= held.item.content_cost();
         }
-        held.item.redelivered |= self.recovered.was_out(held.item.sequence);
+        held.item.redelivered |= self.recovered.was_delivered(held.item.sequence);
         let item = held.item;
         self.unsettled.insert(held);
-        self.fetching.used();
+        self.fetching.record_delivery();
         (item, content)
     }
 
     /// Returns the message of an unacknowledged entry, if it is in memory.
     #[inline]
-    pub(crate) fn content_out(&self, sequence: Sequence) -> Option<&Arc<Message>> {
+    pub(crate) fn unacked_content(&self, sequence: Sequence) -> Option<&Arc<Message>> {
         self.unsettled.get(sequence)?.content.as_ref()
     }
 
     /// Inserts an entry that is delivered immediately. `content` is needed if the message is not on
     /// disk.
     #[inline]
-    pub(crate) fn insert_out(&mut self, item: Item, content: Option<Arc<Message>>) {
+    pub(crate) fn insert_unacked(&mut self, item: Item, content: Option<Arc<Message>>) {
         if !item.is_stored() {
             self.transient_bytes += item.content_cost();
         } else if content.is_some() {
             self.content_bytes += item.content_cost();
         }
-        self.unsettled.insert(Held::new(item, content));
+        self.unsettled.insert(LoadedItem::new(item, content));
     }
 
-    fn count_out(&mut self, held: &Held) {
+    fn subtract_from_totals(&mut self, held: &LoadedItem) {
         self.ready_count -= 1;
         self.ready_bytes -= held.item.extent.body_bytes;
         self.ready_total_bytes -= held.item.extent.total_bytes;
     }
 
     /// Requeues an unacknowledged entry at its original position.
-    pub(crate) fn put_back(&mut self, sequence: Sequence) -> bool {
+    pub(crate) fn requeue(&mut self, sequence: Sequence) -> bool {
         let Some(held) = self.unsettled.remove(sequence) else {
             return false;
         };
@@ -571,34 +575,34 @@ impl Index {
         true
     }
 
-    /// Like [`Index::put_back`], for an entry that was never sent: it is not marked as redelivered.
-    pub(crate) fn put_back_unsent(&mut self, sequence: Sequence) -> bool {
+    /// Like [`Index::requeue`], for an entry that was never sent: it is not marked as redelivered.
+    pub(crate) fn requeue_unsent(&mut self, sequence: Sequence) -> bool {
         let Some(mut held) = self.unsettled.remove(sequence) else {
             return false;
         };
-        held.asked = false;
-        self.count_in(&held);
-        self.expiry.note_returned(held.item.expires_at);
-        self.returned.insert(sequence, held);
+        held.is_loading = false;
+        self.add_to_totals(&held);
+        self.expiry.record_requeue(held.item.expires_at);
+        self.requeued.insert(sequence, held);
         true
     }
 
     /// Returns whether an entry was delivered, or may have been before a crash; `None` if it does
     /// not exist.
     pub(crate) fn was_sent(&mut self, sequence: Sequence) -> Option<bool> {
-        if self.is_out(sequence) {
+        if self.is_unacked(sequence) {
             return Some(true);
         }
         let (item, ..) = self.entry(sequence)?;
-        Some(item.redelivered || self.recovered.was_out(sequence))
+        Some(item.redelivered || self.recovered.was_delivered(sequence))
     }
 
     /// Attaches an already available message to a ready entry in the head.
-    pub(crate) fn hold(&mut self, sequence: Sequence, content: Option<Arc<Message>>) {
+    pub(crate) fn attach_content(&mut self, sequence: Sequence, content: Option<Arc<Message>>) {
         let found = fetch::find(&mut self.head, sequence);
         if let Some(held) = found.filter(|held| held.content.is_none()) {
             held.content = content;
-            self.content_bytes += held.held_bytes();
+            self.content_bytes += held.evictable_bytes();
         }
     }
 
@@ -608,13 +612,13 @@ impl Index {
         let Some(head) = self.head() else {
             return ranges;
         };
-        let returned = self.returned.last_key_value().map(|(last, _)| *last);
+        let returned = self.requeued.last_key_value().map(|(last, _)| *last);
         let Some(last) = self.last_in_order().max(returned) else {
             return ranges;
         };
         let delayed = self.delayed.iter().flat_map(|delayed| delayed.iter());
         let out = self.unsettled.iter().chain(delayed);
-        let mut out: Vec<Sequence> = out.map(Held::sequence).collect();
+        let mut out: Vec<Sequence> = out.map(LoadedItem::sequence).collect();
         out.retain(|sequence| (head.sequence..=last).contains(sequence));
         out.sort_unstable();
         let mut first = head.sequence.0;
@@ -646,11 +650,11 @@ impl Index {
             end,
             classes: (!is_one_class).then(|| below.into()),
         };
-        self.pack_returned();
+        self.pack_requeued();
     }
 
     /// Whether the entry is unacknowledged.
-    pub(crate) fn is_out(&self, sequence: Sequence) -> bool {
+    pub(crate) fn is_unacked(&self, sequence: Sequence) -> bool {
         self.unsettled.get(sequence).is_some()
     }
 
@@ -672,13 +676,13 @@ impl Index {
             }
             return;
         }
-        let page = Page::packed(packed, summary, &self.shelf);
+        let page = Page::packed(packed, summary, &self.page_budget);
         self.ready_count += page.count;
         self.ready_bytes += page.body_bytes;
         self.ready_total_bytes += page.total_bytes;
         if page.expires_first.is_some() {
             for item in page.items(self.durable) {
-                self.expiry.note(item.expires_at);
+                self.expiry.record(item.expires_at);
             }
         }
         self.seal_tail();
@@ -687,11 +691,11 @@ impl Index {
 
     /// Returns the durable entries for a checkpoint: the shared pages, the other entries in order,
     /// and the packed tail.
-    pub(crate) fn freeze(&self) -> (Vec<Form>, Vec<Item>, Packing) {
+    pub(crate) fn freeze(&self) -> (Vec<PageForm>, Vec<Item>, Packing) {
         if !self.durable {
             return (Vec::new(), Vec::new(), Packing::default());
         }
-        let plain = self.plain().map(|held| held.item);
+        let plain = self.unpacked_entries().map(|held| held.item);
         let mut plain: Vec<Item> = plain.filter(|item| item.durable).collect();
         plain.sort_unstable_by_key(|item| item.sequence);
         let pages = self.pages.iter().map(|page| page.form.clone()).collect();
@@ -699,30 +703,32 @@ impl Index {
     }
 
     /// Entries that are in no page and not packed.
-    fn plain(&self) -> impl Iterator<Item = &Held> {
+    fn unpacked_entries(&self) -> impl Iterator<Item = &LoadedItem> {
         (self.head.iter())
             .chain(&self.tail)
-            .chain(self.returned.values())
+            .chain(self.requeued.values())
             .chain(self.unsettled.iter())
             .chain(self.delayed.iter().flat_map(|delayed| delayed.iter()))
     }
 
     /// Calls `each` with the runs of consecutive records that entries reference, once for each
     /// reference.
-    pub(crate) fn needs(&self, each: &mut dyn FnMut(u64, u64)) {
+    pub(crate) fn referenced_records(&self, each: &mut dyn FnMut(u64, u64)) {
         for page in &self.pages {
             match &page.form {
-                Form::Packed(page) => {
-                    page.needs(each);
+                PageForm::Packed(page) => {
+                    page.referenced_records(each);
                 }
-                Form::Plain(entries) => entries.iter().for_each(|held| needs_of(&held.item, each)),
+                PageForm::Plain(entries) => {
+                    entries.iter().for_each(|held| records_of(&held.item, each))
+                }
             }
         }
         for item in self.packed_tail_items() {
-            needs_of(&item, each);
+            records_of(&item, each);
         }
-        for held in self.plain() {
-            needs_of(&held.item, each);
+        for held in self.unpacked_entries() {
+            records_of(&held.item, each);
         }
     }
 
@@ -743,7 +749,10 @@ impl Index {
         );
         assert!(!self.head.is_empty() || self.pages.is_empty() && self.tail_len() == 0);
         assert!(self.tail.is_empty() || self.packed_tail.is_empty());
-        let plain: u64 = self.plain().map(Held::held_bytes).sum();
+        let plain: u64 = self
+            .unpacked_entries()
+            .map(LoadedItem::evictable_bytes)
+            .sum();
         let in_pages: u64 = self.pages.iter().map(|page| page.content_bytes).sum();
         assert_eq!(
             self.content_bytes,
@@ -761,7 +770,7 @@ impl Index {
             assert_eq!(page.expires_first, at);
         }
         for held in self.unsettled.iter() {
-            assert!(!self.returned.contains_key(&held.sequence()));
+            assert!(!self.requeued.contains_key(&held.sequence()));
             assert!(!ready.iter().any(|item| item.sequence == held.sequence()));
         }
     }
@@ -771,7 +780,7 @@ impl Index {
 const TAIL_OVERHEAD_BYTES: u64 = 80;
 
 /// Calls `each` with the journal records that one entry references.
-pub(crate) fn needs_of(item: &Item, each: &mut dyn FnMut(u64, u64)) {
+pub(crate) fn records_of(item: &Item, each: &mut dyn FnMut(u64, u64)) {
     if !item.is_journaled() {
         return;
     }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use menzil_model::fact::{Chunks, Entry, Extent, Origin, Returned, StoredEntry};
 use menzil_model::{Message, Sequence};
 
-use crate::api::Wanted;
-use crate::memory::{Shelf, is_paged};
+use crate::api::FetchRequest;
+use crate::memory::{PageBudget, is_paged};
 
 /// The memory overhead of an entry and its message, apart from the message's own bytes.
-pub(super) const HELD_OVERHEAD_BYTES: u64 = 250;
+pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 250;
 
 /// A queue entry, without its message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl Item {
     }
 
     /// Whether the entry has delivery counts that a checkpoint must keep.
-    pub(crate) fn is_counted(&self) -> bool {
+    pub(crate) fn has_delivery_counts(&self) -> bool {
         self.durable && self.acquired > 0
     }
 
@@ -91,8 +91,8 @@ impl Item {
     }
 
     /// Returns the request with which the driver reads the message.
-    pub(crate) fn wanted(&self) -> Wanted {
-        Wanted {
+    pub(crate) fn fetch_request(&self) -> FetchRequest {
+        FetchRequest {
             sequence: self.sequence,
             origin: self.origin,
             chunks: self.extent.chunks,
@@ -134,27 +134,27 @@ impl Item {
 
     /// Returns the memory that the message uses when loaded.
     pub(crate) fn content_cost(&self) -> u64 {
-        self.extent.total_bytes.saturating_add(HELD_OVERHEAD_BYTES)
+        self.extent.total_bytes.saturating_add(ENTRY_OVERHEAD_BYTES)
     }
 }
 
 /// An entry with its message, if that is in memory.
 #[derive(Clone, Debug)]
-pub(crate) struct Held {
+pub(crate) struct LoadedItem {
     pub(crate) item: Item,
     /// Always present if the message cannot be read from disk.
     pub(crate) content: Option<Arc<Message>>,
     /// A read of the message is in progress.
-    pub(crate) asked: bool,
+    pub(crate) is_loading: bool,
 }
 
-impl Held {
+impl LoadedItem {
     #[inline]
     pub(crate) fn new(item: Item, content: Option<Arc<Message>>) -> Self {
         Self {
             item,
             content,
-            asked: false,
+            is_loading: false,
         }
     }
 
@@ -165,7 +165,7 @@ impl Held {
     /// Returns the memory that evicting the message would free: 0 if it is not loaded or not on
     /// disk.
     #[inline]
-    pub(crate) fn held_bytes(&self) -> u64 {
+    pub(crate) fn evictable_bytes(&self) -> u64 {
         match self.content {
             Some(_) if self.item.is_stored() => self.item.content_cost(),
             Some(_) | None => 0,
@@ -173,7 +173,7 @@ impl Held {
     }
 
     /// Evicts the message if it can be read again. Returns the memory freed.
-    pub(crate) fn strip(&mut self) -> u64 {
+    pub(crate) fn evict(&mut self) -> u64 {
         match self.take_content() {
             Some(_) => self.item.content_cost(),
             None => 0,
@@ -181,14 +181,14 @@ impl Held {
     }
 
     /// Hands a message that is only in memory to the pager. Returns the memory that this frees.
-    pub(crate) fn page_out(&mut self, shelf: &Shelf) -> u64 {
+    pub(crate) fn page_out(&mut self, shelf: &PageBudget) -> u64 {
         let message = self.content.as_ref().filter(|_| !self.item.is_stored());
         let Some(origin) = message.and_then(|message| shelf.pager()?.store(message)) else {
             return 0;
         };
         self.item.origin = origin;
         self.item.extent.chunks = Chunks::default();
-        self.strip()
+        self.evict()
     }
 
     /// Removes and returns the message if it can be read again.

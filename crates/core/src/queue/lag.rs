@@ -1,7 +1,7 @@
 //! The fraction of time during which ready entries waited for a queue's consumers. It is updated
 //! when a wait begins or ends, not for every message.
 
-use super::{Body, Queue};
+use super::{ContentState, Queue};
 
 /// An exponential moving average of the time spent waiting for consumers.
 #[derive(Clone, Copy, Debug, Default)]
@@ -23,7 +23,7 @@ impl Lag {
         present + (self.share - present) * (-f64::from(elapsed) / HALF_LIFE_MS).exp2()
     }
 
-    fn turn(&mut self, now: u64) {
+    fn toggle(&mut self, now: u64) {
         *self = Self {
             is_waiting: !self.is_waiting,
             since: now,
@@ -35,11 +35,14 @@ impl Lag {
 impl Queue {
     /// Updates the average after a dispatch. Waiting for the disk does not count as consumer lag.
     #[inline]
-    pub(crate) fn note_lag(&mut self, now: u64) {
-        let is_waiting = !self.line.is_unused()
-            && matches!(self.index.next(), Some((_, Body::Here | Body::Away)));
+    pub(crate) fn record_lag(&mut self, now: u64) {
+        let is_waiting = !self.consumers.is_unused()
+            && matches!(
+                self.index.next(),
+                Some((_, ContentState::InMemory | ContentState::OnDisk))
+            );
         if is_waiting != self.lag.as_deref().is_some_and(|lag| lag.is_waiting) {
-            self.lag.get_or_insert_default().turn(now);
+            self.lag.get_or_insert_default().toggle(now);
         }
     }
 }
@@ -54,8 +57,8 @@ mod tests {
     fn lag_is_the_fraction_of_recent_time_spent_waiting() {
         let mut lag = Lag::default();
         for now in (0..60_000).step_by(40) {
-            lag.turn(now);
-            lag.turn(now + 10);
+            lag.toggle(now);
+            lag.toggle(now + 10);
         }
         assert!((lag.share_at(60_000) - 0.25).abs() < 0.01);
         assert!((lag.share_at(65_000) - 0.125).abs() < 0.01);

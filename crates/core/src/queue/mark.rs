@@ -125,7 +125,7 @@ impl Marks {
     }
 
     /// Makes the next fact for that entry's class reserve the most.
-    pub(crate) fn reserve_most(&mut self, sequence: Sequence) {
+    pub(crate) fn reserve_max(&mut self, sequence: Sequence) {
         self.mark_of(sequence).ahead = DELIVERING_AHEAD;
     }
 

@@ -1,22 +1,22 @@
 //! One queue: its settings, its order, its consumers.
 
-mod amended;
 mod annotations;
 mod consume_arguments;
-mod dying;
+mod consumer_list;
+mod dead_letters;
 mod groups;
 mod history;
 mod index;
 mod item;
 mod key;
 mod lag;
-mod line;
 mod mark;
 mod moved;
 mod order;
 mod overdue;
+mod packed_page;
 mod page;
-mod returning;
+mod requeuing;
 mod settings;
 mod unsettled;
 mod window;
@@ -28,33 +28,35 @@ use menzil_model::fact::{ExchangeDefinition, QueueDefinition, Range, Ranges, Ret
 use menzil_model::{ConnectionId, Message, QueueId, Sequence, StorePurpose, Table};
 
 use crate::delivery::{SettleBatch, add_in_order};
-use crate::memory::{Holding, MessagePool, Releases, Shelf};
+use crate::memory::{MessagePool, PageBudget, QueueMemory, Releases};
 use crate::mqtt::Session;
 use crate::retention::{Retention, Store};
-use crate::statistics::{Consumed, Counters, Manners};
+use crate::statistics::{Consumed, Counters, DeliveryCounters};
 use crate::stream::Stream;
 use mark::Marks;
 use moved::Moved;
 
-pub(crate) use amended::Amended;
 pub(crate) use consume_arguments::ConsumeArguments;
-pub(crate) use dying::{Attempt, Dying};
-pub(crate) use groups::{Group, Groups, Next};
+pub(crate) use consumer_list::ConsumerList;
+pub(crate) use dead_letters::{Attempt, PendingDeadLetters};
+pub(crate) use groups::{Group, GroupStep, Groups};
 pub use index::EntryState;
-pub(crate) use index::{Body, Gone, Index, Remains, RunMax, Scanned, Slice, needs_of};
-pub(crate) use item::{Held, Item};
+pub(crate) use index::{
+    ContentState, DeadLetterContent, Index, ReadLimits, RemovalSink, Scanned, Slice, records_of,
+};
+pub(crate) use item::{Item, LoadedItem};
 pub(crate) use key::key_of;
 pub(crate) use lag::Lag;
-pub(crate) use line::Line;
-pub(crate) use order::{Order, SESSION_FLAG_BITS, place_at, place_in_session, time_of};
+pub(crate) use order::{Order, SESSION_FLAG_BITS, sequence_at, session_sequence, time_of};
 pub(crate) use overdue::Overdue;
-pub(crate) use page::{Form, Page};
-pub(crate) use returning::{Return, Returning};
+pub(crate) use packed_page::PackedPage;
+pub(crate) use page::{Page, PageForm};
+pub(crate) use requeuing::{DeferredRequeue, Requeuing};
 pub(crate) use settings::{
-    Arguments, Asked, DeadLetters, DelayedRetry, Overflow, RetryKind, Settings, compared,
-    queue_type,
+    Arguments, DeadLetters, DelayedRetry, Overflow, RequestedSettings, RetryKind, Settings,
+    equivalence_arguments, queue_type,
 };
-pub(crate) use window::{FrozenWindow, Seen, Windows};
+pub(crate) use window::{FrozenWindow, WindowEntry, Windows};
 
 /// A queue with its entries, consumers and settings.
 ///
@@ -65,16 +67,16 @@ pub(crate) use window::{FrozenWindow, Seen, Windows};
 pub(crate) struct Queue {
     /// The arrival counter. In a FIFO queue it is the next sequence to assign.
     pub(crate) next_sequence: u64,
-    pub(crate) line: Line,
+    pub(crate) consumers: ConsumerList,
     /// The queue's share of the shard's message memory.
-    pub(crate) content: Holding,
+    pub(crate) content: QueueMemory,
     /// `Some` if the queue has message groups.
     pub(crate) groups: Option<Box<Groups>>,
     pub(crate) counters: QueueCounters,
     pub(crate) mark: Marks,
     pub(crate) order: Order,
     pub(crate) index: Index,
-    pub(crate) manners: Manners,
+    pub(crate) delivery_counters: DeliveryCounters,
     /// The number of entries at process start, which `counters` does not count as entered.
     pub(crate) entries_at_start: u64,
     /// The deadline registered in the shard's timers.
@@ -90,9 +92,9 @@ pub(crate) struct Queue {
     /// The queue has an exclusive consumer.
     pub(crate) exclusive_consumer: bool,
     /// Entries that wait to be dead-lettered.
-    pub(crate) dying: Option<Box<Dying>>,
+    pub(crate) pending_dead_letters: Option<Box<PendingDeadLetters>>,
     /// Requeued deliveries that are not yet back in the index, in order.
-    pub(crate) returning: Option<Box<Returning>>,
+    pub(crate) requeuing: Option<Box<Requeuing>>,
     /// For a store of delayed messages: due messages that a queue refused. They are held as
     /// unacknowledged, without a consumer.
     pub(crate) overdue: Option<Box<Overdue>>,
@@ -114,7 +116,7 @@ pub(crate) struct Queue {
 }
 
 /// The parts of the shard that must be updated when an entry is settled.
-pub(crate) struct Settled<'a> {
+pub(crate) struct SettleContext<'a> {
     pub(crate) releases: &'a mut Releases,
     pub(crate) pool: &'a mut MessagePool,
     pub(crate) settle_batch: &'a mut SettleBatch,
@@ -175,18 +177,18 @@ impl Queue {
         definition: QueueDefinition,
         settings: Arc<Settings>,
         page_entries: usize,
-        shelf: Arc<Shelf>,
+        shelf: Arc<PageBudget>,
     ) -> Self {
         let order = Order::of_priorities(settings.priority_max);
         Self {
             index: Index::new(page_entries, definition.durable, shelf),
             definition,
-            content: Holding::default(),
+            content: QueueMemory::default(),
             next_sequence: 1,
             mark: Marks::new(order),
             order,
             owner: None,
-            line: Line::new(
+            consumers: ConsumerList::new(
                 settings.single_active_consumer,
                 settings.group_header.is_some(),
             ),
@@ -195,12 +197,12 @@ impl Queue {
                 .clone()
                 .map(|header| Box::new(Groups::new(header))),
             exclusive_consumer: false,
-            dying: None,
+            pending_dead_letters: None,
             annotations: None,
-            returning: None,
+            requeuing: None,
             overdue: None,
             unused_since: 0,
-            manners: Manners::default(),
+            delivery_counters: DeliveryCounters::default(),
             entries_at_start: 0,
             timer: None,
             counters: QueueCounters::default(),
@@ -221,7 +223,7 @@ impl Queue {
         settings: Arc<Settings>,
         filter: Bytes,
         page_entries: usize,
-        shelf: Arc<Shelf>,
+        shelf: Arc<PageBudget>,
     ) -> Self {
         Self {
             order: Order::Session,
@@ -237,7 +239,7 @@ impl Queue {
         settings: Arc<Settings>,
         session: Session,
         page_entries: usize,
-        shelf: Arc<Shelf>,
+        shelf: Arc<PageBudget>,
     ) -> Self {
         let mut queue = Self {
             order: Order::Session,
@@ -245,7 +247,7 @@ impl Queue {
             session: Some(Box::new(session)),
             ..Self::new(definition, settings, page_entries, shelf)
         };
-        queue.index.keep_sent();
+        queue.index.retain_delivered();
         queue
     }
 
@@ -254,7 +256,7 @@ impl Queue {
         exchange: &ExchangeDefinition,
         retention: Retention,
         page_entries: usize,
-        shelf: Arc<Shelf>,
+        shelf: Arc<PageBudget>,
     ) -> Self {
         let definition = store_definition(exchange, StorePurpose::Retention);
         let store = Store {
@@ -269,10 +271,10 @@ impl Queue {
     }
 
     /// Creates the hidden queue in which an exchange keeps delayed messages.
-    pub(crate) fn store_of_delays(
+    pub(crate) fn delay_store(
         exchange: &ExchangeDefinition,
         page_entries: usize,
-        shelf: Arc<Shelf>,
+        shelf: Arc<PageBudget>,
     ) -> Self {
         let definition = store_definition(exchange, StorePurpose::Delay);
         Self {
@@ -282,7 +284,7 @@ impl Queue {
     }
 
     /// Records the deduplication key of a stored message.
-    pub(crate) fn remember(&mut self, seen: Seen, durable: bool) {
+    pub(crate) fn record_key(&mut self, seen: WindowEntry, durable: bool) {
         let Some(rule) = self.settings.deduplication.as_deref() else {
             return;
         };
@@ -311,41 +313,43 @@ impl Queue {
     pub(crate) fn memory_bytes(&self) -> u64 {
         let windows = self.windows.as_deref();
         let keys = windows.map_or(0, |both| both.durable.len() + both.transient.len());
-        size_of::<Self>() as u64 + self.index.memory_bytes() + keys * size_of::<Seen>() as u64
+        size_of::<Self>() as u64
+            + self.index.memory_bytes()
+            + keys * size_of::<WindowEntry>() as u64
     }
 
     /// Prefetches the cache lines that an insertion needs, by reading from each.
     #[inline]
-    pub(crate) fn touch(&self) -> u64 {
-        self.next_sequence ^ self.index.touch()
+    pub(crate) fn prefetch(&self) -> u64 {
+        self.next_sequence ^ self.index.prefetch()
     }
 
     /// Returns the sequence for a new message with this priority, after `pending` others that
     /// already have theirs.
-    pub(crate) fn place(&self, priority: u8, now: u64, pending: u64) -> Sequence {
+    pub(crate) fn sequence_for(&self, priority: u8, now: u64, pending: u64) -> Sequence {
         match self.order {
             Order::Arrival => Sequence(self.next_sequence + pending),
             Order::Priority(max) => {
-                order::place_of(priority.min(max), self.next_sequence + pending)
+                order::priority_sequence(priority.min(max), self.next_sequence + pending)
             }
-            Order::Time => Sequence(self.next_sequence.max(place_at(now).0) + pending),
-            Order::Due => self.place_due(now, self.next_sequence + pending),
-            Order::Session => place_in_session(self.next_sequence + pending, priority),
+            Order::Time => Sequence(self.next_sequence.max(sequence_at(now).0) + pending),
+            Order::Due => self.sequence_for_due_time(now, self.next_sequence + pending),
+            Order::Session => session_sequence(self.next_sequence + pending, priority),
         }
     }
 
     /// Returns a free sequence for a message due at `due_at`. Collisions are possible only after
     /// the counter has wrapped.
-    fn place_due(&self, due_at: u64, counter: u64) -> Sequence {
+    fn sequence_for_due_time(&self, due_at: u64, counter: u64) -> Sequence {
         let may_be_taken = counter > order::TIME_COUNTER_MASK;
-        let mut places = order::places_due(due_at, counter);
+        let mut places = order::due_sequences(due_at, counter);
         let place = places.find(|place| !may_be_taken || !self.index.has(*place));
-        place.unwrap_or_else(|| place_at(due_at))
+        place.unwrap_or_else(|| sequence_at(due_at))
     }
 
     /// Returns the memory allowance for a delayed message. Only the message that is due next stays
     /// in memory; the others can be read again in time.
-    pub(crate) fn reach_of_delay(&self, place: Sequence) -> u64 {
+    pub(crate) fn resident_limit_for_delayed(&self, place: Sequence) -> u64 {
         let head = self.index.head();
         if head.is_some_and(|head| place < head.sequence) {
             u64::MAX
@@ -356,19 +360,19 @@ impl Queue {
 
     /// Returns the sequence of the next entry to deliver or, if none is ready, of the next to
     /// arrive.
-    pub(crate) fn next_out(&self) -> Sequence {
+    pub(crate) fn next_delivery_sequence(&self) -> Sequence {
         let head = self.index.head().map(|head| head.sequence);
-        head.unwrap_or_else(|| self.place(0, 0, 0))
+        head.unwrap_or_else(|| self.sequence_for(0, 0, 0))
     }
 
     /// Advances the counter past an assigned sequence.
-    pub(crate) fn note_place(&mut self, sequence: Sequence) {
+    pub(crate) fn record_sequence(&mut self, sequence: Sequence) {
         self.next_sequence = self.order.next_counter(sequence, self.next_sequence);
     }
 
     /// Deliveries and acknowledgements by kind.
     pub(crate) fn consumed(&self) -> Consumed {
-        (self.manners).consumed(self.counters.delivered, self.counters.acknowledged)
+        (self.delivery_counters).consumed(self.counters.delivered, self.counters.acknowledged)
     }
 
     /// Resets the counters after recovery, because an earlier process counted the replayed entries.
@@ -389,7 +393,7 @@ impl Queue {
         self.unused_since = now;
         // A truncation may have outlived the records of the last messages.
         if let Some(first) = self.stream.as_ref().map(|stream| stream.first) {
-            self.note_place(Sequence(first));
+            self.record_sequence(Sequence(first));
         }
         let next = self.order.start_of(self.next_sequence);
         let below = self.mark.recovered(next);
@@ -398,11 +402,11 @@ impl Queue {
         if let Some(stream) = &mut self.stream {
             stream.forwarded_below = end;
         }
-        if let Some(dying) = &mut self.dying {
+        if let Some(dying) = &mut self.pending_dead_letters {
             // Later facts may have settled entries that were recorded as pending dead letters.
-            dying.retain(|sequence| self.index.is_out(sequence));
+            dying.retain(|sequence| self.index.is_unacked(sequence));
         }
-        self.dying.take_if(|dying| dying.len() == 0);
+        self.pending_dead_letters.take_if(|dying| dying.len() == 0);
     }
 
     /// Whether this is an AMQP queue, rather than a hidden queue or an MQTT session.
@@ -413,9 +417,9 @@ impl Queue {
 
     /// Whether the queue has a consumer, or is an MQTT session whose client is connected.
     #[inline]
-    pub(crate) fn has_taker(&self) -> bool {
+    pub(crate) fn has_recipient(&self) -> bool {
         let session = self.session.as_deref();
-        !self.line.is_unused() || session.is_some_and(|session| session.link.is_some())
+        !self.consumers.is_unused() || session.is_some_and(|session| session.connection.is_some())
     }
 
     /// Whether the queue survives a restart.
@@ -444,7 +448,7 @@ impl Queue {
     /// Whether this is a quorum queue with a single active consumer. As in RabbitMQ, such a queue
     /// refuses `basic.get` and ignores a consumer's `exclusive` flag.
     pub(crate) fn is_single_active_quorum(&self) -> bool {
-        self.line.is_single_active() && self.settings.is_quorum
+        self.consumers.is_single_active() && self.settings.is_quorum
     }
 
     /// Keeps a transient entry of a replicated shard transient. If it became durable on the leader
@@ -454,23 +458,23 @@ impl Queue {
     }
 
     /// Removes settled entries from the pending dead letters, once they are the majority.
-    pub(crate) fn forget_settled_dying(&mut self) {
-        if self.dying_count() > 2 * self.index.unsettled_count()
-            && let Some(dying) = &mut self.dying
+    pub(crate) fn prune_settled_dead_letters(&mut self) {
+        if self.pending_dead_letter_count() > 2 * self.index.unsettled_count()
+            && let Some(dying) = &mut self.pending_dead_letters
         {
-            dying.retain(|sequence| self.index.is_out(sequence));
+            dying.retain(|sequence| self.index.is_unacked(sequence));
         }
     }
 
     /// Counts a delivery to a consumer.
     #[inline]
-    pub(crate) fn went_out(&mut self, item: &Item, shard: &mut Counters) {
-        self.content.warm();
+    pub(crate) fn count_delivery(&mut self, item: &Item, shard: &mut Counters) {
+        self.content.mark_used();
         self.counters.delivered += 1;
         shard.delivered += 1;
         if item.redelivered {
             shard.redelivered += 1;
-            self.manners.redelivered += 1;
+            self.delivery_counters.redelivered += 1;
         }
     }
 
@@ -487,7 +491,11 @@ impl Queue {
 
     /// Acknowledges a delivered entry. Returns false if it does not exist.
     #[inline]
-    pub(crate) fn acknowledge(&mut self, sequence: Sequence, settled: &mut Settled<'_>) -> bool {
+    pub(crate) fn acknowledge(
+        &mut self,
+        sequence: Sequence,
+        settled: &mut SettleContext<'_>,
+    ) -> bool {
         let durable = self.settle(sequence, settled);
         if durable == Some(true) {
             let id = self.definition.id;
@@ -501,30 +509,30 @@ impl Queue {
     pub(crate) fn acknowledge_in_session(
         &mut self,
         sequence: Sequence,
-        settled: &mut Settled<'_>,
+        settled: &mut SettleContext<'_>,
     ) -> bool {
         let durable = self.settle(sequence, settled);
         if durable == Some(true) {
             let id = self.definition.id;
             settled
                 .settle_batch
-                .add_range(id, whole_counter(sequence), Why::Acknowledged);
+                .add_range(id, counter_range(sequence), Why::Acknowledged);
         }
         durable.is_some()
     }
 
     /// Like [`Queue::acknowledge`], for a `no-ack` consumer.
     #[inline]
-    pub(crate) fn acknowledge_unasked(
+    pub(crate) fn auto_acknowledge(
         &mut self,
         sequence: Sequence,
-        settled: &mut Settled<'_>,
+        settled: &mut SettleContext<'_>,
     ) -> bool {
         let durable = self.settle(sequence, settled);
         if durable == Some(true) {
             settled
                 .settle_batch
-                .add_unasked(self.definition.id, sequence);
+                .add_auto_ack(self.definition.id, sequence);
         }
         durable.is_some()
     }
@@ -532,7 +540,7 @@ impl Queue {
     /// Removes an acknowledged entry. Returns whether it was durable, or `None` if it does not
     /// exist.
     #[inline]
-    fn settle(&mut self, sequence: Sequence, settled: &mut Settled<'_>) -> Option<bool> {
+    fn settle(&mut self, sequence: Sequence, settled: &mut SettleContext<'_>) -> Option<bool> {
         let (releases, pool) = (&mut *settled.releases, &mut *settled.pool);
         let durable = self.index.settle(sequence, releases, pool)?;
         self.settled(sequence);
@@ -544,26 +552,26 @@ impl Queue {
     #[inline]
     pub(crate) fn settled(&mut self, sequence: Sequence) {
         if let Some(groups) = &mut self.groups {
-            groups.settled(sequence);
+            groups.record_settlement(sequence);
         }
     }
 
     /// Requeues an unacknowledged entry at its original position.
-    pub(crate) fn put_back(&mut self, sequence: Sequence) -> bool {
-        let is_back = self.index.put_back(sequence);
+    pub(crate) fn requeue(&mut self, sequence: Sequence) -> bool {
+        let is_back = self.index.requeue(sequence);
         if is_back && let Some(groups) = &mut self.groups {
-            groups.returned(sequence);
+            groups.record_requeue(sequence);
         }
         is_back
     }
 
     /// Requeues an entry with new delivery counts, and possibly a retry delay.
-    pub(crate) fn give_back(&mut self, returned: &Returned) -> bool {
-        let is_back = self.index.give_back(returned);
+    pub(crate) fn apply_requeue(&mut self, returned: &Returned) -> bool {
+        let is_back = self.index.apply_requeue(returned);
         if is_back && let Some(groups) = &mut self.groups {
             match returned.ready_at {
-                Some(_) => groups.delayed(returned.sequence, returned.group),
-                None => groups.returned(returned.sequence),
+                Some(_) => groups.record_delay(returned.sequence, returned.group),
+                None => groups.record_requeue(returned.sequence),
             }
         }
         is_back
@@ -574,19 +582,20 @@ impl Queue {
         let groups = &mut self.groups;
         self.index.end_delays(now, most, |sequence| {
             if let Some(groups) = groups {
-                groups.returned(sequence);
+                groups.record_requeue(sequence);
             }
         });
     }
 
     /// Returns the delivery counts and retry delays of requeued entries, for a checkpoint.
-    pub(crate) fn freeze_returned(&self) -> Vec<Returned> {
-        let mut all = self.index.freeze_returned();
+    pub(crate) fn freeze_requeued(&self) -> Vec<Returned> {
+        let mut all = self.index.freeze_requeued();
         if let Some(groups) = &self.groups {
             let delayed = all
                 .iter_mut()
                 .filter(|returned| returned.ready_at.is_some());
-            delayed.for_each(|returned| returned.group = groups.of_delayed(returned.sequence));
+            delayed
+                .for_each(|returned| returned.group = groups.group_of_delayed(returned.sequence));
         }
         all
     }
@@ -625,20 +634,20 @@ impl Queue {
     }
 
     /// Whether `pending` more entries with a total of `pending_bytes` would exceed a length limit.
-    pub(crate) fn is_over(&self, pending: u64, pending_bytes: u64) -> bool {
+    pub(crate) fn would_exceed_limit(&self, pending: u64, pending_bytes: u64) -> bool {
         let count = self.index.ready_count() + pending;
         let bytes = self.ready_weight() + pending_bytes;
-        self.settings.is_over(count, bytes)
+        self.settings.exceeds_limit(count, bytes)
     }
 
     /// Whether an MQTT session or shared subscription drops older entries for a message of this
     /// size. It does not if the message alone exceeds the limit.
-    pub(crate) fn sheds_for(&self, bytes: u64) -> bool {
-        self.settings.overflow == Overflow::DropHead && !self.settings.is_over(1, bytes)
+    pub(crate) fn drops_head_for(&self, bytes: u64) -> bool {
+        self.settings.overflow == Overflow::DropHead && !self.settings.exceeds_limit(1, bytes)
     }
 
     /// Whether the queue drops its oldest entries when it exceeds a length limit.
-    pub(crate) fn sheds(&self) -> bool {
+    pub(crate) fn drops_head(&self) -> bool {
         self.settings.overflow == Overflow::DropHead && self.is_limited()
     }
 
@@ -662,7 +671,7 @@ impl Queue {
             || self.next_expiry().is_some()
             || self.store.is_some()
             || self.delays()
-            || self.dying.is_some()
+            || self.pending_dead_letters.is_some()
             || self.index.has_delayed()
             || (self.session.as_deref()).is_some_and(|session| session.due_at.is_some())
     }
@@ -679,12 +688,12 @@ impl Queue {
     }
 
     /// Whether a replay is reading from the queue.
-    pub(crate) fn is_read(&self) -> bool {
+    pub(crate) fn has_replay_readers(&self) -> bool {
         self.store.as_deref().is_some_and(|store| store.readers > 0)
     }
 
     /// When the first entry of a store or a stream is too old to be kept.
-    fn ages_at(&self) -> Option<u64> {
+    fn retention_deadline(&self) -> Option<u64> {
         if let Some(stream) = self.settings.stream {
             // On a whole second, so that a busy stream does not write a fact every millisecond.
             let at = self
@@ -700,19 +709,25 @@ impl Queue {
     }
 
     /// Whether the queue has a dead-letter exchange.
-    pub(crate) fn dead_letters(&self) -> bool {
+    pub(crate) fn has_dead_letter_exchange(&self) -> bool {
         self.settings.dead_letters.is_some()
     }
 
     /// Returns the number of pending dead letters.
-    pub(crate) fn dying_count(&self) -> u64 {
-        self.dying.as_deref().map_or(0, |dying| dying.len() as u64)
+    pub(crate) fn pending_dead_letter_count(&self) -> u64 {
+        self.pending_dead_letters
+            .as_deref()
+            .map_or(0, |dying| dying.len() as u64)
     }
 
     /// Returns the pending dead letters in order, for a checkpoint.
-    pub(crate) fn freeze_dying(&self) -> Vec<(Why, Ranges)> {
+    pub(crate) fn freeze_dead_letters(&self) -> Vec<(Why, Ranges)> {
         let mut runs = Vec::new();
-        let noted = self.dying.as_deref().into_iter().flat_map(Dying::noted);
+        let noted = self
+            .pending_dead_letters
+            .as_deref()
+            .into_iter()
+            .flat_map(PendingDeadLetters::recorded);
         for (sequence, reason) in noted {
             if self.index.is_durable(sequence) {
                 add_in_order(&mut runs, reason.why(), sequence);
@@ -722,19 +737,21 @@ impl Queue {
     }
 
     /// Returns how many more entries may be marked for dead-lettering.
-    pub(crate) fn room_to_die(&self) -> usize {
-        self.dying.as_deref().map_or(Dying::MAX, Dying::room)
+    pub(crate) fn dead_letter_capacity(&self) -> usize {
+        self.pending_dead_letters
+            .as_deref()
+            .map_or(PendingDeadLetters::MAX, PendingDeadLetters::room)
     }
 
     /// Returns when the queue's next timer is due.
     pub(crate) fn deadline(&self) -> Option<u64> {
         let lease = match self.settings.expires {
-            Some(time) if self.line.is_unused() && self.group.is_none() => {
+            Some(time) if self.consumers.is_unused() && self.group.is_none() => {
                 Some(self.unused_since + time)
             }
             _ => None,
         };
-        let (expiry, retry) = match self.dying.as_deref() {
+        let (expiry, retry) = match self.pending_dead_letters.as_deref() {
             // Nothing expires until there is room for more pending dead letters.
             Some(dying) if dying.room() == 0 => (None, dying.retry_at()),
             Some(dying) => (self.next_expiry(), dying.retry_at()),
@@ -744,7 +761,7 @@ impl Queue {
             lease,
             expiry,
             retry,
-            self.ages_at(),
+            self.retention_deadline(),
             self.due_at(),
             self.overdue_at(),
             self.index.delayed_until(),
@@ -772,7 +789,7 @@ impl Queue {
         if let Some(groups) = &self.groups {
             let ready = self.index.ready().map(|item| item.sequence);
             let index = &self.index;
-            groups.check_invariants(ready, |at| index.is_out(at), |at| index.is_delayed(at));
+            groups.check_invariants(ready, |at| index.is_unacked(at), |at| index.is_delayed(at));
         }
         for item in self.index.items() {
             let counter = self.order.counter(item.sequence);
@@ -784,7 +801,7 @@ impl Queue {
 
 /// Returns all sequences that share the counter of this MQTT session entry. Only one of them is in
 /// use.
-pub(crate) fn whole_counter(sequence: Sequence) -> Range {
+pub(crate) fn counter_range(sequence: Sequence) -> Range {
     let flags = (1 << SESSION_FLAG_BITS) - 1;
     Range {
         first: Sequence(sequence.0 & !flags),

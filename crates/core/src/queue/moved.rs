@@ -26,12 +26,12 @@ impl Moved {
     }
 
     /// Records the index at which a replicated shard added entries by reference.
-    pub(crate) fn note_copy(&mut self, index: u64) {
-        self.note(false, index);
+    pub(crate) fn record_copy(&mut self, index: u64) {
+        self.record(false, index);
     }
 
     /// Records the index of a move. `durable` says whether the new entry is in the journal.
-    pub(crate) fn note(&mut self, durable: bool, index: u64) {
+    pub(crate) fn record(&mut self, durable: bool, index: u64) {
         let last = if durable {
             &mut self.durable
         } else {

@@ -102,15 +102,15 @@ impl Order {
 }
 
 /// Returns the sequence of an MQTT session entry with this counter and these flags.
-pub(crate) fn place_in_session(counter: u64, flags: u8) -> Sequence {
+pub(crate) fn session_sequence(counter: u64, flags: u8) -> Sequence {
     Sequence(counter << SESSION_FLAG_BITS | u64::from(flags) & ((1 << SESSION_FLAG_BITS) - 1))
 }
 
 /// Returns candidate sequences for a message due at `time`. The first is almost always free, but
 /// the 22-bit counter wraps around.
-pub(crate) fn places_due(time: u64, counter: u64) -> impl Iterator<Item = Sequence> {
+pub(crate) fn due_sequences(time: u64, counter: u64) -> impl Iterator<Item = Sequence> {
     (0..).flat_map(move |later: u64| {
-        let first = place_at(time.saturating_add(later)).0;
+        let first = sequence_at(time.saturating_add(later)).0;
         (0..TRIES).map(move |nth| {
             Sequence(first | counter.wrapping_add(nth * TRY_STEP) & TIME_COUNTER_MASK)
         })
@@ -118,13 +118,13 @@ pub(crate) fn places_due(time: u64, counter: u64) -> impl Iterator<Item = Sequen
 }
 
 /// Returns the sequence for this priority and counter.
-pub(crate) fn place_of(priority: u8, counter: u64) -> Sequence {
+pub(crate) fn priority_sequence(priority: u8, counter: u64) -> Sequence {
     let class = u64::from(u8::MAX - priority);
     Sequence(class << COUNTER_BITS | counter & COUNTER_MASK)
 }
 
 /// Returns the first sequence of a millisecond.
-pub(crate) fn place_at(time: u64) -> Sequence {
+pub(crate) fn sequence_at(time: u64) -> Sequence {
     let time = time.min(u64::MAX >> (TIME_COUNTER_BITS + 1));
     Sequence(time << TIME_COUNTER_BITS)
 }
@@ -151,7 +151,7 @@ mod tests {
             b in (any::<u8>(), 0..1_u64 << 50),
         ) {
             let key = |(priority, counter): (u8, u64)| (u8::MAX - priority, counter);
-            let sequence = |(priority, counter)| place_of(priority, counter);
+            let sequence = |(priority, counter)| priority_sequence(priority, counter);
             prop_assert_eq!(sequence(a).cmp(&sequence(b)), key(a).cmp(&key(b)));
             prop_assert_eq!(Order::of_priorities(9).counter(sequence(a)), a.1);
             prop_assert_eq!(class_start(sequence(a)), sequence((a.0, 0)).0);
@@ -166,10 +166,10 @@ mod tests {
     #[test]
     fn a_sequence_encodes_its_time() {
         for now in [0, 1, 1_764_000_000_000, (1 << 41) - 1] {
-            let sequence = place_at(now);
+            let sequence = sequence_at(now);
             assert_eq!(time_of(sequence), now);
             assert_eq!(time_of(Sequence(sequence.0 + 4_000_000)), now);
         }
-        assert!(place_at(u64::MAX).0 < 1 << 63);
+        assert!(sequence_at(u64::MAX).0 < 1 << 63);
     }
 }

@@ -16,7 +16,7 @@ use menzil_model::{QueueId, Sequence};
 /// The wait lists of refused messages, one for each target queue.
 #[derive(Debug, Default)]
 pub(crate) struct Overdue {
-    lines: BTreeMap<QueueId, Line>,
+    lists: BTreeMap<QueueId, WaitList>,
     times: BTreeSet<(u64, QueueId)>,
     waits: BTreeSet<(Sequence, QueueId)>,
     /// Wait lists whose messages are being read.
@@ -24,18 +24,18 @@ pub(crate) struct Overdue {
 }
 
 #[derive(Debug)]
-struct Line {
+struct WaitList {
     entries: BTreeSet<Sequence>,
     try_at: u64,
     /// The number of messages to read at once.
-    run: usize,
+    read_batch_size: usize,
 }
 
 /// The total size of all wait lists at which no more messages are forwarded.
 const COUNT_MAX: usize = 65_536;
 
 /// The maximum number of messages of a wait list that are read at once.
-const RUN_MAX: usize = 256;
+const READ_BATCH_MAX: usize = 256;
 
 impl Overdue {
     /// Returns how many more entries the wait lists may take.
@@ -49,17 +49,20 @@ impl Overdue {
 
     /// For a message that must reach all targets or none: if an earlier message waits for any
     /// target, returns the targets that have a wait list.
-    pub(crate) fn blocks_all(&self, sequence: Sequence, targets: &[QueueId]) -> Vec<QueueId> {
-        if !targets.iter().any(|by| self.is_behind(*by, sequence)) {
+    pub(crate) fn blocking_targets(&self, sequence: Sequence, targets: &[QueueId]) -> Vec<QueueId> {
+        if !targets
+            .iter()
+            .any(|by| self.has_earlier_message(*by, sequence))
+        {
             return Vec::new();
         }
-        let with_line = targets.iter().filter(|by| self.lines.contains_key(by));
+        let with_line = targets.iter().filter(|by| self.lists.contains_key(by));
         with_line.copied().collect()
     }
 
     /// Whether an earlier message waits for this queue.
-    pub(crate) fn is_behind(&self, by: QueueId, sequence: Sequence) -> bool {
-        let first = self.lines.get(&by).and_then(|line| line.entries.first());
+    pub(crate) fn has_earlier_message(&self, by: QueueId, sequence: Sequence) -> bool {
+        let first = self.lists.get(&by).and_then(|line| line.entries.first());
         first.is_some_and(|first| *first < sequence)
     }
 
@@ -73,12 +76,12 @@ impl Overdue {
             self.remove(by, sequence);
         }
         for by in queues {
-            let line = self.lines.entry(*by).or_insert_with(|| {
+            let line = self.lists.entry(*by).or_insert_with(|| {
                 self.times.insert((try_at, *by));
-                Line {
+                WaitList {
                     entries: BTreeSet::new(),
                     try_at,
-                    run: 1,
+                    read_batch_size: 1,
                 }
             });
             line.entries.insert(sequence);
@@ -88,14 +91,14 @@ impl Overdue {
 
     fn remove(&mut self, by: QueueId, sequence: Sequence) {
         self.waits.remove(&(sequence, by));
-        let Some(line) = self.lines.get_mut(&by) else {
+        let Some(line) = self.lists.get_mut(&by) else {
             return;
         };
         line.entries.remove(&sequence);
-        line.run = (2 * line.run).min(RUN_MAX);
+        line.read_batch_size = (2 * line.read_batch_size).min(READ_BATCH_MAX);
         if line.entries.is_empty() {
             self.times.remove(&(line.try_at, by));
-            self.lines.remove(&by);
+            self.lists.remove(&by);
         } else {
             // The next one may have waited only for this one.
             self.wake(by);
@@ -105,7 +108,7 @@ impl Overdue {
     /// Returns the first message of a wait list that is due, with the queue that refused it.
     pub(crate) fn next(&self, now: u64) -> Option<(QueueId, Sequence)> {
         let (at, by) = self.times.first().filter(|(at, _)| *at <= now)?;
-        let line = self.lines.get(by)?;
+        let line = self.lists.get(by)?;
         debug_assert_eq!(line.try_at, *at, "a line has another time");
         Some((*by, *line.entries.first()?))
     }
@@ -117,19 +120,19 @@ impl Overdue {
 
     /// Postpones a wait list whose first message was refused again. Returns the entries whose
     /// messages may be in memory.
-    pub(crate) fn put_off(&mut self, by: QueueId, try_at: u64) -> Vec<Sequence> {
-        let read = self.run(by);
+    pub(crate) fn postpone(&mut self, by: QueueId, try_at: u64) -> Vec<Sequence> {
+        let read = self.read_batch(by);
         self.set_time(by, try_at);
-        if let Some(line) = self.lines.get_mut(&by) {
-            line.run = 1;
+        if let Some(line) = self.lists.get_mut(&by) {
+            line.read_batch_size = 1;
         }
         read
     }
 
     /// Returns the next entries of a wait list to read from disk.
-    pub(crate) fn run(&self, by: QueueId) -> Vec<Sequence> {
-        let line = self.lines.get(&by);
-        let run = line.map(|line| line.entries.iter().copied().take(line.run));
+    pub(crate) fn read_batch(&self, by: QueueId) -> Vec<Sequence> {
+        let line = self.lists.get(&by);
+        let run = line.map(|line| line.entries.iter().copied().take(line.read_batch_size));
         run.into_iter().flatten().collect()
     }
 
@@ -147,7 +150,7 @@ impl Overdue {
     }
 
     /// Makes the wait lists whose messages were being read due again.
-    pub(crate) fn read_came(&mut self) {
+    pub(crate) fn read_completed(&mut self) {
         for by in std::mem::take(&mut self.read) {
             self.wake(by);
         }
@@ -159,7 +162,7 @@ impl Overdue {
     }
 
     fn set_time(&mut self, by: QueueId, try_at: u64) {
-        if let Some(line) = self.lines.get_mut(&by) {
+        if let Some(line) = self.lists.get_mut(&by) {
             self.times.remove(&(line.try_at, by));
             self.times.insert((try_at, by));
             line.try_at = try_at;
@@ -182,7 +185,7 @@ mod tests {
                 taken.push(sequence.0);
                 overdue.set(sequence, &[], 0);
             } else {
-                overdue.put_off(by, now + 10);
+                overdue.postpone(by, now + 10);
             }
         }
         taken
@@ -218,15 +221,15 @@ mod tests {
         }
         let mut runs = Vec::new();
         for sequence in 0..4 {
-            runs.push(overdue.run(A).len());
+            runs.push(overdue.read_batch(A).len());
             overdue.set(Sequence(sequence), &[], 0);
         }
         assert_eq!(runs, [1, 2, 4, 8]);
-        assert_eq!(overdue.put_off(A, 20).len(), 16);
-        assert_eq!(overdue.run(A), [Sequence(4)]);
+        assert_eq!(overdue.postpone(A, 20).len(), 16);
+        assert_eq!(overdue.read_batch(A), [Sequence(4)]);
         overdue.await_read(A, 30);
         assert_eq!(overdue.next(29), None);
-        overdue.read_came();
+        overdue.read_completed();
         assert_eq!(overdue.next(0), Some((A, Sequence(4))));
     }
 }

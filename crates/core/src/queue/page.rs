@@ -10,10 +10,10 @@ use std::sync::Arc;
 use menzil_model::Sequence;
 use menzil_model::fact::{Packed, PackedSummary};
 
-use super::amended::Amended;
 use super::history::History;
-use super::item::{Held, Item};
-use crate::memory::Shelf;
+use super::item::{Item, LoadedItem};
+use super::packed_page::PackedPage;
+use crate::memory::PageBudget;
 
 /// A run of consecutive entries of a queue, with their totals.
 #[derive(Clone, Debug)]
@@ -28,23 +28,23 @@ pub(crate) struct Page {
     pub(crate) content_bytes: u64,
     /// Memory used by messages that exist only in memory.
     pub(crate) transient_bytes: u64,
-    pub(crate) form: Form,
+    pub(crate) form: PageForm,
 }
 
 /// How the entries are kept.
 #[derive(Clone, Debug)]
-pub(crate) enum Form {
+pub(crate) enum PageForm {
     /// All messages are on disk and none is in memory.
-    Packed(Amended),
+    Packed(PackedPage),
     /// A plain list, in which entries may have their message in memory.
-    Plain(Arc<Vec<Held>>),
+    Plain(Arc<Vec<LoadedItem>>),
 }
 
-impl Form {
+impl PageForm {
     /// The durable entries that have a delivery count, in order.
     pub(crate) fn counted(&self) -> Vec<Item> {
         let mut items = Vec::new();
-        let mut add = |item: Item| items.extend(item.is_counted().then_some(item));
+        let mut add = |item: Item| items.extend(item.has_delivery_counts().then_some(item));
         match self {
             Self::Packed(page) if page.counted() == 0 => {}
             Self::Packed(page) => page.for_each_item(true, add),
@@ -56,18 +56,18 @@ impl Form {
 
 impl Page {
     /// Builds a page, packed if possible. Returns `None` if there are no entries.
-    pub(crate) fn seal(entries: Vec<Held>, shelf: &Arc<Shelf>) -> Option<Self> {
+    pub(crate) fn seal(entries: Vec<LoadedItem>, shelf: &Arc<PageBudget>) -> Option<Self> {
         if entries.iter().all(Self::is_packable) {
             let packed = Packed::pack(entries.iter().map(|held| held.item.to_stored()))?;
             let summary = packed.summary();
             let history = History::of(entries.iter().map(|held| &held.item));
-            return Some(Self::of(Amended::new(packed, history, shelf), summary));
+            return Some(Self::of(PackedPage::new(packed, history, shelf), summary));
         }
         Self::plain(entries)
     }
 
     /// Builds an unpacked page. Returns `None` if there are no entries.
-    pub(crate) fn plain(entries: Vec<Held>) -> Option<Self> {
+    pub(crate) fn plain(entries: Vec<LoadedItem>) -> Option<Self> {
         Some(Self {
             first: entries.first()?.sequence(),
             last: entries.last()?.sequence(),
@@ -75,23 +75,23 @@ impl Page {
             body_bytes: entries.iter().map(|e| e.item.extent.body_bytes).sum(),
             total_bytes: entries.iter().map(|e| e.item.extent.total_bytes).sum(),
             expires_first: entries.iter().filter_map(|e| e.item.expires_at).min(),
-            content_bytes: entries.iter().map(Held::held_bytes).sum(),
+            content_bytes: entries.iter().map(LoadedItem::evictable_bytes).sum(),
             transient_bytes: entries.iter().map(|e| e.item.transient_bytes()).sum(),
-            form: Form::Plain(Arc::new(entries)),
+            form: PageForm::Plain(Arc::new(entries)),
         })
     }
 
     /// Whether the message is only on disk, and its entry may be packed.
-    pub(crate) fn is_packable(held: &Held) -> bool {
+    pub(crate) fn is_packable(held: &LoadedItem) -> bool {
         held.content.is_none() && held.item.is_packable()
     }
 
     /// A page of a checkpoint.
-    pub(crate) fn packed(packed: Packed, summary: PackedSummary, shelf: &Arc<Shelf>) -> Self {
-        Self::of(Amended::new(packed, None, shelf), summary)
+    pub(crate) fn packed(packed: Packed, summary: PackedSummary, shelf: &Arc<PageBudget>) -> Self {
+        Self::of(PackedPage::new(packed, None, shelf), summary)
     }
 
-    fn of(page: Amended, summary: PackedSummary) -> Self {
+    fn of(page: PackedPage, summary: PackedSummary) -> Self {
         Self {
             first: summary.first,
             last: summary.last,
@@ -101,55 +101,55 @@ impl Page {
             expires_first: summary.expires_first,
             content_bytes: 0,
             transient_bytes: 0,
-            form: Form::Packed(page),
+            form: PageForm::Packed(page),
         }
     }
 
     /// Unpacks the entries. Those of a packed page are durable if their queue is (`durable`).
-    pub(crate) fn open(mut self, durable: bool) -> Vec<Held> {
+    pub(crate) fn open(mut self, durable: bool) -> Vec<LoadedItem> {
         self.take_entries(durable)
     }
 
     /// Takes the entries out of the page. The caller must rebuild or discard the page.
-    pub(crate) fn take_entries(&mut self, durable: bool) -> Vec<Held> {
+    pub(crate) fn take_entries(&mut self, durable: bool) -> Vec<LoadedItem> {
         let count = usize::try_from(self.count).unwrap_or_default();
         match &mut self.form {
-            Form::Packed(page) => {
+            PageForm::Packed(page) => {
                 let mut entries = Vec::with_capacity(count);
-                page.for_each_item(durable, |item| entries.push(Held::new(item, None)));
+                page.for_each_item(durable, |item| entries.push(LoadedItem::new(item, None)));
                 entries
             }
-            Form::Plain(entries) => Arc::unwrap_or_clone(std::mem::take(entries)),
+            PageForm::Plain(entries) => Arc::unwrap_or_clone(std::mem::take(entries)),
         }
     }
 
     /// Appends the page's entries to `list`.
-    pub(crate) fn open_behind(self, list: &mut VecDeque<Held>, durable: bool) {
+    pub(crate) fn append_to(self, list: &mut VecDeque<LoadedItem>, durable: bool) {
         list.reserve(usize::try_from(self.count).unwrap_or_default());
         match self.form {
-            Form::Packed(page) => {
-                page.for_each_item(durable, |item| list.push_back(Held::new(item, None)));
+            PageForm::Packed(page) => {
+                page.for_each_item(durable, |item| list.push_back(LoadedItem::new(item, None)));
             }
-            Form::Plain(entries) => list.extend(Arc::unwrap_or_clone(entries)),
+            PageForm::Plain(entries) => list.extend(Arc::unwrap_or_clone(entries)),
         }
     }
 
     /// Iterates over copies of the entries.
     pub(crate) fn items(&self, durable: bool) -> Box<dyn Iterator<Item = Item> + '_> {
         match &self.form {
-            Form::Packed(page) => {
+            PageForm::Packed(page) => {
                 let mut items = Vec::new();
                 page.for_each_item(durable, |item| items.push(item));
                 Box::new(items.into_iter())
             }
-            Form::Plain(entries) => Box::new(entries.iter().map(|held| held.item)),
+            PageForm::Plain(entries) => Box::new(entries.iter().map(|held| held.item)),
         }
     }
 
     /// Hints that the page will be needed soon.
-    pub(crate) fn announce(&self) {
-        if let Form::Packed(page) = &self.form {
-            page.announce();
+    pub(crate) fn prefetch(&self) {
+        if let PageForm::Packed(page) = &self.form {
+            page.prefetch();
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The arguments of `queue.declare` that this broker acts on.
 
 mod arguments;
-mod asked;
+mod requested;
 #[cfg(test)]
 mod tests;
 
@@ -10,7 +10,7 @@ use menzil_model::{Name, Table, Value};
 use crate::api::Refusal;
 
 pub(crate) use arguments::Arguments;
-pub(crate) use asked::Asked;
+pub(crate) use requested::RequestedSettings;
 
 /// What happens when a length limit is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -126,7 +126,7 @@ pub(crate) struct Settings {
     /// `x-queue-mode=lazy`: only the next message stays in memory.
     pub(crate) is_lazy: bool,
     /// The queue counts the requeues of each entry and reports the count to consumers.
-    pub(crate) counts_returns: bool,
+    pub(crate) counts_requeues: bool,
     /// `x-delivery-limit`: failed deliveries after which a message is dead-lettered.
     pub(crate) delivery_limit: Option<u64>,
     /// `x-consumer-timeout` in milliseconds: how long a delivery may stay unsettled.
@@ -148,7 +148,7 @@ impl Settings {
     }
 
     /// Whether this count or size of ready entries exceeds a length limit.
-    pub(crate) fn is_over(&self, count: u64, bytes: u64) -> bool {
+    pub(crate) fn exceeds_limit(&self, count: u64, bytes: u64) -> bool {
         self.length_max.is_some_and(|max| count > max)
             || self.bytes_max.is_some_and(|max| bytes > max)
     }
@@ -156,7 +156,7 @@ impl Settings {
 
 /// Arguments that take part in redeclare equivalence, in the order in which RabbitMQ compares
 /// them on queues of that type.
-pub(crate) fn compared(queue_type: &str) -> &'static [&'static str] {
+pub(crate) fn equivalence_arguments(queue_type: &str) -> &'static [&'static str] {
     if queue_type == "stream" {
         return &[
             "x-max-length-bytes",
@@ -235,7 +235,7 @@ pub(crate) fn compared(queue_type: &str) -> &'static [&'static str] {
 impl Settings {
     /// Reads and checks the arguments of a queue of that name.
     pub(crate) fn parse(queue: &Name, table: &Table) -> Result<Self, Refusal> {
-        let asked = Asked::of(queue, table)?;
+        let asked = RequestedSettings::of(queue, table)?;
         Ok(asked.resolve())
     }
 }

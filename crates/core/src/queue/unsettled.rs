@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use menzil_model::Sequence;
 use menzil_model::fact::Range;
 
-use super::item::Held;
+use super::item::LoadedItem;
 
 /// The number of gaps tolerated without compaction, and the capacity that an empty list may keep.
 const SLACK: usize = 32;
@@ -18,10 +18,10 @@ const SLACK: usize = 32;
 /// Unacknowledged entries, by sequence.
 #[derive(Debug, Default)]
 pub(crate) struct Unsettled {
-    slots: VecDeque<(Sequence, Option<Held>)>,
+    slots: VecDeque<(Sequence, Option<LoadedItem>)>,
     live: usize,
     body_bytes: u64,
-    late: BTreeMap<Sequence, Held>,
+    late: BTreeMap<Sequence, LoadedItem>,
 }
 
 impl Unsettled {
@@ -34,7 +34,7 @@ impl Unsettled {
     }
 
     #[inline]
-    pub(crate) fn insert(&mut self, held: Held) {
+    pub(crate) fn insert(&mut self, held: LoadedItem) {
         let sequence = held.sequence();
         self.body_bytes += held.item.extent.body_bytes;
         match self.slots.back() {
@@ -47,12 +47,12 @@ impl Unsettled {
     }
 
     #[cold]
-    fn insert_late(&mut self, held: Held) {
+    fn insert_late(&mut self, held: LoadedItem) {
         self.late.insert(held.sequence(), held);
     }
 
-    pub(crate) fn get(&self, sequence: Sequence) -> Option<&Held> {
-        let at = self.place(sequence);
+    pub(crate) fn get(&self, sequence: Sequence) -> Option<&LoadedItem> {
+        let at = self.position(sequence);
         self.slots
             .get(at)
             .filter(|(place, _)| *place == sequence)
@@ -60,15 +60,15 @@ impl Unsettled {
             .or_else(|| self.late.get(&sequence))
     }
 
-    pub(crate) fn get_mut(&mut self, sequence: Sequence) -> Option<&mut Held> {
-        let at = self.place(sequence);
+    pub(crate) fn get_mut(&mut self, sequence: Sequence) -> Option<&mut LoadedItem> {
+        let at = self.position(sequence);
         let slot = self.slots.get_mut(at);
         slot.filter(|(place, _)| *place == sequence)
             .and_then(|(_, held)| held.as_mut())
             .or_else(|| self.late.get_mut(&sequence))
     }
 
-    fn place(&self, sequence: Sequence) -> usize {
+    fn position(&self, sequence: Sequence) -> usize {
         match (self.slots.front(), self.slots.back()) {
             (Some((first, _)), _) if *first == sequence => 0,
             (_, Some((last, _))) if *last == sequence => self.slots.len() - 1,
@@ -81,7 +81,7 @@ impl Unsettled {
     pub(crate) fn remove_with<R>(
         &mut self,
         sequence: Sequence,
-        visit: impl FnOnce(&mut Held) -> R,
+        visit: impl FnOnce(&mut LoadedItem) -> R,
     ) -> Option<R> {
         // The first slot is always occupied.
         if self.slots.len() > 1
@@ -101,8 +101,8 @@ impl Unsettled {
         self.remove(sequence).map(|mut held| visit(&mut held))
     }
 
-    pub(crate) fn remove(&mut self, sequence: Sequence) -> Option<Held> {
-        let at = self.place(sequence);
+    pub(crate) fn remove(&mut self, sequence: Sequence) -> Option<LoadedItem> {
+        let at = self.position(sequence);
         let slot = self
             .slots
             .get_mut(at)
@@ -116,14 +116,14 @@ impl Unsettled {
         self.remove_late(sequence)
     }
 
-    fn remove_late(&mut self, sequence: Sequence) -> Option<Held> {
+    fn remove_late(&mut self, sequence: Sequence) -> Option<LoadedItem> {
         let held = self.late.remove(&sequence)?;
         self.body_bytes -= held.item.extent.body_bytes;
         Some(held)
     }
 
     /// Removes the entries in the ascending ranges.
-    pub(crate) fn remove_ranges(&mut self, ranges: &[Range], mut removed: impl FnMut(Held)) {
+    pub(crate) fn remove_ranges(&mut self, ranges: &[Range], mut removed: impl FnMut(LoadedItem)) {
         for range in ranges {
             let from = self.slots.partition_point(|(s, _)| *s < range.first);
             let to = self.slots.partition_point(|(s, _)| *s <= range.last);
@@ -159,7 +159,7 @@ impl Unsettled {
 
     /// Frees the buffer of an empty list. Call it only for an idle queue, because an active one
     /// needs the buffer again at once.
-    pub(crate) fn give_room_back(&mut self) {
+    pub(crate) fn release_buffer(&mut self) {
         if self.slots.is_empty() && self.slots.capacity() > SLACK {
             self.slots = VecDeque::new();
         }
@@ -173,12 +173,12 @@ impl Unsettled {
     }
 
     /// Returns the last delivered entry, ignoring entries redelivered after later ones.
-    pub(crate) fn last(&self) -> Option<&Held> {
+    pub(crate) fn last(&self) -> Option<&LoadedItem> {
         self.slots.back()?.1.as_ref()
     }
 
     /// Iterates over all entries, roughly from the most recently delivered to the oldest.
-    pub(crate) fn newest_first(&mut self) -> impl Iterator<Item = &mut Held> {
+    pub(crate) fn newest_first(&mut self) -> impl Iterator<Item = &mut LoadedItem> {
         let slots = self.slots.iter_mut().filter_map(|(_, held)| held.as_mut());
         slots.chain(self.late.values_mut()).rev()
     }
@@ -187,14 +187,17 @@ impl Unsettled {
     pub(crate) fn starting_at(
         &self,
         first: Sequence,
-    ) -> (impl Iterator<Item = &Held>, impl Iterator<Item = &Held>) {
-        let slots = self.slots.range(self.place(first)..);
+    ) -> (
+        impl Iterator<Item = &LoadedItem>,
+        impl Iterator<Item = &LoadedItem>,
+    ) {
+        let slots = self.slots.range(self.position(first)..);
         let late = self.late.range(first..).map(|(_, held)| held);
         (slots.filter_map(|(_, held)| held.as_ref()), late)
     }
 
     /// Iterates over all entries, in no particular order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Held> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &LoadedItem> {
         let slots = self.slots.iter().filter_map(|(_, held)| held.as_ref());
         slots.chain(self.late.values())
     }

@@ -17,7 +17,7 @@ use super::settings::Deduplication;
 
 /// A key that is remembered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct WindowEntry {
     pub(crate) key: MessageKey,
     /// The arrival time of the message, in milliseconds since 1970.
     pub(crate) at: u64,
@@ -57,9 +57,9 @@ impl Windows {
 #[derive(Debug)]
 pub(crate) struct Window {
     /// Full blocks of keys in arrival order. Keys are numbered consecutively from `start`.
-    pieces: VecDeque<Arc<Vec<Seen>>>,
+    blocks: VecDeque<Arc<Vec<WindowEntry>>>,
     /// The keys after the last full block.
-    tail: Vec<Seen>,
+    tail: Vec<WindowEntry>,
     /// The number of the first key in the first block.
     start: u64,
     /// The number of the first key that is still in the window; at least `start`.
@@ -69,20 +69,20 @@ pub(crate) struct Window {
 }
 
 /// The number of keys in a block. A block is shared with checkpoints and freed as a whole.
-const PIECE_KEYS: usize = 512;
+const BLOCK_KEYS: usize = 512;
 
 /// The intended number of keys in one partition of the hash table.
 const PART_KEYS: u64 = 4096;
 
 /// The maximum number of expired keys that are removed for each added key.
-const GONE_AT_ONCE: usize = 4;
+const EXPIRED_PER_ADD_MAX: usize = 4;
 
 impl Window {
     /// Creates an empty window for at most `size` keys.
     pub(crate) fn new(size: u64) -> Self {
         let parts = (size / PART_KEYS).clamp(1, 1 << 14).next_power_of_two();
         Self {
-            pieces: VecDeque::new(),
+            blocks: VecDeque::new(),
             tail: Vec::new(),
             start: 0,
             first: 0,
@@ -97,7 +97,7 @@ impl Window {
         pending: u64,
         now: u64,
         rule: &Deduplication,
-    ) -> Option<&Seen> {
+    ) -> Option<&WindowEntry> {
         let number = self.number_of(key)?;
         let seen = self.at(number)?;
         let is_among_last = self.next() - number + pending <= rule.size;
@@ -106,27 +106,27 @@ impl Window {
     }
 
     /// Adds a key, and removes keys that can no longer match.
-    pub(crate) fn add(&mut self, seen: Seen, rule: &Deduplication) {
+    pub(crate) fn add(&mut self, seen: WindowEntry, rule: &Deduplication) {
         let number = self.next();
-        if self.tail.len() == PIECE_KEYS {
+        if self.tail.len() == BLOCK_KEYS {
             let piece = std::mem::take(&mut self.tail);
-            self.pieces.push_back(Arc::new(piece));
+            self.blocks.push_back(Arc::new(piece));
         }
         if self.tail.is_empty() && number > 0 {
             // The first block grows on demand; later ones usually fill up.
-            self.tail.reserve_exact(PIECE_KEYS);
+            self.tail.reserve_exact(BLOCK_KEYS);
         }
         self.tail.push(seen);
-        self.note(seen.key, number);
+        self.index_key(seen.key, number);
         while self.len() > rule.size {
-            self.forget_first();
+            self.remove_first();
         }
-        for _ in 0..GONE_AT_ONCE {
+        for _ in 0..EXPIRED_PER_ADD_MAX {
             let first = self.at(self.first).map(|first| first.at);
             if first.is_none_or(|at| seen.at < at.saturating_add(rule.age)) {
                 break;
             }
-            self.forget_first();
+            self.remove_first();
         }
     }
 
@@ -139,48 +139,48 @@ impl Window {
     pub(crate) fn freeze(&self, rule: &Deduplication) -> FrozenWindow {
         FrozenWindow {
             age: rule.age,
-            pieces: self.pieces.iter().map(Arc::clone).collect(),
+            blocks: self.blocks.iter().map(Arc::clone).collect(),
             skipped: usize::try_from(self.first - self.start).unwrap_or(usize::MAX),
             tail: self.tail.clone(),
         }
     }
 
     fn next(&self) -> u64 {
-        let full = self.pieces.len() * PIECE_KEYS;
+        let full = self.blocks.len() * BLOCK_KEYS;
         self.start + (full + self.tail.len()) as u64
     }
 
-    fn at(&self, number: u64) -> Option<&Seen> {
+    fn at(&self, number: u64) -> Option<&WindowEntry> {
         let place = usize::try_from(number.checked_sub(self.start)?).ok()?;
-        let (piece, within) = (place / PIECE_KEYS, place % PIECE_KEYS);
-        match self.pieces.get(piece) {
+        let (piece, within) = (place / BLOCK_KEYS, place % BLOCK_KEYS);
+        match self.blocks.get(piece) {
             Some(piece) => piece.get(within),
-            None if piece == self.pieces.len() => self.tail.get(within),
+            None if piece == self.blocks.len() => self.tail.get(within),
             None => None,
         }
     }
 
     fn number_of(&self, key: MessageKey) -> Option<u64> {
-        let (part, hash) = place_of(key, self.numbers.len());
+        let (part, hash) = partition_and_hash(key, self.numbers.len());
         let numbers = self.numbers.get(part)?;
         let is_it = |low: &u32| {
-            self.at(self.whole(*low))
+            self.at(self.full_number(*low))
                 .is_some_and(|seen| seen.key == key)
         };
-        numbers.find(hash, is_it).map(|low| self.whole(*low))
+        numbers.find(hash, is_it).map(|low| self.full_number(*low))
     }
 
     /// Returns the first number at or after `first` that has these low bits.
-    fn whole(&self, low: u32) -> u64 {
+    fn full_number(&self, low: u32) -> u64 {
         self.first + u64::from(low.wrapping_sub(low_bits(self.first)))
     }
 
-    fn note(&mut self, key: MessageKey, number: u64) {
-        let (part, hash) = place_of(key, self.numbers.len());
+    fn index_key(&mut self, key: MessageKey, number: u64) {
+        let (part, hash) = partition_and_hash(key, self.numbers.len());
         let Some(mut numbers) = self.numbers.get_mut(part).map(std::mem::take) else {
             return;
         };
-        let key_at = |low: &u32| self.at(self.whole(*low)).map(|seen| seen.key);
+        let key_at = |low: &u32| self.at(self.full_number(*low)).map(|seen| seen.key);
         if let Some(low) = numbers.find_mut(hash, |low| key_at(low) == Some(key)) {
             *low = low_bits(number);
         } else {
@@ -192,12 +192,12 @@ impl Window {
         }
     }
 
-    fn forget_first(&mut self) {
+    fn remove_first(&mut self) {
         let number = self.first;
         let Some(key) = self.at(number).map(|seen| seen.key) else {
             return;
         };
-        let (part, hash) = place_of(key, self.numbers.len());
+        let (part, hash) = partition_and_hash(key, self.numbers.len());
         if let Some(numbers) = self.numbers.get_mut(part)
             // If the key occurred again later, the table holds the later number and keeps it.
             && let Ok(place) = numbers.find_entry(hash, |low| *low == low_bits(number))
@@ -205,9 +205,9 @@ impl Window {
             place.remove();
         }
         self.first += 1;
-        if self.first - self.start == PIECE_KEYS as u64 {
+        if self.first - self.start == BLOCK_KEYS as u64 {
             self.start = self.first;
-            if self.pieces.pop_front().is_none() {
+            if self.blocks.pop_front().is_none() {
                 self.tail.clear();
             }
         }
@@ -219,7 +219,7 @@ impl Window {
         assert!(noted as u64 <= self.len(), "keys are noted twice");
         assert!(self.first >= self.start && self.first <= self.next());
         for low in self.numbers.iter().flatten() {
-            let number = self.whole(*low);
+            let number = self.full_number(*low);
             let seen = self.at(number);
             assert!(seen.is_some(), "key {number} is not there");
             let key = seen.map(|seen| seen.key);
@@ -229,7 +229,7 @@ impl Window {
 }
 
 /// Returns a key's partition of the hash table, and its hash.
-fn place_of(key: MessageKey, parts: usize) -> (usize, u64) {
+fn partition_and_hash(key: MessageKey, parts: usize) -> (usize, u64) {
     let low = u64::try_from(key.0 & u128::from(u64::MAX)).unwrap_or_default();
     let part = usize::try_from(low & (parts as u64).wrapping_sub(1)).unwrap_or_default();
     (part, hash_of(key))
@@ -247,9 +247,9 @@ fn low_bits(number: u64) -> u32 {
 #[derive(Debug)]
 pub(crate) struct FrozenWindow {
     age: u64,
-    pieces: Vec<Arc<Vec<Seen>>>,
+    blocks: Vec<Arc<Vec<WindowEntry>>>,
     skipped: usize,
-    tail: Vec<Seen>,
+    tail: Vec<WindowEntry>,
 }
 
 impl FrozenWindow {
@@ -258,9 +258,9 @@ impl FrozenWindow {
     pub(crate) fn write(self, mut each: impl FnMut(Vec<SeenKey>)) {
         let mut skipped = self.skipped;
         let last = self.tail.last().map_or(0, |seen| seen.at);
-        let is_young = |seen: &&Seen| last < seen.at.saturating_add(self.age);
+        let is_young = |seen: &&WindowEntry| last < seen.at.saturating_add(self.age);
         let tail = Arc::new(self.tail);
-        for piece in self.pieces.into_iter().chain([tail]) {
+        for piece in self.blocks.into_iter().chain([tail]) {
             let young = piece.iter().skip(skipped).filter(is_young);
             let keys = young.map(|seen| SeenKey {
                 key: seen.key,
@@ -293,8 +293,8 @@ mod tests {
         MessageKey(u128::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835))
     }
 
-    fn seen(number: u64, at: u64) -> Seen {
-        Seen {
+    fn seen(number: u64, at: u64) -> WindowEntry {
+        WindowEntry {
             key: spread(number),
             at,
             index: at,
@@ -317,7 +317,7 @@ mod tests {
                 let number = number % keys;
                 let found = window.find(spread(number), pending, now, &rule).copied();
                 let among = list.iter().rev().take(usize::try_from(size - pending.min(size)).unwrap());
-                let last = among.copied().find(|one: &Seen| one.key == spread(number));
+                let last = among.copied().find(|one: &WindowEntry| one.key == spread(number));
                 prop_assert_eq!(found, last.filter(|one| now < one.at + age), "step {}", at);
                 window.add(seen(number, now), &rule);
                 list.push(seen(number, now));
@@ -345,11 +345,11 @@ mod tests {
                 window.add(seen(number, number), &rule);
             }
             assert_eq!(window.len(), size);
-            let pieces = window.pieces.iter().map(|piece| piece.capacity());
+            let pieces = window.blocks.iter().map(|piece| piece.capacity());
             let keys = pieces.sum::<usize>() + window.tail.capacity();
             let places = window.numbers.iter().map(HashTable::allocation_size);
-            let bytes = keys * size_of::<Seen>() + places.sum::<usize>();
-            let fixed = size_of_val(&*window.numbers) + PIECE_KEYS * size_of::<Seen>();
+            let bytes = keys * size_of::<WindowEntry>() + places.sum::<usize>();
+            let fixed = size_of_val(&*window.numbers) + BLOCK_KEYS * size_of::<WindowEntry>();
             assert!(
                 bytes as u64 <= 48 * size + fixed as u64,
                 "{bytes} of {size}"
@@ -368,7 +368,7 @@ mod tests {
             window.add(seen(number, 10 + number), &rule);
         }
         assert_eq!(window.len(), 10);
-        assert!(window.pieces.len() <= 1);
+        assert!(window.blocks.len() <= 1);
         window.check_invariants();
     }
 }

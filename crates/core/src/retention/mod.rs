@@ -3,5 +3,5 @@
 mod replay;
 mod store;
 
-pub(crate) use replay::{Asker, Found, From, Piece, Probe, Replay};
+pub(crate) use replay::{MatchRun, Probe, Replay, ReplayMatches, ReplayStart, Requester};
 pub(crate) use store::{Retention, Store};

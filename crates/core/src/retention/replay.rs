@@ -7,7 +7,7 @@
 //! duplicates, and a crash leaves all or nothing. Nothing is removed from the store during a
 //! replay.
 
-mod found;
+mod matches;
 mod probe;
 
 use std::collections::BTreeMap;
@@ -16,10 +16,10 @@ use menzil_model::fact::{Binding, ExchangeDefinition};
 use menzil_model::{Name, QueueId, Sequence, Table, Value};
 
 use crate::api::{ChannelKey, Object, Refusal, Reply};
-use crate::arguments::{milliseconds_of, mistaken};
-use crate::queue::{Scanned, place_at};
+use crate::arguments::{invalid_argument, milliseconds_of};
+use crate::queue::{Scanned, sequence_at};
 
-pub(crate) use found::{Found, Piece};
+pub(crate) use matches::{MatchRun, ReplayMatches};
 pub(crate) use probe::Probe;
 
 /// The binding argument that requests a replay.
@@ -27,7 +27,7 @@ const ARGUMENT: &str = "x-replay-from";
 
 /// Where a replay starts among the matching messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum From {
+pub(crate) enum ReplayStart {
     /// At the oldest message.
     First,
     /// This many messages before the end.
@@ -36,7 +36,7 @@ pub(crate) enum From {
     Time(u64),
 }
 
-impl From {
+impl ReplayStart {
     /// Parses and validates the arguments of a new binding. `keeps` says whether the exchange
     /// retains messages.
     pub(crate) fn read(
@@ -53,7 +53,7 @@ impl From {
             return Err(Refusal::InvalidArgument {
                 object: object(),
                 argument: Name::from(ARGUMENT),
-                reason: NOTHING_KEPT.to_owned(),
+                reason: NO_RETENTION_ERROR.to_owned(),
             });
         }
         let from = match (value, value.as_integer()) {
@@ -67,21 +67,21 @@ impl From {
             (_, None) => None,
         };
         from.map(Some)
-            .ok_or_else(|| mistaken(object(), ARGUMENT, value, WANTED))
+            .ok_or_else(|| invalid_argument(object(), ARGUMENT, value, VALID_VALUES))
     }
 }
 
-const WANTED: &str = "first, last, a count, a timestamp, or an interval such as 1h";
+const VALID_VALUES: &str = "first, last, a count, a timestamp, or an interval such as 1h";
 
-const NOTHING_KEPT: &str = "the exchange retains no messages: set x-retain-messages, \
+const NO_RETENTION_ERROR: &str = "the exchange retains no messages: set x-retain-messages, \
                             x-retain-bytes or x-retain-age, or the matching policy key";
 
 /// The matches of a replay, by target queue and priority.
-pub(crate) type AllFound = BTreeMap<(QueueId, u8), Found>;
+pub(crate) type MatchesByQueue = BTreeMap<(QueueId, u8), ReplayMatches>;
 
 /// The client request that waits for a replay.
 #[derive(Debug)]
-pub(crate) struct Asker {
+pub(crate) struct Requester {
     /// `None` if the channel has closed. The replay still completes.
     pub(crate) channel: Option<ChannelKey>,
     pub(crate) nowait: bool,
@@ -93,7 +93,7 @@ pub(crate) struct Asker {
 /// A replay in progress.
 #[derive(Debug)]
 pub(crate) struct Replay {
-    pub(crate) asker: Asker,
+    pub(crate) requester: Requester,
     pub(crate) binding: Binding,
     pub(crate) durable: bool,
     /// The binding's source and destination, for the error if one is deleted.
@@ -102,7 +102,7 @@ pub(crate) struct Replay {
     /// Selects the matching messages; `None` if all match.
     pub(crate) probe: Option<Probe>,
     /// The initial backward scan: the sequence to scan below, and the number of messages to find.
-    pub(crate) back: Option<(Sequence, u64)>,
+    pub(crate) backward_scan: Option<(Sequence, u64)>,
     /// The sequence at which the forward scan continues.
     pub(crate) next: Sequence,
     /// Entries before this sequence are outside the retention limits, or about to be removed.
@@ -111,18 +111,18 @@ pub(crate) struct Replay {
     /// arrival.
     pub(crate) end: Sequence,
     /// Matching needs the messages themselves, not only their entries.
-    pub(crate) reads: bool,
+    pub(crate) needs_content: bool,
     /// The matches found by the scan.
-    pub(crate) found: AllFound,
+    pub(crate) found: MatchesByQueue,
     /// The matches among messages that arrived after the replay began.
-    pub(crate) live: AllFound,
+    pub(crate) live: MatchesByQueue,
     /// Entries whose messages are being read.
     pub(crate) waits_for: Option<Vec<Scanned>>,
 }
 
-impl Asker {
+impl Requester {
     /// Returns the requester for a binding from a definitions file, which needs no reply.
-    pub(crate) fn nobody() -> Self {
+    pub(crate) fn without_client() -> Self {
         Self {
             channel: None,
             nowait: true,
@@ -134,20 +134,20 @@ impl Asker {
 
 impl Replay {
     /// Sets the starting position of the scan.
-    pub(crate) fn begin(&mut self, from: From) {
-        (self.back, self.next) = match from {
-            From::First => (None, self.first),
-            From::Time(time) => (None, place_at(time).max(self.first)),
-            From::Last(count) => (Some((self.end, count)), self.end),
+    pub(crate) fn begin(&mut self, from: ReplayStart) {
+        (self.backward_scan, self.next) = match from {
+            ReplayStart::First => (None, self.first),
+            ReplayStart::Time(time) => (None, sequence_at(time).max(self.first)),
+            ReplayStart::Last(count) => (Some((self.end, count)), self.end),
         };
     }
 
     /// Advances the scan past these entries, forward or backward.
-    pub(crate) fn pass(&mut self, entries: &[Scanned]) {
+    pub(crate) fn advance(&mut self, entries: &[Scanned]) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return;
         };
-        match &mut self.back {
+        match &mut self.backward_scan {
             Some((below, _)) => *below = first.item.sequence,
             None => self.next = Sequence(last.item.sequence.0 + 1),
         }
@@ -162,7 +162,7 @@ mod tests {
 
     const NOW: u64 = 10_000_000;
 
-    fn read(value: Value<'_>, keeps: bool) -> Result<Option<From>, String> {
+    fn read(value: Value<'_>, keeps: bool) -> Result<Option<ReplayStart>, String> {
         let exchange = ExchangeDefinition {
             id: ExchangeId(3),
             name: Name::from("x"),
@@ -173,7 +173,7 @@ mod tests {
             arguments: Table::empty(),
         };
         let table = TableBuilder::new().field(ARGUMENT, value).build();
-        From::read(&table, &exchange, keeps, NOW).map_err(|refusal| {
+        ReplayStart::read(&table, &exchange, keeps, NOW).map_err(|refusal| {
             let Refusal::InvalidArgument {
                 argument, reason, ..
             } = refusal
@@ -188,14 +188,14 @@ mod tests {
     #[test]
     fn start_is_a_keyword_count_timestamp_or_interval() {
         for (value, expected) in [
-            (Value::LongString(b"first"), From::First),
-            (Value::LongString(b"last"), From::Last(1)),
-            (Value::I32(5), From::Last(5)),
-            (Value::U8(0), From::Last(0)),
-            (Value::I64(5), From::Last(5)),
-            (Value::Timestamp(9_000), From::Time(9_000_000)),
-            (Value::LongString(b"10s"), From::Time(NOW - 10_000)),
-            (Value::LongString(b"9Y"), From::Time(0)),
+            (Value::LongString(b"first"), ReplayStart::First),
+            (Value::LongString(b"last"), ReplayStart::Last(1)),
+            (Value::I32(5), ReplayStart::Last(5)),
+            (Value::U8(0), ReplayStart::Last(0)),
+            (Value::I64(5), ReplayStart::Last(5)),
+            (Value::Timestamp(9_000), ReplayStart::Time(9_000_000)),
+            (Value::LongString(b"10s"), ReplayStart::Time(NOW - 10_000)),
+            (Value::LongString(b"9Y"), ReplayStart::Time(0)),
         ] {
             assert_eq!(read(value, true), Ok(Some(expected)), "{value:?}");
         }
@@ -207,10 +207,10 @@ mod tests {
             (Value::Bool(true), "true"),
             (Value::F64(1.0), "1.0"),
         ] {
-            let words = format!("must be {WANTED}, got {given}");
+            let words = format!("must be {VALID_VALUES}, got {given}");
             assert_eq!(read(value, true), Err(words), "{value:?}");
         }
         let nothing = read(Value::LongString(b"first"), false);
-        assert_eq!(nothing, Err(NOTHING_KEPT.to_owned()));
+        assert_eq!(nothing, Err(NO_RETENTION_ERROR.to_owned()));
     }
 }

@@ -11,7 +11,7 @@ use menzil_model::{Table, Value};
 
 use crate::api::{Object, Refusal};
 use crate::arguments::{Term, interval_of};
-use crate::policy::{Given, RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES};
+use crate::policy::{EffectiveValue, RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES};
 use crate::queue::Arguments;
 
 /// The default length of a recent-history exchange, as in RabbitMQ.
@@ -50,7 +50,7 @@ impl Retention {
     /// applies.
     pub(crate) fn with_policies(
         exchange: &ExchangeDefinition,
-        given: &[Given<'_>],
+        given: &[EffectiveValue<'_>],
     ) -> Option<Self> {
         let mut retention = Self::of(exchange);
         for given in given {
@@ -95,9 +95,9 @@ impl Retention {
         }
         let arguments = Arguments::new(object(), table);
         let mut retention = Self {
-            length_max: arguments.own_count("x-retain-messages")?,
-            bytes_max: arguments.own_count("x-retain-bytes")?,
-            age_max: arguments.own_interval("x-retain-age")?,
+            length_max: arguments.extension_count("x-retain-messages")?,
+            bytes_max: arguments.extension_count("x-retain-bytes")?,
+            age_max: arguments.extension_interval("x-retain-age")?,
             is_history,
         };
         if is_history {

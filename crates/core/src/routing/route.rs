@@ -7,9 +7,9 @@ use menzil_model::{Name, QueueId};
 
 use super::route_cache::CachedRoute;
 use crate::api::PublishRef;
-use crate::memory::Place;
+use crate::memory::SlotIndex;
 use crate::mqtt::SessionTarget;
-use crate::topology::ExchangePlace;
+use crate::topology::ExchangeSlot;
 
 /// The result of routing one publish.
 #[derive(Debug, Default)]
@@ -22,14 +22,14 @@ pub(crate) struct Route {
     /// A unique number that identifies the envelope.
     pub(crate) number: u64,
     /// The exchange whose counters are updated.
-    pub(crate) exchange: ExchangePlace,
+    pub(crate) exchange: ExchangeSlot,
     /// The distinct target queues with their slot indexes, in the order first reached, followed by
     /// the stores of exchanges that retain the message.
-    pub(crate) targets: Vec<(QueueId, Place)>,
+    pub(crate) targets: Vec<(QueueId, SlotIndex)>,
     /// The MQTT sessions that receive the message.
     pub(crate) sessions: Vec<SessionTarget>,
     /// The queues of MQTT shared subscriptions that receive the message.
-    pub(crate) groups: Vec<(QueueId, Place)>,
+    pub(crate) groups: Vec<(QueueId, SlotIndex)>,
     /// The message's MQTT metadata, encoded as notes; empty if the routing key maps to no topic.
     pub(crate) notes: Vec<u8>,
     /// The message becomes the retained message of its topic.
@@ -46,20 +46,20 @@ pub(crate) struct Route {
     /// The message must enter all target queues or none.
     pub(crate) atomic: bool,
     /// The properties to store, if they differ from the published ones.
-    pub(crate) stripped: Option<Vec<u8>>,
+    pub(crate) stored_properties: Option<Vec<u8>>,
     /// The properties with the direct reply-to address filled in, if the message requests one.
-    pub(crate) named: Option<Vec<u8>>,
+    pub(crate) reply_to_properties: Option<Vec<u8>>,
     /// No target has a length limit or deduplicates, so all accept the message without a check.
     pub(crate) is_unlimited: bool,
     /// At least one target writes the message to the journal.
     pub(crate) is_durable: bool,
     /// The message or a target has a TTL, or a target is not in arrival order.
-    pub(crate) has_terms: bool,
+    pub(crate) has_ttl_or_order: bool,
     /// The message has no headers, so the exchange and routing key alone determine the route.
     pub(crate) is_plain: bool,
     /// The fast path applies: all targets are queues that store the message unchanged and without
     /// checks.
-    pub(crate) is_usual: bool,
+    pub(crate) is_fast_path: bool,
 }
 
 impl Route {
@@ -108,7 +108,7 @@ impl Route {
         self.groups.clear();
         self.notes.clear();
         self.retains = false;
-        self.is_usual = false;
+        self.is_fast_path = false;
         let (_, exchange, _) = self.parts();
         if same_properties && exchange == publish.exchange {
             let prefix = self.properties_bytes + self.exchange_bytes;
@@ -147,9 +147,9 @@ impl Route {
     /// Finishes the route by deciding whether the fast path applies.
     #[inline]
     pub(crate) fn complete(&mut self) {
-        self.is_usual = self.is_unlimited
-            && self.named.is_none()
-            && self.stripped.is_none()
+        self.is_fast_path = self.is_unlimited
+            && self.reply_to_properties.is_none()
+            && self.stored_properties.is_none()
             && self.replies.is_empty()
             && self.notes.is_empty()
             && !self.is_unroutable();
@@ -157,17 +157,17 @@ impl Route {
 
     /// Fills in the route from a cache entry.
     #[inline]
-    pub(crate) fn take(&mut self, cached: CachedRoute) {
-        self.targets.push((cached.queue, cached.place));
+    pub(crate) fn fill_from(&mut self, cached: CachedRoute) {
+        self.targets.push((cached.queue, cached.slot));
         self.exchange = cached.exchange;
         self.atomic = cached.atomic;
         self.is_unlimited = cached.is_unlimited;
         self.is_durable = cached.persists(self.persistent);
-        self.has_terms = self.ttl.is_some() || cached.has_terms;
+        self.has_ttl_or_order = self.ttl.is_some() || cached.has_ttl_or_order;
     }
 
     /// Prevents reuse of the route, because an identical publish may be routed differently.
-    pub(crate) fn holds_once(&mut self) {
+    pub(crate) fn prevent_reuse(&mut self) {
         self.generation = NEVER;
     }
 
@@ -176,8 +176,8 @@ impl Route {
         self.envelope.capacity() <= ENVELOPE_BYTES_MAX
             && self.targets.capacity() <= TARGETS_MAX
             && self.sessions.capacity() <= TARGETS_MAX
-            && self.stripped.is_none()
-            && self.named.is_none()
+            && self.stored_properties.is_none()
+            && self.reply_to_properties.is_none()
             && self.replies.is_empty()
     }
 }

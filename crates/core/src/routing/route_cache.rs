@@ -13,18 +13,18 @@ use std::hash::{BuildHasher, Hasher as _};
 
 use menzil_model::{FixedHasher, QueueId};
 
-use crate::memory::Place;
-use crate::topology::ExchangePlace;
+use crate::memory::SlotIndex;
+use crate::topology::ExchangeSlot;
 
 /// The route of messages without headers, for one exchange and routing key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CachedRoute {
     /// The exchange whose counters are updated.
-    pub(crate) exchange: ExchangePlace,
+    pub(crate) exchange: ExchangeSlot,
     /// The only queue.
     pub(crate) queue: QueueId,
     /// The queue's slot index.
-    pub(crate) place: Place,
+    pub(crate) slot: SlotIndex,
     /// The queue has no length limit and does not deduplicate.
     pub(crate) is_unlimited: bool,
     /// The queue survives a restart.
@@ -32,7 +32,7 @@ pub(crate) struct CachedRoute {
     /// The queue is a quorum queue, which persists transient messages too.
     pub(crate) is_quorum: bool,
     /// The queue has a message TTL, or is not in arrival order.
-    pub(crate) has_terms: bool,
+    pub(crate) has_ttl_or_order: bool,
     /// The exchange requires a message to enter all target queues or none.
     pub(crate) atomic: bool,
 }
@@ -53,7 +53,7 @@ pub(crate) struct RouteCache {
     /// For each slot, a part of its key's hash.
     tags: Vec<[u16; GROUP_SLOTS]>,
     /// Valid routes evicted since the table last grew.
-    driven_out: usize,
+    evictions: usize,
     hasher: FixedHasher,
 }
 
@@ -95,7 +95,7 @@ impl Slot {
     }
 
     #[inline]
-    fn is_of(&self, (exchange, routing_key): Key<'_>) -> bool {
+    fn has_key(&self, (exchange, routing_key): Key<'_>) -> bool {
         usize::from(self.exchange_bytes) == exchange.len()
             && usize::from(self.routing_key_bytes) == routing_key.len()
             && (self.text.strip_prefix(exchange)).is_some_and(|rest| rest.starts_with(routing_key))
@@ -109,26 +109,26 @@ impl RouteCache {
     /// The cached route, if it is still valid.
     #[inline]
     pub(crate) fn find(&self, generation: u64, key: Key<'_>) -> Option<CachedRoute> {
-        let (at, tag) = self.place_of(key)?;
+        let (at, tag) = self.group_and_tag(key)?;
         let (group, tags) = (self.groups.get(at)?, self.tags.get(at)?);
         let mut slots = group.iter().zip(tags);
-        let (slot, _) = slots.find(|(slot, other)| **other == tag && slot.is_of(key))?;
+        let (slot, _) = slots.find(|(slot, other)| **other == tag && slot.has_key(key))?;
         slot.cached.filter(|_| slot.generation == generation)
     }
 
     /// Whether the table is probably too large for the processor's cache.
     #[inline]
-    pub(crate) fn are_many(&self) -> bool {
-        self.groups.len() >= GROUPS_MANY
+    pub(crate) fn is_large(&self) -> bool {
+        self.groups.len() >= GROUPS_LARGE
     }
 
     /// Prefetches the slots of several keys into the processor's cache, and calls `each` with their
     /// routes. Keys are not compared, so the routes are only hints for further prefetching.
     #[inline]
-    pub(crate) fn touch(&self, keys: &[Key<'_>], each: impl FnMut(CachedRoute)) {
+    pub(crate) fn prefetch(&self, keys: &[Key<'_>], each: impl FnMut(CachedRoute)) {
         let mut slots = [None; KEYS_AT_ONCE];
         for (place, key) in slots.iter_mut().zip(keys) {
-            *place = self.place_of(*key).and_then(|(at, tag)| {
+            *place = self.group_and_tag(*key).and_then(|(at, tag)| {
                 let (group, tags) = (self.groups.get(at)?, self.tags.get(at)?);
                 group.get(tags.iter().position(|other| *other == tag)?)
             });
@@ -138,25 +138,25 @@ impl RouteCache {
     }
 
     /// Caches a route, unless its key is too long.
-    pub(crate) fn keep(&mut self, generation: u64, key: Key<'_>, cached: CachedRoute) {
+    pub(crate) fn insert(&mut self, generation: u64, key: Key<'_>, cached: CachedRoute) {
         let Some(slot) = Slot::new(generation, key, cached) else {
             return;
         };
         let may_grow = self.groups.len() < GROUPS_MAX;
-        if self.groups.is_empty() || may_grow && self.driven_out > self.groups.len() {
+        if self.groups.is_empty() || may_grow && self.evictions > self.groups.len() {
             self.grow();
         }
-        let Some((at, tag)) = self.place_of(key) else {
+        let Some((at, tag)) = self.group_and_tag(key) else {
             return;
         };
         let (Some(group), Some(tags)) = (self.groups.get_mut(at), self.tags.get_mut(at)) else {
             return;
         };
-        let own = group.iter().position(|other| other.is_of(key));
+        let own = group.iter().position(|other| other.has_key(key));
         let free = || (group.iter()).position(|other| other.generation != generation);
         let place = own.or_else(free).unwrap_or_else(|| {
-            self.driven_out += 1;
-            self.driven_out % GROUP_SLOTS
+            self.evictions += 1;
+            self.evictions % GROUP_SLOTS
         });
         if let (Some(place), Some(of_place)) = (group.get_mut(place), tags.get_mut(place)) {
             (*place, *of_place) = (slot, tag);
@@ -165,15 +165,15 @@ impl RouteCache {
 
     /// Doubles the table and empties it. Routes that are still in use will be cached again.
     fn grow(&mut self) {
-        let count = (2 * self.groups.len()).clamp(GROUPS_LEAST, GROUPS_MAX);
+        let count = (2 * self.groups.len()).clamp(GROUPS_MIN, GROUPS_MAX);
         self.groups = vec![[Slot::VACANT; GROUP_SLOTS]; count];
         self.tags = vec![[0; GROUP_SLOTS]; count];
-        self.driven_out = 0;
+        self.evictions = 0;
     }
 
     /// The group of a key, and its tag.
     #[inline]
-    fn place_of(&self, (exchange, routing_key): Key<'_>) -> Option<(usize, u16)> {
+    fn group_and_tag(&self, (exchange, routing_key): Key<'_>) -> Option<(usize, u16)> {
         let mut hasher = self.hasher.build_hasher();
         hasher.write(exchange);
         hasher.write(routing_key);
@@ -189,9 +189,9 @@ const TEXT_BYTES_MAX: usize = 94;
 
 const KEYS_AT_ONCE: usize = 16;
 const GROUP_SLOTS: usize = 8;
-const GROUPS_LEAST: usize = 4;
+const GROUPS_MIN: usize = 4;
 /// The number of groups that take 512 KiB.
-const GROUPS_MANY: usize = 512;
+const GROUPS_LARGE: usize = 512;
 /// The maximum number of groups: 4 MiB, for 32,768 keys.
 const GROUPS_MAX: usize = 4096;
 
@@ -203,13 +203,13 @@ mod tests {
     fn cached(number: u64) -> CachedRoute {
         CachedRoute {
             queue: QueueId(number),
-            place: Place::default(),
+            slot: SlotIndex::default(),
             is_unlimited: true,
             is_durable: number.is_multiple_of(2),
             is_quorum: number.is_multiple_of(4),
-            has_terms: number.is_multiple_of(3),
+            has_ttl_or_order: number.is_multiple_of(3),
             atomic: false,
-            exchange: ExchangePlace::default(),
+            exchange: ExchangeSlot::default(),
         }
     }
 
@@ -222,7 +222,7 @@ mod tests {
     fn boundary_between_exchange_and_key_matters() {
         let mut cache = RouteCache::default();
         assert_eq!(cache.find(0, (b"", b"")), None);
-        cache.keep(7, (b"ab", b"c"), cached(1));
+        cache.insert(7, (b"ab", b"c"), cached(1));
         assert_eq!(cache.find(7, (b"ab", b"c")), Some(cached(1)));
         for other in [
             (&b"a"[..], &b"bc"[..]),
@@ -233,7 +233,7 @@ mod tests {
             assert_eq!(cache.find(7, other), None);
         }
         assert_eq!(cache.find(8, (b"ab", b"c")), None);
-        cache.keep(8, (b"ab", b"c"), cached(2));
+        cache.insert(8, (b"ab", b"c"), cached(2));
         assert_eq!(cache.find(8, (b"ab", b"c")), Some(cached(2)));
     }
 
@@ -245,7 +245,7 @@ mod tests {
             .collect();
         for _ in 0..20 {
             for (number, key) in (0..).zip(&keys) {
-                cache.keep(1, (b"", key.as_bytes()), cached(number));
+                cache.insert(1, (b"", key.as_bytes()), cached(number));
             }
         }
         let held = keys
@@ -253,7 +253,7 @@ mod tests {
             .filter(|key| cache.find(1, (b"", key.as_bytes())).is_some());
         assert!(held.count() > 9_500);
         for number in 0..150_000_u32 {
-            cache.keep(1, (b"", &number.to_be_bytes()), cached(1));
+            cache.insert(1, (b"", &number.to_be_bytes()), cached(1));
         }
         assert_eq!(cache.groups.len(), GROUPS_MAX);
     }
@@ -269,7 +269,7 @@ mod tests {
                 if let Some(found) = cache.find(generation, key) {
                     prop_assert_eq!(kept.get(&(key.0.to_vec(), key.1.to_vec())), Some(&(generation, found)));
                 }
-                cache.keep(generation, key, cached(number));
+                cache.insert(generation, key, cached(number));
                 kept.insert((key.0.to_vec(), key.1.to_vec()), (generation, cached(number)));
                 prop_assert_eq!(cache.find(generation, key), Some(cached(number)));
             }
@@ -279,7 +279,7 @@ mod tests {
         fn a_long_key_is_not_cached(exchange in 0..256_usize, key in 0..256_usize) {
             let mut cache = RouteCache::default();
             let (exchange, key) = (vec![b'x'; exchange], vec![b'k'; key]);
-            cache.keep(1, (&exchange, &key), cached(1));
+            cache.insert(1, (&exchange, &key), cached(1));
             let fits = exchange.len() + key.len() <= TEXT_BYTES_MAX;
             prop_assert_eq!(cache.find(1, (&exchange, &key)).is_some(), fits);
         }

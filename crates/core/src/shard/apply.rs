@@ -7,10 +7,10 @@ use menzil_model::fact::{Origin, Packed, Published, QueueDefinition, Range, Seen
 use menzil_model::{Fact, Name, QueueId, Sequence};
 
 use super::Shard;
-use crate::memory::{Counted, Place};
+use crate::memory::{RemovalCounter, SlotIndex};
 use crate::mqtt::group_filter;
 use crate::policy::settings_or_warn;
-use crate::queue::{Item, Queue, Seen};
+use crate::queue::{Item, Queue, WindowEntry};
 
 impl Shard {
     /// Applies a fact. `index` is the index of its journal record, or 0 if it has no record. During
@@ -64,7 +64,7 @@ impl Shard {
                     self.watch.deleted_at(slot).exchange_publishes += publishes;
                 }
                 self.topology.delete_exchange(id);
-                self.once_bound.remove(&id);
+                self.transiently_bound.remove(&id);
                 self.apply_stores_deleted(id);
                 self.watch.forget_exchange(id);
             }
@@ -90,7 +90,7 @@ impl Shard {
                 key,
                 value,
             } => {
-                self.apply_once_bound(&section, &key);
+                self.apply_transient_binding_marker(&section, &key);
                 self.apply_users_deleted(&section, value.as_deref());
             }
             Fact::Published(published) => self.apply_published(origin, published),
@@ -107,11 +107,13 @@ impl Shard {
             Fact::Returned { queue, entries } => {
                 if let Some(queue) = self.queues.get_mut(&queue) {
                     for returned in &entries {
-                        queue.give_back(returned);
+                        queue.apply_requeue(returned);
                     }
                 }
             }
-            Fact::Dying { queue, why, ranges } => self.apply_dying(queue, why, &ranges),
+            Fact::Dying { queue, why, ranges } => {
+                self.apply_pending_dead_letters(queue, why, &ranges)
+            }
             Fact::Annotated {
                 queue,
                 sequence,
@@ -130,7 +132,7 @@ impl Shard {
                 self.next_queue = self.next_queue.max(queue);
             }
             Fact::QueueState { queue, next, below } => {
-                self.apply_store_named(queue);
+                self.ensure_store_exists(queue);
                 if let Some(queue) = self.queues.get_mut(&queue) {
                     queue.next_sequence = next.0;
                     queue.mark.advance(below, 0);
@@ -147,7 +149,10 @@ impl Shard {
         self.next_queue = self.next_queue.max(id.number() + 1);
         if id.is_backlog() {
             self.ingest.declared(&definition);
-            let (entries, shelf) = (self.settings.index_page_entries, Arc::clone(&self.shelf));
+            let (entries, shelf) = (
+                self.settings.index_page_entries,
+                Arc::clone(&self.page_budget),
+            );
             let queue = Queue::new(definition, Arc::default(), entries, shelf);
             self.add_queue(queue);
             return;
@@ -161,7 +166,10 @@ impl Shard {
             &self.policies,
             &mut self.watch.warnings,
         ));
-        let (entries, shelf) = (self.settings.index_page_entries, Arc::clone(&self.shelf));
+        let (entries, shelf) = (
+            self.settings.index_page_entries,
+            Arc::clone(&self.page_budget),
+        );
         if let Some(filter) = group {
             let queue = Queue::of_group(definition, settings, filter.clone(), entries, shelf);
             self.apply_group_declared(queue, &filter);
@@ -186,18 +194,18 @@ impl Shard {
             self.apply_group_deleted(&queue.definition, filter);
         }
         if let Some(session) = &mut queue.session {
-            for (_, link) in std::mem::take(&mut session.lent) {
-                self.settle_there(link, Why::Purged);
+            for (_, link) in std::mem::take(&mut session.assigned) {
+                self.settle_in_group(link, Why::Purged);
             }
         }
-        self.over.forget(id);
+        self.over_limit.forget(id);
         self.watch.forget_queue(id);
         if let Some(at) = queue.timer {
             self.timers.remove(&(at, id));
         }
         self.content
-            .forget(queue.content, |id| self.queues.contains_key(id));
-        queue.index.clear(&mut Counted {
+            .remove_queue(queue.content, |id| self.queues.contains_key(id));
+        queue.index.clear(&mut RemovalCounter {
             count: 0,
             releases: &mut self.releases,
         });
@@ -216,7 +224,7 @@ impl Shard {
         for (at, entry) in entries.iter().enumerate() {
             let mut item = Item::of(entry, origin, extent);
             if entry.queue.is_store() {
-                self.apply_store_named(entry.queue);
+                self.ensure_store_exists(entry.queue);
             }
             let Some(queue) = self.queues.get_mut(&entry.queue) else {
                 self.releases.entry(&item);
@@ -228,13 +236,13 @@ impl Shard {
             let key = keys.as_deref().and_then(|keys| keys.in_queue(entry.queue));
             if let (Some(keys), Some(key)) = (keys.as_deref(), key) {
                 let (at, index) = (keys.at, if entry.durable { origin.index } else { 0 });
-                queue.remember(Seen { key, at, index }, entry.durable);
+                queue.record_key(WindowEntry { key, at, index }, entry.durable);
             }
             if queue.stream.is_some() {
                 self.apply_appended(entry.queue, item, message.as_ref(), last == 0);
                 continue;
             }
-            queue.note_place(entry.sequence);
+            queue.record_sequence(entry.sequence);
             queue.counters.entered += 1;
             let content = if at == last {
                 message.take()
@@ -242,22 +250,23 @@ impl Shard {
                 message.clone()
             };
             let reach = if queue.delays() && item.is_stored() {
-                queue.reach_of_delay(item.sequence)
+                queue.resident_limit_for_delayed(item.sequence)
             } else {
-                self.content.reach_for(queue, &item, queue.has_taker())
+                self.content
+                    .resident_limit_for(queue, &item, queue.has_recipient())
             };
             if let Some(session) = &mut queue.session {
-                session.note_waiting(item.sequence);
+                session.record_enqueued(item.sequence);
             }
             if entry.queue.is_store()
-                && queue.is_read()
+                && queue.has_replay_readers()
                 && let Some(message) = &content
             {
                 self.arrived.push((entry.queue, item, Arc::clone(message)));
             }
             queue.index.insert(item, content, reach);
             if let Some(groups) = &mut queue.groups {
-                groups.came(item.sequence);
+                groups.record_insert(item.sequence);
             }
         }
     }
@@ -267,21 +276,21 @@ impl Shard {
             return;
         };
         for &SeenKey { key, at } in keys {
-            queue.remember(Seen { key, at, index: 0 }, true);
+            queue.record_key(WindowEntry { key, at, index: 0 }, true);
         }
     }
 
     fn apply_page(&mut self, index: u64, queue: QueueId, entries: Packed) {
-        self.apply_store_named(queue);
+        self.ensure_store_exists(queue);
         let Some(queue) = self.queues.get_mut(&queue) else {
             return;
         };
         if self.is_replicated {
-            queue.moved.note_copy(index);
+            queue.moved.record_copy(index);
         }
         let summary = entries.summary();
         if !queue.delays() {
-            queue.note_place(summary.last);
+            queue.record_sequence(summary.last);
         }
         if let Some(session) = &mut queue.session {
             session.ordered_until = session.ordered_until.max(summary.last);
@@ -293,7 +302,7 @@ impl Shard {
         queue.counters.entered += summary.count;
         if let Some(groups) = &mut queue.groups {
             let entries = entries.entries();
-            entries.for_each(|entry| groups.came(entry.sequence));
+            entries.for_each(|entry| groups.record_insert(entry.sequence));
         }
         queue.index.load(entries, summary);
     }
@@ -302,7 +311,7 @@ impl Shard {
         let Some(queue) = self.queues.get_mut(&queue) else {
             return;
         };
-        let mut gone = Counted {
+        let mut gone = RemovalCounter {
             count: 0,
             releases: &mut self.releases,
         };
@@ -324,9 +333,9 @@ impl Shard {
             stream.first += count;
         }
         let session = queue.session.as_deref_mut();
-        let lent = session.map(|session| session.forget(ranges));
+        let lent = session.map(|session| session.remove_entries(ranges));
         if let Some(groups) = &mut queue.groups {
-            groups.gone(ranges);
+            groups.remove_ranges(ranges);
         }
         let is_session_limit = why == Why::Overflow && (lent.is_some() || queue.group.is_some());
         let (queue, shard) = (&mut queue.counters, &mut self.counters);
@@ -344,30 +353,30 @@ impl Shard {
         // that a sink stores do not count as delivered.
         *of_shard += if is_store { 0 } else { count };
         if is_session_limit {
-            self.note_session_limit(id, 0, count);
+            self.record_session_limit(id, 0, count);
         }
         for (sequence, _) in lent.unwrap_or_default() {
-            self.settle_lent(id, sequence, why);
+            self.settle_assigned(id, sequence, why);
         }
     }
 
     /// Settles one unacknowledged entry at a client's request. The change is applied immediately
     /// and written in a batch before the next fact.
-    pub(super) fn settle(&mut self, at: (QueueId, Place), sequence: Sequence, why: Why) {
+    pub(super) fn settle(&mut self, at: (QueueId, SlotIndex), sequence: Sequence, why: Why) {
         if self.settle_entry(at, sequence, why) {
             self.settle_batch.add(at.0, sequence, why);
         }
     }
 
     /// Settles one entry that is delivered in automatic acknowledgement mode.
-    pub(super) fn settle_unasked(&mut self, at: (QueueId, Place), sequence: Sequence) {
+    pub(super) fn settle_auto_acked(&mut self, at: (QueueId, SlotIndex), sequence: Sequence) {
         if self.settle_entry(at, sequence, Why::Acknowledged) {
-            self.settle_batch.add_unasked(at.0, sequence);
+            self.settle_batch.add_auto_ack(at.0, sequence);
         }
     }
 
     /// Removes an unacknowledged entry. Returns whether the removal must be written to the journal.
-    fn settle_entry(&mut self, at: (QueueId, Place), sequence: Sequence, why: Why) -> bool {
+    fn settle_entry(&mut self, at: (QueueId, SlotIndex), sequence: Sequence, why: Why) -> bool {
         let Some(queue) = self.queues.at_mut(at.1, at.0) else {
             return false;
         };
@@ -394,7 +403,7 @@ impl Shard {
             }
         }
         if frees_group {
-            self.touch_at(at.0, at.1);
+            self.schedule_queue_at(at.0, at.1);
         }
         durable
     }

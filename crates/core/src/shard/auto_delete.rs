@@ -6,38 +6,38 @@
 use menzil_model::{ExchangeId, Fact, Name};
 
 use super::Shard;
-use super::exchange::Gone;
+use super::exchange::DeletedObject;
 use crate::api::Context;
 
 const SECTION: &str = "exchange-once-bound";
 
 impl Shard {
     /// Records that a durable auto-delete exchange has had a transient binding.
-    pub(super) fn note_transient_binding(&mut self, cx: &mut Context<'_>, source: ExchangeId) {
+    pub(super) fn record_transient_binding(&mut self, cx: &mut Context<'_>, source: ExchangeId) {
         let exchange = self.topology.exchange_by_id(source);
         if exchange.is_some_and(|exchange| exchange.durable && exchange.auto_delete)
-            && !self.once_bound.contains(&source)
+            && !self.transiently_bound.contains(&source)
             && cx.log.has_room(0)
         {
             self.record(cx, fact(source), true);
         }
     }
 
-    pub(super) fn apply_once_bound(&mut self, section: &Name, key: &[Name]) {
+    pub(super) fn apply_transient_binding_marker(&mut self, section: &Name, key: &[Name]) {
         let id = key.first().and_then(|id| id.to_string().parse().ok());
         if let Some(id) = id.map(ExchangeId)
             && section.as_bytes() == SECTION.as_bytes()
             && self.topology.exchange_by_id(id).is_some()
         {
-            self.once_bound.insert(id);
+            self.transiently_bound.insert(id);
         }
     }
 
     /// After recovery, deletes the auto-delete exchanges that had only transient bindings.
     pub(super) fn delete_unbound_exchanges(&mut self, cx: &mut Context<'_>) {
-        for id in self.once_bound.clone() {
-            if self.once_bound.contains(&id) && !self.topology.has_bindings_from(id) {
-                let gone = self.exchanges_gone_with(Gone::Exchange(id));
+        for id in self.transiently_bound.clone() {
+            if self.transiently_bound.contains(&id) && !self.topology.has_bindings_from(id) {
+                let gone = self.cascade_deleted_exchanges(DeletedObject::Exchange(id));
                 self.record_deleted(cx, None, &gone);
             }
         }

@@ -14,10 +14,10 @@ use super::Shard;
 use super::forwarded::FrozenForwarded;
 use crate::api::Log;
 use crate::memory::without_paged;
-use crate::mqtt::{FrozenSession, Piece, RetainedTopics, session_bytes};
-use crate::queue::{Form, FrozenWindow, Item, Queue};
+use crate::mqtt::{RetainedPage, RetainedTopics, SessionSnapshot, session_bytes};
+use crate::queue::{FrozenWindow, Item, PageForm, Queue};
 use crate::stream::Stream;
-use crate::topology::FrozenBindings;
+use crate::topology::BindingsSnapshot;
 
 /// A snapshot of a shard's durable state.
 #[derive(Debug)]
@@ -26,12 +26,12 @@ pub struct Frozen {
     next_exchange: u64,
     next_queue: u64,
     users_deleted_through: u64,
-    once_bound: Vec<ExchangeId>,
+    transiently_bound: Vec<ExchangeId>,
     policies: Vec<PolicyDefinition>,
     exchanges: Vec<ExchangeDefinition>,
     queues: Vec<Option<FrozenQueue>>,
-    bindings: FrozenBindings,
-    retained: Vec<Piece>,
+    bindings: BindingsSnapshot,
+    retained: Vec<RetainedPage>,
     forwarded: FrozenForwarded,
     page_entries: usize,
 }
@@ -41,7 +41,7 @@ pub struct Frozen {
 pub struct Draft {
     /// Indexed by slot; `None` for a slot without a durable queue.
     queues: Vec<Option<FrozenQueue>>,
-    turns: usize,
+    batches: usize,
 }
 
 #[derive(Debug)]
@@ -50,13 +50,13 @@ struct FrozenQueue {
     next: Sequence,
     /// The delivery mark of each class of sequences, such as a priority.
     below: Vec<Sequence>,
-    pages: Vec<Form>,
+    pages: Vec<PageForm>,
     plain: Vec<Item>,
     packed_tail: Packing,
-    returned: Vec<Returned>,
-    dying: Vec<(Why, Ranges)>,
+    requeued: Vec<Returned>,
+    pending_dead_letters: Vec<(Why, Ranges)>,
     window: Option<FrozenWindow>,
-    session: Option<FrozenSession>,
+    session: Option<SessionSnapshot>,
     annotations: std::collections::BTreeMap<Sequence, menzil_model::Table>,
     stream: Option<Box<Stream>>,
 }
@@ -81,7 +81,7 @@ impl Frozen {
         for exchange in &self.exchanges {
             sink(&Fact::ExchangeDeclared(exchange.clone()));
         }
-        for exchange in self.once_bound {
+        for exchange in self.transiently_bound {
             sink(&super::auto_delete::fact(exchange));
         }
         let mut queues: Vec<_> = self.queues.into_iter().flatten().collect();
@@ -92,7 +92,7 @@ impl Frozen {
         let mut lent = Vec::new();
         for mut queue in queues {
             if let Some(session) = &mut queue.session {
-                lent.extend(session.take_lent(queue.definition.id));
+                lent.extend(session.take_assignment_facts(queue.definition.id));
             }
             queue.write(self.page_entries, sink);
         }
@@ -106,7 +106,7 @@ impl Frozen {
             Destination::Exchange(id) => exchanges.contains_key(id),
         };
         let mut bindings: Vec<_> = self.bindings.between(&exchanges, is_durable).collect();
-        bindings.sort_unstable_by(|a, b| order_of(a).cmp(&order_of(b)));
+        bindings.sort_unstable_by(|a, b| binding_sort_key(a).cmp(&binding_sort_key(b)));
         for (_, binding) in bindings {
             sink(&Fact::Bound(binding.clone()));
         }
@@ -130,8 +130,8 @@ impl FrozenQueue {
             pages,
             plain,
             packed_tail,
-            returned: queue.freeze_returned(),
-            dying: queue.freeze_dying(),
+            requeued: queue.freeze_requeued(),
+            pending_dead_letters: queue.freeze_dead_letters(),
             window: queue.freeze_window(),
             annotations: queue
                 .annotations
@@ -139,7 +139,7 @@ impl FrozenQueue {
                 .map(|all| all.by_entry.clone())
                 .unwrap_or_default(),
             stream: queue.stream.clone(),
-            session: session.map(|session| FrozenSession::of(session, queue.definition.durable)),
+            session: session.map(|session| SessionSnapshot::of(session, queue.definition.durable)),
         })
     }
 
@@ -187,8 +187,8 @@ impl FrozenQueue {
             put(Packed::pack(plain.iter().map(|item| item.to_stored())));
         }
         put(self.packed_tail.pack().and_then(without_paged));
-        write_counts(queue, self.returned, &self.pages, sink);
-        for (why, ranges) in self.dying {
+        write_counts(queue, self.requeued, &self.pages, sink);
+        for (why, ranges) in self.pending_dead_letters {
             sink(&Fact::Dying { queue, why, ranges });
         }
         for (sequence, headers) in self.annotations {
@@ -213,9 +213,14 @@ impl FrozenQueue {
 
 /// Writes the delivery counts of packed and plain entries in sequence order, so that recovery
 /// finds each entry at the head of the queue.
-fn write_counts(queue: QueueId, plain: Vec<Returned>, pages: &[Form], sink: &mut dyn FnMut(&Fact)) {
+fn write_counts(
+    queue: QueueId,
+    plain: Vec<Returned>,
+    pages: &[PageForm],
+    sink: &mut dyn FnMut(&Fact),
+) {
     let mut plain = plain.into_iter().peekable();
-    let packed = pages.iter().flat_map(Form::counted);
+    let packed = pages.iter().flat_map(PageForm::counted);
     let mut packed = packed.map(|item| item.to_returned(None)).peekable();
     let mut all = std::iter::from_fn(|| {
         let next = packed.peek().map(|next| next.sequence);
@@ -223,7 +228,7 @@ fn write_counts(queue: QueueId, plain: Vec<Returned>, pages: &[Form], sink: &mut
         first.or_else(|| packed.next())
     });
     loop {
-        let entries: Vec<Returned> = all.by_ref().take(RETURNED_AT_ONCE).collect();
+        let entries: Vec<Returned> = all.by_ref().take(REQUEUED_PER_FACT).collect();
         if entries.is_empty() {
             return;
         }
@@ -231,10 +236,10 @@ fn write_counts(queue: QueueId, plain: Vec<Returned>, pages: &[Form], sink: &mut
     }
 }
 
-fn pack(page: &Form) -> Option<Packed> {
+fn pack(page: &PageForm) -> Option<Packed> {
     match page {
-        Form::Packed(page) => page.packed().and_then(without_paged),
-        Form::Plain(entries) => {
+        PageForm::Packed(page) => page.packed().and_then(without_paged),
+        PageForm::Plain(entries) => {
             let durable = entries.iter().filter(|held| held.item.durable);
             let stored: Vec<StoredEntry> = durable.map(|held| held.item.to_stored()).collect();
             Packed::pack(stored.into_iter())
@@ -243,33 +248,33 @@ fn pack(page: &Form) -> Option<Packed> {
 }
 
 /// The maximum number of entries in one `Returned` fact.
-const RETURNED_AT_ONCE: usize = 1000;
+const REQUEUED_PER_FACT: usize = 1000;
 
 impl Shard {
     /// Takes a snapshot of the durable state at the log's last index. Call [`Shard::finish`] first.
     pub fn freeze(&self) -> Frozen {
-        self.frozen(self.queues.values().map(FrozenQueue::of).collect())
+        self.build_snapshot(self.queues.values().map(FrozenQueue::of).collect())
     }
 
     /// Begins an incremental checkpoint. Call [`Shard::copy_queues`] while it returns true, with
     /// other work in between, and then [`Shard::freeze_draft`].
     pub fn draft(&mut self) -> Draft {
-        self.queues.watch();
+        self.queues.track_changes();
         Draft::default()
     }
 
     /// Copies a batch of queues. Returns true if another batch should be copied before the
     /// snapshot.
     pub fn copy_queues(&mut self, draft: &mut Draft) -> bool {
-        for _ in 0..QUEUES_AT_ONCE {
+        for _ in 0..QUEUES_PER_COPY {
             if !self.copy_queue(draft) {
                 return false;
             }
         }
-        draft.turns += 1;
+        draft.batches += 1;
         // Queues may change as fast as they are copied.
-        let turns_max = 2 * self.queues.place_count() / QUEUES_AT_ONCE;
-        self.queues.uncopied_count() > QUEUES_AT_ONCE && draft.turns <= turns_max
+        let turns_max = 2 * self.queues.slot_count() / QUEUES_PER_COPY;
+        self.queues.uncopied_count() > QUEUES_PER_COPY && draft.batches <= turns_max
     }
 
     fn copy_queue(&mut self, draft: &mut Draft) -> bool {
@@ -287,23 +292,23 @@ impl Shard {
     /// Like [`Shard::freeze`], but copies only the queues that `draft` lacks or that have changed.
     pub fn freeze_draft(&mut self, mut draft: Draft) -> Frozen {
         while self.copy_queue(&mut draft) {}
-        self.queues.end_watch();
-        self.frozen(draft.queues)
+        self.queues.stop_tracking();
+        self.build_snapshot(draft.queues)
     }
 
-    fn frozen(&self, queues: Vec<Option<FrozenQueue>>) -> Frozen {
+    fn build_snapshot(&self, queues: Vec<Option<FrozenQueue>>) -> Frozen {
         let exchanges = self.topology.exchanges();
         Frozen {
             name: self.name.clone(),
             next_exchange: self.next_exchange,
             next_queue: self.next_queue,
             users_deleted_through: self.users_deleted_through,
-            once_bound: self.once_bound.iter().copied().collect(),
+            transiently_bound: self.transiently_bound.iter().copied().collect(),
             policies: self.policies.all().cloned().collect(),
             exchanges: exchanges.filter(|one| one.durable).cloned().collect(),
             queues,
-            bindings: self.topology.freeze_bindings(),
-            retained: self.share_retained(),
+            bindings: self.topology.snapshot_bindings(),
+            retained: self.snapshot_retained(),
             forwarded: self.forwarded.freeze(),
             page_entries: self.settings.index_page_entries.max(1),
         }
@@ -315,9 +320,11 @@ impl Shard {
     /// from then on, releases keep them current.
     pub fn needs(&self, each: &mut dyn FnMut(u64, u64, u32)) {
         for queue in self.queues.values() {
-            queue.index.needs(&mut |first, count| each(first, count, 1));
+            queue
+                .index
+                .referenced_records(&mut |first, count| each(first, count, 1));
         }
-        self.retained_needs(&mut |first, count| each(first, count, 1));
+        self.for_each_retained_record(&mut |first, count| each(first, count, 1));
     }
 
     pub(super) fn durable_queues(&self) -> Vec<QueueId> {
@@ -337,18 +344,19 @@ impl Shard {
         let mut from = 0;
         while let Some(of_some) = self.checkpoint_bytes_of_queues(from) {
             bytes += of_some;
-            from += QUEUES_LOOKED_AT;
+            from += QUEUES_PER_SCAN;
         }
         bytes
     }
 
-    /// The part of [`Shard::checkpoint_bytes`] for [`QUEUES_LOOKED_AT`] queue slots starting at
+    /// The part of [`Shard::checkpoint_bytes`] for [`QUEUES_PER_SCAN`] queue slots starting at
     /// `from`. Returns `None` past the last slot.
     pub fn checkpoint_bytes_of_queues(&self, from: usize) -> Option<u64> {
-        let some = self.queues.some(from, QUEUES_LOOKED_AT)?;
+        let some = self.queues.range(from, QUEUES_PER_SCAN)?;
         let bytes = some.map(|queue| {
             let arguments = queue.definition.arguments.as_bytes().len() as u64;
-            let noted = SEEN_BYTES * queue.keys_remembered() + DYING_BYTES * queue.dying_count();
+            let noted = DEDUPLICATION_KEY_BYTES * queue.keys_remembered()
+                + PENDING_DEAD_LETTER_BYTES * queue.pending_dead_letter_count();
             let session = queue.session.as_deref().map_or(0, session_bytes);
             let stream = queue.stream.as_deref().map_or(0, Stream::checkpoint_bytes);
             arguments
@@ -377,8 +385,8 @@ impl Shard {
     /// Prepares a clean shutdown: writes the exact delivery marks, so that messages that were never
     /// delivered are not flagged as redelivered after the restart.
     pub fn stop(&mut self, log: &mut dyn Log) {
-        self.finish_all_returns();
-        self.note_dying();
+        self.finish_all_requeues();
+        self.record_pending_dead_letters();
         self.finish(log);
         for id in self.durable_queues() {
             self.write_exact_marks(id, log);
@@ -398,19 +406,19 @@ impl Shard {
 }
 
 /// The number of queues that one call of [`Shard::copy_queues`] copies.
-const QUEUES_AT_ONCE: usize = 500;
+const QUEUES_PER_COPY: usize = 500;
 
 /// The number of queue slots that one step of [`Shard::checkpoint_bytes`] examines.
-pub const QUEUES_LOOKED_AT: usize = 5000;
+pub const QUEUES_PER_SCAN: usize = 5000;
 
 /// The checkpoint size of one deduplication key.
-const SEEN_BYTES: u64 = 20;
+const DEDUPLICATION_KEY_BYTES: u64 = 20;
 
 /// The typical checkpoint size of an entry that waits to be dead-lettered.
-const DYING_BYTES: u64 = 16;
+const PENDING_DEAD_LETTER_BYTES: u64 = 16;
 
 /// A sort key for bindings. It depends on creation order only where that order affects routing.
-pub(super) fn order_of<'a>(
+pub(super) fn binding_sort_key<'a>(
     (rank, binding): &(u64, &'a Binding),
 ) -> (ExchangeId, Destination, u64, &'a [u8], &'a [u8]) {
     (

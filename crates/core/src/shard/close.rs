@@ -6,7 +6,7 @@ use menzil_model::{ConnectionId, Name};
 
 use super::{Connection, Shard};
 use crate::api::{ChannelKey, ConnectionOutput, Context, Log, Reply, Request};
-use crate::delivery::{Channel, Mode, Verdict};
+use crate::delivery::{Channel, Mode, Settlement};
 
 impl Shard {
     pub(super) fn open_connection(
@@ -23,7 +23,7 @@ impl Shard {
             is_interrupted: false,
             node: 0,
             credit,
-            turns: 0,
+            dispatch_count: 0,
             channels: BTreeSet::new(),
             owned: BTreeSet::new(),
             session: None,
@@ -74,7 +74,7 @@ impl Shard {
                 connection,
                 channel,
             };
-            self.carry_out_behind(cx, key);
+            self.flush_parked_requests(cx, key);
         }
         self.drop_connection(cx, connection);
         cx.send_connection(connection, self.topology_index, ConnectionOutput::Closed);
@@ -82,13 +82,13 @@ impl Shard {
 
     /// Unparks a channel that is being closed and executes its queued requests. Pending gets are
     /// dropped, but a replay continues.
-    pub(super) fn carry_out_behind(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
-        let Some(parked) = self.channels.get_mut(&key).and_then(|c| c.parked.take()) else {
+    pub(super) fn flush_parked_requests(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
+        let Some(parked) = self.channels.get_mut(&key).and_then(|c| c.blocked.take()) else {
             return;
         };
         self.parked.retain(|other| *other != key);
-        self.leave_replay(&parked);
-        for request in parked.behind {
+        self.detach_from_replay(&parked);
+        for request in parked.queued {
             if !matches!(request, Request::Get { .. }) {
                 self.request(cx, key, request);
             }
@@ -129,7 +129,7 @@ impl Shard {
         self.last_channel = None;
         self.channels.insert(key, Channel::default());
         cx.reply(key, false, 0, Reply::ChannelOpened);
-        self.note_channel("channel.created", key);
+        self.emit_channel_event("channel.created", key);
     }
 
     pub(super) fn close_channel(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
@@ -151,34 +151,34 @@ impl Shard {
         }
         self.parked.retain(|parked| *parked != key);
         self.counters.channels_closed += 1;
-        self.letters.forget(key);
-        self.note_channel("channel.closed", key);
+        self.dead_letter_state.forget(key);
+        self.emit_channel_event("channel.closed", key);
         if let Some(at) = channel.get_timeouts.as_ref().and_then(|gets| gets.timer) {
             self.channel_timers.remove(&(at, key));
         }
         if let Some(replies) = &channel.replies {
-            self.repliers.remove(&replies.name);
+            self.reply_consumers.remove(&replies.name);
         }
-        if let Some(parked) = &channel.parked {
-            self.leave_replay(parked);
+        if let Some(parked) = &channel.blocked {
+            self.detach_from_replay(parked);
         }
         let releases = channel.forwards
             || channel.link.as_ref().is_some_and(|link| link.releases)
             || self.is_interrupted(key.connection);
         let verdict = if releases {
-            Verdict::Requeue
+            Settlement::Requeue
         } else {
-            Verdict::Fail
+            Settlement::Fail
         };
         for delivery in channel.deliveries.iter() {
-            self.carry_out(cx, delivery, verdict);
+            self.apply_verdict(cx, delivery, verdict);
         }
         if let Some(link) = &channel.link {
             self.detach(cx, key, link);
         }
         if let Mode::Transaction(transaction) = channel.mode {
             for held in transaction.settles {
-                self.carry_out(cx, &held.delivery, verdict);
+                self.apply_verdict(cx, &held.delivery, verdict);
             }
         }
     }

@@ -7,8 +7,8 @@ use crate::api::{
     ChannelKey, Consume, Context, DIRECT_REPLY_TO, Object, Output, Refusal, Reply, forwarding,
     generated_name,
 };
-use crate::arguments::Holder;
-use crate::delivery::{AckTimeout, Consumer, ConsumerId, Taker};
+use crate::arguments::ArgumentOwner;
+use crate::delivery::{AckTimeout, Consumer, ConsumerId, ConsumerRef};
 use crate::queue::ConsumeArguments;
 
 impl Shard {
@@ -36,7 +36,7 @@ impl Shard {
         if queue.as_bytes() == DIRECT_REPLY_TO {
             return self.consume_replies(cx, key, consume);
         }
-        if self.wants_replies(&queue) {
+        if self.has_reply_consumer(&queue) {
             return Err(Refusal::ReplyQueueConsumer(queue));
         }
         self.consume_queue(cx, key, &queue, consume)
@@ -76,7 +76,7 @@ impl Shard {
             .map(|_| self.check_stream_consumer(cx, channel, (&name, no_ack), &arguments))
             .transpose()?;
         let exclusive = exclusive && !queue.is_single_active_quorum() && reading.is_none();
-        let is_refused = queue.line.is_single_active() || !queue.line.is_unused();
+        let is_refused = queue.consumers.is_single_active() || !queue.consumers.is_unused();
         if queue.exclusive_consumer || (exclusive && is_refused) {
             return Err(Refusal::ExclusiveUse(name));
         }
@@ -85,21 +85,21 @@ impl Shard {
         let consumer_id = ConsumerId(self.next_consumer);
         self.next_consumer += 1;
         let durable = queue.definition.durable;
-        let head = queue.next_out();
+        let head = queue.next_delivery_sequence();
         let (Some(channel_place), Some(connection_place)) = (
-            self.channels.place(&key),
-            self.connections.place(&key.connection),
+            self.channels.slot_of(&key),
+            self.connections.slot_of(&key.connection),
         ) else {
             return Ok(());
         };
-        self.warn_of_arguments(Holder::Consumer, &arguments, &Object::Queue(name));
+        self.warn_of_arguments(ArgumentOwner::Consumer, &arguments, &Object::Queue(name));
         let has_ids = arguments.find(forwarding::ARGUMENT.as_bytes()).is_some();
         let reader = reading.as_ref().and_then(|one| one.name.as_ref());
         let ids = has_ids.then(|| Box::new(self.id_source(cx, (id, reader), consume.entropy)));
         let consumer = Consumer {
             channel: key,
-            channel_place,
-            connection_place,
+            channel_slot: channel_place,
+            connection_slot: connection_place,
             tag: tag.clone(),
             queue: id,
             no_ack,
@@ -107,19 +107,19 @@ impl Shard {
             priority: asked.priority,
             prefetch,
             unsettled: 0,
-            last_turn: 0,
+            last_served: 0,
             ack_timeout: timeout.map(|timeout| Box::new(AckTimeout::new(timeout))),
             ids,
             arguments,
         };
-        self.note_consumer("consumer.created", &consumer);
+        self.emit_consumer_event("consumer.created", &consumer);
         let place = self.consumers.insert(consumer_id, consumer);
-        let recipient = Taker {
+        let recipient = ConsumerRef {
             consumer: consumer_id,
-            place,
+            slot: place,
         };
         if let Some(queue) = self.queues.get_mut(&id) {
-            queue.line.add(recipient, asked.priority);
+            queue.consumers.add(recipient, asked.priority);
             queue.exclusive_consumer = exclusive;
         }
         if let Some(channel) = self.channels.get_mut(&key) {
@@ -130,7 +130,7 @@ impl Shard {
         if let Some(arguments) = reading {
             self.add_stream_consumer(id, recipient, arguments);
         } else if durable {
-            self.reserve_delivering(cx, id, head);
+            self.advance_delivery_mark(cx, id, head);
         }
         cx.reply(
             key,
@@ -138,7 +138,7 @@ impl Shard {
             self.topology_index,
             Reply::ConsumeOk { consumer_tag: tag },
         );
-        self.touch(id);
+        self.schedule_queue(id);
         Ok(())
     }
 
@@ -176,14 +176,14 @@ impl Shard {
         let Some(queue) = self.queues.get_mut(&consumer.queue) else {
             return;
         };
-        queue.line.remove(id);
+        queue.consumers.remove(id);
         if let Some(groups) = &mut queue.groups {
-            groups.left(id);
+            groups.remove_consumer(id);
         }
         if consumer.exclusive {
             queue.exclusive_consumer = false;
         }
-        if queue.line.is_unused() {
+        if queue.consumers.is_unused() {
             queue.unused_since = cx.now;
             if queue.definition.auto_delete && !(is_interrupted && queue.is_durable()) {
                 self.delete_queue(cx, consumer.queue);
@@ -193,7 +193,7 @@ impl Shard {
                 self.write_exact_marks(consumer.queue, cx.log);
             }
         }
-        self.touch(consumer.queue);
+        self.schedule_queue(consumer.queue);
     }
 
     /// Removes the consumers of a queue that is about to be deleted. Returns the consumers whose
@@ -201,7 +201,10 @@ impl Shard {
     pub(super) fn take_consumers(&mut self, id: QueueId) -> Vec<Consumer> {
         let queue = self.queues.get_mut(&id);
         let mut cancelled = Vec::new();
-        for recipient in queue.map(|queue| queue.line.take_all()).unwrap_or_default() {
+        for recipient in queue
+            .map(|queue| queue.consumers.take_all())
+            .unwrap_or_default()
+        {
             let Some(consumer) = self.take_consumer(recipient.consumer) else {
                 continue;
             };
@@ -242,7 +245,7 @@ impl Shard {
         };
         if global {
             channel.prefetch_channel = u64::from(prefetch_count);
-            self.touch_queues_of(key);
+            self.schedule_channel_queues(key);
         } else {
             let prefetch = u64::from(prefetch_count);
             let previous = std::mem::replace(&mut channel.prefetch_next, prefetch);
@@ -266,7 +269,7 @@ impl Shard {
                 consumer.prefetch = prefetch;
             }
         }
-        self.touch_queues_of(key);
+        self.schedule_channel_queues(key);
     }
 }
 

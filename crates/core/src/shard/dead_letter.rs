@@ -1,7 +1,7 @@
 //! Dead-lettering: moving messages from a queue to its dead-letter exchange.
 //!
 //! Each move is one record, so the dead letter enters its target queues and the entry leaves its
-//! source queue atomically. Entries wait in [`Dying`], unacknowledged but held by no consumer,
+//! source queue atomically. Entries wait in [`PendingDeadLetters`], unacknowledged but held by no consumer,
 //! until their message is in memory. Both the number of waiting entries and the moves per call are
 //! limited. If a move pushes another queue over its limit, a later move handles that, so there is
 //! no recursion.
@@ -12,22 +12,24 @@ use std::sync::Arc;
 use menzil_model::fact::{Range, Ranges, Why};
 use menzil_model::{Fact, Message, QueueId, Sequence};
 
-use super::publish::{Intake, Pending};
+use super::publish::{Admission, Pending};
 use super::reroute::moved_properties;
 use super::route::is_atomic;
 use super::{DiscardReason, Shard};
 use crate::api::{ChannelKey, Context};
 use crate::delivery::{HeldPublish, ranges_of};
 use crate::headers::{Death, Notes, Reason, death, delay_of};
-use crate::memory::Place;
-use crate::queue::{Attempt, DeadLetters, Dying, Overflow, Queue, Remains, RunMax};
+use crate::memory::SlotIndex;
+use crate::queue::{
+    Attempt, DeadLetterContent, DeadLetters, Overflow, PendingDeadLetters, Queue, ReadLimits,
+};
 use crate::topology::Targets;
 
 /// The maximum number of dead letters moved in one call into the shard.
-const MOVES_AT_ONCE: u32 = 256;
+const MOVES_PER_CALL: u32 = 256;
 
 /// The maximum number of message bytes dead-lettered in one call into the shard.
-const MOVED_BYTES_AT_ONCE: u64 = 4 << 20;
+const MOVED_BYTES_PER_CALL: u64 = 4 << 20;
 
 /// The maximum number of messages in one disk read.
 const RUN_MESSAGES_MAX: usize = 512;
@@ -46,23 +48,23 @@ const WAITING_MAX: usize = 1024;
 
 /// Pending dead-lettering work, and the remaining budget of the current call.
 #[derive(Debug, Default)]
-pub(super) struct Letters {
+pub(super) struct DeadLetterState {
     /// The moves that the current call may still make.
     moves: u32,
     bytes: u64,
     /// Queues with work left for the next call.
-    behind: Vec<QueueId>,
+    unfinished: Vec<QueueId>,
     refused: VecDeque<Refused>,
     refused_bytes: u64,
     /// Publisher nacks that are held until the dead-letter copies are written.
-    verdicts: BTreeMap<u64, HeldVerdict>,
-    next_verdict: u64,
-    waiting: Vec<Waiting>,
+    held_nacks: BTreeMap<u64, HeldNack>,
+    next_nack_id: u64,
+    waiting: Vec<BlockedSource>,
 }
 
 /// A source queue that still holds a dead letter because a target queue refused it.
 #[derive(Debug)]
-struct Waiting {
+struct BlockedSource {
     by: QueueId,
     source: QueueId,
     /// The bytes of room needed before a retry. Without this check, a queue that refuses its own
@@ -77,38 +79,38 @@ struct Refused {
     message: Arc<Message>,
     /// Whether the message was stored on disk before it was refused.
     was_durable: bool,
-    verdict: Option<u64>,
+    nack_id: Option<u64>,
 }
 
 /// A publisher nack that waits until the refused message's dead-letter copies are written.
 #[derive(Debug)]
-struct HeldVerdict {
+struct HeldNack {
     channel: ChannelKey,
     /// The publish sequence number.
     sequence: u64,
     /// The highest journal index of the copies.
     after: u64,
     /// The number of copies not yet written.
-    left: usize,
+    copies_left: usize,
 }
 
-impl Letters {
+impl DeadLetterState {
     /// Drops the held nacks of a closed channel.
     pub(super) fn forget(&mut self, channel: ChannelKey) {
-        self.verdicts.retain(|_, held| held.channel != channel);
+        self.held_nacks.retain(|_, held| held.channel != channel);
     }
 
     /// Whether work is left for the next call.
-    pub(super) fn is_behind(&self) -> bool {
-        !self.behind.is_empty() || !self.refused.is_empty()
+    pub(super) fn has_pending_work(&self) -> bool {
+        !self.unfinished.is_empty() || !self.refused.is_empty()
     }
 
     /// Whether the queue has work left for the next call.
-    pub(super) fn resumes(&self, id: QueueId) -> bool {
-        self.behind.contains(&id)
+    pub(super) fn is_scheduled(&self, id: QueueId) -> bool {
+        self.unfinished.contains(&id)
     }
 
-    fn has_room(&self) -> bool {
+    fn has_budget(&self) -> bool {
         self.moves > 0 && self.bytes > 0
     }
 
@@ -119,17 +121,17 @@ impl Letters {
 }
 
 /// The result of routing a dead letter.
-enum Address {
+enum DeadLetterRoute {
     /// The target queues. With `atomic`, all or none of them get the message.
     Queues { held: HeldPublish, atomic: bool },
     /// The exchange does not exist, or no binding matches.
-    Nowhere,
+    Unroutable,
     /// Every target queue would form a dead-letter cycle.
-    Round,
+    Cycle,
 }
 
 /// The result of moving a dead letter.
-enum Move {
+enum MoveResult {
     Done,
     /// The entry waits for room in these queues or, if the list is empty, for a route or disk
     /// space.
@@ -138,93 +140,108 @@ enum Move {
 
 impl Shard {
     /// Resets the work budgets for a new call into the shard.
-    pub(super) fn allow_moves(&mut self) {
-        self.over.allow();
-        self.letters.moves = MOVES_AT_ONCE;
-        self.letters.bytes = MOVED_BYTES_AT_ONCE;
+    pub(super) fn reset_call_budgets(&mut self) {
+        self.over_limit.reset_budget();
+        self.dead_letter_state.moves = MOVES_PER_CALL;
+        self.dead_letter_state.bytes = MOVED_BYTES_PER_CALL;
     }
 
     /// Resumes the queues that the previous call left unfinished.
     pub(super) fn resume_moves(&mut self, cx: &mut Context<'_>) {
-        for queue in std::mem::take(&mut self.letters.behind) {
+        for queue in std::mem::take(&mut self.dead_letter_state.unfinished) {
             self.resume_parked(cx, queue);
-            self.touch(queue);
+            self.schedule_queue(queue);
         }
     }
 
     /// Schedules the queue's remaining work for the next call.
-    pub(super) fn resume_next_turn(&mut self, id: QueueId) {
-        if !self.letters.behind.contains(&id) {
-            self.letters.behind.push(id);
+    pub(super) fn resume_in_next_call(&mut self, id: QueueId) {
+        if !self.dead_letter_state.unfinished.contains(&id) {
+            self.dead_letter_state.unfinished.push(id);
         }
     }
 
     /// Marks an unacknowledged entry for dead-lettering.
-    pub(super) fn doom(&mut self, (id, place): (QueueId, Place), sequence: Sequence, why: Reason) {
+    pub(super) fn mark_for_dead_letter(
+        &mut self,
+        (id, place): (QueueId, SlotIndex),
+        sequence: Sequence,
+        why: Reason,
+    ) {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;
         };
-        queue.dying.get_or_insert_default().push(sequence, why);
+        queue
+            .pending_dead_letters
+            .get_or_insert_default()
+            .push(sequence, why);
         queue.settled(sequence);
-        self.touch_at(id, place);
+        self.schedule_queue_at(id, place);
     }
 
     /// Marks ready entries for dead-lettering. The caller respects the limit on pending dead
     /// letters.
-    pub(super) fn doom_ready(&mut self, id: QueueId, mut sequences: Vec<Sequence>, why: Reason) {
+    pub(super) fn mark_ready_for_dead_letter(
+        &mut self,
+        id: QueueId,
+        mut sequences: Vec<Sequence>,
+        why: Reason,
+    ) {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
         sequences.sort_unstable();
-        let dying = queue.dying.get_or_insert_default();
+        let dying = queue.pending_dead_letters.get_or_insert_default();
         for sequence in &sequences {
             dying.push(*sequence, why);
         }
         let ranges = ranges_of(sequences);
-        queue.index.take_to_die(&ranges);
+        queue.index.take_for_dead_letter(&ranges);
         if let Some(groups) = &mut queue.groups {
-            groups.gone(&ranges);
+            groups.remove_ranges(&ranges);
         }
     }
 
-    /// Applies a `Dying` fact, which marks entries for dead-lettering.
-    pub(super) fn apply_dying(&mut self, id: QueueId, why: Why, ranges: &[Range]) {
+    /// Applies a `PendingDeadLetters` fact, which marks entries for dead-lettering.
+    pub(super) fn apply_pending_dead_letters(&mut self, id: QueueId, why: Why, ranges: &[Range]) {
         let (Some(queue), Some(reason)) = (self.queues.get_mut(&id), Reason::of(why)) else {
             return;
         };
-        let sequences = queue.index.take_to_die(ranges);
+        let sequences = queue.index.take_for_dead_letter(ranges);
         if let Some(groups) = &mut queue.groups {
-            groups.gone(ranges);
+            groups.remove_ranges(ranges);
         }
-        let dying = queue.dying.get_or_insert_default();
+        let dying = queue.pending_dead_letters.get_or_insert_default();
         for sequence in sequences {
-            dying.push_noted(sequence, reason);
+            dying.push_recorded(sequence, reason);
         }
     }
 
     /// Records, once per entry, which dead letters could not be moved immediately.
-    fn note_waiting(&mut self, id: QueueId, place: Place) {
+    fn record_waiting_dead_letters(&mut self, id: QueueId, place: SlotIndex) {
         let queue = self.queues.at_mut(place, id);
         if let Some(queue) = queue
-            && let Some(dying) = queue.dying.as_deref_mut()
+            && let Some(dying) = queue.pending_dead_letters.as_deref_mut()
         {
-            for (sequence, reason) in dying.note_waiting() {
+            for (sequence, reason) in dying.take_unrecorded_if_blocked() {
                 if queue.index.is_durable(sequence) {
-                    self.settle_batch.add_dying(id, sequence, reason.why());
+                    self.settle_batch
+                        .add_dead_letter(id, sequence, reason.why());
                 }
             }
         }
     }
 
     /// Records all pending dead letters before a clean shutdown, so that they are not redelivered.
-    pub(super) fn note_dying(&mut self) {
+    pub(super) fn record_pending_dead_letters(&mut self) {
         for id in self.durable_queues() {
             if let Some(queue) = self.queues.get_mut(&id)
-                && let Some(dying) = queue.dying.as_deref_mut()
+                && let Some(dying) = queue.pending_dead_letters.as_deref_mut()
             {
-                for (sequence, reason) in dying.note() {
+                for (sequence, reason) in dying.take_unrecorded() {
                     if queue.index.is_durable(sequence) {
-                        self.settle_batch.add_dying(id, sequence, reason.why());
+                        self.settle_batch
+                            .add_dead_letter(id, sequence, reason.why());
                     }
                 }
             }
@@ -233,18 +250,22 @@ impl Shard {
 
     /// Marks entries at the head of a queue for dead-lettering while the queue exceeds its length
     /// limit. Returns true if any were marked, so that the head has changed.
-    pub(super) fn shed(&mut self, id: QueueId, place: Place) -> bool {
+    pub(super) fn dead_letter_overflow(&mut self, id: QueueId, place: SlotIndex) -> bool {
         let Some(queue) = self.queues.at(place, id) else {
             return false;
         };
-        let room = queue.room_to_die();
-        if room == 0 || !queue.dead_letters() || !queue.sheds() || !queue.is_over(0, 0) {
+        let room = queue.dead_letter_capacity();
+        if room == 0
+            || !queue.has_dead_letter_exchange()
+            || !queue.drops_head()
+            || !queue.would_exceed_limit(0, 0)
+        {
             return false;
         }
         let (mut count, mut bytes) = (queue.index.ready_count(), queue.ready_weight());
         let mut gone = Vec::new();
         for item in queue.index.ready().take(room) {
-            if !queue.settings.is_over(count, bytes) {
+            if !queue.settings.exceeds_limit(count, bytes) {
                 break;
             }
             gone.push(item.sequence);
@@ -252,58 +273,63 @@ impl Shard {
             bytes -= queue.weight_of_item(&item);
         }
         let sheds = !gone.is_empty();
-        self.doom_ready(id, gone, Reason::MaxLength);
+        self.mark_ready_for_dead_letter(id, gone, Reason::MaxLength);
         sheds
     }
 
     /// Moves the dead letters that can be moved now. Returns true if the queue must be processed
     /// again.
-    pub(super) fn bury(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> bool {
-        let has_moved = self.bury_some(cx, id, place);
-        self.note_waiting(id, place);
+    pub(super) fn process_dead_letters(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        place: SlotIndex,
+    ) -> bool {
+        let has_moved = self.move_dead_letters(cx, id, place);
+        self.record_waiting_dead_letters(id, place);
         has_moved
     }
 
-    fn bury_some(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> bool {
-        let mut moved = self.shed(id, place);
-        if let Some(dying) = self.dying_mut(id, place) {
-            dying.read_came();
+    fn move_dead_letters(&mut self, cx: &mut Context<'_>, id: QueueId, place: SlotIndex) -> bool {
+        let mut moved = self.dead_letter_overflow(id, place);
+        if let Some(dying) = self.pending_dead_letters_mut(id, place) {
+            dying.read_completed();
         }
         loop {
             let Some(queue) = self.queues.at_mut(place, id) else {
                 return false;
             };
-            queue.dying.take_if(|dying| dying.len() == 0);
-            let Some(dying) = queue.dying.as_deref_mut() else {
+            queue.pending_dead_letters.take_if(|dying| dying.len() == 0);
+            let Some(dying) = queue.pending_dead_letters.as_deref_mut() else {
                 return moved;
             };
             let Some(attempt) = dying.next(cx.now) else {
                 return moved;
             };
-            if !self.letters.has_room() {
-                self.resume_next_turn(id);
+            if !self.dead_letter_state.has_budget() {
+                self.resume_in_next_call(id);
                 return false;
             }
-            match queue.index.remains(attempt.sequence) {
-                Remains::Gone => dying.remove(attempt),
-                remains @ (Remains::Asked | Remains::Away) => {
+            match queue.index.dead_letter_content(attempt.sequence) {
+                DeadLetterContent::Removed => dying.remove(attempt),
+                remains @ (DeadLetterContent::Loading | DeadLetterContent::OnDisk) => {
                     let continues = dying.await_read(attempt, cx.now + RETRY_AFTER);
-                    if matches!(remains, Remains::Away) {
-                        self.ask_dying(cx, (id, place), attempt);
+                    if matches!(remains, DeadLetterContent::OnDisk) {
+                        self.fetch_pending_dead_letters(cx, (id, place), attempt);
                     }
                     if !continues {
                         return moved;
                     }
                 }
-                Remains::Here(message) => {
-                    self.letters.spend(&message);
-                    match self.move_out(cx, (id, place), attempt, &message) {
-                        Move::Done => self.moved_out((id, place), attempt),
-                        Move::Refused(by) => {
-                            self.put_off(cx, (id, place), attempt, &by);
+                DeadLetterContent::InMemory(message) => {
+                    self.dead_letter_state.spend(&message);
+                    match self.dead_letter_entry(cx, (id, place), attempt, &message) {
+                        MoveResult::Done => self.remove_pending_dead_letter((id, place), attempt),
+                        MoveResult::Refused(by) => {
+                            self.postpone_dead_letter(cx, (id, place), attempt, &by);
                             for by in by {
                                 let weight = self.queues.get(&by).map(|by| by.weight_of(&message));
-                                self.wait_for(by, id, weight.unwrap_or_default());
+                                self.wait_for_capacity(by, id, weight.unwrap_or_default());
                             }
                         }
                     }
@@ -313,108 +339,126 @@ impl Shard {
         }
     }
 
-    fn moved_out(&mut self, (id, place): (QueueId, Place), attempt: Attempt) {
-        if let Some(dying) = self.dying_mut(id, place) {
+    fn remove_pending_dead_letter(&mut self, (id, place): (QueueId, SlotIndex), attempt: Attempt) {
+        if let Some(dying) = self.pending_dead_letters_mut(id, place) {
             dying.remove(attempt);
         }
     }
 
-    fn dying_mut(&mut self, id: QueueId, place: Place) -> Option<&mut Dying> {
-        self.queues.at_mut(place, id)?.dying.as_deref_mut()
+    fn pending_dead_letters_mut(
+        &mut self,
+        id: QueueId,
+        place: SlotIndex,
+    ) -> Option<&mut PendingDeadLetters> {
+        self.queues
+            .at_mut(place, id)?
+            .pending_dead_letters
+            .as_deref_mut()
     }
 
     /// Postpones a refused dead letter; the entry stays in its queue until the retry.
-    fn put_off(
+    fn postpone_dead_letter(
         &mut self,
         cx: &Context<'_>,
-        (id, place): (QueueId, Place),
+        (id, place): (QueueId, SlotIndex),
         attempt: Attempt,
         by: &[QueueId],
     ) {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;
         };
-        let Some(dying) = queue.dying.as_deref_mut() else {
+        let Some(dying) = queue.pending_dead_letters.as_deref_mut() else {
             return;
         };
-        if dying.is_fresh(attempt) && queue.index.is_durable(attempt.sequence) {
-            (self.settle_batch).add_dying(id, attempt.sequence, attempt.reason.why());
+        if dying.is_unrecorded(attempt) && queue.index.is_durable(attempt.sequence) {
+            (self.settle_batch).add_dead_letter(id, attempt.sequence, attempt.reason.why());
         }
-        for sequence in dying.put_off(attempt, by, cx.now + RETRY_AFTER) {
-            queue.index.strip_dying(sequence);
+        for sequence in dying.postpone(attempt, by, cx.now + RETRY_AFTER) {
+            queue.index.evict_dead_letter(sequence);
         }
     }
 
     /// Makes `source` retry its refused messages when the queue `by` has room for `weight` bytes.
-    pub(super) fn wait_for(&mut self, by: QueueId, source: QueueId, weight: u64) {
-        let waiting = &mut self.letters.waiting;
+    pub(super) fn wait_for_capacity(&mut self, by: QueueId, source: QueueId, weight: u64) {
+        let waiting = &mut self.dead_letter_state.waiting;
         let is_known = waiting
             .iter()
             .any(|one| (one.by, one.source) == (by, source));
         if waiting.len() < WAITING_MAX && !is_known {
-            waiting.push(Waiting { by, source, weight });
+            waiting.push(BlockedSource { by, source, weight });
         }
     }
 
     /// If the queue has room now, wakes the source queues whose messages it refused.
-    pub(super) fn wake_refused(&mut self, id: QueueId) {
+    pub(super) fn wake_blocked_sources(&mut self, id: QueueId) {
         let queue = self.queues.get(&id);
-        let fits = |bytes| queue.is_none_or(|queue| !queue.is_over(1, bytes));
-        let woken = (self.letters.waiting).extract_if(.., |one| one.by == id && fits(one.weight));
+        let fits = |bytes| queue.is_none_or(|queue| !queue.would_exceed_limit(1, bytes));
+        let woken =
+            (self.dead_letter_state.waiting).extract_if(.., |one| one.by == id && fits(one.weight));
         let woken: Vec<QueueId> = woken.map(|one| one.source).collect();
         for source in woken {
             let Some(queue) = self.queues.get_mut(&source) else {
                 continue;
             };
-            if let Some(dying) = queue.dying.as_deref_mut() {
+            if let Some(dying) = queue.pending_dead_letters.as_deref_mut() {
                 dying.wake(id);
             }
             if let Some(overdue) = queue.overdue.as_deref_mut() {
                 overdue.wake(id);
             }
-            self.touch(source);
+            self.schedule_queue(source);
         }
     }
 
     /// Whether any source queue waits for room in a queue that refused its messages.
-    pub(super) fn has_refused(&self) -> bool {
-        !self.letters.waiting.is_empty()
+    pub(super) fn has_blocked_sources(&self) -> bool {
+        !self.dead_letter_state.waiting.is_empty()
     }
 
     /// Requests a disk read of the messages that wait to be dead-lettered.
-    fn ask_dying(&mut self, cx: &mut Context<'_>, (id, place): (QueueId, Place), attempt: Attempt) {
-        let max = RunMax {
+    fn fetch_pending_dead_letters(
+        &mut self,
+        cx: &mut Context<'_>,
+        (id, place): (QueueId, SlotIndex),
+        attempt: Attempt,
+    ) {
+        let max = ReadLimits {
             messages: RUN_MESSAGES_MAX,
-            bytes: self.content.run_bytes(),
+            bytes: self.content.read_batch_bytes(),
             below: Sequence(u64::MAX),
         };
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;
         };
-        let Some(dying) = queue.dying.as_deref() else {
+        let Some(dying) = queue.pending_dead_letters.as_deref() else {
             return;
         };
-        let wanted = queue.index.ask_dying(dying.run(attempt).into_iter(), max);
+        let wanted = queue
+            .index
+            .request_dead_letter_reads(dying.read_batch(attempt).into_iter(), max);
         self.fetch(cx, id, wanted);
     }
 
     /// Dead-letters one entry.
-    fn move_out(
+    fn dead_letter_entry(
         &mut self,
         cx: &mut Context<'_>,
-        (id, place): (QueueId, Place),
+        (id, place): (QueueId, SlotIndex),
         attempt: Attempt,
         message: &Message,
-    ) -> Move {
+    ) -> MoveResult {
         let (sequence, reason) = (attempt.sequence, attempt.reason);
         let Some(queue) = self.queues.at(place, id) else {
-            return Move::Done;
+            return MoveResult::Done;
         };
-        let annotated = super::returns::annotated(queue, sequence, message);
+        let annotated = super::requeue::annotated(queue, sequence, message);
         let message = annotated.as_ref().unwrap_or(message);
         let is_durable = queue.index.is_durable(sequence);
         // A large body is not copied: the dead letter refers to the same chunk records.
-        let item = queue.index.out(sequence).filter(|item| item.is_stored());
+        let item = queue
+            .index
+            .unacked_item(sequence)
+            .filter(|item| item.is_stored());
         let chunks = item
             .map(|item| self.chunks_to_share(item))
             .unwrap_or_default();
@@ -432,93 +476,96 @@ impl Shard {
             ranges: Ranges::from_slice(&[range]),
             why: reason.why(),
         };
-        let (held, intake, pending) = match self.address(cx, id, reason, (message, is_durable)) {
-            Address::Queues { held, atomic } => {
-                let dying = self.dying_mut(id, place).filter(|_| waits);
-                let by = dying.map(|dying| dying.blocked_by(attempt, &held.targets));
-                if let Some(by) = by.filter(|by| !by.is_empty()) {
-                    return Move::Refused(by);
+        let (held, intake, pending) =
+            match self.route_dead_letter(cx, id, reason, (message, is_durable)) {
+                DeadLetterRoute::Queues { held, atomic } => {
+                    let dying = self.pending_dead_letters_mut(id, place).filter(|_| waits);
+                    let by = dying.map(|dying| dying.blocked_by(attempt, &held.targets));
+                    if let Some(by) = by.filter(|by| !by.is_empty()) {
+                        return MoveResult::Refused(by);
+                    }
+                    let mut pending = Pending::default();
+                    pending.chunks = chunks;
+                    self.make_room(cx, &held.targets);
+                    let intake = self.check_admission(cx, &held, atomic, &mut pending);
+                    (held, intake, pending)
                 }
-                let mut pending = Pending::default();
-                pending.chunks = chunks;
-                self.make_room(cx, &held.targets);
-                let intake = self.intake(cx, &held, atomic, &mut pending);
-                (held, intake, pending)
-            }
-            Address::Nowhere | Address::Round if is_strict => return Move::Refused(Vec::new()),
-            address @ (Address::Nowhere | Address::Round) => {
-                self.drop_letter(id, &address);
-                self.record_lazy(cx.log, settled, is_durable);
-                return Move::Done;
-            }
-        };
+                DeadLetterRoute::Unroutable | DeadLetterRoute::Cycle if is_strict => {
+                    return MoveResult::Refused(Vec::new());
+                }
+                address @ (DeadLetterRoute::Unroutable | DeadLetterRoute::Cycle) => {
+                    self.drop_dead_letter(id, &address);
+                    self.record_lazy(cx.log, settled, is_durable);
+                    return MoveResult::Done;
+                }
+            };
         if intake.is_disk_full {
             // The disk is full. The entry keeps its existing record until the move can be written.
-            return Move::Refused(Vec::new());
+            return MoveResult::Refused(Vec::new());
         }
         if !intake.refused_by.is_empty() {
             if waits {
-                return Move::Refused(intake.refused_by.clone());
+                return MoveResult::Refused(intake.refused_by.clone());
             }
             self.counters.dead_letters_refused += 1;
-            self.note_discard(id, DiscardReason::DeadLetterRefused, 1);
+            self.record_discard(id, DiscardReason::DeadLetterRefused, 1);
         }
-        self.refuse_moved(&intake, &held, None);
+        self.schedule_refused_move(&intake, &held, None);
         let settled = (vec![settled], is_durable);
-        self.enter_letter(cx, id, held.message, intake, &pending, settled);
-        Move::Done
+        self.enqueue_dead_letter(cx, id, held.message, intake, &pending, settled);
+        MoveResult::Done
     }
 
     /// Makes room in the target queues before a move: delivers entries that were enqueued or
     /// requeued in this call, and removes those that have expired or exceed the limit.
     pub(super) fn make_room(&mut self, cx: &mut Context<'_>, targets: &[QueueId]) {
         for id in targets {
-            let Some(place) = self.queues.place(id) else {
+            let Some(place) = self.queues.slot_of(id) else {
                 continue;
             };
             let queue = self.queues.at(place, *id);
             let waits =
                 queue.is_some_and(|queue| queue.is_limited() && queue.index.ready_count() > 0);
             if waits {
-                if self.over.has(*id) {
+                if self.over_limit.is_suspended(*id) {
                     self.trim(cx, *id, place);
                     // Any resulting dead letters are moved when the queue is next processed.
-                    self.touch_at(*id, place);
+                    self.schedule_queue_at(*id, place);
                 }
-                self.pump(cx, *id, place);
+                self.dispatch(cx, *id, place);
                 self.expire_now(cx, *id);
-                if self.shed(*id, place) {
-                    self.touch_at(*id, place);
+                if self.dead_letter_overflow(*id, place) {
+                    self.schedule_queue_at(*id, place);
                 }
             }
         }
     }
 
-    /// Like [`Shard::refuse_letters`], for a message that the broker moves.
-    pub(super) fn refuse_moved(
+    /// Like [`Shard::schedule_refused_copies`], for a message that the broker moves.
+    pub(super) fn schedule_refused_move(
         &mut self,
-        intake: &Intake,
+        intake: &Admission,
         held: &HeldPublish,
         verdict: Option<u64>,
     ) {
         let message = (&held.message, held.persistent);
-        self.refuse_letters(&intake.dead_letters, message, verdict);
+        self.schedule_refused_copies(&intake.dead_letters, message, verdict);
     }
 
     /// Schedules a refused message for the dead-letter exchange of each queue in `by`. The held
     /// nack `verdict`, if any, also waits for these copies.
-    fn refuse_letters(
+    fn schedule_refused_copies(
         &mut self,
         by: &[QueueId],
         (message, was_durable): (&Arc<Message>, bool),
         verdict: Option<u64>,
     ) {
         for by in by {
-            let letters = &mut self.letters;
+            let letters = &mut self.dead_letter_state;
             let bytes = letters.refused_bytes + message.total_bytes();
             if letters.refused.len() >= REFUSED_MAX || bytes > REFUSED_BYTES_MAX {
                 self.counters.dead_letters_dropped += 1;
-                self.note_discard(*by, DiscardReason::DeadLetterBacklog, 1);
+                self.record_discard(*by, DiscardReason::DeadLetterBacklog, 1);
                 continue;
             }
             letters.refused_bytes = bytes;
@@ -526,17 +573,17 @@ impl Shard {
                 by: *by,
                 message: Arc::clone(message),
                 was_durable,
-                verdict,
+                nack_id: verdict,
             });
-            if let Some(held) = verdict.and_then(|id| letters.verdicts.get_mut(&id)) {
-                held.left += 1;
+            if let Some(held) = verdict.and_then(|id| letters.held_nacks.get_mut(&id)) {
+                held.copies_left += 1;
             }
         }
     }
 
     /// Schedules dead-lettering of a publish that the queues in `by` refused. In confirm mode, the
     /// nack is sent once the journal index `after` and all copies are committed.
-    pub(super) fn refuse_publish(
+    pub(super) fn schedule_refused_publish(
         &mut self,
         cx: &mut Context<'_>,
         (channel, sequence): (ChannelKey, Option<u64>),
@@ -544,92 +591,94 @@ impl Shard {
         (by, message): (&[QueueId], &Arc<Message>),
     ) {
         let Some(sequence) = sequence else {
-            self.refuse_letters(by, (message, false), None);
+            self.schedule_refused_copies(by, (message, false), None);
             return;
         };
-        let id = self.letters.next_verdict;
-        self.letters.next_verdict += 1;
-        let held = HeldVerdict {
+        let id = self.dead_letter_state.next_nack_id;
+        self.dead_letter_state.next_nack_id += 1;
+        let held = HeldNack {
             channel,
             sequence,
             after,
-            left: 1,
+            copies_left: 1,
         };
-        self.letters.verdicts.insert(id, held);
-        self.refuse_letters(by, (message, false), Some(id));
-        self.copy_is_written(cx, Some(id), 0);
+        self.dead_letter_state.held_nacks.insert(id, held);
+        self.schedule_refused_copies(by, (message, false), Some(id));
+        self.complete_refused_copy(cx, Some(id), 0);
     }
 
     /// Counts one dead-letter copy as written or dropped, and sends the nack after the last one.
-    fn copy_is_written(&mut self, cx: &mut Context<'_>, verdict: Option<u64>, index: u64) {
+    fn complete_refused_copy(&mut self, cx: &mut Context<'_>, verdict: Option<u64>, index: u64) {
         let Some(id) = verdict else {
             return;
         };
-        let Some(held) = self.letters.verdicts.get_mut(&id) else {
+        let Some(held) = self.dead_letter_state.held_nacks.get_mut(&id) else {
             return;
         };
         held.after = held.after.max(index);
-        held.left = held.left.saturating_sub(1);
-        if held.left == 0
-            && let Some(held) = self.letters.verdicts.remove(&id)
+        held.copies_left = held.copies_left.saturating_sub(1);
+        if held.copies_left == 0
+            && let Some(held) = self.dead_letter_state.held_nacks.remove(&id)
         {
             self.confirm(cx, held.channel, Some(held.sequence), held.after, false);
         }
     }
 
     /// Dead-letters one refused publish. Returns false if there is none or the budget is used up.
-    pub(super) fn bury_refused(&mut self, cx: &mut Context<'_>) -> bool {
-        if !self.letters.has_room() {
+    pub(super) fn dead_letter_next_refused(&mut self, cx: &mut Context<'_>) -> bool {
+        if !self.dead_letter_state.has_budget() {
             return false;
         }
-        let Some(refused) = self.letters.refused.pop_front() else {
+        let Some(refused) = self.dead_letter_state.refused.pop_front() else {
             return false;
         };
-        self.letters.refused_bytes -= refused.message.total_bytes();
-        self.letters.spend(&refused.message);
-        let index = self.bury_copy(cx, &refused);
-        self.copy_is_written(cx, refused.verdict, index);
+        self.dead_letter_state.refused_bytes -= refused.message.total_bytes();
+        self.dead_letter_state.spend(&refused.message);
+        let index = self.dead_letter_refused_copy(cx, &refused);
+        self.complete_refused_copy(cx, refused.nack_id, index);
         true
     }
 
     /// Writes the dead-letter copy of a refused publish. Returns its record's index, or 0 if it has
     /// none.
-    fn bury_copy(&mut self, cx: &mut Context<'_>, refused: &Refused) -> u64 {
+    fn dead_letter_refused_copy(&mut self, cx: &mut Context<'_>, refused: &Refused) -> u64 {
         let (id, message) = (refused.by, (&*refused.message, refused.was_durable));
-        let address = self.address(cx, id, Reason::MaxLength, message);
-        let Address::Queues { held, atomic } = address else {
-            self.drop_letter(id, &address);
+        let address = self.route_dead_letter(cx, id, Reason::MaxLength, message);
+        let DeadLetterRoute::Queues { held, atomic } = address else {
+            self.drop_dead_letter(id, &address);
             return 0;
         };
         let mut pending = Pending::default();
         self.make_room(cx, &held.targets);
-        let intake = self.intake(cx, &held, atomic, &mut pending);
+        let intake = self.check_admission(cx, &held, atomic, &mut pending);
         if !intake.refused_by.is_empty() {
             self.counters.dead_letters_refused += 1;
-            self.note_discard(id, DiscardReason::DeadLetterRefused, 1);
+            self.record_discard(id, DiscardReason::DeadLetterRefused, 1);
         }
-        self.refuse_moved(&intake, &held, refused.verdict);
+        self.schedule_refused_move(&intake, &held, refused.nack_id);
         let nothing = (Vec::new(), false);
-        self.enter_letter(cx, id, held.message, intake, &pending, nothing)
+        self.enqueue_dead_letter(cx, id, held.message, intake, &pending, nothing)
     }
 
     /// Counts and reports a dead letter that has no queue to go to.
-    fn drop_letter(&mut self, source: QueueId, address: &Address) {
+    fn drop_dead_letter(&mut self, source: QueueId, address: &DeadLetterRoute) {
         self.counters.dead_letters_dropped += 1;
         let reason = match address {
-            Address::Round => DiscardReason::DeadLetterCycle,
-            Address::Nowhere | Address::Queues { .. } => DiscardReason::DeadLetterUnroutable,
+            DeadLetterRoute::Cycle => DiscardReason::DeadLetterCycle,
+            DeadLetterRoute::Unroutable | DeadLetterRoute::Queues { .. } => {
+                DiscardReason::DeadLetterUnroutable
+            }
         };
-        self.note_discard(source, reason, 1);
+        self.record_discard(source, reason, 1);
     }
 
     /// Enqueues a dead letter in the queues that accepted it.
-    fn enter_letter(
+    fn enqueue_dead_letter(
         &mut self,
         cx: &mut Context<'_>,
         source: QueueId,
         dead_letter: Arc<Message>,
-        intake: Intake,
+        intake: Admission,
         pending: &Pending,
         also: (Vec<Fact>, bool),
     ) -> u64 {
@@ -639,63 +688,63 @@ impl Shard {
                 queue.counters.dead_lettered += 1;
             }
         }
-        self.enter_queues(cx, dead_letter, intake, pending, also)
+        self.enqueue_message(cx, dead_letter, intake, pending, also)
     }
 
     /// Builds a dead letter and routes it. The flag in `message` says whether it was stored on
     /// disk.
-    fn address(
+    fn route_dead_letter(
         &mut self,
         cx: &Context<'_>,
         id: QueueId,
         reason: Reason,
         message: (&Message, bool),
-    ) -> Address {
+    ) -> DeadLetterRoute {
         let mut targets = std::mem::take(&mut self.targets);
         let queue = self.queues.get(&id);
-        let address =
-            queue.map(|queue| self.find_way_out(cx, queue, (reason, message), &mut targets));
+        let address = queue
+            .map(|queue| self.find_dead_letter_route(cx, queue, (reason, message), &mut targets));
         self.targets = targets;
-        address.unwrap_or(Address::Nowhere)
+        address.unwrap_or(DeadLetterRoute::Unroutable)
     }
 
-    fn find_way_out(
+    fn find_dead_letter_route(
         &self,
         cx: &Context<'_>,
         queue: &Queue,
         (reason, (message, was_durable)): (Reason, (&Message, bool)),
         targets: &mut Targets,
-    ) -> Address {
+    ) -> DeadLetterRoute {
         let Some(DeadLetters {
             exchange,
             routing_key,
             ..
         }) = queue.settings.dead_letters.as_deref()
         else {
-            return Address::Nowhere;
+            return DeadLetterRoute::Unroutable;
         };
         let Some(definition) = self.topology.exchange(exchange.as_bytes()) else {
-            return Address::Nowhere;
+            return DeadLetterRoute::Unroutable;
         };
         let death = Death {
             queue: &queue.definition.name,
             reason,
-            now: self.by_calendar(cx.now),
+            now: self.to_wall_clock(cx.now),
             exchange,
             routing_key: routing_key.as_ref(),
-            counts_client_headers: self.settings.dead_letter_counts_client_headers,
+            trusts_client_headers: self.settings.dead_letter_counts_client_headers,
         };
-        let dead_letter = Arc::new(death::letter(message, &death));
+        let dead_letter = Arc::new(death::build_dead_letter(message, &death));
         let properties = moved_properties(dead_letter.properties(), was_durable);
         let delay = delay_of(&properties).unwrap_or_default();
-        let mut held = self.route_again(definition.id, (&dead_letter, &properties), delay, targets);
-        if held.is_for_nobody() {
-            return Address::Nowhere;
+        let mut held = self.route_moved(definition.id, (&dead_letter, &properties), delay, targets);
+        if held.has_no_recipients() {
+            return DeadLetterRoute::Unroutable;
         }
         if reason != Reason::Rejected {
             // A message that has lost its dead-letter history could cycle forever.
             if Notes::of(message).is_lost() {
-                return Address::Round;
+                return DeadLetterRoute::Cycle;
             }
             let is_onward = |id: &QueueId| {
                 let name = self.queues.get(id).map(|queue| &queue.definition.name);
@@ -705,14 +754,14 @@ impl Shard {
             };
             held.targets.retain(is_onward);
             held.groups.retain(|(id, _)| is_onward(id));
-            if held.is_for_nobody() {
-                return Address::Round;
+            if held.has_no_recipients() {
+                return DeadLetterRoute::Cycle;
             }
         }
         // Stores are added last: an unroutable dead letter may be retried, and must not be retained
         // on each attempt.
         held.targets.extend_from_slice(targets.stores());
         let atomic = is_atomic(&definition.arguments);
-        Address::Queues { held, atomic }
+        DeadLetterRoute::Queues { held, atomic }
     }
 }

@@ -18,7 +18,7 @@ pub(super) struct Duplicates {
 }
 
 impl Duplicates {
-    pub(super) fn note(&mut self, queue: QueueId, after: u64) {
+    pub(super) fn add(&mut self, queue: QueueId, after: u64) {
         self.queues.push(queue);
         self.after = self.after.max(after);
     }
@@ -30,10 +30,10 @@ impl Duplicates {
 
 /// Deduplication keys of messages that are accepted but not yet applied, by queue and durability.
 #[derive(Debug, Default)]
-pub(super) struct PendingKeys(Map<(QueueId, bool), Keyed>);
+pub(super) struct PendingKeys(Map<(QueueId, bool), KeyPositions>);
 
 #[derive(Debug, Default)]
-struct Keyed {
+struct KeyPositions {
     count: u64,
     /// The position of each key's last occurrence, counted from 0.
     last: Map<MessageKey, u64>,
@@ -49,7 +49,11 @@ impl PendingKeys {
 
 impl Shard {
     /// Returns the message's deduplication key in a queue, if the queue deduplicates.
-    pub(super) fn key_in(&self, queue: QueueId, held: &HeldPublish) -> Option<MessageKey> {
+    pub(super) fn deduplication_key(
+        &self,
+        queue: QueueId,
+        held: &HeldPublish,
+    ) -> Option<MessageKey> {
         let rule = self.queues.get(&queue)?.settings.deduplication.as_deref()?;
         if held.is_moved {
             return None;
@@ -60,7 +64,7 @@ impl Shard {
     /// Returns the journal index of the original if the queue has stored this key before. A durable
     /// message is never a duplicate of a transient one, because its confirm promises that it is on
     /// disk.
-    pub(super) fn original_of(
+    pub(super) fn find_original(
         &self,
         now: u64,
         (id, key): (QueueId, MessageKey),

@@ -9,12 +9,12 @@ use menzil_model::{ExchangeId, Map, Name, QueueId, Set, Table};
 
 use super::exchange::{binding_between, check_new_exchange, check_same_exchange, definition_of};
 use super::queue::{check_new_queue, check_same_queue, new_definition};
-use super::{Shard, VirtualHostTerms};
+use super::{Shard, VirtualHostOptions};
 use crate::api::{
     Context, Effects, ExchangeBind, ExchangeDeclare, Log, Object, QueueBind, QueueDeclare, Refusal,
 };
-use crate::policy::{POLICIES_MAX, Policies, Subject};
-use crate::retention::{Asker, From, Retention};
+use crate::policy::{ObjectKind, POLICIES_MAX, Policies};
+use crate::retention::{ReplayStart, Requester, Retention};
 use crate::topology::{Topology, check_binding};
 
 /// The definitions of one virtual host. They are applied and numbered in field order, so that each
@@ -90,7 +90,7 @@ impl Definitions {
 }
 
 /// Checks that the source exchange will retain the messages that the binding wants replayed.
-fn check_kept(
+fn check_replay_arguments(
     policies: &Policies,
     source: &ExchangeDefinition,
     arguments: &Table,
@@ -98,9 +98,9 @@ fn check_kept(
     if arguments.as_bytes().is_empty() {
         return Ok(());
     }
-    let given = policies.given(Subject::Exchange, source.name.as_bytes());
+    let given = policies.effective_values(ObjectKind::Exchange, source.name.as_bytes());
     let keeps = Retention::with_policies(source, &given).is_some();
-    From::read(arguments, source, keeps, 0).map(drop)
+    ReplayStart::read(arguments, source, keeps, 0).map(drop)
 }
 
 impl Shard {
@@ -141,7 +141,7 @@ impl Shard {
                     target.and_then(|target| {
                         let to = Destination::Exchange(target.id);
                         let source = self.find_planned(&planned, &bind.source)?;
-                        check_kept(&policies, source, &bind.arguments)?;
+                        check_replay_arguments(&policies, source, &bind.arguments)?;
                         check_binding(source, to, bind.routing_key.as_bytes(), &bind.arguments)
                     })
                 }
@@ -154,7 +154,7 @@ impl Shard {
                             let source = self.find_planned(&planned, &bind.exchange);
                             let (to, key) = (Destination::Queue(id), bind.routing_key.as_bytes());
                             source.and_then(|source| {
-                                check_kept(&policies, source, &bind.arguments)?;
+                                check_replay_arguments(&policies, source, &bind.arguments)?;
                                 check_binding(source, to, key, &bind.arguments)
                             })
                         }
@@ -171,7 +171,7 @@ impl Shard {
     pub fn check_queue_count(
         &self,
         definitions: &Definitions,
-        terms: VirtualHostTerms,
+        terms: VirtualHostOptions,
     ) -> Result<(), Box<(usize, Refusal)>> {
         if terms.queues_max.is_none() {
             return Ok(());
@@ -184,7 +184,7 @@ impl Shard {
                 && new.insert(queue)
             {
                 terms
-                    .check_queue_room(count, queue)
+                    .check_queue_limit(count, queue)
                     .map_err(|refusal| Box::new((number, refusal)))?;
             }
         }
@@ -250,7 +250,7 @@ impl Shard {
             return Ok(index != before);
         }
         let mut cx = Context { now, log, effects };
-        let bindings = self.bindings_to_be();
+        let bindings = self.binding_count_with_replays();
         let is_new = match definition {
             Definition::Policy(_) => false,
             Definition::Exchange(declare) => {
@@ -273,8 +273,8 @@ impl Shard {
             Definition::ExchangeBinding(bind) => {
                 let [source, destination] = self.exchange_pair(bind)?;
                 let bound = binding_between(source, destination, bind);
-                self.record_bound(&mut cx, bound, Asker::nobody())?;
-                self.bindings_to_be() > bindings
+                self.record_bound(&mut cx, bound, Requester::without_client())?;
+                self.binding_count_with_replays() > bindings
             }
             Definition::QueueBinding(bind) => {
                 let name = bind.queue.clone();
@@ -282,16 +282,16 @@ impl Shard {
                     return Err(Refusal::NotFound(Object::Queue(name)));
                 };
                 let (binding, _, durable) = self.binding_of(bind, (id, name))?;
-                self.record_bound(&mut cx, (binding, durable), Asker::nobody())?;
-                self.bindings_to_be() > bindings
+                self.record_bound(&mut cx, (binding, durable), Requester::without_client())?;
+                self.binding_count_with_replays() > bindings
             }
         };
-        self.settle_down(&mut cx);
+        self.process_pending(&mut cx);
         Ok(is_new)
     }
 
     /// Counts the existing bindings plus those whose replay is still running.
-    fn bindings_to_be(&self) -> usize {
+    fn binding_count_with_replays(&self) -> usize {
         self.topology.binding_count() + self.replays.len()
     }
 

@@ -45,7 +45,7 @@ pub struct DelaySummary {
 
 /// A delayed message that was unroutable or refused when it became due.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stray {
+pub struct UnroutableDelayed {
     /// The exchange that delayed the message.
     pub exchange: Name,
     /// The message's routing key.
@@ -71,8 +71,11 @@ impl Shard {
     pub(super) fn apply_delays_declared(&mut self, exchange: &ExchangeDefinition) {
         let id = QueueId::store_of(exchange.id, StorePurpose::Delay);
         if exchange.delays() && !self.queues.contains_key(&id) {
-            let (entries, shelf) = (self.settings.index_page_entries, Arc::clone(&self.shelf));
-            let queue = Queue::store_of_delays(exchange, entries, shelf);
+            let (entries, shelf) = (
+                self.settings.index_page_entries,
+                Arc::clone(&self.page_budget),
+            );
+            let queue = Queue::delay_store(exchange, entries, shelf);
             self.add_queue(queue);
         }
     }
@@ -92,8 +95,8 @@ impl Shard {
 
     /// Takes a bounded sample of the delayed messages that were unroutable or refused since the
     /// last call.
-    pub fn take_strays(&mut self) -> Vec<Stray> {
-        std::mem::take(&mut self.strays)
+    pub fn take_unroutable_delayed(&mut self) -> Vec<UnroutableDelayed> {
+        std::mem::take(&mut self.unroutable_delayed)
     }
 
     /// Returns the statistics of each delay store, sorted by exchange name.
@@ -104,7 +107,7 @@ impl Shard {
                 exchange: queue.definition.name.clone(),
                 count: queue.index.len(),
                 refused: queue.index.unsettled_count(),
-                body_bytes: queue.index.ready_bytes() + bytes_out(queue),
+                body_bytes: queue.index.ready_bytes() + unacked_bytes(queue),
                 next_due_at: next_due_at(queue),
             })
             .collect();
@@ -112,7 +115,7 @@ impl Shard {
         all
     }
 
-    fn store_of_delays(&self, exchange: &[u8]) -> Option<(QueueId, &Queue)> {
+    fn delay_store(&self, exchange: &[u8]) -> Option<(QueueId, &Queue)> {
         let exchange = self.topology.exchange(exchange)?;
         let id = QueueId::store_of(exchange.id, StorePurpose::Delay);
         Some((id, self.queues.get(&id)?))
@@ -126,7 +129,7 @@ impl Shard {
         after: Sequence,
         count: usize,
     ) -> Option<Vec<Delay>> {
-        let (_, queue) = self.store_of_delays(exchange)?;
+        let (_, queue) = self.delay_store(exchange)?;
         let delay = |item: &Item, refused| Delay {
             id: item.sequence,
             due_at: time_of(item.sequence),
@@ -138,7 +141,7 @@ impl Shard {
                 item.origin
             },
         };
-        let out = queue.index.all_out();
+        let out = queue.index.unacked_items();
         let out = out.filter(|item| item.sequence > after);
         let mut delays: Vec<Delay> = out.map(|item| delay(item, true)).collect();
         let ready = queue.index.ready_after(after).take(count);
@@ -158,7 +161,7 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> bool {
         let mut cx = Context { now, log, effects };
-        let Some((id, queue)) = self.store_of_delays(exchange) else {
+        let Some((id, queue)) = self.delay_store(exchange) else {
             return false;
         };
         if !queue.index.has(number) {
@@ -167,20 +170,20 @@ impl Shard {
         let durable = queue.is_durable();
         self.counters.delays_cancelled += 1;
         self.record_lazy(cx.log, settled(id, number, Why::Purged), durable);
-        self.touch(id);
-        self.settle_down(&mut cx);
+        self.schedule_queue(id);
+        self.process_pending(&mut cx);
         self.finish(cx.log);
         true
     }
 }
 
-fn bytes_out(queue: &Queue) -> u64 {
-    let out = queue.index.all_out();
+fn unacked_bytes(queue: &Queue) -> u64 {
+    let out = queue.index.unacked_items();
     out.map(|item| item.extent.body_bytes).sum()
 }
 
 fn next_due_at(queue: &Queue) -> Option<u64> {
-    let out = queue.index.all_out().map(|item| item.sequence);
+    let out = queue.index.unacked_items().map(|item| item.sequence);
     let head = queue.index.head().map(|item| item.sequence);
     out.chain(head).min().map(time_of)
 }

@@ -4,31 +4,31 @@ use std::sync::Arc;
 
 use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
-use super::returns::delivered_properties;
+use super::requeue::delivered_properties;
 use super::watch::Watch;
 use super::{Connection, Shard};
 use crate::api::forwarding::SYNC_PERIOD;
-use crate::api::{Carried, ChannelKey, Context, Delivering, credit_bytes};
-use crate::delivery::{Channel, Consumer, ConsumerId, Delivery, Taker};
-use crate::memory::{Place, Slots};
-use crate::queue::{Body, Group, Item, Queue, Settled};
+use crate::api::{ChannelKey, Context, Delivering, DeliveryContent, credit_bytes};
+use crate::delivery::{Channel, Consumer, ConsumerId, ConsumerRef, Delivery};
+use crate::memory::{SlotIndex, Slots};
+use crate::queue::{ContentState, Group, Item, Queue, SettleContext};
 use crate::statistics::Counters;
 
 /// The consumers, channels and connections needed to choose the recipient of a delivery.
-pub(super) struct Takers<'a, 'b> {
+pub(super) struct ConsumerLookup<'a, 'b> {
     pub(super) consumers: &'a Slots<ConsumerId, Consumer>,
     pub(super) connections: &'b Slots<ConnectionId, Connection>,
     pub(super) channels: &'b Slots<ChannelKey, Channel>,
 }
 
-impl<'a> Takers<'a, '_> {
+impl<'a> ConsumerLookup<'a, '_> {
     /// Returns the queue's first consumer with capacity, and its position in the round-robin order.
     #[inline]
-    pub(super) fn find(&self, queue: &Queue) -> Option<(usize, Taker, &'a Consumer)> {
+    pub(super) fn find(&self, queue: &Queue) -> Option<(usize, ConsumerRef, &'a Consumer)> {
         let mut at = 0;
         loop {
-            let taker = *queue.line.takers().get(at)?;
-            if let Some(consumer) = self.consumers.at(taker.place, taker.consumer)
+            let taker = *queue.consumers.eligible().get(at)?;
+            if let Some(consumer) = self.consumers.at(taker.slot, taker.consumer)
                 && self.can_take(consumer)
             {
                 return Some((at, taker, consumer));
@@ -41,9 +41,9 @@ impl<'a> Takers<'a, '_> {
     /// another delivery.
     #[inline]
     pub(super) fn can_take(&self, consumer: &Consumer) -> bool {
-        let (key, connection) = (consumer.channel, consumer.connection_place);
+        let (key, connection) = (consumer.channel, consumer.connection_slot);
         let connection = self.connections.at(connection, key.connection);
-        let channel = self.channels.at(consumer.channel_place, key);
+        let channel = self.channels.at(consumer.channel_slot, key);
         consumer.has_room()
             && connection.is_some_and(|connection| connection.credit > 0)
             && channel.is_some_and(Channel::has_room)
@@ -51,7 +51,7 @@ impl<'a> Takers<'a, '_> {
 }
 
 /// The reason why a queue stopped delivering.
-enum Halt {
+enum DispatchStop {
     /// No message is available in memory, or no consumer has capacity.
     End,
     /// The queue uses message groups, which have their own dispatch.
@@ -59,70 +59,72 @@ enum Halt {
     /// The head entry has expired.
     Expired,
     /// The delivery mark must first be advanced past this sequence.
-    Mark(Sequence),
+    AdvanceMark(Sequence),
     /// The next messages must be read from disk. `waits` is true if the head is among them.
-    Ask { waits: bool },
+    Fetch { waits: bool },
 }
 
 impl Queue {
     /// Returns the reason why the head entry cannot be delivered immediately, if any.
     #[inline]
-    fn halt(&self, now: u64) -> Option<Halt> {
+    fn dispatch_stop(&self, now: u64) -> Option<DispatchStop> {
         let Some((head, body)) = self.index.next() else {
-            return Some(Halt::End);
+            return Some(DispatchStop::End);
         };
         if head.has_expired(now) {
-            return Some(Halt::Expired);
+            return Some(DispatchStop::Expired);
         }
         match body {
-            Body::Here if self.index.runs_low() => Some(Halt::Ask { waits: false }),
-            Body::Here => (head.durable && self.mark.due(head.sequence).is_some())
-                .then_some(Halt::Mark(head.sequence)),
-            Body::Away => Some(Halt::Ask { waits: true }),
-            Body::Asked => Some(Halt::End),
+            ContentState::InMemory if self.index.needs_read_ahead() => {
+                Some(DispatchStop::Fetch { waits: false })
+            }
+            ContentState::InMemory => (head.durable && self.mark.due(head.sequence).is_some())
+                .then_some(DispatchStop::AdvanceMark(head.sequence)),
+            ContentState::OnDisk => Some(DispatchStop::Fetch { waits: true }),
+            ContentState::Loading => Some(DispatchStop::End),
         }
     }
 }
 
 /// A consumer with its connection and channel, borrowed for a run of deliveries.
-struct Receiver<'a> {
-    taker: Taker,
+struct DeliveryTarget<'a> {
+    recipient: ConsumerRef,
     consumer: &'a mut Consumer,
     connection: &'a mut Connection,
     channel: &'a mut Channel,
 }
 
 /// The shard state that deliveries update.
-struct Outcome<'a> {
+struct DeliveryContext<'a> {
     counters: &'a mut Counters,
     unarmed: &'a mut Vec<ConsumerId>,
     watch: &'a mut Watch,
-    settled: Settled<'a>,
+    settled: SettleContext<'a>,
 }
 
-impl<'a> Receiver<'a> {
+impl<'a> DeliveryTarget<'a> {
     /// Looks up the consumer and marks it as the most recently served on its connection.
     #[inline]
     fn find(
-        taker: Taker,
+        taker: ConsumerRef,
         consumers: &'a mut Slots<ConsumerId, Consumer>,
         connections: &'a mut Slots<ConnectionId, Connection>,
         channels: &'a mut Slots<ChannelKey, Channel>,
     ) -> Option<Self> {
-        let consumer = consumers.at_mut(taker.place, taker.consumer)?;
+        let consumer = consumers.at_mut(taker.slot, taker.consumer)?;
         let key = consumer.channel;
-        let connection = connections.at_mut(consumer.connection_place, key.connection)?;
-        connection.turns += 1;
-        consumer.last_turn = connection.turns;
+        let connection = connections.at_mut(consumer.connection_slot, key.connection)?;
+        connection.dispatch_count += 1;
+        consumer.last_served = connection.dispatch_count;
         Some(Self {
-            taker,
+            recipient: taker,
             connection,
-            channel: channels.at_mut(consumer.channel_place, key)?,
+            channel: channels.at_mut(consumer.channel_slot, key)?,
             consumer,
         })
     }
 
-    /// Whether the consumer has capacity; the same check as [`Takers::can_take`].
+    /// Whether the consumer has capacity; the same check as [`ConsumerLookup::can_take`].
     #[inline]
     fn can_take(&self) -> bool {
         self.consumer.has_room() && self.connection.credit > 0 && self.channel.has_room()
@@ -133,27 +135,27 @@ impl<'a> Receiver<'a> {
     fn deliver(
         &mut self,
         cx: &mut Context<'_>,
-        (queue, place): (&mut Queue, Place),
-        outcome: &mut Outcome<'_>,
+        (queue, place): (&mut Queue, SlotIndex),
+        outcome: &mut DeliveryContext<'_>,
     ) {
         if let Some(taken) = queue.index.take_head() {
-            self.hand(cx, (queue, place), outcome, taken);
+            self.send_delivery(cx, (queue, place), outcome, taken);
         }
     }
 
     /// Sends an entry that was taken from the queue to the consumer.
     #[inline]
-    fn hand(
+    fn send_delivery(
         &mut self,
         cx: &mut Context<'_>,
-        (queue, place): (&mut Queue, Place),
-        outcome: &mut Outcome<'_>,
+        (queue, place): (&mut Queue, SlotIndex),
+        outcome: &mut DeliveryContext<'_>,
         (item, content): (Item, Option<Arc<Message>>),
     ) {
-        queue.went_out(&item, outcome.counters);
+        queue.count_delivery(&item, outcome.counters);
         let mut after = queue.delivered(&item);
         let tag = self.channel.next_tag();
-        let held = || queue.index.content_out(item.sequence);
+        let held = || queue.index.unacked_content(item.sequence);
         if let Some(message) = content.as_ref().or_else(held) {
             self.connection.spend(credit_bytes(message));
             if outcome.watch.is_tracing {
@@ -186,30 +188,30 @@ impl<'a> Receiver<'a> {
                 delivery_tag: tag,
                 redelivered: item.redelivered,
                 properties: properties.as_deref(),
-                content: Carried::Stored(message),
+                content: DeliveryContent::Stored(message),
             });
         }
-        outcome.settled.pool.keep(content);
-        self.channel.manners.redelivered += u64::from(item.redelivered);
+        outcome.settled.pool.recycle(content);
+        self.channel.delivery_counters.redelivered += u64::from(item.redelivered);
         if self.consumer.no_ack {
-            queue.manners.no_ack += 1;
-            self.channel.manners.no_ack += 1;
+            queue.delivery_counters.no_ack += 1;
+            self.channel.delivery_counters.no_ack += 1;
             outcome.counters.manners.no_ack += 1;
-            if queue.acknowledge_unasked(item.sequence, &mut outcome.settled) {
+            if queue.auto_acknowledge(item.sequence, &mut outcome.settled) {
                 outcome.counters.acknowledged += 1;
             }
             return;
         }
-        if self.consumer.went_out(tag, cx.now) {
-            outcome.unarmed.push(self.taker.consumer);
+        if self.consumer.record_delivery(tag, cx.now) {
+            outcome.unarmed.push(self.recipient.consumer);
         }
-        self.channel.consumed_unsettled += 1;
+        self.channel.consumer_unacked += 1;
         self.channel.deliveries.insert(Delivery {
             tag,
             queue: queue.definition.id,
-            queue_place: place,
+            queue_slot: place,
             sequence: item.sequence,
-            consumer: Some(self.taker),
+            consumer: Some(self.recipient),
         });
     }
 }
@@ -217,11 +219,11 @@ impl<'a> Receiver<'a> {
 impl Shard {
     /// Whether the consumer has capacity for another delivery.
     pub(super) fn can_take(&self, consumer: &Consumer) -> bool {
-        self.takers().can_take(consumer)
+        self.consumer_lookup().can_take(consumer)
     }
 
-    pub(super) fn takers(&self) -> Takers<'_, '_> {
-        Takers {
+    pub(super) fn consumer_lookup(&self) -> ConsumerLookup<'_, '_> {
+        ConsumerLookup {
             consumers: &self.consumers,
             connections: &self.connections,
             channels: &self.channels,
@@ -229,22 +231,22 @@ impl Shard {
     }
 
     /// Delivers until the queue is empty, no consumer has capacity, or the head is not in memory.
-    pub(super) fn pump(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) {
-        if self.over.has(id) {
+    pub(super) fn dispatch(&mut self, cx: &mut Context<'_>, id: QueueId, place: SlotIndex) {
+        if self.over_limit.is_suspended(id) {
             return;
         }
         loop {
-            match self.hand_out(cx, id, place) {
-                Halt::End => return,
-                Halt::Grouped => return self.pump_grouped(cx, id, place),
-                Halt::Expired => {
+            match self.dispatch_ready(cx, id, place) {
+                DispatchStop::End => return,
+                DispatchStop::Grouped => return self.dispatch_grouped(cx, id, place),
+                DispatchStop::Expired => {
                     if !self.expire_now(cx, id) {
                         return;
                     }
                 }
-                Halt::Mark(sequence) => self.reserve_delivering(cx, id, sequence),
-                Halt::Ask { waits } => {
-                    self.ask(cx, id);
+                DispatchStop::AdvanceMark(sequence) => self.advance_delivery_mark(cx, id, sequence),
+                DispatchStop::Fetch { waits } => {
+                    self.fetch_next_messages(cx, id);
                     if waits {
                         return self.reserve_for_head(id, place);
                     }
@@ -254,10 +256,10 @@ impl Shard {
     }
 
     /// Reserves capacity for the next consumer while the head's message is read from disk.
-    fn reserve_for_head(&mut self, id: QueueId, place: Place) {
+    fn reserve_for_head(&mut self, id: QueueId, place: SlotIndex) {
         if let Some(queue) = self.queues.at(place, id)
-            && let Some((head, Body::Asked)) = queue.index.next()
-            && let Some((_, taker, _)) = self.takers().find(queue)
+            && let Some((head, ContentState::Loading)) = queue.index.next()
+            && let Some((_, taker, _)) = self.consumer_lookup().find(queue)
         {
             self.reserve_for_consumer(taker, head.extent.total_bytes);
         }
@@ -265,57 +267,62 @@ impl Shard {
 
     /// Delivers entries and returns the reason for stopping. For consecutive deliveries to a
     /// queue's only consumer, the consumer, channel and connection are looked up once.
-    fn hand_out(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> Halt {
+    fn dispatch_ready(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        place: SlotIndex,
+    ) -> DispatchStop {
         let Some(queue) = self
             .queues
             .at_mut(place, id)
             .filter(|one| one.stream.is_none())
         else {
-            return Halt::End;
+            return DispatchStop::End;
         };
-        if queue.line.is_special() {
+        if queue.consumers.has_dispatch_rules() {
             let consumers = &self.consumers;
-            queue.line.elect(|taker| {
-                let consumer = consumers.at(taker.place, taker.consumer);
+            queue.consumers.elect(|taker| {
+                let consumer = consumers.at(taker.slot, taker.consumer);
                 consumer.is_some_and(|consumer| consumer.unsettled > 0)
             });
             if queue.groups.is_some() {
-                return Halt::Grouped;
+                return DispatchStop::Grouped;
             }
         }
-        while !queue.line.takers().is_empty() {
-            let halt = queue.halt(cx.now);
-            if let Some(Halt::End | Halt::Expired) = halt {
-                return halt.unwrap_or(Halt::End);
+        while !queue.consumers.eligible().is_empty() {
+            let halt = queue.dispatch_stop(cx.now);
+            if let Some(DispatchStop::End | DispatchStop::Expired) = halt {
+                return halt.unwrap_or(DispatchStop::End);
             }
-            let takers = Takers {
+            let takers = ConsumerLookup {
                 consumers: &self.consumers,
                 connections: &self.connections,
                 channels: &self.channels,
             };
             let Some((at, taker, _)) = takers.find(queue) else {
-                return Halt::End;
+                return DispatchStop::End;
             };
             if let Some(halt) = halt {
                 // This consumer stays first in the round-robin order.
-                queue.line.is_next(at);
+                queue.consumers.rotate_to(at);
                 return halt;
             }
-            queue.line.has_turn(at);
-            let is_alone = queue.line.takers().len() == 1;
-            let Some(mut receiver) = Receiver::find(
+            queue.consumers.rotate_past(at);
+            let is_alone = queue.consumers.eligible().len() == 1;
+            let Some(mut receiver) = DeliveryTarget::find(
                 taker,
                 &mut self.consumers,
                 &mut self.connections,
                 &mut self.channels,
             ) else {
-                return Halt::End;
+                return DispatchStop::End;
             };
-            let mut outcome = Outcome {
+            let mut outcome = DeliveryContext {
                 counters: &mut self.counters,
-                unarmed: &mut self.unarmed,
+                unarmed: &mut self.pending_ack_timers,
                 watch: &mut self.watch,
-                settled: Settled {
+                settled: SettleContext {
                     releases: &mut self.releases,
                     pool: &mut self.pool,
                     settle_batch: &mut self.settle_batch,
@@ -326,23 +333,23 @@ impl Shard {
                 if !is_alone || !receiver.can_take() {
                     break;
                 }
-                if let Some(halt) = queue.halt(cx.now) {
+                if let Some(halt) = queue.dispatch_stop(cx.now) {
                     return halt;
                 }
             }
         }
-        Halt::End
+        DispatchStop::End
     }
 
     /// Delivers an in-memory entry of a message group to a consumer. Returns false on failure.
-    pub(super) fn give(
+    pub(super) fn deliver_grouped(
         &mut self,
         cx: &mut Context<'_>,
-        (id, place): (QueueId, Place),
+        (id, place): (QueueId, SlotIndex),
         (sequence, group): (Sequence, Group),
-        taker: Taker,
+        taker: ConsumerRef,
     ) -> bool {
-        let Some(mut receiver) = Receiver::find(
+        let Some(mut receiver) = DeliveryTarget::find(
             taker,
             &mut self.consumers,
             &mut self.connections,
@@ -353,46 +360,46 @@ impl Shard {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return false;
         };
-        let Some(taken) = queue.index.take_out(sequence) else {
+        let Some(taken) = queue.index.take_for_delivery(sequence) else {
             return false;
         };
         if let Some(groups) = &mut queue.groups {
             let holder = (!receiver.consumer.no_ack).then_some(taker.consumer);
-            groups.went_out(sequence, group, holder);
+            groups.record_delivery(sequence, group, holder);
         }
-        let mut outcome = Outcome {
+        let mut outcome = DeliveryContext {
             counters: &mut self.counters,
-            unarmed: &mut self.unarmed,
+            unarmed: &mut self.pending_ack_timers,
             watch: &mut self.watch,
-            settled: Settled {
+            settled: SettleContext {
                 releases: &mut self.releases,
                 pool: &mut self.pool,
                 settle_batch: &mut self.settle_batch,
             },
         };
-        receiver.hand(cx, (queue, place), &mut outcome, taken);
+        receiver.send_delivery(cx, (queue, place), &mut outcome, taken);
         true
     }
 
     /// Registers a delivery as unacknowledged by its consumer.
-    pub(super) fn note_out(&mut self, now: u64, taker: Taker, delivery: Delivery) {
-        let Some(consumer) = self.consumers.at_mut(taker.place, taker.consumer) else {
+    pub(super) fn track_unacked(&mut self, now: u64, taker: ConsumerRef, delivery: Delivery) {
+        let Some(consumer) = self.consumers.at_mut(taker.slot, taker.consumer) else {
             return;
         };
-        let is_unarmed = consumer.went_out(delivery.tag, now);
-        let (place, key) = (consumer.channel_place, consumer.channel);
+        let is_unarmed = consumer.record_delivery(delivery.tag, now);
+        let (place, key) = (consumer.channel_slot, consumer.channel);
         if is_unarmed {
-            self.unarmed.push(taker.consumer);
-            self.touch_at(delivery.queue, delivery.queue_place);
+            self.pending_ack_timers.push(taker.consumer);
+            self.schedule_queue_at(delivery.queue, delivery.queue_slot);
         }
         if let Some(channel) = self.channels.at_mut(place, key) {
-            channel.consumed_unsettled += 1;
+            channel.consumer_unacked += 1;
             channel.deliveries.insert(delivery);
         }
     }
 
     /// Charges a message against the connection's credit.
-    pub(super) fn take_credit(&mut self, connection: ConnectionId, message: &Message) {
+    pub(super) fn charge_credit(&mut self, connection: ConnectionId, message: &Message) {
         if let Some(connection) = self.connections.get_mut(&connection) {
             connection.spend(credit_bytes(message));
         }
@@ -401,10 +408,10 @@ impl Shard {
     /// Takes the entry `which`, or else the head, from the queue, after advancing the delivery mark
     /// in the journal. Returns the entry, the journal index that its delivery must wait for, and
     /// its message if the entry no longer holds it.
-    pub(super) fn take_out(
+    pub(super) fn take_for_delivery(
         &mut self,
         cx: &mut Context<'_>,
-        (id, place): (QueueId, Place),
+        (id, place): (QueueId, SlotIndex),
         which: Option<(Sequence, Group)>,
     ) -> Option<(Item, u64, Option<Arc<Message>>)> {
         let queue = self.queues.at_mut(place, id)?;
@@ -414,22 +421,22 @@ impl Shard {
         };
         let (sequence, durable) = item.map(|item| (item.sequence, item.durable))?;
         if durable && queue.mark.due(sequence).is_some() {
-            self.reserve_delivering(cx, id, sequence);
+            self.advance_delivery_mark(cx, id, sequence);
         }
         let queue = self.queues.at_mut(place, id)?;
         let (item, content) = match which {
             None => queue.index.take_head()?,
-            Some(_) => queue.index.take_out(sequence)?,
+            Some(_) => queue.index.take_for_delivery(sequence)?,
         };
         if let (Some((_, group)), Some(groups)) = (which, &mut queue.groups) {
-            groups.went_out(sequence, group, None);
+            groups.record_delivery(sequence, group, None);
         }
-        queue.went_out(&item, &mut self.counters);
+        queue.count_delivery(&item, &mut self.counters);
         Some((item, queue.delivered(&item), content))
     }
 
     /// Advances the queue's delivery mark in the journal when the reserved range runs low.
-    pub(super) fn reserve_delivering(
+    pub(super) fn advance_delivery_mark(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
@@ -439,8 +446,8 @@ impl Shard {
             return;
         };
         // Consumers that keep up must not wait for a sync before each of their first messages.
-        if !queue.line.is_unused() && queue.index.ready_count() <= 1 {
-            queue.mark.reserve_most(sequence);
+        if !queue.consumers.is_unused() && queue.index.ready_count() <= 1 {
+            queue.mark.reserve_max(sequence);
         }
         if let Some(below) = queue.mark.due(sequence) {
             self.record(cx, Fact::Delivering { queue: id, below }, true);

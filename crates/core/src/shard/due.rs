@@ -17,21 +17,23 @@ use menzil_model::fact::{Entry, Published, Range, Ranges, Why};
 use menzil_model::{Fact, Message, Name, QueueId, Sequence};
 
 use super::Shard;
-use super::delays::Stray;
-use super::publish::{Intake, Pending, extent_of};
+use super::delays::UnroutableDelayed;
+use super::publish::{Admission, Pending, extent_of};
 use super::reroute::moved_properties;
 use super::route::is_atomic;
-use super::session::{Subscribers, with_topic};
+use super::session::{Subscribers, with_topic_notes};
 use crate::api::Context;
 use crate::arguments::parse_expiration;
 use crate::delivery::HeldPublish;
-use crate::headers::{Notes, arrived};
-use crate::queue::{Body, Item, Overdue, Queue, Remains, RunMax, place_at, time_of};
+use crate::headers::{Notes, negate_delay};
+use crate::queue::{
+    ContentState, DeadLetterContent, Item, Overdue, Queue, ReadLimits, sequence_at, time_of,
+};
 use crate::topology::{RoutingKeys, TrieScratch, add_missing};
 
 /// The maximum number of due messages, and of their bytes, routed in one call.
-const SENT_AT_ONCE: usize = 512;
-const SENT_BYTES_AT_ONCE: u64 = 4 << 20;
+const SENT_PER_CALL: usize = 512;
+const SENT_BYTES_PER_CALL: u64 = 4 << 20;
 
 /// How long before its due time a message is read from disk, in milliseconds.
 pub(crate) const READ_AHEAD: u64 = 1000;
@@ -44,19 +46,19 @@ const RETRY_AFTER: u64 = 1000;
 const NOTES_BYTES_MAX: usize = u16::MAX as usize;
 
 /// The maximum number of refused or unroutable delayed messages kept for reporting.
-const STRAYS_MAX: usize = 128;
+const UNROUTABLE_DELAYED_MAX: usize = 128;
 
 /// The remaining budget for routing due messages in one call.
-struct Room {
+struct SendBudget {
     messages: usize,
     bytes: u64,
 }
 
-impl Room {
+impl SendBudget {
     /// Charges a message to the budget, if it fits. The first message may exceed the byte limit.
     fn take(&mut self, message: &Message) -> bool {
         let bytes = message.total_bytes();
-        let is_first = self.messages == SENT_AT_ONCE;
+        let is_first = self.messages == SENT_PER_CALL;
         if self.messages == 0 || (bytes > self.bytes && !is_first) {
             return false;
         }
@@ -67,22 +69,22 @@ impl Room {
 }
 
 /// The result of routing a due message.
-enum Sent {
+enum SendResult {
     /// The message left the store.
-    Gone,
+    Removed,
     /// The message stays in the store for these queues.
     Refused(Vec<QueueId>),
     /// The disk is full.
-    NoRoom,
+    DiskFull,
 }
 
 /// The route of a due message.
-struct Way {
+struct DueRoute {
     held: HeldPublish,
     /// Whether all target queues or none must get the message.
     atomic: bool,
     /// Whether other queues accepted the message in an earlier attempt.
-    is_rest: bool,
+    is_remainder: bool,
 }
 
 impl Queue {
@@ -99,9 +101,9 @@ impl Queue {
         let (head, body) = self.index.next()?;
         let due_at = time_of(head.sequence);
         let at = match body {
-            Body::Here => due_at,
-            Body::Away => due_at.saturating_sub(READ_AHEAD),
-            Body::Asked => return None,
+            ContentState::InMemory => due_at,
+            ContentState::OnDisk => due_at.saturating_sub(READ_AHEAD),
+            ContentState::Loading => return None,
         };
         Some(at.max(self.unused_since))
     }
@@ -116,9 +118,9 @@ impl Queue {
 impl Shard {
     /// Routes a store's due messages, and requests a read of those that are due soon.
     pub(super) fn send_due(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let mut room = Room {
-            messages: SENT_AT_ONCE,
-            bytes: SENT_BYTES_AT_ONCE,
+        let mut room = SendBudget {
+            messages: SENT_PER_CALL,
+            bytes: SENT_BYTES_PER_CALL,
         };
         let queue = self.queues.get(&id);
         if queue.is_some_and(|queue| queue.unused_since <= cx.now)
@@ -129,7 +131,7 @@ impl Shard {
     }
 
     /// Retries refused messages. Returns false if retries remain that must precede newer messages.
-    fn send_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, room: &mut Room) -> bool {
+    fn send_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, room: &mut SendBudget) -> bool {
         loop {
             let Some(queue) = self.queues.get_mut(&id) else {
                 return false;
@@ -143,42 +145,42 @@ impl Shard {
                 }
                 return true;
             };
-            let message = match queue.index.remains(sequence) {
-                Remains::Here(message) => message,
-                Remains::Asked => {
+            let message = match queue.index.dead_letter_content(sequence) {
+                DeadLetterContent::InMemory(message) => message,
+                DeadLetterContent::Loading => {
                     overdue.await_read(by, cx.now + RETRY_AFTER);
                     continue;
                 }
-                Remains::Away => {
+                DeadLetterContent::OnDisk => {
                     overdue.await_read(by, cx.now + RETRY_AFTER);
-                    self.ask_overdue(cx, id, by);
+                    self.fetch_overdue(cx, id, by);
                     continue;
                 }
                 // The message was cancelled.
-                Remains::Gone => {
+                DeadLetterContent::Removed => {
                     overdue.set(sequence, &[], 0);
                     continue;
                 }
             };
-            let Some(item) = queue.index.out(sequence).copied() else {
+            let Some(item) = queue.index.unacked_item(sequence).copied() else {
                 return false;
             };
             if !room.take(&message) {
                 return false;
             }
-            match self.send_on(cx, id, item, &message) {
-                Sent::Gone => {
+            match self.route_due_message(cx, id, item, &message) {
+                SendResult::Removed => {
                     if let Some(overdue) = self.overdue_mut(id) {
                         overdue.set(sequence, &[], 0);
                     }
                 }
-                Sent::Refused(left) => {
-                    self.set_apart(cx, id, sequence, &left);
+                SendResult::Refused(left) => {
+                    self.mark_overdue(cx, id, sequence, &left);
                     if left.contains(&by) {
-                        self.put_off_due(cx, id, by);
+                        self.postpone_overdue(cx, id, by);
                     }
                 }
-                Sent::NoRoom => {
+                SendResult::DiskFull => {
                     self.wait_for_disk(cx, id);
                     return false;
                 }
@@ -191,12 +193,12 @@ impl Shard {
     }
 
     /// Postpones the messages that wait for the queue `by`, which refused the first one again.
-    fn put_off_due(&mut self, cx: &Context<'_>, id: QueueId, by: QueueId) {
+    fn postpone_overdue(&mut self, cx: &Context<'_>, id: QueueId, by: QueueId) {
         if let Some(queue) = self.queues.get_mut(&id)
             && let Some(overdue) = queue.overdue.as_deref_mut()
         {
-            for sequence in overdue.put_off(by, cx.now + RETRY_AFTER) {
-                queue.index.strip_dying(sequence);
+            for sequence in overdue.postpone(by, cx.now + RETRY_AFTER) {
+                queue.index.evict_dead_letter(sequence);
             }
         }
     }
@@ -207,7 +209,7 @@ impl Shard {
         }
     }
 
-    fn send_ready(&mut self, cx: &mut Context<'_>, id: QueueId, room: &mut Room) {
+    fn send_ready(&mut self, cx: &mut Context<'_>, id: QueueId, room: &mut SendBudget) {
         loop {
             let Some(queue) = self.queues.get(&id) else {
                 return;
@@ -220,17 +222,17 @@ impl Shard {
             };
             let (item, due_at) = (*item, time_of(item.sequence));
             match body {
-                Body::Asked => return,
-                Body::Away => {
+                ContentState::Loading => return,
+                ContentState::OnDisk => {
                     if due_at <= cx.now.saturating_add(READ_AHEAD) {
-                        self.ask(cx, id);
+                        self.fetch_next_messages(cx, id);
                     }
                     return;
                 }
-                Body::Here => {}
+                ContentState::InMemory => {}
             }
-            if queue.index.runs_low() {
-                self.ask(cx, id);
+            if queue.index.needs_read_ahead() {
+                self.fetch_next_messages(cx, id);
             }
             let content = self.queues.get(&id).and_then(|queue| queue.index.content());
             let Some(message) = content.filter(|_| due_at <= cx.now).cloned() else {
@@ -239,15 +241,15 @@ impl Shard {
             if !room.take(&message) {
                 return;
             }
-            match self.send_on(cx, id, item, &message) {
-                Sent::Gone => {}
-                Sent::Refused(left) => {
-                    if Notes::of(&message).queues_left().next().is_none() {
+            match self.route_due_message(cx, id, item, &message) {
+                SendResult::Removed => {}
+                SendResult::Refused(left) => {
+                    if Notes::of(&message).pending_queues().next().is_none() {
                         self.count_refused(id, item, &message);
                     }
-                    self.set_apart(cx, id, item.sequence, &left);
+                    self.mark_overdue(cx, id, item.sequence, &left);
                 }
-                Sent::NoRoom => {
+                SendResult::DiskFull => {
                     self.wait_for_disk(cx, id);
                     return;
                 }
@@ -256,110 +258,119 @@ impl Shard {
     }
 
     /// Requests a disk read of the next messages that wait for the queue `by`.
-    fn ask_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, by: QueueId) {
-        let max = RunMax {
-            messages: SENT_AT_ONCE,
-            bytes: self.content.run_bytes(),
+    fn fetch_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, by: QueueId) {
+        let max = ReadLimits {
+            messages: SENT_PER_CALL,
+            bytes: self.content.read_batch_bytes(),
             below: Sequence(u64::MAX),
         };
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
-        let run = queue.overdue.as_deref().map(|overdue| overdue.run(by));
+        let run = queue
+            .overdue
+            .as_deref()
+            .map(|overdue| overdue.read_batch(by));
         let run = run.unwrap_or_default().into_iter();
-        let wanted = queue.index.ask_dying(run, max);
+        let wanted = queue.index.request_dead_letter_reads(run, max);
         self.fetch(cx, id, wanted);
     }
 
     /// Moves a refused message out of the ready entries, so that it does not block later ones.
-    fn set_apart(&mut self, cx: &Context<'_>, id: QueueId, sequence: Sequence, left: &[QueueId]) {
+    fn mark_overdue(
+        &mut self,
+        cx: &Context<'_>,
+        id: QueueId,
+        sequence: Sequence,
+        left: &[QueueId],
+    ) {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
-        if !queue.index.is_out(sequence) {
-            queue.index.take_to_die(&[one(sequence)]);
+        if !queue.index.is_unacked(sequence) {
+            queue.index.take_for_dead_letter(&[single_range(sequence)]);
         }
-        queue.index.strip_dying(sequence);
+        queue.index.evict_dead_letter(sequence);
         let overdue = queue.overdue.get_or_insert_default();
         overdue.set(sequence, left, cx.now + RETRY_AFTER);
         for by in left {
-            self.wait_for(*by, id, 0);
+            self.wait_for_capacity(*by, id, 0);
         }
     }
 
     /// Routes one due message to its queues.
-    fn send_on(
+    fn route_due_message(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
         item: Item,
         message: &Arc<Message>,
-    ) -> Sent {
-        let Some(mut route) = self.way_when_due(id, item.durable, message) else {
-            self.drop_stray(cx, id, item, message);
-            return Sent::Gone;
+    ) -> SendResult {
+        let Some(mut route) = self.find_due_route(id, item.durable, message) else {
+            self.drop_unroutable_delayed(cx, id, item, message);
+            return SendResult::Removed;
         };
         if self.is_persistent(&route.held) && !cx.log.has_room(message.total_bytes()) {
-            return Sent::NoRoom;
+            return SendResult::DiskFull;
         }
         let target_count = route.held.targets.len();
         let mut left = self.take_blocked(id, item.sequence, &mut route);
         if !left.is_empty() && (route.atomic || route.held.targets.is_empty()) {
-            return Sent::Refused(left);
+            return SendResult::Refused(left);
         }
         let held = &route.held;
         let mut pending = Pending::default();
         self.make_room(cx, &held.targets);
-        let intake = self.intake(cx, held, route.atomic, &mut pending);
-        left.extend(self.left_of(&intake, route.atomic));
-        let notes = Notes::of(&held.message).with_queues_left(&left);
+        let intake = self.check_admission(cx, held, route.atomic, &mut pending);
+        left.extend(self.remaining_queues(&intake, route.atomic));
+        let notes = Notes::of(&held.message).with_pending_queues(&left);
         let stays = route.atomic
             || left.len() == target_count
             || notes.len() > NOTES_BYTES_MAX
             || !cx.log.has_room(2 * message.total_bytes());
         if !left.is_empty() && stays {
-            return Sent::Refused(left);
+            return SendResult::Refused(left);
         }
-        self.counters.routed += u64::from(!route.is_rest && intake.reaches_a_queue());
-        self.note_if_captured(cx.now, None, held);
+        self.counters.routed += u64::from(!route.is_remainder && intake.reaches_a_queue());
+        self.record_if_captured(cx.now, None, held);
         pending.chunks = self.chunks_to_share(&item);
-        self.refuse_moved(&intake, held, None);
+        self.schedule_refused_move(&intake, held, None);
         let gone = settled(id, item.sequence, Why::Acknowledged);
         let also = if left.is_empty() {
             self.counters.undelayed += 1;
             (vec![gone], item.durable)
         } else {
             if item.durable {
-                self.keep_ids(cx, &left);
+                self.persist_queue_ids(cx, &left);
             }
             let rest = route.held.message.as_ref().clone().with_notes(&notes);
-            let (rest, durable) = self.wait_on(cx, (id, item), rest);
+            let (rest, durable) = self.remainder_fact(cx, (id, item), rest);
             (vec![gone, rest], item.durable || durable)
         };
-        self.enter_queues(cx, route.held.message, intake, &pending, also);
+        self.enqueue_message(cx, route.held.message, intake, &pending, also);
         if left.is_empty() {
-            Sent::Gone
+            SendResult::Removed
         } else {
-            Sent::Refused(left)
+            SendResult::Refused(left)
         }
     }
 
     /// Removes and returns the target queues for which an earlier message is still waiting.
-    fn take_blocked(&self, id: QueueId, sequence: Sequence, route: &mut Way) -> Vec<QueueId> {
+    fn take_blocked(&self, id: QueueId, sequence: Sequence, route: &mut DueRoute) -> Vec<QueueId> {
         let queue = self.queues.get(&id);
         let Some(overdue) = queue.and_then(|queue| queue.overdue.as_deref()) else {
             return Vec::new();
         };
         let targets = &mut route.held.targets;
         if route.atomic {
-            return overdue.blocks_all(sequence, targets);
+            return overdue.blocking_targets(sequence, targets);
         }
-        (targets.extract_if(.., |by| overdue.is_behind(*by, sequence))).collect()
+        (targets.extract_if(.., |by| overdue.has_earlier_message(*by, sequence))).collect()
     }
 
     /// Persists the id counters if a queue in `ids` is transient. Notes refer to queues by id, and
     /// a transient queue's id would otherwise be reused after a crash.
-    fn keep_ids(&mut self, cx: &mut Context<'_>, ids: &[QueueId]) {
+    fn persist_queue_ids(&mut self, cx: &mut Context<'_>, ids: &[QueueId]) {
         if !ids
             .iter()
             .filter_map(|id| self.queues.get(id))
@@ -372,11 +383,12 @@ impl Shard {
 
     /// Returns the queues that must still get the message. A queue that refused it and dead-letters
     /// it is excluded, unless routing is atomic.
-    fn left_of(&self, intake: &Intake, atomic: bool) -> Vec<QueueId> {
+    fn remaining_queues(&self, intake: &Admission, atomic: bool) -> Vec<QueueId> {
         let refused = intake.refused_by.iter().copied();
         let is_left = |id: &QueueId| {
             let queue = self.queues.get(id);
-            let dies = intake.dead_letters.contains(id) && queue.is_some_and(Queue::dead_letters);
+            let dies = intake.dead_letters.contains(id)
+                && queue.is_some_and(Queue::has_dead_letter_exchange);
             queue.is_some() && (atomic || !dies)
         };
         refused.filter(is_left).collect()
@@ -384,7 +396,7 @@ impl Shard {
 
     /// Builds the fact that keeps the message at its sequence in the store for the remaining
     /// queues. Also returns whether the fact is durable.
-    fn wait_on(
+    fn remainder_fact(
         &self,
         cx: &mut Context<'_>,
         (id, item): (QueueId, Item),
@@ -409,18 +421,23 @@ impl Shard {
     }
 
     /// Rewrites and routes a due message. Returns `None` if no queue or store matches.
-    fn way_when_due(&mut self, id: QueueId, is_durable: bool, message: &Message) -> Option<Way> {
+    fn find_due_route(
+        &mut self,
+        id: QueueId,
+        is_durable: bool,
+        message: &Message,
+    ) -> Option<DueRoute> {
         let (exchange, _) = id.store()?;
         let notes = Notes::of(message);
-        let is_rest = notes.queues_left().next().is_some();
+        let is_rest = notes.pending_queues().next().is_some();
         // The header was already rewritten if some queues have the message.
-        let rewritten = arrived(message.properties()).filter(|_| !is_rest);
+        let rewritten = negate_delay(message.properties()).filter(|_| !is_rest);
         let properties = rewritten.as_deref();
         let properties = properties.unwrap_or_else(|| message.properties());
         let properties = moved_properties(properties, is_durable);
         let mut found = Subscribers::default();
         let queues = if is_rest {
-            let queues = notes.queues_left();
+            let queues = notes.pending_queues();
             queues.filter(|id| self.queues.contains_key(id)).collect()
         } else {
             let keys = RoutingKeys::new(message.routing_key(), &properties).ok()?;
@@ -429,7 +446,8 @@ impl Shard {
             let _routed = self
                 .topology
                 .route(exchange, &keys, &properties, &mut targets);
-            found = self.subscribers(&targets, (&keys, &properties), &mut TrieScratch::default());
+            found =
+                self.mqtt_recipients(&targets, (&keys, &properties), &mut TrieScratch::default());
             let mut queues = [targets.queues(), targets.stores()].concat();
             add_missing(&mut queues, &found.backlogs);
             self.targets = targets;
@@ -452,9 +470,9 @@ impl Shard {
             None => message.clone(),
         };
         let definition = self.topology.exchange_by_id(exchange);
-        Some(Way {
+        Some(DueRoute {
             held: HeldPublish {
-                message: Arc::new(with_topic(message, &found.notes)),
+                message: Arc::new(with_topic_notes(message, &found.notes)),
                 persistent: properties.is_persistent(),
                 ttl: ttl.unwrap_or_default(),
                 priority: properties.priority.unwrap_or_default(),
@@ -465,25 +483,31 @@ impl Shard {
                 unroutable: false,
                 delay: 0,
                 // A delayed publish reaches its queues for the first time; a dead letter does not.
-                is_moved: notes.is_letter(),
+                is_moved: notes.is_dead_letter(),
                 replies: Vec::new(),
             },
             atomic: definition.is_some_and(|definition| is_atomic(&definition.arguments)),
-            is_rest,
+            is_remainder: is_rest,
         })
     }
 
     /// Drops a due message that is unroutable, and counts and reports it.
-    fn drop_stray(&mut self, cx: &mut Context<'_>, id: QueueId, item: Item, message: &Message) {
+    fn drop_unroutable_delayed(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        item: Item,
+        message: &Message,
+    ) {
         self.counters.undelayed += 1;
         // A message that some queues accepted is not unroutable: its remaining queues were deleted.
-        if Notes::of(message).queues_left().next().is_none() {
+        if Notes::of(message).pending_queues().next().is_none() {
             self.counters.unroutable_delayed += 1;
-            self.note_stray(id, item, message, false);
+            self.sample_unroutable_delayed(id, item, message, false);
             let exchange = self.exchange_of_store(id);
-            self.note_unroutable_due(cx.now, &exchange, message);
+            self.record_unroutable_delayed(cx.now, &exchange, message);
             let source = super::DiscardSource::Exchange(exchange);
-            self.note_discard_of(source, super::DiscardReason::DelayedUnroutable, 1);
+            self.record_discard_from(source, super::DiscardReason::DelayedUnroutable, 1);
         }
         let settled = settled(id, item.sequence, Why::Acknowledged);
         self.record_lazy(cx.log, settled, item.durable);
@@ -491,12 +515,18 @@ impl Shard {
 
     fn count_refused(&mut self, id: QueueId, item: Item, message: &Message) {
         self.counters.delays_refused += 1;
-        self.note_stray(id, item, message, true);
+        self.sample_unroutable_delayed(id, item, message, true);
     }
 
-    fn note_stray(&mut self, id: QueueId, item: Item, message: &Message, refused: bool) {
-        if self.strays.len() < STRAYS_MAX {
-            self.strays.push(Stray {
+    fn sample_unroutable_delayed(
+        &mut self,
+        id: QueueId,
+        item: Item,
+        message: &Message,
+        refused: bool,
+    ) {
+        if self.unroutable_delayed.len() < UNROUTABLE_DELAYED_MAX {
+            self.unroutable_delayed.push(UnroutableDelayed {
                 exchange: self.exchange_of_store(id),
                 routing_key: Name::cut(message.routing_key()),
                 due_at: time_of(item.sequence),
@@ -507,7 +537,7 @@ impl Shard {
     }
 }
 
-fn one(sequence: Sequence) -> Range {
+fn single_range(sequence: Sequence) -> Range {
     Range {
         first: sequence,
         last: sequence,
@@ -517,12 +547,12 @@ fn one(sequence: Sequence) -> Range {
 pub(super) fn settled(queue: QueueId, sequence: Sequence, why: Why) -> Fact {
     Fact::Settled {
         queue,
-        ranges: Ranges::from_slice(&[one(sequence)]),
+        ranges: Ranges::from_slice(&[single_range(sequence)]),
         why,
     }
 }
 
 /// Returns the first sequence beyond the read-ahead window.
-pub(super) fn read_up_to(now: u64) -> Sequence {
-    place_at(now.saturating_add(READ_AHEAD + 1))
+pub(super) fn read_ahead_limit(now: u64) -> Sequence {
+    sequence_at(now.saturating_add(READ_AHEAD + 1))
 }

@@ -5,7 +5,7 @@ use menzil_model::{Name, Value};
 
 use super::Shard;
 use crate::api::Object;
-use crate::policy::{Given, Subject, argument_of};
+use crate::policy::{EffectiveValue, ObjectKind, argument_of};
 
 /// An object's settings after its arguments and policies are merged.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,12 +66,12 @@ impl SettingValue {
 }
 
 impl Setting {
-    fn of_policy(given: Given<'_>) -> Self {
-        let name = given.by.name.clone();
+    fn of_policy(given: EffectiveValue<'_>) -> Self {
+        let name = given.set_by.name.clone();
         Self {
             key: Name::from(given.key.name),
             value: SettingValue::new(given.value),
-            origin: if given.by.is_operator {
+            origin: if given.set_by.is_operator {
                 SettingOrigin::OperatorPolicy(name)
             } else {
                 SettingOrigin::Policy(name)
@@ -102,13 +102,13 @@ impl Shard {
     fn effective_of_queue(&self, name: &Name) -> Option<Vec<Setting>> {
         let id = self.queue_id(name.as_bytes())?;
         let definition = &self.queues.get(&id)?.definition;
-        let subject = Subject::of_queue(definition);
-        let given = self.policies.given(subject, name.as_bytes());
-        let wins = |given: &Given<'_>| {
+        let subject = ObjectKind::of_queue(definition);
+        let given = self.policies.effective_values(subject, name.as_bytes());
+        let wins = |given: &EffectiveValue<'_>| {
             let argument = definition.arguments.find(&argument_of(given.key.name));
             !argument.is_some_and(|own| given.key.keeps_argument(own, given.value, subject))
         };
-        let policies: Vec<Given<'_>> = given.into_iter().filter(wins).collect();
+        let policies: Vec<EffectiveValue<'_>> = given.into_iter().filter(wins).collect();
         let of_arguments = definition.arguments.fields().filter_map(|(name, value)| {
             let key = name.strip_prefix(b"x-")?;
             let beaten = policies
@@ -125,20 +125,21 @@ impl Shard {
         let mut given = if name.is_empty() {
             Vec::new()
         } else {
-            self.policies.given(Subject::Exchange, name.as_bytes())
+            self.policies
+                .effective_values(ObjectKind::Exchange, name.as_bytes())
         };
         given.retain(|given| {
-            given.key.argument_of_exchanges().is_some_and(|argument| {
+            given.key.exchange_argument().is_some_and(|argument| {
                 let own = arguments.find(argument.as_bytes());
                 let keeps = |own| {
-                    let subject = Subject::Exchange;
+                    let subject = ObjectKind::Exchange;
                     given.key.keeps_argument(own, given.value, subject)
                 };
                 !own.is_some_and(keeps)
             })
         });
         let is_beaten = |name: &[u8]| {
-            let arguments = given.iter().map(|given| given.key.argument_of_exchanges());
+            let arguments = given.iter().map(|given| given.key.exchange_argument());
             let mut arguments = arguments.flatten();
             arguments.any(|argument| argument.as_bytes() == name)
         };

@@ -7,10 +7,11 @@ use super::Shard;
 use super::watch::EVENT_EXCHANGE;
 use crate::api::{ChannelKey, Context, ExchangeBind, ExchangeDeclare, Log, Object, Refusal, Reply};
 use crate::arguments::{
-    Compared, Holder, check_own, compare_argument, compare_flag, compare_text, mistaken,
+    ArgumentOwner, Compared, check_extension_arguments, compare_argument, compare_flag,
+    compare_text, invalid_argument,
 };
 use crate::headers::check_delayed;
-use crate::retention::{Asker, Retention};
+use crate::retention::{Requester, Retention};
 use crate::statistics::Counters;
 use crate::topology::{EMPTY_MATCHES_ANY, check_binding, check_exchange, is_broker_only};
 
@@ -85,15 +86,15 @@ impl Shard {
                 }
                 queue.recovered(now);
             }
-            if let Some(place) = self.queues.place(&id) {
-                self.note_over(id, place);
+            if let Some(place) = self.queues.slot_of(&id) {
+                self.suspend_if_over_limit(id, place);
             }
-            self.touch(id);
+            self.schedule_queue(id);
         }
         self.recover_sessions(&mut cx);
         // Disk reads are not possible yet, so dead-lettering waits for the first call after
         // startup.
-        self.settle_touched(&mut cx);
+        self.process_scheduled_queues(&mut cx);
         self.finish(cx.log);
     }
 
@@ -130,7 +131,7 @@ impl Shard {
     ) -> Result<(), Refusal> {
         let kind = check_new_exchange(declare)?;
         let definition = definition_of(ExchangeId(self.next_exchange), kind, declare);
-        ensure_room(cx, declare.durable, &declare.arguments)?;
+        ensure_disk_space(cx, declare.durable, &declare.arguments)?;
         self.record(cx, Fact::ExchangeDeclared(definition), declare.durable);
         self.watch.routing_changes.0 += 1;
         Ok(())
@@ -155,7 +156,7 @@ impl Shard {
             if if_unused && self.topology.has_bindings_from(id) {
                 return Err(Refusal::InUse(Object::Exchange(name.clone())));
             }
-            let gone = self.exchanges_gone_with(Gone::Exchange(id));
+            let gone = self.cascade_deleted_exchanges(DeletedObject::Exchange(id));
             self.record_deleted(cx, None, &gone);
             self.watch.routing_changes.1 += 1;
         }
@@ -191,7 +192,7 @@ impl Shard {
         let to = Destination::Exchange(destination.id);
         check_binding(source, to, bind.routing_key.as_bytes(), &bind.arguments)?;
         let bound = binding_between(source, destination, bind);
-        let asker = Asker {
+        let asker = Requester {
             channel: Some(key),
             nowait: bind.nowait,
             reply: Reply::ExchangeBindOk,
@@ -228,26 +229,26 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         (binding, durable): (Binding, bool),
-        asker: Asker,
+        asker: Requester,
     ) -> Result<(), Refusal> {
-        if !self.sweep.is_over() {
+        if !self.sweep.is_up_to_date() {
             // A policy that enables retention may not have been applied to this exchange yet.
             self.refresh_exchange(binding.source);
         }
         let from = self.replay_from(&binding, cx.now)?;
         if !self.topology.has_binding(&binding) {
-            ensure_room(cx, durable, &binding.arguments)?;
+            ensure_disk_space(cx, durable, &binding.arguments)?;
             self.watch.routing_changes.0 += 1;
             if let Some(from) = from {
                 self.start_replay(cx, (binding, durable), from, asker);
                 return Ok(());
             }
             if !durable {
-                self.note_transient_binding(cx, binding.source);
+                self.record_transient_binding(cx, binding.source);
             }
             self.record(cx, Fact::Bound(binding), durable);
         }
-        self.answer(cx, &asker, Ok(()));
+        self.answer_bind(cx, &asker, Ok(()));
         Ok(())
     }
 
@@ -256,26 +257,26 @@ impl Shard {
         if !self.topology.has_binding(&binding) {
             return;
         }
-        let gone = self.exchanges_gone_with(Gone::Binding(binding.source));
+        let gone = self.cascade_deleted_exchanges(DeletedObject::Binding(binding.source));
         self.record_deleted(cx, Some((Fact::Unbound(binding), durable)), &gone);
         self.watch.routing_changes.1 += 1;
     }
 
     /// Returns the exchanges to delete along with `first`: `first` itself if it is an exchange and,
     /// transitively, the auto-delete exchanges that lose their last outgoing binding.
-    pub(super) fn exchanges_gone_with(&self, first: Gone) -> Vec<ExchangeId> {
+    pub(super) fn cascade_deleted_exchanges(&self, first: DeletedObject) -> Vec<ExchangeId> {
         let mut gone = Vec::new();
         let mut lost: Map<ExchangeId, usize> = Map::default();
         // Deleted destinations whose incoming bindings are not counted yet.
         let mut going: Vec<Destination> = Vec::new();
         let mut sources = Vec::new();
         match first {
-            Gone::Binding(source) => {
+            DeletedObject::Binding(source) => {
                 lost.insert(source, 1);
                 sources.push(source);
             }
-            Gone::Queue(id) => going.push(Destination::Queue(id)),
-            Gone::Exchange(id) => {
+            DeletedObject::Queue(id) => going.push(Destination::Queue(id)),
+            DeletedObject::Exchange(id) => {
                 gone.push(id);
                 going.push(Destination::Exchange(id));
             }
@@ -335,9 +336,9 @@ impl Shard {
     }
 }
 
-/// The deleted object that starts a cascade; see [`Shard::exchanges_gone_with`].
+/// The deleted object that starts a cascade; see [`Shard::cascade_deleted_exchanges`].
 #[derive(Clone, Copy)]
-pub(super) enum Gone {
+pub(super) enum DeletedObject {
     /// One binding from that exchange.
     Binding(ExchangeId),
     /// A queue.
@@ -380,7 +381,7 @@ pub(super) fn binding_between(
 
 /// Refuses a durable addition when the disk is full. The remaining space is reserved for settles,
 /// deletions and a checkpoint.
-pub(super) fn ensure_room(
+pub(super) fn ensure_disk_space(
     cx: &mut Context<'_>,
     durable: bool,
     arguments: &Table,
@@ -400,7 +401,7 @@ pub(super) fn check_new_exchange(declare: &ExchangeDeclare) -> Result<ExchangeKi
         return Err(Refusal::ReservedPrefix(object));
     }
     check_arguments(&declare.arguments, &object)?;
-    check_own(Holder::Exchange, &declare.arguments, &object)?;
+    check_extension_arguments(ArgumentOwner::Exchange, &declare.arguments, &object)?;
     let routes_as = check_delayed(kind, &declare.arguments, &object)?;
     check_exchange(routes_as, &declare.arguments, &object)?;
     Retention::read(kind, &declare.arguments, || object.clone())?;
@@ -434,7 +435,12 @@ fn check_arguments(arguments: &Table, object: &Object) -> Result<(), Refusal> {
             }
             (b"atomic-routing", _) => {
                 let wanted = "true or false";
-                return Err(mistaken(object.clone(), "atomic-routing", value, wanted));
+                return Err(invalid_argument(
+                    object.clone(),
+                    "atomic-routing",
+                    value,
+                    wanted,
+                ));
             }
             _ => {}
         }

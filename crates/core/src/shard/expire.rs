@@ -10,7 +10,7 @@ use crate::headers::Reason;
 use crate::queue::{Item, Queue};
 
 /// The maximum number of entries or consumers that expire in one call.
-pub(super) const EXPIRED_AT_ONCE: usize = 1000;
+pub(super) const EXPIRED_PER_CALL: usize = 1000;
 
 impl Item {
     /// Whether the entry's TTL has passed. In the millisecond of expiry a first delivery is still
@@ -24,9 +24,9 @@ impl Item {
 impl Shard {
     /// Returns when [`Shard::expire`] must next be called, in milliseconds since 1970.
     pub fn deadline(&self) -> Option<u64> {
-        if self.releases.is_behind()
-            || self.letters.is_behind()
-            || self.topology.is_behind()
+        if self.releases.has_pending()
+            || self.dead_letter_state.has_pending_work()
+            || self.topology.has_pending_cleanup()
             || !self.grown.is_empty()
             || !self.streams.unfinished.is_empty()
             || self.has_replay_to_advance()
@@ -59,7 +59,7 @@ impl Shard {
     }
 
     /// Converts the shard's time to the wall-clock time that clients see.
-    pub(super) fn by_calendar(&self, at: u64) -> u64 {
+    pub(super) fn to_wall_clock(&self, at: u64) -> u64 {
         at.saturating_sub(self.settings.clock_lead_ms)
     }
 
@@ -67,49 +67,49 @@ impl Shard {
     /// remains.
     pub fn expire(&mut self, now: u64, log: &mut dyn Log, effects: &mut dyn Effects) {
         let mut cx = Context { now, log, effects };
-        self.topology.clear_away();
+        self.topology.run_cleanup();
         self.apply_policies(&mut cx);
         let due: Vec<QueueId> = self
             .timers
             .iter()
             .take_while(|(at, _)| *at <= now)
-            .take(EXPIRED_AT_ONCE)
+            .take(EXPIRED_PER_CALL)
             .map(|(_, queue)| *queue)
             .collect();
         for queue in due {
-            self.session_due(&mut cx, queue);
+            self.handle_session_timer(&mut cx, queue);
             self.drop_over_age(&mut cx, queue);
-            if self.expire_now(&mut cx, queue) || self.has_to_move(queue) {
-                self.touch(queue);
+            if self.expire_now(&mut cx, queue) || self.has_pending_moves(queue) {
+                self.schedule_queue(queue);
             }
-            if self.lease_ended(queue, now) {
+            if self.is_queue_expired(queue, now) {
                 self.delete_queue(&mut cx, queue);
             } else {
                 self.reset_timer(queue);
             }
         }
         for stream in self.streams.take_unfinished() {
-            self.touch(stream);
+            self.schedule_queue(stream);
         }
         self.time_out_consumers(&mut cx);
         self.time_out_gets(&mut cx);
         self.expire_retained(&mut cx);
-        self.go_on_searching(&mut cx);
+        self.resume_retained_searches(&mut cx);
         self.resume_moves(&mut cx);
         self.retry_paging(now);
         self.advance_replays(&mut cx);
-        self.settle_down(&mut cx);
+        self.process_pending(&mut cx);
         self.finish(cx.log);
     }
 
-    fn has_to_move(&self, id: QueueId) -> bool {
+    fn has_pending_moves(&self, id: QueueId) -> bool {
         let queue = self.queues.get(&id);
-        queue.is_some_and(|queue| queue.dying.is_some() || queue.index.has_delayed())
+        queue.is_some_and(|queue| queue.pending_dead_letters.is_some() || queue.index.has_delayed())
     }
 
-    fn lease_ended(&self, id: QueueId, now: u64) -> bool {
+    fn is_queue_expired(&self, id: QueueId, now: u64) -> bool {
         self.queues.get(&id).is_some_and(|queue| {
-            queue.line.is_unused()
+            queue.consumers.is_unused()
                 && queue.group.is_none()
                 && queue
                     .settings
@@ -136,10 +136,10 @@ impl Shard {
         if queue.next_expiry().is_none_or(|at| at > cx.now) {
             return false;
         }
-        let room = if queue.dead_letters() {
-            queue.room_to_die()
+        let room = if queue.has_dead_letter_exchange() {
+            queue.dead_letter_capacity()
         } else {
-            EXPIRED_AT_ONCE
+            EXPIRED_PER_CALL
         };
         if room == 0 {
             return false;
@@ -148,8 +148,8 @@ impl Shard {
         if expired.is_empty() {
             return false;
         }
-        if queue.dead_letters() {
-            self.doom_ready(id, expired, Reason::Expired);
+        if queue.has_dead_letter_exchange() {
+            self.mark_ready_for_dead_letter(id, expired, Reason::Expired);
             return true;
         }
         let durable = queue.definition.durable;

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use super::Shard;
 use crate::api::{ChannelKey, Context, DELIVERY_OVERHEAD_BYTES};
-use crate::delivery::{Consumer, Taker};
+use crate::delivery::{Consumer, ConsumerRef};
 
 /// Capacity reserved for a queue while its next messages are read from disk.
 #[derive(Clone, Copy, Debug)]
@@ -40,24 +40,24 @@ impl Shard {
             return;
         }
         if let Some((session, place)) = connection.session {
-            self.touch_at(session, place);
+            self.schedule_queue_at(session, place);
         }
-        self.touch_in_turn(turns_of(self.consumers_of_connection(id)));
+        self.schedule_in_order(service_order(self.consumers_of_connection(id)));
         self.touch_subscriptions(id);
         self.resume_connection(cx, id);
     }
 
     /// Schedules every queue that the channel consumes from, the least recently served first.
-    pub(super) fn touch_queues_of(&mut self, key: ChannelKey) {
-        self.touch_in_turn(turns_of(self.consumers_of_channel(key)));
+    pub(super) fn schedule_channel_queues(&mut self, key: ChannelKey) {
+        self.schedule_in_order(service_order(self.consumers_of_channel(key)));
     }
 
     /// Schedules the queues ahead of those already scheduled, which would otherwise use the
     /// capacity.
-    fn touch_in_turn(&mut self, turns: Turns) {
+    fn schedule_in_order(&mut self, turns: ServiceOrder) {
         for (id, _) in turns.into_iter().rev() {
-            if let Some(place) = self.queues.place(&id) {
-                self.touched.push_front((id, place));
+            if let Some(place) = self.queues.slot_of(&id) {
+                self.scheduled_queues.push_front((id, place));
             }
         }
     }
@@ -81,8 +81,8 @@ impl Shard {
 
     /// Reserves capacity for a consumer whose next message, of `next_bytes`, is being read from
     /// disk.
-    pub(super) fn reserve_for_consumer(&mut self, recipient: Taker, next_bytes: u64) {
-        let Some(consumer) = self.consumers.at(recipient.place, recipient.consumer) else {
+    pub(super) fn reserve_for_consumer(&mut self, recipient: ConsumerRef, next_bytes: u64) {
+        let Some(consumer) = self.consumers.at(recipient.slot, recipient.consumer) else {
             return;
         };
         let (id, key) = (consumer.queue, consumer.channel);
@@ -107,7 +107,7 @@ impl Shard {
         };
         let index = &queue.index;
         let ready_bytes = index.ready_total_bytes() + index.ready_count() * DELIVERY_OVERHEAD_BYTES;
-        let credit_bytes = (self.content.run_bytes().min(ready_bytes))
+        let credit_bytes = (self.content.read_batch_bytes().min(ready_bytes))
             .min(u64::try_from(connection.credit).unwrap_or(0))
             .max(next_bytes + DELIVERY_OVERHEAD_BYTES);
         connection.spend(credit_bytes);
@@ -141,12 +141,12 @@ impl Shard {
             channel.reserved.retain(|queue| *queue != id);
             was_full
         });
-        if let Some(place) = self.queues.place(&id) {
-            self.pump(cx, id, place);
+        if let Some(place) = self.queues.slot_of(&id) {
+            self.dispatch(cx, id, place);
         }
         self.resume_parked(cx, id);
         if was_full {
-            self.touch_queues_of(key);
+            self.schedule_channel_queues(key);
         }
         if let Some(connection) = self.connections.get_mut(&key.connection) {
             let unused = std::mem::replace(&mut connection.credit, rest);
@@ -156,12 +156,12 @@ impl Shard {
 }
 
 /// Queues, each with the connection's dispatch counter at the time it was last served.
-type Turns = SmallVec<[(QueueId, u64); 8]>;
+type ServiceOrder = SmallVec<[(QueueId, u64); 8]>;
 
 /// The queues of these consumers, the least recently served first. A queue counts by its most
 /// recently served consumer, because one that never gets a message would keep it first for ever.
-fn turns_of<'a>(consumers: impl Iterator<Item = &'a Consumer>) -> Turns {
-    let mut turns: Turns = consumers.map(|one| (one.queue, one.last_turn)).collect();
+fn service_order<'a>(consumers: impl Iterator<Item = &'a Consumer>) -> ServiceOrder {
+    let mut turns: ServiceOrder = consumers.map(|one| (one.queue, one.last_served)).collect();
     turns.sort_unstable_by_key(|(queue, turn)| (*queue, Reverse(*turn)));
     turns.dedup_by_key(|(queue, _)| *queue);
     turns.sort_unstable_by_key(|(queue, turn)| (*turn, *queue));

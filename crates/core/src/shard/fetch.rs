@@ -6,10 +6,10 @@ use menzil_model::fact::{Range, Ranges, Why};
 use menzil_model::{Fact, Message, QueueId, Sequence, StorePurpose};
 
 use super::Shard;
-use super::due::read_up_to;
-use crate::api::{Context, Effect, Wanted};
-use crate::memory::Place;
-use crate::queue::{Body, Queue, RunMax};
+use super::due::read_ahead_limit;
+use crate::api::{Context, Effect, FetchRequest};
+use crate::memory::SlotIndex;
+use crate::queue::{ContentState, Queue, ReadLimits};
 
 /// The maximum number of messages in one disk read.
 pub(super) const RUN_MESSAGES_MAX: usize = 512;
@@ -17,42 +17,47 @@ pub(super) const RUN_MESSAGES_MAX: usize = 512;
 /// Limits the message count of a read in proportion to its byte limit. Small messages take several
 /// times their size in memory, so many queues would otherwise evict each other's reads.
 const RUN_BYTES_PER_MESSAGE: u64 = 512;
-const RUN_MESSAGES_LEAST: usize = 32;
+const RUN_MESSAGES_MIN: usize = 32;
 
 /// A queue does not page out its own messages while they take no more than this.
-const OWN_BYTES_LEAST: u64 = 64 << 10;
+const PAGE_OUT_BYTES_MIN: u64 = 64 << 10;
 
 impl Shard {
     /// Whether the head's message is in memory. Requests a disk read if it is not, or if few
     /// prefetched messages remain.
     #[inline]
-    pub(super) fn has_content(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> bool {
+    pub(super) fn ensure_head_loaded(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        place: SlotIndex,
+    ) -> bool {
         let Some(queue) = self.queues.at(place, id) else {
             return false;
         };
         match queue.index.next().map(|(_, body)| body) {
-            Some(Body::Here) => {
-                if queue.index.runs_low() {
-                    self.ask(cx, id);
+            Some(ContentState::InMemory) => {
+                if queue.index.needs_read_ahead() {
+                    self.fetch_next_messages(cx, id);
                 }
                 true
             }
-            Some(Body::Asked) | None => false,
-            Some(Body::Away) => {
-                self.ask(cx, id);
+            Some(ContentState::Loading) | None => false,
+            Some(ContentState::OnDisk) => {
+                self.fetch_next_messages(cx, id);
                 false
             }
         }
     }
 
-    pub(super) fn ask(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let bytes = self.content.run_bytes();
+    pub(super) fn fetch_next_messages(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        let bytes = self.content.read_batch_bytes();
         let messages = usize::try_from(bytes / RUN_BYTES_PER_MESSAGE).unwrap_or(usize::MAX);
-        let max = RunMax {
-            messages: messages.clamp(RUN_MESSAGES_LEAST, RUN_MESSAGES_MAX),
+        let max = ReadLimits {
+            messages: messages.clamp(RUN_MESSAGES_MIN, RUN_MESSAGES_MAX),
             bytes,
             below: if matches!(id.store(), Some((_, StorePurpose::Delay))) {
-                read_up_to(cx.now)
+                read_ahead_limit(cx.now)
             } else {
                 Sequence(u64::MAX)
             },
@@ -60,12 +65,12 @@ impl Shard {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
-        let wanted = queue.index.ask(max);
+        let wanted = queue.index.request_reads(max);
         self.fetch(cx, id, wanted);
     }
 
     /// Asks the driver to read the `wanted` messages from disk.
-    pub(super) fn fetch(&mut self, cx: &mut Context<'_>, id: QueueId, wanted: Vec<Wanted>) {
+    pub(super) fn fetch(&mut self, cx: &mut Context<'_>, id: QueueId, wanted: Vec<FetchRequest>) {
         if !wanted.is_empty() {
             let spare = self.pool.take(wanted.len());
             cx.effects.effect(Effect::Fetch {
@@ -95,9 +100,9 @@ impl Shard {
         if queue.stream.is_some() {
             return self.fetched_for_stream(cx, id, &messages);
         }
-        queue.index.answered();
+        queue.index.read_completed();
         if let Some(overdue) = queue.overdue.as_deref_mut() {
-            overdue.read_came();
+            overdue.read_completed();
         }
         let mut damaged = Vec::new();
         for (sequence, message) in messages {
@@ -110,7 +115,7 @@ impl Shard {
         for sequence in damaged {
             self.drop_damaged(cx, id, sequence);
         }
-        self.touch(id);
+        self.schedule_queue(id);
         self.resume_parked(cx, id);
     }
 
@@ -140,12 +145,12 @@ impl Shard {
 
     /// Updates the queue's memory accounting, and evicts messages if the shard exceeds its limit.
     #[inline]
-    pub(super) fn note_content(&mut self, id: QueueId, place: Place) {
+    pub(super) fn update_content_memory(&mut self, id: QueueId, place: SlotIndex) {
         if let Some(queue) = self.queues.at_mut(place, id) {
             let bytes = queue.content.measure(&queue.index);
-            self.content.note(id, &mut queue.content, bytes);
+            self.content.record_usage(id, &mut queue.content, bytes);
         }
-        if self.content.is_over() {
+        if self.content.is_over_limit() {
             self.evict(id);
         }
     }
@@ -167,32 +172,33 @@ impl Shard {
     /// messages of the queue `id`.
     #[cold]
     fn evict(&mut self, id: QueueId) {
-        let mut turns = 2 * self.content.line_len();
-        while self.content.is_over() && turns > 0 {
+        let mut turns = 2 * self.content.eviction_list_len();
+        while self.content.is_over_limit() && turns > 0 {
             turns -= 1;
             let Some(next) = self.content.next() else {
                 return;
             };
             let Some(queue) = self.queues.get_mut(&next) else {
-                self.content.was_gone();
+                self.content.record_deleted_popped();
                 continue;
             };
             if next == id {
-                self.content.put_back(id);
-            } else if !self.content.spare(next, &mut queue.content) {
-                queue.index.strip();
+                self.content.postpone(id);
+            } else if !self.content.skip_if_recently_used(next, &mut queue.content) {
+                queue.index.evict_all();
                 if queue.content.has_pageable(&queue.index) {
                     self.content.page_out(next, queue, false);
                 }
                 let bytes = queue.content.measure(&queue.index);
-                self.content.stripped(next, &mut queue.content, bytes);
+                self.content
+                    .record_eviction(next, &mut queue.content, bytes);
             }
         }
         let is_large = |queue: &Queue| {
             queue.content.has_pageable(&queue.index)
-                && queue.index.pageable_bytes() > OWN_BYTES_LEAST
+                && queue.index.pageable_bytes() > PAGE_OUT_BYTES_MIN
         };
-        if self.content.is_over() && self.queues.get(&id).is_some_and(is_large) {
+        if self.content.is_over_limit() && self.queues.get(&id).is_some_and(is_large) {
             self.page_out(id);
         }
     }
@@ -200,9 +206,9 @@ impl Shard {
     /// Pages out the messages of a queue, except one that a consumer is about to take.
     fn page_out(&mut self, id: QueueId) {
         if let Some(queue) = self.queues.get_mut(&id) {
-            self.content.page_out(id, queue, queue.has_taker());
+            self.content.page_out(id, queue, queue.has_recipient());
             let bytes = queue.content.measure(&queue.index);
-            self.content.note(id, &mut queue.content, bytes);
+            self.content.record_usage(id, &mut queue.content, bytes);
         }
     }
 

@@ -36,7 +36,7 @@ impl Shard {
                 retain_message(log, origin.index, published.extent.chunks, count);
             }
         } else if let Fact::Copied { queue, entries } | Fact::Page { queue, entries } = &fact {
-            self.apply_store_named(*queue);
+            self.ensure_store_exists(*queue);
             if self.queues.contains_key(queue) {
                 entries.needs(&mut |first, count| log.retain_run(first, count));
             }
@@ -58,29 +58,31 @@ impl Shard {
         self.apply_part(origin, fact);
     }
 
-    /// Frees the memory that earlier `Returned` and `Dying` facts left behind in a queue. A leader
+    /// Frees the memory that earlier `Returned` and `PendingDeadLetters` facts left behind in a queue. A leader
     /// does that when it delivers from the queue.
     fn compact(&mut self, id: QueueId) {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
-        queue.forget_settled_dying();
+        queue.prune_settled_dead_letters();
         if queue.groups.is_none() {
-            queue.index.pack_returned();
+            queue.index.pack_requeued();
         }
     }
 
     /// Reports a bounded number of released references to `log`, and does a follower's
     /// housekeeping. Call it after each run of [`Shard::follow`], and again while it returns true.
     pub fn finish_following(&mut self, log: &mut dyn Log) -> bool {
-        self.topology.clear_away();
+        self.topology.run_cleanup();
         self.follow_policies();
         // `start` processes every queue, so a follower need not track which ones changed.
-        self.touched.clear();
+        self.scheduled_queues.clear();
         self.take_discards();
         self.take_warnings();
-        self.releases.write(log, &self.shelf);
-        self.releases.is_behind() || self.topology.is_behind() || !self.sweep.is_over()
+        self.releases.write(log, &self.page_budget);
+        self.releases.has_pending()
+            || self.topology.has_pending_cleanup()
+            || !self.sweep.is_up_to_date()
     }
 
     /// Drops a shard that is no longer needed, without writing anything. Its paged messages are

@@ -10,13 +10,13 @@ use smallvec::smallvec;
 use super::Shard;
 use crate::api::forwarding::{IDS_MAX, Identify, RESENT, hash, repeated_max};
 use crate::api::{ChannelKey, Context, Refusal};
-use crate::delivery::{Announced, Epoch, IdSource, PublishId};
+use crate::delivery::{Epoch, IdSource, PendingPublishIds, PublishId};
 
 /// Beyond either limit, the least recently used link is evicted.
 const LINKS_MAX: usize = 8192;
 const TOTAL_IDS_MAX: usize = 8 << 20;
 /// The maximum number of identifiers in one fact of a checkpoint.
-const IDS_AT_ONCE: usize = 2048;
+const IDS_PER_FACT: usize = 2048;
 /// A bit that is set in a stored identifier if its message is not in the journal.
 const TRANSIENT: u64 = RESENT;
 /// A reserved link whose identifiers encode the shard's epochs, as two even numbers each. A cluster
@@ -86,7 +86,7 @@ impl Forwarded {
 
     /// If the message is already stored, returns the journal index that its confirm must wait for.
     /// Only a resend searches the window, so a linear search is enough.
-    pub(super) fn original_of(&self, id: PublishId) -> Option<u64> {
+    pub(super) fn find_original(&self, id: PublishId) -> Option<u64> {
         let window = self.windows.get(&id.link)?;
         let mut newest_first = window.ids.iter().rev();
         let is_known = window.resent.contains(&id.number)
@@ -96,7 +96,7 @@ impl Forwarded {
 
     /// Remembers the identifier of an accepted publish whose confirm waits for `index`. If
     /// `is_written`, call this after the publish's fact is applied.
-    pub(super) fn note(&mut self, id: PublishId, is_written: bool, index: u64) {
+    pub(super) fn remember(&mut self, id: PublishId, is_written: bool, index: u64) {
         if !is_written {
             self.add(index, id.link, id.keep, &[id.number | TRANSIENT]);
         }
@@ -174,7 +174,7 @@ impl FrozenForwarded {
         self.windows.sort_unstable_by_key(|(used_at, ..)| *used_at);
         for (_, link, keep, ids) in self.windows {
             let stored = ids.iter().copied().filter(|id| id & TRANSIENT == 0);
-            for ids in stored.collect::<Vec<_>>().chunks(IDS_AT_ONCE) {
+            for ids in stored.collect::<Vec<_>>().chunks(IDS_PER_FACT) {
                 let ids = ids.into();
                 sink(&Fact::Forwarded { link, keep, ids });
             }
@@ -223,7 +223,7 @@ impl Shard {
             });
         }
         if let Some(channel) = self.channel(key) {
-            channel.announced = Some(Box::new(Announced {
+            channel.publish_ids = Some(Box::new(PendingPublishIds {
                 // No client can add an epoch.
                 link: identify.link ^ u64::from(identify.link == EPOCHS_LINK),
                 keep: repeated_max(identify.prefetch),
@@ -251,9 +251,9 @@ mod tests {
     fn a_window_keeps_the_newest_identifiers() {
         let mut all = Forwarded::default();
         for number in [2, 4, 6, 8] {
-            all.note(resent(1, number), false, 0);
+            all.remember(resent(1, number), false, 0);
         }
-        let known = [2, 4, 6, 8].map(|number| all.original_of(resent(1, number)).is_some());
+        let known = [2, 4, 6, 8].map(|number| all.find_original(resent(1, number)).is_some());
         assert_eq!(known, [false, true, true, true]);
         assert_eq!((all.total, all.windows[&1].resent.len()), (3, 3));
     }
@@ -264,7 +264,7 @@ mod tests {
         for link in (0..LINKS_MAX as u64).chain([0, u64::MAX]) {
             all.add(7, link, 3, &[2]);
         }
-        let known = [0, 1, 2, u64::MAX].map(|link| all.original_of(resent(link, 2)));
+        let known = [0, 1, 2, u64::MAX].map(|link| all.find_original(resent(link, 2)));
         assert_eq!(known, [Some(7), None, Some(7), Some(7)]);
         all.add(8, 0, u32::MAX, &vec![4; TOTAL_IDS_MAX - 3]);
         assert_eq!((all.total, all.windows.len()), (TOTAL_IDS_MAX, 2));

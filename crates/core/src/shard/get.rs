@@ -6,12 +6,12 @@ use bytes::Bytes;
 use menzil_model::{ConnectionId, Name, QueueId};
 
 use super::Shard;
-use super::groups::Found;
-use super::returns::delivered_properties;
+use super::groups::GroupSearch;
+use super::requeue::delivered_properties;
 use crate::api::{ChannelKey, Context, Output, Refusal, Reply};
-use crate::delivery::{Delivery, Parked, Waiting};
-use crate::queue::Body;
-use crate::statistics::Manners;
+use crate::delivery::{BlockedOn, BlockedRequests, Delivery};
+use crate::queue::ContentState;
+use crate::statistics::DeliveryCounters;
 
 impl Shard {
     pub(super) fn get(
@@ -21,7 +21,7 @@ impl Shard {
         queue: &Name,
         no_ack: bool,
     ) -> Result<(), Refusal> {
-        if self.wants_replies(queue) {
+        if self.has_reply_consumer(queue) {
             return Err(Refusal::ReplyQueueGet(queue.clone()));
         }
         let (id, name) = self.queue_for(key, queue)?;
@@ -35,16 +35,16 @@ impl Shard {
             queue.unused_since = cx.now;
         }
         self.expire_now(cx, id);
-        self.touch(id);
+        self.schedule_queue(id);
         self.answer_get(cx, key, id, no_ack);
         Ok(())
     }
 
     fn answer_get(&mut self, cx: &mut Context<'_>, key: ChannelKey, id: QueueId, no_ack: bool) {
-        if let Some(place) = self.queues.place(&id)
+        if let Some(place) = self.queues.slot_of(&id)
             && !self.trim(cx, id, place)
         {
-            self.park(key, Waiting::Get { queue: id, no_ack });
+            self.park(key, BlockedOn::Get { queue: id, no_ack });
             return;
         }
         let has_head = self
@@ -56,13 +56,13 @@ impl Shard {
             return;
         }
         // An expired head that cannot be dead-lettered yet must not be delivered.
-        match self.waits_to_expire(cx.now, id) {
+        match self.expiry_blocked(cx.now, id) {
             Some(true) => {
                 self.answer_empty(cx, key, id);
                 return;
             }
             Some(false) => {
-                self.park(key, Waiting::Get { queue: id, no_ack });
+                self.park(key, BlockedOn::Get { queue: id, no_ack });
                 return;
             }
             None => {}
@@ -73,45 +73,45 @@ impl Shard {
             .get(&key.connection)
             .is_some_and(|c| c.credit > 0);
         if !has_credit {
-            self.park(key, Waiting::Get { queue: id, no_ack });
+            self.park(key, BlockedOn::Get { queue: id, no_ack });
             return;
         }
-        let Some(place) = self.queues.place(&id) else {
+        let Some(place) = self.queues.slot_of(&id) else {
             return;
         };
         let is_grouped = (self.queues.at(place, id)).is_some_and(|queue| queue.groups.is_some());
         let which = if is_grouped {
-            match self.find_free(cx, id, place) {
-                Found::Nothing => {
+            match self.find_unheld_entry(cx, id, place) {
+                GroupSearch::Nothing => {
                     self.answer_empty(cx, key, id);
                     return;
                 }
-                Found::Waits => {
-                    self.park(key, Waiting::Get { queue: id, no_ack });
+                GroupSearch::Pending => {
+                    self.park(key, BlockedOn::Get { queue: id, no_ack });
                     return;
                 }
-                Found::Entry(sequence, group) => Some((sequence, group)),
+                GroupSearch::Entry(sequence, group) => Some((sequence, group)),
             }
-        } else if self.has_content(cx, id, place) {
+        } else if self.ensure_head_loaded(cx, id, place) {
             None
         } else {
             let head = self
                 .queues
                 .at(place, id)
                 .and_then(|queue| queue.index.next());
-            if let Some((head, Body::Asked)) = head {
+            if let Some((head, ContentState::Loading)) = head {
                 self.reserve_credit(id, key, head.extent.total_bytes);
             }
-            self.park(key, Waiting::Get { queue: id, no_ack });
+            self.park(key, BlockedOn::Get { queue: id, no_ack });
             return;
         };
-        let Some((item, after, content)) = self.take_out(cx, (id, place), which) else {
+        let Some((item, after, content)) = self.take_for_delivery(cx, (id, place), which) else {
             return;
         };
         let Some(queue) = self.queues.at(place, id) else {
             return;
         };
-        let held = || queue.index.content_out(item.sequence).cloned();
+        let held = || queue.index.unacked_content(item.sequence).cloned();
         let Some(message) = content.or_else(held) else {
             return;
         };
@@ -120,21 +120,21 @@ impl Shard {
                 .trace_delivery(key, &queue.definition.name, &message, item.redelivered);
         }
         let ready = queue.index.ready_count();
-        self.take_credit(key.connection, &message);
+        self.charge_credit(key.connection, &message);
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
         let delivery_tag = channel.next_tag();
-        channel.manners.redelivered += u64::from(item.redelivered);
+        channel.delivery_counters.redelivered += u64::from(item.redelivered);
         if !no_ack {
             channel.deliveries.insert(Delivery {
                 tag: delivery_tag,
                 queue: id,
-                queue_place: place,
+                queue_slot: place,
                 sequence: item.sequence,
                 consumer: None,
             });
-            self.watch_get(cx.now, key, (id, delivery_tag));
+            self.start_get_timer(cx.now, key, (id, delivery_tag));
         }
         let output = Output::GetOk {
             delivery_tag,
@@ -147,7 +147,7 @@ impl Shard {
         };
         cx.send(key, after, output);
         if no_ack {
-            self.settle_unasked((id, place), item.sequence);
+            self.settle_auto_acked((id, place), item.sequence);
             self.count_get(key, id, |manners| manners.get_no_ack += 1);
         } else {
             self.count_get(key, id, |manners| manners.get += 1);
@@ -159,34 +159,37 @@ impl Shard {
         cx.reply(key, false, 0, Reply::GetEmpty);
     }
 
-    fn count_get(&mut self, key: ChannelKey, id: QueueId, count: fn(&mut Manners)) {
+    fn count_get(&mut self, key: ChannelKey, id: QueueId, count: fn(&mut DeliveryCounters)) {
         count(&mut self.counters.manners);
         if let Some(queue) = self.queues.get_mut(&id) {
-            count(&mut queue.manners);
+            count(&mut queue.delivery_counters);
         }
         if let Some(channel) = self.channels.get_mut(&key) {
-            count(&mut channel.manners);
+            count(&mut channel.delivery_counters);
         }
     }
 
     /// Returns `Some` if the head has expired but the pending dead letters are at their limit. The
     /// value is true if they are blocked, so that the wait may be long.
-    fn waits_to_expire(&self, now: u64, id: QueueId) -> Option<bool> {
+    fn expiry_blocked(&self, now: u64, id: QueueId) -> Option<bool> {
         let queue = self.queues.get(&id)?;
         let is_over = |at: u64| at <= now;
-        let dying = queue.dying.as_deref().filter(|dying| dying.room() == 0)?;
+        let dying = queue
+            .pending_dead_letters
+            .as_deref()
+            .filter(|dying| dying.room() == 0)?;
         let is_expired = queue.index.head()?.expires_at.is_some_and(is_over);
         is_expired.then(|| dying.is_stuck())
     }
 
-    pub(super) fn park(&mut self, key: ChannelKey, waiting: Waiting) {
+    pub(super) fn park(&mut self, key: ChannelKey, waiting: BlockedOn) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
-        channel.parked = Some(Parked {
+        channel.blocked = Some(BlockedRequests {
             waiting,
-            behind: std::collections::VecDeque::new(),
-            behind_bytes: 0,
+            queued: std::collections::VecDeque::new(),
+            queued_bytes: 0,
         });
         self.parked.push(key);
     }
@@ -197,8 +200,8 @@ impl Shard {
         self.parked
             .iter()
             .filter(|key| key.connection == connection)
-            .filter_map(|key| self.channels.get(key)?.parked.as_ref())
-            .map(|parked| parked.behind_bytes)
+            .filter_map(|key| self.channels.get(key)?.blocked.as_ref())
+            .map(|parked| parked.queued_bytes)
             .reduce(|sum, bytes| sum + bytes)
     }
 
@@ -206,14 +209,14 @@ impl Shard {
     pub(super) fn resume_parked(&mut self, cx: &mut Context<'_>, of: QueueId) {
         self.resume(
             cx,
-            |_, waiting| matches!(waiting, Waiting::Get { queue, .. } if *queue == of),
+            |_, waiting| matches!(waiting, BlockedOn::Get { queue, .. } if *queue == of),
         );
     }
 
     /// Resumes a connection's parked gets after it regains credit.
     pub(super) fn resume_connection(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         self.resume(cx, |key, waiting| {
-            key.connection == connection && matches!(waiting, Waiting::Get { .. })
+            key.connection == connection && matches!(waiting, BlockedOn::Get { .. })
         });
     }
 
@@ -221,23 +224,23 @@ impl Shard {
     pub(super) fn resume(
         &mut self,
         cx: &mut Context<'_>,
-        goes_on: impl Fn(&ChannelKey, &Waiting) -> bool,
+        goes_on: impl Fn(&ChannelKey, &BlockedOn) -> bool,
     ) {
         let goes_on = |key: &&ChannelKey| {
             let channel = self.channels.get(key);
-            let parked = channel.and_then(|channel| channel.parked.as_ref());
+            let parked = channel.and_then(|channel| channel.blocked.as_ref());
             parked.is_some_and(|parked| goes_on(key, &parked.waiting))
         };
         let keys: Vec<ChannelKey> = self.parked.iter().filter(goes_on).copied().collect();
         for key in keys {
             self.parked.retain(|parked| *parked != key);
-            let Some(parked) = self.channels.get_mut(&key).and_then(|c| c.parked.take()) else {
+            let Some(parked) = self.channels.get_mut(&key).and_then(|c| c.blocked.take()) else {
                 continue;
             };
-            if let Waiting::Get { queue, no_ack } = parked.waiting {
+            if let BlockedOn::Get { queue, no_ack } = parked.waiting {
                 self.answer_get(cx, key, queue, no_ack);
             }
-            for request in parked.behind {
+            for request in parked.queued {
                 self.request(cx, key, request);
             }
         }

@@ -5,25 +5,25 @@ use menzil_model::fact::Range;
 use menzil_model::{QueueId, Sequence};
 
 use super::Shard;
-use super::deliver::Takers;
+use super::deliver::ConsumerLookup;
 use super::fetch::RUN_MESSAGES_MAX;
 use crate::api::Context;
-use crate::delivery::{ConsumerId, Taker};
-use crate::memory::Place;
-use crate::queue::{Body, Group, Next, RunMax};
+use crate::delivery::{ConsumerId, ConsumerRef};
+use crate::memory::SlotIndex;
+use crate::queue::{ContentState, Group, GroupStep, ReadLimits};
 
 /// The maximum number of one group's messages in a disk read.
 const GROUP_RUN_MAX: usize = 64;
 
 /// The maximum number of entries examined for one delivery before yielding to other work.
-const LOOKED_AT_ONCE: usize = 2048;
+const SCANNED_PER_DELIVERY: usize = 2048;
 
 /// The result of a search for a deliverable entry.
-pub(super) enum Found {
+pub(super) enum GroupSearch {
     /// No entry is deliverable.
     Nothing,
     /// A message must be read from disk first, or the search continues in a later call.
-    Waits,
+    Pending,
     /// A deliverable entry and its group.
     Entry(Sequence, Group),
 }
@@ -31,17 +31,19 @@ pub(super) enum Found {
 impl Shard {
     /// Delivers until no entry is eligible, no consumer has capacity, or a message is not in
     /// memory.
-    pub(super) fn pump_grouped(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) {
+    pub(super) fn dispatch_grouped(&mut self, cx: &mut Context<'_>, id: QueueId, place: SlotIndex) {
         let at = (id, place);
-        let next = |shard: &Self| shard.next_of_groups(id, place);
-        while let (Found::Entry(sequence, group), holder) = self.find_entry(cx, at, next) {
+        let next = |shard: &Self| shard.next_group_step(id, place);
+        while let (GroupSearch::Entry(sequence, group), holder) = self.find_entry(cx, at, next) {
             let continues = if self.has_expired(cx.now, id, place, sequence) {
                 self.expire_now(cx, id)
-            } else if self.prepare(cx, at, sequence, group) {
-                let recipient = self.taker_for(id, place, holder);
-                recipient.is_some_and(|recipient| self.give(cx, at, (sequence, group), recipient))
+            } else if self.prepare_grouped_entry(cx, at, sequence, group) {
+                let recipient = self.recipient_for(id, place, holder);
+                recipient.is_some_and(|recipient| {
+                    self.deliver_grouped(cx, at, (sequence, group), recipient)
+                })
             } else {
-                self.keep_turn(at, sequence, holder);
+                self.reserve_for_grouped_entry(at, sequence, holder);
                 false
             };
             if !continues {
@@ -51,13 +53,20 @@ impl Shard {
     }
 
     /// Finds the first entry whose group no consumer holds, for `basic.get`.
-    pub(super) fn find_free(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> Found {
+    pub(super) fn find_unheld_entry(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        place: SlotIndex,
+    ) -> GroupSearch {
         let next = |shard: &Self| Some(shard.queues.at(place, id)?.groups.as_deref()?.next_free());
         match self.find_entry(cx, (id, place), next).0 {
-            Found::Entry(sequence, group) if !self.prepare(cx, (id, place), sequence, group) => {
-                Found::Waits
+            GroupSearch::Entry(sequence, group)
+                if !self.prepare_grouped_entry(cx, (id, place), sequence, group) =>
+            {
+                GroupSearch::Pending
             }
-            found @ (Found::Entry(..) | Found::Waits | Found::Nothing) => found,
+            found @ (GroupSearch::Entry(..) | GroupSearch::Pending | GroupSearch::Nothing) => found,
         }
     }
 
@@ -65,19 +74,19 @@ impl Shard {
     fn find_entry(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, Place),
-        next: impl Fn(&Self) -> Option<Next>,
-    ) -> (Found, Option<ConsumerId>) {
-        for _ in 0..LOOKED_AT_ONCE {
+        at: (QueueId, SlotIndex),
+        next: impl Fn(&Self) -> Option<GroupStep>,
+    ) -> (GroupSearch, Option<ConsumerId>) {
+        for _ in 0..SCANNED_PER_DELIVERY {
             let end = match next(self) {
-                None => Some(Found::Nothing),
-                Some(Next::Deliver {
+                None => Some(GroupSearch::Nothing),
+                Some(GroupStep::Deliver {
                     sequence,
                     group,
                     holder,
-                }) => return (Found::Entry(sequence, group), holder),
-                Some(Next::Look(range)) => self.look(cx, at, range),
-                Some(Next::Resume {
+                }) => return (GroupSearch::Entry(sequence, group), holder),
+                Some(GroupStep::Scan(range)) => self.classify_next_entry(cx, at, range),
+                Some(GroupStep::Resume {
                     range,
                     group,
                     holder,
@@ -87,18 +96,19 @@ impl Shard {
                 return (found, None);
             }
         }
-        self.resume_next_turn(at.0);
-        (Found::Waits, None)
+        self.resume_in_next_call(at.0);
+        (GroupSearch::Pending, None)
     }
 
     /// Returns the next step of the search, or `None` if no consumer has capacity.
-    fn next_of_groups(&self, id: QueueId, place: Place) -> Option<Next> {
+    fn next_group_step(&self, id: QueueId, place: SlotIndex) -> Option<GroupStep> {
         let queue = self.queues.at(place, id)?;
-        let takers = self.takers();
+        let takers = self.consumer_lookup();
         takers.find(queue)?;
         let is_in_line = |consumer| {
-            let mut line = queue.line.takers().iter();
-            !queue.line.is_single_active() || line.any(|recipient| recipient.consumer == consumer)
+            let mut line = queue.consumers.eligible().iter();
+            !queue.consumers.is_single_active()
+                || line.any(|recipient| recipient.consumer == consumer)
         };
         let groups = queue.groups.as_deref()?;
         Some(groups.next(|consumer| {
@@ -107,51 +117,54 @@ impl Shard {
         }))
     }
 
-    fn has_expired(&mut self, now: u64, id: QueueId, place: Place, sequence: Sequence) -> bool {
+    fn has_expired(&mut self, now: u64, id: QueueId, place: SlotIndex, sequence: Sequence) -> bool {
         let queue = self.queues.at_mut(place, id);
         let entry = queue.and_then(|queue| queue.index.entry(sequence));
         entry.is_some_and(|(item, ..)| item.has_expired(now))
     }
 
     /// Chooses the consumer for an entry: the holder of its group, or else the next with capacity.
-    fn taker_for(
+    fn recipient_for(
         &mut self,
         id: QueueId,
-        place: Place,
+        place: SlotIndex,
         holder: Option<ConsumerId>,
-    ) -> Option<Taker> {
+    ) -> Option<ConsumerRef> {
         if let Some(consumer) = holder {
-            let place = self.consumers.place(&consumer)?;
-            return Some(Taker { consumer, place });
+            let place = self.consumers.slot_of(&consumer)?;
+            return Some(ConsumerRef {
+                consumer,
+                slot: place,
+            });
         }
         let queue = self.queues.at_mut(place, id)?;
-        let takers = Takers {
+        let takers = ConsumerLookup {
             consumers: &self.consumers,
             connections: &self.connections,
             channels: &self.channels,
         };
         let (at, recipient, _) = takers.find(queue)?;
-        queue.line.has_turn(at);
+        queue.consumers.rotate_past(at);
         Some(recipient)
     }
 
     /// Reserves capacity for the entry's consumer while the message is read from disk.
-    fn keep_turn(
+    fn reserve_for_grouped_entry(
         &mut self,
-        (id, place): (QueueId, Place),
+        (id, place): (QueueId, SlotIndex),
         sequence: Sequence,
         holder: Option<ConsumerId>,
     ) {
         let queue = self.queues.at_mut(place, id);
-        let Some((item, _, Body::Asked)) = queue.and_then(|queue| queue.index.entry(sequence))
+        let Some((item, _, ContentState::Loading)) =
+            queue.and_then(|queue| queue.index.entry(sequence))
         else {
             return;
         };
         let recipient = match holder {
-            Some(_) => self.taker_for(id, place, holder),
-            None => {
-                (self.queues.at(place, id)).and_then(|queue| Some(self.takers().find(queue)?.1))
-            }
+            Some(_) => self.recipient_for(id, place, holder),
+            None => (self.queues.at(place, id))
+                .and_then(|queue| Some(self.consumer_lookup().find(queue)?.1)),
         };
         if let Some(recipient) = recipient {
             self.reserve_for_consumer(recipient, item.extent.total_bytes);
@@ -160,74 +173,79 @@ impl Shard {
 
     /// Determines the group of the first ready entry in the range. Returns a result if the search
     /// must stop.
-    fn look(&mut self, cx: &mut Context<'_>, at: (QueueId, Place), range: Range) -> Option<Found> {
-        let reach = self.content.reach(true);
+    fn classify_next_entry(
+        &mut self,
+        cx: &mut Context<'_>,
+        at: (QueueId, SlotIndex),
+        range: Range,
+    ) -> Option<GroupSearch> {
+        let reach = self.content.resident_limit(true);
         let Some(queue) = self.queues.at_mut(at.1, at.0) else {
-            return Some(Found::Nothing);
+            return Some(GroupSearch::Nothing);
         };
         queue.index.limit_unpacked();
         let entry = (queue.index.ready_in(range)).and_then(|found| queue.index.entry(found));
         let (Some((item, message, body)), Some(groups)) = (entry, &mut queue.groups) else {
-            return Some(Found::Nothing);
+            return Some(GroupSearch::Nothing);
         };
         if let Some(message) = message {
             let group = groups.group_of(message);
-            if groups.looked_at(item.sequence, group) && queue.index.content_bytes() > reach {
-                queue.index.strip_one(item.sequence);
+            if groups.record_scan(item.sequence, group) && queue.index.content_bytes() > reach {
+                queue.index.evict_one(item.sequence);
             }
             return None;
         }
-        if let Body::Away = body {
-            let run = queue.index.run_in(&[range], RUN_MESSAGES_MAX);
-            self.ask_for(cx, at.0, at.1, &run);
+        if let ContentState::OnDisk = body {
+            let run = queue.index.ready_in_ranges(&[range], RUN_MESSAGES_MAX);
+            self.fetch_sequences(cx, at.0, at.1, &run);
         }
-        self.keep_turn(at, item.sequence, None);
-        Some(Found::Waits)
+        self.reserve_for_grouped_entry(at, item.sequence, None);
+        Some(GroupSearch::Pending)
     }
 
-    /// Like [`Shard::look`], for a range that contains the next skipped entries of a group.
+    /// Like [`Shard::classify_next_entry`], for a range that contains the next skipped entries of a group.
     fn resume_group(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, Place),
+        at: (QueueId, SlotIndex),
         range: Range,
         (group, holder): (Group, Option<ConsumerId>),
-    ) -> Option<Found> {
-        let reach = self.content.reach(true);
+    ) -> Option<GroupSearch> {
+        let reach = self.content.resident_limit(true);
         let Some(queue) = self.queues.at_mut(at.1, at.0) else {
-            return Some(Found::Nothing);
+            return Some(GroupSearch::Nothing);
         };
         let Some(groups) = &mut queue.groups else {
-            return Some(Found::Nothing);
+            return Some(GroupSearch::Nothing);
         };
         queue.index.limit_unpacked();
         let entry = (queue.index.ready_in(range)).and_then(|found| queue.index.entry(found));
         let Some((item, message, body)) = entry else {
-            groups.resumed(group, None);
+            groups.record_resume(group, None);
             return None;
         };
         if let Some(message) = message {
             let own = groups.group_of(message);
-            groups.resumed(group, Some((item.sequence, own)));
+            groups.record_resume(group, Some((item.sequence, own)));
             if own != group && queue.index.content_bytes() > reach {
-                queue.index.strip_one(item.sequence);
+                queue.index.evict_one(item.sequence);
             }
             return None;
         }
-        if let Body::Away = body {
+        if let ContentState::OnDisk = body {
             let ranges = groups.ranges_of(group, GROUP_RUN_MAX);
-            let run = queue.index.run_in(&ranges, GROUP_RUN_MAX);
-            self.ask_for(cx, at.0, at.1, &run);
+            let run = queue.index.ready_in_ranges(&ranges, GROUP_RUN_MAX);
+            self.fetch_sequences(cx, at.0, at.1, &run);
         }
-        self.keep_turn(at, item.sequence, holder);
-        Some(Found::Waits)
+        self.reserve_for_grouped_entry(at, item.sequence, holder);
+        Some(GroupSearch::Pending)
     }
 
     /// Prepares the entry for delivery. Returns false if its message must be read from disk first.
-    fn prepare(
+    fn prepare_grouped_entry(
         &mut self,
         cx: &mut Context<'_>,
-        (id, place): (QueueId, Place),
+        (id, place): (QueueId, SlotIndex),
         sequence: Sequence,
         group: Group,
     ) -> bool {
@@ -238,29 +256,35 @@ impl Shard {
             return false;
         };
         match body {
-            Body::Here => {}
-            Body::Asked => return false,
-            Body::Away => {
+            ContentState::InMemory => {}
+            ContentState::Loading => return false,
+            ContentState::OnDisk => {
                 let groups = queue.groups.as_deref();
-                let run = groups.map(|groups| groups.run_of(sequence, group, GROUP_RUN_MAX));
-                self.ask_for(cx, id, place, &run.unwrap_or_default());
+                let run = groups.map(|groups| groups.waiting_from(sequence, group, GROUP_RUN_MAX));
+                self.fetch_sequences(cx, id, place, &run.unwrap_or_default());
                 return false;
             }
         }
         if item.durable && queue.mark.due(sequence).is_some() {
-            self.reserve_delivering(cx, id, sequence);
+            self.advance_delivery_mark(cx, id, sequence);
         }
         true
     }
 
-    fn ask_for(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place, run: &[Sequence]) {
-        let max = RunMax {
+    fn fetch_sequences(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        place: SlotIndex,
+        run: &[Sequence],
+    ) {
+        let max = ReadLimits {
             messages: RUN_MESSAGES_MAX,
-            bytes: self.content.run_bytes(),
+            bytes: self.content.read_batch_bytes(),
             below: Sequence(u64::MAX),
         };
         let queue = self.queues.at_mut(place, id);
-        let wanted = queue.map(|queue| queue.index.ask_for(run, max));
+        let wanted = queue.map(|queue| queue.index.request_reads_for(run, max));
         self.fetch(cx, id, wanted.unwrap_or_default());
     }
 }

@@ -15,12 +15,12 @@ use bytes::Bytes;
 use menzil_model::fact::{Entry, QueueDefinition, Range, Ranges, Why};
 use menzil_model::{CollectionName, Fact, Name, Properties, QueueId, Sequence, Table};
 
-use super::publish::{Intake, Pending};
+use super::publish::{Admission, Pending};
 use super::{DiscardReason, DiscardSource, Shard};
 use crate::api::{Context, Log};
 use crate::delivery::HeldPublish;
-use crate::memory::Place;
-use crate::mqtt::{Found, TopicNotes, Tree, matches};
+use crate::memory::SlotIndex;
+use crate::mqtt::{SubscriptionTree, TopicMatch, TopicNotes, matches};
 use crate::topology::{RoutingKeys, Taps, Targets, TrieScratch, add_missing};
 
 /// All rules of one collection.
@@ -90,7 +90,7 @@ impl Receipt {
 pub(super) struct Ingest {
     rules: Vec<CollectionRules>,
     backlogs: BTreeMap<QueueId, Backlog>,
-    topics: Tree,
+    topics: SubscriptionTree,
     is_started: bool,
 }
 
@@ -119,7 +119,7 @@ impl Ingest {
         let mut any = false;
         if self.has_topic_rules() {
             self.topics.find(topic, scratch, |found| {
-                if let Found::Group(backlog, _) = found {
+                if let TopicMatch::Group(backlog, _) = found {
                     any = true;
                     add_missing(queues, &[backlog]);
                 }
@@ -179,7 +179,9 @@ impl Shard {
             self.declare_backlog(&mut Context { now, log, effects }, &rule.collection)
         });
         for filter in &rule.topics {
-            self.ingest.topics.share(filter, (id, Place::default()));
+            self.ingest
+                .topics
+                .add_group(filter, (id, SlotIndex::default()));
         }
         self.topology.add_taps(&rule.bindings, id);
         let Some(backlog) = self.ingest.backlogs.get_mut(&id) else {
@@ -207,7 +209,7 @@ impl Shard {
     }
 
     fn apply_ingest_rules(&mut self, cx: &mut Context<'_>) {
-        let (mut taps, mut topics) = (Taps::default(), Tree::default());
+        let (mut taps, mut topics) = (Taps::default(), SubscriptionTree::default());
         let mut ids = BTreeMap::new();
         for (id, backlog) in &mut self.ingest.backlogs {
             backlog.rules = None;
@@ -222,7 +224,7 @@ impl Shard {
                 backlog.rules = Some(place);
             }
             for filter in &rules.topics {
-                topics.share(filter, (id, Place::default()));
+                topics.add_group(filter, (id, SlotIndex::default()));
             }
             for (exchange, binding_key) in &rules.bindings {
                 taps.add(exchange, binding_key, id);
@@ -248,14 +250,14 @@ impl Shard {
 
     /// Checks whether a backlog accepts a message that needs `bytes` of journal space.
     #[inline(never)]
-    pub(super) fn ask_backlog(
+    pub(super) fn check_backlog(
         &mut self,
         cx: &Context<'_>,
         (id, held): (QueueId, &HeldPublish),
         (pending, bytes): (&Pending, u64),
-        intake: &mut Intake,
+        intake: &mut Admission,
     ) {
-        let received_at = self.by_calendar(cx.now);
+        let received_at = self.to_wall_clock(cx.now);
         // A transaction or a delayed message may have been routed before its rule was deleted.
         let (Some(rules), Some(queue)) = (self.ingest.rules_of(id), self.queues.get_mut(&id))
         else {
@@ -281,7 +283,7 @@ impl Shard {
             queue.counters.entered += 1;
             queue.counters.overflowed += 1;
             let source = DiscardSource::Collection(queue.definition.name.clone());
-            self.note_discard_of(source, DiscardReason::IngestBacklog, 1);
+            self.record_discard_from(source, DiscardReason::IngestBacklog, 1);
         } else {
             queue.counters.refused += 1;
             intake.is_disk_full |= !is_full;
@@ -303,7 +305,8 @@ impl Shard {
         };
         let mut targets = Targets::new();
         let _routed = (self.topology).route(exchange.id, keys, properties, &mut targets);
-        let by_topic = self.subscribers(&targets, (keys, properties), &mut TrieScratch::default());
+        let by_topic =
+            self.mqtt_recipients(&targets, (keys, properties), &mut TrieScratch::default());
         let ids = targets.queues().iter().chain(&by_topic.backlogs);
         let backlogs = ids.filter_map(|id| self.ingest.backlogs.get(id));
         let mut names: Vec<_> = backlogs
@@ -361,8 +364,8 @@ impl Shard {
         );
         self.record_lazy(cx.log, Fact::Settled { queue, ranges, why }, true);
         // Dead letters and delayed messages may be waiting for room in the backlog.
-        self.touch(queue);
-        self.settle_down(&mut cx);
+        self.schedule_queue(queue);
+        self.process_pending(&mut cx);
     }
 
     /// Deletes a collection's backlog with its messages, unless a rule names the collection.
@@ -376,7 +379,7 @@ impl Shard {
     }
 }
 
-impl Intake {
+impl Admission {
     /// Removes the backlog entries of a refused publish. The publisher will retry, so no collection
     /// may store this attempt.
     pub(super) fn withdraw_from_backlogs(&mut self) {

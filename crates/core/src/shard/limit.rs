@@ -8,51 +8,51 @@ use menzil_model::fact::Why;
 use menzil_model::{Fact, QueueId};
 
 use super::Shard;
-use super::policy::DROPPED_AT_ONCE;
+use super::policy::DROPPED_PER_CALL;
 use super::publish::Pending;
 use crate::api::Context;
-use crate::memory::Place;
-use crate::queue::{Dying, Queue};
+use crate::memory::SlotIndex;
+use crate::queue::{PendingDeadLetters, Queue};
 
 /// The maximum number of deliveries requeued in one call.
-const RETURNED_AT_ONCE: usize = 2048;
+const REQUEUES_PER_CALL: usize = 2048;
 
 /// The state of a queue whose limit is being enforced after a requeue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Over {
+enum LimitState {
     /// Deliveries are suspended: the queue is over its limit, or requeueing is still in progress.
-    Limit,
+    Suspended,
     /// The queue is within its limit again. Parked gets resume when it is next processed.
-    NoMore,
+    Trimmed,
 }
 
 /// Queues that are over their limit, or were earlier in this call.
 #[derive(Debug, Default)]
 pub(super) struct OverLimit {
-    queues: BTreeMap<QueueId, Over>,
+    queues: BTreeMap<QueueId, LimitState>,
     /// The entries that this call may still drop.
     drops: usize,
     /// The deliveries that this call may still requeue.
-    returns: usize,
+    requeues: usize,
 }
 
 impl OverLimit {
     /// Resets the budgets for a new call into the shard.
-    pub(super) fn allow(&mut self) {
-        self.drops = DROPPED_AT_ONCE;
-        self.returns = RETURNED_AT_ONCE;
+    pub(super) fn reset_budget(&mut self) {
+        self.drops = DROPPED_PER_CALL;
+        self.requeues = REQUEUES_PER_CALL;
     }
 
     /// Charges one requeue to the budget. Returns false if the budget is used up.
-    pub(super) fn take_return(&mut self) -> bool {
-        let left = self.returns.checked_sub(1);
-        self.returns = left.unwrap_or_default();
+    pub(super) fn try_charge_requeue(&mut self) -> bool {
+        let left = self.requeues.checked_sub(1);
+        self.requeues = left.unwrap_or_default();
         left.is_some()
     }
 
     /// Suspends the queue's deliveries until [`Shard::trim`] completes.
     pub(super) fn suspend(&mut self, id: QueueId) {
-        self.queues.insert(id, Over::Limit);
+        self.queues.insert(id, LimitState::Suspended);
     }
 
     /// Returns the queues that are suspended, or were earlier in this call.
@@ -61,12 +61,12 @@ impl OverLimit {
     }
 
     /// Whether the queue's deliveries are suspended.
-    pub(super) fn has(&self, id: QueueId) -> bool {
-        !self.queues.is_empty() && self.queues.get(&id) == Some(&Over::Limit)
+    pub(super) fn is_suspended(&self, id: QueueId) -> bool {
+        !self.queues.is_empty() && self.queues.get(&id) == Some(&LimitState::Suspended)
     }
 
     /// Whether the queue is suspended, or was trimmed for an incoming message and not yet resumed.
-    pub(super) fn knows(&self, id: QueueId) -> bool {
+    pub(super) fn is_tracked(&self, id: QueueId) -> bool {
         !self.queues.is_empty() && self.queues.contains_key(&id)
     }
 
@@ -78,49 +78,49 @@ impl OverLimit {
 
 impl Shard {
     /// Suspends the queue's deliveries if requeued entries have pushed it over its limit.
-    pub(super) fn note_over(&mut self, id: QueueId, place: Place) {
+    pub(super) fn suspend_if_over_limit(&mut self, id: QueueId, place: SlotIndex) {
         let queue = self.queues.at(place, id);
-        if queue.is_some_and(|queue| queue.sheds() && queue.is_over(0, 0)) {
-            self.over.suspend(id);
+        if queue.is_some_and(|queue| queue.drops_head() && queue.would_exceed_limit(0, 0)) {
+            self.over_limit.suspend(id);
         }
     }
 
     /// Continues requeueing, then removes a batch of excess entries from the head of the queue.
     /// Returns false if work remains for later.
-    pub(super) fn trim(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) -> bool {
-        if !self.over.has(id) {
+    pub(super) fn trim(&mut self, cx: &mut Context<'_>, id: QueueId, place: SlotIndex) -> bool {
+        if !self.over_limit.is_suspended(id) {
             return true;
         }
-        if !self.return_slice(id, place) {
-            self.resume_next_turn(id);
+        if !self.continue_requeues(id, place) {
+            self.resume_in_next_call(id);
             return false;
         }
         self.expire_now(cx, id);
         let Some(queue) = self.queues.at(place, id) else {
             return true;
         };
-        if queue.dead_letters() {
-            self.shed(id, place);
+        if queue.has_dead_letter_exchange() {
+            self.dead_letter_overflow(id, place);
         } else {
             let before = queue.index.ready_count();
-            self.drop_over(cx, id, self.over.drops);
+            self.drop_overflow(cx, id, self.over_limit.drops);
             let queue = self.queues.at(place, id);
             let left = queue.map_or(0, |queue| queue.index.ready_count());
             let dropped = usize::try_from(before - left).unwrap_or(usize::MAX);
-            self.over.drops = self.over.drops.saturating_sub(dropped);
+            self.over_limit.drops = self.over_limit.drops.saturating_sub(dropped);
         }
         let queue = self.queues.at(place, id);
-        let is_done = queue.is_none_or(|queue| !queue.is_to_be_trimmed());
+        let is_done = queue.is_none_or(|queue| !queue.needs_trim());
         if is_done {
-            self.over.queues.insert(id, Over::NoMore);
+            self.over_limit.queues.insert(id, LimitState::Trimmed);
         } else if !self.dead_letters((id, place)) {
-            self.resume_next_turn(id);
+            self.resume_in_next_call(id);
         }
         is_done
     }
 
     /// Drops up to `at_once` entries that exceed the queue's limit.
-    pub(super) fn drop_over(&mut self, cx: &mut Context<'_>, queue: QueueId, at_once: usize) {
+    pub(super) fn drop_overflow(&mut self, cx: &mut Context<'_>, queue: QueueId, at_once: usize) {
         if let Some((ranges, durable)) = self.overflow(queue, &Pending::default(), at_once) {
             let fact = Fact::Settled {
                 queue,
@@ -135,11 +135,13 @@ impl Shard {
 impl Queue {
     /// Whether the queue is over its limit and can be trimmed. It cannot be while its pending dead
     /// letters are at their limit and blocked by a queue that refuses them.
-    fn is_to_be_trimmed(&self) -> bool {
+    fn needs_trim(&self) -> bool {
         let waits = |queue: &Self| {
-            let dying = queue.dying.as_deref();
-            dying.is_some_and(Dying::is_stuck)
+            let dying = queue.pending_dead_letters.as_deref();
+            dying.is_some_and(PendingDeadLetters::is_stuck)
         };
-        self.sheds() && self.is_over(0, 0) && !(self.dead_letters() && waits(self))
+        self.drops_head()
+            && self.would_exceed_limit(0, 0)
+            && !(self.has_dead_letter_exchange() && waits(self))
     }
 }

@@ -9,7 +9,7 @@ use menzil_amqp1_codec::Selector;
 use menzil_model::{Map, Name, QueueId, Table};
 
 use super::Shard;
-use super::publish::Intake;
+use super::publish::Admission;
 use crate::api::{
     ChannelKey, Consume, Context, LinkOutput, LinkRequest, Object, QueueDeclare, QueueInfo,
     Refusal, Terminus,
@@ -17,7 +17,7 @@ use crate::api::{
 use crate::delivery::{Channel, Link, Mode};
 use crate::queue::Queue;
 use crate::stream::Role;
-use crate::topology::{Bindings, VIEWED_AT_ONCE};
+use crate::topology::{Bindings, VIEW_PAGE_SLOTS};
 
 /// The links of each queue. No set is empty.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ impl Links {
 
     /// Schedules a notification for the links of a queue that is being deleted. Returns whether
     /// there are any.
-    pub(super) fn lose_queue(&mut self, id: QueueId) -> bool {
+    pub(super) fn on_queue_deleted(&mut self, id: QueueId) -> bool {
         self.attached
             .remove(&id)
             .map(|links| self.waiting.insert(id, links))
@@ -146,7 +146,7 @@ impl Shard {
                 Some(exchange) if exchange.internal => return Err(Refusal::InternalExchange(name)),
                 Some(_) => {}
             },
-            Terminus::Queue(name) if self.wants_replies(&name) => {}
+            Terminus::Queue(name) if self.has_reply_consumer(&name) => {}
             Terminus::Queue(name) => {
                 is_stream = self
                     .attach_to_queue(cx, key, &name, is_temporary)?
@@ -254,7 +254,7 @@ impl Shard {
         (link.tag_max, link.drains) = (*last_tag + u64::from(credit), drains);
         link.echoes |= echoes;
         let Some((id, _)) = link.queue else {
-            self.report(cx, key);
+            self.send_flow_state(cx, key);
             return;
         };
         if drains
@@ -262,22 +262,22 @@ impl Shard {
             || self
                 .queues
                 .get(&id)
-                .is_some_and(|queue| queue.line.is_single_active())
+                .is_some_and(|queue| queue.consumers.is_single_active())
         {
             self.links.waiting.entry(id).or_default().insert(key);
         }
-        self.touch(id);
+        self.schedule_queue(id);
     }
 
     /// Notifies a queue's waiting links after the queue has dispatched or been deleted.
     #[inline(never)]
-    pub(super) fn serve_links(&mut self, cx: &mut Context<'_>, id: QueueId) {
+    pub(super) fn notify_links(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(mut keys) = self.links.waiting.remove(&id) else {
             return;
         };
         keys.retain(|key| {
             if self.queues.contains_key(&id) {
-                return self.report(cx, *key);
+                return self.send_flow_state(cx, *key);
             }
             if let Some((_, name)) = self.link_mut(*key).and_then(|link| link.queue.take()) {
                 self.refuse(cx, *key, Refusal::NotFound(Object::Queue(name)), (0, 0));
@@ -290,8 +290,8 @@ impl Shard {
     }
 
     /// Sends a link its flow state if needed. Returns whether the link still waits for changes.
-    fn report(&mut self, cx: &mut Context<'_>, key: ChannelKey) -> bool {
-        let supply = self.supply(key).unwrap_or_default();
+    fn send_flow_state(&mut self, cx: &mut Context<'_>, key: ChannelKey) -> bool {
+        let supply = self.link_availability(key).unwrap_or_default();
         let Some(Channel {
             link: Some(link),
             last_tag,
@@ -322,25 +322,25 @@ impl Shard {
         link.drains || supply.is_active.is_some()
     }
 
-    fn supply(&self, key: ChannelKey) -> Option<Supply> {
+    fn link_availability(&self, key: ChannelKey) -> Option<Availability> {
         let id = *self.channels.get(&key)?.consumers.values().next()?;
         let consumer = self.consumers.get(&id)?;
         let queue = self.queues.get(&consumer.queue)?;
         let readers = self.streams.readers.get(&consumer.queue);
         if let Some(reader) = readers.and_then(|readers| readers.get(&id)) {
             let available = queue.end_offset().saturating_sub(reader.cursor.next);
-            return Some(Supply {
+            return Some(Availability {
                 available,
                 has_more: available > 0,
                 is_active: None,
             });
         }
         let is_first = queue
-            .line
-            .takers()
+            .consumers
+            .eligible()
             .front()
             .is_some_and(|recipient| recipient.consumer == id);
-        let is_active = queue.line.is_single_active().then_some(is_first);
+        let is_active = queue.consumers.is_single_active().then_some(is_first);
         let available = if is_active == Some(false) {
             0
         } else {
@@ -350,9 +350,9 @@ impl Shard {
         let is_held = queue.groups.is_some()
             && self.can_take(consumer)
             && !(queue.index.is_reading()
-                || self.over.has(consumer.queue)
-                || self.letters.resumes(consumer.queue));
-        Some(Supply {
+                || self.over_limit.is_suspended(consumer.queue)
+                || self.dead_letter_state.is_scheduled(consumer.queue));
+        Some(Availability {
             available,
             has_more: available > 0 && !is_held,
             is_active,
@@ -360,12 +360,12 @@ impl Shard {
     }
 
     /// Sends a link the reason for the negative confirm that its publish is about to get.
-    pub(super) fn explain_rejection(
+    pub(super) fn send_rejection_reason(
         &self,
         cx: &mut Context<'_>,
         key: ChannelKey,
         confirm: Option<u64>,
-        intake: &Intake,
+        intake: &Admission,
     ) {
         if let Some(sequence) = confirm.filter(|_| self.is_link(key)) {
             let first = intake.refused_by.first().and_then(|id| self.queues.get(id));
@@ -394,7 +394,7 @@ impl Shard {
             self.declare_queue(cx, key, declare)?;
         }
         let view = self.view_queue(name.as_bytes());
-        if view.is_none() && !self.wants_replies(&name) {
+        if view.is_none() && !self.has_reply_consumer(&name) {
             return Err(Refusal::NotFound(Object::Queue(name)));
         }
         let view = view.as_ref();
@@ -414,7 +414,7 @@ impl Shard {
     fn binding_arguments(&self, source: &Name, destination: Object, key: &Name) -> Vec<Table> {
         let which = Bindings::To(destination);
         let slices = (0..)
-            .step_by(VIEWED_AT_ONCE)
+            .step_by(VIEW_PAGE_SLOTS)
             .map_while(|from| self.topology.view_bindings(&which, from));
         let found = slices
             .flatten()
@@ -425,7 +425,7 @@ impl Shard {
 
 /// The messages that a queue has available for one consumer.
 #[derive(Default)]
-struct Supply {
+struct Availability {
     available: u64,
     /// Whether the consumer would get a message after a disk read or once its socket drains.
     has_more: bool,

@@ -7,6 +7,7 @@
 //! Invariant: between commands no queue has both a ready entry and a consumer with capacity, unless
 //! the entry's message is being read from disk.
 
+mod ack_timeout;
 mod apply;
 mod auto_delete;
 mod checkpoint;
@@ -23,6 +24,7 @@ mod effective;
 mod exchange;
 mod expire;
 mod fairness;
+mod fast_path;
 mod fetch;
 mod follow;
 mod forwarded;
@@ -32,7 +34,6 @@ mod ingest;
 mod limit;
 mod link;
 mod outline;
-mod pass;
 mod peek;
 mod permit;
 mod policy;
@@ -41,8 +42,8 @@ mod queue;
 mod replay;
 mod replicated;
 mod reply;
+mod requeue;
 mod reroute;
-mod returns;
 mod route;
 mod session;
 mod settle;
@@ -50,7 +51,6 @@ mod store;
 mod stream;
 mod summary;
 mod terms;
-mod time_out;
 mod transaction;
 mod view;
 mod watch;
@@ -69,7 +69,7 @@ use crate::api::{
 };
 use crate::budget::Budget;
 use crate::delivery::{Channel, Consumer, ConsumerId, Mode, SettleBatch};
-use crate::memory::{ContentMemory, MessagePool, Place, Releases, Scratch, Shelf, Slots};
+use crate::memory::{ContentMemory, MessagePool, PageBudget, Releases, Scratch, SlotIndex, Slots};
 use crate::policy::Policies;
 use crate::queue::{Item, Queue};
 use crate::retention::Replay;
@@ -78,22 +78,22 @@ use crate::statistics::Counters;
 use crate::stream::Streams;
 use crate::topology::{Targets, Topology};
 
-pub use checkpoint::{Draft, Frozen, QUEUES_LOOKED_AT};
+pub use checkpoint::{Draft, Frozen, QUEUES_PER_SCAN};
 pub use define::{Definition, Definitions};
-pub use delays::{Delay, DelaySummary, Stray};
+pub use delays::{Delay, DelaySummary, UnroutableDelayed};
 pub use effective::{Effective, Setting, SettingOrigin, SettingValue};
 pub use ingest::{BacklogView, CollectionRules, Receipt};
 pub use outline::Outline;
 pub use peek::{Holder, PeekedEntry, QueueHead, QueueSlice};
-pub use reroute::{ReplayTarget, Stays};
+pub use reroute::{MoveError, ReplayTarget};
+pub use session::{Permitted, SessionClient};
 pub use session::{
-    Census, RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionSummary,
+    RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionStats, SessionSummary,
     SharedStrategy,
 };
-pub use session::{Permitted, SessionClient};
 pub use stream::StreamOutcome;
 pub use summary::{QUEUES_COUNTED, QueueSummary, Summary};
-pub use terms::VirtualHostTerms;
+pub use terms::VirtualHostOptions;
 pub use view::{ChannelView, ConsumerView, QueueView};
 pub use watch::{
     CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
@@ -175,12 +175,12 @@ struct Connection {
     /// Bytes that deliveries may still add to its outbox; deliveries stop at zero or below.
     credit: i64,
     /// Advances each time one of the connection's consumers is served; used for fairness.
-    turns: u64,
+    dispatch_count: u64,
     channels: BTreeSet<ChannelId>,
     /// The exclusive queues, which are deleted when the connection closes.
     owned: BTreeSet<QueueId>,
     /// The MQTT session that the connection is attached to.
-    session: Option<(QueueId, Place)>,
+    session: Option<(QueueId, SlotIndex)>,
 }
 
 impl Connection {
@@ -196,16 +196,16 @@ impl Connection {
 pub struct Shard {
     settings: ShardSettings,
     name: Name,
-    terms: VirtualHostTerms,
+    terms: VirtualHostOptions,
     topology: Topology,
     queues: Slots<QueueId, Queue>,
     content: ContentMemory,
     releases: Releases,
-    shelf: Arc<Shelf>,
+    page_budget: Arc<PageBudget>,
     connections: Slots<ConnectionId, Connection>,
     channels: Slots<ChannelKey, Channel>,
     /// The slot of the last channel looked up. Most commands in a batch use the same channel.
-    last_channel: Option<(ChannelKey, Place)>,
+    last_channel: Option<(ChannelKey, SlotIndex)>,
     consumers: Slots<ConsumerId, Consumer>,
     next_exchange: u64,
     next_queue: u64,
@@ -219,13 +219,13 @@ pub struct Shard {
     next_replay: u64,
     pool: MessagePool,
     /// Queues to process because their entries, consumers or deadlines changed in this call.
-    touched: VecDeque<(QueueId, Place)>,
+    scheduled_queues: VecDeque<(QueueId, SlotIndex)>,
     /// Stores and streams that received messages since the last [`Shard::finish`].
     grown: Vec<QueueId>,
     /// Unroutable or refused delayed messages, kept for reporting.
-    strays: Vec<Stray>,
+    unroutable_delayed: Vec<UnroutableDelayed>,
     /// The channels that consume direct replies, by reply-to name.
-    repliers: Map<Name, ChannelKey>,
+    reply_consumers: Map<Name, ChannelKey>,
     /// Channels that wait for a `basic.get` or a replay to complete.
     parked: Vec<ChannelKey>,
     /// Connection credit that queues have reserved while their messages are read from disk.
@@ -236,12 +236,12 @@ pub struct Shard {
     /// The acknowledgement deadlines of channels, for messages fetched with `basic.get`.
     channel_timers: BTreeSet<(u64, ChannelKey)>,
     /// Consumers to add to `consumer_timers` at the end of the call.
-    unarmed: Vec<ConsumerId>,
+    pending_ack_timers: Vec<ConsumerId>,
     policies: Policies,
     sweep: policy::Sweep,
     watch: watch::Watch,
-    letters: dead_letter::Letters,
-    over: limit::OverLimit,
+    dead_letter_state: dead_letter::DeadLetterState,
+    over_limit: limit::OverLimit,
     /// The index of the last topology fact. Replies that reveal topology wait for its commit.
     topology_index: u64,
     counters: Counters,
@@ -258,23 +258,23 @@ pub struct Shard {
     /// See [`Shard::users_deleted_through`].
     users_deleted_through: u64,
     /// Durable auto-delete exchanges that have had a transient binding.
-    once_bound: BTreeSet<ExchangeId>,
+    transiently_bound: BTreeSet<ExchangeId>,
 }
 
 impl Shard {
     /// Creates an empty shard, ready for recovery.
     pub fn new(settings: ShardSettings) -> Self {
         let content = ContentMemory::new(settings.content_bytes_max);
-        let shelf = Shelf::new(settings.scratch.clone(), settings.index_bytes_max);
+        let shelf = PageBudget::new(settings.scratch.clone(), settings.index_bytes_max);
         Self {
             settings,
             name: Name::empty(),
-            terms: VirtualHostTerms::default(),
+            terms: VirtualHostOptions::default(),
             topology: Topology::default(),
             queues: Slots::default(),
             content,
             releases: Releases::default(),
-            shelf,
+            page_budget: shelf,
             connections: Slots::default(),
             channels: Slots::default(),
             last_channel: None,
@@ -289,21 +289,21 @@ impl Shard {
             arrived: Vec::new(),
             next_replay: 1,
             pool: MessagePool::default(),
-            touched: VecDeque::new(),
+            scheduled_queues: VecDeque::new(),
             grown: Vec::new(),
-            strays: Vec::new(),
-            repliers: Map::default(),
+            unroutable_delayed: Vec::new(),
+            reply_consumers: Map::default(),
             parked: Vec::new(),
             reservations: Map::default(),
             timers: BTreeSet::new(),
             consumer_timers: BTreeSet::new(),
             channel_timers: BTreeSet::new(),
-            unarmed: Vec::new(),
+            pending_ack_timers: Vec::new(),
             policies: Policies::default(),
             sweep: policy::Sweep::default(),
             watch: watch::Watch::default(),
-            letters: dead_letter::Letters::default(),
-            over: limit::OverLimit::default(),
+            dead_letter_state: dead_letter::DeadLetterState::default(),
+            over_limit: limit::OverLimit::default(),
             topology_index: 0,
             counters: Counters::default(),
             targets: Targets::default(),
@@ -315,7 +315,7 @@ impl Shard {
             forwarded: forwarded::Forwarded::default(),
             is_replicated: false,
             users_deleted_through: 0,
-            once_bound: BTreeSet::new(),
+            transiently_bound: BTreeSet::new(),
         }
     }
 
@@ -356,13 +356,13 @@ impl Shard {
             }
             Command::ChannelOpened(key) => self.open_channel(&mut cx, key),
             Command::ChannelClosed(key) => {
-                self.carry_out_behind(&mut cx, key);
+                self.flush_parked_requests(&mut cx, key);
                 self.close_channel(&mut cx, key);
                 let after = self.topology_index;
                 cx.reply(key, false, after, Reply::ChannelClosed);
             }
         }
-        self.settle_down(&mut cx);
+        self.process_pending(&mut cx);
     }
 
     /// Like [`Shard::execute`] with [`Request::Publish`], for a borrowed message.
@@ -375,26 +375,26 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
-        if let Some(place) = self.channel_place(channel)
-            && (self.watch.wants_publishes()
-                || !self.pass_again(&mut cx, (channel, place), publish))
+        if let Some(place) = self.channel_slot(channel)
+            && (self.watch.observes_publishes()
+                || !self.publish_fast_cached(&mut cx, (channel, place), publish))
         {
-            self.publish_anew(&mut cx, (channel, place), publish);
+            self.publish_slow(&mut cx, (channel, place), publish);
         }
-        self.settle_down(&mut cx);
+        self.process_pending(&mut cx);
     }
 
     /// Handles a publish that could not take the fast path with a cached route.
     #[inline(never)]
-    fn publish_anew(
+    fn publish_slow(
         &mut self,
         cx: &mut Context<'_>,
-        (key, place): (ChannelKey, Place),
+        (key, place): (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
     ) {
         match self.channels.at(place, key) {
             None => {}
-            Some(open) if open.parked.is_some() => {
+            Some(open) if open.blocked.is_some() => {
                 self.request(cx, key, Request::Publish(publish.to_owned()));
             }
             Some(_) => {
@@ -405,19 +405,19 @@ impl Shard {
         }
     }
 
-    /// Whether [`Shard::foresee`] is worthwhile: so many routes are in use that their data does not
+    /// Whether [`Shard::prefetch_routes`] is worthwhile: so many routes are in use that their data does not
     /// fit in the CPU cache.
-    pub fn has_foresight(&self) -> bool {
-        self.route_cache.are_many()
+    pub fn should_prefetch(&self) -> bool {
+        self.route_cache.is_large()
     }
 
     /// Prefetches the routes and queues of upcoming publishes into the CPU cache. `keys` holds the
     /// exchange and routing key of each publish.
-    pub fn foresee(&self, keys: &[(&[u8], &[u8])]) {
+    pub fn prefetch_routes(&self, keys: &[(&[u8], &[u8])]) {
         let mut sum = 0;
-        self.route_cache.touch(keys, |cached| {
-            let queue = self.queues.at(cached.place, cached.queue);
-            sum ^= queue.map_or(0, Queue::touch);
+        self.route_cache.prefetch(keys, |cached| {
+            let queue = self.queues.at(cached.slot, cached.queue);
+            sum ^= queue.map_or(0, Queue::prefetch);
         });
         black_box(sum);
     }
@@ -435,7 +435,7 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         match self.channel_mut(channel) {
             None => {}
-            Some(open) if open.parked.is_some() => {
+            Some(open) if open.blocked.is_some() => {
                 for delivery_tag in delivery_tags {
                     let request = Request::Ack {
                         delivery_tag: *delivery_tag,
@@ -451,7 +451,7 @@ impl Shard {
                 }
             }
         }
-        self.settle_down(&mut cx);
+        self.process_pending(&mut cx);
     }
 
     /// Writes buffered settles and releases. The driver calls it at the end of each batch of
@@ -460,8 +460,8 @@ impl Shard {
         self.drop_over_limits(log);
         self.limit_qos0(log);
         self.settle_batch.write(log);
-        self.releases.write(log, &self.shelf);
-        self.streams.decompressed.end_turn();
+        self.releases.write(log, &self.page_budget);
+        self.streams.decompressed.end_batch();
         self.budget = Budget::default();
     }
 
@@ -478,30 +478,30 @@ impl Shard {
             // knew.
             return;
         };
-        if let Some(parked) = &mut channel.parked {
+        if let Some(parked) = &mut channel.blocked {
             if let Request::Publish(publish) = &request {
                 let bytes: usize = publish.body.iter().map(bytes::Bytes::len).sum();
-                parked.behind_bytes += bytes as u64;
+                parked.queued_bytes += bytes as u64;
             }
-            parked.behind.push_back(request);
+            parked.queued.push_back(request);
             return;
         }
         let method = method_of(&request);
         let before = self.watch.actor.replace(key.connection);
-        if let Err(refusal) = self.decide(cx, key, request) {
+        if let Err(refusal) = self.handle_request(cx, key, request) {
             self.refuse(cx, key, refusal, method);
         }
         self.watch.actor = before;
     }
 
-    fn decide(
+    fn handle_request(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
         request: Request,
     ) -> Result<(), Refusal> {
         match request {
-            Request::Publish(publish) => match self.channel_place(key) {
+            Request::Publish(publish) => match self.channel_slot(key) {
                 None => Ok(()),
                 Some(place) => self.publish(cx, (key, place), &publish.borrowed()),
             },
@@ -570,98 +570,101 @@ impl Shard {
         if durable && fact.class() == menzil_model::Class::Topology {
             self.topology_index = index;
         }
-        self.warn_of(&fact);
-        if self.notes_events() {
-            self.note_fact(&fact);
+        self.warn_of_ignored_arguments(&fact);
+        if self.emits_events() {
+            self.emit_fact_events(&fact);
         }
         self.apply(index, fact);
         index
     }
 
     /// Schedules a queue for processing at the end of the call.
-    fn touch(&mut self, queue: QueueId) {
-        if let Some(place) = self.queues.place(&queue) {
-            self.touch_at(queue, place);
+    fn schedule_queue(&mut self, queue: QueueId) {
+        if let Some(place) = self.queues.slot_of(&queue) {
+            self.schedule_queue_at(queue, place);
         }
     }
 
-    /// Like [`Shard::touch`], for a queue whose slot is known.
-    fn touch_at(&mut self, queue: QueueId, place: Place) {
-        if self.touched.back() != Some(&(queue, place)) {
-            self.touched.push_back((queue, place));
+    /// Like [`Shard::schedule_queue`], for a queue whose slot is known.
+    fn schedule_queue_at(&mut self, queue: QueueId, place: SlotIndex) {
+        if self.scheduled_queues.back() != Some(&(queue, place)) {
+            self.scheduled_queues.push_back((queue, place));
         }
     }
 
     /// Processes the scheduled queues: delivers, expires and dead-letters until no work is due.
     #[inline]
-    fn settle_down(&mut self, cx: &mut Context<'_>) {
-        self.allow_moves();
+    fn process_pending(&mut self, cx: &mut Context<'_>) {
+        self.reset_call_budgets();
         // Usually there is no work: a message delivered on the fast path schedules no queue.
-        if !self.touched.is_empty() || !self.arrived.is_empty() || self.letters.is_behind() {
-            self.note_arrivals(cx);
-            self.settle_touched(cx);
+        if !self.scheduled_queues.is_empty()
+            || !self.arrived.is_empty()
+            || self.dead_letter_state.has_pending_work()
+        {
+            self.match_arrivals(cx);
+            self.process_scheduled_queues(cx);
         }
     }
 
-    fn settle_touched(&mut self, cx: &mut Context<'_>) {
+    fn process_scheduled_queues(&mut self, cx: &mut Context<'_>) {
         loop {
-            while let Some((id, place)) = self.touched.pop_front() {
-                self.settle_queue(cx, id, place);
+            while let Some((id, place)) = self.scheduled_queues.pop_front() {
+                self.process_queue(cx, id, place);
                 if self.links.are_waiting() {
-                    self.serve_links(cx, id);
+                    self.notify_links(cx, id);
                 }
             }
-            self.end_over_limit(cx);
-            if !self.bury_refused(cx) && self.touched.is_empty() {
+            self.disconnect_over_limit(cx);
+            if !self.dead_letter_next_refused(cx) && self.scheduled_queues.is_empty() {
                 return;
             }
         }
     }
 
-    fn settle_queue(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) {
-        self.end_delays(cx.now, id, place);
-        if self.over.knows(id) && self.trim(cx, id, place) {
-            self.over.forget(id);
+    fn process_queue(&mut self, cx: &mut Context<'_>, id: QueueId, place: SlotIndex) {
+        self.end_retry_delays(cx.now, id, place);
+        if self.over_limit.is_tracked(id) && self.trim(cx, id, place) {
+            self.over_limit.forget(id);
             self.resume_parked(cx, id);
         }
-        self.pump(cx, id, place);
-        self.lend(cx, id, place);
-        self.pump_session(cx, id, place);
+        self.dispatch(cx, id, place);
+        self.dispatch_group(cx, id, place);
+        self.dispatch_session(cx, id, place);
         let Some(queue) = self.queues.at_mut(place, id) else {
             return self.end_stream_clients(cx, id);
         };
         if queue.stream.is_some() {
-            return self.settle_stream(cx, id);
+            return self.process_stream(cx, id);
         }
         // A queue with groups stores the entries that it is reading together with the requeued
         // ones.
         if queue.groups.is_none() {
-            queue.index.pack_returned();
+            queue.index.pack_requeued();
         }
-        queue.note_lag(cx.now);
+        queue.record_lag(cx.now);
         if id.is_store() && self.grown.last() != Some(&id) {
             self.grown.push(id);
         }
-        if queue.has_deadlines() || queue.dead_letters() {
+        if queue.has_deadlines() || queue.has_dead_letter_exchange() {
             if self.expire_now(cx, id) {
-                self.pump(cx, id, place);
-                self.lend(cx, id, place);
-                self.pump_session(cx, id, place);
+                self.dispatch(cx, id, place);
+                self.dispatch_group(cx, id, place);
+                self.dispatch_session(cx, id, place);
                 if let Some(queue) = self.queues.at_mut(place, id) {
-                    queue.note_lag(cx.now);
+                    queue.record_lag(cx.now);
                 }
             }
-            if self.bury(cx, id, place) {
+            if self.process_dead_letters(cx, id, place) {
                 self.resume_parked(cx, id);
-                self.touch_at(id, place);
+                self.schedule_queue_at(id, place);
             }
             self.reset_timer(id);
         }
-        self.note_content(id, place);
-        if self.has_refused() {
-            self.wake_refused(id);
+        self.update_content_memory(id, place);
+        if self.has_blocked_sources() {
+            self.wake_blocked_sources(id);
         }
-        self.arm_stopwatches();
+        self.start_ack_timers();
     }
 
     /// Reports a failed request and closes the channel, or the connection for a hard error.
@@ -700,17 +703,17 @@ impl Shard {
 
     /// Looks up a channel, using the cached slot of the last lookup if possible.
     fn channel_mut(&mut self, key: ChannelKey) -> Option<&mut Channel> {
-        let place = self.channel_place(key)?;
+        let place = self.channel_slot(key)?;
         self.channels.at_mut(place, key)
     }
 
-    fn channel_place(&mut self, key: ChannelKey) -> Option<Place> {
+    fn channel_slot(&mut self, key: ChannelKey) -> Option<SlotIndex> {
         if let Some((last, place)) = self.last_channel
             && last == key
         {
             return Some(place);
         }
-        let place = self.channels.place(&key)?;
+        let place = self.channels.slot_of(&key)?;
         self.last_channel = Some((key, place));
         Some(place)
     }

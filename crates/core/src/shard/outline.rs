@@ -4,9 +4,9 @@
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, QueueDefinition};
 use menzil_model::{Map, Name};
 
-use super::checkpoint::order_of;
-use super::{QUEUES_LOOKED_AT, Shard};
-use crate::topology::FrozenBindings;
+use super::checkpoint::binding_sort_key;
+use super::{QUEUES_PER_SCAN, Shard};
+use crate::topology::BindingsSnapshot;
 
 /// Exchanges, queues and bindings as they were declared.
 #[derive(Debug)]
@@ -15,8 +15,8 @@ pub struct Outline {
     pub exchanges: Vec<ExchangeDefinition>,
     /// The queues, except exclusive queues, those named `amq.…` and those of MQTT sessions.
     pub queues: Vec<QueueDefinition>,
-    bindings: FrozenBindings,
-    next_place: usize,
+    bindings: BindingsSnapshot,
+    next_slot: usize,
 }
 
 impl Outline {
@@ -42,7 +42,7 @@ impl Outline {
             });
         let mut all: Vec<_> = named.collect();
         all.sort_unstable_by_key(|(source, destination, ranked)| {
-            (*source, *destination, order_of(ranked))
+            (*source, *destination, binding_sort_key(ranked))
         });
         for (source, destination, (_, binding)) in all {
             each(source, destination, binding);
@@ -56,14 +56,14 @@ impl Shard {
         Outline {
             exchanges: self.topology.exchanges().cloned().collect(),
             queues: Vec::new(),
-            bindings: self.topology.freeze_bindings(),
-            next_place: 0,
+            bindings: self.topology.snapshot_bindings(),
+            next_slot: 0,
         }
     }
 
     /// Adds the next batch of queues to the export. Returns false if none were left.
     pub fn outline_queues(&self, outline: &mut Outline) -> bool {
-        let Some(some) = self.queues.some(outline.next_place, QUEUES_LOOKED_AT) else {
+        let Some(some) = self.queues.range(outline.next_slot, QUEUES_PER_SCAN) else {
             return false;
         };
         let shared = some.map(|queue| &queue.definition).filter(|queue| {
@@ -73,7 +73,7 @@ impl Shard {
                 && self.topology.queue(name) == Some(queue.id)
         });
         outline.queues.extend(shared.cloned());
-        outline.next_place += QUEUES_LOOKED_AT;
+        outline.next_slot += QUEUES_PER_SCAN;
         true
     }
 }

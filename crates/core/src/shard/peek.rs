@@ -8,15 +8,15 @@ use std::sync::Arc;
 use menzil_model::fact::{Destination, ExchangeKind};
 use menzil_model::{Message, Name, Properties, QueueId, Sequence};
 
-use super::returns::counted_properties;
+use super::requeue::counted_properties;
 use super::{Receipt, Shard};
-use crate::api::{ChannelKey, Wanted};
-use crate::mqtt::Grant;
-use crate::queue::{EntryState, Held, Item, Order, Slice};
-use crate::topology::{RoutingKeys, Targets, VIEWED_AT_ONCE};
+use crate::api::{ChannelKey, FetchRequest};
+use crate::mqtt::DeliveryFlags;
+use crate::queue::{EntryState, Item, LoadedItem, Order, Slice};
+use crate::topology::{RoutingKeys, Targets, VIEW_PAGE_SLOTS};
 
 /// The maximum number of deliveries searched in one call, while the shard is locked.
-const DELIVERIES_AT_ONCE: usize = 100_000;
+const DELIVERIES_PER_SCAN: usize = 100_000;
 
 /// The maximum number of a dead-letter exchange's bindings searched for target queues.
 const BINDINGS_MAX: usize = 1000;
@@ -31,7 +31,7 @@ pub struct QueueSlice {
 /// A copy of an entry.
 #[derive(Clone, Debug)]
 pub struct PeekedEntry {
-    held: Held,
+    held: LoadedItem,
     order: Order,
     /// When the entry's retry delay ends, in milliseconds since 1970.
     pub retry_at: Option<u64>,
@@ -87,7 +87,7 @@ impl PeekedEntry {
     /// An entry for a message that is on disk and in no queue.
     pub(super) fn of_stored(item: Item) -> Self {
         Self {
-            held: Held::new(item, None),
+            held: LoadedItem::new(item, None),
             order: Order::Arrival,
             retry_at: None,
             behind: 0,
@@ -116,7 +116,7 @@ impl PeekedEntry {
 
     /// The delivery QoS, if the entry is in the queue of an MQTT session.
     pub fn qos(&self) -> Option<u8> {
-        matches!(self.order, Order::Session).then(|| Grant::of(self.sequence()).qos)
+        matches!(self.order, Order::Session).then(|| DeliveryFlags::of(self.sequence()).qos)
     }
 
     /// The `redelivered` flag of the entry's next delivery, or of its unacknowledged one.
@@ -150,9 +150,9 @@ impl PeekedEntry {
     }
 
     /// The message's location on disk, if it is stored there.
-    pub fn stored(&self) -> Option<Wanted> {
+    pub fn stored(&self) -> Option<FetchRequest> {
         let item = &self.held.item;
-        item.is_stored().then(|| item.wanted())
+        item.is_stored().then(|| item.fetch_request())
     }
 
     /// The message's properties with the delivery count headers that a consumer would get, if any.
@@ -193,13 +193,13 @@ impl Shard {
         from: usize,
     ) -> Option<(Vec<Holder>, usize)> {
         let (mut holders, mut next, mut seen) = (Vec::new(), from, 0);
-        while next < from + VIEWED_AT_ONCE
-            && seen < DELIVERIES_AT_ONCE
-            && let Some(slot) = self.channels.some_with_keys(next, 1)
+        while next < from + VIEW_PAGE_SLOTS
+            && seen < DELIVERIES_PER_SCAN
+            && let Some(slot) = self.channels.range_with_keys(next, 1)
         {
             for (key, channel) in slot {
                 seen += channel.deliveries.len();
-                let deliveries = channel.deliveries.iter().take(DELIVERIES_AT_ONCE);
+                let deliveries = channel.deliveries.iter().take(DELIVERIES_PER_SCAN);
                 let wanted = deliveries
                     .filter(|one| one.queue == queue)
                     .filter(|one| sequences.binary_search(&one.sequence).is_ok());
@@ -219,12 +219,12 @@ impl Shard {
 
     /// Returns the heads of a batch of queues, paginated like [`Shard::view_queues`].
     pub fn view_heads(&self, from: usize) -> Option<Vec<QueueHead>> {
-        let some = self.queues.some(from, VIEWED_AT_ONCE)?;
+        let some = self.queues.range(from, VIEW_PAGE_SLOTS)?;
         let heads = some
             .filter(|queue| queue.is_named() && queue.stream.is_none())
             .map(|queue| {
                 let (ready, letters) = (queue.index.ready_count(), &queue.settings.dead_letters);
-                let head = queue.index.first_held().map(|held| PeekedEntry {
+                let head = queue.index.peek_first().map(|held| PeekedEntry {
                     held,
                     order: queue.order,
                     retry_at: None,
@@ -234,7 +234,7 @@ impl Shard {
                     id: queue.definition.id,
                     name: queue.definition.name.clone(),
                     ready,
-                    consumers: queue.line.count() as u64,
+                    consumers: queue.consumers.count() as u64,
                     dead_letter_route: (letters.as_deref())
                         .map(|to| (to.exchange.clone(), to.routing_key.clone())),
                     head: head.map(Box::new),

@@ -8,7 +8,7 @@
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{ConnectionId, Name, Properties, Table, Value};
 
-use super::queue::name_for_client;
+use super::queue::generate_name_if_empty;
 use super::{PUBLISH, Shard, method_of};
 use crate::api::Right::{self, Configure, Read, Write};
 use crate::api::forwarding::{ARGUMENT, is_link_object};
@@ -20,15 +20,20 @@ use crate::api::{Context, LinkRequest, Object, Refusal, Subject, Terminus};
 use crate::topology::RoutingKeys;
 
 /// Returns whether the user has a permission.
-type May<'a> = &'a mut dyn FnMut(Subject<'_>) -> bool;
+type PermissionFn<'a> = &'a mut dyn FnMut(Subject<'_>) -> bool;
 
 impl Shard {
     /// Checks the permissions that a request needs, calling `may` for each.
-    pub fn permit(&self, key: ChannelKey, request: &Request, may: May<'_>) -> Result<(), Refusal> {
-        Asker {
+    pub fn permit(
+        &self,
+        key: ChannelKey,
+        request: &Request,
+        may: PermissionFn<'_>,
+    ) -> Result<(), Refusal> {
+        PermissionChecker {
             shard: self,
             key,
-            may,
+            is_permitted: may,
         }
         .request(request)
     }
@@ -38,12 +43,12 @@ impl Shard {
         &self,
         key: ChannelKey,
         publish: &PublishRef<'_>,
-        may: May<'_>,
+        may: PermissionFn<'_>,
     ) -> Result<(), Refusal> {
-        Asker {
+        PermissionChecker {
             shard: self,
             key,
-            may,
+            is_permitted: may,
         }
         .publish(publish)
     }
@@ -58,11 +63,11 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
-        self.carry_out_behind(&mut cx, key);
+        self.flush_parked_requests(&mut cx, key);
         if self.channels.contains_key(&key) {
             self.refuse(&mut cx, key, refusal, request.map_or(PUBLISH, method_of));
         }
-        self.settle_down(&mut cx);
+        self.process_pending(&mut cx);
     }
 
     /// Applies changed permissions to a connection. Cancels the consumers of queues that the user
@@ -71,7 +76,7 @@ impl Shard {
         &mut self,
         now: u64,
         (connection, is_impersonator): (ConnectionId, bool),
-        may: May<'_>,
+        may: PermissionFn<'_>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
@@ -82,7 +87,7 @@ impl Shard {
         let cancel_notify = state.cancel_notify;
         let mut cx = Context { now, log, effects };
         for channel in state.channels.clone() {
-            self.review_channel(
+            self.recheck_channel_permissions(
                 &mut cx,
                 ChannelKey {
                     connection,
@@ -93,15 +98,15 @@ impl Shard {
             );
         }
         self.review_stream_client(&mut cx, connection, may);
-        self.settle_down(&mut cx);
+        self.process_pending(&mut cx);
     }
 
-    fn review_channel(
+    fn recheck_channel_permissions(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
         cancel_notify: bool,
-        may: May<'_>,
+        may: PermissionFn<'_>,
     ) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
@@ -113,10 +118,10 @@ impl Shard {
                 .consumers
                 .get(&id)
                 .and_then(|one| self.queues.get(&one.queue));
-            let mut asker = Asker {
+            let mut asker = PermissionChecker {
                 shard: self,
                 key,
-                may,
+                is_permitted: may,
             };
             let Some(Err(refusal)) = queue.map(|queue| asker.queue(&queue.definition.name, Read))
             else {
@@ -132,13 +137,13 @@ impl Shard {
     }
 }
 
-struct Asker<'a> {
+struct PermissionChecker<'a> {
     shard: &'a Shard,
     key: ChannelKey,
-    may: May<'a>,
+    is_permitted: PermissionFn<'a>,
 }
 
-impl Asker<'_> {
+impl PermissionChecker<'_> {
     fn request(&mut self, request: &Request) -> Result<(), Refusal> {
         match request {
             Request::Publish(publish) => self.publish(&publish.borrowed()),
@@ -157,8 +162,8 @@ impl Asker<'_> {
             }
             Request::QueueDeclare(declare) => self.declare_queue(declare),
             Request::QueueBind(bind) | Request::QueueUnbind(bind) => {
-                let queue = self.meant(&bind.queue)?;
-                self.change_queue(&queue, Write)?;
+                let queue = self.resolve_queue_name(&bind.queue)?;
+                self.queue_contents(&queue, Write)?;
                 let names_itself = bind.queue.is_empty() && bind.routing_key.is_empty();
                 self.source(
                     &bind.exchange,
@@ -169,13 +174,17 @@ impl Asker<'_> {
                     },
                 )
             }
-            Request::QueueDelete { queue, .. } => self.queue(&self.meant(queue)?, Configure),
+            Request::QueueDelete { queue, .. } => {
+                self.queue(&self.resolve_queue_name(queue)?, Configure)
+            }
             Request::QueuePurge { queue, .. } | Request::Get { queue, .. } => {
-                self.change_queue(&self.meant(queue)?, Read)
+                self.queue_contents(&self.resolve_queue_name(queue)?, Read)
             }
-            Request::Consume(consume) if consume.queue.as_bytes() != DIRECT_REPLY_TO => {
-                self.consume(&self.meant(&consume.queue)?, &consume.arguments)
-            }
+            Request::Consume(consume) if consume.queue.as_bytes() != DIRECT_REPLY_TO => self
+                .consume(
+                    &self.resolve_queue_name(&consume.queue)?,
+                    &consume.arguments,
+                ),
             Request::Link(request) => self.link_request(request),
             Request::Consume(_)
             | Request::Qos { .. }
@@ -236,7 +245,7 @@ impl Asker<'_> {
 
     fn publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Refusal> {
         self.exchange(publish.exchange, Write)?;
-        if !self.has_topics(publish.exchange) {
+        if !self.needs_topic_check(publish.exchange) {
             return Ok(());
         }
         let properties = Properties::of_stored(publish.properties);
@@ -251,11 +260,11 @@ impl Asker<'_> {
             return Ok(());
         }
         if declare.passive {
-            return any_right(|right| self.exchange(name, right));
+            return any_permission(|right| self.exchange(name, right));
         }
         self.exchange(name, Configure)?;
-        if self.waits() || self.shard.topology.exchange(name).is_none() {
-            for alternate in texts(&declare.arguments, b"alternate-exchange") {
+        if self.is_parked() || self.shard.topology.exchange(name).is_none() {
+            for alternate in string_values(&declare.arguments, b"alternate-exchange") {
                 self.exchange(name, Read)?;
                 self.exchange(alternate, Write)?;
             }
@@ -269,11 +278,11 @@ impl Asker<'_> {
         }
         let name = declared_name(declare)?;
         if declare.passive {
-            return any_right(|right| self.queue(&name, right));
+            return any_permission(|right| self.queue(&name, right));
         }
         self.queue(&name, Configure)?;
-        if self.waits() || self.shard.queue_id(name.as_bytes()).is_none() {
-            for exchange in texts(&declare.arguments, b"x-dead-letter-exchange") {
+        if self.is_parked() || self.shard.queue_id(name.as_bytes()).is_none() {
+            for exchange in string_values(&declare.arguments, b"x-dead-letter-exchange") {
                 self.queue(&name, Read)?;
                 self.exchange(exchange, Write)?;
             }
@@ -283,7 +292,7 @@ impl Asker<'_> {
 
     /// A client that reads a stream under the name of another user's link moves that link's offset.
     fn consume(&mut self, queue: &Name, arguments: &Table) -> Result<(), Refusal> {
-        self.change_queue(queue, Read)?;
+        self.queue_contents(queue, Read)?;
         if let Some(Value::LongString(link)) = arguments.find(ARGUMENT.as_bytes())
             && !self.key.connection.is_in_process()
             && (self.shard).is_foreign_offset(self.key, queue, &Name::cut(link))
@@ -295,7 +304,7 @@ impl Asker<'_> {
 
     /// Checks access to a queue. A shovel's or federation link's own queue also requires the
     /// configure permission.
-    fn change_queue(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
+    fn queue_contents(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
         self.queue(name, right)?;
         if is_link_object(name.as_bytes()) {
             self.queue(name, Configure)?;
@@ -309,21 +318,21 @@ impl Asker<'_> {
             return Ok(());
         }
         self.exchange(exchange.as_bytes(), Read)?;
-        if self.has_topics(exchange.as_bytes()) {
+        if self.needs_topic_check(exchange.as_bytes()) {
             self.topic(exchange.as_bytes(), binding_key.as_bytes(), Read)?;
         }
         Ok(())
     }
 
     /// Resolves a queue name as it will be resolved when the request runs.
-    fn meant(&self, name: &Name) -> Result<Name, Refusal> {
+    fn resolve_queue_name(&self, name: &Name) -> Result<Name, Refusal> {
         let channel = self
             .shard
             .channels
             .get(&self.key)
             .filter(|_| name.is_empty());
-        let parked = channel.and_then(|channel| channel.parked.as_ref());
-        for request in parked.iter().flat_map(|parked| parked.behind.iter().rev()) {
+        let parked = channel.and_then(|channel| channel.blocked.as_ref());
+        for request in parked.iter().flat_map(|parked| parked.queued.iter().rev()) {
             if let Request::QueueDeclare(declare) = request {
                 return declared_name(declare);
             }
@@ -331,28 +340,28 @@ impl Asker<'_> {
         self.shard.queue_name(self.key, name)
     }
 
-    fn waits(&self) -> bool {
+    fn is_parked(&self) -> bool {
         self.shard
             .channels
             .get(&self.key)
-            .is_some_and(|channel| channel.parked.is_some())
+            .is_some_and(|channel| channel.blocked.is_some())
     }
 
-    fn has_topics(&self, exchange: &[u8]) -> bool {
+    fn needs_topic_check(&self, exchange: &[u8]) -> bool {
         let found = self.shard.topology.exchange(exchange);
         found.is_some_and(|found| found.kind == ExchangeKind::Topic)
-            || !exchange.is_empty() && self.waits()
+            || !exchange.is_empty() && self.is_parked()
     }
 
     fn queue(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
-        if (self.may)(Subject::Queue(name.as_bytes(), right)) {
+        if (self.is_permitted)(Subject::Queue(name.as_bytes(), right)) {
             return Ok(());
         }
         Err(self.refusal(right, Object::Queue(name.clone()), None))
     }
 
     fn exchange(&mut self, name: &[u8], right: Right) -> Result<(), Refusal> {
-        if (self.may)(Subject::exchange(name, right)) {
+        if (self.is_permitted)(Subject::exchange(name, right)) {
             return Ok(());
         }
         let name = if name.is_empty() {
@@ -364,7 +373,7 @@ impl Asker<'_> {
     }
 
     fn topic(&mut self, exchange: &[u8], key: &[u8], right: Right) -> Result<(), Refusal> {
-        if (self.may)(Subject::Topic {
+        if (self.is_permitted)(Subject::Topic {
             exchange,
             key,
             right,
@@ -391,7 +400,7 @@ impl Asker<'_> {
 }
 
 /// A passive declaration is allowed with any permission on the object.
-fn any_right(mut ask: impl FnMut(Right) -> Result<(), Refusal>) -> Result<(), Refusal> {
+fn any_permission(mut ask: impl FnMut(Right) -> Result<(), Refusal>) -> Result<(), Refusal> {
     ask(Read)
         .or_else(|_| ask(Write))
         .or_else(|_| ask(Configure))
@@ -400,13 +409,13 @@ fn any_right(mut ask: impl FnMut(Right) -> Result<(), Refusal>) -> Result<(), Re
 fn declared_name(declare: &QueueDeclare) -> Result<Name, Refusal> {
     let mut named = declare.clone();
     if !declare.passive {
-        name_for_client(&mut named)?;
+        generate_name_if_empty(&mut named)?;
     }
     Ok(named.queue)
 }
 
 /// Returns every string value of an argument, because a table may repeat a key.
-fn texts<'a>(arguments: &'a Table, wanted: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+fn string_values<'a>(arguments: &'a Table, wanted: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
     arguments.fields().filter_map(move |field| match field {
         (key, Value::LongString(text)) if key == wanted => Some(text),
         _ => None,

@@ -8,35 +8,35 @@ use menzil_model::fact::{Destination, PolicyDefinition};
 use menzil_model::{ExchangeId, Fact, Name, QueueId, Value};
 
 use super::Shard;
-use super::exchange::ensure_room;
+use super::exchange::ensure_disk_space;
 use super::publish::Pending;
 use crate::api::{Context, Effects, Log, Refusal};
-use crate::policy::{POLICIES_MAX, Subject, settings_or_warn};
+use crate::policy::{ObjectKind, POLICIES_MAX, settings_or_warn};
 use crate::queue::Overflow;
 use crate::retention::Retention;
 
 /// The maximum number of objects refreshed in one call.
-const OBJECTS_AT_ONCE: usize = 500;
+const OBJECTS_PER_CALL: usize = 500;
 
 /// A backtracking pattern can be much slower than a linear one, so each reduces the batch size.
 const BACKTRACKING_COST: usize = 8;
-const OBJECTS_AT_ONCE_MIN: usize = 10;
+const OBJECTS_PER_CALL_MIN: usize = 10;
 
 /// The maximum number of entries that a length limit drops in one call, or for one publish in
 /// addition to the entries that it displaces.
-pub(super) const DROPPED_AT_ONCE: usize = 10_000;
+pub(super) const DROPPED_PER_CALL: usize = 10_000;
 
 /// The objects that have not been refreshed since policies changed.
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
-    left: Vec<Destination>,
+    remaining: Vec<Destination>,
     /// Policies changed, and objects have not been listed yet.
     is_due: bool,
 }
 
 impl Sweep {
     pub(super) fn is_done(&self) -> bool {
-        self.left.is_empty()
+        self.remaining.is_empty()
     }
 
     /// Schedules a refresh of all objects after a policy change.
@@ -45,8 +45,8 @@ impl Sweep {
     }
 
     /// Whether every object is up to date.
-    pub(super) fn is_over(&self) -> bool {
-        self.left.is_empty() && !self.is_due
+    pub(super) fn is_up_to_date(&self) -> bool {
+        self.remaining.is_empty() && !self.is_due
     }
 }
 
@@ -72,7 +72,7 @@ impl Shard {
             });
         }
         let mut cx = Context { now, log, effects };
-        ensure_room(&mut cx, true, &policy.definition)?;
+        ensure_disk_space(&mut cx, true, &policy.definition)?;
         let index = self.record(&mut cx, Fact::PolicySet(policy), true);
         self.list_objects();
         Ok(index)
@@ -116,7 +116,7 @@ impl Shard {
         // The list is popped from the end: exchanges before queues, oldest first.
         left.sort_unstable_by(|a, b| b.cmp(a));
         self.sweep = Sweep {
-            left,
+            remaining: left,
             is_due: false,
         };
     }
@@ -127,14 +127,14 @@ impl Shard {
         if self.sweep.is_done() {
             return;
         }
-        for _ in 0..self.objects_at_once() {
-            match self.sweep.left.pop() {
+        for _ in 0..self.objects_per_call() {
+            match self.sweep.remaining.pop() {
                 None => break,
                 Some(Destination::Exchange(id)) => self.refresh_exchange(id),
                 Some(Destination::Queue(id)) => {
                     any |= self.refresh_queue(cx.now, id);
-                    if self.drop_what_is_over(cx, id) {
-                        self.sweep.left.push(Destination::Queue(id));
+                    if self.enforce_new_limit(cx, id) {
+                        self.sweep.remaining.push(Destination::Queue(id));
                         break;
                     }
                 }
@@ -142,19 +142,19 @@ impl Shard {
         }
         if any {
             // Cached routes depend on the queues' limits and TTLs.
-            self.topology.forget_ways();
+            self.topology.invalidate_routes();
         }
     }
 
-    fn objects_at_once(&self) -> usize {
+    fn objects_per_call(&self) -> usize {
         let cost = 1 + BACKTRACKING_COST * self.policies.backtracking_count();
-        (OBJECTS_AT_ONCE / cost).max(OBJECTS_AT_ONCE_MIN)
+        (OBJECTS_PER_CALL / cost).max(OBJECTS_PER_CALL_MIN)
     }
 
     /// Refreshes the next batch of objects on a follower.
     pub(super) fn follow_policies(&mut self) {
         // `start` sets the time since which each queue is unused.
-        self.refresh_objects(0, self.objects_at_once());
+        self.refresh_objects(0, self.objects_per_call());
     }
 
     /// Brings at most `count` objects up to date, and enforces no limits.
@@ -163,7 +163,7 @@ impl Shard {
             self.list_objects();
         }
         for _ in 0..count {
-            match self.sweep.left.pop() {
+            match self.sweep.remaining.pop() {
                 None => break,
                 Some(Destination::Exchange(id)) => self.refresh_exchange(id),
                 Some(Destination::Queue(id)) => {
@@ -179,11 +179,13 @@ impl Shard {
         // Unacknowledged entries are ready again, and a crash may have preceded the enforcement of
         // a limit.
         let over = self.queues.iter().filter(|(id, queue)| {
-            !id.is_store() && queue.settings.overflow == Overflow::DropHead && queue.is_over(0, 0)
+            !id.is_store()
+                && queue.settings.overflow == Overflow::DropHead
+                && queue.would_exceed_limit(0, 0)
         });
         let mut left: Vec<_> = over.map(|(id, _)| Destination::Queue(*id)).collect();
         left.sort_unstable_by(|a, b| b.cmp(a));
-        self.sweep.left = left;
+        self.sweep.remaining = left;
     }
 
     /// Applies the matching policies to an exchange.
@@ -196,9 +198,11 @@ impl Shard {
         }
         let exchange = exchange.clone();
         let name = exchange.name.as_bytes();
-        let given = self
-            .policies
-            .given_or_warn(Subject::Exchange, name, &mut self.watch.warnings);
+        let given = self.policies.effective_values_or_warn(
+            ObjectKind::Exchange,
+            name,
+            &mut self.watch.warnings,
+        );
         let alternate = given
             .iter()
             .find(|given| given.key.name == "alternate-exchange");
@@ -226,13 +230,13 @@ impl Shard {
             queue.unused_since = now;
         }
         queue.settings = settings.into();
-        self.touch(id);
+        self.schedule_queue(id);
         true
     }
 
     /// Drops a batch of ready entries that exceed a new limit. Returns true if more remain.
-    fn drop_what_is_over(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
-        self.drop_over(cx, id, DROPPED_AT_ONCE);
+    fn enforce_new_limit(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
+        self.drop_overflow(cx, id, DROPPED_PER_CALL);
         let left = self.overflow(id, &Pending::default(), 1);
         left.is_some()
     }

@@ -9,12 +9,12 @@ use smallvec::SmallVec;
 
 use super::Shard;
 use super::deduplicate::{Duplicates, PendingKeys, keys_of};
-use super::policy::DROPPED_AT_ONCE;
-use super::session::with_topic;
+use super::policy::DROPPED_PER_CALL;
+use super::session::with_topic_notes;
 use crate::api::{ChannelKey, Context, Output, PublishRef, Refusal};
-use crate::delivery::{Announced, HeldPublish, Mode, PublishId, Taker, ranges_of};
+use crate::delivery::{ConsumerRef, HeldPublish, Mode, PendingPublishIds, PublishId, ranges_of};
 use crate::headers::notes_of_bcc;
-use crate::memory::Place;
+use crate::memory::SlotIndex;
 use crate::queue::Overflow;
 use crate::routing::Route;
 
@@ -73,7 +73,7 @@ impl Pending {
 
 /// The result of checking one message against its target queues.
 #[derive(Default)]
-pub(super) struct Intake {
+pub(super) struct Admission {
     /// The entries to create in the queues that accept the message.
     pub(super) entries: Entries,
     /// The message's keys in the accepting queues that deduplicate.
@@ -92,7 +92,7 @@ pub(super) struct Intake {
     pub(super) is_not_retained: bool,
 }
 
-impl Intake {
+impl Admission {
     /// Whether the publisher gets a nack.
     pub(super) fn is_refused(&self) -> bool {
         !self.refused_by.is_empty() || self.is_not_retained
@@ -109,7 +109,7 @@ impl Intake {
     }
 
     /// Whether there is any entry or companion fact to apply.
-    pub(super) fn is_taken(&self) -> bool {
+    pub(super) fn is_accepted(&self) -> bool {
         !self.entries.is_empty() || !self.companions.is_empty()
     }
 
@@ -159,23 +159,23 @@ impl Shard {
     pub(super) fn publish(
         &mut self,
         cx: &mut Context<'_>,
-        channel: (ChannelKey, Place),
+        channel: (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
     ) -> Result<(), Refusal> {
         let route = self.route_of(channel, publish)?;
         self.counters.published += 1;
-        if self.watch.wants_publishes() {
-            self.watch_publish(channel.0, publish, &route);
+        if self.watch.observes_publishes() {
+            self.observe_publish(channel.0, publish, &route);
         }
-        let done = self.place(cx, channel, publish, &route);
+        let done = self.publish_routed(cx, channel, publish, &route);
         self.keep_route(channel, route);
         done
     }
 
-    fn place(
+    fn publish_routed(
         &mut self,
         cx: &mut Context<'_>,
-        (key, place): (ChannelKey, Place),
+        (key, place): (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
         route: &Route,
     ) -> Result<(), Refusal> {
@@ -196,18 +196,24 @@ impl Shard {
             Mode::Plain | Mode::Transaction(_) => None,
         };
         let transactional = matches!(channel.mode, Mode::Transaction(_));
-        let id = channel.announced.as_deref_mut().and_then(Announced::next);
+        let id = channel
+            .publish_ids
+            .as_deref_mut()
+            .and_then(PendingPublishIds::next);
         let allows_fast_path = !transactional && id.is_none();
-        if let Some(after) = id.and_then(|id| self.forwarded.original_of(id)) {
+        if let Some(after) = id.and_then(|id| self.forwarded.find_original(id)) {
             self.counters.deduplicated += 1;
             self.confirm(cx, key, confirm, after, true);
             return Ok(());
         }
-        if allows_fast_path && route.is_usual && self.pass(cx, key, publish, route, confirm) {
+        if allows_fast_path
+            && route.is_fast_path
+            && self.publish_fast(cx, key, publish, route, confirm)
+        {
             return Ok(());
         }
         let changed;
-        let kept = match route.named.as_deref() {
+        let kept = match route.reply_to_properties.as_deref() {
             None => publish,
             Some(properties) => {
                 changed = PublishRef {
@@ -218,11 +224,11 @@ impl Shard {
             }
         };
         let is_reply = !route.replies.is_empty();
-        let is_answered = is_reply && (transactional || self.reply_with(cx, kept, route));
+        let is_answered = is_reply && (transactional || self.send_routed_replies(cx, kept, route));
         let unroutable = route.is_unroutable() && !is_answered;
         if unroutable && !is_kept {
             self.counters.unroutable_dropped += u64::from(!publish.mandatory);
-            self.note_unroutable(cx.now, key, publish);
+            self.record_unroutable(cx.now, key, publish);
         }
         if unroutable && publish.mandatory && !transactional {
             self.counters.unroutable_returned += 1;
@@ -239,13 +245,14 @@ impl Shard {
         if route.targets.is_empty() && route.notes.is_empty() && !is_held {
             self.counters.routed += u64::from(is_answered);
             if let Some(id) = id {
-                self.forwarded.note(id, false, 0);
+                self.forwarded.remember(id, false, 0);
             }
             self.confirm(cx, key, confirm, 0, true);
             return Ok(());
         }
-        let is_alike = route.is_unlimited && route.stripped.is_none() && route.notes.is_empty();
-        if allows_fast_path && is_alike && self.pass(cx, key, kept, route, confirm) {
+        let is_alike =
+            route.is_unlimited && route.stored_properties.is_none() && route.notes.is_empty();
+        if allows_fast_path && is_alike && self.publish_fast(cx, key, kept, route, confirm) {
             return Ok(());
         }
         let message = if unroutable && route.targets.is_empty() && !route.retains {
@@ -268,7 +275,7 @@ impl Shard {
             delay: route.delay,
             is_moved: false,
         };
-        self.note_if_captured(cx.now, Some(key.connection), &held);
+        self.record_if_captured(cx.now, Some(key.connection), &held);
         if transactional {
             return self.hold_publish(key, held);
         }
@@ -287,7 +294,7 @@ impl Shard {
         id: Option<PublishId>,
     ) {
         let mut pending = Pending::default();
-        let mut intake = self.intake(cx, &held, is_atomic || id.is_some(), &mut pending);
+        let mut intake = self.check_admission(cx, &held, is_atomic || id.is_some(), &mut pending);
         if confirm.is_some() && intake.is_refused() {
             intake.withdraw_from_backlogs();
         }
@@ -298,9 +305,9 @@ impl Shard {
             if let (Some(id), true) = (id, is_written) {
                 intake.companions.push(id.to_fact());
             }
-            let index = self.enter_queues(cx, held.message, intake, &pending, nothing);
+            let index = self.enqueue_message(cx, held.message, intake, &pending, nothing);
             if let Some(id) = id {
-                self.forwarded.note(id, is_written, index);
+                self.forwarded.remember(id, is_written, index);
             }
             return self.confirm(cx, key, confirm, index, true);
         }
@@ -312,22 +319,22 @@ impl Shard {
                 }
             }
         }
-        self.explain_rejection(cx, key, confirm, &intake);
+        self.send_rejection_reason(cx, key, confirm, &intake);
         let (by, message) = (intake.dead_letters.clone(), Arc::clone(&held.message));
-        let index = self.enter_queues(cx, held.message, intake, &pending, nothing);
-        self.refuse_publish(cx, (key, confirm), index, (&by, &message));
+        let index = self.enqueue_message(cx, held.message, intake, &pending, nothing);
+        self.schedule_refused_publish(cx, (key, confirm), index, (&by, &message));
     }
 
     /// Builds the message as queues store it, with the `BCC` header moved to its notes.
     pub(super) fn message_of(&self, publish: &PublishRef<'_>, route: &Route) -> Message {
         let chunk_bytes = self.settings.chunk_bytes;
-        let message = match route.stripped.as_deref() {
+        let message = match route.stored_properties.as_deref() {
             None => publish.message(chunk_bytes),
             Some(stripped) => publish
                 .message_with(stripped, chunk_bytes)
                 .with_notes(&notes_of_bcc(publish.properties)),
         };
-        with_topic(message, &route.notes)
+        with_topic_notes(message, &route.notes)
     }
 
     #[inline]
@@ -357,20 +364,20 @@ impl Shard {
     }
 
     /// Checks which targets accept the message. No entry is enqueued yet.
-    pub(super) fn intake(
+    pub(super) fn check_admission(
         &mut self,
         cx: &mut Context<'_>,
         held: &HeldPublish,
         atomic: bool,
         pending: &mut Pending,
-    ) -> Intake {
-        let mut intake = Intake::default();
+    ) -> Admission {
+        let mut intake = Admission::default();
         let mut keys = SmallVec::new();
         let bytes = pending.durable_bytes + held.message.total_bytes();
         let persistent = self.is_persistent(held);
         for id in &held.targets {
             if id.is_backlog() {
-                self.ask_backlog(cx, (*id, held), (pending, bytes), &mut intake);
+                self.check_backlog(cx, (*id, held), (pending, bytes), &mut intake);
                 continue;
             }
             let Some(queue) = self.queues.get(id) else {
@@ -383,13 +390,13 @@ impl Shard {
             };
             // A delayed message is stored on disk regardless of its delivery mode.
             let durable = (persistent || queue.delays()) && queue.definition.durable;
-            let key = self.key_in(*id, held);
+            let key = self.deduplication_key(*id, held);
             let original =
-                key.and_then(|key| self.original_of(cx.now, (*id, key), durable, &pending.keys));
+                key.and_then(|key| self.find_original(cx.now, (*id, key), durable, &pending.keys));
             if let Some(after) = original {
                 // Checked before the limits: a duplicate was already accepted and must not be
                 // refused.
-                intake.duplicates.note(*id, after);
+                intake.duplicates.add(*id, after);
                 continue;
             }
             let overflow = queue.settings.overflow;
@@ -420,7 +427,7 @@ impl Shard {
             let behind = pending.of(*id).len() as u64;
             intake.entries.push(Entry {
                 queue: *id,
-                sequence: queue.place(held.priority, at, behind),
+                sequence: queue.sequence_for(held.priority, at, behind),
                 expires_at: queue.expires_at(cx.now, ttl),
                 durable,
             });
@@ -435,8 +442,8 @@ impl Shard {
             intake.entries.clear();
             keys.clear();
         } else {
-            self.ask_sessions(cx, held, pending, &mut intake);
-            self.ask_to_retain(cx, held, bytes, &mut intake);
+            self.admit_to_sessions(cx, held, pending, &mut intake);
+            self.admit_retained(cx, held, bytes, &mut intake);
         }
         if intake.is_written() {
             pending.durable_bytes = bytes;
@@ -459,33 +466,34 @@ impl Shard {
             return false;
         };
         let (count, bytes) = pending.load_of(id);
-        queue.is_over(count + 1, bytes + queue.weight_of(message)) && self.appetite(id) <= count
+        queue.would_exceed_limit(count + 1, bytes + queue.weight_of(message))
+            && self.immediate_capacity(id) <= count
     }
 
     /// Enqueues the message in all accepting queues with one record. The record also holds the
     /// entries that length limits drop, and the facts in `also`. Returns the journal index to wait
     /// for.
-    pub(super) fn enter_queues(
+    pub(super) fn enqueue_message(
         &mut self,
         cx: &mut Context<'_>,
         message: Arc<Message>,
-        intake: Intake,
+        intake: Admission,
         pending: &Pending,
         (also, is_also_durable): (Vec<Fact>, bool),
     ) -> u64 {
         self.count_duplicates(&intake.duplicates);
         let after = intake.duplicates.after;
-        if !intake.is_taken() {
-            return self.record_also(cx, also, is_also_durable).max(after);
+        if !intake.is_accepted() {
+            return self.record_together(cx, also, is_also_durable).max(after);
         }
         let entries = &intake.entries;
         for entry in entries {
-            self.touch(entry.queue);
+            self.schedule_queue(entry.queue);
         }
         self.count_delayed(entries);
         let durable = intake.is_written();
-        let moved = (!also.is_empty()).then(|| (entries.clone(), self.came_after(&also)));
-        let dropped = self.dropped_for(pending);
+        let moved = (!also.is_empty()).then(|| (entries.clone(), self.prior_move_index(&also)));
+        let dropped = self.overflow_facts(pending);
         let (published, companions) = intake.into_facts(cx, message, pending.chunks, 0);
         if dropped.is_empty() && also.is_empty() && companions.is_empty() {
             return self.record(cx, published, durable).max(after);
@@ -493,11 +501,12 @@ impl Shard {
         if !durable {
             self.record(cx, published, false);
             // Deliveries of the moved message wait for these records.
-            let mut last = together(also).map_or(0, |fact| self.record(cx, fact, is_also_durable));
+            let mut last =
+                group_facts(also).map_or(0, |fact| self.record(cx, fact, is_also_durable));
             for (fact, is_durable) in dropped {
                 last = self.record(cx, fact, is_durable).max(last);
             }
-            self.note_moved(moved, last);
+            self.record_move_index(moved, last);
             return after;
         }
         let mut group = Vec::with_capacity(1 + companions.len() + also.len() + dropped.len());
@@ -506,15 +515,15 @@ impl Shard {
         group.extend(also);
         group.extend(dropped.into_iter().map(|(fact, _)| fact));
         let index = self.record(cx, Fact::Group(group), true);
-        self.note_moved(moved, index);
+        self.record_move_index(moved, index);
         index
     }
 
     /// Builds the facts for the entries that length limits drop because of `pending`, each with
     /// whether it is durable.
-    pub(super) fn dropped_for(&self, pending: &Pending) -> Vec<(Fact, bool)> {
+    pub(super) fn overflow_facts(&self, pending: &Pending) -> Vec<(Fact, bool)> {
         let dropped = pending.order.iter().filter_map(|&queue| {
-            let (ranges, durable) = self.overflow(queue, pending, DROPPED_AT_ONCE)?;
+            let (ranges, durable) = self.overflow(queue, pending, DROPPED_PER_CALL)?;
             let why = Why::Overflow;
             Some((Fact::Settled { queue, ranges, why }, durable))
         });
@@ -523,7 +532,7 @@ impl Shard {
 
     /// Returns the journal index that the transient entries settled by `facts` wait for, since they
     /// may themselves have arrived by an earlier move.
-    fn came_after(&self, facts: &[Fact]) -> u64 {
+    fn prior_move_index(&self, facts: &[Fact]) -> u64 {
         let earlier = facts.iter().filter_map(|fact| {
             let Fact::Settled { queue, .. } = fact else {
                 return None;
@@ -534,19 +543,24 @@ impl Shard {
     }
 
     /// Makes deliveries of moved entries wait for the move's record at `index`, which may be 0.
-    fn note_moved(&mut self, moved: Option<(Entries, u64)>, index: u64) {
+    fn record_move_index(&mut self, moved: Option<(Entries, u64)>, index: u64) {
         let Some((entries, earlier)) = moved else {
             return;
         };
         for entry in entries {
             if let Some(queue) = self.queues.get_mut(&entry.queue) {
-                queue.moved.note(entry.durable, index.max(earlier));
+                queue.moved.record(entry.durable, index.max(earlier));
             }
         }
     }
 
     /// Records facts atomically. A single fact is a settle, whose commit no reply waits for.
-    fn record_also(&mut self, cx: &mut Context<'_>, mut facts: Vec<Fact>, durable: bool) -> u64 {
+    fn record_together(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut facts: Vec<Fact>,
+        durable: bool,
+    ) -> u64 {
         match facts.pop() {
             None => 0,
             Some(fact) if facts.is_empty() => {
@@ -576,15 +590,15 @@ impl Shard {
         let (_, added_bytes) = pending.load_of(id);
         // A queue that dead-letters removes its excess after the new entries are enqueued.
         if queue.settings.overflow != Overflow::DropHead
-            || queue.dead_letters()
-            || !queue.is_over(added.len() as u64, added_bytes)
+            || queue.has_dead_letter_exchange()
+            || !queue.would_exceed_limit(added.len() as u64, added_bytes)
         {
             return None;
         }
         let mut added = added.to_vec();
         added.sort_unstable_by_key(|(sequence, _, _)| *sequence);
         // Entries that consumers take immediately do not count against the limit.
-        let taken = usize::try_from(self.appetite(id))
+        let taken = usize::try_from(self.immediate_capacity(id))
             .unwrap_or(usize::MAX)
             .min(added.len());
         let added = added.get(taken..).unwrap_or_default();
@@ -593,7 +607,7 @@ impl Shard {
         let ready = queue
             .index
             .ready()
-            .filter(|item| !queue.index.stays(item))
+            .filter(|item| !queue.index.is_exempt_from_expiry(item))
             .map(|i| (i.sequence, queue.weight_of_item(&i), i.durable));
         let mut ready = ready.peekable();
         let mut added = added.iter().copied().peekable();
@@ -605,7 +619,7 @@ impl Shard {
         let mut gone = Vec::new();
         let mut durable = false;
         for (sequence, weight, is_durable) in in_order {
-            if !queue.settings.is_over(count, bytes) || gone.len() >= at_once {
+            if !queue.settings.exceeds_limit(count, bytes) || gone.len() >= at_once {
                 break;
             }
             gone.push(sequence);
@@ -617,12 +631,12 @@ impl Shard {
     }
 
     /// Returns how many entries the queue's consumers could take now, or 0 if it has ready entries.
-    fn appetite(&self, id: QueueId) -> u64 {
+    fn immediate_capacity(&self, id: QueueId) -> u64 {
         let Some(queue) = self.queues.get(&id).filter(|q| q.index.ready_count() == 0) else {
             return 0;
         };
-        let room = |recipient: &Taker| {
-            let consumer = self.consumers.at(recipient.place, recipient.consumer)?;
+        let room = |recipient: &ConsumerRef| {
+            let consumer = self.consumers.at(recipient.slot, recipient.consumer)?;
             if !self.can_take(consumer) {
                 return Some(0);
             }
@@ -634,8 +648,8 @@ impl Shard {
             Some(own.min(channel.room()))
         };
         queue
-            .line
-            .takers()
+            .consumers
+            .eligible()
             .iter()
             .filter_map(room)
             .fold(0, u64::saturating_add)
@@ -643,7 +657,7 @@ impl Shard {
 }
 
 /// Combines facts into one atomic fact.
-fn together(mut facts: Vec<Fact>) -> Option<Fact> {
+fn group_facts(mut facts: Vec<Fact>) -> Option<Fact> {
     match facts.len() {
         0 | 1 => facts.pop(),
         2.. => Some(Fact::Group(facts)),

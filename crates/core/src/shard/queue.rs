@@ -4,17 +4,19 @@ use menzil_model::fact::{Binding, Destination, ExchangeDefinition, QueueDefiniti
 use menzil_model::{Fact, Name, QueueId, Table, Value};
 
 use super::Shard;
-use super::exchange::{Gone, ensure_room};
+use super::exchange::{DeletedObject, ensure_disk_space};
 use super::reply::is_reply_name;
 use crate::api::{
     ChannelKey, Context, DIRECT_REPLY_TO, Object, QueueBind, QueueDeclare, Refusal, Reply,
     generated_name,
 };
-use crate::arguments::{Compared, Holder, check_own, compare_argument, compare_flag};
+use crate::arguments::{
+    ArgumentOwner, Compared, check_extension_arguments, compare_argument, compare_flag,
+};
 use crate::delivery::Consumer;
 use crate::mqtt::GROUP_PREFIX;
-use crate::queue::{Queue, Settings, compared, queue_type};
-use crate::retention::Asker;
+use crate::queue::{Queue, Settings, equivalence_arguments, queue_type};
+use crate::retention::Requester;
 use crate::topology::check_binding;
 
 impl Shard {
@@ -64,7 +66,7 @@ impl Shard {
     ) -> Result<(), Refusal> {
         let nowait = declare.nowait;
         if declare.queue.as_bytes().starts_with(DIRECT_REPLY_TO) {
-            return self.find_replier(cx, key, declare.queue, nowait);
+            return self.declare_reply_name(cx, key, declare.queue, nowait);
         }
         let (id, name) = if declare.passive {
             self.queue_named(key, declare.queue)?
@@ -76,11 +78,11 @@ impl Shard {
         let counts = self.queues.get_mut(&id).map(|queue| {
             // Every declaration renews `x-expires`, a passive one too.
             queue.unused_since = cx.now;
-            let consumers = queue.line.count() as u64;
+            let consumers = queue.consumers.count() as u64;
             let messages = backlog.unwrap_or_else(|| queue.message_count());
             (count(messages), count(consumers))
         });
-        self.touch(id);
+        self.schedule_queue(id);
         self.answer_declare(cx, key, nowait, (name, counts));
         Ok(())
     }
@@ -108,14 +110,14 @@ impl Shard {
 
     /// Answers the declaration of a direct reply-to name, which succeeds if its consumer exists. No
     /// queue is created.
-    fn find_replier(
+    fn declare_reply_name(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
         name: Name,
         nowait: bool,
     ) -> Result<(), Refusal> {
-        if name.as_bytes() != DIRECT_REPLY_TO && !self.wants_replies(&name) {
+        if name.as_bytes() != DIRECT_REPLY_TO && !self.has_reply_consumer(&name) {
             return Err(Refusal::NotFound(Object::Queue(name)));
         }
         self.answer_declare(cx, key, nowait, (name, Some((0, 1))));
@@ -128,11 +130,11 @@ impl Shard {
         key: ChannelKey,
         mut declare: QueueDeclare,
     ) -> Result<(QueueId, Name), Refusal> {
-        if name_for_client(&mut declare)? {
+        if generate_name_if_empty(&mut declare)? {
             let id = self.create_queue(cx, key, &declare)?;
             return Ok((id, declare.queue));
         }
-        self.terms.give_type(&mut declare);
+        self.terms.apply_default_type(&mut declare);
         let name = declare.queue.clone();
         let Some(id) = self.queue_id(name.as_bytes()) else {
             if name.as_bytes().starts_with(b"amq.") {
@@ -156,7 +158,7 @@ impl Shard {
         // An invalid declaration is reported before the queue limit.
         check_new_queue(declare)?;
         self.terms
-            .check_queue_room(self.counted_queues(), &declare.queue)?;
+            .check_queue_limit(self.counted_queues(), &declare.queue)?;
         let id = self.new_queue(cx, declare)?;
         if declare.exclusive
             && let Some(queue) = self.queues.get_mut(&id)
@@ -179,13 +181,13 @@ impl Shard {
         let id = QueueId(self.next_queue);
         let definition = new_definition(id, declare);
         let durable = definition.durable;
-        ensure_room(cx, durable, &declare.arguments)?;
+        ensure_disk_space(cx, durable, &declare.arguments)?;
         self.record(cx, Fact::QueueDeclared(definition), durable);
         self.counters.queues_created += 1;
         if let Some(queue) = self.queues.get_mut(&id) {
             queue.unused_since = cx.now;
         }
-        self.touch(id);
+        self.schedule_queue(id);
         Ok(id)
     }
 
@@ -247,12 +249,12 @@ impl Shard {
         {
             connection.owned.remove(&id);
         }
-        if self.links.lose_queue(id) || queue.stream.is_some() {
+        if self.links.on_queue_deleted(id) || queue.stream.is_some() {
             // The queue's links and stream clients are notified at the end of the call, after the
             // reply.
-            self.touch(id);
+            self.schedule_queue(id);
         }
-        let gone = self.exchanges_gone_with(Gone::Queue(id));
+        let gone = self.cascade_deleted_exchanges(DeletedObject::Queue(id));
         let cancelled = self.take_consumers(id);
         self.record_deleted(cx, Some((Fact::QueueDeleted { id }, durable)), &gone);
         cancelled
@@ -265,13 +267,13 @@ impl Shard {
         name: &Name,
         nowait: bool,
     ) -> Result<(), Refusal> {
-        if self.wants_replies(name) {
+        if self.has_reply_consumer(name) {
             let reply = Reply::QueuePurgeOk { message_count: 0 };
             cx.reply(key, nowait, 0, reply);
             return Ok(());
         }
         let (id, name) = self.queue_for(key, name)?;
-        self.finish_returns(id);
+        self.finish_requeues(id);
         let Some(queue) = self.queues.get(&id) else {
             return Ok(());
         };
@@ -289,7 +291,7 @@ impl Shard {
             };
             after = after.max(self.record(cx, fact, durable));
         }
-        self.touch(id);
+        self.schedule_queue(id);
         cx.reply(
             key,
             nowait,
@@ -360,7 +362,7 @@ impl Shard {
         let (binding, exchange, durable) = self.binding_of(bind, queue)?;
         let (to, binding_key) = (binding.destination, binding.key.as_bytes());
         check_binding(exchange, to, binding_key, &bind.arguments)?;
-        let asker = Asker {
+        let asker = Requester {
             channel: Some(key),
             nowait: bind.nowait,
             reply: Reply::QueueBindOk,
@@ -391,7 +393,7 @@ impl Shard {
 }
 
 /// Generates a queue name if the client gave none. Returns whether it did.
-pub(super) fn name_for_client(declare: &mut QueueDeclare) -> Result<bool, Refusal> {
+pub(super) fn generate_name_if_empty(declare: &mut QueueDeclare) -> Result<bool, Refusal> {
     let prefix = take_name_prefix(&mut declare.arguments);
     if !declare.queue.is_empty() {
         return Ok(false);
@@ -453,7 +455,7 @@ pub(super) fn check_same_queue(
     let durable = declare.durable && !declare.exclusive;
     compare_flag(of, "durable", durable, current.durable)?;
     compare_flag(of, "auto_delete", declare.auto_delete, current.auto_delete)?;
-    for &argument in compared(queue_type(&current.arguments)) {
+    for &argument in equivalence_arguments(queue_type(&current.arguments)) {
         let default = (argument == "x-queue-type").then_some(Value::LongString(b"classic"));
         compare_argument(
             of,
@@ -490,7 +492,7 @@ pub(super) fn check_new_queue(declare: &QueueDeclare) -> Result<(), Refusal> {
         check_replicable(&declare.queue, declare)?;
     }
     let object = Object::Queue(declare.queue.clone());
-    check_own(Holder::Queue, &declare.arguments, &object)
+    check_extension_arguments(ArgumentOwner::Queue, &declare.arguments, &object)
 }
 
 /// Refuses the flags that RabbitMQ does not allow for a quorum queue or a stream.

@@ -10,34 +10,38 @@ use menzil_model::{Fact, Message, Name, Properties, QueueId, Sequence, StorePurp
 
 use super::Shard;
 use super::publish::extent_of;
-use crate::api::{Context, Effect, Object, Refusal, Wanted};
-use crate::delivery::{Parked, Waiting};
-use crate::memory::RUN_BYTES_MAX;
+use crate::api::{Context, Effect, FetchRequest, Object, Refusal};
+use crate::delivery::{BlockedOn, BlockedRequests};
+use crate::memory::READ_BATCH_BYTES_MAX;
 use crate::queue::{Item, Order, Overflow, Scanned, time_of};
-use crate::retention::{Asker, Found, From, Piece, Probe, Replay};
+use crate::retention::{MatchRun, Probe, Replay, ReplayMatches, ReplayStart, Requester};
 use crate::topology::RoutingKeys;
 
 /// The number of entries that are scanned, and read from disk, together.
-const ENTRIES_AT_ONCE: usize = 512;
+const ENTRIES_PER_READ: usize = 512;
 
 /// The maximum number of entries that a replay scans in one call.
-const ENTRIES_PER_TURN: usize = 2048;
+const ENTRIES_PER_CALL: usize = 2048;
 
 impl Shard {
     /// Returns where a new binding's replay starts, or `None` if it gets no replay.
-    pub(super) fn replay_from(&self, binding: &Binding, now: u64) -> Result<Option<From>, Refusal> {
+    pub(super) fn replay_from(
+        &self,
+        binding: &Binding,
+        now: u64,
+    ) -> Result<Option<ReplayStart>, Refusal> {
         let Some(exchange) = self.topology.exchange_by_id(binding.source) else {
             return Ok(None);
         };
-        let keeps = self.topology.keeps(exchange.id);
-        let from = From::read(&binding.arguments, exchange, keeps, self.by_calendar(now))?;
-        if let Some(From::Time(at)) = from {
-            return Ok(Some(From::Time(
+        let keeps = self.topology.retains_messages(exchange.id);
+        let from = ReplayStart::read(&binding.arguments, exchange, keeps, self.to_wall_clock(now))?;
+        if let Some(ReplayStart::Time(at)) = from {
+            return Ok(Some(ReplayStart::Time(
                 at.saturating_add(self.settings.clock_lead_ms),
             )));
         }
         let is_history = exchange.kind == ExchangeKind::RecentHistory;
-        Ok(from.or_else(|| is_history.then_some(From::First)))
+        Ok(from.or_else(|| is_history.then_some(ReplayStart::First)))
     }
 
     /// Starts a replay for a new binding. The channel is parked until the replay completes and the
@@ -46,8 +50,8 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         (binding, durable): (Binding, bool),
-        from: From,
-        asker: Asker,
+        from: ReplayStart,
+        asker: Requester,
     ) {
         let name_of = |destination| self.name_of(destination);
         let Some(source) = self.topology.exchange_by_id(binding.source) else {
@@ -67,26 +71,26 @@ impl Shard {
                     queue.is_some_and(|queue| matches!(queue.order, Order::Priority(_)))
                 }
             };
-        let first = self.first_kept(store, cx.now);
+        let first = self.first_retained(store, cx.now);
         let Some(queue) = self.queues.get_mut(&store) else {
             return;
         };
-        let end = queue.place(0, 0, 0);
+        let end = queue.sequence_for(0, 0, 0);
         if let Some(kept) = &mut queue.store {
             kept.readers += 1;
         }
         let mut replay = Replay {
-            asker,
+            requester: asker,
             binding,
             durable,
             ends,
             store,
             probe,
-            back: None,
+            backward_scan: None,
             next: end,
             first,
             end,
-            reads,
+            needs_content: reads,
             found: BTreeMap::new(),
             live: BTreeMap::new(),
             waits_for: None,
@@ -94,11 +98,11 @@ impl Shard {
         replay.begin(from);
         let id = self.next_replay;
         self.next_replay += 1;
-        let channel = replay.asker.channel;
+        let channel = replay.requester.channel;
         self.replays.insert(id, replay);
         self.advance_replay(cx, id);
         if let Some(key) = channel.filter(|_| self.replays.contains_key(&id)) {
-            self.park(key, Waiting::Replay(id));
+            self.park(key, BlockedOn::Replay(id));
         }
     }
 
@@ -143,13 +147,13 @@ impl Shard {
         if !self.replays.contains_key(&id) {
             self.resume(
                 cx,
-                |_, waiting| matches!(waiting, Waiting::Replay(of) if *of == id),
+                |_, waiting| matches!(waiting, BlockedOn::Replay(of) if *of == id),
             );
         }
     }
 
     /// Matches newly retained messages against the running replays of their stores.
-    pub(super) fn note_arrivals(&mut self, cx: &Context<'_>) {
+    pub(super) fn match_arrivals(&mut self, cx: &Context<'_>) {
         if self.arrived.is_empty() {
             return;
         }
@@ -161,7 +165,12 @@ impl Shard {
                 };
                 if replay.store == store && replay.end <= item.sequence {
                     let content = Some(Arc::clone(&message));
-                    self.note_match(cx, &mut replay, Side::Live, &Scanned { item, content });
+                    self.match_entry(
+                        cx,
+                        &mut replay,
+                        InsertPosition::Live,
+                        &Scanned { item, content },
+                    );
                 }
                 self.replays.insert(id, replay);
             }
@@ -169,20 +178,24 @@ impl Shard {
     }
 
     fn advance_replay(&mut self, cx: &mut Context<'_>, id: u64) {
-        self.note_arrivals(cx);
+        self.match_arrivals(cx);
         let Some(mut replay) = self.replays.remove(&id) else {
             return;
         };
-        let mut left = ENTRIES_PER_TURN;
+        let mut left = ENTRIES_PER_CALL;
         while replay.waits_for.is_none() {
             let Some(queue) = self.queues.get(&replay.store) else {
-                self.answer(cx, &replay.asker, Err(Refusal::NotFound(first_of(&replay))));
+                self.answer_bind(
+                    cx,
+                    &replay.requester,
+                    Err(Refusal::NotFound(source_of(&replay))),
+                );
                 return;
             };
-            let mut entries = match replay.back {
+            let mut entries = match replay.backward_scan {
                 Some((_, 0)) => Vec::new(),
-                Some((below, _)) => queue.index.scan_before(below, ENTRIES_AT_ONCE),
-                None => queue.index.scan_from(replay.next, ENTRIES_AT_ONCE),
+                Some((below, _)) => queue.index.scan_before(below, ENTRIES_PER_READ),
+                None => queue.index.scan_from(replay.next, ENTRIES_PER_READ),
             };
             let wanted = replay.first..replay.end;
             entries.retain(|entry| wanted.contains(&entry.item.sequence));
@@ -194,35 +207,35 @@ impl Shard {
                 break;
             }
             left = left.saturating_sub(entries.len());
-            self.look_at_or_ask(cx, &mut replay, entries);
+            self.match_or_fetch(cx, &mut replay, entries);
         }
         self.replays.insert(id, replay);
     }
 
     /// Matches the entries against the binding, or first requests the messages needed for that.
-    fn look_at_or_ask(&mut self, cx: &mut Context<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
+    fn match_or_fetch(&mut self, cx: &mut Context<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
         let has_copies = entries.iter().any(|entry| self.must_copy(&entry.item));
         let is_away = |entry: &Scanned| entry.content.is_none();
-        if !(replay.reads || has_copies) || !entries.iter().any(is_away) {
-            self.look_at(cx, replay, entries);
+        if !(replay.needs_content || has_copies) || !entries.iter().any(is_away) {
+            self.match_entries(cx, replay, entries);
             return;
         }
         // The replay keeps copied messages in memory, so shorter runs would save none.
         let run_bytes = if has_copies {
-            RUN_BYTES_MAX
+            READ_BATCH_BYTES_MAX
         } else {
-            self.content.run_bytes()
+            self.content.read_batch_bytes()
         };
-        let entries = within(entries, run_bytes, replay.back.is_some());
-        let wanted: Vec<Wanted> = (entries.iter().filter(|entry| is_away(entry)))
-            .map(|entry| Wanted {
+        let entries = truncate_to_read_size(entries, run_bytes, replay.backward_scan.is_some());
+        let wanted: Vec<FetchRequest> = (entries.iter().filter(|entry| is_away(entry)))
+            .map(|entry| FetchRequest {
                 sequence: entry.item.sequence,
                 origin: entry.item.origin,
                 chunks: entry.item.extent.chunks,
             })
             .collect();
         if wanted.is_empty() {
-            self.look_at(cx, replay, entries);
+            self.match_entries(cx, replay, entries);
             return;
         }
         let spare = self.pool.take(wanted.len());
@@ -249,9 +262,9 @@ impl Shard {
             if replay.store == store
                 && let Some(mut entries) = replay.waits_for.take()
             {
-                if provide(&mut entries, messages) {
-                    self.drop_lost(cx, &replay, &entries);
-                    self.look_at(cx, &mut replay, entries);
+                if attach_messages(&mut entries, messages) {
+                    self.drop_unreadable(cx, &replay, &entries);
+                    self.match_entries(cx, &mut replay, entries);
                 } else {
                     replay.waits_for = Some(entries);
                 }
@@ -261,7 +274,7 @@ impl Shard {
     }
 
     /// Drops the entries whose records cannot be read, unless another replay is using the store.
-    fn drop_lost(&mut self, cx: &mut Context<'_>, replay: &Replay, entries: &[Scanned]) {
+    fn drop_unreadable(&mut self, cx: &mut Context<'_>, replay: &Replay, entries: &[Scanned]) {
         let store = self.queues.get(&replay.store);
         let readers = store.and_then(|queue| Some(queue.store.as_ref()?.readers));
         if readers != Some(1) {
@@ -272,32 +285,32 @@ impl Shard {
         }
     }
 
-    fn look_at(&mut self, cx: &Context<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
-        replay.pass(&entries);
-        if replay.back.is_some() {
+    fn match_entries(&mut self, cx: &Context<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
+        replay.advance(&entries);
+        if replay.backward_scan.is_some() {
             for entry in entries.into_iter().rev() {
-                let is_wanted = matches!(replay.back, Some((_, 1..)));
+                let is_wanted = matches!(replay.backward_scan, Some((_, 1..)));
                 if is_wanted
-                    && self.note_match(cx, replay, Side::Before, &entry)
-                    && let Some((_, left)) = &mut replay.back
+                    && self.match_entry(cx, replay, InsertPosition::Before, &entry)
+                    && let Some((_, left)) = &mut replay.backward_scan
                 {
                     *left -= 1;
                 }
             }
         } else {
             for entry in entries {
-                self.note_match(cx, replay, Side::Behind, &entry);
+                self.match_entry(cx, replay, InsertPosition::After, &entry);
             }
         }
     }
 
     /// Adds the entry to the replay's results if it matches the binding. Returns whether it
     /// matched.
-    fn note_match(
+    fn match_entry(
         &mut self,
         cx: &Context<'_>,
         replay: &mut Replay,
-        side: Side,
+        side: InsertPosition,
         entry: &Scanned,
     ) -> bool {
         let Some(expires_at) = self.expiry_of(replay.store, &entry.item, cx.now) else {
@@ -325,7 +338,7 @@ impl Shard {
                 continue;
             };
             if must_copy && entry.item.is_journaled() {
-                of_queue.moved.note(false, entry.item.origin.index);
+                of_queue.moved.record(false, entry.item.origin.index);
             }
             let own = item.expires_at.filter(|_| of_queue.stream.is_none());
             let expires_at = [own, of_queue.expires_at(cx.now, None)];
@@ -334,17 +347,21 @@ impl Shard {
                 ..item
             };
             let all = match side {
-                Side::Before | Side::Behind => &mut replay.found,
-                Side::Live => &mut replay.live,
+                InsertPosition::Before | InsertPosition::After => &mut replay.found,
+                InsertPosition::Live => &mut replay.live,
             };
             let class = match (of_queue.order, &entry.content) {
                 (Order::Priority(max), Some(message)) => priority_of(message).min(max),
                 _ => 0,
             };
             let found = all.entry((*queue, class)).or_default();
-            let before = side == Side::Before;
+            let before = side == InsertPosition::Before;
             found.add(item, entry.content.clone(), before);
-            found.seal_pages(self.settings.index_page_entries.max(1), &self.shelf, before);
+            found.seal_pages(
+                self.settings.index_page_entries.max(1),
+                &self.page_budget,
+                before,
+            );
         }
         !targets.is_empty()
     }
@@ -371,7 +388,7 @@ impl Shard {
         let properties = Properties::of_stored(message.properties());
         let keys = RoutingKeys::new(message.routing_key(), &properties)
             .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()));
-        let takes = |probe: &mut Probe| probe.takes(&keys, &properties);
+        let takes = |probe: &mut Probe| probe.matches(&keys, &properties);
         if !replay.probe.as_mut().is_none_or(takes) {
             return Vec::new();
         }
@@ -390,31 +407,31 @@ impl Shard {
     /// Applies the binding and its replayed entries in one record, and sends the reply.
     fn complete_replay(&mut self, cx: &mut Context<'_>, mut replay: Replay) {
         let page = self.settings.index_page_entries.max(1);
-        let before = replay.back.is_some();
+        let before = replay.backward_scan.is_some();
         for found in replay.found.values_mut() {
-            found.seal(page, &self.shelf, before);
+            found.seal(page, &self.page_budget, before);
         }
         for (place, mut found) in std::mem::take(&mut replay.live) {
-            found.seal(page, &self.shelf, false);
+            found.seal(page, &self.page_budget, false);
             replay.found.entry(place).or_default().append(found);
         }
-        let done = self.enter_replayed(cx, &mut replay);
+        let done = self.enqueue_replayed(cx, &mut replay);
         if let Some(queue) = self.queues.get_mut(&replay.store)
             && let Some(store) = &mut queue.store
         {
             store.readers -= 1;
             if store.readers == 0 {
-                queue.index.strip();
+                queue.index.evict_all();
             }
         }
-        self.touch(replay.store);
-        self.answer(cx, &replay.asker, done);
+        self.schedule_queue(replay.store);
+        self.answer_bind(cx, &replay.requester, done);
     }
 
-    pub(super) fn answer(
+    pub(super) fn answer_bind(
         &mut self,
         cx: &mut Context<'_>,
-        asker: &Asker,
+        asker: &Requester,
         done: Result<(), Refusal>,
     ) {
         let Some(key) = asker.channel else { return };
@@ -424,7 +441,11 @@ impl Shard {
         }
     }
 
-    fn enter_replayed(&mut self, cx: &mut Context<'_>, replay: &mut Replay) -> Result<(), Refusal> {
+    fn enqueue_replayed(
+        &mut self,
+        cx: &mut Context<'_>,
+        replay: &mut Replay,
+    ) -> Result<(), Refusal> {
         let binding = replay.binding.clone();
         let is_there = match binding.destination {
             Destination::Queue(id) => self.queues.contains_key(&id),
@@ -439,7 +460,7 @@ impl Shard {
         }
         let (mut written, mut volatile) = (Vec::new(), Vec::new());
         if !replay.durable {
-            self.note_transient_binding(cx, binding.source);
+            self.record_transient_binding(cx, binding.source);
         }
         let bound = Fact::Bound(binding);
         if replay.durable {
@@ -451,12 +472,12 @@ impl Shard {
         let mut queues: Vec<QueueId> = found.keys().map(|(queue, _)| *queue).collect();
         queues.dedup();
         let mut bytes = 0;
-        let mut ahead = Room::default();
+        let mut ahead = QueueTotals::default();
         // Enqueue in delivery order: each queue's highest priority first.
         for ((queue, class), found) in found.into_iter().rev() {
             ahead = ahead.of(queue);
             let facts = (&mut written, &mut volatile);
-            bytes += self.facts_of(cx.now, (&mut ahead, class), found, facts);
+            bytes += self.replay_facts(cx.now, (&mut ahead, class), found, facts);
         }
         if (!written.is_empty() || bytes > 0) && !cx.log.has_room(bytes) {
             return Err(Refusal::NoRoom);
@@ -473,7 +494,7 @@ impl Shard {
             self.record_transient(cx, fact);
         }
         for queue in queues {
-            self.settle_replayed(cx, queue);
+            self.dispatch_replayed(cx, queue);
         }
         Ok(())
     }
@@ -494,11 +515,11 @@ impl Shard {
     }
 
     /// Builds the facts that enqueue one queue's replayed entries. Returns the bytes to be written.
-    fn facts_of(
+    fn replay_facts(
         &mut self,
         now: u64,
-        (ahead, class): (&mut Room, u8),
-        mut found: Found,
+        (ahead, class): (&mut QueueTotals, u8),
+        mut found: ReplayMatches,
         (written, volatile): (&mut Vec<Fact>, &mut Vec<Fact>),
     ) -> u64 {
         let id = ahead.queue;
@@ -512,14 +533,14 @@ impl Shard {
             let count = room(queue.settings.length_max, count);
             let bytes = queue.index.ready_bytes() + ahead.body_bytes;
             let bytes = room(queue.settings.bytes_max, bytes);
-            queue.counters.refused += found.cut(count, bytes, &self.shelf);
+            queue.counters.refused += found.truncate(count, bytes, &self.page_budget);
         }
-        let mut next = queue.place(class, now, ahead.count);
+        let mut next = queue.sequence_for(class, now, ahead.count);
         ahead.count += found.count();
         let mut bytes = 0;
-        for piece in found.into_pieces() {
+        for piece in found.into_runs() {
             match piece {
-                Piece::Stored(page, count) => {
+                MatchRun::Stored(page, count) => {
                     let entries = page.packed().shifted(next.0 - 1);
                     next.0 += count;
                     bytes += entries.as_bytes().len() as u64;
@@ -531,7 +552,7 @@ impl Shard {
                         volatile.push(fact);
                     }
                 }
-                Piece::Volatile(messages) => {
+                MatchRun::Volatile(messages) => {
                     for one in messages {
                         ahead.body_bytes += one.extent.body_bytes;
                         let durable = queue.settings.persists_all();
@@ -557,20 +578,20 @@ impl Shard {
     }
 
     /// Dispatches replayed entries to consumers before the length limit drops the excess.
-    fn settle_replayed(&mut self, cx: &mut Context<'_>, queue: QueueId) {
-        if let Some(place) = self.queues.place(&queue) {
-            self.pump(cx, queue, place);
-            self.note_over(queue, place);
+    fn dispatch_replayed(&mut self, cx: &mut Context<'_>, queue: QueueId) {
+        if let Some(place) = self.queues.slot_of(&queue) {
+            self.dispatch(cx, queue, place);
+            self.suspend_if_over_limit(queue, place);
         }
-        self.touch(queue);
+        self.schedule_queue(queue);
     }
 
     /// Detaches a closed channel from its replay, which then completes without a reply.
-    pub(super) fn leave_replay(&mut self, parked: &Parked) {
-        if let Waiting::Replay(id) = parked.waiting
+    pub(super) fn detach_from_replay(&mut self, parked: &BlockedRequests) {
+        if let BlockedOn::Replay(id) = parked.waiting
             && let Some(replay) = self.replays.get_mut(&id)
         {
-            replay.asker.channel = None;
+            replay.requester.channel = None;
         }
     }
 
@@ -586,22 +607,22 @@ impl Shard {
 
 /// Where a matching entry is inserted among a replay's results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Side {
+enum InsertPosition {
     Before,
-    Behind,
+    After,
     /// After all entries that existed when the replay began.
     Live,
 }
 
 /// The totals of the replayed entries already accepted for one queue.
 #[derive(Clone, Copy, Debug)]
-struct Room {
+struct QueueTotals {
     queue: QueueId,
     count: u64,
     body_bytes: u64,
 }
 
-impl Default for Room {
+impl Default for QueueTotals {
     fn default() -> Self {
         Self {
             queue: QueueId(0),
@@ -611,7 +632,7 @@ impl Default for Room {
     }
 }
 
-impl Room {
+impl QueueTotals {
     /// Keeps the totals for the same queue, and resets them for a different one.
     fn of(self, queue: QueueId) -> Self {
         if self.queue == queue {
@@ -633,14 +654,18 @@ fn store_of(exchange: &ExchangeDefinition) -> QueueId {
     QueueId::store_of(exchange.id, StorePurpose::Retention)
 }
 
-fn first_of(replay: &Replay) -> Object {
+fn source_of(replay: &Replay) -> Object {
     let [source, _] = &replay.ends;
     source.clone()
 }
 
 /// Truncates the entries to one disk read of `bytes_max`, keeping the first ones or, with
 /// `from_behind`, the last ones.
-fn within(mut entries: Vec<Scanned>, bytes_max: u64, from_behind: bool) -> Vec<Scanned> {
+fn truncate_to_read_size(
+    mut entries: Vec<Scanned>,
+    bytes_max: u64,
+    from_behind: bool,
+) -> Vec<Scanned> {
     let (mut room, mut is_first) = (bytes_max, true);
     let mut fits = |entry: &Scanned| {
         let bytes = entry.item.extent.total_bytes;
@@ -660,7 +685,7 @@ fn within(mut entries: Vec<Scanned>, bytes_max: u64, from_behind: bool) -> Vec<S
 }
 
 /// Attaches fetched messages to their entries. Returns false if they belong to another request.
-fn provide(entries: &mut [Scanned], messages: &[(Sequence, Option<Arc<Message>>)]) -> bool {
+fn attach_messages(entries: &mut [Scanned], messages: &[(Sequence, Option<Arc<Message>>)]) -> bool {
     let is_away = |entry: &Scanned| entry.content.is_none();
     let asked = entries.iter().filter(|entry| is_away(entry));
     let given = messages.iter().map(|(sequence, _)| *sequence);

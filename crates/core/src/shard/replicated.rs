@@ -53,8 +53,8 @@ impl Shard {
             else {
                 return false;
             };
-            let takers = queue.line.everyone();
-            let mut consumers = takers.filter_map(|one| self.consumers.at(one.place, one.consumer));
+            let takers = queue.consumers.iter_all();
+            let mut consumers = takers.filter_map(|one| self.consumers.at(one.slot, one.consumer));
             consumers.any(|consumer| node_of(consumer.channel.connection) == Some(node))
         }
     }

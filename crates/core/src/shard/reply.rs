@@ -10,10 +10,10 @@ use menzil_model::{Name, Properties};
 
 use super::{DiscardReason, DiscardSource, Shard};
 use crate::api::{
-    Body, Carried, ChannelKey, Consume, Context, DIRECT_REPLY_TO, Delivering, PublishRef, Refusal,
-    Reply, generated_name,
+    Body, ChannelKey, Consume, Context, DIRECT_REPLY_TO, Delivering, DeliveryContent, PublishRef,
+    Refusal, Reply, generated_name,
 };
-use crate::delivery::Replies;
+use crate::delivery::ReplyConsumer;
 use crate::routing::Route;
 
 /// The prefix of generated reply-to names.
@@ -47,8 +47,8 @@ impl Shard {
             consume.consumer_tag
         };
         let name = generated_name(PREFIX, consume.reply_entropy);
-        self.repliers.insert(name.clone(), key);
-        channel.replies = Some(Box::new(Replies {
+        self.reply_consumers.insert(name.clone(), key);
+        channel.replies = Some(Box::new(ReplyConsumer {
             consumer_tag: consumer_tag.clone(),
             name,
         }));
@@ -64,14 +64,14 @@ impl Shard {
         };
         let replies = &mut channel.replies;
         match replies.take_if(|replies| replies.consumer_tag == *consumer_tag) {
-            Some(replies) => self.repliers.remove(&replies.name).is_some(),
+            Some(replies) => self.reply_consumers.remove(&replies.name).is_some(),
             None => false,
         }
     }
 
     /// Whether a reply consumer with that name exists.
-    pub(super) fn wants_replies(&self, name: &Name) -> bool {
-        self.repliers.contains_key(name)
+    pub(super) fn has_reply_consumer(&self, name: &Name) -> bool {
+        self.reply_consumers.contains_key(name)
     }
 
     /// Returns the properties with `reply_to` replaced by the channel's generated name, or `None`
@@ -96,13 +96,13 @@ impl Shard {
     }
 
     /// Adds to the route each routing key that names an existing reply consumer.
-    pub(super) fn find_repliers<'a>(
+    pub(super) fn find_reply_consumers<'a>(
         &self,
         keys: impl Iterator<Item = &'a [u8]>,
         route: &mut Route,
     ) {
         for key in keys.filter(|key| is_reply_name(key)) {
-            if let Some(name) = Name::new(key).filter(|name| self.wants_replies(name))
+            if let Some(name) = Name::new(key).filter(|name| self.has_reply_consumer(name))
                 && !route.replies.contains(&name)
             {
                 route.replies.push(name);
@@ -111,25 +111,28 @@ impl Shard {
     }
 
     /// Like [`Shard::send_replies`], for a borrowed publish and the reply consumers in its route.
-    pub(super) fn reply_with(
+    pub(super) fn send_routed_replies(
         &mut self,
         cx: &mut Context<'_>,
         publish: &PublishRef<'_>,
         route: &Route,
     ) -> bool {
         let publish = PublishRef {
-            properties: route.stripped.as_deref().unwrap_or(publish.properties),
+            properties: route
+                .stored_properties
+                .as_deref()
+                .unwrap_or(publish.properties),
             ..*publish
         };
         let message;
         let content = match publish.body {
-            Body::Whole(_) => Carried::Passing {
+            Body::Whole(_) => DeliveryContent::Passing {
                 publish: &publish,
                 envelope: route.number,
             },
             Body::Parts(_) => {
                 message = Arc::new(publish.message(self.settings.chunk_bytes));
-                Carried::Stored(&message)
+                DeliveryContent::Stored(&message)
             }
         };
         self.send_replies(cx, &route.replies, content)
@@ -140,7 +143,7 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         names: &[Name],
-        content: Carried<'_>,
+        content: DeliveryContent<'_>,
     ) -> bool {
         let mut is_sent = false;
         for name in names {
@@ -153,9 +156,9 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         name: &Name,
-        content: Carried<'_>,
+        content: DeliveryContent<'_>,
     ) -> Option<()> {
-        let to = *self.repliers.get(name)?;
+        let to = *self.reply_consumers.get(name)?;
         let connection = self.connections.get_mut(&to.connection)?;
         // Replies have no flow control, so the bytes of unread replies must be limited.
         let reply_bytes_max = i64::try_from(self.settings.reply_bytes_max).unwrap_or(i64::MAX);
@@ -165,7 +168,7 @@ impl Shard {
             .is_some_and(|one| one.link.is_some() && !one.has_room());
         if connection.credit <= -reply_bytes_max || has_no_credit {
             let source = DiscardSource::Queue(name.clone());
-            self.note_discard_of(source, DiscardReason::ReplyBacklog, 1);
+            self.record_discard_from(source, DiscardReason::ReplyBacklog, 1);
             return None;
         }
         let channel = self.channels.get_mut(&to)?;
@@ -182,7 +185,7 @@ impl Shard {
         };
         connection.spend(delivering.credit_bytes());
         cx.effects.deliver(&delivering);
-        channel.manners.no_ack += 1;
+        channel.delivery_counters.no_ack += 1;
         self.counters.manners.no_ack += 1;
         self.counters.delivered += 1;
         self.counters.acknowledged += 1;

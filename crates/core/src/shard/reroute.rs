@@ -11,7 +11,7 @@ use menzil_model::{DeliveryTag, ExchangeId, Fact, Message, Name, Properties, Que
 
 use super::Shard;
 use super::publish::Pending;
-use super::session::with_topic;
+use super::session::with_topic_notes;
 use crate::api::{ChannelKey, Context, Effects, Log};
 use crate::arguments::parse_expiration;
 use crate::delivery::{Delivery, HeldPublish, ranges_of};
@@ -21,7 +21,7 @@ use crate::topology::{RoutingKeys, Targets, TrieScratch, add_missing};
 
 /// The reason why a message could not be moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stays {
+pub enum MoveError {
     /// The message has no route, or its route leads back to its own queue.
     Unroutable,
     /// A target queue or the disk is full.
@@ -47,19 +47,19 @@ impl Shard {
         message: &Arc<Message>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
-    ) -> Result<(), Stays> {
+    ) -> Result<(), MoveError> {
         let mut cx = Context { now, log, effects };
-        let place = self.channel_place(key);
+        let place = self.channel_slot(key);
         let delivery = self.channel(key).and_then(|open| open.deliveries.take(tag));
-        let (place, delivery) = place.zip(delivery).ok_or(Stays::Unroutable)?;
-        let moved = self.move_on(&mut cx, &delivery, message);
+        let (place, delivery) = place.zip(delivery).ok_or(MoveError::Unroutable)?;
+        let moved = self.reroute_delivery(&mut cx, &delivery, message);
         if moved.is_ok() {
-            self.give_back_room((key, place), &delivery);
-            self.touch(delivery.queue);
+            self.release_prefetch((key, place), &delivery);
+            self.schedule_queue(delivery.queue);
         } else if let Some(open) = self.channel(key) {
             open.deliveries.insert(delivery);
         }
-        self.settle_down(&mut cx);
+        self.process_pending(&mut cx);
         moved
     }
 
@@ -73,7 +73,7 @@ impl Shard {
         message: &Arc<Message>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
-    ) -> Option<Result<(), Stays>> {
+    ) -> Option<Result<(), MoveError>> {
         let mut cx = Context { now, log, effects };
         let queue = self
             .queues
@@ -82,58 +82,58 @@ impl Shard {
         let item = queue.index.find_ready(sequence);
         let item = item.filter(|item| !item.has_expired(now))?;
         let held = match target {
-            ReplayTarget::Queue => self.address_to_queue(origin, message, &item),
-            ReplayTarget::Exchange => self.address_to_exchange(message, &item),
+            ReplayTarget::Queue => self.route_to_queue(origin, message, &item),
+            ReplayTarget::Exchange => self.route_via_exchange(message, &item),
         };
         let moved = held.and_then(|held| {
             // A full queue with `drop-head` would make room by discarding another message.
             let is_full = |id: &QueueId| self.is_full(*id, &Pending::default(), message);
             if held.targets.iter().any(is_full) {
-                return Err(Stays::Refused);
+                return Err(MoveError::Refused);
             }
             self.move_entry(&mut cx, (source, &item), held)
         });
-        self.touch(source);
-        self.settle_down(&mut cx);
+        self.schedule_queue(source);
+        self.process_pending(&mut cx);
         Some(moved)
     }
 
-    fn move_on(
+    fn reroute_delivery(
         &mut self,
         cx: &mut Context<'_>,
         delivery: &Delivery,
         message: &Arc<Message>,
-    ) -> Result<(), Stays> {
+    ) -> Result<(), MoveError> {
         let queue = self.queues.get(&delivery.queue);
-        let item = queue.and_then(|queue| queue.index.out(delivery.sequence).copied());
-        let item = item.ok_or(Stays::Unroutable)?;
-        let held = self.address_to_exchange(message, &item)?;
+        let item = queue.and_then(|queue| queue.index.unacked_item(delivery.sequence).copied());
+        let item = item.ok_or(MoveError::Unroutable)?;
+        let held = self.route_via_exchange(message, &item)?;
         self.move_entry(cx, (delivery.queue, &item), held)
     }
 
-    fn address_to_exchange(
+    fn route_via_exchange(
         &mut self,
         message: &Arc<Message>,
         item: &Item,
-    ) -> Result<HeldPublish, Stays> {
+    ) -> Result<HeldPublish, MoveError> {
         let exchange = self.topology.exchange(message.exchange());
-        let exchange = exchange.ok_or(Stays::Unroutable)?.id;
+        let exchange = exchange.ok_or(MoveError::Unroutable)?.id;
         let properties = moved_properties(message.properties(), item.durable);
         let mut targets = std::mem::take(&mut self.targets);
-        let held = self.route_again(exchange, (message, &properties), 0, &mut targets);
+        let held = self.route_moved(exchange, (message, &properties), 0, &mut targets);
         self.targets = targets;
         Ok(held)
     }
 
-    fn address_to_queue(
+    fn route_to_queue(
         &self,
         name: &Name,
         message: &Arc<Message>,
         item: &Item,
-    ) -> Result<HeldPublish, Stays> {
+    ) -> Result<HeldPublish, MoveError> {
         let queue = self.topology.queue(name.as_bytes());
         let properties = moved_properties(message.properties(), item.durable);
-        let targets = vec![queue.ok_or(Stays::Unroutable)?];
+        let targets = vec![queue.ok_or(MoveError::Unroutable)?];
         Ok(moved_to(targets, Arc::clone(message), &properties))
     }
 
@@ -143,9 +143,9 @@ impl Shard {
         cx: &mut Context<'_>,
         (source, item): (QueueId, &Item),
         mut held: HeldPublish,
-    ) -> Result<(), Stays> {
-        if held.is_for_nobody() || held.targets.contains(&source) {
-            return Err(Stays::Unroutable);
+    ) -> Result<(), MoveError> {
+        if held.has_no_recipients() || held.targets.contains(&source) {
+            return Err(MoveError::Unroutable);
         }
         let properties = Properties::of_stored(held.message.properties());
         held.ttl = properties
@@ -155,19 +155,19 @@ impl Shard {
         if item.is_stored() {
             pending.chunks = self.chunks_to_share(item);
         }
-        let intake = self.intake(cx, &held, true, &mut pending);
+        let intake = self.check_admission(cx, &held, true, &mut pending);
         if intake.is_refused() {
-            return Err(Stays::Refused);
+            return Err(MoveError::Refused);
         }
         if !intake.reaches_a_queue() {
-            return Err(Stays::Unroutable);
+            return Err(MoveError::Unroutable);
         }
         let settled = Fact::Settled {
             queue: source,
             ranges: ranges_of(vec![item.sequence]),
             why: Why::Acknowledged,
         };
-        self.enter_queues(
+        self.enqueue_message(
             cx,
             held.message,
             intake,
@@ -178,7 +178,7 @@ impl Shard {
     }
 
     /// Routes a message that the broker moves. Retention stores are not included in the targets.
-    pub(super) fn route_again(
+    pub(super) fn route_moved(
         &self,
         exchange: ExchangeId,
         (message, properties): (&Arc<Message>, &Properties<'_>),
@@ -194,11 +194,11 @@ impl Shard {
         } else {
             (self.topology).route(exchange, &keys, properties, targets)
         };
-        let found = self.subscribers(targets, (&keys, properties), &mut TrieScratch::default());
+        let found = self.mqtt_recipients(targets, (&keys, properties), &mut TrieScratch::default());
         let message = if found.notes.is_empty() {
             Arc::clone(message)
         } else {
-            Arc::new(with_topic(message.as_ref().clone(), &found.notes))
+            Arc::new(with_topic_notes(message.as_ref().clone(), &found.notes))
         };
         let mut queues = [targets.queues(), targets.delays()].concat();
         add_missing(&mut queues, &found.backlogs);

@@ -7,17 +7,17 @@ use super::Shard;
 use crate::api::{ChannelKey, Object, PublishRef, Refusal};
 use crate::arguments::parse_expiration;
 use crate::headers::delay_of;
-use crate::memory::Place;
+use crate::memory::SlotIndex;
 use crate::queue::Order;
 use crate::routing::{CachedRoute, Route};
-use crate::topology::{Grounds, Routed, RoutingKeys, Targets, TrieScratch, strip_bcc};
+use crate::topology::{RouteDependency, Routed, RoutingKeys, Targets, TrieScratch, strip_bcc};
 
 impl Shard {
     /// Takes the channel's last route if it is valid for this publish, and otherwise computes a new
     /// one.
     pub(super) fn route_of(
         &mut self,
-        (key, place): (ChannelKey, Place),
+        (key, place): (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
     ) -> Result<Box<Route>, Refusal> {
         let open = self.channels.at_mut(place, key);
@@ -28,7 +28,7 @@ impl Shard {
         };
         self.next_route += 1;
         let knows_properties = route.restart(self.next_route, generation, publish);
-        if !(knows_properties && route.is_plain && self.find_way(publish, &mut route)) {
+        if !(knows_properties && route.is_plain && self.find_cached_route(publish, &mut route)) {
             self.find_route(key, publish, &mut route)?;
         }
         route.complete();
@@ -37,14 +37,14 @@ impl Shard {
 
     /// Fills `route` from the route cache. Returns false on a cache miss.
     #[inline]
-    fn find_way(&self, publish: &PublishRef<'_>, route: &mut Route) -> bool {
+    fn find_cached_route(&self, publish: &PublishRef<'_>, route: &mut Route) -> bool {
         let generation = self.topology.generation();
         let cached = (self.route_cache).find(generation, (publish.exchange, publish.routing_key));
-        cached.map(|cached| route.take(cached)).is_some()
+        cached.map(|cached| route.fill_from(cached)).is_some()
     }
 
     /// Stores the route in the channel for its next publish.
-    pub(super) fn keep_route(&mut self, (key, place): (ChannelKey, Place), route: Box<Route>) {
+    pub(super) fn keep_route(&mut self, (key, place): (ChannelKey, SlotIndex), route: Box<Route>) {
         if let Some(channel) = self.channels.at_mut(place, key)
             && route.is_worth_keeping()
         {
@@ -58,7 +58,7 @@ impl Shard {
         publish: &PublishRef<'_>,
         route: &mut Route,
     ) -> Result<(), Refusal> {
-        let Some((exchange, place)) = self.topology.placed_exchange(publish.exchange) else {
+        let Some((exchange, place)) = self.topology.exchange_with_slot(publish.exchange) else {
             let name = Name::cut(publish.exchange);
             return Err(Refusal::NotFound(Object::Exchange(name)));
         };
@@ -79,35 +79,35 @@ impl Shard {
             self.check_user(key, given)?;
         }
         let as_named = named.as_deref().unwrap_or(publish.properties);
-        route.stripped = properties.headers.and_then(|_| strip_bcc(as_named));
-        route.named = named;
+        route.stored_properties = properties.headers.and_then(|_| strip_bcc(as_named));
+        route.reply_to_properties = named;
         if publish.exchange.is_empty() {
-            self.find_repliers(keys.iter(), route);
+            self.find_reply_consumers(keys.iter(), route);
         }
-        if route.is_plain && self.find_way(publish, route) {
+        if route.is_plain && self.find_cached_route(publish, route) {
             return Ok(());
         }
         let mut targets = std::mem::take(&mut self.targets);
         let request = (exchange, &keys, &properties);
-        let grounds = self.costed(exchange, &mut targets, |shard, targets| {
+        let grounds = self.measure_routing(exchange, &mut targets, |shard, targets| {
             shard.find_targets(request, (key, publish.mandatory), route, targets)
         });
         self.find_subscribers(&targets, (&keys, &properties), route);
         self.targets = targets;
-        let known = self.look_at_queues(route);
+        let known = self.summarize_targets(route);
         route.is_unlimited = known.is_unlimited;
         route.is_durable = known.persists(route.persistent);
-        route.has_terms = known.has_terms || route.ttl.is_some();
+        route.has_ttl_or_order = known.has_ttl_or_order || route.ttl.is_some();
         match (grounds, route.targets.as_slice()) {
-            (Grounds::Chance, _) => route.holds_once(),
-            (Grounds::Keys, [_])
+            (RouteDependency::Chance, _) => route.prevent_reuse(),
+            (RouteDependency::Keys, [_])
                 if route.is_plain && route.stores == 0 && route.notes.is_empty() =>
             {
                 let key = (publish.exchange, publish.routing_key);
                 self.route_cache
-                    .keep(self.topology.generation(), key, known);
+                    .insert(self.topology.generation(), key, known);
             }
-            (Grounds::Keys | Grounds::Properties, _) => {}
+            (RouteDependency::Keys | RouteDependency::Properties, _) => {}
         }
         Ok(())
     }
@@ -119,15 +119,15 @@ impl Shard {
         (from, mandatory): (ChannelKey, bool),
         route: &mut Route,
         targets: &mut Targets,
-    ) -> Grounds {
+    ) -> RouteDependency {
         route.delay = delay_of(properties).unwrap_or_default();
         let topology = &self.topology;
         let request = (exchange, keys, properties);
         let _routed = self.route_from(Some(from.connection), request, route.delay > 0, targets);
         let found = targets.queues().iter().chain(targets.stores());
-        (route.targets).extend(found.map(|queue| (*queue, Place::default())));
+        (route.targets).extend(found.map(|queue| (*queue, SlotIndex::default())));
         route.stores = targets.stores().len();
-        let grounds = targets.grounds();
+        let grounds = targets.route_dependency();
         if targets.delays().is_empty() {
             route.delay = 0;
             return grounds;
@@ -138,36 +138,36 @@ impl Shard {
         if mandatory && targets.queues().is_empty() {
             let is_nowhere = topology.route(exchange, keys, properties, targets) == Routed::Nowhere
                 && self
-                    .subscribers(targets, (keys, properties), &mut TrieScratch::default())
+                    .mqtt_recipients(targets, (keys, properties), &mut TrieScratch::default())
                     .is_empty();
             // Restore the delayed route, because the caller uses `targets` to find subscribers.
             let _routed = topology.route_delayed(exchange, keys, properties, targets);
             if is_nowhere {
-                return Grounds::Chance;
+                return RouteDependency::Chance;
             }
         }
-        (route.targets).extend(delays.iter().map(|queue| (*queue, Place::default())));
+        (route.targets).extend(delays.iter().map(|queue| (*queue, SlotIndex::default())));
         // The result depends on `mandatory`, which is not part of a route, so it cannot be cached.
-        Grounds::Chance
+        RouteDependency::Chance
     }
 
     /// Resolves the target queues' slots and summarizes their settings. With a single target, the
     /// result can be stored in the route cache.
-    fn look_at_queues(&self, route: &mut Route) -> CachedRoute {
+    fn summarize_targets(&self, route: &mut Route) -> CachedRoute {
         let mut known = CachedRoute {
             exchange: route.exchange,
             queue: QueueId(0),
-            place: Place::default(),
+            slot: SlotIndex::default(),
             is_unlimited: true,
             is_durable: false,
             is_quorum: false,
-            has_terms: false,
+            has_ttl_or_order: false,
             atomic: route.atomic,
         };
         for (id, at) in &mut route.targets {
-            let place = self.queues.place(id);
+            let place = self.queues.slot_of(id);
             *at = place.unwrap_or_default();
-            (known.queue, known.place) = (*id, *at);
+            (known.queue, known.slot) = (*id, *at);
             let Some(queue) = place.and_then(|place| self.queues.at(place, *id)) else {
                 known.is_unlimited = false;
                 continue;
@@ -177,9 +177,9 @@ impl Shard {
                 queue.groups.is_none() && !id.is_backlog() && queue.stream.is_none();
             known.is_durable |= queue.is_durable();
             known.is_quorum |= queue.settings.persists_all();
-            known.has_terms |= queue.settings.message_ttl.is_some();
+            known.has_ttl_or_order |= queue.settings.message_ttl.is_some();
             known.is_unlimited &= !queue.delays();
-            known.has_terms |= queue.order != Order::Arrival;
+            known.has_ttl_or_order |= queue.order != Order::Arrival;
         }
         known
     }

@@ -5,10 +5,10 @@ use menzil_model::{DeliveryTag, QueueId};
 
 use super::Shard;
 use crate::api::{ChannelKey, Context, Refusal, Rejection, Reply};
-use crate::delivery::{Channel, Delivery, HeldSettle, Mode, Verdict};
+use crate::delivery::{Channel, Delivery, HeldSettle, Mode, Settlement};
 use crate::headers::Reason;
-use crate::memory::Place;
-use crate::queue::{Queue, Settled};
+use crate::memory::SlotIndex;
+use crate::queue::{Queue, SettleContext};
 
 impl Shard {
     pub(super) fn acknowledge(
@@ -18,7 +18,7 @@ impl Shard {
         tag: DeliveryTag,
         multiple: bool,
     ) -> Result<(), Refusal> {
-        self.settle_tags(cx, key, tag, multiple, Verdict::Acknowledge)
+        self.settle_tags(cx, key, tag, multiple, Settlement::Acknowledge)
     }
 
     /// Acknowledges deliveries in order, stopping at the first unknown tag. The queue and consumer
@@ -29,7 +29,7 @@ impl Shard {
         key: ChannelKey,
         tags: &[DeliveryTag],
     ) -> Result<(), Refusal> {
-        let Some(place) = self.channel_place(key) else {
+        let Some(place) = self.channel_slot(key) else {
             return Ok(());
         };
         let Some(channel) = self.channels.at_mut(place, key) else {
@@ -50,11 +50,11 @@ impl Shard {
             let Some(channel) = self.channels.at_mut(place, key) else {
                 return Ok(());
             };
-            let mut queue = self.queues.at_mut(first.queue_place, first.queue);
+            let mut queue = self.queues.at_mut(first.queue_slot, first.queue);
             let recipient = first.consumer;
             let mut consumer = recipient
-                .and_then(|recipient| self.consumers.at_mut(recipient.place, recipient.consumer));
-            let mut settled = Settled {
+                .and_then(|recipient| self.consumers.at_mut(recipient.slot, recipient.consumer));
+            let mut settled = SettleContext {
                 releases: &mut self.releases,
                 pool: &mut self.pool,
                 settle_batch: &mut self.settle_batch,
@@ -63,12 +63,12 @@ impl Shard {
             let refusal = loop {
                 channel.acknowledged += 1;
                 if recipient.is_some() {
-                    channel.consumed_unsettled -= 1;
+                    channel.consumer_unacked -= 1;
                 } else if let Some(gets) = &mut channel.get_timeouts {
-                    gets.settled(delivery.queue, delivery.tag);
+                    gets.record_settlement(delivery.queue, delivery.tag);
                 }
                 if let Some(consumer) = &mut consumer {
-                    consumer.came_back(delivery.tag);
+                    consumer.record_settlement(delivery.tag);
                 }
                 if let Some(queue) = &mut queue
                     && queue.acknowledge(delivery.sequence, &mut settled)
@@ -76,7 +76,9 @@ impl Shard {
                     self.counters.acknowledged += 1;
                 }
                 match take_next(channel, &mut rest) {
-                    Ok(Some(other)) if first.is_like(&other) => delivery = other,
+                    Ok(Some(other)) if first.has_same_queue_and_consumer(&other) => {
+                        delivery = other
+                    }
                     Ok(other) => {
                         next = other;
                         break None;
@@ -86,7 +88,7 @@ impl Shard {
             };
             let frees_group = queue.is_some_and(|queue| queue.groups.is_some());
             if consumer.is_some() || frees_group {
-                self.touch_at(first.queue, first.queue_place);
+                self.schedule_queue_at(first.queue, first.queue_slot);
             }
             if let Some(refusal) = refusal {
                 return Err(refusal);
@@ -105,9 +107,9 @@ impl Shard {
         method: Rejection,
     ) -> Result<(), Refusal> {
         let verdict = match method {
-            _ if !requeue => Verdict::Reject,
-            Rejection::Reject => Verdict::Fail,
-            Rejection::Nack => Verdict::Requeue,
+            _ if !requeue => Settlement::Reject,
+            Rejection::Reject => Settlement::Fail,
+            Rejection::Nack => Settlement::Requeue,
         };
         self.settle_tags(cx, key, tag, multiple, verdict)
     }
@@ -118,9 +120,9 @@ impl Shard {
         key: ChannelKey,
         tag: DeliveryTag,
         multiple: bool,
-        verdict: Verdict,
+        verdict: Settlement,
     ) -> Result<(), Refusal> {
-        let Some(place) = self.channel_place(key) else {
+        let Some(place) = self.channel_slot(key) else {
             return Ok(());
         };
         let Some(channel) = self.channels.at_mut(place, key) else {
@@ -151,14 +153,14 @@ impl Shard {
     fn settle_or_hold(
         &mut self,
         cx: &mut Context<'_>,
-        (key, place): (ChannelKey, Place),
+        (key, place): (ChannelKey, SlotIndex),
         delivery: &Delivery,
-        verdict: Verdict,
+        verdict: Settlement,
     ) {
         let Some(channel) = self.channels.at_mut(place, key) else {
             return;
         };
-        channel.acknowledged += u64::from(verdict == Verdict::Acknowledge);
+        channel.acknowledged += u64::from(verdict == Settlement::Acknowledge);
         if let Mode::Transaction(transaction) = &mut channel.mode {
             transaction.settles.push(HeldSettle {
                 delivery: *delivery,
@@ -166,15 +168,15 @@ impl Shard {
             });
             return;
         }
-        self.give_back_room((key, place), delivery);
-        self.carry_out(cx, delivery, verdict);
+        self.release_prefetch((key, place), delivery);
+        self.apply_verdict(cx, delivery, verdict);
     }
 
     /// Releases the prefetch capacity that the delivery used.
     #[inline]
-    pub(super) fn give_back_room(
+    pub(super) fn release_prefetch(
         &mut self,
-        (key, place): (ChannelKey, Place),
+        (key, place): (ChannelKey, SlotIndex),
         delivery: &Delivery,
     ) {
         let Some(channel) = self.channels.at_mut(place, key) else {
@@ -182,47 +184,47 @@ impl Shard {
         };
         let Some(recipient) = delivery.consumer else {
             if let Some(gets) = &mut channel.get_timeouts {
-                gets.settled(delivery.queue, delivery.tag);
+                gets.record_settlement(delivery.queue, delivery.tag);
             }
             return;
         };
         let was_full = !channel.has_room();
-        channel.consumed_unsettled -= 1;
+        channel.consumer_unacked -= 1;
         if was_full {
-            self.touch_queues_of(key);
+            self.schedule_channel_queues(key);
         }
-        if let Some(consumer) = self.consumers.at_mut(recipient.place, recipient.consumer) {
-            consumer.came_back(delivery.tag);
-            self.touch_at(delivery.queue, delivery.queue_place);
+        if let Some(consumer) = self.consumers.at_mut(recipient.slot, recipient.consumer) {
+            consumer.record_settlement(delivery.tag);
+            self.schedule_queue_at(delivery.queue, delivery.queue_slot);
         }
     }
 
     /// Acknowledges, rejects, dead-letters or requeues the entry according to `verdict`.
     #[inline]
-    pub(super) fn carry_out(
+    pub(super) fn apply_verdict(
         &mut self,
         cx: &mut Context<'_>,
         delivery: &Delivery,
-        verdict: Verdict,
+        verdict: Settlement,
     ) {
         if self.settle_in_stream(delivery, verdict) {
             return;
         }
-        let place = (delivery.queue, delivery.queue_place);
+        let place = (delivery.queue, delivery.queue_slot);
         match verdict {
-            Verdict::Acknowledge => self.settle(place, delivery.sequence, Why::Acknowledged),
-            Verdict::Reject if self.dead_letters(place) => {
-                self.doom(place, delivery.sequence, Reason::Rejected);
+            Settlement::Acknowledge => self.settle(place, delivery.sequence, Why::Acknowledged),
+            Settlement::Reject if self.dead_letters(place) => {
+                self.mark_for_dead_letter(place, delivery.sequence, Reason::Rejected);
             }
-            Verdict::Reject => self.settle(place, delivery.sequence, Why::Rejected),
-            Verdict::Requeue => self.requeue(cx.now, delivery, false),
-            Verdict::Fail => self.requeue(cx.now, delivery, true),
+            Settlement::Reject => self.settle(place, delivery.sequence, Why::Rejected),
+            Settlement::Requeue => self.requeue(cx.now, delivery, false),
+            Settlement::Fail => self.requeue(cx.now, delivery, true),
         }
     }
 
-    pub(super) fn dead_letters(&self, (id, place): (QueueId, Place)) -> bool {
+    pub(super) fn dead_letters(&self, (id, place): (QueueId, SlotIndex)) -> bool {
         let queue = self.queues.at(place, id);
-        queue.is_some_and(Queue::dead_letters)
+        queue.is_some_and(Queue::has_dead_letter_exchange)
     }
 
     pub(super) fn recover(
@@ -235,15 +237,15 @@ impl Shard {
         if !requeue {
             return Err(Refusal::RecoverWithoutRequeue);
         }
-        let Some(place) = self.channel_place(key) else {
+        let Some(place) = self.channel_slot(key) else {
             return Ok(());
         };
         let Some(channel) = self.channels.at_mut(place, key) else {
             return Ok(());
         };
         for delivery in channel.deliveries.take_all() {
-            self.give_back_room((key, place), &delivery);
-            self.carry_out(cx, &delivery, Verdict::Requeue);
+            self.release_prefetch((key, place), &delivery);
+            self.apply_verdict(cx, &delivery, Settlement::Requeue);
         }
         cx.reply(key, !reply, 0, Reply::RecoverOk);
         Ok(())

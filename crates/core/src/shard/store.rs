@@ -7,11 +7,11 @@ use menzil_model::{ExchangeId, Fact, QueueId, Sequence, StorePurpose};
 
 use super::Shard;
 use crate::api::Log;
-use crate::queue::{Queue, place_at};
+use crate::queue::{Queue, sequence_at};
 use crate::retention::Retention;
 
 /// The maximum number of entries dropped from a store in one call.
-const DROPPED_AT_ONCE: usize = 4096;
+const DROPPED_PER_CALL: usize = 4096;
 
 impl Shard {
     /// Creates the delay and retention stores that an exchange's declaration requires.
@@ -27,14 +27,17 @@ impl Shard {
         if self.queues.contains_key(&id) {
             return;
         }
-        let (entries, shelf) = (self.settings.index_page_entries, Arc::clone(&self.shelf));
+        let (entries, shelf) = (
+            self.settings.index_page_entries,
+            Arc::clone(&self.page_budget),
+        );
         let queue = Queue::store(exchange, retention, entries, shelf);
         self.add_queue(queue);
     }
 
     /// Creates a missing retention store that a fact refers to. A policy created it and may have
     /// been cleared since, so its limits are computed after recovery.
-    pub(super) fn apply_store_named(&mut self, id: QueueId) {
+    pub(super) fn ensure_store_exists(&mut self, id: QueueId) {
         let Some((exchange, StorePurpose::Retention)) = id.store() else {
             return;
         };
@@ -64,11 +67,12 @@ impl Shard {
                     && store.retention != retention
                 {
                     store.retention = retention;
-                    self.touch(id);
+                    self.schedule_queue(id);
                 }
             }
         }
-        self.topology.set_store(exchange.id, retention.is_some());
+        self.topology
+            .set_retention(exchange.id, retention.is_some());
     }
 
     /// Deletes the stores of a deleted exchange.
@@ -92,10 +96,14 @@ impl Shard {
 
     /// Drops a batch of entries that exceed a store's limits. Returns true if more remain.
     fn drop_over_limit(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
-        let Some(queue) = self.queues.get(&id).filter(|queue| !queue.is_read()) else {
+        let Some(queue) = self
+            .queues
+            .get(&id)
+            .filter(|queue| !queue.has_replay_readers())
+        else {
             return false;
         };
-        let Some(last) = last_over_limit(queue, DROPPED_AT_ONCE) else {
+        let Some(last) = last_over_limit(queue, DROPPED_PER_CALL) else {
             return false;
         };
         self.drop_up_to(log, id, last, Why::Overflow);
@@ -105,10 +113,14 @@ impl Shard {
 
     /// Drops the entries that exceed the store's maximum age. Returns true if there were any.
     pub(super) fn drop_aged(&mut self, log: &mut dyn Log, id: QueueId, now: u64) -> bool {
-        let Some(queue) = self.queues.get(&id).filter(|queue| !queue.is_read()) else {
+        let Some(queue) = self
+            .queues
+            .get(&id)
+            .filter(|queue| !queue.has_replay_readers())
+        else {
             return false;
         };
-        let Some(first) = first_young(queue, now) else {
+        let Some(first) = first_within_age(queue, now) else {
             return false;
         };
         let has_aged = (queue.index.head()).is_some_and(|item| item.sequence < first);
@@ -119,12 +131,12 @@ impl Shard {
     }
 
     /// Returns the first sequence that is within the store's retention limits.
-    pub(super) fn first_kept(&self, id: QueueId, now: u64) -> Sequence {
+    pub(super) fn first_retained(&self, id: QueueId, now: u64) -> Sequence {
         let Some(queue) = self.queues.get(&id) else {
             return Sequence(0);
         };
         let over = last_over_limit(queue, usize::MAX).map(|last| Sequence(last.0 + 1));
-        let young = first_young(queue, now);
+        let young = first_within_age(queue, now);
         over.max(young).unwrap_or(Sequence(0))
     }
 
@@ -170,7 +182,7 @@ fn last_over_limit(queue: &Queue, at_once: usize) -> Option<Sequence> {
 
 /// Returns the first sequence within the store's maximum age. An entry of exactly that age has
 /// expired.
-fn first_young(queue: &Queue, now: u64) -> Option<Sequence> {
+fn first_within_age(queue: &Queue, now: u64) -> Option<Sequence> {
     let age_max = queue.store.as_deref()?.retention.age_max?;
-    Some(place_at(now.saturating_sub(age_max) + 1))
+    Some(sequence_at(now.saturating_sub(age_max) + 1))
 }

@@ -97,8 +97,8 @@ impl Shard {
             subscriptions: self.subscription_count(),
             retained_topics: self.retained_count(),
             content_bytes: self.content.bytes(),
-            index_bytes: self.shelf.bytes_here(),
-            index_scratch_bytes: self.shelf.bytes_away(),
+            index_bytes: self.page_budget.bytes_in_memory(),
+            index_scratch_bytes: self.page_budget.bytes_in_scratch(),
             ..Summary::default()
         }
     }
@@ -112,7 +112,7 @@ impl Shard {
         summary: &mut Summary,
         queues: &mut Vec<QueueSummary>,
     ) -> bool {
-        let Some(some) = self.queues.some(from, QUEUES_COUNTED) else {
+        let Some(some) = self.queues.range(from, QUEUES_COUNTED) else {
             return false;
         };
         for queue in some {
@@ -120,7 +120,7 @@ impl Shard {
             match queue.definition.id.store() {
                 None if let Some(session) = queue.session.as_deref() => {
                     summary.sessions += 1;
-                    summary.sessions_connected += u64::from(session.link.is_some());
+                    summary.sessions_connected += u64::from(session.connection.is_some());
                     summary.session_messages += messages;
                 }
                 None if queue.definition.id.is_backlog() => {}
@@ -174,7 +174,7 @@ impl Shard {
         self.check_replays();
         self.check_sessions();
         self.check_consumers();
-        if !self.policies.is_empty() && self.sweep.is_over() {
+        if !self.policies.is_empty() && self.sweep.is_up_to_date() {
             for queue in self.queues.values().filter(|queue| queue.is_named()) {
                 let settings = settings_of(&queue.definition, &self.policies);
                 assert_eq!(*queue.settings, settings, "a policy did not reach a queue");
@@ -195,7 +195,7 @@ impl Shard {
                 deliveries.extend(transaction.settles.iter().map(|held| held.delivery));
             }
             let consumed = deliveries.iter().filter(|d| d.consumer.is_some()).count() as u64;
-            assert_eq!(channel.consumed_unsettled, consumed, "prefetch is off");
+            assert_eq!(channel.consumer_unacked, consumed, "prefetch is off");
             for delivery in deliveries.iter().filter(|d| {
                 self.queues
                     .get(&d.queue)
@@ -209,9 +209,11 @@ impl Shard {
             .queues
             .values()
             .filter(|queue| !queue.delays() && queue.session.is_none())
-            .map(|q| q.index.unsettled_count() - q.dying_count() - q.returning_count())
+            .map(|q| {
+                q.index.unsettled_count() - q.pending_dead_letter_count() - q.requeuing_count()
+            })
             .sum();
-        let elsewhere = unsettled - self.lent_count();
+        let elsewhere = unsettled - self.assigned_count();
         assert_eq!(out.len() as u64, elsewhere, "entries are out on no channel");
     }
 
@@ -226,25 +228,28 @@ impl Shard {
         for (id, queue) in self.queues.iter() {
             let expected = by_queue.get(id).copied().unwrap_or_default();
             assert_eq!(
-                queue.line.count() as u64,
+                queue.consumers.count() as u64,
                 expected,
                 "a queue's consumers are off"
             );
-            assert_eq!(queue.line.everyone().count(), queue.line.count());
-            queue.line.check_invariants(|recipient| {
-                let consumer = self.consumers.at(recipient.place, recipient.consumer);
+            assert_eq!(queue.consumers.iter_all().count(), queue.consumers.count());
+            queue.consumers.check_invariants(|recipient| {
+                let consumer = self.consumers.at(recipient.slot, recipient.consumer);
                 consumer.map_or(i64::MIN, |consumer| consumer.priority)
             });
         }
-        if !self.touched.is_empty() {
+        if !self.scheduled_queues.is_empty() {
             return;
         }
         for queue in self.queues.values() {
             let stuck = queue.groups.is_none()
-                && matches!(queue.index.next(), Some((_, crate::queue::Body::Here)))
+                && matches!(
+                    queue.index.next(),
+                    Some((_, crate::queue::ContentState::InMemory))
+                )
                 && queue
-                    .line
-                    .takers()
+                    .consumers
+                    .eligible()
                     .iter()
                     .filter_map(|recipient| self.consumers.get(&recipient.consumer))
                     .any(|consumer| self.can_take(consumer));
@@ -263,7 +268,7 @@ impl Shard {
             ready: queue.ready_count(),
             unsettled: queue.index.unsettled_count() + queue.index.delayed_count(),
             delayed: queue.index.delayed_count(),
-            dying: queue.dying_count(),
+            dying: queue.pending_dead_letter_count(),
             consumers: self.consumer_count(queue),
             ready_bytes: queue.index.ready_bytes(),
             counters: queue.counters,

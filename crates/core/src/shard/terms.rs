@@ -10,16 +10,16 @@ use crate::api::{QueueDeclare, Refusal};
 
 /// Limits and defaults of a virtual host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct VirtualHostTerms {
+pub struct VirtualHostOptions {
     /// The `max-queues` limit. MQTT sessions do not count, but shared subscriptions do.
     pub queues_max: Option<u64>,
     /// Whether the default queue type is `quorum`.
     pub prefers_quorum: bool,
 }
 
-impl VirtualHostTerms {
+impl VirtualHostOptions {
     /// Adds the default queue type to a declaration that names no type and is compatible with it.
-    pub fn give_type(self, declare: &mut QueueDeclare) {
+    pub fn apply_default_type(self, declare: &mut QueueDeclare) {
         let can_be = declare.durable && !declare.exclusive && !declare.auto_delete;
         if !self.prefers_quorum || !can_be || declare.arguments.find(QUEUE_TYPE).is_some() {
             return;
@@ -33,7 +33,7 @@ impl VirtualHostTerms {
     }
 
     /// Checks that `max-queues` allows another queue when `count` exist.
-    pub(super) fn check_queue_room(self, count: usize, queue: &Name) -> Result<(), Refusal> {
+    pub(super) fn check_queue_limit(self, count: usize, queue: &Name) -> Result<(), Refusal> {
         match self.queues_max {
             Some(limit) if count as u64 >= limit => Err(Refusal::QueueLimit {
                 queue: queue.clone(),
@@ -51,7 +51,7 @@ impl Shard {
     }
 
     /// Sets the limits and defaults for future declarations.
-    pub fn set_terms(&mut self, terms: VirtualHostTerms) {
+    pub fn set_virtual_host_options(&mut self, terms: VirtualHostOptions) {
         self.terms = terms;
     }
 }

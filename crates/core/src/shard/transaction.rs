@@ -7,23 +7,23 @@ use menzil_model::fact::{Chunks, Ranges, Why};
 use menzil_model::{ConnectionId, Fact, Map, QueueId, Sequence};
 
 use super::Shard;
-use super::publish::{Intake, Pending};
-use crate::api::{Carried, ChannelKey, Context, Output, Refusal, Reply};
-use crate::delivery::{HeldPublish, HeldSettle, Mode, Transaction, Verdict, ranges_of};
+use super::publish::{Admission, Pending};
+use crate::api::{ChannelKey, Context, DeliveryContent, Output, Refusal, Reply};
+use crate::delivery::{HeldPublish, HeldSettle, Mode, Settlement, Transaction, ranges_of};
 
 /// The estimated size of each entry or settle in a transaction.
-const HELD_PLACE_BYTES: u64 = 64;
+const HELD_ENTRY_BYTES: u64 = 64;
 
 /// An upper bound for the record of a transaction; `None` if it stores no message, because
 /// settles are never refused.
-fn record_bytes_max(transaction: &Transaction, intakes: &[Intake]) -> Option<u64> {
+fn record_bytes_max(transaction: &Transaction, intakes: &[Admission]) -> Option<u64> {
     let publishes = transaction.publishes.iter().zip(intakes);
     let written = publishes.filter(|(_, intake)| intake.is_written());
     let bytes = written.map(|(held, intake)| {
         let places = (1 + intake.entries.len() + intake.companions.len()) as u64;
-        held.message.total_bytes() + places * HELD_PLACE_BYTES
+        held.message.total_bytes() + places * HELD_ENTRY_BYTES
     });
-    let settles = transaction.settles.len() as u64 * HELD_PLACE_BYTES;
+    let settles = transaction.settles.len() as u64 * HELD_ENTRY_BYTES;
     Some(bytes.reduce(u64::saturating_add)? + settles)
 }
 
@@ -83,7 +83,7 @@ impl Shard {
         let mut pending = Pending::of_transaction();
         let mut intakes = Vec::new();
         for held in &transaction.publishes {
-            let intake = self.intake(cx, held, false, &mut pending);
+            let intake = self.check_admission(cx, held, false, &mut pending);
             if intake.is_refused() {
                 self.counters.refused += 1;
                 self.restore_settles(key, &transaction);
@@ -109,15 +109,15 @@ impl Shard {
             );
         }
         for held in &transaction.publishes {
-            self.send_replies(cx, &held.replies, Carried::Stored(&held.message));
+            self.send_replies(cx, &held.replies, DeliveryContent::Stored(&held.message));
         }
         for held in &transaction.settles {
-            if let Some(place) = self.channel_place(key) {
-                self.give_back_room((key, place), &held.delivery);
+            if let Some(place) = self.channel_slot(key) {
+                self.release_prefetch((key, place), &held.delivery);
             }
-            self.touch(held.delivery.queue);
+            self.schedule_queue(held.delivery.queue);
             if !self.is_recorded(held) {
-                self.carry_out(cx, &held.delivery, held.verdict);
+                self.apply_verdict(cx, &held.delivery, held.verdict);
             }
         }
         cx.reply(key, false, index, Reply::TxCommitOk);
@@ -130,7 +130,7 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         transaction: &Transaction,
-        intakes: Vec<Intake>,
+        intakes: Vec<Admission>,
         pending: &Pending,
     ) -> u64 {
         let mut durable = Vec::new();
@@ -140,11 +140,11 @@ impl Shard {
             self.counters.routed += u64::from(intake.reaches_a_queue());
             self.count_duplicates(&intake.duplicates);
             after = after.max(intake.duplicates.after);
-            if !intake.is_taken() {
+            if !intake.is_accepted() {
                 continue;
             }
             for entry in &intake.entries {
-                self.touch(entry.queue);
+                self.schedule_queue(entry.queue);
             }
             self.count_delayed(&intake.entries);
             let is_written = intake.is_written();
@@ -158,11 +158,11 @@ impl Shard {
                 volatile.push(fact);
             }
         }
-        self.hold_settles(transaction, &mut durable, &mut volatile);
+        self.build_settle_facts(transaction, &mut durable, &mut volatile);
         // Entries dropped by a length limit go in the same record as the messages that displace
         // them.
         let mut dropped = Vec::new();
-        for (fact, is_durable) in self.dropped_for(pending) {
+        for (fact, is_durable) in self.overflow_facts(pending) {
             if is_durable {
                 durable.push(fact);
             } else {
@@ -185,13 +185,13 @@ impl Shard {
     }
 
     /// Builds the transaction's settle facts, one for each queue and reason.
-    fn hold_settles(
+    fn build_settle_facts(
         &mut self,
         transaction: &Transaction,
         durable: &mut Vec<Fact>,
         volatile: &mut Vec<Fact>,
     ) {
-        let mut runs: Map<(QueueId, Verdict, bool), Vec<Sequence>> = Map::default();
+        let mut runs: Map<(QueueId, Settlement, bool), Vec<Sequence>> = Map::default();
         let mut order = Vec::new();
         for held in transaction
             .settles
@@ -216,8 +216,8 @@ impl Shard {
         for run in order {
             let (queue, verdict, is_durable) = run;
             let why = match verdict {
-                Verdict::Acknowledge => Why::Acknowledged,
-                Verdict::Reject | Verdict::Requeue | Verdict::Fail => Why::Rejected,
+                Settlement::Acknowledge => Why::Acknowledged,
+                Settlement::Reject | Settlement::Requeue | Settlement::Fail => Why::Rejected,
             };
             let ranges: Ranges = ranges_of(runs.remove(&run).unwrap_or_default());
             let fact = Fact::Settled { queue, ranges, why };
@@ -233,12 +233,12 @@ impl Shard {
     /// the message is in memory; requeues and stream settles produce no fact here.
     fn is_recorded(&self, held: &HeldSettle) -> bool {
         let delivery = &held.delivery;
-        let queue = self.queues.at(delivery.queue_place, delivery.queue);
+        let queue = self.queues.at(delivery.queue_slot, delivery.queue);
         match held.verdict {
             _ if queue.is_some_and(|queue| queue.stream.is_some()) => false,
-            Verdict::Acknowledge => true,
-            Verdict::Reject => !self.dead_letters((delivery.queue, delivery.queue_place)),
-            Verdict::Requeue | Verdict::Fail => false,
+            Settlement::Acknowledge => true,
+            Settlement::Reject => !self.dead_letters((delivery.queue, delivery.queue_slot)),
+            Settlement::Requeue | Settlement::Fail => false,
         }
     }
 
@@ -271,7 +271,7 @@ impl Shard {
         };
         // Each future entry takes some memory and some space in the record.
         let places = publish.targets.len() + publish.sessions.len() + publish.groups.len();
-        let places = places as u64 * HELD_PLACE_BYTES;
+        let places = places as u64 * HELD_ENTRY_BYTES;
         transaction.bytes += publish.message.total_bytes() + places;
         if transaction.bytes > bytes_max {
             return Err(Refusal::TransactionTooLarge {

@@ -12,7 +12,7 @@ use crate::policy::PoliciesView;
 use crate::queue::{Lag, Queue, QueueCounters, Settings};
 use crate::statistics::{Consumed, Publishes};
 use crate::stream::StreamSummary;
-use crate::topology::VIEWED_AT_ONCE;
+use crate::topology::VIEW_PAGE_SLOTS;
 
 /// A snapshot of a named queue. Sessions and the stores of exchanges have none.
 #[derive(Clone, Debug)]
@@ -135,7 +135,7 @@ impl Shard {
         let Some(queue) = self.queue_id(name).and_then(|id| self.queues.get(&id)) else {
             return false;
         };
-        let takers = queue.line.takers().iter();
+        let takers = queue.consumers.eligible().iter();
         let mut consumers = takers.filter_map(|recipient| self.consumers.get(&recipient.consumer));
         queue.message_count() == 0 && consumers.any(|one| one.priority >= 0 && self.can_take(one))
     }
@@ -148,11 +148,11 @@ impl Shard {
             .map(|queue| self.queue_view(queue))
     }
 
-    /// Returns the queues in [`VIEWED_AT_ONCE`] slots starting at `from`, in no particular order.
+    /// Returns the queues in [`VIEW_PAGE_SLOTS`] slots starting at `from`, in no particular order.
     /// Returns `None` past the last slot.
     pub fn view_queues(&self, from: usize) -> Option<Vec<QueueView>> {
-        let some = self.queues.some(from, VIEWED_AT_ONCE)?;
-        let mut views = Vec::with_capacity(self.queues.len().min(VIEWED_AT_ONCE));
+        let some = self.queues.range(from, VIEW_PAGE_SLOTS)?;
+        let mut views = Vec::with_capacity(self.queues.len().min(VIEW_PAGE_SLOTS));
         views.extend(
             some.filter(|queue| queue.is_named())
                 .map(|queue| self.queue_view(queue)),
@@ -162,7 +162,7 @@ impl Shard {
 
     /// Returns a batch of channels, paginated like [`Shard::view_queues`].
     pub fn view_channels(&self, from: usize) -> Option<Vec<ChannelView>> {
-        let some = self.channels.some_with_keys(from, VIEWED_AT_ONCE)?;
+        let some = self.channels.range_with_keys(from, VIEW_PAGE_SLOTS)?;
         Some(
             some.map(|(key, channel)| channel_view(key, channel))
                 .collect(),
@@ -171,7 +171,7 @@ impl Shard {
 
     /// Returns a batch of consumers, paginated like [`Shard::view_queues`].
     pub fn view_consumers(&self, from: usize) -> Option<Vec<ConsumerView>> {
-        let some = self.consumers.some_with_keys(from, VIEWED_AT_ONCE)?;
+        let some = self.consumers.range_with_keys(from, VIEW_PAGE_SLOTS)?;
         Some(
             some.filter_map(|(id, one)| self.consumer_view(id, one))
                 .collect(),
@@ -180,14 +180,14 @@ impl Shard {
 
     /// Returns a batch of one queue's consumers, starting at position `from`.
     pub fn view_consumers_of(&self, queue: &[u8], from: usize) -> Option<Vec<ConsumerView>> {
-        let line = &self.queues.get(&self.queue_id(queue)?)?.line;
+        let line = &self.queues.get(&self.queue_id(queue)?)?.consumers;
         // Sort by id, because the round-robin order changes with every delivery.
         let mut ids: Vec<_> = line
-            .everyone()
+            .iter_all()
             .map(|recipient| recipient.consumer)
             .collect();
         ids.sort_unstable();
-        let some = ids.get(from..)?.iter().take(VIEWED_AT_ONCE);
+        let some = ids.get(from..)?.iter().take(VIEW_PAGE_SLOTS);
         Some(
             some.filter_map(|id| self.consumer_view(*id, self.consumers.get(id)?))
                 .collect(),
@@ -209,8 +209,8 @@ impl Shard {
     fn consumer_view(&self, id: ConsumerId, consumer: &Consumer) -> Option<ConsumerView> {
         let queue = self.queues.get(&consumer.queue)?;
         let is_first = queue
-            .line
-            .takers()
+            .consumers
+            .eligible()
             .front()
             .is_some_and(|one| one.consumer == id);
         Some(ConsumerView {
@@ -219,7 +219,7 @@ impl Shard {
             queue: queue.definition.name.clone(),
             no_ack: consumer.no_ack,
             exclusive: consumer.exclusive,
-            single_active: queue.line.is_single_active().then_some(is_first),
+            single_active: queue.consumers.is_single_active().then_some(is_first),
             prefetch: consumer.prefetch,
             is_blocked: !self.can_take(consumer),
             timeout_ms: consumer.ack_timeout.as_ref().map(|watch| watch.limit()),

@@ -43,8 +43,8 @@ pub use unroutable::{
 pub(super) struct Watch {
     pub(super) is_tracing: bool,
     /// Whether memory or disk use is near its watermark.
-    is_tight: bool,
-    /// The lowest backlog of each queue at the time of a publish, since `is_tight` was set.
+    is_near_watermark: bool,
+    /// The lowest backlog of each queue at the time of a publish, since `is_near_watermark` was set.
     floors: Map<QueueId, u64>,
     retained_floor: u64,
     /// Growth measured since the last call of [`Shard::take_growth_bytes`].
@@ -67,8 +67,8 @@ pub(super) struct Watch {
 impl Watch {
     /// Whether every publish must be observed, for tracing or to measure growth.
     #[inline]
-    pub(super) fn wants_publishes(&self) -> bool {
-        self.is_tracing | self.is_tight
+    pub(super) fn observes_publishes(&self) -> bool {
+        self.is_tracing | self.is_near_watermark
     }
 
     pub(super) fn forget_queue(&mut self, id: QueueId) {
@@ -89,20 +89,20 @@ impl Shard {
 
     /// Returns the number of index pages written to and read from scratch space.
     pub fn index_pages_moved(&self) -> (u64, u64) {
-        self.shelf.pages_moved()
+        self.page_budget.pages_moved()
     }
 
     #[cold]
-    pub(super) fn watch_publish(
+    pub(super) fn observe_publish(
         &mut self,
         from: ChannelKey,
         publish: &PublishRef<'_>,
         route: &Route,
     ) {
-        if self.watch.is_tight {
+        if self.watch.is_near_watermark {
             let sessions = route.sessions.iter().map(|target| target.session);
             let groups = route.groups.iter().map(|(queue, _)| *queue);
-            self.weigh(
+            self.count_queue_growth(
                 route.queues().chain(sessions).chain(groups),
                 publish.total_bytes(),
             );
@@ -118,22 +118,22 @@ impl Shard {
     }
 
     #[cold]
-    pub(super) fn watch_topic(
+    pub(super) fn observe_topic_publish(
         &mut self,
         (connection, session): (ConnectionId, QueueId),
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
     ) {
         let queues = route.queues.iter().copied();
-        if self.watch.is_tight {
+        if self.watch.is_near_watermark {
             let sessions = route.sessions.iter().map(|target| target.session);
             let groups = route.groups.iter().map(|(queue, _)| *queue);
-            self.weigh(
+            self.count_queue_growth(
                 queues.clone().chain(sessions).chain(groups),
                 publish.payload_bytes(),
             );
             if publish.retain {
-                self.weigh_retained(publish.payload_bytes());
+                self.count_retained_growth(publish.payload_bytes());
             }
         }
         if self.watch.is_tracing {

@@ -1,6 +1,6 @@
 //! The counters of a shard.
 
-use super::traffic::{Consumed, Manners};
+use super::traffic::{Consumed, DeliveryCounters};
 
 /// Counters of one shard since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -87,7 +87,7 @@ pub struct Counters {
     /// Queues that were deleted.
     pub queues_deleted: u64,
     /// See [`Counters::consumed`].
-    pub manners: Manners,
+    pub manners: DeliveryCounters,
     /// Requests refused.
     pub refusals: u64,
 }

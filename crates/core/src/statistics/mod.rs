@@ -4,7 +4,7 @@ mod counters;
 mod traffic;
 
 pub use counters::Counters;
-pub use traffic::{Consumed, Manners, Publishes, Traffic};
+pub use traffic::{Consumed, DeliveryCounters, Publishes, Traffic};
 
 /// Implements `+=` field by field. Omitting a field is a compile error.
 #[doc(hidden)]

@@ -31,7 +31,7 @@ impl Publishes {
 
 /// Counters of special deliveries: `no-ack`, redelivered and `basic.get`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Manners {
+pub struct DeliveryCounters {
     pub(crate) no_ack: u64,
     pub(crate) redelivered: u64,
     pub(crate) get: u64,
@@ -39,7 +39,7 @@ pub struct Manners {
     pub(crate) get_empty: u64,
 }
 
-impl Manners {
+impl DeliveryCounters {
     /// Derives the counts by kind from the totals of deliveries and acknowledgements, including
     /// automatic ones.
     pub(crate) fn consumed(&self, delivered: u64, acknowledged: u64) -> Consumed {
@@ -98,7 +98,7 @@ pub struct Traffic {
 }
 
 crate::add_by_field!(Publishes: published copies dropped returned);
-crate::add_by_field!(Manners: no_ack redelivered get get_no_ack get_empty);
+crate::add_by_field!(DeliveryCounters: no_ack redelivered get get_no_ack get_empty);
 crate::add_by_field!(Consumed: deliver deliver_no_ack get get_no_ack get_empty redeliver ack);
 crate::add_by_field!(Traffic:
     enqueued queue_deliveries exchange_publishes channel_publishes channel_deliveries);

@@ -6,7 +6,7 @@ use menzil_model::{Name, Table, TableBuilder, Value};
 
 use super::{Filter, Pairs, StartOffset, StreamError};
 use crate::api::{Object, Refusal, forwarding};
-use crate::arguments::{milliseconds_of, mistaken};
+use crate::arguments::{invalid_argument, milliseconds_of};
 
 /// The arguments of `basic.consume` that only streams have.
 pub(crate) struct ReadArguments {
@@ -64,7 +64,8 @@ impl<'a> Arguments<'a> {
         wanted: &str,
         read: impl FnOnce(Value<'a>) -> Option<T>,
     ) -> Result<Option<T>, Refusal> {
-        let invalid = |value| mistaken(Object::Queue(self.stream.clone()), name, value, wanted);
+        let invalid =
+            |value| invalid_argument(Object::Queue(self.stream.clone()), name, value, wanted);
         let value = self.table.find(name.as_bytes());
         value
             .map(|value| read(value).ok_or_else(|| invalid(value)))

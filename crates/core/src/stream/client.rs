@@ -17,7 +17,7 @@ pub(crate) struct Client {
     pub(crate) chunk_bytes: u64,
     pub(crate) last_correlation: u32,
     /// Rotates the order in which subscriptions use the connection's credit.
-    pub(crate) turn: usize,
+    pub(crate) rotation: usize,
 }
 
 #[derive(Debug)]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use menzil_model::{Message, Sequence};
 
 use super::Batch;
-use crate::api::Wanted;
+use crate::api::FetchRequest;
 use crate::queue::{Index, Item};
 
 /// A reader's position and read-ahead window.
@@ -21,7 +21,7 @@ pub(crate) struct Cursor {
     window: VecDeque<Slot>,
     window_bytes: u64,
     /// Slots whose message is being read.
-    asked: usize,
+    pending_reads: usize,
     /// Messages that were removed before they were delivered, and are not reported yet.
     pub(crate) missed: u64,
 }
@@ -32,7 +32,7 @@ struct Slot {
     time: u64,
     index: u64,
     bytes: u64,
-    is_asked: bool,
+    is_requested: bool,
     /// `None` while it is being read, and if it could not be.
     message: Option<Arc<Message>>,
 }
@@ -73,20 +73,25 @@ impl Cursor {
     }
 
     /// Returns the entries to read next: none during a read, or while a whole run is in memory.
-    pub(crate) fn ask(&mut self, index: &Index, end: u64, run_bytes: u64) -> Vec<Wanted> {
+    pub(crate) fn request_next_run(
+        &mut self,
+        index: &Index,
+        end: u64,
+        run_bytes: u64,
+    ) -> Vec<FetchRequest> {
         let mut wanted = Vec::new();
-        if self.asked > 0 || self.loaded >= end || self.window_bytes >= run_bytes {
+        if self.pending_reads > 0 || self.loaded >= end || self.window_bytes >= run_bytes {
             return wanted;
         }
         let bytes_max = self.window_bytes + run_bytes;
         for item in index.ready_after(Sequence(self.loaded)) {
             self.push(&item, None);
-            wanted.push(item.wanted());
+            wanted.push(item.fetch_request());
             if self.window_bytes >= bytes_max {
                 break;
             }
         }
-        self.asked = wanted.len();
+        self.pending_reads = wanted.len();
         wanted
     }
 
@@ -98,14 +103,14 @@ impl Cursor {
             time: item.expires_at.unwrap_or_default(),
             index: item.origin.index,
             bytes: item.content_cost(),
-            is_asked: message.is_none(),
+            is_requested: message.is_none(),
             message,
         });
     }
 
     /// Fills waiting slots from the result of any reader's read, which is sorted by sequence.
-    pub(crate) fn provide(&mut self, messages: &[(Sequence, Option<Arc<Message>>)]) {
-        let Some((first, _)) = messages.first().filter(|_| self.asked > 0) else {
+    pub(crate) fn fill(&mut self, messages: &[(Sequence, Option<Arc<Message>>)]) {
+        let Some((first, _)) = messages.first().filter(|_| self.pending_reads > 0) else {
             return;
         };
         let from = self.window.partition_point(|slot| slot.end < first.0);
@@ -118,9 +123,9 @@ impl Cursor {
             let Some((sequence, message)) = messages.peek() else {
                 return;
             };
-            if slot.is_asked && sequence.0 == slot.end {
-                (slot.is_asked, slot.message) = (false, message.clone());
-                self.asked -= 1;
+            if slot.is_requested && sequence.0 == slot.end {
+                (slot.is_requested, slot.message) = (false, message.clone());
+                self.pending_reads -= 1;
             }
         }
     }
@@ -128,8 +133,9 @@ impl Cursor {
     /// The entry with the next message, if it is in memory. The position moves past messages
     /// that are gone; `first` is the first retained offset.
     pub(crate) fn peek(&mut self, first: u64) -> Option<Loaded<'_>> {
-        let is_done =
-            |slot: &mut Slot| !slot.is_asked && (slot.end <= self.next || slot.message.is_none());
+        let is_done = |slot: &mut Slot| {
+            !slot.is_requested && (slot.end <= self.next || slot.message.is_none())
+        };
         while let Some(slot) = self.window.pop_front_if(is_done) {
             self.window_bytes -= slot.bytes;
         }

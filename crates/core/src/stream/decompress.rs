@@ -46,14 +46,14 @@ pub(crate) struct Decompression {
 }
 
 enum Decoder {
-    Gzip(Box<GzDecoder<Rationed>>),
+    Gzip(Box<GzDecoder<LimitedInput>>),
     /// Snappy and LZ4, whose work is proportional to their output.
     Framed(Box<dyn Read + Send + Sync>),
     Zstd(Box<FrameDecoder>, io::Cursor<Vec<u8>>),
 }
 
 /// Input that blocks once the allowed part of it is used.
-struct Rationed {
+struct LimitedInput {
     data: Bytes,
     allowed: usize,
 }
@@ -75,7 +75,7 @@ impl Decompression {
         let (data, mut steps) = (batch.data.clone(), START_STEPS);
         let decoder = match batch.kind {
             1 => {
-                let input = Rationed { data, allowed: 0 };
+                let input = LimitedInput { data, allowed: 0 };
                 Some(Decoder::Gzip(Box::new(GzDecoder::new(input))))
             }
             2 => {
@@ -158,7 +158,7 @@ fn zstd(data: &[u8], size: u32) -> Option<Decoder> {
     Some(Decoder::Zstd(Box::new(decoder), input))
 }
 
-impl Read for Rationed {
+impl Read for LimitedInput {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.fill_buf()?.read(buffer)?;
         self.consume(count);
@@ -166,7 +166,7 @@ impl Read for Rationed {
     }
 }
 
-impl BufRead for Rationed {
+impl BufRead for LimitedInput {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.allowed == 0 {
             return Err(io::ErrorKind::WouldBlock.into());

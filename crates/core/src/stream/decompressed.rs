@@ -87,7 +87,7 @@ impl Decompressed {
 
     /// Frees the batches that no reader is using.
     #[inline]
-    pub(crate) fn end_turn(&mut self) {
+    pub(crate) fn end_batch(&mut self) {
         if !self.batches.is_empty() {
             (self.batches).retain(|cached| Arc::strong_count(&cached.interest) > 1);
             (self.running).take_if(|(records, _)| Arc::strong_count(records) == 1);

@@ -27,7 +27,9 @@ pub(crate) use client::{Client, Publisher};
 pub(crate) use cursor::{Cursor, Loaded};
 pub use messages::StreamMessages;
 pub(crate) use messages::with_offset;
-pub(crate) use reader::{Activity, Filter, Line, Progress, Reader, Role, Streams, Subscription};
+pub(crate) use reader::{
+    Activity, Filter, Progress, Reader, ReaderRotation, Role, Streams, Subscription,
+};
 pub(crate) use state::{BEFORE_FIRST, NAMES_MAX, Stream, owned_link, owner_change, owner_of};
 pub(crate) use tail::Tails;
 pub use view::{PublisherView, ReaderKind, ReaderView, StreamRun, StreamSummary, StreamView};

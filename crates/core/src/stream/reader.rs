@@ -6,11 +6,11 @@ use menzil_model::{ConnectionId, Map, Message, Name, Properties, QueueId, Table,
 
 use super::decompressed::Decompressed;
 use super::{BEFORE_FIRST, Batch, Client, Cursor, StartOffset, StreamMessages, Tails};
-use crate::delivery::{ConsumerId, Taker};
-use crate::memory::RUN_BYTES_MAX;
+use crate::delivery::{ConsumerId, ConsumerRef};
+use crate::memory::READ_BATCH_BYTES_MAX;
 
 /// The minimum size of one read, however many readers there are.
-const RUN_BYTES_LEAST: u64 = 4 << 10;
+const RUN_BYTES_MIN: u64 = 4 << 10;
 
 /// The entries that readers without room for a message may keep in memory, all together.
 const IDLE_BYTES_MAX: u64 = 256 << 20;
@@ -22,7 +22,7 @@ pub(crate) struct Streams {
     pub(crate) readers: Map<QueueId, BTreeMap<ConsumerId, Reader>>,
     reader_count: u64,
     /// The waiting readers of each stream in `readers`.
-    pub(crate) lines: Map<QueueId, Line>,
+    pub(crate) rotations: Map<QueueId, ReaderRotation>,
     /// Streams whose readers can accept more in the next call.
     pub(crate) unfinished: BTreeSet<QueueId>,
     /// The stream that last used up the budget of a call. It is served last in the next.
@@ -36,7 +36,7 @@ pub(crate) struct Streams {
 /// The readers of one stream that may have work, in round-robin order. A reader at the end of the
 /// stream is left out until the stream grows.
 #[derive(Debug, Default)]
-pub(crate) struct Line {
+pub(crate) struct ReaderRotation {
     pub(crate) waiting: VecDeque<ConsumerId>,
     /// Named consumers whose offset may have to be stored. That does not wait for their turn.
     pub(crate) changed: Vec<ConsumerId>,
@@ -44,9 +44,9 @@ pub(crate) struct Line {
     pub(crate) end: u64,
 }
 
-impl Line {
+impl ReaderRotation {
     pub(crate) fn join(&mut self, id: ConsumerId, reader: &mut Reader) {
-        if !std::mem::replace(&mut reader.is_in_line, true) {
+        if !std::mem::replace(&mut reader.is_in_rotation, true) {
             self.waiting.push_back(id);
         }
     }
@@ -64,8 +64,8 @@ impl Streams {
         let reader = self.readers.get_mut(&stream)?.get_mut(&id)?;
         let is_named =
             matches!(&reader.role, Role::Consumer { progress, .. } if progress.is_some());
-        if is_named || !reader.is_in_line {
-            let line = self.lines.entry(stream).or_default();
+        if is_named || !reader.is_in_rotation {
+            let line = self.rotations.entry(stream).or_default();
             line.join(id, reader);
             if is_named && line.changed.last() != Some(&id) {
                 line.changed.push(id);
@@ -96,22 +96,22 @@ impl Streams {
         let reader = readers.remove(&id)?;
         if readers.is_empty() {
             self.readers.remove(&stream);
-            self.lines.remove(&stream);
+            self.rotations.remove(&stream);
         }
         self.reader_count -= 1;
         Some(reader)
     }
 
     pub(crate) fn remove_all(&mut self, stream: QueueId) {
-        self.tails.forget(stream);
-        self.lines.remove(&stream);
+        self.tails.remove(stream);
+        self.rotations.remove(&stream);
         let readers = self.readers.remove(&stream).unwrap_or_default();
         self.reader_count -= readers.len() as u64;
     }
 
     /// The size of one read. Each reader holds up to two, and all share `budget_bytes`.
     pub(crate) fn run_bytes(&self, budget_bytes: u64) -> u64 {
-        (budget_bytes / 2 / self.reader_count.max(1)).clamp(RUN_BYTES_LEAST, 2 * RUN_BYTES_MAX)
+        (budget_bytes / 2 / self.reader_count.max(1)).clamp(RUN_BYTES_MIN, 2 * READ_BATCH_BYTES_MAX)
     }
 }
 
@@ -122,7 +122,7 @@ pub(crate) struct Reader {
     pub(crate) filter: Option<Filter>,
     pub(crate) delivered: u64,
     pub(crate) role: Role,
-    pub(crate) is_in_line: bool,
+    pub(crate) is_in_rotation: bool,
 }
 
 /// How a reader receives messages.
@@ -135,7 +135,7 @@ pub(crate) enum Role {
     /// One at a time, on a channel.
     Consumer {
         /// `None` once it is cancelled, while its acknowledgements still count.
-        taker: Option<Taker>,
+        consumer: Option<ConsumerRef>,
         /// The rest of the entry at the cursor.
         messages: Option<StreamMessages>,
         /// The filter expression, which only the consumer of a link can have.
@@ -158,7 +158,7 @@ impl Reader {
     }
 
     /// Frees the entries that it has read ahead. It reads them again when it needs them.
-    pub(crate) fn forget_entries(&mut self, end: u64) {
+    pub(crate) fn drop_read_ahead(&mut self, end: u64) {
         self.cursor = Cursor::new(self.cursor.next, end);
         if let Role::Consumer { messages, .. } = &mut self.role {
             *messages = None;
@@ -167,7 +167,9 @@ impl Reader {
 
     pub(crate) fn is_active(&self) -> bool {
         match &self.role {
-            Role::Consumer { taker, .. } => taker.is_some(),
+            Role::Consumer {
+                consumer: taker, ..
+            } => taker.is_some(),
             Role::Subscription(subscription) => subscription.activity == Activity::Active,
         }
     }
@@ -191,7 +193,7 @@ impl Reader {
 #[derive(Debug)]
 pub(crate) struct Progress {
     pub(crate) name: Name,
-    pub(crate) unsettled: BTreeSet<u64>,
+    pub(crate) unacked: BTreeSet<u64>,
     /// The lowest offset that it has requeued. A consumer that resumes must get it again.
     pub(crate) requeued: Option<u64>,
     /// The offset at which it would resume, as far as that is stored.
@@ -213,7 +215,7 @@ impl Progress {
         }
         std::mem::take(&mut self.has_changed).then_some(())?;
         let open = self
-            .unsettled
+            .unacked
             .first()
             .copied()
             .into_iter()

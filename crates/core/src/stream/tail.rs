@@ -82,7 +82,7 @@ impl Tails {
     fn evict_after(&mut self, id: QueueId) {
         let mut circle = self.all.range(id..).skip(1).chain(&self.all);
         if let Some(other) = circle.next().map(|(other, _)| *other) {
-            self.forget(other);
+            self.remove(other);
         }
     }
 
@@ -94,13 +94,13 @@ impl Tails {
     }
 
     /// Drops the tail if it overlaps a disk read of the entries up to the sequence `last`.
-    pub(crate) fn note_read(&mut self, id: QueueId, last: u64) {
+    pub(crate) fn record_read(&mut self, id: QueueId, last: u64) {
         if self.all.get(&id).is_some_and(|tail| last > tail.start) {
             self.take(id);
         }
     }
 
-    pub(crate) fn forget(&mut self, id: QueueId) {
+    pub(crate) fn remove(&mut self, id: QueueId) {
         self.take(id);
         self.all.remove(&id);
     }

@@ -2,7 +2,7 @@
 
 use menzil_model::{ConnectionId, Name, Table};
 
-use crate::api::{ChannelKey, Wanted};
+use crate::api::{ChannelKey, FetchRequest};
 
 /// The offsets, size and lag of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,5 +102,5 @@ pub struct StreamRun {
     /// The first offset that was asked for.
     pub from: u64,
     /// Where each entry is stored, and when it was appended, in milliseconds since 1970.
-    pub entries: Vec<(Wanted, u64)>,
+    pub entries: Vec<(FetchRequest, u64)>,
 }

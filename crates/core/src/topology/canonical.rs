@@ -59,12 +59,12 @@ fn put_typed(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
     match value {
         Value::Array(items) => put_array(out, items, depth + 1),
         Value::Table(fields) => {
-            let start = open(out, b'F');
+            let start = begin_length_prefixed(out, b'F');
             for (name, value) in fields.take_while(|_| depth < NESTING_MAX) {
                 out.put_short_string(name);
                 put_typed(out, value, depth + 1);
             }
-            close(out, start);
+            end_length_prefixed(out, start);
         }
         Value::Bool(_)
         | Value::I8(_)
@@ -89,21 +89,21 @@ fn put_array(out: &mut Vec<u8>, items: Items<'_>, depth: usize) {
         out.put_u8(b'A');
         return;
     }
-    let start = open(out, b'A');
+    let start = begin_length_prefixed(out, b'A');
     for item in items.take_while(|_| depth < NESTING_MAX) {
         put_typed(out, item, depth + 1);
     }
-    close(out, start);
+    end_length_prefixed(out, start);
 }
 
 /// Writes a tag and a length placeholder. Returns the offset of the content.
-fn open(out: &mut Vec<u8>, tag: u8) -> usize {
+fn begin_length_prefixed(out: &mut Vec<u8>, tag: u8) -> usize {
     out.put_u8(tag);
     out.put_u64(0);
     out.len()
 }
 
-fn close(out: &mut [u8], start: usize) {
+fn end_length_prefixed(out: &mut [u8], start: usize) {
     let length = (out.len() - start) as u64;
     if let Some(room) = out.get_mut(start - 8..start) {
         room.copy_from_slice(&length.to_be_bytes());

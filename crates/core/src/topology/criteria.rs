@@ -7,7 +7,7 @@ use menzil_model::{Name, Table, Value};
 use super::weight::{check_hash_arguments, check_key};
 use crate::api::{Object, Refusal};
 use crate::arguments::Term;
-use crate::arguments::{Holder, check_own, mistaken};
+use crate::arguments::{ArgumentOwner, check_extension_arguments, invalid_argument};
 use crate::retention;
 
 /// How many of a binding's conditions must hold.
@@ -97,7 +97,7 @@ pub fn check_exchange(
             reason: "requires an exchange that routes by headers".to_owned(),
         }),
         None | Some(Value::Bool(_)) => Ok(()),
-        Some(value) => Err(mistaken(
+        Some(value) => Err(invalid_argument(
             object.clone(),
             EMPTY_MATCHES_ANY,
             value,
@@ -117,21 +117,24 @@ pub fn check_binding(
     check_key(exchange, destination, key)?;
     // With `all-with-x` or `any-with-x`, `x-` arguments are header names and can be anything.
     if exchange.routes_as() != ExchangeKind::Headers || !Criteria::of(arguments, false).with_x {
-        check_own_of_binding(exchange, arguments)?;
+        check_binding_extensions(exchange, arguments)?;
     }
-    retention::From::read(arguments, exchange, true, 0)?;
+    retention::ReplayStart::read(arguments, exchange, true, 0)?;
     if exchange.routes_as() == ExchangeKind::Headers {
         check_match(arguments)?;
     }
     Ok(())
 }
 
-fn check_own_of_binding(exchange: &ExchangeDefinition, arguments: &Table) -> Result<(), Refusal> {
+fn check_binding_extensions(
+    exchange: &ExchangeDefinition,
+    arguments: &Table,
+) -> Result<(), Refusal> {
     if arguments.as_bytes().is_empty() {
         return Ok(());
     }
     let object = Object::Exchange(exchange.name.clone());
-    check_own(Holder::Binding, arguments, &object)
+    check_extension_arguments(ArgumentOwner::Binding, arguments, &object)
 }
 
 fn check_match(arguments: &Table) -> Result<(), Refusal> {

@@ -13,7 +13,7 @@ use menzil_model::{Map, Table, Value};
 use super::canonical::{Side, put_canonical};
 use super::carbon_copy::BCC;
 use super::criteria::{Criteria, Mode, empty_matches_any};
-use super::index::End;
+use super::index::IndexEntry;
 use super::slab::Slab;
 use super::subset::{self, Subsets};
 
@@ -21,9 +21,9 @@ use super::subset::{self, Subsets};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Headers {
     names: Map<Box<[u8]>, Header>,
-    names_made: u64,
+    names_created: u64,
     conditions: Slab<Condition>,
-    all: Subsets<End>,
+    all: Subsets<IndexEntry>,
     empty_matches_any: bool,
 }
 
@@ -41,7 +41,7 @@ struct Condition {
     /// The number of bindings with this condition.
     uses: usize,
     /// The `any` bindings with this condition, keyed by binding slot.
-    any: Map<usize, End>,
+    any: Map<usize, IndexEntry>,
 }
 
 /// Buffers for matching, reused between calls.
@@ -49,7 +49,7 @@ struct Condition {
 pub(crate) struct Scratch {
     value: Vec<u8>,
     fields: Vec<Field>,
-    given: Vec<usize>,
+    satisfied: Vec<usize>,
     subsets: subset::Scratch,
     /// The total number of bindings and nodes examined.
     pub(crate) visits: u64,
@@ -73,11 +73,11 @@ impl Headers {
     }
 
     /// Adds a binding and returns its position.
-    pub(crate) fn insert(&mut self, arguments: &Table, end: End) -> usize {
+    pub(crate) fn insert(&mut self, arguments: &Table, end: IndexEntry) -> usize {
         let criteria = Criteria::of(arguments, self.empty_matches_any);
         let mut set = Vec::new();
         for (name, value) in criteria.conditions() {
-            set.push(self.number_of(name, value));
+            set.push(self.intern_condition(name, value));
         }
         set.sort_unstable();
         set.dedup();
@@ -101,9 +101,9 @@ impl Headers {
         arguments: &Table,
         binding: usize,
         place: usize,
-    ) -> Option<End> {
+    ) -> Option<IndexEntry> {
         let criteria = Criteria::of(arguments, self.empty_matches_any);
-        let set = self.set_of(&criteria);
+        let set = self.condition_set(&criteria);
         let moved = match criteria.mode {
             Mode::All => self.all.remove(&set, place),
             Mode::Any => None,
@@ -125,18 +125,18 @@ impl Headers {
     }
 
     /// Returns the number of a condition, creating the condition if needed.
-    fn number_of(&mut self, name: &[u8], value: Value<'_>) -> usize {
+    fn intern_condition(&mut self, name: &[u8], value: Value<'_>) -> usize {
         if !self.names.contains_key(name) {
-            self.names_made += 1;
+            self.names_created += 1;
             let header = Header {
-                number: self.names_made,
+                number: self.names_created,
                 ..Header::default()
             };
             self.names.insert(Box::from(name), header);
         }
         let conditions = &mut self.conditions;
         let mut make = || conditions.insert(Condition::default());
-        match (self.names.get_mut(name), wanted(value)) {
+        match (self.names.get_mut(name), required_value(value)) {
             (None, _) => make(),
             (Some(header), None) => *header.present.get_or_insert_with(make),
             (Some(header), Some(value)) => *header.values.entry(value).or_insert_with(make),
@@ -145,14 +145,14 @@ impl Headers {
 
     fn find(&self, name: &[u8], value: Value<'_>) -> Option<usize> {
         let header = self.names.get(name)?;
-        match wanted(value) {
+        match required_value(value) {
             None => header.present,
             Some(value) => header.values.get(&value).copied(),
         }
     }
 
     /// Returns the condition numbers of an existing binding, in ascending order.
-    fn set_of(&self, criteria: &Criteria<'_>) -> Vec<usize> {
+    fn condition_set(&self, criteria: &Criteria<'_>) -> Vec<usize> {
         let mut set: Vec<usize> = criteria
             .conditions()
             .filter_map(|(name, value)| self.find(name, value))
@@ -172,7 +172,7 @@ impl Headers {
         }
         self.conditions.remove(number);
         if let Some(header) = self.names.get_mut(name) {
-            match wanted(value) {
+            match required_value(value) {
                 None => header.present = None,
                 Some(value) => drop(header.values.remove(&value)),
             }
@@ -188,16 +188,18 @@ impl Headers {
         &self,
         headers: Fields<'_>,
         scratch: &mut Scratch,
-        mut found: impl FnMut(End),
+        mut found: impl FnMut(IndexEntry),
     ) {
         self.read(headers, scratch);
-        for number in &scratch.given {
+        for number in &scratch.satisfied {
             if let Some(condition) = self.conditions.get(*number) {
                 scratch.visits += condition.any.len() as u64;
                 condition.any.values().copied().for_each(&mut found);
             }
         }
-        scratch.visits += self.all.within(&scratch.given, &mut scratch.subsets, found);
+        scratch.visits += self
+            .all
+            .find_subsets(&scratch.satisfied, &mut scratch.subsets, found);
     }
 
     /// Fills `given` with the numbers of the satisfied conditions, in ascending order. If a header
@@ -206,7 +208,7 @@ impl Headers {
         let Scratch {
             value: canonical,
             fields,
-            given,
+            satisfied: given,
             ..
         } = scratch;
         fields.clear();
@@ -241,9 +243,9 @@ impl Headers {
     }
 
     /// Whether the binding is indexed at the expected position.
-    pub(crate) fn holds(&self, arguments: &Table, end: End, place: usize) -> bool {
+    pub(crate) fn contains(&self, arguments: &Table, end: IndexEntry, place: usize) -> bool {
         let criteria = Criteria::of(arguments, self.empty_matches_any);
-        let set = self.set_of(&criteria);
+        let set = self.condition_set(&criteria);
         match criteria.mode {
             Mode::All => self.all.get(&set, place) == Some(end),
             Mode::Any => set.iter().all(|number| {
@@ -261,7 +263,7 @@ impl Headers {
         let mut any = 0;
         for arguments in bindings {
             let criteria = Criteria::of(arguments, self.empty_matches_any);
-            let set = self.set_of(&criteria);
+            let set = self.condition_set(&criteria);
             match criteria.mode {
                 Mode::All => all += 1,
                 Mode::Any => any += set.len(),
@@ -287,7 +289,7 @@ impl Headers {
 }
 
 /// Returns the canonical value that a binding argument requires, or `None` for a presence test.
-fn wanted(value: Value<'_>) -> Option<Box<[u8]>> {
+fn required_value(value: Value<'_>) -> Option<Box<[u8]>> {
     if matches!(value, Value::Void) {
         return None;
     }

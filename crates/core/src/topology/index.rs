@@ -6,18 +6,18 @@ use menzil_model::{Map, Name, Properties};
 use super::carbon_copy::RoutingKeys;
 use super::dense::Dense;
 use super::headers::{self, Headers};
-use super::point::Point;
-use super::single::{self, Single};
+use super::node::TopologyNode;
+use super::single::{self, SingleDestination};
 use super::slab::Slab;
 use super::trie::{self, Syntax, Trie};
 
 /// A binding's entry in an index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct End {
+pub(crate) struct IndexEntry {
     /// The slot of the binding.
     pub(crate) binding: usize,
     /// The slot of the destination node.
-    pub(crate) point: usize,
+    pub(crate) node: usize,
     /// The id of the destination.
     pub(crate) destination: Destination,
 }
@@ -28,43 +28,43 @@ pub(crate) enum Index {
     /// The default exchange: queues by name, no bindings.
     Default,
     /// Indexed by binding key.
-    Direct(Map<Name, Dense<End>>),
+    Direct(Map<Name, Dense<IndexEntry>>),
     /// A plain list, because every binding matches.
-    Fanout(Dense<End>),
+    Fanout(Dense<IndexEntry>),
     /// Indexed by topic pattern.
-    Topic(Trie<Dense<End>>),
+    Topic(Trie<Dense<IndexEntry>>),
     /// Indexed by header conditions.
     Headers(Headers),
     /// Hash and random exchanges, which choose one destination.
-    Single(Box<Single>),
+    Single(Box<SingleDestination>),
 }
 
 /// A filter that excludes deleted destinations from routing.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Living<'a> {
+pub(crate) struct DestinationFilter<'a> {
     /// `None` if no destination needs to be excluded.
-    points: Option<&'a Slab<Point>>,
+    nodes: Option<&'a Slab<TopologyNode>>,
 }
 
-impl<'a> Living<'a> {
+impl<'a> DestinationFilter<'a> {
     /// Accepts every destination.
-    pub(crate) const EVERYTHING: Self = Self { points: None };
+    pub(crate) const EVERYTHING: Self = Self { nodes: None };
 
     /// Accepts only destinations that are currently declared.
-    pub(crate) fn declared(points: &'a Slab<Point>) -> Self {
+    pub(crate) fn declared(points: &'a Slab<TopologyNode>) -> Self {
         Self {
-            points: Some(points),
+            nodes: Some(points),
         }
     }
 
-    pub(crate) fn is_everything(self) -> bool {
-        self.points.is_none()
+    pub(crate) fn accepts_all(self) -> bool {
+        self.nodes.is_none()
     }
 
     #[inline]
-    pub(crate) fn has(self, point: usize) -> bool {
-        self.points
-            .is_none_or(|points| points.get(point).is_some_and(Point::is_declared))
+    pub(crate) fn accepts(self, point: usize) -> bool {
+        self.nodes
+            .is_none_or(|points| points.get(point).is_some_and(TopologyNode::is_declared))
     }
 }
 
@@ -106,12 +106,12 @@ impl Index {
             | ExchangeKind::FederationUpstream => Self::Fanout(Dense::default()),
             ExchangeKind::Topic => Self::Topic(Trie::new(Syntax::AMQP)),
             ExchangeKind::Headers => Self::Headers(Headers::new(definition)),
-            ExchangeKind::ConsistentHash => {
-                Self::Single(Box::new(Single::consistent(&definition.arguments)))
-            }
-            ExchangeKind::ModulusHash => Self::Single(Box::new(Single::modulus())),
+            ExchangeKind::ConsistentHash => Self::Single(Box::new(SingleDestination::consistent(
+                &definition.arguments,
+            ))),
+            ExchangeKind::ModulusHash => Self::Single(Box::new(SingleDestination::modulus())),
             ExchangeKind::Random | ExchangeKind::LocalRandom => {
-                Self::Single(Box::new(Single::random()))
+                Self::Single(Box::new(SingleDestination::random()))
             }
         }
     }
@@ -120,7 +120,7 @@ impl Index {
     pub(crate) fn insert(
         &mut self,
         binding: &Binding,
-        end: End,
+        end: IndexEntry,
         (name, age): (&Name, u64),
     ) -> usize {
         match self {
@@ -140,7 +140,12 @@ impl Index {
     }
 
     /// Removes the binding at a position. Returns the binding that moved there, if any.
-    pub(crate) fn remove(&mut self, binding: &Binding, end: End, place: usize) -> Option<End> {
+    pub(crate) fn remove(
+        &mut self,
+        binding: &Binding,
+        end: IndexEntry,
+        place: usize,
+    ) -> Option<IndexEntry> {
         match self {
             Self::Default => None,
             Self::Direct(keys) => {
@@ -163,7 +168,7 @@ impl Index {
             }
             Self::Headers(headers) => headers.remove(&binding.arguments, end.binding, place),
             Self::Single(single) => {
-                single.remove(end.binding, end.point);
+                single.remove(end.binding, end.node);
                 None
             }
         }
@@ -175,12 +180,12 @@ impl Index {
         &self,
         keys: &RoutingKeys<'_>,
         properties: &Properties<'_>,
-        living: Living<'_>,
+        living: DestinationFilter<'_>,
         scratch: &mut Scratch,
-        mut found: impl FnMut(End),
+        mut found: impl FnMut(IndexEntry),
     ) {
-        let mut found = |end: End| {
-            if living.has(end.point) {
+        let mut found = |end: IndexEntry| {
+            if living.accepts(end.node) {
                 found(end);
             }
         };
@@ -213,8 +218,8 @@ impl Index {
     }
 
     /// Panics unless the index holds exactly the given bindings, each at its recorded position.
-    pub(crate) fn check_invariants(&self, bindings: &[(&Binding, End, usize)]) {
-        let held_at = |ends: &Dense<End>| {
+    pub(crate) fn check_invariants(&self, bindings: &[(&Binding, IndexEntry, usize)]) {
+        let held_at = |ends: &Dense<IndexEntry>| {
             assert!(!ends.is_empty(), "a key without bindings is forgotten");
             ends.len()
         };
@@ -237,19 +242,19 @@ impl Index {
         };
         assert_eq!(held, bindings.len(), "an index holds its bindings only");
         for (binding, end, place) in bindings {
-            assert!(self.holds(binding, *end, *place), "{binding:?} is lost");
+            assert!(self.contains(binding, *end, *place), "{binding:?} is lost");
         }
     }
 
-    fn holds(&self, binding: &Binding, end: End, place: usize) -> bool {
-        let at_place = |ends: &Dense<End>| ends.get(place) == Some(end);
+    fn contains(&self, binding: &Binding, end: IndexEntry, place: usize) -> bool {
+        let at_place = |ends: &Dense<IndexEntry>| ends.get(place) == Some(end);
         match self {
             Self::Default => true,
             Self::Direct(keys) => keys.get(&binding.key).is_some_and(at_place),
             Self::Fanout(ends) => at_place(ends),
             Self::Topic(trie) => trie.find(binding.key.as_bytes()).is_some_and(at_place),
-            Self::Headers(headers) => headers.holds(&binding.arguments, end, place),
-            Self::Single(single) => single.holds(binding, end),
+            Self::Headers(headers) => headers.contains(&binding.arguments, end, place),
+            Self::Single(single) => single.contains(binding, end),
         }
     }
 }

@@ -3,9 +3,9 @@
 use menzil_model::Set;
 use menzil_model::fact::{Binding, Destination};
 
-use super::index::End;
-use super::point::{Point, Role};
-use super::{Record, Topology};
+use super::index::IndexEntry;
+use super::node::{Role, TopologyNode};
+use super::{BindingRecord, Topology};
 
 impl Topology {
     /// For tests and simulation.
@@ -14,61 +14,67 @@ impl Topology {
     /// If lists, names, indexes and bindings disagree.
     pub fn check_invariants(&self) {
         assert_eq!(
-            self.numbers.len() + self.removal.gone.len(),
-            self.points.len(),
+            self.node_slots.len() + self.removal.deleted_nodes.len(),
+            self.nodes.len(),
             "each point has an id or is gone"
         );
         assert_eq!(
-            self.binding_numbers.len(),
+            self.binding_slots.len(),
             self.bindings.len(),
             "each binding is found"
         );
-        let gone: Set<usize> = self.removal.gone.iter().copied().collect();
+        let gone: Set<usize> = self.removal.deleted_nodes.iter().copied().collect();
         let (mut outgoing, mut incoming) = (0, 0);
-        for (number, point) in self.points.iter() {
+        for (number, point) in self.nodes.iter() {
             assert!(!point.is_vacant(), "a point serves nothing");
-            assert_eq!(gone.contains(&number), point.is_gone);
-            if !point.is_gone {
-                assert_eq!(self.numbers.get(&point.destination), Some(&number));
+            assert_eq!(gone.contains(&number), point.is_deleted);
+            if !point.is_deleted {
+                assert_eq!(self.node_slots.get(&point.destination), Some(&number));
                 let dead = point.outgoing.iter().filter(|n| self.is_dead(*n));
                 assert_eq!(dead.count(), point.dead_outgoing, "the dead are counted");
             }
             outgoing += point.outgoing.len();
             incoming += point.incoming.len();
             if let Some(exchange) = point.exchange() {
-                exchange.index.check_invariants(&self.acting(point));
+                exchange
+                    .index
+                    .check_invariants(&self.active_bindings(point));
             }
         }
         assert_eq!(outgoing, self.bindings.len(), "each binding begins once");
         assert_eq!(incoming, self.bindings.len(), "each binding ends once");
         let dead = self.bindings.iter().filter(|(n, _)| self.is_dead(*n));
-        assert_eq!(dead.count(), self.removal.dead, "the dead are counted");
+        assert_eq!(
+            dead.count(),
+            self.removal.dead_bindings,
+            "the dead are counted"
+        );
         for (number, record) in self.bindings.iter() {
             self.check_record(number, record);
         }
         for (name, number) in &self.queue_names {
-            let role = self.points.get(*number).map(|point| &point.role);
+            let role = self.nodes.get(*number).map(|point| &point.role);
             assert!(matches!(role, Some(Role::Queue(its)) if its == name));
         }
         for (name, number) in &self.exchange_names {
-            let exchange = self.points.get(*number).and_then(Point::exchange);
+            let exchange = self.nodes.get(*number).and_then(TopologyNode::exchange);
             assert!(exchange.is_some_and(|exchange| exchange.definition.name == *name));
         }
     }
 
-    fn acting(&self, point: &Point) -> Vec<(&Binding, End, usize)> {
+    fn active_bindings(&self, point: &TopologyNode) -> Vec<(&Binding, IndexEntry, usize)> {
         let records = point.outgoing.iter().filter_map(|number| {
             let record = self.bindings.get(number)?;
-            Some((&record.binding, record.end(number), record.index?))
+            Some((&record.binding, record.index_entry(number), record.index?))
         });
         records.collect()
     }
 
-    fn check_record(&self, number: usize, record: &Record) {
-        let found = self.binding_numbers.find(&self.bindings, &record.binding);
+    fn check_record(&self, number: usize, record: &BindingRecord) {
+        let found = self.binding_slots.find(&self.bindings, &record.binding);
         assert_eq!(found, Some(number));
-        let source = self.points.get(record.source);
-        let target = self.points.get(record.target);
+        let source = self.nodes.get(record.source);
+        let target = self.nodes.get(record.target);
         let (Some(source), Some(target)) = (source, target) else {
             panic!("a binding has two ends");
         };

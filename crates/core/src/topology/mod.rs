@@ -10,9 +10,10 @@
 //! three lists that contain it, and an item that moves into a gap has its position updated. The
 //! bindings of a deleted node stop routing at once and are freed incrementally ([`removal`]).
 
+mod binding_slots;
 mod canonical;
 mod carbon_copy;
-mod chance;
+mod cow_slab;
 mod criteria;
 mod dense;
 pub mod explain;
@@ -20,18 +21,17 @@ pub mod federation;
 mod headers;
 mod index;
 mod invariants;
-mod marks;
-mod numbers;
+mod node;
 mod placement;
-mod point;
+mod random;
 mod removal;
-mod shared;
 mod single;
 mod slab;
 mod subset;
 mod taps;
 mod trie;
 mod view;
+mod visited;
 mod walk;
 mod weight;
 
@@ -42,13 +42,13 @@ pub(crate) use canonical::{Side, put_canonical};
 pub use carbon_copy::{RoutingKeys, strip_bcc};
 pub(crate) use criteria::EMPTY_MATCHES_ANY;
 pub use criteria::{check_binding, check_exchange};
-pub(crate) use point::is_broker_only;
+pub(crate) use node::is_broker_only;
 pub(crate) use taps::{Taps, add_missing};
 pub(crate) use trie::{Scratch as TrieScratch, Syntax, Trie};
-pub(crate) use view::ExchangePlace;
-pub use view::{BindingView, Bindings, ExchangeView, VIEWED_AT_ONCE};
+pub(crate) use view::ExchangeSlot;
+pub use view::{BindingView, Bindings, ExchangeView, VIEW_PAGE_SLOTS};
 pub(crate) use walk::IsLocal;
-pub use walk::{Grounds, Routed, Targets};
+pub use walk::{RouteDependency, Routed, Targets};
 
 use bytes::Bytes;
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition};
@@ -56,37 +56,37 @@ use menzil_model::table::write_value;
 use menzil_model::wire::Writer;
 use menzil_model::{ExchangeId, Map, Name, QueueId, Table};
 
-use self::index::{End, is_ordered};
-use self::numbers::Numbers;
-use self::point::{Exchange, Point, Role};
+use self::binding_slots::BindingSlots;
+use self::cow_slab::{CowSlab, SlabSnapshot};
+use self::index::{IndexEntry, is_ordered};
+use self::node::{Exchange, Role, TopologyNode};
 use self::removal::Removal;
-use self::shared::{Shared, SharedItems};
 use self::slab::Slab;
 
 /// The routing graph of one virtual host.
 #[derive(Clone, Debug, Default)]
 pub struct Topology {
-    points: Slab<Point>,
-    numbers: Map<Destination, usize>,
+    nodes: Slab<TopologyNode>,
+    node_slots: Map<Destination, usize>,
     exchange_names: Map<Name, usize>,
     queue_names: Map<Name, usize>,
-    bindings: Shared<Record>,
-    binding_numbers: Numbers,
+    bindings: CowSlab<BindingRecord>,
+    binding_slots: BindingSlots,
     /// The total size of all binding arguments.
     arguments_bytes: u64,
     /// Incremented by every change that may affect a route.
     generation: u64,
     /// The number of bindings ever created.
-    ages: u64,
+    bindings_created: u64,
     removal: Removal,
     taps: Taps,
 }
 
 /// A snapshot of all bindings.
 #[derive(Clone, Debug)]
-pub(crate) struct FrozenBindings(SharedItems<Record>);
+pub(crate) struct BindingsSnapshot(SlabSnapshot<BindingRecord>);
 
-impl FrozenBindings {
+impl BindingsSnapshot {
     /// Returns the bindings from `sources` to destinations accepted by `is_wanted`, ranked as in
     /// [`Topology::ranked_bindings_from`].
     pub(crate) fn between<'a>(
@@ -96,7 +96,11 @@ impl FrozenBindings {
     ) -> impl Iterator<Item = (u64, &'a Binding)> {
         self.0.iter().filter_map(move |record| {
             let source = sources.get(&record.binding.source)?;
-            let rank = if is_ordered(source) { record.age } else { 0 };
+            let rank = if is_ordered(source) {
+                record.creation_order
+            } else {
+                0
+            };
             is_wanted(&record.binding.destination).then_some((rank, &record.binding))
         })
     }
@@ -104,7 +108,7 @@ impl FrozenBindings {
 
 /// A binding and its positions in the lists that contain it.
 #[derive(Clone, Debug)]
-struct Record {
+struct BindingRecord {
     binding: Binding,
     /// The slot of the source node.
     source: usize,
@@ -117,15 +121,15 @@ struct Record {
     /// The position in the source's index, while the binding is active.
     index: Option<usize>,
     /// The creation order. Older bindings have lower values.
-    age: u64,
+    creation_order: u64,
 }
 
-impl Record {
+impl BindingRecord {
     /// Returns the index entry for this binding, given its slot.
-    fn end(&self, number: usize) -> End {
-        End {
+    fn index_entry(&self, number: usize) -> IndexEntry {
+        IndexEntry {
             binding: number,
-            point: self.target,
+            node: self.target,
             destination: self.binding.destination,
         }
     }
@@ -139,7 +143,7 @@ impl Topology {
     }
 
     /// Invalidates all cached routes.
-    pub(crate) fn forget_ways(&mut self) {
+    pub(crate) fn invalidate_routes(&mut self) {
         self.generation += 1;
     }
 }
@@ -149,7 +153,7 @@ impl Topology {
     /// Adds an exchange, unless it already exists. The exchange with the empty name is the default
     /// exchange, which routes to queues by name and has no bindings.
     pub fn declare_exchange(&mut self, definition: ExchangeDefinition) {
-        let number = self.number_of(Destination::Exchange(definition.id));
+        let number = self.slot_or_insert(Destination::Exchange(definition.id));
         let name = definition.name.clone();
         let role = Role::Exchange(Box::new(Exchange::new(definition)));
         if self.declare(number, role) {
@@ -164,48 +168,48 @@ impl Topology {
 
     /// Sets the alternate exchange from a policy. The exchange's own argument takes precedence.
     pub(crate) fn set_alternate(&mut self, id: ExchangeId, alternate: Option<Name>) {
-        let number = self.numbers.get(&Destination::Exchange(id)).copied();
-        let point = number.and_then(|number| self.points.get_mut(number));
-        if let Some(exchange) = point.and_then(Point::exchange_mut)
+        let number = self.node_slots.get(&Destination::Exchange(id)).copied();
+        let point = number.and_then(|number| self.nodes.get_mut(number));
+        if let Some(exchange) = point.and_then(TopologyNode::exchange_mut)
             && exchange.set_alternate(alternate)
         {
-            self.forget_ways();
+            self.invalidate_routes();
         }
     }
 
     /// Enables or disables message retention for an exchange.
-    pub(crate) fn set_store(&mut self, id: ExchangeId, keeps: bool) {
-        let number = self.numbers.get(&Destination::Exchange(id)).copied();
-        let point = number.and_then(|number| self.points.get_mut(number));
-        if let Some(exchange) = point.and_then(Point::exchange_mut)
-            && exchange.set_store(keeps)
+    pub(crate) fn set_retention(&mut self, id: ExchangeId, keeps: bool) {
+        let number = self.node_slots.get(&Destination::Exchange(id)).copied();
+        let point = number.and_then(|number| self.nodes.get_mut(number));
+        if let Some(exchange) = point.and_then(TopologyNode::exchange_mut)
+            && exchange.set_retention(keeps)
         {
-            self.forget_ways();
+            self.invalidate_routes();
         }
     }
 
     /// Whether an exchange retains the messages that it routes.
-    pub(crate) fn keeps(&self, id: ExchangeId) -> bool {
-        let point = self.point(Destination::Exchange(id));
-        let exchange = point.and_then(Point::exchange);
+    pub(crate) fn retains_messages(&self, id: ExchangeId) -> bool {
+        let point = self.node(Destination::Exchange(id));
+        let exchange = point.and_then(TopologyNode::exchange);
         exchange.is_some_and(|exchange| exchange.store.is_some())
     }
 
     /// Looks up an exchange by name.
     pub fn exchange(&self, name: &[u8]) -> Option<&ExchangeDefinition> {
-        let point = self.points.get(*self.exchange_names.get(name)?)?;
+        let point = self.nodes.get(*self.exchange_names.get(name)?)?;
         point.exchange().map(|exchange| &exchange.definition)
     }
 
     /// Looks up an exchange by id.
     pub fn exchange_by_id(&self, id: ExchangeId) -> Option<&ExchangeDefinition> {
-        let point = self.point(Destination::Exchange(id))?;
+        let point = self.node(Destination::Exchange(id))?;
         point.exchange().map(|exchange| &exchange.definition)
     }
 
     /// Returns the name of the alternate exchange, as set by an argument or a policy.
     pub fn alternate_of(&self, id: ExchangeId) -> Option<&Name> {
-        let point = self.point(Destination::Exchange(id))?;
+        let point = self.node(Destination::Exchange(id))?;
         point.exchange()?.alternate.as_ref()
     }
 
@@ -216,7 +220,7 @@ impl Topology {
 
     /// All exchanges.
     pub fn exchanges(&self) -> impl Iterator<Item = &ExchangeDefinition> {
-        let points = self.points.iter();
+        let points = self.nodes.iter();
         points.filter_map(|(_, point)| point.exchange().map(|exchange| &exchange.definition))
     }
 }
@@ -232,7 +236,7 @@ impl Topology {
     pub fn queues(&self) -> impl Iterator<Item = (&Name, QueueId)> {
         let names = self.queue_names.iter();
         names.filter_map(
-            |(name, number)| match self.points.get(*number)?.destination {
+            |(name, number)| match self.nodes.get(*number)?.destination {
                 Destination::Queue(id) => Some((name, id)),
                 Destination::Exchange(_) => None,
             },
@@ -241,7 +245,7 @@ impl Topology {
 
     /// Adds a queue, unless it already exists.
     pub fn declare_queue_name(&mut self, name: Name, id: QueueId) {
-        let number = self.number_of(Destination::Queue(id));
+        let number = self.slot_or_insert(Destination::Queue(id));
         if self.declare(number, Role::Queue(name.clone())) {
             self.queue_names.insert(name, number);
         }
@@ -254,7 +258,7 @@ impl Topology {
 
     /// Looks up a queue by name.
     pub fn queue(&self, name: &[u8]) -> Option<QueueId> {
-        match self.points.get(*self.queue_names.get(name)?)?.destination {
+        match self.nodes.get(*self.queue_names.get(name)?)?.destination {
             Destination::Queue(id) => Some(id),
             Destination::Exchange(_) => None,
         }
@@ -266,35 +270,35 @@ impl Topology {
     /// Adds a binding. Returns false if it already exists, ignoring the order of its arguments. Use
     /// [`check_binding`] to validate it first.
     pub fn bind(&mut self, binding: Binding) -> bool {
-        let binding = normal(binding);
-        match self.binding_numbers.find(&self.bindings, &binding) {
+        let binding = sort_arguments(binding);
+        match self.binding_slots.find(&self.bindings, &binding) {
             Some(number) if self.is_dead(number) => self.remove_binding(number),
             Some(_) => return false,
             None => {}
         }
         self.generation += 1;
         self.arguments_bytes += binding.arguments.as_bytes().len() as u64;
-        let source = self.number_of(Destination::Exchange(binding.source));
-        let target = self.number_of(binding.destination);
+        let source = self.slot_or_insert(Destination::Exchange(binding.source));
+        let target = self.slot_or_insert(binding.destination);
         let hashed = binding.clone();
-        let number = self.bindings.insert(Record {
+        let number = self.bindings.insert(BindingRecord {
             binding,
             source,
             target,
             outgoing: 0,
             incoming: 0,
             index: None,
-            age: self.ages,
+            creation_order: self.bindings_created,
         });
-        self.ages += 1;
-        self.binding_numbers.insert(&hashed, number);
+        self.bindings_created += 1;
+        self.binding_slots.insert(&hashed, number);
         if let (Some(point), Some(record)) =
-            (self.points.get_mut(source), self.bindings.get_mut(number))
+            (self.nodes.get_mut(source), self.bindings.get_mut(number))
         {
             record.outgoing = point.outgoing.push(number);
         }
         if let (Some(point), Some(record)) =
-            (self.points.get_mut(target), self.bindings.get_mut(number))
+            (self.nodes.get_mut(target), self.bindings.get_mut(number))
         {
             record.incoming = point.incoming.push(number);
         }
@@ -304,7 +308,7 @@ impl Topology {
 
     /// Removes a binding. Returns false if it did not exist.
     pub fn unbind(&mut self, binding: &Binding) -> bool {
-        let number = self.number_of_binding(binding);
+        let number = self.binding_slot(binding);
         number.is_some_and(|number| {
             self.remove_binding(number);
             true
@@ -312,26 +316,26 @@ impl Topology {
     }
 
     /// Returns the slot of a binding, if it exists and neither end is deleted.
-    fn number_of_binding(&self, binding: &Binding) -> Option<usize> {
-        let binding = normal(binding.clone());
-        let number = self.binding_numbers.find(&self.bindings, &binding)?;
+    fn binding_slot(&self, binding: &Binding) -> Option<usize> {
+        let binding = sort_arguments(binding.clone());
+        let number = self.binding_slots.find(&self.bindings, &binding)?;
         Some(number).filter(|number| !self.is_dead(*number))
     }
 
     /// Whether the binding exists.
     pub fn has_binding(&self, binding: &Binding) -> bool {
-        self.number_of_binding(binding).is_some()
+        self.binding_slot(binding).is_some()
     }
 
     /// Returns the number of bindings from the exchange.
     pub fn count_from(&self, id: ExchangeId) -> usize {
-        self.point(Destination::Exchange(id))
-            .map_or(0, Point::outgoing_count)
+        self.node(Destination::Exchange(id))
+            .map_or(0, TopologyNode::outgoing_count)
     }
 
     /// Whether the exchange could route or retain any message.
-    pub(crate) fn leads_anywhere(&self, id: ExchangeId) -> bool {
-        self.point(Destination::Exchange(id)).is_some_and(|point| {
+    pub(crate) fn can_route(&self, id: ExchangeId) -> bool {
+        self.node(Destination::Exchange(id)).is_some_and(|point| {
             let exchange = point.exchange();
             point.outgoing_count() > 0
                 || exchange.is_some_and(|one| {
@@ -353,30 +357,33 @@ impl Topology {
     /// Returns the bindings from the exchange, each with a rank. If the order of bindings to the
     /// same destination matters, they must be restored in rank order.
     pub fn ranked_bindings_from(&self, id: ExchangeId) -> impl Iterator<Item = (u64, &Binding)> {
-        let point = self.point(Destination::Exchange(id));
-        let exchange = point.and_then(Point::exchange);
+        let point = self.node(Destination::Exchange(id));
+        let exchange = point.and_then(TopologyNode::exchange);
         let is_ordered = exchange.is_some_and(|exchange| is_ordered(&exchange.definition));
         let numbers = point.into_iter().flat_map(|point| point.outgoing.iter());
         numbers.filter_map(move |number| {
             let record = self.bindings.get(number)?;
             self.binding(number)?;
-            Some((if is_ordered { record.age } else { 0 }, &record.binding))
+            Some((
+                if is_ordered { record.creation_order } else { 0 },
+                &record.binding,
+            ))
         })
     }
 
     /// Takes a snapshot of all bindings.
-    pub(crate) fn freeze_bindings(&self) -> FrozenBindings {
-        FrozenBindings(self.bindings.share())
+    pub(crate) fn snapshot_bindings(&self) -> BindingsSnapshot {
+        BindingsSnapshot(self.bindings.snapshot())
     }
 
     /// Returns the number of bindings, including those with an end that is not declared yet.
     pub fn binding_count(&self) -> usize {
-        self.bindings.len() - self.removal.dead
+        self.bindings.len() - self.removal.dead_bindings
     }
 
     /// Returns the bindings to a queue or exchange.
     pub fn bindings_to(&self, destination: Destination) -> impl Iterator<Item = &Binding> {
-        let point = self.point(destination);
+        let point = self.node(destination);
         let numbers = point.into_iter().flat_map(|point| point.incoming.iter());
         numbers.filter_map(|number| self.binding(number))
     }
@@ -392,45 +399,45 @@ impl Topology {
         let Some(record) = self.bindings.get_mut(number) else {
             return;
         };
-        let Some(target) = self.points.get(record.target) else {
+        let Some(target) = self.nodes.get(record.target) else {
             return;
         };
         if record.index.is_some() || !target.is_declared() {
             return;
         }
-        let end = record.end(number);
+        let end = record.index_entry(number);
         let Some(name) = target.name().cloned() else {
             return;
         };
-        let source = self.points.get_mut(record.source);
-        if let Some(exchange) = source.and_then(Point::exchange_mut) {
-            record.index = Some(
-                exchange
-                    .index
-                    .insert(&record.binding, end, (&name, record.age)),
-            );
+        let source = self.nodes.get_mut(record.source);
+        if let Some(exchange) = source.and_then(TopologyNode::exchange_mut) {
+            record.index = Some(exchange.index.insert(
+                &record.binding,
+                end,
+                (&name, record.creation_order),
+            ));
         }
     }
 }
 
 /// Nodes.
 impl Topology {
-    fn point(&self, destination: Destination) -> Option<&Point> {
-        self.points.get(*self.numbers.get(&destination)?)
+    fn node(&self, destination: Destination) -> Option<&TopologyNode> {
+        self.nodes.get(*self.node_slots.get(&destination)?)
     }
 
     /// Returns the slot of a node, creating an undeclared node if needed.
-    fn number_of(&mut self, destination: Destination) -> usize {
-        let points = &mut self.points;
+    fn slot_or_insert(&mut self, destination: Destination) -> usize {
+        let points = &mut self.nodes;
         *self
-            .numbers
+            .node_slots
             .entry(destination)
-            .or_insert_with(|| points.insert(Point::new(destination)))
+            .or_insert_with(|| points.insert(TopologyNode::new(destination)))
     }
 
     /// Declares a node and activates its bindings. Returns false if it was already declared.
     fn declare(&mut self, number: usize, role: Role) -> bool {
-        let Some(point) = self.points.get_mut(number) else {
+        let Some(point) = self.nodes.get_mut(number) else {
             return false;
         };
         if point.is_declared() {
@@ -446,7 +453,7 @@ impl Topology {
 
     /// Returns the slots of the bindings from and to a node.
     fn bindings_at(&self, number: usize) -> Vec<usize> {
-        let lists = self.points.get(number).into_iter();
+        let lists = self.nodes.get(number).into_iter();
         lists
             .flat_map(|point| point.outgoing.iter().chain(point.incoming.iter()))
             .collect()
@@ -454,7 +461,7 @@ impl Topology {
 }
 
 /// Sorts a binding's arguments by name, because RabbitMQ compares them in that order.
-fn normal(binding: Binding) -> Binding {
+fn sort_arguments(binding: Binding) -> Binding {
     let mut fields: Vec<_> = binding.arguments.fields().collect();
     fields.sort_by_key(|(name, _)| *name);
     let mut content = Vec::with_capacity(binding.arguments.as_bytes().len());

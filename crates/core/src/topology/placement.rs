@@ -48,7 +48,7 @@ pub(crate) fn hash_of_member(kind: MemberKind, name: &[u8]) -> u64 {
 
 /// A member's entry in the list for its weight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Spot {
+pub(crate) struct PlacedMember {
     pub(crate) hash: u64,
     /// The slot of the member.
     pub(crate) member: usize,
@@ -57,17 +57,17 @@ pub(crate) struct Spot {
 /// The members of a consistent hash exchange, grouped by weight.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Placement {
-    by_weight: BTreeMap<u16, Dense<Spot>>,
+    by_weight: BTreeMap<u16, Dense<PlacedMember>>,
 }
 
 impl Placement {
     /// Adds a member and returns its position.
-    pub(crate) fn insert(&mut self, weight: u16, spot: Spot) -> usize {
+    pub(crate) fn insert(&mut self, weight: u16, spot: PlacedMember) -> usize {
         self.by_weight.entry(weight).or_default().push(spot)
     }
 
     /// Removes the member at a position. Returns the member that moved there, if any.
-    pub(crate) fn remove(&mut self, weight: u16, place: usize) -> Option<Spot> {
+    pub(crate) fn remove(&mut self, weight: u16, place: usize) -> Option<PlacedMember> {
         let spots = self.by_weight.get_mut(&weight)?;
         let moved = spots.remove(place);
         if spots.is_empty() {
@@ -76,7 +76,7 @@ impl Placement {
         moved
     }
 
-    pub(crate) fn get(&self, weight: u16, place: usize) -> Option<Spot> {
+    pub(crate) fn get(&self, weight: u16, place: usize) -> Option<PlacedMember> {
         self.by_weight.get(&weight)?.get(place)
     }
 
@@ -95,7 +95,7 @@ impl Placement {
         for (weight, spots) in &self.by_weight {
             let mut of_weight: Option<(u64, usize)> = None;
             for spot in spots.iter().filter(|spot| there(spot.member)) {
-                let number = drawn(key, spot.hash);
+                let number = member_draw(key, spot.hash);
                 let is_better = of_weight.is_none_or(|(best, member)| {
                     number > best || number == best && names(spot.member, member) == Ordering::Less
                 });
@@ -110,9 +110,9 @@ impl Placement {
                 number,
                 member,
                 weight: *weight,
-                is_measured: self.by_weight.len() > 1,
+                has_other_weights: self.by_weight.len() > 1,
             };
-            if best.is_none_or(|best| draw.is_before(&best, &names)) {
+            if best.is_none_or(|best| draw.beats(&best, &names)) {
                 best = Some(draw);
             }
         }
@@ -127,14 +127,14 @@ struct Draw {
     member: usize,
     weight: u16,
     /// Whether there are other weights to compare with.
-    is_measured: bool,
+    has_other_weights: bool,
 }
 
 impl Draw {
     /// Whether this draw beats `other`. The lower `distance` per unit of weight wins, so a draw of
     /// weight w wins as often as the best of w draws would.
-    fn is_before(&self, other: &Self, names: impl Fn(usize, usize) -> Ordering) -> bool {
-        if !self.is_measured {
+    fn beats(&self, other: &Self, names: impl Fn(usize, usize) -> Ordering) -> bool {
+        if !self.has_other_weights {
             return true;
         }
         let left = u128::from(distance(self.number)) * u128::from(other.weight);
@@ -147,7 +147,7 @@ impl Draw {
 }
 
 /// Returns a member's draw for a key. Every input bit affects every output bit.
-fn drawn(key: u64, member: u64) -> u64 {
+fn member_draw(key: u64, member: u64) -> u64 {
     let mixed = key ^ member;
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

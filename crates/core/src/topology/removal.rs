@@ -10,94 +10,94 @@ use std::collections::VecDeque;
 use menzil_model::fact::{Binding, Destination};
 
 use super::Topology;
-use super::index::Living;
-use super::point::{Point, Role};
+use super::index::DestinationFilter;
+use super::node::{Role, TopologyNode};
 
 /// The budget of one cleanup step, in units of [`cost_of`]. It is small in tests, so that they
 /// exercise partly finished cleanups.
-const COST_AT_ONCE: usize = if cfg!(test) { 3 } else { 500 };
+const CLEANUP_STEP_BUDGET: usize = if cfg!(test) { 3 } else { 500 };
 
 /// Returns the cost of freeing a binding, in units of about 1.5 microseconds. Long patterns and
 /// many arguments cost more, because each word or argument has its own index entry.
 fn cost_of(binding: &Binding) -> usize {
     let (key, arguments) = (binding.key.as_bytes(), binding.arguments.as_bytes());
-    1 + (key.len() + arguments.len()) / BYTES_FOR_ONE
+    1 + (key.len() + arguments.len()) / BYTES_PER_COST_UNIT
 }
 
 /// The cleanup budget that is spent immediately when a node is deleted.
-const COST_OF_ONE: usize = if cfg!(test) { 2 } else { 16 };
+const DELETE_BUDGET: usize = if cfg!(test) { 2 } else { 16 };
 
 /// The bytes of key or arguments that cost about as much to free as an empty binding.
-const BYTES_FOR_ONE: usize = 16;
+const BYTES_PER_COST_UNIT: usize = 16;
 
 /// Deleted nodes and bindings that have not been freed yet.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Removal {
     /// The slots of the deleted nodes.
-    pub(super) gone: VecDeque<usize>,
+    pub(super) deleted_nodes: VecDeque<usize>,
     /// The number of bindings with a deleted end.
-    pub(super) dead: usize,
+    pub(super) dead_bindings: usize,
 }
 
 impl Topology {
-    /// Whether [`Topology::clear_away`] has work to do.
-    pub fn is_behind(&self) -> bool {
-        !self.removal.gone.is_empty()
+    /// Whether [`Topology::run_cleanup`] has work to do.
+    pub fn has_pending_cleanup(&self) -> bool {
+        !self.removal.deleted_nodes.is_empty()
     }
 
     /// Frees a bounded number of deleted nodes and bindings.
-    pub fn clear_away(&mut self) {
-        self.clear_some(COST_AT_ONCE);
+    pub fn run_cleanup(&mut self) {
+        self.cleanup_with_budget(CLEANUP_STEP_BUDGET);
     }
 
-    fn clear_some(&mut self, cost: usize) {
+    fn cleanup_with_budget(&mut self, cost: usize) {
         let mut left = cost;
         while left > 0
-            && let Some(number) = self.removal.gone.front().copied()
+            && let Some(number) = self.removal.deleted_nodes.front().copied()
         {
-            if let Some(binding) = self.points.get(number).and_then(Point::last_binding) {
+            if let Some(binding) = self.nodes.get(number).and_then(TopologyNode::last_binding) {
                 let record = self.bindings.get(binding);
                 let cost = record.map_or(1, |record| cost_of(&record.binding));
                 left = left.saturating_sub(cost);
                 self.remove_binding(binding);
             } else {
                 left -= 1;
-                self.points.remove(number);
-                self.removal.gone.pop_front();
+                self.nodes.remove(number);
+                self.removal.deleted_nodes.pop_front();
             }
         }
-        if self.removal.gone.is_empty() {
-            self.removal.gone = VecDeque::new();
+        if self.removal.deleted_nodes.is_empty() {
+            self.removal.deleted_nodes = VecDeque::new();
         }
     }
 
     /// Returns the filter that excludes deleted destinations.
-    pub(super) fn living(&self) -> Living<'_> {
-        if self.is_behind() {
-            Living::declared(&self.points)
+    pub(super) fn destination_filter(&self) -> DestinationFilter<'_> {
+        if self.has_pending_cleanup() {
+            DestinationFilter::declared(&self.nodes)
         } else {
-            Living::EVERYTHING
+            DestinationFilter::EVERYTHING
         }
     }
 
     /// Whether either end of the binding is deleted.
     pub(super) fn is_dead(&self, number: usize) -> bool {
-        let is_gone = |point| self.points.get(point).is_some_and(|point| point.is_gone);
-        self.removal.dead > 0
+        let is_gone = |point| self.nodes.get(point).is_some_and(|point| point.is_deleted);
+        self.removal.dead_bindings > 0
             && (self.bindings.get(number))
                 .is_some_and(|record| is_gone(record.source) || is_gone(record.target))
     }
 
     pub(super) fn delete(&mut self, destination: Destination) {
-        let Some(number) = self.numbers.remove(&destination) else {
+        let Some(number) = self.node_slots.remove(&destination) else {
             return;
         };
-        let Some(point) = self.points.get_mut(number) else {
+        let Some(point) = self.nodes.get_mut(number) else {
             return;
         };
         self.generation += 1;
-        point.is_gone = true;
-        self.removal.dead += point.outgoing_count();
+        point.is_deleted = true;
+        self.removal.dead_bindings += point.outgoing_count();
         let (names, name) = match &point.role {
             Role::Undeclared => (None, None),
             Role::Queue(name) => (Some(&mut self.queue_names), Some(name)),
@@ -112,25 +112,25 @@ impl Topology {
         {
             names.remove(name);
         }
-        self.let_die(number);
-        self.removal.gone.push_back(number);
+        self.count_dead_incoming(number);
+        self.removal.deleted_nodes.push_back(number);
         // Keep this small, because one command may delete any number of nodes. A node with few
         // bindings is still freed at once.
-        self.clear_some(COST_OF_ONE);
+        self.cleanup_with_budget(DELETE_BUDGET);
     }
 
     /// Counts the incoming bindings of a deleted node as dead.
-    fn let_die(&mut self, number: usize) {
-        let Some(point) = self.points.get(number) else {
+    fn count_dead_incoming(&mut self, number: usize) {
+        let Some(point) = self.nodes.get(number) else {
             return;
         };
         let sources: Vec<usize> = (point.incoming.iter())
             .filter_map(|binding| self.bindings.get(binding).map(|record| record.source))
             .collect();
         for source in sources {
-            if let Some(source) = self.points.get_mut(source).filter(|point| !point.is_gone) {
+            if let Some(source) = self.nodes.get_mut(source).filter(|point| !point.is_deleted) {
                 source.dead_outgoing += 1;
-                self.removal.dead += 1;
+                self.removal.dead_bindings += 1;
             }
         }
     }
@@ -140,20 +140,20 @@ impl Topology {
         let Some(record) = self.bindings.remove(number) else {
             return;
         };
-        self.binding_numbers.remove(&record.binding, number);
+        self.binding_slots.remove(&record.binding, number);
         self.arguments_bytes -= record.binding.arguments.as_bytes().len() as u64;
-        let target_is_gone = (self.points.get(record.target)).is_some_and(|point| point.is_gone);
+        let target_is_gone = (self.nodes.get(record.target)).is_some_and(|point| point.is_deleted);
         if is_dead {
-            self.removal.dead -= 1;
+            self.removal.dead_bindings -= 1;
         } else {
             self.generation += 1;
         }
-        if let Some(point) = self.points.get_mut(record.source) {
+        if let Some(point) = self.nodes.get_mut(record.source) {
             let moved = point.outgoing.remove(record.outgoing);
             if let Some(moved) = moved.and_then(|moved| self.bindings.get_mut(moved)) {
                 moved.outgoing = record.outgoing;
             }
-            if target_is_gone && !point.is_gone {
+            if target_is_gone && !point.is_deleted {
                 point.dead_outgoing -= 1;
             }
             if let Some(place) = record.index
@@ -161,29 +161,29 @@ impl Topology {
                 && let Some(moved) =
                     exchange
                         .index
-                        .remove(&record.binding, record.end(number), place)
+                        .remove(&record.binding, record.index_entry(number), place)
                 && let Some(moved) = self.bindings.get_mut(moved.binding)
             {
                 moved.index = Some(place);
             }
         }
-        if let Some(point) = self.points.get_mut(record.target) {
+        if let Some(point) = self.nodes.get_mut(record.target) {
             let moved = point.incoming.remove(record.incoming);
             if let Some(moved) = moved.and_then(|moved| self.bindings.get_mut(moved)) {
                 moved.incoming = record.incoming;
             }
         }
-        self.forget_if_vacant(record.source);
-        self.forget_if_vacant(record.target);
+        self.remove_if_vacant(record.source);
+        self.remove_if_vacant(record.target);
     }
 
     /// Removes a node that is undeclared and no longer has any bindings.
-    fn forget_if_vacant(&mut self, number: usize) {
-        if let Some(point) = self.points.get(number)
+    fn remove_if_vacant(&mut self, number: usize) {
+        if let Some(point) = self.nodes.get(number)
             && point.is_vacant()
         {
-            self.numbers.remove(&point.destination);
-            self.points.remove(number);
+            self.node_slots.remove(&point.destination);
+            self.nodes.remove(number);
         }
     }
 }

@@ -14,12 +14,12 @@ use smallvec::SmallVec;
 
 use super::canonical::{Side, put_canonical};
 use super::carbon_copy::RoutingKeys;
-use super::chance::Chance;
 use super::explain::{Choice, ChosenBy};
-use super::index::{End, Living};
+use super::index::{DestinationFilter, IndexEntry};
 use super::placement::{
-    ABSENT, MemberKind, Placement, Spot, hash_of_key, hash_of_keys, hash_of_member,
+    ABSENT, MemberKind, PlacedMember, Placement, hash_of_key, hash_of_keys, hash_of_member,
 };
+use super::random::SplitMix;
 use super::slab::Slab;
 use super::walk::IsLocal;
 use super::weight::{HashOn, HashProperty, weight_max, weight_of};
@@ -37,12 +37,12 @@ enum Rule {
 
 /// The destinations of a hash or random exchange.
 #[derive(Clone, Debug)]
-pub(crate) struct Single {
+pub(crate) struct SingleDestination {
     rule: Rule,
     members: Slab<Member>,
     /// Maps node slots to member slots. A name may appear twice while a deleted queue with that
     /// name awaits cleanup.
-    numbers: Map<usize, usize>,
+    member_slots: Map<usize, usize>,
     /// Member slots, sorted by kind and name. Not used for consistent hashing.
     order: Vec<usize>,
     /// The weighted members. Used only for consistent hashing.
@@ -52,18 +52,18 @@ pub(crate) struct Single {
 /// A destination.
 #[derive(Clone, Debug)]
 struct Member {
-    end: End,
+    end: IndexEntry,
     kind: MemberKind,
     name: Name,
     /// The bindings to this destination, oldest first.
-    bindings: SmallVec<[OfMember; 1]>,
+    bindings: SmallVec<[MemberBinding; 1]>,
     /// The member's weight and position in the placement.
-    spot: Option<(u16, usize)>,
+    placed_at: Option<(u16, usize)>,
 }
 
 /// A binding to a destination.
 #[derive(Clone, Copy, Debug)]
-struct OfMember {
+struct MemberBinding {
     number: usize,
     age: u64,
     /// The weight from the binding key, or 1 if the exchange does not use weights.
@@ -73,16 +73,16 @@ struct OfMember {
 /// State for selecting a destination, reused between calls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scratch {
-    pub(crate) chance: Chance,
+    pub(crate) rng: SplitMix,
     /// Whether the route depended on a random choice.
-    pub(crate) by_chance: bool,
+    pub(crate) used_random: bool,
     /// Whether the route depended on a header or property.
-    pub(crate) by_properties: bool,
+    pub(crate) used_properties: bool,
     value: Vec<u8>,
-    there: Vec<usize>,
+    candidates: Vec<usize>,
 }
 
-impl Single {
+impl SingleDestination {
     /// Creates the index of a consistent hash exchange. The arguments select what is hashed.
     pub(crate) fn consistent(arguments: &Table) -> Self {
         Self::new(Rule::Consistent {
@@ -105,18 +105,18 @@ impl Single {
         Self {
             rule,
             members: Slab::default(),
-            numbers: Map::default(),
+            member_slots: Map::default(),
             order: Vec::new(),
             placement: Placement::default(),
         }
     }
 
     /// Adds a binding, given its destination's name and its creation order.
-    pub(crate) fn insert(&mut self, binding: &Binding, end: End, name: &Name, age: u64) {
+    pub(crate) fn insert(&mut self, binding: &Binding, end: IndexEntry, name: &Name, age: u64) {
         let Some(weight) = self.weight_of(binding) else {
             return;
         };
-        let number = match self.numbers.get(&end.point) {
+        let number = match self.member_slots.get(&end.node) {
             Some(number) => *number,
             None => self.add_member(end, name),
         };
@@ -126,14 +126,14 @@ impl Single {
             let number = end.binding;
             bindings.insert(
                 place,
-                OfMember {
+                MemberBinding {
                     number,
                     age,
                     weight,
                 },
             );
         }
-        self.weigh(number);
+        self.update_weight(number);
     }
 
     /// Returns a binding's weight, or 1 if the exchange does not use weights. Returns `None` if the
@@ -148,7 +148,7 @@ impl Single {
         }
     }
 
-    fn add_member(&mut self, end: End, name: &Name) -> usize {
+    fn add_member(&mut self, end: IndexEntry, name: &Name) -> usize {
         let kind = match end.destination {
             Destination::Queue(_) => MemberKind::Queue,
             Destination::Exchange(_) => MemberKind::Exchange,
@@ -158,28 +158,30 @@ impl Single {
             kind,
             name: name.clone(),
             bindings: SmallVec::new(),
-            spot: None,
+            placed_at: None,
         });
-        self.numbers.insert(end.point, number);
+        self.member_slots.insert(end.node, number);
         if !matches!(self.rule, Rule::Consistent { .. }) {
-            let place = self.place_of(number);
+            let place = self.position_of(number);
             self.order.insert(place.min(self.order.len()), number);
         }
         number
     }
 
     /// Returns a member's position in `order`, or where it would be inserted.
-    fn place_of(&self, number: usize) -> usize {
+    fn position_of(&self, number: usize) -> usize {
         self.order
-            .partition_point(|other| self.by_name(*other, number) == Ordering::Less)
+            .partition_point(|other| self.compare_by_name(*other, number) == Ordering::Less)
     }
 
     /// Compares two members by kind and name.
-    fn by_name(&self, left: usize, right: usize) -> Ordering {
+    fn compare_by_name(&self, left: usize, right: usize) -> Ordering {
         let key = |number| {
             let member = self.members.get(number)?;
-            let End {
-                destination, point, ..
+            let IndexEntry {
+                destination,
+                node: point,
+                ..
             } = member.end;
             // Two members can have the same name while a deleted one awaits cleanup.
             Some((member.kind, member.name.as_bytes(), destination, point))
@@ -189,7 +191,7 @@ impl Single {
 
     /// Removes a binding, given its slot and that of its destination.
     pub(crate) fn remove(&mut self, number: usize, point: usize) {
-        let Some(at) = self.numbers.get(&point).copied() else {
+        let Some(at) = self.member_slots.get(&point).copied() else {
             return;
         };
         let Some(member) = self.members.get_mut(at) else {
@@ -201,21 +203,21 @@ impl Single {
             member.bindings.remove(member.bindings.len() - 1 - behind);
         }
         let is_last = member.bindings.is_empty();
-        self.weigh(at);
+        self.update_weight(at);
         if is_last {
             if !matches!(self.rule, Rule::Consistent { .. }) {
-                let place = self.place_of(at);
+                let place = self.position_of(at);
                 if self.order.get(place) == Some(&at) {
                     self.order.remove(place);
                 }
             }
-            self.numbers.remove(&point);
+            self.member_slots.remove(&point);
             self.members.remove(at);
         }
     }
 
     /// Updates a member's placement to the weight of its oldest binding.
-    fn weigh(&mut self, number: usize) {
+    fn update_weight(&mut self, number: usize) {
         if !matches!(self.rule, Rule::Consistent { .. }) {
             return;
         }
@@ -223,22 +225,22 @@ impl Single {
             return;
         };
         let weight = member.bindings.first().map(|first| first.weight);
-        if member.spot.map(|(weight, _)| weight) == weight {
+        if member.placed_at.map(|(weight, _)| weight) == weight {
             return;
         }
         let hash = hash_of_member(member.kind, member.name.as_bytes());
-        if let Some((weight, place)) = member.spot.take()
+        if let Some((weight, place)) = member.placed_at.take()
             && let Some(moved) = self.placement.remove(weight, place)
             && let Some(moved) = self.members.get_mut(moved.member)
         {
-            moved.spot = Some((weight, place));
+            moved.placed_at = Some((weight, place));
         }
         if let (Some(weight), Some(member)) = (weight, self.members.get_mut(number)) {
-            let spot = Spot {
+            let spot = PlacedMember {
                 hash,
                 member: number,
             };
-            member.spot = Some((weight, self.placement.insert(weight, spot)));
+            member.placed_at = Some((weight, self.placement.insert(weight, spot)));
         }
     }
 
@@ -247,34 +249,34 @@ impl Single {
         &self,
         keys: &RoutingKeys<'_>,
         properties: &Properties<'_>,
-        living: Living<'_>,
+        living: DestinationFilter<'_>,
         scratch: &mut Scratch,
-    ) -> Option<End> {
+    ) -> Option<IndexEntry> {
         let number = match &self.rule {
             Rule::Consistent { on, .. } => {
                 let key = hash_of(on, keys, properties, scratch);
                 let there = |number| {
-                    living.is_everything()
-                        || (self.members.get(number)).is_some_and(|m| living.has(m.end.point))
+                    living.accepts_all()
+                        || (self.members.get(number)).is_some_and(|m| living.accepts(m.end.node))
                 };
                 self.placement
-                    .find(key, there, |left, right| self.by_name(left, right))?
+                    .find(key, there, |left, right| self.compare_by_name(left, right))?
             }
             Rule::Modulus => {
                 let hash = hash_of_keys(keys.iter());
-                self.nth_of(living, scratch, |count, _| {
+                self.select_member(living, scratch, |count, _| {
                     let count = u64::try_from(count).ok()?;
                     usize::try_from(hash.checked_rem(count)?).ok()
                 })?
             }
-            Rule::Random => self.nth_of(living, scratch, |count, scratch| {
-                scratch.by_chance |= count > 1;
-                Some(scratch.chance.below(count))
+            Rule::Random => self.select_member(living, scratch, |count, scratch| {
+                scratch.used_random |= count > 1;
+                Some(scratch.rng.below(count))
             })?,
         };
         let member = self.members.get(number)?;
         let binding = member.bindings.first()?.number;
-        Some(End {
+        Some(IndexEntry {
             binding,
             ..member.end
         })
@@ -284,21 +286,21 @@ impl Single {
     pub(crate) fn choose_local(
         &self,
         is_local: IsLocal<'_>,
-        living: Living<'_>,
+        living: DestinationFilter<'_>,
         scratch: &mut Scratch,
-    ) -> Option<End> {
+    ) -> Option<IndexEntry> {
         // The route must not be cached: it depends on the publisher and on the consumers.
-        scratch.by_chance |= self.order.len() > 1;
+        scratch.used_random |= self.order.len() > 1;
         let is_candidate = |number: &usize| {
             self.members.get(*number).is_some_and(|Member { end, .. }| {
-                living.has(end.point)
+                living.accepts(end.node)
                     && matches!(end.destination, Destination::Queue(queue) if is_local(queue))
             })
         };
-        scratch.there.clear();
-        (scratch.there).extend(self.order.iter().copied().filter(is_candidate));
-        let place = scratch.chance.below(scratch.there.len());
-        Some(self.members.get(*scratch.there.get(place)?)?.end)
+        scratch.candidates.clear();
+        (scratch.candidates).extend(self.order.iter().copied().filter(is_candidate));
+        let place = scratch.rng.below(scratch.candidates.len());
+        Some(self.members.get(*scratch.candidates.get(place)?)?.end)
     }
 
     /// Describes how a message's destination is chosen.
@@ -332,11 +334,14 @@ impl Single {
     }
 
     /// Returns every destination accepted by `living`, each with its oldest binding.
-    pub(crate) fn ends<'a>(&'a self, living: Living<'a>) -> impl Iterator<Item = End> + 'a {
+    pub(crate) fn entries<'a>(
+        &'a self,
+        living: DestinationFilter<'a>,
+    ) -> impl Iterator<Item = IndexEntry> + 'a {
         let members = self.members.iter().map(|(_, member)| member);
         members.filter_map(move |member| {
             let binding = member.bindings.first()?.number;
-            living.has(member.end.point).then_some(End {
+            living.accepts(member.end.node).then_some(IndexEntry {
                 binding,
                 ..member.end
             })
@@ -345,31 +350,31 @@ impl Single {
 
     /// Calls `choose` with the number of existing members, and returns the member at the position
     /// that it picks.
-    fn nth_of(
+    fn select_member(
         &self,
-        living: Living<'_>,
+        living: DestinationFilter<'_>,
         scratch: &mut Scratch,
         choose: impl FnOnce(usize, &mut Scratch) -> Option<usize>,
     ) -> Option<usize> {
-        if living.is_everything() {
+        if living.accepts_all() {
             let place = choose(self.order.len(), scratch)?;
             return self.order.get(place).copied();
         }
-        let mut there = std::mem::take(&mut scratch.there);
+        let mut there = std::mem::take(&mut scratch.candidates);
         let members = self.order.iter().copied();
         there.clear();
         there.extend(members.filter(|number| {
             let member = self.members.get(*number);
-            member.is_some_and(|member| living.has(member.end.point))
+            member.is_some_and(|member| living.accepts(member.end.node))
         }));
         let place = choose(there.len(), scratch);
         let number = place.and_then(|place| there.get(place).copied());
-        scratch.there = there;
+        scratch.candidates = there;
         number
     }
 
-    pub(crate) fn holds(&self, binding: &Binding, end: End) -> bool {
-        let at = self.numbers.get(&end.point);
+    pub(crate) fn contains(&self, binding: &Binding, end: IndexEntry) -> bool {
+        let at = self.member_slots.get(&end.node);
         let member = at.and_then(|at| self.members.get(*at));
         let is_listed = member.is_some_and(|member| {
             let mut bindings = member.bindings.iter();
@@ -380,12 +385,16 @@ impl Single {
 
     /// Panics where members, order and placement disagree.
     pub(crate) fn check_invariants(&self) {
-        assert_eq!(self.members.len(), self.numbers.len(), "members are found");
+        assert_eq!(
+            self.members.len(),
+            self.member_slots.len(),
+            "members are found"
+        );
         let consistent = matches!(self.rule, Rule::Consistent { .. });
         for (number, member) in self.members.iter() {
-            assert_eq!(self.numbers.get(&member.end.point), Some(&number));
+            assert_eq!(self.member_slots.get(&member.end.node), Some(&number));
             assert!(!member.bindings.is_empty(), "a member has a binding");
-            let spot = member.spot.map(|(weight, place)| {
+            let spot = member.placed_at.map(|(weight, place)| {
                 let spot = self.placement.get(weight, place);
                 (weight, spot.map(|spot| spot.member))
             });
@@ -401,7 +410,7 @@ impl Single {
         assert_eq!(counted, self.members.len(), "each member is there once");
         let mut pairs = self.order.iter().zip(self.order.iter().skip(1));
         assert!(
-            pairs.all(|(left, right)| self.by_name(*left, *right) == Ordering::Less),
+            pairs.all(|(left, right)| self.compare_by_name(*left, *right) == Ordering::Less),
             "members are in order"
         );
     }
@@ -415,7 +424,7 @@ fn hash_of(
     scratch: &mut Scratch,
 ) -> u64 {
     let text = |text: Option<&[u8]>| text.map_or(ABSENT, hash_of_key);
-    scratch.by_properties |= *on != HashOn::RoutingKey;
+    scratch.used_properties |= *on != HashOn::RoutingKey;
     match on {
         HashOn::RoutingKey => text(keys.iter().next()),
         HashOn::Header(name) => {

@@ -95,7 +95,7 @@ impl<T: Copy> Subsets<T> {
 
     /// Calls `found` with the values of every subset of `given`, which must be sorted. Returns the
     /// number of nodes visited.
-    pub(crate) fn within(
+    pub(crate) fn find_subsets(
         &self,
         given: &[usize],
         scratch: &mut Scratch,
@@ -195,7 +195,7 @@ mod tests {
             let mut scratch = Scratch::default();
             for given in &given {
                 let mut found = Vec::new();
-                index.within(given, &mut scratch, |value| found.push(value));
+                index.find_subsets(given, &mut scratch, |value| found.push(value));
                 found.sort_unstable();
                 let expected: Vec<usize> = left
                     .iter()

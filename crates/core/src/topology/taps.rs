@@ -7,7 +7,7 @@ use menzil_model::{Map, Name, QueueId};
 
 use super::carbon_copy::RoutingKeys;
 use super::index::Index;
-use super::point::Exchange;
+use super::node::Exchange;
 use super::{Syntax, Topology, Trie, TrieScratch};
 
 /// The backlogs of each exchange, by binding key.
@@ -62,13 +62,13 @@ impl Topology {
         for (exchange, binding_key) in bindings {
             self.taps.add(exchange, binding_key, backlog);
         }
-        self.forget_ways();
+        self.invalidate_routes();
     }
 
     /// Replaces all rules on exchanges.
     pub(crate) fn set_taps(&mut self, taps: Taps) {
         self.taps = taps;
-        self.forget_ways();
+        self.invalidate_routes();
     }
 }
 

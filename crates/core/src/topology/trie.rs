@@ -9,8 +9,8 @@
 
 use menzil_model::Map;
 
-use super::marks::Marks;
 use super::slab::Slab;
+use super::visited::VisitedSet;
 
 /// How keys and patterns are written.
 #[derive(Clone, Copy, Debug)]
@@ -81,7 +81,7 @@ pub(crate) struct Scratch {
     next: Vec<usize>,
     /// The multi-word wildcard nodes in `next`. Other nodes have one incoming edge and cannot be
     /// added twice.
-    marks: Marks,
+    marks: VisitedSet,
     /// The total number of nodes visited.
     pub(crate) visits: u64,
 }
@@ -205,7 +205,7 @@ impl<V: Default> Trie<V> {
     }
 
     /// As [`Trie::matches`], except that no wildcard may match the key's first word.
-    pub(crate) fn matches_by_name<'a>(
+    pub(crate) fn matches_literal_first<'a>(
         &'a self,
         key: &[u8],
         scratch: &mut Scratch,

@@ -4,12 +4,12 @@ use menzil_model::fact::{Destination, ExchangeDefinition};
 use menzil_model::{ExchangeId, Name, Table};
 
 use super::Topology;
-use super::point::{Point, Role};
+use super::node::{Role, TopologyNode};
 use crate::api::Object;
 use crate::statistics::Publishes;
 
 /// Slots that one call of a `view_*` method reads, so that it holds the shard only briefly.
-pub const VIEWED_AT_ONCE: usize = 1000;
+pub const VIEW_PAGE_SLOTS: usize = 1000;
 
 /// An exchange.
 #[derive(Clone, Debug)]
@@ -48,29 +48,29 @@ pub enum Bindings {
 
 /// The slot of an exchange, valid until the topology's generation changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ExchangePlace(u32);
+pub(crate) struct ExchangeSlot(u32);
 
 impl Topology {
     /// Looks up an exchange and its slot by name.
-    pub(crate) fn placed_exchange(
+    pub(crate) fn exchange_with_slot(
         &self,
         name: &[u8],
-    ) -> Option<(&ExchangeDefinition, ExchangePlace)> {
+    ) -> Option<(&ExchangeDefinition, ExchangeSlot)> {
         let number = *self.exchange_names.get(name)?;
-        let exchange = self.points.get(number)?.exchange()?;
+        let exchange = self.nodes.get(number)?.exchange()?;
         Some((
             &exchange.definition,
-            ExchangePlace(u32::try_from(number).ok()?),
+            ExchangeSlot(u32::try_from(number).ok()?),
         ))
     }
 
     /// See [`Publishes::count`].
     #[inline]
-    pub(crate) fn count_publish(&mut self, place: ExchangePlace, copies: usize, mandatory: bool) {
+    pub(crate) fn count_publish(&mut self, place: ExchangeSlot, copies: usize, mandatory: bool) {
         if let Some(exchange) = self
-            .points
+            .nodes
             .get_mut(place.0 as usize)
-            .and_then(Point::exchange_mut)
+            .and_then(TopologyNode::exchange_mut)
         {
             exchange.publishes.count(copies, mandatory);
         }
@@ -78,14 +78,14 @@ impl Topology {
 
     /// The counters of the exchanges that [`Topology::view_exchanges`] returns.
     pub(crate) fn publishes(&self, from: usize) -> Option<impl Iterator<Item = Publishes>> {
-        let some = (from..from + VIEWED_AT_ONCE).filter_map(|at| self.points.get(at)?.exchange());
-        (from < self.points.end()).then(|| some.map(|exchange| exchange.publishes))
+        let some = (from..from + VIEW_PAGE_SLOTS).filter_map(|at| self.nodes.get(at)?.exchange());
+        (from < self.nodes.end()).then(|| some.map(|exchange| exchange.publishes))
     }
 
     /// The slot of an exchange, and its counters.
     pub(crate) fn publishes_of(&self, id: ExchangeId) -> Option<(usize, Publishes)> {
-        let number = *self.numbers.get(&Destination::Exchange(id))?;
-        Some((number, self.points.get(number)?.exchange()?.publishes))
+        let number = *self.node_slots.get(&Destination::Exchange(id))?;
+        Some((number, self.nodes.get(number)?.exchange()?.publishes))
     }
 
     /// Returns a view of the named exchange.
@@ -95,14 +95,14 @@ impl Topology {
 
     /// Returns a page of exchanges. Paging works as in [`crate::Shard::view_queues`].
     pub fn view_exchanges(&self, from: usize) -> Option<Vec<ExchangeView>> {
-        let some = (from..from + VIEWED_AT_ONCE).filter_map(|number| self.exchange_view(number));
-        (from < self.points.end()).then(|| some.collect())
+        let some = (from..from + VIEW_PAGE_SLOTS).filter_map(|number| self.exchange_view(number));
+        (from < self.nodes.end()).then(|| some.collect())
     }
 
     /// Returns a page of bindings. Paging works as in [`crate::Shard::view_queues`].
     pub fn view_bindings(&self, which: &Bindings, from: usize) -> Option<Vec<BindingView>> {
-        let places = from..from + VIEWED_AT_ONCE;
-        let point = |number: Option<&usize>| self.points.get(*number?);
+        let places = from..from + VIEW_PAGE_SLOTS;
+        let point = |number: Option<&usize>| self.nodes.get(*number?);
         let list = match which {
             Bindings::All => {
                 let some = places.filter_map(|number| self.binding_view(number));
@@ -117,7 +117,7 @@ impl Topology {
     }
 
     fn exchange_view(&self, number: usize) -> Option<ExchangeView> {
-        let point = self.points.get(number)?;
+        let point = self.nodes.get(number)?;
         let exchange = point.exchange()?;
         Some(ExchangeView {
             definition: exchange.definition.clone(),
@@ -129,8 +129,8 @@ impl Topology {
     pub(super) fn binding_view(&self, number: usize) -> Option<BindingView> {
         let (binding, record) = (self.binding(number)?, self.bindings.get(number)?);
         Some(BindingView {
-            source: self.points.get(record.source)?.name()?.clone(),
-            destination: match &self.points.get(record.target)?.role {
+            source: self.nodes.get(record.source)?.name()?.clone(),
+            destination: match &self.nodes.get(record.target)?.role {
                 Role::Undeclared => return None,
                 Role::Queue(name) => Object::Queue(name.clone()),
                 Role::Exchange(exchange) => Object::Exchange(exchange.definition.name.clone()),

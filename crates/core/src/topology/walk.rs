@@ -11,10 +11,10 @@ use menzil_model::fact::{Destination, ExchangeKind};
 use menzil_model::{ExchangeId, Properties, QueueId, StorePurpose, Value};
 
 use super::carbon_copy::RoutingKeys;
-use super::chance::Chance;
-use super::index::{End, Index, Scratch};
-use super::marks::Marks;
-use super::point::{Exchange, Point};
+use super::index::{Index, IndexEntry, Scratch};
+use super::node::{Exchange, TopologyNode};
+use super::random::SplitMix;
+use super::visited::VisitedSet;
 use super::{Topology, federation};
 
 /// Whether a message was routed to a queue.
@@ -29,7 +29,7 @@ pub enum Routed {
 
 /// What a route depends on, besides the topology.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Grounds {
+pub enum RouteDependency {
     /// The message's exchange, routing keys and headers.
     Keys,
     /// The message's other properties as well.
@@ -51,7 +51,7 @@ pub struct Targets {
 
 /// The kind of message that is routed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Walk {
+enum RouteMode {
     Plain,
     /// A message with a delay, which stops at a delayed exchange.
     Delayed,
@@ -63,7 +63,7 @@ enum Walk {
 #[derive(Clone, Debug, Default)]
 struct Reached {
     /// The slots of the reached nodes.
-    marks: Marks,
+    visited: VisitedSet,
     queues: Vec<QueueId>,
     /// The retention stores of the visited exchanges, without duplicates.
     stores: Vec<QueueId>,
@@ -102,12 +102,12 @@ impl Targets {
 
     /// Whether the last message passed through the exchange without being delayed there.
     pub(crate) fn has_passed(&self, topology: &Topology, exchange: ExchangeId) -> bool {
-        let point = topology.numbers.get(&Destination::Exchange(exchange));
+        let point = topology.node_slots.get(&Destination::Exchange(exchange));
         let routes = |point: usize| {
-            let exchange = topology.points.get(point).and_then(Point::exchange);
+            let exchange = topology.nodes.get(point).and_then(TopologyNode::exchange);
             exchange.is_some_and(|exchange| !exchange.is_broker_only)
         };
-        point.is_some_and(|point| self.reached.marks.has(*point) && routes(*point))
+        point.is_some_and(|point| self.reached.visited.has(*point) && routes(*point))
             && !self
                 .delays()
                 .contains(&QueueId::store_of(exchange, StorePurpose::Delay))
@@ -115,16 +115,16 @@ impl Targets {
 
     /// Seeds the generator that random exchanges use.
     pub fn seed(&mut self, seed: u64) {
-        self.scratch.single.chance = Chance::from(seed);
+        self.scratch.single.rng = SplitMix::from(seed);
     }
 
     /// Returns what the last message's route depended on, besides the topology.
-    pub fn grounds(&self) -> Grounds {
+    pub fn route_dependency(&self) -> RouteDependency {
         let scratch = &self.scratch.single;
-        match (scratch.by_chance, scratch.by_properties) {
-            (true, _) => Grounds::Chance,
-            (false, true) => Grounds::Properties,
-            (false, false) => Grounds::Keys,
+        match (scratch.used_random, scratch.used_properties) {
+            (true, _) => RouteDependency::Chance,
+            (false, true) => RouteDependency::Properties,
+            (false, false) => RouteDependency::Keys,
         }
     }
 
@@ -136,7 +136,7 @@ impl Targets {
 
 impl Reached {
     fn clear(&mut self) {
-        self.marks.clear();
+        self.visited.clear();
         self.queues.clear();
         self.stores.clear();
         self.delays.clear();
@@ -144,7 +144,7 @@ impl Reached {
     }
 
     fn add(&mut self, point: usize, destination: Destination) {
-        if self.marks.add(point) {
+        if self.visited.add(point) {
             match destination {
                 Destination::Queue(queue) => self.queues.push(queue),
                 Destination::Exchange(_) => self.exchanges.push(point),
@@ -162,7 +162,7 @@ impl Topology {
         properties: &Properties<'_>,
         targets: &mut Targets,
     ) -> Routed {
-        self.walk((from, keys, properties), targets, Walk::Plain, None)
+        self.walk((from, keys, properties), targets, RouteMode::Plain, None)
     }
 
     /// As [`Topology::route`], for a message with a delay. Routing stops at delayed exchanges.
@@ -173,7 +173,7 @@ impl Topology {
         properties: &Properties<'_>,
         targets: &mut Targets,
     ) -> Routed {
-        self.walk((from, keys, properties), targets, Walk::Delayed, None)
+        self.walk((from, keys, properties), targets, RouteMode::Delayed, None)
     }
 
     /// As [`Topology::route`], for an event or a trace that the broker publishes.
@@ -184,7 +184,7 @@ impl Topology {
         properties: &Properties<'_>,
         targets: &mut Targets,
     ) -> Routed {
-        self.walk((from, keys, properties), targets, Walk::Notice, None)
+        self.walk((from, keys, properties), targets, RouteMode::Notice, None)
     }
 
     /// As [`Topology::route`] or [`Topology::route_delayed`]. With `is_local`, `x-local-random`
@@ -197,9 +197,9 @@ impl Topology {
         targets: &mut Targets,
     ) -> Routed {
         let walk = if is_delayed {
-            Walk::Delayed
+            RouteMode::Delayed
         } else {
-            Walk::Plain
+            RouteMode::Plain
         };
         self.walk(message, targets, walk, is_local)
     }
@@ -208,29 +208,31 @@ impl Topology {
         &self,
         (from, keys, properties): (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
         targets: &mut Targets,
-        walk: Walk,
+        walk: RouteMode,
         is_local: Option<IsLocal<'_>>,
     ) -> Routed {
         let Targets { reached, scratch } = targets;
         reached.clear();
-        scratch.single.by_chance = false;
-        scratch.single.by_properties = false;
+        scratch.single.used_random = false;
+        scratch.single.used_properties = false;
         let start = Destination::Exchange(from);
-        if let Some(point) = self.numbers.get(&start) {
+        if let Some(point) = self.node_slots.get(&start) {
             reached.add(*point, start);
         }
         let mut next = 0;
         while let Some(point) = reached.exchanges.get(next).copied() {
             next += 1;
-            let Some(exchange) = self.points.get(point).and_then(|point| point.exchange()) else {
+            let Some(exchange) = self.nodes.get(point).and_then(|point| point.exchange()) else {
                 continue;
             };
-            if exchange.is_broker_only && (walk != Walk::Notice || next > 1) {
+            if exchange.is_broker_only && (walk != RouteMode::Notice || next > 1) {
                 continue;
             }
-            match exchange.delays.filter(|_| walk == Walk::Delayed) {
+            match exchange.delays.filter(|_| walk == RouteMode::Delayed) {
                 Some(store) => reached.delays.push(store),
-                None => self.leave(exchange, (keys, properties), is_local, reached, scratch),
+                None => {
+                    self.route_exchange(exchange, (keys, properties), is_local, reached, scratch)
+                }
             }
         }
         if reached.queues.is_empty() {
@@ -241,7 +243,7 @@ impl Topology {
     }
 
     /// Adds the destinations of one exchange, or else its alternate.
-    fn leave(
+    fn route_exchange(
         &self,
         exchange: &Exchange,
         (keys, properties): (&RoutingKeys<'_>, &Properties<'_>),
@@ -256,7 +258,7 @@ impl Topology {
             return;
         }
         if let Some(store) = exchange.store
-            && !(exchange.has_history() && is_not_for_history(properties))
+            && !(exchange.has_history() && skips_recent_history(properties))
         {
             reached.stores.push(store);
         }
@@ -268,41 +270,42 @@ impl Topology {
             for key in keys.iter() {
                 if let Some(point) = self.queue_names.get(key) {
                     any = true;
-                    self.add_point(*point, reached);
+                    self.add_node(*point, reached);
                 }
             }
         } else if let Some(is_local) = is_local
             && let Index::Single(single) = &exchange.index
             && exchange.definition.routes_as() == ExchangeKind::LocalRandom
-            && let Some(end) = single.choose_local(is_local, self.living(), &mut scratch.single)
+            && let Some(end) =
+                single.choose_local(is_local, self.destination_filter(), &mut scratch.single)
         {
             any = true;
-            reached.add(end.point, end.destination);
+            reached.add(end.node, end.destination);
         } else {
-            let living = self.living();
+            let living = self.destination_filter();
             let index = &exchange.index;
-            index.matches(keys, properties, living, scratch, |end: End| {
+            index.matches(keys, properties, living, scratch, |end: IndexEntry| {
                 any = true;
-                reached.add(end.point, end.destination);
+                reached.add(end.node, end.destination);
             });
         }
         if !any
             && let Some(name) = &exchange.alternate
             && let Some(point) = self.exchange_names.get(name)
         {
-            self.add_point(*point, reached);
+            self.add_node(*point, reached);
         }
     }
 
-    fn add_point(&self, number: usize, reached: &mut Reached) {
-        if let Some(point) = self.points.get(number) {
+    fn add_node(&self, number: usize, reached: &mut Reached) {
+        if let Some(point) = self.nodes.get(number) {
             reached.add(number, point.destination);
         }
     }
 }
 
 /// Whether the message has `x-recent-history-no-store` set to true.
-fn is_not_for_history(properties: &Properties<'_>) -> bool {
+fn skips_recent_history(properties: &Properties<'_>) -> bool {
     let mut headers = properties.header_fields();
     headers.any(|(name, value)| name == NO_STORE && matches!(value, Value::Bool(true)))
 }

@@ -5,7 +5,7 @@ use menzil_model::{Name, Table, Value};
 
 use crate::api::{Object, Refusal};
 use crate::arguments::Term;
-use crate::arguments::mistaken;
+use crate::arguments::invalid_argument;
 
 /// The part of a message that a consistent hash exchange hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ pub(crate) fn check_hash_arguments(arguments: &Table, object: &Object) -> Result
     match arguments.find(MAX_WEIGHT.as_bytes()) {
         Some(value) if weight_max_of(value).is_none() => {
             let wanted = format!("an integer from 1 to {WEIGHT_MAX}");
-            Err(mistaken(object.clone(), MAX_WEIGHT, value, &wanted))
+            Err(invalid_argument(object.clone(), MAX_WEIGHT, value, &wanted))
         }
         _ => Ok(()),
     }

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use super::{
     Binding, Chunks, Content, Destination, Entries, Entry, ExchangeDefinition, ExchangeKind,
     Extent, FORMAT_VERSION, Fact, Kept, Keys, MessageKey, Packed, PolicyDefinition, Published,
-    QueueDefinition, Range, Ranges, SeenKey, SessionChange, Why, returned, tag,
+    QueueDefinition, Range, Ranges, SeenKey, SessionChange, Why, requeued, tag,
 };
 use crate::table::TableError;
 use crate::wire::{Reader, Truncated};
@@ -122,13 +122,13 @@ fn decode_body(mut reader: Reader<'_>, content: Content, depth: u8) -> Result<Fa
             let keys = Box::new(decode_keys(&mut reader)?);
             Fact::Published(decode_published(&mut reader, Some(keys), content)?)
         }
-        tag::NOTED => return decode_noted(reader, content),
+        tag::NOTED => return decode_with_notes(reader, content),
         tag::SETTLED => {
-            let (queue, why, ranges) = decode_why(&mut reader)?;
+            let (queue, why, ranges) = decode_removal(&mut reader)?;
             Fact::Settled { queue, ranges, why }
         }
         tag::DYING => {
-            let (queue, why, ranges) = decode_why(&mut reader)?;
+            let (queue, why, ranges) = decode_removal(&mut reader)?;
             Fact::Dying { queue, why, ranges }
         }
         tag::ANNOTATED => Fact::Annotated {
@@ -143,7 +143,7 @@ fn decode_body(mut reader: Reader<'_>, content: Content, depth: u8) -> Result<Fa
         },
         found @ (tag::RETURNED | tag::RETURNED_GROUPED | tag::RETURNED_RUNS) => Fact::Returned {
             queue: QueueId(reader.varint()?),
-            entries: returned::decode(&mut reader, found)?,
+            entries: requeued::decode(&mut reader, found)?,
         },
         tag::GROUP if depth < GROUP_DEPTH_MAX => {
             let count = reader.varint()?;
@@ -211,7 +211,7 @@ fn decode_body(mut reader: Reader<'_>, content: Content, depth: u8) -> Result<Fa
 }
 
 /// Decodes a published message that is preceded by its notes.
-fn decode_noted(mut reader: Reader<'_>, content: Content) -> Result<Fact, FactError> {
+fn decode_with_notes(mut reader: Reader<'_>, content: Content) -> Result<Fact, FactError> {
     let length = length(&mut reader)?;
     let notes = reader.bytes(length)?;
     if reader.rest().first() == Some(&tag::NOTED) {
@@ -227,7 +227,7 @@ fn decode_noted(mut reader: Reader<'_>, content: Content) -> Result<Fact, FactEr
 }
 
 /// Decodes a queue id, a removal reason and the ranges of entries.
-fn decode_why(reader: &mut Reader<'_>) -> Result<(QueueId, Why, Ranges), FactError> {
+fn decode_removal(reader: &mut Reader<'_>) -> Result<(QueueId, Why, Ranges), FactError> {
     let queue = QueueId(reader.varint()?);
     let why = Why::from_byte(reader.u8()?).ok_or(FactError::Invalid("settle reason"))?;
     Ok((queue, why, decode_ranges(reader)?))

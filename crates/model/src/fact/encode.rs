@@ -2,7 +2,7 @@
 
 use super::{
     Binding, Destination, Entries, ExchangeDefinition, Extent, FORMAT_VERSION, Fact, Packed,
-    Published, PublishedRef, QueueDefinition, Ranges, SeenKey, returned, tag,
+    Published, PublishedRef, QueueDefinition, Ranges, SeenKey, requeued, tag,
 };
 use crate::wire::Writer;
 use crate::{Message, QueueId};
@@ -90,7 +90,7 @@ impl Fact {
                 out.put_varint(queue.0);
                 out.put_varint(below.0);
             }
-            Self::Returned { queue, entries } => returned::encode(*queue, entries, out),
+            Self::Returned { queue, entries } => requeued::encode(*queue, entries, out),
             Self::Dying { queue, why, ranges } => {
                 out.put_u8(tag::DYING);
                 out.put_varint(queue.0);

@@ -16,7 +16,7 @@ mod keyed;
 mod packed;
 mod packing;
 mod policy;
-mod returned;
+mod requeued;
 mod runs;
 mod session;
 mod stream;

@@ -250,7 +250,7 @@ impl Packed {
         let mut run = (0_u64, 0_u64);
         let mut record = 0_u64;
         while let Some((symbol, times)) = column.next_run() {
-            if symbol == ONE_ON && run.0.wrapping_add(run.1) == record.wrapping_add(1) {
+            if symbol == NEXT_RECORD && run.0.wrapping_add(run.1) == record.wrapping_add(1) {
                 run.1 += times;
                 record = record.wrapping_add(times);
                 continue;
@@ -280,7 +280,7 @@ impl Packed {
 }
 
 /// The zigzag encoding of +1: the next consecutive record.
-const ONE_ON: u64 = 2;
+const NEXT_RECORD: u64 = 2;
 
 impl std::fmt::Debug for Packed {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -482,10 +482,10 @@ impl PackWriter {
     }
 
     fn finish(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(WRITTEN_BYTES);
+        let mut out = Vec::with_capacity(INITIAL_CAPACITY);
         out.put_varint(self.count);
         out.put_u8(self.flags);
-        let mut bytes = Vec::with_capacity(WRITTEN_BYTES);
+        let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
         let mut put = |column: &Runs, out: &mut Vec<u8>| {
             bytes.clear();
             column.write(&mut bytes);
@@ -510,4 +510,4 @@ impl PackWriter {
 }
 
 /// Initial buffer capacity, which is enough for regular entries.
-const WRITTEN_BYTES: usize = 64;
+const INITIAL_CAPACITY: usize = 64;

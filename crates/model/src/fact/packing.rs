@@ -27,7 +27,7 @@ const RECORD: u8 = 2;
 /// The body size changed.
 const BODY: u8 = 4;
 /// The difference between total size and body size changed.
-const AROUND: u8 = 8;
+const OVERHEAD: u8 = 8;
 /// The message is not the first fact of its group. The row has its position.
 const PART: u8 = 16;
 /// The body is chunked. The row has the chunk count and the first chunk's index.
@@ -55,7 +55,7 @@ struct Last {
     /// The last record step, encoded as in the columns of [`Packed`].
     record_symbol: u64,
     body_bytes: u64,
-    around_symbol: u64,
+    overhead_symbol: u64,
     expiry: Expiry,
     expiry_symbol: u64,
 }
@@ -64,7 +64,7 @@ impl Packing {
     /// Adds an entry.
     #[inline]
     pub fn add(&mut self, entry: &StoredEntry) {
-        let flags = self.news(entry);
+        let flags = self.changed_flags(entry);
         self.count += 1;
         if flags == 0 {
             self.repeated += 1;
@@ -77,13 +77,13 @@ impl Packing {
         last.record_symbol = zigzag(last.record, entry.origin.index);
         last.record = entry.origin.index;
         last.body_bytes = entry.extent.body_bytes;
-        last.around_symbol = zigzag(entry.extent.body_bytes, entry.extent.total_bytes);
+        last.overhead_symbol = zigzag(entry.extent.body_bytes, entry.extent.total_bytes);
         last.expiry_symbol = last.expiry.symbol(entry.expires_at);
     }
 
     /// Returns the flags of the fields that differ from their predicted values.
     #[inline]
-    fn news(&self, entry: &StoredEntry) -> u8 {
+    fn changed_flags(&self, entry: &StoredEntry) -> u8 {
         let (last, extent) = (&self.last, &entry.extent);
         let around_symbol = zigzag(extent.body_bytes, extent.total_bytes);
         let flag = |is_new: bool, flag: u8| if is_new { flag } else { 0 };
@@ -93,7 +93,7 @@ impl Packing {
                 RECORD,
             )
             | flag(extent.body_bytes != last.body_bytes, BODY)
-            | flag(around_symbol != last.around_symbol, AROUND)
+            | flag(around_symbol != last.overhead_symbol, OVERHEAD)
             | flag(entry.origin.part != 0, PART)
             | flag(extent.chunks.count != 0, CHUNKS)
             | flag(
@@ -114,7 +114,7 @@ impl Packing {
         put(SEQUENCE, zigzag(last.sequence, entry.sequence.0));
         put(RECORD, zigzag(last.record, entry.origin.index));
         put(BODY, extent.body_bytes);
-        put(AROUND, zigzag(extent.body_bytes, extent.total_bytes));
+        put(OVERHEAD, zigzag(extent.body_bytes, extent.total_bytes));
         put(PART, entry.origin.part.into());
         put(CHUNKS, extent.chunks.count.into());
         put(CHUNKS, zigzag(entry.origin.index, extent.chunks.first));
@@ -249,7 +249,7 @@ impl<'a> Rows<'a> {
         read(SEQUENCE, &mut row.sequence_step)?;
         read(RECORD, &mut self.last.record_symbol)?;
         read(BODY, &mut self.last.body_bytes)?;
-        read(AROUND, &mut self.last.around_symbol)?;
+        read(OVERHEAD, &mut self.last.overhead_symbol)?;
         read(PART, &mut part)?;
         read(CHUNKS, &mut chunk_count)?;
         read(CHUNKS, &mut row.chunks.1)?;
@@ -273,7 +273,7 @@ impl<'a> Rows<'a> {
             },
             extent: Extent {
                 body_bytes: last.body_bytes,
-                total_bytes: unzigzag(last.body_bytes, last.around_symbol),
+                total_bytes: unzigzag(last.body_bytes, last.overhead_symbol),
                 chunks: match count {
                     0 => Chunks::default(),
                     _ => Chunks {

@@ -10,7 +10,7 @@ use crate::wire::{Reader, Writer};
 use smallvec::SmallVec;
 
 /// The shortest run that is encoded as a repeat rather than as literals.
-const RUN_LEAST: u64 = 3;
+const RUN_LENGTH_MIN: u64 = 3;
 
 /// A column under construction, as pairs of symbol and count.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ impl Runs {
         let mut literals: &[(u64, u64)] = &[];
         let mut rest = self.0.as_slice();
         while let Some(((symbol, times), behind)) = rest.split_first() {
-            if *times >= RUN_LEAST {
+            if *times >= RUN_LENGTH_MIN {
                 write_literals(literals, out);
                 out.put_varint(times << 1);
                 out.put_varint(*symbol);

@@ -305,7 +305,7 @@ impl SessionChange {
             },
             LENT => Self::Lent {
                 group: QueueId(reader.varint()?),
-                entries: several(reader, |reader| {
+                entries: decode_list(reader, |reader| {
                     Ok(Lent {
                         here: Sequence(reader.varint()?),
                         there: Sequence(reader.varint()?),
@@ -313,7 +313,7 @@ impl SessionChange {
                 })?,
             },
             GIVEN_BACK => Self::GivenBack {
-                entries: several(reader, |reader| {
+                entries: decode_list(reader, |reader| {
                     Ok(GivenBack {
                         sequence: Sequence(reader.varint()?),
                         was_sent: reader.u8()? != 0,
@@ -329,7 +329,7 @@ impl SessionChange {
                 filter: rest(reader)?,
             },
             RENUMBERED => Self::Renumbered {
-                shifts: several(reader, |reader| {
+                shifts: decode_list(reader, |reader| {
                     Ok(Shift {
                         from: Sequence(reader.varint()?),
                         by: reader.u16()?,
@@ -426,7 +426,7 @@ impl Kept {
 }
 
 /// Decodes a counted list. Each item takes at least two bytes, which bounds the allocation.
-fn several<T>(
+fn decode_list<T>(
     reader: &mut Reader<'_>,
     mut one: impl FnMut(&mut Reader<'_>) -> Result<T, FactError>,
 ) -> Result<Vec<T>, FactError> {

@@ -242,11 +242,11 @@ fn samples() -> Vec<Fact> {
     ]
     .into_iter()
     .chain(stream_facts())
-    .chain(of_sessions())
+    .chain(session_facts())
     .collect()
 }
 
-fn of_sessions() -> Vec<Fact> {
+fn session_facts() -> Vec<Fact> {
     let topic = || Bytes::from_static("s\u{f6}/+/\u{feff}".as_bytes());
     let will = Will {
         message: Arc::new(Message::copied(b"", b"", b"", &[0, 255]).with_notes(b"topic")),
@@ -455,7 +455,7 @@ proptest! {
 }
 
 /// Asserts that `read_short_message` agrees with `read_message`, with and without a spare message.
-fn reads_the_same(record: &[u8], part: u32) {
+fn assert_reads_agree(record: &[u8], part: u32) {
     let long = read_message(record, part, Vec::new());
     assert_eq!(read_short_message(record, part, None), long);
     for body in [&b"spare"[..], &[7; 400]] {
@@ -475,10 +475,10 @@ fn decoding_into_a_spare_message_gives_the_same_result() {
         let mut record = Vec::new();
         fact.encode(&mut record);
         for part in 0..20 {
-            reads_the_same(&record, part);
+            assert_reads_agree(&record, part);
         }
         for end in 0..record.len() {
-            reads_the_same(&record[..end], 0);
+            assert_reads_agree(&record[..end], 0);
         }
     }
 }

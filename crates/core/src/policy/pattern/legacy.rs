@@ -34,10 +34,10 @@ fn look_ahead(text: &str) -> Option<(&str, bool, &str)> {
         Some(inner) => (inner, false),
         None => (inner.strip_prefix('=')?, true),
     };
-    let end = closing(inner, ')')?;
+    let end = find_top_level(inner, ')')?;
     let (ahead, rest) = inner.split_at_checked(end)?;
     let rest = rest.get(1..)?;
-    closing(rest, '|')
+    find_top_level(rest, '|')
         .is_none()
         .then_some((ahead, is_wanted, rest))
 }
@@ -54,13 +54,13 @@ fn negation(text: &str) -> Option<(String, &'static str)> {
     ];
     forms.into_iter().find_map(|(before, after, anchor, rest)| {
         let inner = text.strip_prefix(before)?;
-        let (unwanted, end) = inner.split_at_checked(closing(inner, ')')?)?;
+        let (unwanted, end) = inner.split_at_checked(find_top_level(inner, ')')?)?;
         (end == after).then(|| (format!("(?:{unwanted}){anchor}"), rest))
     })
 }
 
 /// Returns the first position of `wanted` outside any group or character class.
-fn closing(text: &str, wanted: char) -> Option<usize> {
+fn find_top_level(text: &str, wanted: char) -> Option<usize> {
     let (mut depth, mut class) = (0_u32, None);
     let mut characters = text.char_indices();
     while let Some((place, character)) = characters.next() {

@@ -6,13 +6,13 @@ use menzil_model::Sequence;
 use menzil_model::fact::{Range, Returned};
 
 use super::Index;
-use crate::queue::item::{Held, Item};
+use crate::queue::item::{Item, LoadedItem};
 
 /// Entries that wait for a delayed retry. They still expire on time. Invariant: all collections
 /// describe the same entries.
 #[derive(Debug, Default)]
 pub(super) struct Delayed {
-    entries: BTreeMap<Sequence, (u64, Held)>,
+    entries: BTreeMap<Sequence, (u64, LoadedItem)>,
     times: BTreeSet<(u64, Sequence)>,
     /// The expiry times of the entries that have one.
     expiries: BTreeSet<(u64, Sequence)>,
@@ -20,7 +20,7 @@ pub(super) struct Delayed {
 }
 
 impl Delayed {
-    fn insert(&mut self, ready_at: u64, held: Held) {
+    fn insert(&mut self, ready_at: u64, held: LoadedItem) {
         self.body_bytes += held.item.extent.body_bytes;
         self.times.insert((ready_at, held.sequence()));
         let expiry = held.item.expires_at.map(|at| (at, held.sequence()));
@@ -28,7 +28,7 @@ impl Delayed {
         self.entries.insert(held.sequence(), (ready_at, held));
     }
 
-    pub(super) fn remove(&mut self, sequence: Sequence) -> Option<Held> {
+    pub(super) fn remove(&mut self, sequence: Sequence) -> Option<LoadedItem> {
         let (ready_at, held) = self.entries.remove(&sequence)?;
         self.body_bytes -= held.item.extent.body_bytes;
         self.times.remove(&(ready_at, sequence));
@@ -38,16 +38,16 @@ impl Delayed {
         Some(held)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Held> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &LoadedItem> {
         self.entries.values().map(|(_, held)| held)
     }
 
     /// The entries from a position on, each with the end of its delay.
-    pub(super) fn starting_at(&self, first: Sequence) -> impl Iterator<Item = &(u64, Held)> {
+    pub(super) fn starting_at(&self, first: Sequence) -> impl Iterator<Item = &(u64, LoadedItem)> {
         self.entries.range(first..).map(|(_, entry)| entry)
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Held> {
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut LoadedItem> {
         self.entries.values_mut().map(|(_, held)| held)
     }
 
@@ -58,20 +58,20 @@ impl Delayed {
 
 impl Index {
     /// Returns an unacknowledged entry.
-    pub(crate) fn out(&self, sequence: Sequence) -> Option<&Item> {
+    pub(crate) fn unacked_item(&self, sequence: Sequence) -> Option<&Item> {
         self.unsettled.get(sequence).map(|held| &held.item)
     }
 
     /// Applies a requeue. The entry is usually unacknowledged, but during recovery it may be in any
     /// state. Returns false if it does not exist.
-    pub(crate) fn give_back(&mut self, returned: &Returned) -> bool {
+    pub(crate) fn apply_requeue(&mut self, returned: &Returned) -> bool {
         let sequence = returned.sequence;
         let waiting = self.delayed.as_deref_mut();
         let found = (self.unsettled.remove(sequence))
             .or_else(|| waiting?.remove(sequence))
             .or_else(|| {
                 let held = self.take(sequence)?;
-                self.count_out(&held);
+                self.subtract_from_totals(&held);
                 self.refill();
                 Some(held)
             });
@@ -91,12 +91,12 @@ impl Index {
         true
     }
 
-    pub(super) fn make_ready(&mut self, mut held: Held) {
+    pub(super) fn make_ready(&mut self, mut held: LoadedItem) {
         held.item.redelivered = true;
-        held.asked = false;
-        self.count_in(&held);
-        self.expiry.note_returned(held.item.expires_at);
-        self.returned.insert(held.sequence(), held);
+        held.is_loading = false;
+        self.add_to_totals(&held);
+        self.expiry.record_requeue(held.item.expires_at);
+        self.requeued.insert(held.sequence(), held);
     }
 
     /// Makes the entry ready if it waits for a delayed retry.
@@ -165,7 +165,7 @@ impl Index {
         self.delayed.as_deref().map_or(0, Delayed::len)
     }
 
-    pub(super) fn remove_delayed(&mut self, ranges: &[Range], mut gone: impl FnMut(&Held)) {
+    pub(super) fn remove_delayed(&mut self, ranges: &[Range], mut gone: impl FnMut(&LoadedItem)) {
         let Some(delayed) = self.delayed.as_deref_mut() else {
             return;
         };
@@ -174,7 +174,7 @@ impl Index {
             let inside: Vec<Sequence> = inside.map(|(sequence, _)| *sequence).collect();
             for sequence in inside {
                 if let Some(held) = delayed.remove(sequence) {
-                    self.content_bytes -= held.held_bytes();
+                    self.content_bytes -= held.evictable_bytes();
                     self.transient_bytes -= held.item.transient_bytes();
                     gone(&held);
                 }
@@ -183,10 +183,10 @@ impl Index {
     }
 
     /// The delivery counts of entries that are not in a page, for a checkpoint.
-    pub(crate) fn freeze_returned(&self) -> Vec<Returned> {
-        let ready = self.returned.values().chain(&self.head).chain(&self.tail);
+    pub(crate) fn freeze_requeued(&self) -> Vec<Returned> {
+        let ready = self.requeued.values().chain(&self.head).chain(&self.tail);
         let mut all: Vec<Returned> = (ready.chain(self.unsettled.iter()))
-            .filter(|held| held.item.is_counted())
+            .filter(|held| held.item.has_delivery_counts())
             .map(|held| held.item.to_returned(None))
             .collect();
         let delayed = self.delayed.as_deref().into_iter();

@@ -30,7 +30,7 @@ impl Default for Bound {
 
 impl Bound {
     /// Records an inserted entry.
-    pub(super) fn note(&mut self, expires_at: Option<u64>) {
+    pub(super) fn record(&mut self, expires_at: Option<u64>) {
         let Some(at) = expires_at else { return };
         self.in_order &= at >= self.last;
         self.last = self.last.max(at);
@@ -40,18 +40,18 @@ impl Bound {
     /// Records an insertion before other entries, after which queue order may differ from expiry
     /// order.
     #[cold]
-    pub(super) fn note_between(&mut self, expires_at: Option<u64>) {
+    pub(super) fn record_out_of_order(&mut self, expires_at: Option<u64>) {
         self.in_order &= expires_at.is_none();
     }
 
     /// Records a requeued entry. It is kept separately, so it does not affect `in_order`.
-    pub(super) fn note_returned(&mut self, expires_at: Option<u64>) {
+    pub(super) fn record_requeue(&mut self, expires_at: Option<u64>) {
         self.first = self.first.min(expires_at.unwrap_or(NEVER));
     }
 }
 
 /// The state of a scan for expired entries.
-struct Walk {
+struct ExpiryScan {
     now: u64,
     count: usize,
     due: Vec<Sequence>,
@@ -59,10 +59,10 @@ struct Walk {
     next: u64,
 }
 
-impl Walk {
+impl ExpiryScan {
     /// Examines one entry. Returns false if the scan can stop, provided that entries expire in
     /// order.
-    fn look(&mut self, sequence: Sequence, expires_at: Option<u64>) -> bool {
+    fn visit(&mut self, sequence: Sequence, expires_at: Option<u64>) -> bool {
         match expires_at {
             Some(at) if at <= self.now && self.due.len() < self.count => {
                 self.due.push(sequence);
@@ -92,24 +92,24 @@ impl Index {
         if self.expiry.first > now {
             return due;
         }
-        let mut walk = Walk {
+        let mut walk = ExpiryScan {
             now,
             count,
             due,
             next: NEVER,
         };
-        for held in self.returned.values() {
-            walk.look(held.sequence(), self.expiry_of(&held.item));
+        for held in self.requeued.values() {
+            walk.visit(held.sequence(), self.expiry_of(&held.item));
         }
         self.walk_in_order(&mut walk);
         self.expiry.first = walk.next;
         walk.due
     }
 
-    fn walk_in_order(&self, walk: &mut Walk) {
+    fn walk_in_order(&self, walk: &mut ExpiryScan) {
         let in_order = self.expiry.in_order;
         for held in &self.head {
-            if !walk.look(held.sequence(), self.expiry_of(&held.item)) && in_order {
+            if !walk.visit(held.sequence(), self.expiry_of(&held.item)) && in_order {
                 return;
             }
         }
@@ -125,12 +125,12 @@ impl Index {
                 continue;
             }
             for item in page.items(self.durable) {
-                walk.look(item.sequence, self.expiry_of(&item));
+                walk.visit(item.sequence, self.expiry_of(&item));
             }
         }
         let packed = self.packed_tail_items();
         for item in packed.chain(self.tail.iter().map(|held| held.item)) {
-            if !walk.look(item.sequence, self.expiry_of(&item)) && in_order {
+            if !walk.visit(item.sequence, self.expiry_of(&item)) && in_order {
                 return;
             }
         }

@@ -8,45 +8,45 @@ use std::sync::Arc;
 use menzil_model::{Message, Sequence};
 
 use super::Index;
-use crate::api::Wanted;
-use crate::queue::item::{Held, Item};
+use crate::api::FetchRequest;
+use crate::queue::item::{Item, LoadedItem};
 
 /// The load state of an entry's message.
-pub(crate) enum Body {
+pub(crate) enum ContentState {
     /// In memory.
-    Here,
+    InMemory,
     /// Being read from disk.
-    Asked,
+    Loading,
     /// Only on disk.
-    Away,
+    OnDisk,
 }
 
 /// The progress of read-ahead.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Fetching {
+pub(super) struct ReadAhead {
     /// The number of reads in progress.
-    underway: u32,
+    in_progress: u32,
     /// The number of messages in the last read; 0 if nothing was read recently.
-    run: u64,
+    batch_size: u64,
     /// The number of messages that were read but not yet delivered.
-    left: u64,
+    undelivered: u64,
 }
 
-impl Fetching {
+impl ReadAhead {
     /// Records a delivery.
-    pub(super) fn used(&mut self) {
-        self.left = self.left.saturating_sub(1);
+    pub(super) fn record_delivery(&mut self) {
+        self.undelivered = self.undelivered.saturating_sub(1);
     }
 
     /// Records that the messages read ahead were evicted.
-    pub(super) fn forget(&mut self) {
-        self.left = 0;
+    pub(super) fn record_eviction(&mut self) {
+        self.undelivered = 0;
     }
 }
 
 /// The limits of one read batch.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RunMax {
+pub(crate) struct ReadLimits {
     pub(crate) messages: usize,
     pub(crate) bytes: u64,
     /// Entries at or above this sequence are not read.
@@ -54,13 +54,13 @@ pub(crate) struct RunMax {
 }
 
 /// A read request under construction.
-pub(super) struct Asking {
-    pub(super) wanted: Vec<Wanted>,
+pub(super) struct ReadBatch {
+    pub(super) wanted: Vec<FetchRequest>,
     room: u64,
 }
 
-impl Asking {
-    pub(super) fn of(max: RunMax) -> Self {
+impl ReadBatch {
+    pub(super) fn of(max: ReadLimits) -> Self {
         Self {
             wanted: Vec::new(),
             room: max.bytes,
@@ -69,8 +69,8 @@ impl Asking {
 
     /// Adds the entry's message to the request, unless it is in memory or already requested.
     /// Returns false if the request is full.
-    pub(super) fn ask(&mut self, held: &mut Held) -> bool {
-        if held.content.is_some() || held.asked {
+    pub(super) fn add(&mut self, held: &mut LoadedItem) -> bool {
+        if held.content.is_some() || held.is_loading {
             return true;
         }
         let bytes = held.item.extent.total_bytes;
@@ -78,8 +78,8 @@ impl Asking {
             return false;
         }
         self.room = self.room.saturating_sub(bytes);
-        held.asked = true;
-        self.wanted.push(held.item.wanted());
+        held.is_loading = true;
+        self.wanted.push(held.item.fetch_request());
         true
     }
 }
@@ -87,20 +87,20 @@ impl Asking {
 impl Index {
     /// Returns the next entry to deliver and the load state of its message.
     #[inline]
-    pub(crate) fn next(&self) -> Option<(&Item, Body)> {
-        let held = self.next_held()?;
+    pub(crate) fn next(&self) -> Option<(&Item, ContentState)> {
+        let held = self.next_entry()?;
         let body = match &held.content {
-            Some(_) => Body::Here,
-            None if held.asked => Body::Asked,
-            None => Body::Away,
+            Some(_) => ContentState::InMemory,
+            None if held.is_loading => ContentState::Loading,
+            None => ContentState::OnDisk,
         };
         Some((&held.item, body))
     }
 
     /// Iterates over the next entries to deliver, as long as their messages are in memory.
-    pub(crate) fn here(&self) -> impl Iterator<Item = &Item> {
+    pub(crate) fn resident_items(&self) -> impl Iterator<Item = &Item> {
         let mut front = self.head.iter().peekable();
-        let mut returned = self.returned.values().peekable();
+        let mut returned = self.requeued.values().peekable();
         let next = std::iter::from_fn(move || match (front.peek(), returned.peek()) {
             (Some(f), Some(r)) if r.sequence() < f.sequence() => returned.next(),
             (Some(_), _) => front.next(),
@@ -112,31 +112,31 @@ impl Index {
 
     /// Whether a read is in progress.
     pub(crate) fn is_reading(&self) -> bool {
-        self.fetching.underway > 0
+        self.fetching.in_progress > 0
     }
 
     /// Whether the next read batch should be requested.
-    pub(crate) fn runs_low(&self) -> bool {
-        self.fetching.run > 0 && self.fetching.underway == 0 && self.is_half_used()
+    pub(crate) fn needs_read_ahead(&self) -> bool {
+        self.fetching.batch_size > 0 && self.fetching.in_progress == 0 && self.is_half_used()
     }
 
     /// Records a read that is separate from the head's read-ahead.
-    pub(super) fn note_asked(&mut self, wanted: &[Wanted]) {
-        self.fetching.underway += u32::from(!wanted.is_empty());
+    pub(super) fn record_read(&mut self, wanted: &[FetchRequest]) {
+        self.fetching.in_progress += u32::from(!wanted.is_empty());
     }
 
     fn is_half_used(&self) -> bool {
-        self.fetching.left <= self.fetching.run / 2
+        self.fetching.undelivered <= self.fetching.batch_size / 2
     }
 
     /// Returns the next messages that are not in memory, in order, and marks them as requested.
-    pub(crate) fn ask(&mut self, max: RunMax) -> Vec<Wanted> {
-        let ahead = usize::try_from(self.fetching.left).unwrap_or(usize::MAX);
+    pub(crate) fn request_reads(&mut self, max: ReadLimits) -> Vec<FetchRequest> {
+        let ahead = usize::try_from(self.fetching.undelivered).unwrap_or(usize::MAX);
         self.open_pages(ahead.saturating_add(max.messages));
-        let mut request = Asking::of(max);
+        let mut request = ReadBatch::of(max);
         request.wanted.reserve(self.head.len().min(max.messages));
         let mut front = self.head.iter_mut().peekable();
-        let mut returned = self.returned.values_mut().peekable();
+        let mut returned = self.requeued.values_mut().peekable();
         loop {
             let is_returned = match (front.peek(), returned.peek()) {
                 (Some(f), Some(r)) => r.sequence() < f.sequence(),
@@ -153,66 +153,68 @@ impl Index {
             if held.sequence() >= max.below {
                 break;
             }
-            if !request.ask(held) {
+            if !request.add(held) {
                 break;
             }
         }
         let wanted = request.wanted;
-        self.fetching.underway += u32::from(!wanted.is_empty());
-        self.fetching.run = wanted.len() as u64;
+        self.fetching.in_progress += u32::from(!wanted.is_empty());
+        self.fetching.batch_size = wanted.len() as u64;
         wanted
     }
 
     /// Unpacks pages, and a packed tail, until the head has `count` entries. The head stays within
     /// two read batches plus one page.
     fn open_pages(&mut self, count: usize) {
-        let most = 2 * self.page_entries().max(super::between::HEAD_ENTRIES);
+        let most = 2 * self.page_entries().max(super::insertion::HEAD_ENTRIES);
         while self.head.len() < count.min(most) {
             let Some(page) = self.pages.pop_front() else {
                 self.open_tail();
                 return;
             };
-            page.open_behind(&mut self.head, self.durable);
+            page.append_to(&mut self.head, self.durable);
             if let Some(later) = self.pages.get(super::PAGES_AHEAD) {
-                later.announce();
+                later.prefetch();
             }
         }
     }
 
     /// Records that a read completed.
-    pub(crate) fn answered(&mut self) {
-        self.fetching.underway = self.fetching.underway.saturating_sub(1);
+    pub(crate) fn read_completed(&mut self) {
+        self.fetching.in_progress = self.fetching.in_progress.saturating_sub(1);
     }
 
     /// Attaches a fetched message to its entry. Returns false if no entry waits for it any more.
     pub(crate) fn provide(&mut self, sequence: Sequence, content: Option<Arc<Message>>) -> bool {
-        let held = match self.returned.get_mut(&sequence) {
+        let held = match self.requeued.get_mut(&sequence) {
             Some(held) => Some(held),
             None => find(&mut self.head, sequence),
         };
-        let Some(held) = held.filter(|held| held.asked) else {
-            return self.provide_dying(sequence, content);
+        let Some(held) = held.filter(|held| held.is_loading) else {
+            return self.provide_dead_letter(sequence, content);
         };
-        held.asked = false;
+        held.is_loading = false;
         if content.is_some() && held.content.is_none() {
             held.content = content;
-            self.content_bytes += held.held_bytes();
-            self.fetching.left += 1;
+            self.content_bytes += held.evictable_bytes();
+            self.fetching.undelivered += 1;
         }
         true
     }
 }
 
 pub(super) fn find(
-    list: &mut std::collections::VecDeque<Held>,
+    list: &mut std::collections::VecDeque<LoadedItem>,
     sequence: Sequence,
-) -> Option<&mut Held> {
+) -> Option<&mut LoadedItem> {
     let first = list.front()?.sequence();
     // If there are no gaps, the index is the difference between the sequences.
     let likely = usize::try_from(sequence.0.checked_sub(first.0)?).ok()?;
     let at = match list.get(likely) {
         Some(held) if held.sequence() == sequence => likely,
-        _ => list.binary_search_by_key(&sequence, Held::sequence).ok()?,
+        _ => list
+            .binary_search_by_key(&sequence, LoadedItem::sequence)
+            .ok()?,
     };
     list.get_mut(at)
 }

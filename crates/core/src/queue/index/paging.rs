@@ -5,7 +5,7 @@ use std::sync::Arc;
 use menzil_model::Message;
 
 use super::Index;
-use crate::queue::item::{Held, Item};
+use crate::queue::item::{Item, LoadedItem};
 use crate::queue::page::Page;
 
 impl Index {
@@ -19,8 +19,8 @@ impl Index {
     /// has no room, the message stays.
     #[cold]
     pub(super) fn insert_paged(&mut self, item: Item, content: Option<Arc<Message>>) {
-        let mut held = Held::new(item, content);
-        held.page_out(&self.shelf);
+        let mut held = LoadedItem::new(item, content);
+        held.page_out(&self.page_budget);
         self.insert_entry(held.item, held.content);
     }
 
@@ -30,7 +30,7 @@ impl Index {
         if self.pageable_bytes() == 0 {
             return true;
         }
-        if !self.shelf.can_page() {
+        if !self.page_budget.can_page() {
             return false;
         }
         let next = self.head().copied().filter(|_| keeps_next);
@@ -38,15 +38,15 @@ impl Index {
         let kept = [next, last];
         let kept_bytes: u64 = kept.iter().flatten().map(Item::transient_bytes).sum();
         let kept = kept.map(|item| item.map(|item| item.sequence));
-        let shelf = Arc::clone(&self.shelf);
-        let page_out = |held: &mut Held| {
+        let shelf = Arc::clone(&self.page_budget);
+        let page_out = |held: &mut LoadedItem| {
             if kept.contains(&Some(held.sequence())) {
                 0
             } else {
                 held.page_out(&shelf)
             }
         };
-        let front = self.returned.values_mut().chain(&mut self.head);
+        let front = self.requeued.values_mut().chain(&mut self.head);
         self.transient_bytes -= front.map(page_out).sum::<u64>();
         for page in &mut self.pages {
             if page.transient_bytes > 0 {

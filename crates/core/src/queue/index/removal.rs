@@ -7,15 +7,15 @@ use menzil_model::fact::Range;
 
 use super::Index;
 use crate::memory::{MessagePool, Releases};
-use crate::queue::item::{Held, Item};
+use crate::queue::item::{Item, LoadedItem};
 use crate::queue::page::Page;
 
 /// Receives the entries that are removed from a queue.
-pub(crate) trait Gone {
+pub(crate) trait RemovalSink {
     /// Called for a removed entry.
     fn entry(&mut self, item: &Item);
     /// Called for a removed entry that was ready or delayed.
-    fn held(&mut self, held: &Held) {
+    fn held(&mut self, held: &LoadedItem) {
         self.entry(&held.item);
     }
     /// Called for a page that was removed whole.
@@ -29,7 +29,7 @@ struct Cursor<'a> {
 
 impl Cursor<'_> {
     /// The first range that does not end before `sequence`.
-    fn reach(&mut self, sequence: Sequence) -> Option<Range> {
+    fn seek(&mut self, sequence: Sequence) -> Option<Range> {
         while let Some((range, rest)) = self.rest.split_first() {
             if range.last >= sequence {
                 return Some(*range);
@@ -40,26 +40,26 @@ impl Cursor<'_> {
     }
 
     fn covers(&mut self, sequence: Sequence) -> bool {
-        self.reach(sequence)
+        self.seek(sequence)
             .is_some_and(|range| range.first <= sequence)
     }
 }
 
 impl Index {
     /// Removes an entry in any state. Usually it is the oldest or newest unacknowledged entry.
-    pub(crate) fn remove(&mut self, sequence: Sequence, gone: &mut impl Gone) {
+    pub(crate) fn remove(&mut self, sequence: Sequence, gone: &mut impl RemovalSink) {
         if let Some(held) = self.unsettled.remove(sequence) {
-            self.content_bytes -= held.held_bytes();
+            self.content_bytes -= held.evictable_bytes();
             self.transient_bytes -= held.item.transient_bytes();
             gone.entry(&held.item);
             if self.is_idle() {
-                self.give_room_back();
+                self.release_buffers();
             }
             return;
         }
         if let Some(held) = self.take(sequence) {
-            self.count_out(&held);
-            self.content_bytes -= held.held_bytes();
+            self.subtract_from_totals(&held);
+            self.content_bytes -= held.evictable_bytes();
             self.transient_bytes -= held.item.transient_bytes();
             self.refill();
             gone.held(&held);
@@ -82,21 +82,21 @@ impl Index {
         pool: &mut MessagePool,
     ) -> Option<bool> {
         let durable = self.unsettled.remove_with(sequence, |held| {
-            self.content_bytes -= held.held_bytes();
+            self.content_bytes -= held.evictable_bytes();
             self.transient_bytes -= held.item.transient_bytes();
             releases.entry(&held.item);
-            pool.keep(held.content.take());
+            pool.recycle(held.content.take());
             held.item.durable
         })?;
         if self.is_idle() {
-            self.give_room_back();
+            self.release_buffers();
         }
         Some(durable)
     }
 
     /// Removes and returns a ready entry, without updating the totals.
-    pub(super) fn take(&mut self, sequence: Sequence) -> Option<Held> {
-        if let Some(held) = self.returned.remove(&sequence) {
+    pub(super) fn take(&mut self, sequence: Sequence) -> Option<LoadedItem> {
+        if let Some(held) = self.requeued.remove(&sequence) {
             return Some(held);
         }
         if self.head.front()?.sequence() == sequence {
@@ -115,7 +115,7 @@ impl Index {
         }
         let mut taken = None;
         self.edit_page(at, |entries| {
-            if let Ok(place) = entries.binary_search_by_key(&sequence, Held::sequence) {
+            if let Ok(place) = entries.binary_search_by_key(&sequence, LoadedItem::sequence) {
                 taken = Some(entries.remove(place));
             }
         });
@@ -124,35 +124,35 @@ impl Index {
 
     /// Removes every entry in the ascending ranges. Pages that are entirely within a range are
     /// removed without unpacking.
-    pub(crate) fn remove_ranges(&mut self, ranges: &[Range], gone: &mut impl Gone) {
+    pub(crate) fn remove_ranges(&mut self, ranges: &[Range], gone: &mut impl RemovalSink) {
         if let [Range { first, last }] = ranges
             && first == last
         {
             self.remove(*first, gone);
             return;
         }
-        if !self.returned.is_empty() {
-            self.remove_returned(ranges, gone);
+        if !self.requeued.is_empty() {
+            self.remove_requeued(ranges, gone);
         }
         self.remove_delayed(ranges, |held| gone.held(held));
-        let mut left = Left::default();
+        let mut left = RemovedTotals::default();
         if self.unsettled.len() > 0 {
             self.unsettled.remove_ranges(ranges, |held| {
-                self.content_bytes -= held.held_bytes();
+                self.content_bytes -= held.evictable_bytes();
                 self.transient_bytes -= held.item.transient_bytes();
                 gone.entry(&held.item);
             });
         }
         retain_outside(&mut self.head, ranges, &mut left, gone);
-        self.yield_tail(ranges);
+        self.prepare_tail_for_removal(ranges);
         self.remove_from_pages(ranges, &mut left, gone);
         retain_outside(&mut self.tail, ranges, &mut left, gone);
-        self.count_left(&left);
+        self.subtract_removed(&left);
         self.refill();
     }
 
     /// Removes every entry.
-    pub(crate) fn clear(&mut self, gone: &mut impl Gone) {
+    pub(crate) fn clear(&mut self, gone: &mut impl RemovalSink) {
         let all = Range {
             first: Sequence(0),
             last: Sequence(u64::MAX),
@@ -162,12 +162,12 @@ impl Index {
 
     /// Prepares a packed tail for removal: seals it into a page if the ranges cover all of it, or
     /// unpacks it if they may cover a part.
-    fn yield_tail(&mut self, ranges: &[Range]) {
+    fn prepare_tail_for_removal(&mut self, ranges: &[Range]) {
         let first = self.packed_tail.entries().next();
         let (Some(first), Some(last)) = (first, self.packed_tail.last()) else {
             return;
         };
-        let Some(range) = (Cursor { rest: ranges }).reach(first.sequence) else {
+        let Some(range) = (Cursor { rest: ranges }).seek(first.sequence) else {
             return;
         };
         if range.first <= first.sequence && last <= range.last {
@@ -177,7 +177,7 @@ impl Index {
         }
     }
 
-    fn count_left(&mut self, left: &Left) {
+    fn subtract_removed(&mut self, left: &RemovedTotals) {
         self.ready_count -= left.count;
         self.ready_bytes -= left.body_bytes;
         self.ready_total_bytes -= left.total_bytes;
@@ -185,26 +185,31 @@ impl Index {
         self.transient_bytes -= left.transient_bytes;
     }
 
-    fn remove_returned(&mut self, ranges: &[Range], gone: &mut impl Gone) {
-        let mut left = Left::default();
+    fn remove_requeued(&mut self, ranges: &[Range], gone: &mut impl RemovalSink) {
+        let mut left = RemovedTotals::default();
         for range in ranges {
-            let inside = self.returned.range(range.first..=range.last);
+            let inside = self.requeued.range(range.first..=range.last);
             let inside: Vec<Sequence> = inside.map(|(sequence, _)| *sequence).collect();
             for sequence in inside {
-                if let Some(held) = self.returned.remove(&sequence) {
-                    left.note(&held);
+                if let Some(held) = self.requeued.remove(&sequence) {
+                    left.add(&held);
                     gone.held(&held);
                 }
             }
         }
-        self.count_left(&left);
+        self.subtract_removed(&left);
     }
 
-    fn remove_from_pages(&mut self, ranges: &[Range], left: &mut Left, gone: &mut impl Gone) {
+    fn remove_from_pages(
+        &mut self,
+        ranges: &[Range],
+        left: &mut RemovedTotals,
+        gone: &mut impl RemovalSink,
+    ) {
         let mut cursor = Cursor { rest: ranges };
         let mut at = 0;
         while let Some((first, last)) = self.pages.get(at).map(|page| (page.first, page.last)) {
-            let Some(range) = cursor.reach(first) else {
+            let Some(range) = cursor.seek(first) else {
                 return;
             };
             if range.first > last {
@@ -212,7 +217,7 @@ impl Index {
             } else if range.first <= first && last <= range.last {
                 let end = self.pages.partition_point(|page| page.last <= range.last);
                 for page in self.pages.drain(at..end) {
-                    left.note_page(&page);
+                    left.add_page(&page);
                     gone.page(page);
                 }
             } else {
@@ -221,7 +226,7 @@ impl Index {
                     entries.retain(|held| {
                         let is_removed = cursor.covers(held.sequence());
                         if is_removed {
-                            left.note(held);
+                            left.add(held);
                             gone.held(held);
                         }
                         !is_removed
@@ -233,28 +238,28 @@ impl Index {
     }
 
     /// Evicts the message of every ready entry that can be read again.
-    pub(crate) fn strip(&mut self) {
+    pub(crate) fn evict_all(&mut self) {
         if self.content_bytes == 0 {
             return;
         }
         let plain = self.head.iter_mut().chain(&mut self.tail);
         let stripped: u64 = plain
-            .chain(self.returned.values_mut())
-            .map(Held::strip)
+            .chain(self.requeued.values_mut())
+            .map(LoadedItem::evict)
             .sum();
         self.content_bytes -= stripped;
-        self.fetching.forget();
+        self.fetching.record_eviction();
         for page in &mut self.pages {
             if page.content_bytes == 0 {
                 continue;
             }
             let mut entries = page.clone().open(self.durable);
-            let stripped: u64 = entries.iter_mut().map(Held::strip).sum();
+            let stripped: u64 = entries.iter_mut().map(LoadedItem::evict).sum();
             if stripped == 0 {
                 continue;
             }
             self.content_bytes -= stripped;
-            if let Some(sealed) = Page::seal(entries, &self.shelf) {
+            if let Some(sealed) = Page::seal(entries, &self.page_budget) {
                 *page = sealed;
             }
         }
@@ -263,7 +268,7 @@ impl Index {
 
 /// The totals of the removed ready entries.
 #[derive(Default)]
-struct Left {
+struct RemovedTotals {
     count: u64,
     body_bytes: u64,
     total_bytes: u64,
@@ -271,16 +276,16 @@ struct Left {
     transient_bytes: u64,
 }
 
-impl Left {
-    fn note(&mut self, held: &Held) {
+impl RemovedTotals {
+    fn add(&mut self, held: &LoadedItem) {
         self.count += 1;
         self.body_bytes += held.item.extent.body_bytes;
         self.total_bytes += held.item.extent.total_bytes;
-        self.content_bytes += held.held_bytes();
+        self.content_bytes += held.evictable_bytes();
         self.transient_bytes += held.item.transient_bytes();
     }
 
-    fn note_page(&mut self, page: &Page) {
+    fn add_page(&mut self, page: &Page) {
         self.count += page.count;
         self.body_bytes += page.body_bytes;
         self.total_bytes += page.total_bytes;
@@ -289,23 +294,25 @@ impl Left {
     }
 }
 
-fn take_sorted(list: &mut VecDeque<Held>, sequence: Sequence) -> Option<Held> {
-    let at = list.binary_search_by_key(&sequence, Held::sequence).ok()?;
+fn take_sorted(list: &mut VecDeque<LoadedItem>, sequence: Sequence) -> Option<LoadedItem> {
+    let at = list
+        .binary_search_by_key(&sequence, LoadedItem::sequence)
+        .ok()?;
     list.remove(at)
 }
 
 fn retain_outside(
-    list: &mut VecDeque<Held>,
+    list: &mut VecDeque<LoadedItem>,
     ranges: &[Range],
-    left: &mut Left,
-    gone: &mut impl Gone,
+    left: &mut RemovedTotals,
+    gone: &mut impl RemovalSink,
 ) {
     let (Some(first), Some(last)) = (list.front(), list.back()) else {
         return;
     };
     let mut cursor = Cursor { rest: ranges };
     if cursor
-        .reach(first.sequence())
+        .seek(first.sequence())
         .is_none_or(|range| range.first > last.sequence())
     {
         return;
@@ -313,7 +320,7 @@ fn retain_outside(
     list.retain(|held| {
         let is_removed = cursor.covers(held.sequence());
         if is_removed {
-            left.note(held);
+            left.add(held);
             gone.held(held);
         }
         !is_removed

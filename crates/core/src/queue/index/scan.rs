@@ -7,7 +7,7 @@ use std::sync::Arc;
 use menzil_model::{Message, Sequence};
 
 use super::Index;
-use crate::queue::item::{Held, Item};
+use crate::queue::item::{Item, LoadedItem};
 
 /// An entry, and its message if that is in memory.
 #[derive(Clone, Debug)]
@@ -17,7 +17,7 @@ pub(crate) struct Scanned {
 }
 
 impl Scanned {
-    fn of(held: &Held) -> Self {
+    fn of(held: &LoadedItem) -> Self {
         Self {
             item: held.item,
             content: held.content.clone(),

@@ -1,8 +1,8 @@
 //! Queue size statistics for operators. Each takes constant time.
 
 use super::Index;
-use crate::queue::item::Held;
-use crate::queue::page::{Form, Page};
+use crate::queue::item::LoadedItem;
+use crate::queue::page::{Page, PageForm};
 
 impl Index {
     /// Bytes of the bodies of all entries that are not ready.
@@ -13,22 +13,22 @@ impl Index {
 
     /// Returns the approximate memory used by entries and their messages.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        let listed = self.head.capacity() + self.tail.capacity() + self.returned.len();
+        let listed = self.head.capacity() + self.tail.capacity() + self.requeued.len();
         let entries = listed as u64 + self.unsettled_count() + self.delayed_count();
         let lists = self.pages.capacity() * size_of::<Page>() + self.packed_tail.capacity();
-        let index = entries * size_of::<Held>() as u64 + lists as u64 + self.page_bytes();
+        let index = entries * size_of::<LoadedItem>() as u64 + lists as u64 + self.page_bytes();
         index + self.content_bytes + self.transient_bytes
     }
 
     /// Estimates the memory of packed pages from a sample. The entries of plain pages are counted
     /// with their messages.
     fn page_bytes(&self) -> u64 {
-        let step = self.pages.len().div_ceil(PAGES_LOOKED_AT).max(1);
+        let step = self.pages.len().div_ceil(PAGES_SAMPLED).max(1);
         let some = self.pages.iter().step_by(step);
         let count = some.len().max(1) as u64;
         let bytes = some.map(|page| match &page.form {
-            Form::Packed(page) => page.bytes_here(),
-            Form::Plain(_) => 0,
+            PageForm::Packed(page) => page.bytes_in_memory(),
+            PageForm::Plain(_) => 0,
         });
         bytes.sum::<u64>() * self.pages.len() as u64 / count
     }
@@ -45,4 +45,4 @@ impl Index {
     }
 }
 
-const PAGES_LOOKED_AT: usize = 8;
+const PAGES_SAMPLED: usize = 8;

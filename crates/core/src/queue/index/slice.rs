@@ -6,7 +6,7 @@
 use menzil_model::Sequence;
 
 use super::{Index, Recovered};
-use crate::queue::item::{Held, Item};
+use crate::queue::item::{Item, LoadedItem};
 use crate::queue::page::Page;
 
 /// The state of an entry in a queue.
@@ -26,7 +26,7 @@ pub(crate) struct Slice {
     first: Sequence,
     count: usize,
     /// Each with the end of its retry delay, if it has one.
-    entries: Vec<(Held, Option<u64>)>,
+    entries: Vec<(LoadedItem, Option<u64>)>,
     pages: Vec<Page>,
     /// Entries from `first` on, plus those of the first page that precede it.
     remaining: u64,
@@ -37,7 +37,7 @@ pub(crate) struct Slice {
 impl Slice {
     /// The entries in order, and how many the queue had from the first of them on. It may read
     /// from scratch space.
-    pub(crate) fn open(self) -> (Vec<(Held, Option<u64>)>, u64) {
+    pub(crate) fn open(self) -> (Vec<(LoadedItem, Option<u64>)>, u64) {
         let (mut entries, mut remaining) = (self.entries, self.remaining);
         let paged = self.pages.into_iter();
         for held in paged.flat_map(|page| page.open(self.durable)) {
@@ -50,7 +50,7 @@ impl Slice {
         entries.sort_by_key(|(held, _)| held.sequence());
         entries.truncate(self.count);
         for (held, _) in &mut entries {
-            held.item.redelivered |= self.recovered.was_out(held.sequence());
+            held.item.redelivered |= self.recovered.was_delivered(held.sequence());
         }
         (entries, remaining)
     }
@@ -85,8 +85,8 @@ impl Index {
 
     fn slice_ready(&self, slice: &mut Slice) {
         let first = slice.first;
-        let mut before = self.returned.range(..first).count();
-        let returned = self.returned.range(first..);
+        let mut before = self.requeued.range(..first).count();
+        let returned = self.requeued.range(first..);
         slice.add(returned.map(|(_, held)| (held.clone(), None)));
         for list in [&self.head, &self.tail] {
             let at = list.partition_point(|held| held.sequence() < first);
@@ -96,7 +96,7 @@ impl Index {
         let is_before = |item: &Item| item.sequence < first;
         before += self.packed_tail_items().take_while(is_before).count();
         let packed = self.packed_tail_items().skip_while(is_before);
-        slice.add(packed.map(|item| (Held::new(item, None), None)));
+        slice.add(packed.map(|item| (LoadedItem::new(item, None), None)));
 
         let at = self.pages.partition_point(|page| page.last < first);
         let in_pages: u64 = self.pages.range(..at).map(|page| page.count).sum();
@@ -114,22 +114,22 @@ impl Index {
 
     /// Finds a ready entry at any position.
     pub(crate) fn find_ready(&self, sequence: Sequence) -> Option<Item> {
-        let returned = self.returned.get(&sequence).map(|held| held.item);
+        let returned = self.requeued.get(&sequence).map(|held| held.item);
         let before = Sequence(sequence.0.saturating_sub(1));
         let found = returned.or_else(|| self.ready_after(before).next());
         found.filter(|item| item.sequence == sequence)
     }
 
     /// The next entry to be delivered, with its message if that is in memory.
-    pub(crate) fn first_held(&self) -> Option<Held> {
-        self.next_held().cloned()
+    pub(crate) fn peek_first(&self) -> Option<LoadedItem> {
+        self.next_entry().cloned()
     }
 }
 
 impl Slice {
     /// Adds the first of some entries, which are in order. One more than fits is counted, so that
     /// the reader can tell whether any follow.
-    fn add(&mut self, mut entries: impl Iterator<Item = (Held, Option<u64>)>) {
+    fn add(&mut self, mut entries: impl Iterator<Item = (LoadedItem, Option<u64>)>) {
         let before = self.entries.len();
         self.entries.extend(entries.by_ref().take(self.count));
         let added = self.entries.len() - before + usize::from(entries.next().is_some());

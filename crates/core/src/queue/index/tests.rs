@@ -29,7 +29,7 @@ struct RemovedSequences {
     sequences: Vec<u64>,
 }
 
-impl Gone for RemovedSequences {
+impl RemovalSink for RemovedSequences {
     fn entry(&mut self, item: &Item) {
         self.sequences.push(item.sequence.0);
     }
@@ -132,7 +132,7 @@ fn ranges_of(steps: &[(u64, u64)]) -> Vec<Range> {
 
 fn run(steps: Vec<Step>, page: usize, reach: u64, budget_bytes: u64) -> Result<(), TestCaseError> {
     let scratch = MemoryScratch::shared();
-    let shelf = Shelf::new(Some(scratch.clone()), budget_bytes);
+    let shelf = PageBudget::new(Some(scratch.clone()), budget_bytes);
     let mut index = Index::new(page, true, Arc::clone(&shelf));
     let mut model = Model::default();
     let mut next = 1;
@@ -180,7 +180,7 @@ fn run(steps: Vec<Step>, page: usize, reach: u64, budget_bytes: u64) -> Result<(
             }
             Step::Requeue(sequence) => {
                 let sent = model.entries.get_mut(&sequence).filter(|(_, sent)| *sent);
-                prop_assert_eq!(index.put_back(Sequence(sequence)), sent.is_some());
+                prop_assert_eq!(index.requeue(Sequence(sequence)), sent.is_some());
                 if let Some((item, sent)) = sent {
                     *sent = false;
                     item.redelivered = true;
@@ -209,7 +209,7 @@ fn run(steps: Vec<Step>, page: usize, reach: u64, budget_bytes: u64) -> Result<(
             }
             Step::Expire(now, count) => expire(&mut index, &mut model, now, count)?,
             Step::Strip => {
-                index.strip();
+                index.evict_all();
                 prop_assert_eq!(index.content_bytes(), 0);
             }
             Step::Fetch(messages, works) => fetch(&mut index, messages, works)?,
@@ -231,10 +231,10 @@ fn run(steps: Vec<Step>, page: usize, reach: u64, budget_bytes: u64) -> Result<(
         let expected: Vec<Item> = model.entries.values().map(|(item, _)| *item).collect();
         prop_assert_eq!(items, expected);
         check_ranges(&index, &model)?;
-        prop_assert_eq!(scratch.pages() > 0, shelf.bytes_away() > 0);
+        prop_assert_eq!(scratch.pages() > 0, shelf.bytes_in_scratch() > 0);
     }
     drop(index);
-    prop_assert_eq!((scratch.pages(), shelf.bytes_here()), (0, 0));
+    prop_assert_eq!((scratch.pages(), shelf.bytes_in_memory()), (0, 0));
     Ok(())
 }
 
@@ -249,12 +249,12 @@ fn take_many(index: &mut Index, model: &mut Model, count: usize) {
 fn requeue_many(index: &mut Index, model: &mut Model, every: u64) {
     for (sequence, (item, unacked)) in &mut model.entries {
         if *unacked && sequence % every == 0 {
-            assert!(index.put_back(item.sequence));
+            assert!(index.requeue(item.sequence));
             (item.redelivered, *unacked) = (true, false);
         }
     }
-    index.pack_returned();
-    assert!(index.returned.len() < index.page_entries());
+    index.pack_requeued();
+    assert!(index.requeued.len() < index.page_entries());
 }
 
 fn expire(
@@ -290,12 +290,12 @@ fn expire(
 }
 
 fn fetch(index: &mut Index, messages: usize, works: bool) -> Result<(), TestCaseError> {
-    let max = RunMax {
+    let max = ReadLimits {
         messages,
         bytes: 500,
         below: Sequence(u64::MAX),
     };
-    let wanted = index.ask(max);
+    let wanted = index.request_reads(max);
     prop_assert!(wanted.len() <= messages);
     prop_assert!(wanted.is_sorted_by(|a, b| a.sequence < b.sequence));
     if wanted.is_empty() {
@@ -306,9 +306,9 @@ fn fetch(index: &mut Index, messages: usize, works: bool) -> Result<(), TestCase
         prop_assert!(index.provide(wanted.sequence, works.then(message)));
         prop_assert!(!index.provide(wanted.sequence, Some(message())));
     }
-    index.answered();
+    index.read_completed();
     if works {
-        prop_assert!(matches!(index.next(), Some((_, Body::Here))));
+        prop_assert!(matches!(index.next(), Some((_, ContentState::InMemory))));
     }
     Ok(())
 }
@@ -316,7 +316,7 @@ fn fetch(index: &mut Index, messages: usize, works: bool) -> Result<(), TestCase
 /// Writes the index as a checkpoint would and loads it again.
 fn reloaded(index: &Index) -> Result<Index, TestCaseError> {
     let (pages, plain, packed_tail) = index.freeze();
-    let mut again = Index::new(index.page_entries(), true, Arc::clone(&index.shelf));
+    let mut again = Index::new(index.page_entries(), true, Arc::clone(&index.page_budget));
     let mut load = |packed: Option<Packed>| {
         if let Some(packed) = packed {
             let (read, summary) = Packed::read(packed.as_bytes()).unwrap();
@@ -324,8 +324,8 @@ fn reloaded(index: &Index) -> Result<Index, TestCaseError> {
         }
     };
     let first = pages.first().map(|form| match form {
-        Form::Packed(page) => page.packed().unwrap().summary().first,
-        Form::Plain(entries) => entries[0].sequence(),
+        PageForm::Packed(page) => page.packed().unwrap().summary().first,
+        PageForm::Plain(entries) => entries[0].sequence(),
     });
     let (before, after): (Vec<Item>, Vec<Item>) = plain
         .iter()
@@ -335,8 +335,8 @@ fn reloaded(index: &Index) -> Result<Index, TestCaseError> {
     }
     for form in pages {
         load(match form {
-            Form::Packed(page) => page.packed(),
-            Form::Plain(entries) => {
+            PageForm::Packed(page) => page.packed(),
+            PageForm::Plain(entries) => {
                 let durable = entries.iter().filter(|held| held.item.durable);
                 let stored: Vec<_> = durable.map(|held| held.item.to_stored()).collect();
                 Packed::pack(stored.into_iter())
@@ -349,7 +349,7 @@ fn reloaded(index: &Index) -> Result<Index, TestCaseError> {
     load(packed_tail.pack());
     let needs = |index: &Index| {
         let mut needs = Vec::new();
-        index.needs(&mut |first, count| needs.extend(first..first + count));
+        index.referenced_records(&mut |first, count| needs.extend(first..first + count));
         needs.sort_unstable();
         needs
     };
@@ -386,7 +386,7 @@ proptest! {
 #[test]
 fn entries_inserted_out_of_order_are_packed() {
     let count = 30_000_u64;
-    let shelf = Shelf::new(None, u64::MAX);
+    let shelf = PageBudget::new(None, u64::MAX);
     let mut index = Index::new(64, true, Arc::clone(&shelf));
     // Multiplying by an odd factor permutes the 32-bit numbers.
     let places = (0..count).map(|at| at.wrapping_mul(0x9e37_79b1) & 0xffff_ffff);
@@ -400,8 +400,8 @@ fn entries_inserted_out_of_order_are_packed() {
     model.sort_unstable();
     let ready: Vec<u64> = index.ready().map(|item| item.sequence.0).collect();
     assert_eq!(ready, model);
-    assert!(index.head.len() <= 4 * between::HEAD_ENTRIES);
-    assert!(shelf.bytes_here() < 12 * count);
+    assert!(index.head.len() <= 4 * insertion::HEAD_ENTRIES);
+    assert!(shelf.bytes_in_memory() < 12 * count);
     for expected in model {
         let (item, _) = index.take_head().unwrap();
         assert_eq!(item.sequence.0, expected);
@@ -412,11 +412,11 @@ fn entries_inserted_out_of_order_are_packed() {
 /// The main cost of an insertion in the middle is unpacking and repacking a page.
 #[test]
 fn first_insertions_into_a_page_do_not_unpack_it() {
-    let mut index = Index::new(64, true, Shelf::new(None, u64::MAX));
+    let mut index = Index::new(64, true, PageBudget::new(None, u64::MAX));
     for at in 0..6400 {
         index.insert(item(100 * at, 100, None, true), None, 0);
     }
-    let is_open = |page: &&Page| matches!(page.form, Form::Plain(_));
+    let is_open = |page: &&Page| matches!(page.form, PageForm::Plain(_));
     for beside in 1..=8 {
         let places = (1..90).map(|page| 6400 * page + 1000 - 100 * beside + 50);
         for place in places {
@@ -441,7 +441,7 @@ fn first_insertions_into_a_page_do_not_unpack_it() {
 /// Models priorities: insertions at the end of each of a few classes.
 #[test]
 fn insertions_at_a_few_positions_leave_full_pages() {
-    let mut index = Index::new(64, true, Shelf::new(None, u64::MAX));
+    let mut index = Index::new(64, true, PageBudget::new(None, u64::MAX));
     for at in 0..30_000 {
         let class = (at * 7 + at / 3) % 5;
         index.insert(item((class << 40) + at, 100, None, true), None, 0);
@@ -454,7 +454,7 @@ fn insertions_at_a_few_positions_leave_full_pages() {
 
 #[test]
 fn an_idle_queue_frees_its_memory() {
-    let mut index = Index::new(256, true, Shelf::new(None, 0));
+    let mut index = Index::new(256, true, PageBudget::new(None, 0));
     for sequence in 1..5000 {
         index.insert(item(sequence, 1, None, true), Some(message()), u64::MAX);
     }

@@ -6,9 +6,9 @@
 
 use menzil_model::{Escaped, Name, Table, Value};
 
-use super::{Asked, Deduplication, Overflow, RetryKind};
+use super::{Deduplication, Overflow, RequestedSettings, RetryKind};
 use crate::api::{Object, Refusal};
-use crate::arguments::{TTL_MAX, interval_of, milliseconds_of, mistaken, within};
+use crate::arguments::{TTL_MAX, integer_in_range, interval_of, invalid_argument, milliseconds_of};
 
 /// The default number of keys that a deduplicating queue remembers.
 const DEDUPLICATION_SIZE: u64 = 100_000;
@@ -20,7 +20,7 @@ const DEDUPLICATION_SIZE_MAX: u64 = 10_000_000;
 const DEDUPLICATION_AGE: u64 = 600_000;
 
 /// Arguments that only streams have.
-const OF_STREAMS: [&str; 4] = [
+const STREAM_ARGUMENTS: [&str; 4] = [
     "x-max-age",
     "x-stream-max-segment-size-bytes",
     "x-stream-filter-size-bytes",
@@ -29,7 +29,7 @@ const OF_STREAMS: [&str; 4] = [
 
 /// Arguments of quorum queues that have no meaning on a classic queue. Arguments that Menzil
 /// supports on every queue are not listed, although RabbitMQ refuses them.
-const OF_QUORUM: [&str; 5] = [
+const QUORUM_ARGUMENTS: [&str; 5] = [
     "x-max-in-memory-length",
     "x-max-in-memory-bytes",
     "x-quorum-initial-group-size",
@@ -38,10 +38,10 @@ const OF_QUORUM: [&str; 5] = [
 ];
 
 /// Arguments of classic queues that mean nothing on a quorum one.
-const OF_CLASSIC: [&str; 3] = ["x-queue-mode", "x-queue-version", "x-queue-master-locator"];
+const CLASSIC_ARGUMENTS: [&str; 3] = ["x-queue-mode", "x-queue-version", "x-queue-master-locator"];
 
 /// Arguments of queues that mean nothing on a stream.
-const OF_QUEUES: [&str; 14] = [
+const NON_STREAM_ARGUMENTS: [&str; 14] = [
     "x-expires",
     "x-message-ttl",
     "x-dead-letter-exchange",
@@ -62,14 +62,14 @@ const OF_QUEUES: [&str; 14] = [
 const SEGMENT_BYTES_MAX: u64 = 3_000_000_000;
 
 /// Reads and checks the arguments of a queue of that name.
-pub(super) fn read(queue: &Name, table: &Table) -> Result<Asked, Refusal> {
+pub(super) fn read(queue: &Name, table: &Table) -> Result<RequestedSettings, Refusal> {
     let arguments = Arguments::new(Object::Queue(queue.clone()), table);
     arguments.check_dead_letter_exchange()?;
     let kind = arguments.queue_type()?;
-    let mut asked = Asked {
+    let mut asked = RequestedSettings {
         is_quorum: kind == "quorum",
         is_stream: kind == "stream",
-        ..Asked::default()
+        ..RequestedSettings::default()
     };
     arguments.read_common(&mut asked)?;
     arguments.check_type(kind)?;
@@ -158,7 +158,7 @@ impl<'a> Arguments<'a> {
 
     /// Reads a Menzil-specific argument with `read`. If that fails, the error quotes `wanted`, a
     /// description of the valid values.
-    fn own<T>(
+    fn extension<T>(
         &self,
         argument: &'static str,
         read: impl FnOnce(Value<'a>) -> Option<T>,
@@ -168,16 +168,16 @@ impl<'a> Arguments<'a> {
             return Ok(None);
         };
         let found = read(value).map(Some);
-        found.ok_or_else(|| mistaken(self.object(), argument, value, wanted))
+        found.ok_or_else(|| invalid_argument(self.object(), argument, value, wanted))
     }
 
     /// Reads a Menzil-specific argument that is a positive integer.
-    pub(crate) fn own_count(&self, argument: &'static str) -> Result<Option<u64>, Refusal> {
-        let read = |value: Value<'_>| within(value, 1, u64::MAX);
-        self.own(argument, read, "a positive integer")
+    pub(crate) fn extension_count(&self, argument: &'static str) -> Result<Option<u64>, Refusal> {
+        let read = |value: Value<'_>| integer_in_range(value, 1, u64::MAX);
+        self.extension(argument, read, "a positive integer")
     }
 
-    fn own_flag(&self, argument: &'static str) -> Result<bool, Refusal> {
+    fn extension_flag(&self, argument: &'static str) -> Result<bool, Refusal> {
         let read = |value: Value<'_>| {
             if let Value::Bool(flag) = value {
                 Some(flag)
@@ -186,11 +186,11 @@ impl<'a> Arguments<'a> {
             }
         };
         Ok(self
-            .own(argument, read, "true or false")?
+            .extension(argument, read, "true or false")?
             .unwrap_or_default())
     }
 
-    fn own_header(&self, argument: &'static str) -> Result<Option<Name>, Refusal> {
+    fn extension_header(&self, argument: &'static str) -> Result<Option<Name>, Refusal> {
         let read = |value: Value<'a>| {
             if let Value::LongString(text) = value {
                 Name::new(text).filter(|name| !name.is_empty())
@@ -198,22 +198,29 @@ impl<'a> Arguments<'a> {
                 None
             }
         };
-        self.own(argument, read, "a header name of 1 to 255 bytes")
+        self.extension(argument, read, "a header name of 1 to 255 bytes")
     }
 
     /// Reads milliseconds from an argument that RabbitMQ does not check.
-    fn own_time(&self, argument: &'static str, first: u64) -> Result<Option<u64>, Refusal> {
+    fn extension_time(&self, argument: &'static str, first: u64) -> Result<Option<u64>, Refusal> {
         let wanted = format!("milliseconds from {first} to {TTL_MAX}");
-        self.own(argument, |value| within(value, first, TTL_MAX), &wanted)
+        self.extension(
+            argument,
+            |value| integer_in_range(value, first, TTL_MAX),
+            &wanted,
+        )
     }
 
     /// Reads a non-zero duration: milliseconds, or a string such as `7D`.
-    pub(crate) fn own_interval(&self, argument: &'static str) -> Result<Option<u64>, Refusal> {
+    pub(crate) fn extension_interval(
+        &self,
+        argument: &'static str,
+    ) -> Result<Option<u64>, Refusal> {
         let wanted = format!(
             "milliseconds from 1 to {TTL_MAX}, or an interval such as 30s, 12h or 7D \
              (units s m h D M Y)"
         );
-        self.own(argument, interval_of, &wanted)
+        self.extension(argument, interval_of, &wanted)
     }
 
     fn unacceptable(&self, argument: &'static str, value: &Value<'_>) -> Refusal {
@@ -288,14 +295,14 @@ impl<'a> Arguments<'a> {
 
     /// Reads the arguments that RabbitMQ checks, in its order. Hints are validated and then
     /// ignored, because they make no difference on one node.
-    fn read_common(&self, asked: &mut Asked) -> Result<(), Refusal> {
+    fn read_common(&self, asked: &mut RequestedSettings) -> Result<(), Refusal> {
         asked.expires = self.time("x-expires", 1)?;
         asked.message_ttl = self.time("x-message-ttl", 0)?;
         asked.dead_letter_exchange = self.name("x-dead-letter-exchange")?;
         asked.dead_letter_routing_key = self.dead_letter_routing_key(asked)?;
         asked.at_least_once = self.one_of(
             "x-dead-letter-strategy",
-            Asked::strategy,
+            RequestedSettings::strategy,
             "invalid_dlx_strategy",
         )?;
         asked.length_max = self.number("x-max-length", 0)?;
@@ -329,7 +336,7 @@ impl<'a> Arguments<'a> {
     }
 
     /// The sizes of segments, filters and clusters are checked and have no effect.
-    fn read_stream(&self, asked: &mut Asked) -> Result<(), Refusal> {
+    fn read_stream(&self, asked: &mut RequestedSettings) -> Result<(), Refusal> {
         let age = |text: &[u8]| milliseconds_of(text).filter(|age| *age > 0);
         let why = "invalid_max_age (use an interval such as 7D; units s m h D M Y)";
         asked.age_max = self.one_of("x-max-age", age, why)?;
@@ -339,8 +346,8 @@ impl<'a> Arguments<'a> {
             SEGMENT_BYTES_MAX,
             "value_too_large",
         )?;
-        let filter_size = |value: Value<'_>| within(value, 16, 255);
-        self.own(
+        let filter_size = |value: Value<'_>| integer_in_range(value, 16, 255);
+        self.extension(
             "x-stream-filter-size-bytes",
             filter_size,
             "an integer from 16 to 255",
@@ -349,7 +356,7 @@ impl<'a> Arguments<'a> {
         Ok(())
     }
 
-    fn dead_letter_routing_key(&self, asked: &Asked) -> Result<Option<Name>, Refusal> {
+    fn dead_letter_routing_key(&self, asked: &RequestedSettings) -> Result<Option<Name>, Refusal> {
         let argument = "x-dead-letter-routing-key";
         let routing_key = self.name(argument)?;
         if asked.dead_letter_exchange.is_none() && routing_key.is_some() {
@@ -372,9 +379,9 @@ impl<'a> Arguments<'a> {
     /// effect.
     fn check_type(&self, kind: &'static str) -> Result<(), Refusal> {
         let foreign: &[&[&str]] = match kind {
-            "stream" => &[&OF_CLASSIC, &OF_QUORUM, &OF_QUEUES],
-            "quorum" => &[&OF_CLASSIC, &OF_STREAMS],
-            _ => &[&OF_QUORUM, &OF_STREAMS],
+            "stream" => &[&CLASSIC_ARGUMENTS, &QUORUM_ARGUMENTS, &NON_STREAM_ARGUMENTS],
+            "quorum" => &[&CLASSIC_ARGUMENTS, &STREAM_ARGUMENTS],
+            _ => &[&QUORUM_ARGUMENTS, &STREAM_ARGUMENTS],
         };
         let mut names = self.table.fields().map(|(name, _)| name);
         let is_foreign = |name: &[u8]| {
@@ -392,14 +399,14 @@ impl<'a> Arguments<'a> {
     }
 
     /// Reads the arguments that RabbitMQ does not validate or does not know.
-    fn read_unchecked(&self, asked: &mut Asked) -> Result<(), Refusal> {
+    fn read_unchecked(&self, asked: &mut RequestedSettings) -> Result<(), Refusal> {
         asked.is_lazy = matches!(self.find("x-queue-mode"), Some(Value::LongString(b"lazy")));
-        asked.delivery_limit = self.own(
+        asked.delivery_limit = self.extension(
             "x-delivery-limit",
             |value| i64::try_from(value.as_integer()?).ok(),
             "an integer (negative for no limit)",
         )?;
-        asked.retry_kind = self.own(
+        asked.retry_kind = self.extension(
             "x-delayed-retry-type",
             |value| {
                 if let Value::LongString(text) = value {
@@ -410,9 +417,9 @@ impl<'a> Arguments<'a> {
             },
             "disabled, all, failed or returned",
         )?;
-        asked.retry_min = self.own_time("x-delayed-retry-min", 0)?;
+        asked.retry_min = self.extension_time("x-delayed-retry-min", 0)?;
         let max = "x-delayed-retry-max";
-        asked.retry_max = self.own_time(max, 0)?;
+        asked.retry_max = self.extension_time(max, 0)?;
         if let (Some(min), Some(most)) = (asked.retry_min, asked.retry_max)
             && most < min
         {
@@ -420,19 +427,19 @@ impl<'a> Arguments<'a> {
             return Err(self.invalid(max, reason));
         }
         asked.deduplication = self.deduplication()?;
-        asked.group_header = self.own_header("x-group-header")?;
+        asked.group_header = self.extension_header("x-group-header")?;
         Ok(())
     }
 
     fn deduplication(&self) -> Result<Option<Box<Deduplication>>, Refusal> {
-        let is_wanted = self.own_flag("x-deduplication")?;
-        let header = self.own_header("x-deduplication-header")?;
-        let size = self.own(
+        let is_wanted = self.extension_flag("x-deduplication")?;
+        let header = self.extension_header("x-deduplication-header")?;
+        let size = self.extension(
             "x-deduplication-size",
-            |value| within(value, 1, DEDUPLICATION_SIZE_MAX),
+            |value| integer_in_range(value, 1, DEDUPLICATION_SIZE_MAX),
             "an integer from 1 to 10000000",
         )?;
-        let age = self.own_time("x-deduplication-age", 1)?;
+        let age = self.extension_time("x-deduplication-age", 1)?;
         Ok(is_wanted.then(|| {
             Box::new(Deduplication {
                 header,

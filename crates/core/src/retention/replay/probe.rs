@@ -7,7 +7,7 @@ use menzil_model::{Name, Properties, QueueId, Table};
 use crate::topology::{RoutingKeys, Targets, Topology};
 
 /// A placeholder queue bound to a destination that is an exchange.
-const BEHIND: QueueId = QueueId(u64::MAX);
+const PLACEHOLDER_QUEUE: QueueId = QueueId(u64::MAX);
 
 /// A private topology for matching messages against one new binding.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub(crate) struct Probe {
 }
 
 /// Whether every message matches every binding of an exchange of that kind.
-fn takes_all(kind: ExchangeKind) -> bool {
+fn matches_all(kind: ExchangeKind) -> bool {
     match kind {
         ExchangeKind::Fanout | ExchangeKind::RecentHistory | ExchangeKind::FederationUpstream => {
             true
@@ -36,7 +36,7 @@ fn takes_all(kind: ExchangeKind) -> bool {
 }
 
 /// Whether the exchange's other bindings affect which messages a binding receives.
-fn is_shared(kind: ExchangeKind) -> bool {
+fn depends_on_other_bindings(kind: ExchangeKind) -> bool {
     match kind {
         ExchangeKind::ConsistentHash
         | ExchangeKind::ModulusHash
@@ -60,12 +60,12 @@ impl Probe {
         binding: &Binding,
         name_of: impl Fn(Destination) -> Name,
     ) -> Option<Self> {
-        if takes_all(source.routes_as()) {
+        if matches_all(source.routes_as()) {
             return None;
         }
         let target = match binding.destination {
             Destination::Queue(queue) => queue,
-            Destination::Exchange(_) => BEHIND,
+            Destination::Exchange(_) => PLACEHOLDER_QUEUE,
         };
         let mut probe = Self {
             topology: Topology::default(),
@@ -75,7 +75,7 @@ impl Probe {
             targets: Targets::new(),
         };
         probe.topology.declare_exchange(probe.source.clone());
-        if is_shared(source.routes_as()) {
+        if depends_on_other_bindings(source.routes_as()) {
             let mut others: Vec<_> = topology.ranked_bindings_from(source.id).collect();
             others.sort_by_key(|(rank, _)| *rank);
             for (_, other) in others {
@@ -84,10 +84,12 @@ impl Probe {
         }
         probe.add(binding, &name_of);
         if let Destination::Exchange(exchange) = binding.destination {
-            probe.topology.declare_queue_name(Name::empty(), BEHIND);
+            probe
+                .topology
+                .declare_queue_name(Name::empty(), PLACEHOLDER_QUEUE);
             probe.topology.bind(Binding {
                 source: exchange,
-                destination: Destination::Queue(BEHIND),
+                destination: Destination::Queue(PLACEHOLDER_QUEUE),
                 key: Name::empty(),
                 arguments: Table::empty(),
             });
@@ -114,7 +116,7 @@ impl Probe {
     }
 
     /// Whether the binding matches the message.
-    pub(crate) fn takes(&mut self, keys: &RoutingKeys<'_>, properties: &Properties<'_>) -> bool {
+    pub(crate) fn matches(&mut self, keys: &RoutingKeys<'_>, properties: &Properties<'_>) -> bool {
         let source = self.source.id;
         let _routed = self
             .topology

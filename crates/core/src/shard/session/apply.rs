@@ -7,8 +7,8 @@ use menzil_model::fact::{Extent, Kept, Origin, QueueDefinition, SessionChange};
 use menzil_model::{Name, QueueId, Sequence, Table};
 
 use super::super::Shard;
-use super::open::{ends_at, will_at};
-use crate::mqtt::{Options, Sending, Session, Subscribed, Subscriber, shared_filter};
+use super::open::{session_expires_at, will_due_at};
+use crate::mqtt::{Options, RetainedCursor, Session, Subscribed, Subscriber, shared_filter};
 use crate::queue::{Item, Overflow, Queue, Settings};
 
 impl Shard {
@@ -27,13 +27,13 @@ impl Shard {
             SessionChange::Ended => self.apply_ended(id),
             SessionChange::State(state) => {
                 if let Some(session) = self.session_by_id(id) {
-                    let due = [ends_at(&state), will_at(&state)];
+                    let due = [session_expires_at(&state), will_due_at(&state)];
                     session.due_at = due.into_iter().flatten().min();
                     let has_moved = session.state.exchange != state.exchange;
                     session.had_will |= state.will.is_some();
                     session.state = state;
                     if has_moved {
-                        self.topology.forget_ways();
+                        self.topology.invalidate_routes();
                     }
                 }
             }
@@ -49,7 +49,7 @@ impl Shard {
                     .session_by_id(id)
                     .is_some_and(|s| s.unsubscribe(&filter));
                 if is_gone {
-                    self.forget_subscription(id, &filter);
+                    self.remove_subscription(id, &filter);
                 }
             }
             SessionChange::PacketReceived { packet_id } => {
@@ -69,8 +69,8 @@ impl Shard {
                     session.released.insert(sequence);
                 }
             }
-            SessionChange::Lent { group, entries } => self.apply_lent(id, group, &entries),
-            SessionChange::GivenBack { entries } => self.apply_given_back(origin, id, &entries),
+            SessionChange::Lent { group, entries } => self.apply_assigned(id, group, &entries),
+            SessionChange::GivenBack { entries } => self.apply_unassigned(origin, id, &entries),
             SessionChange::RetainedBehind {
                 filter,
                 options,
@@ -78,7 +78,13 @@ impl Shard {
             } => {
                 if let Some(session) = self.session_by_id(id) {
                     let (options, behind) = (Options(options), topic);
-                    session.sending.insert(filter, Sending { options, behind });
+                    session.retained_cursors.insert(
+                        filter,
+                        RetainedCursor {
+                            options,
+                            resume_after: behind,
+                        },
+                    );
                 }
             }
             SessionChange::Renumbered { shifts } => {
@@ -88,7 +94,7 @@ impl Shard {
             }
             SessionChange::RetainedCame { filter } => {
                 if let Some(session) = self.session_by_id(id) {
-                    session.stop_sending(&filter);
+                    session.stop_sending_retained(&filter);
                 }
             }
         }
@@ -129,7 +135,10 @@ impl Shard {
         let settings =
             Arc::clone((self.sessions.queue_settings).get_or_insert_with(|| settings().into()));
         let session = Session::new(client_id.clone(), user);
-        let (entries, shelf) = (self.settings.index_page_entries, Arc::clone(&self.shelf));
+        let (entries, shelf) = (
+            self.settings.index_page_entries,
+            Arc::clone(&self.page_budget),
+        );
         let queue = Queue::of_session(definition, settings, session, entries, shelf);
         self.add_queue(queue);
         self.sessions.clients.insert(client_id, id);
@@ -142,23 +151,23 @@ impl Shard {
         let client_id = session.client_id.clone();
         let subscriptions = std::mem::take(&mut session.subscriptions);
         for filter in subscriptions.filters() {
-            self.forget_subscription(id, filter);
+            self.remove_subscription(id, filter);
         }
         if self.sessions.clients.get(&client_id) == Some(&id) {
             self.sessions.clients.remove(&client_id);
         }
-        self.sessions.qos0.forget(id);
+        self.sessions.qos0.remove_queue(id);
         self.apply_queue_deleted(id);
     }
 
     fn apply_subscribed(&mut self, id: QueueId, filter: &Bytes, subscribed: Subscribed) {
-        let Some(place) = self.queues.place(&id) else {
+        let Some(place) = self.queues.slot_of(&id) else {
             return;
         };
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;
         };
-        let end = queue.place(0, 0, 0);
+        let end = queue.sequence_for(0, 0, 0);
         let Some(session) = queue.session.as_deref_mut() else {
             return;
         };
@@ -166,27 +175,27 @@ impl Shard {
         if shared_filter(filter).is_some() {
             self.apply_joined((id, place), filter);
         } else if subscribed.options.is_suspended() {
-            session.stop_sending(filter);
+            session.stop_sending_retained(filter);
             session.revoked_below = end;
             self.sessions.tree.unsubscribe(filter, id);
         } else {
             let subscriber = Subscriber {
                 session: id,
-                place,
+                slot: place,
                 options: subscribed.options,
             };
             self.sessions.tree.subscribe(filter, subscriber);
         }
-        self.topology.forget_ways();
+        self.topology.invalidate_routes();
     }
 
-    fn forget_subscription(&mut self, id: QueueId, filter: &[u8]) {
+    fn remove_subscription(&mut self, id: QueueId, filter: &[u8]) {
         if shared_filter(filter).is_none() {
             self.sessions.tree.unsubscribe(filter, id);
         } else {
             self.sessions.groups.leave(filter, id);
         }
-        self.topology.forget_ways();
+        self.topology.invalidate_routes();
     }
 
     pub(in super::super) fn apply_retained(
@@ -224,13 +233,13 @@ impl Shard {
             if let Some(at) = ends {
                 self.sessions.retained_expiry.remove(&(at, topic.clone()));
             }
-            self.releases.entry(&item_of(&before));
+            self.releases.entry(&retained_item(&before));
         }
     }
 }
 
 /// Represents a retained message as an entry that references its journal record.
-pub(super) fn item_of(kept: &Kept) -> Item {
+pub(super) fn retained_item(kept: &Kept) -> Item {
     Item {
         sequence: Sequence(0),
         origin: kept.origin,

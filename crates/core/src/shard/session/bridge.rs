@@ -10,13 +10,13 @@ use std::borrow::Cow;
 use menzil_model::{ExchangeId, Message, Name, Properties, QueueId, Value};
 
 use super::super::{DiscardReason, Shard};
-use crate::memory::Place;
+use crate::memory::SlotIndex;
 use crate::mqtt::{
-    Found, RETAIN_HEADER, Sender, SessionOwner, SessionTarget, TopicNotes, TopicPublish,
+    RETAIN_HEADER, Sender, SessionOwner, SessionTarget, TopicMatch, TopicNotes, TopicPublish,
     TopicRoute, from_amqp, plain_text, to_amqp,
 };
 use crate::routing::Route;
-use crate::topology::{Grounds, RoutingKeys, Targets, TrieScratch};
+use crate::topology::{RouteDependency, RoutingKeys, Targets, TrieScratch};
 
 /// Reusable buffers for routing MQTT publishes through the exchange.
 #[derive(Debug, Default)]
@@ -26,8 +26,8 @@ pub(super) struct Bridge {
 
 impl Bridge {
     /// Whether the last routing involved a random choice, so its route must not be cached.
-    pub(super) fn went_by_chance(&self) -> bool {
-        matches!(self.targets.grounds(), Grounds::Chance)
+    pub(super) fn was_random(&self) -> bool {
+        matches!(self.targets.route_dependency(), RouteDependency::Chance)
     }
 }
 
@@ -35,7 +35,7 @@ impl Bridge {
 #[derive(Debug, Default)]
 pub(in super::super) struct Subscribers {
     pub(in super::super) sessions: Vec<SessionTarget>,
-    pub(in super::super) groups: Vec<(QueueId, Place)>,
+    pub(in super::super) groups: Vec<(QueueId, SlotIndex)>,
     /// The backlogs of the collections whose topic rules match.
     pub(in super::super) backlogs: Vec<QueueId>,
     /// The message's encoded topic notes; empty if its key is no valid topic or has no recipient.
@@ -53,7 +53,7 @@ impl Subscribers {
 
 impl Shard {
     /// Returns the name of the exchange that connects the session to AMQP.
-    pub(super) fn bridge_of(&self, session: QueueId) -> &[u8] {
+    pub(super) fn session_exchange(&self, session: QueueId) -> &[u8] {
         let rules = &self.settings.sessions;
         let own = || {
             self.queues
@@ -71,7 +71,7 @@ impl Shard {
         other.map_or(rules.exchange.as_bytes(), Name::as_bytes)
     }
 
-    fn exchange_named(&self, name: &[u8]) -> Option<ExchangeId> {
+    fn exchange_id_by_name(&self, name: &[u8]) -> Option<ExchangeId> {
         self.topology.exchange(name).map(|exchange| exchange.id)
     }
 
@@ -92,24 +92,24 @@ impl Shard {
         publisher: QueueId,
         publish: &TopicPublish<'_>,
     ) -> Vec<QueueId> {
-        let Some(exchange) = self.exchange_named(self.bridge_of(publisher)) else {
+        let Some(exchange) = self.exchange_id_by_name(self.session_exchange(publisher)) else {
             return Vec::new();
         };
-        if !self.topology.leads_anywhere(exchange) {
+        if !self.topology.can_route(exchange) {
             return Vec::new();
         }
         let Some(key) = self.key_of_topic(publish.topic) else {
             self.counters.topics_without_key += 1;
-            self.note_discard(publisher, DiscardReason::TopicLength, 1);
+            self.record_discard(publisher, DiscardReason::TopicLength, 1);
             return Vec::new();
         };
         let properties = self.amqp_properties(publish, None);
         let properties = Properties::of_stored(&properties);
         let mut targets = std::mem::take(&mut self.sessions.bridge.targets);
         let keys = RoutingKeys::one(&key);
-        let _somewhere = self.costed(exchange, &mut targets, |shard, targets| {
+        let _somewhere = self.measure_routing(exchange, &mut targets, |shard, targets| {
             let session = shard.queues.get(&publisher);
-            let link = session.and_then(|queue| queue.session.as_deref()?.link);
+            let link = session.and_then(|queue| queue.session.as_deref()?.connection);
             let from = link.map(|link| link.connection);
             shard.route_from(from, (exchange, &keys, &properties), false, targets)
         });
@@ -140,26 +140,26 @@ impl Shard {
     }
 
     #[inline]
-    fn has_topic_readers(&self) -> bool {
+    fn has_topic_subscribers(&self) -> bool {
         !self.sessions.tree.is_empty() || self.ingest.has_topic_rules()
     }
 
     /// Returns the MQTT recipients of an AMQP message that was routed to `targets`.
-    pub(in super::super) fn subscribers(
+    pub(in super::super) fn mqtt_recipients(
         &self,
         targets: &Targets,
         (keys, properties): (&RoutingKeys<'_>, &Properties<'_>),
         scratch: &mut TrieScratch,
     ) -> Subscribers {
         let mut found = Subscribers {
-            retains: asks_to_be_retained(properties),
+            retains: has_retain_header(properties),
             ..Subscribers::default()
         };
-        if !self.has_topic_readers() && !found.retains {
+        if !self.has_topic_subscribers() && !found.retains {
             return found;
         }
         let has_passed = |name: &[u8]| {
-            let exchange = self.exchange_named(name);
+            let exchange = self.exchange_id_by_name(name);
             exchange.is_some_and(|exchange| targets.has_passed(&self.topology, exchange))
         };
         let others = &self.settings.sessions.other_exchanges;
@@ -182,15 +182,15 @@ impl Shard {
             };
             let before = route.sessions.len() + found.groups.len();
             self.sessions.tree.find(&topic, scratch, |one| match one {
-                Found::Session(subscriber) => route.sessions.push(SessionTarget {
+                TopicMatch::Session(subscriber) => route.sessions.push(SessionTarget {
                     session: subscriber.session,
-                    place: subscriber.place,
+                    slot: subscriber.slot,
                     options: subscriber.options,
                 }),
-                Found::Group(queue, place) => found.groups.push((queue, place)),
+                TopicMatch::Group(queue, place) => found.groups.push((queue, place)),
             });
             if !others.is_empty() {
-                let is_there = |session| has_passed(self.bridge_of(session));
+                let is_there = |session| has_passed(self.session_exchange(session));
                 route.sessions.retain(|target| is_there(target.session));
                 found
                     .groups
@@ -238,17 +238,17 @@ impl Shard {
         routed_by: (&RoutingKeys<'_>, &Properties<'_>),
         route: &mut Route,
     ) {
-        if !self.has_topic_readers() && route.is_plain {
+        if !self.has_topic_subscribers() && route.is_plain {
             return;
         }
         let mut scratch = std::mem::take(&mut self.sessions.scratch);
-        let found = self.subscribers(targets, routed_by, &mut scratch);
+        let found = self.mqtt_recipients(targets, routed_by, &mut scratch);
         self.sessions.scratch = scratch;
         self.budget.spend(found.pattern_steps);
         for backlog in found.backlogs {
             if !route.queues().any(|queue| queue == backlog) {
                 // Stores come last.
-                route.targets.insert(0, (backlog, Place::default()));
+                route.targets.insert(0, (backlog, SlotIndex::default()));
             }
         }
         route.groups = found.groups;
@@ -259,7 +259,7 @@ impl Shard {
 }
 
 /// Adds the topic notes to a message and keeps its other notes.
-pub(in super::super) fn with_topic(message: Message, notes: &[u8]) -> Message {
+pub(in super::super) fn with_topic_notes(message: Message, notes: &[u8]) -> Message {
     let Some(of_topic) = TopicNotes::read(notes) else {
         return message;
     };
@@ -278,7 +278,7 @@ fn is_open_to_amqp(topic: &[u8]) -> bool {
     plain_text(topic).is_some() && topic != b"$SYS" && !topic.starts_with(b"$SYS/")
 }
 
-fn asks_to_be_retained(properties: &Properties<'_>) -> bool {
+fn has_retain_header(properties: &Properties<'_>) -> bool {
     let mut headers = properties.header_fields();
     headers.any(|(name, value)| name == RETAIN_HEADER && matches!(value, Value::Bool(true)))
 }

@@ -8,12 +8,14 @@ use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 use super::super::{DiscardReason, Shard};
 use super::qos0::is_droppable;
 use crate::api::{Context, DELIVERY_OVERHEAD_BYTES};
-use crate::memory::Place;
-use crate::mqtt::{Copy, CopyContent, Grant, Ids, SessionLink, SessionOutput, TopicNotes};
-use crate::queue::{Body, Item, Queue, Settled};
+use crate::memory::SlotIndex;
+use crate::mqtt::{
+    Copy, CopyContent, DeliveryFlags, SessionConnection, SessionOutput, SubscriptionIds, TopicNotes,
+};
+use crate::queue::{ContentState, Item, Queue, SettleContext};
 
 /// Why the head of a session's queue cannot be delivered right away.
-pub(super) enum Halt {
+pub(super) enum DispatchStop {
     /// No message is available, or the client cannot accept more.
     End,
     /// The head has expired.
@@ -25,42 +27,45 @@ pub(super) enum Halt {
     /// The packet identifier of the head, which has this sequence, is in use and must be skipped.
     Renumber(Sequence),
     /// The next messages must be read from disk; `waits` means that the head is one of them.
-    Ask { waits: bool },
+    Fetch { waits: bool },
 }
 
 impl Shard {
     /// Delivers until the queue is empty, the client is full, or the head is not in memory.
-    pub(in super::super) fn pump_session(
+    pub(in super::super) fn dispatch_session(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
-        place: Place,
+        place: SlotIndex,
     ) {
-        let Some(link) = self.session((id, place)).and_then(|session| session.link) else {
+        let Some(link) = self
+            .session((id, place))
+            .and_then(|session| session.connection)
+        else {
             return;
         };
         self.serve_next_group(cx, &link, (id, place));
         loop {
-            match self.session_halt(cx.now, &link, (id, place)) {
-                Some(Halt::End) => {
+            match self.session_dispatch_stop(cx.now, &link, (id, place)) {
+                Some(DispatchStop::End) => {
                     self.refill_session(cx, (id, place));
-                    self.take_from_groups(cx.now, (id, place));
+                    self.schedule_member_groups(cx.now, (id, place));
                     return;
                 }
-                Some(Halt::Expired) => {
+                Some(DispatchStop::Expired) => {
                     if !self.expire_now(cx, id) {
                         return;
                     }
                 }
-                Some(Halt::Revoked) => self.discard_revoked((id, place)),
-                Some(Halt::Mark(below)) => {
+                Some(DispatchStop::Revoked) => self.discard_revoked((id, place)),
+                Some(DispatchStop::Mark(below)) => {
                     self.record(cx, Fact::Delivering { queue: id, below }, true);
                 }
-                Some(Halt::Renumber(head)) => self.renumber(cx, (id, place), head),
-                Some(Halt::Ask { waits }) => {
-                    self.ask(cx, id);
+                Some(DispatchStop::Renumber(head)) => self.renumber(cx, (id, place), head),
+                Some(DispatchStop::Fetch { waits }) => {
+                    self.fetch_next_messages(cx, id);
                     if waits {
-                        self.take_from_groups(cx.now, (id, place));
+                        self.schedule_member_groups(cx.now, (id, place));
                         return;
                     }
                 }
@@ -69,32 +74,32 @@ impl Shard {
         }
     }
 
-    pub(super) fn session_halt(
+    pub(super) fn session_dispatch_stop(
         &self,
         now: u64,
-        link: &SessionLink,
-        (id, place): (QueueId, Place),
-    ) -> Option<Halt> {
+        link: &SessionConnection,
+        (id, place): (QueueId, SlotIndex),
+    ) -> Option<DispatchStop> {
         let queue = self.queues.at(place, id)?;
         let session = queue.session.as_deref()?;
         let Some((head, body)) = queue.index.next() else {
-            return Some(Halt::End);
+            return Some(DispatchStop::End);
         };
-        let connection = self.connections.at(link.place, link.connection);
+        let connection = self.connections.at(link.slot, link.connection);
         let credit = connection.map_or(0, |connection| connection.credit);
         if credit <= 0 {
-            return Some(Halt::End);
+            return Some(DispatchStop::End);
         }
-        let grant = Grant::of(head.sequence);
+        let grant = DeliveryFlags::of(head.sequence);
         if grant.qos > 0 && !session.has_room_for(link, head.sequence) {
             // A message that the client may have seen keeps its packet identifier.
             let waits = session.is_window_full(link)
-                || queue.index.stays(head)
+                || queue.index.is_exempt_from_expiry(head)
                 || session.in_flight.has_after(head.sequence);
             return Some(if waits {
-                Halt::End
+                DispatchStop::End
             } else {
-                Halt::Renumber(head.sequence)
+                DispatchStop::Renumber(head.sequence)
             });
         }
         if session.released.contains(&head.sequence) {
@@ -102,34 +107,38 @@ impl Shard {
             return None;
         }
         if queue.index.expiry_of(head).is_some_and(|at| at < now) {
-            return Some(Halt::Expired);
+            return Some(DispatchStop::Expired);
         }
         match body {
-            Body::Here if queue.index.runs_low() => Some(Halt::Ask { waits: false }),
-            Body::Here if head.sequence < session.revoked_below && is_head_revoked(queue) => {
-                Some(Halt::Revoked)
+            ContentState::InMemory if queue.index.needs_read_ahead() => {
+                Some(DispatchStop::Fetch { waits: false })
             }
-            Body::Here => {
+            ContentState::InMemory
+                if head.sequence < session.revoked_below && is_head_revoked(queue) =>
+            {
+                Some(DispatchStop::Revoked)
+            }
+            ContentState::InMemory => {
                 let is_due = head.durable && grant.qos > 0 && !grant.sent;
                 let due = queue.mark.due(head.sequence).filter(|_| is_due);
-                due.map(|_| Halt::Mark(mark_below(queue, link, credit)))
+                due.map(|_| DispatchStop::Mark(delivery_mark_end(queue, link, credit)))
             }
-            Body::Away => Some(Halt::Ask { waits: true }),
-            Body::Asked => Some(Halt::End),
+            ContentState::OnDisk => Some(DispatchStop::Fetch { waits: true }),
+            ContentState::Loading => Some(DispatchStop::End),
         }
     }
 
     #[cold]
-    fn discard_revoked(&mut self, at: (QueueId, Place)) {
+    fn discard_revoked(&mut self, at: (QueueId, SlotIndex)) {
         let queue = self.queues.at_mut(at.1, at.0);
         if let Some((item, _)) = queue.and_then(|queue| queue.index.take_head()) {
             self.settle_sent(at, &item);
-            self.note_discard(at.0, DiscardReason::Revoked, 1);
+            self.record_discard(at.0, DiscardReason::Revoked, 1);
         }
     }
 
     #[cold]
-    fn renumber(&mut self, cx: &mut Context<'_>, at: (QueueId, Place), head: Sequence) {
+    fn renumber(&mut self, cx: &mut Context<'_>, at: (QueueId, SlotIndex), head: Sequence) {
         let Some(session) = self.session(at) else {
             return;
         };
@@ -145,17 +154,17 @@ impl Shard {
     pub(super) fn deliver_entry(
         &mut self,
         cx: &mut Context<'_>,
-        link: &SessionLink,
-        at: (QueueId, Place),
+        link: &SessionConnection,
+        at: (QueueId, SlotIndex),
         ahead: Option<Sequence>,
     ) {
         let head = || Some(self.queues.at(at.1, at.0)?.index.head()?.sequence);
         let Some(sequence) = ahead.or_else(head) else {
             return;
         };
-        let shared = Some(sequence).filter(|place| Grant::of(*place).shared);
-        let share_id = shared.and_then(|sequence| self.id_of_share(at, sequence));
-        let owned = shared.map_or(0, |sequence| self.own_before_sending(cx, at, sequence));
+        let shared = Some(sequence).filter(|place| DeliveryFlags::of(*place).shared);
+        let share_id = shared.and_then(|sequence| self.shared_subscription_id(at, sequence));
+        let owned = shared.map_or(0, |sequence| self.detach_from_group(cx, at, sequence));
         let Some(queue) = self.queues.at_mut(at.1, at.0) else {
             return;
         };
@@ -163,13 +172,13 @@ impl Shard {
         let is_released = session.is_some_and(|session| session.released.contains(&sequence));
         let taken = match ahead {
             None => queue.index.take_head(),
-            Some(_) => queue.index.take_out(sequence),
+            Some(_) => queue.index.take_for_delivery(sequence),
         };
         let Some((item, content)) = taken else {
             return;
         };
-        queue.went_out(&item, &mut self.counters);
-        let grant = Grant::of(item.sequence);
+        queue.count_delivery(&item, &mut self.counters);
+        let grant = DeliveryFlags::of(item.sequence);
         self.counters.manners.no_ack += u64::from(grant.qos == 0);
         let marked = grant.qos > 0 && !grant.sent && item.durable;
         let after = if marked {
@@ -186,7 +195,7 @@ impl Shard {
                 let flight = &mut session.in_flight;
                 (
                     flight.send(item.sequence, item.extent.total_bytes, is_released),
-                    after.max(flight.waits_for()),
+                    after.max(flight.required_index()),
                 )
             }
             Some(_) | None => (0, after),
@@ -198,23 +207,23 @@ impl Shard {
             };
             cx.send_session(link.connection, 0, output);
         } else {
-            let held = || queue.index.content_out(item.sequence);
+            let held = || queue.index.unacked_content(item.sequence);
             if let Some(message) = content.as_ref().or_else(held) {
                 let out = (&item, packet_id, after, share_id);
-                let bytes = send_copy(cx, queue, link.connection, out, message);
-                if let Some(connection) = self.connections.at_mut(link.place, link.connection) {
+                let bytes = send_publish(cx, queue, link.connection, out, message);
+                if let Some(connection) = self.connections.at_mut(link.slot, link.connection) {
                     connection.spend(bytes);
                 }
             }
         }
-        self.pool.keep(content);
+        self.pool.recycle(content);
         if grant.qos == 0 {
             self.settle_sent(at, &item);
         }
     }
 
     /// Settles an entry that needs no acknowledgement, such as one sent with QoS 0.
-    fn settle_sent(&mut self, (id, place): (QueueId, Place), item: &Item) {
+    fn settle_sent(&mut self, (id, place): (QueueId, SlotIndex), item: &Item) {
         if is_droppable(item, false) {
             self.sessions.qos0.remove(id, item);
         }
@@ -222,16 +231,16 @@ impl Shard {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;
         };
-        let mut settled = Settled {
+        let mut settled = SettleContext {
             releases: &mut self.releases,
             pool: &mut self.pool,
             settle_batch: &mut self.settle_batch,
         };
-        if queue.acknowledge_unasked(sequence, &mut settled) {
+        if queue.auto_acknowledge(sequence, &mut settled) {
             self.counters.acknowledged += 1;
         }
-        if Grant::of(sequence).shared {
-            self.settle_lent(id, sequence, Why::Acknowledged);
+        if DeliveryFlags::of(sequence).shared {
+            self.settle_assigned(id, sequence, Why::Acknowledged);
         }
     }
 }
@@ -241,7 +250,7 @@ impl Shard {
 #[cold]
 fn is_head_revoked(queue: &Queue) -> bool {
     let head = queue.index.head();
-    let is_own = head.is_some_and(|head| !Grant::of(head.sequence).shared);
+    let is_own = head.is_some_and(|head| !DeliveryFlags::of(head.sequence).shared);
     let message = queue.index.content().filter(|_| is_own);
     let notes = message.and_then(|message| TopicNotes::read(message.notes()));
     (queue.session.as_deref().zip(notes))
@@ -249,21 +258,21 @@ fn is_head_revoked(queue: &Queue) -> bool {
 }
 
 /// Sends an entry's message. Returns the connection credit that it uses, in bytes.
-fn send_copy(
+fn send_publish(
     cx: &mut Context<'_>,
     queue: &Queue,
     to: ConnectionId,
     (item, packet_id, after, share_id): (&Item, u16, u64, Option<u32>),
     message: &Arc<Message>,
 ) -> u64 {
-    let grant = Grant::of(item.sequence);
+    let grant = DeliveryFlags::of(item.sequence);
     let ids = match queue.session.as_deref() {
         Some(_) if grant.shared => share_id.into_iter().collect(),
         Some(session) if session.subscriptions.has_ids() || grant.retain => {
             let notes = TopicNotes::read(message.notes()).unwrap_or_default();
             session.ids_of(item.sequence, notes.topic)
         }
-        Some(_) | None => Ids::new(),
+        Some(_) | None => SubscriptionIds::new(),
     };
     let copy = Copy {
         to,
@@ -288,14 +297,14 @@ pub(super) fn seconds_left(expires_at: u64, now: u64) -> u32 {
 
 /// Returns the sequence after the last entry that can be delivered now, so that one record marks
 /// all those entries as delivered and no others.
-fn mark_below(queue: &Queue, link: &SessionLink, mut credit: i64) -> Sequence {
+fn delivery_mark_end(queue: &Queue, link: &SessionConnection, mut credit: i64) -> Sequence {
     let session = queue.session.as_deref();
     let out = session.map_or(0, |session| session.in_flight.len());
     let mut room = usize::from(link.receive_max).saturating_sub(out);
     let mut bytes_out = session.map_or(0, |session| session.in_flight.bytes());
     let mut last = queue.index.head().map(|head| head.sequence);
-    for item in queue.index.here().take(MARKED_AT_ONCE) {
-        let needs_room = Grant::of(item.sequence).qos > 0;
+    for item in queue.index.resident_items().take(MARK_ENTRIES_MAX) {
+        let needs_room = DeliveryFlags::of(item.sequence).qos > 0;
         let is_full = room == 0 || bytes_out >= u64::from(link.bytes_max);
         if credit <= 0 || needs_room && is_full {
             break;
@@ -313,4 +322,4 @@ fn mark_below(queue: &Queue, link: &SessionLink, mut credit: i64) -> Sequence {
 }
 
 /// The most entries that one delivery mark covers.
-const MARKED_AT_ONCE: usize = 256;
+const MARK_ENTRIES_MAX: usize = 256;

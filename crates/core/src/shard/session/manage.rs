@@ -6,12 +6,12 @@ use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::super::Shard;
 use super::super::peek::PeekedEntry;
-use super::apply::item_of;
-use super::open::ends_at;
+use super::apply::retained_item;
+use super::open::session_expires_at;
 use crate::api::Context;
-use crate::mqtt::{Allowance, EndReason, Options, Search, SessionOutput};
+use crate::mqtt::{EndReason, Options, SearchBudget, SearchResult, SessionOutput};
 use crate::queue::Queue;
-use crate::topology::VIEWED_AT_ONCE;
+use crate::topology::VIEW_PAGE_SLOTS;
 use crate::{Effects, Log};
 
 /// The state and counters of a session.
@@ -86,7 +86,7 @@ impl Shard {
 
     /// Returns one page of sessions, like [`Shard::view_queues`].
     pub fn view_sessions(&self, from: usize) -> Option<Vec<SessionSummary>> {
-        let some = self.queues.some(from, VIEWED_AT_ONCE)?;
+        let some = self.queues.range(from, VIEW_PAGE_SLOTS)?;
         Some(some.filter_map(summary_of).collect())
     }
 
@@ -127,20 +127,26 @@ impl Shard {
         let Some(id) = self.sessions.clients.get(client_id).copied() else {
             return;
         };
-        if let Some(link) = self.session_by_id(id).and_then(|session| session.link) {
+        if let Some(link) = self
+            .session_by_id(id)
+            .and_then(|session| session.connection)
+        {
             let output = SessionOutput::Ended(EndReason::Administrative);
             cx.send_session(link.connection, 0, output);
-            self.leave_session(&mut cx, link.connection, (true, Some(0)));
+            self.disconnect_session(&mut cx, link.connection, (true, Some(0)));
         } else {
             self.end_session(&mut cx, id, true);
         }
-        self.settle_down(&mut cx);
+        self.process_pending(&mut cx);
     }
 
     /// Returns the next retained messages that match a valid filter, after the topic `behind`.
     pub fn view_retained(&self, filter: &[u8], behind: Option<&[u8]>) -> RetainedSlice {
-        let mut left = RETAINED_AT_ONCE;
-        let Search { found, behind } = self.sessions.retained.find(filter, behind, &mut left);
+        let mut left = RETAINED_PAGE_BUDGET;
+        let SearchResult {
+            found,
+            resume_after: behind,
+        } = self.sessions.retained.find(filter, behind, &mut left);
         let found = found.into_iter().map(|(topic, kept)| RetainedView {
             topic: topic.into(),
             qos: kept.qos,
@@ -155,7 +161,7 @@ impl Shard {
     /// Returns the journal location of a topic's retained message.
     pub fn peek_retained(&self, topic: &[u8]) -> Option<PeekedEntry> {
         let kept = self.sessions.retained.get(topic)?;
-        Some(PeekedEntry::of_stored(item_of(&kept)))
+        Some(PeekedEntry::of_stored(retained_item(&kept)))
     }
 
     /// Deletes the page that [`Shard::view_retained`] returns, with one record. Subscribers are not
@@ -188,10 +194,10 @@ fn summary_of(queue: &Queue) -> Option<SessionSummary> {
         client_id: session.client_id.clone(),
         user: session.user.clone(),
         durable: queue.definition.durable,
-        connection: session.link.map(|link| link.connection),
+        connection: session.connection.map(|link| link.connection),
         expiry: session.state.expiry,
         left_at: session.state.left_at,
-        ends_at: ends_at(&session.state),
+        ends_at: session_expires_at(&session.state),
         has_will: session.state.will.is_some(),
         subscriptions: session.subscriptions.len() as u64,
         ready: queue.index.ready_count(),
@@ -203,8 +209,8 @@ fn summary_of(queue: &Queue) -> Option<SessionSummary> {
 }
 
 /// Limits the search for retained messages during one hold of the shard's lock.
-const RETAINED_AT_ONCE: Allowance = Allowance {
+const RETAINED_PAGE_BUDGET: SearchBudget = SearchBudget {
     topics: 256,
     bytes: 256 << 10,
-    leaps: 512,
+    seeks: 512,
 };

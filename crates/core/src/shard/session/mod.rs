@@ -4,13 +4,13 @@
 //! module adds client identifiers, subscriptions, packet identifiers and wills.
 
 mod apply;
+mod assign;
 mod bridge;
 mod deliver;
-mod lend;
+mod fast_path;
 mod manage;
 mod open;
 mod overtake;
-mod pass;
 mod patterns;
 mod publish;
 mod qos0;
@@ -29,17 +29,17 @@ use menzil_model::{ConnectionId, Map, Name, QueueId};
 
 use super::Shard;
 use crate::api::Context;
-use crate::memory::Place;
+use crate::memory::SlotIndex;
 use crate::mqtt::{
-    Groups, RetainedTopics, Session, SessionRequest, Translation, Tree, shared_filter,
+    Groups, RetainedTopics, Session, SessionRequest, SubscriptionTree, Translation, shared_filter,
 };
 use crate::topology::TrieScratch;
 
-pub(super) use bridge::{Subscribers, with_topic};
-pub use lend::SharedStrategy;
+pub use assign::SharedStrategy;
+pub(super) use bridge::{Subscribers, with_topic_notes};
 pub use manage::{RetainedSlice, RetainedView, SessionSummary};
 pub use restrict::{Permitted, SessionClient};
-pub use system::Census;
+pub use system::SessionStats;
 
 /// Settings and limits of MQTT sessions.
 #[derive(Clone, Debug)]
@@ -114,10 +114,10 @@ pub(super) struct Sessions {
     clients: Map<Bytes, QueueId>,
     /// The queue settings that all sessions share; created with the first session.
     queue_settings: Option<std::sync::Arc<crate::queue::Settings>>,
-    tree: Tree,
+    tree: SubscriptionTree,
     scratch: TrieScratch,
     /// A buffer that the fast path reuses between publishes.
-    steps: Vec<pass::Step>,
+    steps: Vec<fast_path::FastAction>,
     retained: RetainedTopics,
     searches: retain::Searches,
     /// The total size of the retained messages.
@@ -127,7 +127,7 @@ pub(super) struct Sessions {
     /// The last value of each topic under `$SYS/`.
     system: BTreeMap<Box<str>, Box<str>>,
     /// Connections to close because their sessions exceeded a limit.
-    ending: Vec<ConnectionId>,
+    pending_disconnects: Vec<ConnectionId>,
     /// The index of the last record that ended a session. A CONNACK waits for its commit, because
     /// it may report that the session is not present.
     ended_index: u64,
@@ -163,7 +163,7 @@ impl Shard {
                 self.restrict_session(cx, at, Some(rights), false);
             }
             SessionRequest::Leave { with_will, expiry } => {
-                self.leave_session(cx, connection, (with_will, expiry));
+                self.disconnect_session(cx, connection, (with_will, expiry));
             }
             SessionRequest::Subscribe {
                 packet_id,
@@ -174,36 +174,36 @@ impl Shard {
                 self.unsubscribe(cx, (connection, at), packet_id, filters);
             }
             SessionRequest::Acknowledge { packet_id } => {
-                self.session_acknowledges(cx, (connection, at), packet_id);
+                self.handle_puback(cx, (connection, at), packet_id);
             }
             SessionRequest::Received {
                 packet_id,
                 is_refused,
-            } => self.session_received(cx, (connection, at), packet_id, is_refused),
+            } => self.handle_pubrec(cx, (connection, at), packet_id, is_refused),
             SessionRequest::Release { packet_id } => {
-                self.session_releases(cx, (connection, at), packet_id);
+                self.handle_pubrel(cx, (connection, at), packet_id);
             }
             SessionRequest::Complete { packet_id } => {
-                self.session_completes(cx, (connection, at), packet_id);
+                self.handle_pubcomp(cx, (connection, at), packet_id);
             }
         }
     }
 
     /// Returns the session of a connection.
-    fn session_of(&self, connection: ConnectionId) -> Option<(QueueId, Place)> {
+    fn session_of(&self, connection: ConnectionId) -> Option<(QueueId, SlotIndex)> {
         self.connections.get(&connection)?.session
     }
 
-    fn session(&self, (id, place): (QueueId, Place)) -> Option<&Session> {
+    fn session(&self, (id, place): (QueueId, SlotIndex)) -> Option<&Session> {
         self.queues.at(place, id)?.session.as_deref()
     }
 
-    fn session_mut(&mut self, (id, place): (QueueId, Place)) -> Option<&mut Session> {
+    fn session_mut(&mut self, (id, place): (QueueId, SlotIndex)) -> Option<&mut Session> {
         self.queues.at_mut(place, id)?.session.as_deref_mut()
     }
 
     /// Whether changes to the session are written to the journal.
-    fn is_session_recorded(&self, (id, place): (QueueId, Place)) -> bool {
+    fn is_session_recorded(&self, (id, place): (QueueId, SlotIndex)) -> bool {
         let queue = self.queues.at(place, id);
         queue.is_some_and(|queue| queue.definition.durable)
     }
@@ -221,7 +221,7 @@ impl Shard {
             };
             assert_eq!(self.sessions.clients.get(&session.client_id), Some(id));
             let out = &session.in_flight;
-            out.check_invariants(|sequence| queue.index.is_out(sequence));
+            out.check_invariants(|sequence| queue.index.is_unacked(sequence));
             assert_eq!(out.len() as u64, queue.index.unsettled_count());
             let all = session.subscriptions.iter();
             subscriptions += all
@@ -229,12 +229,12 @@ impl Shard {
                     shared_filter(filter).is_none() && !one.options.is_suspended()
                 })
                 .count();
-            if let Some(link) = session.link {
+            if let Some(link) = session.connection {
                 let connection = self.connections.get(&link.connection);
                 let known = connection.and_then(|connection| connection.session);
                 assert_eq!(known.map(|(known, _)| known), Some(*id));
                 if let Some(at) = known {
-                    let halt = self.session_halt(0, &link, at);
+                    let halt = self.session_dispatch_stop(0, &link, at);
                     assert!(halt.is_some(), "a session has an entry and a client");
                 }
             }

@@ -5,8 +5,8 @@ use menzil_model::{ConnectionId, Fact, QueueId};
 
 use super::super::{DiscardReason, Shard};
 use crate::api::Context;
-use crate::memory::Place;
-use crate::mqtt::{EndReason, SessionLink, SessionOpen, SessionOutput, SessionOwner};
+use crate::memory::SlotIndex;
+use crate::mqtt::{EndReason, SessionConnection, SessionOpen, SessionOutput, SessionOwner};
 
 /// The expiry interval of a session that never expires.
 pub(super) const NEVER: u32 = u32::MAX;
@@ -37,13 +37,13 @@ impl Shard {
             let session = self.session_by_id(id);
             let is_foreign = session.is_some_and(|session| session.user != open.user);
             if is_foreign {
-                self.note_backlog_discard(id, DiscardReason::SessionReplaced);
+                self.record_backlog_discard(id, DiscardReason::SessionReplaced);
             }
             self.take_over(cx, id, open.clean_start || is_foreign);
         }
         // The session may have ended with its previous connection.
         let existing = self.sessions.clients.get(&open.client_id).copied();
-        let present = existing.and_then(|id| Some((id, self.queues.place(&id)?)));
+        let present = existing.and_then(|id| Some((id, self.queues.slot_of(&id)?)));
         let at = match present {
             Some(at) => Some(self.resume_session(cx, at, open)),
             None => self.create_session(cx, open),
@@ -52,7 +52,7 @@ impl Shard {
             return;
         };
         self.restrict_session(cx, at, open.rights.clone(), true);
-        let Some(place) = self.connections.place(&connection) else {
+        let Some(place) = self.connections.slot_of(&connection) else {
             return;
         };
         if let Some(state) = self.connections.at_mut(place, connection) {
@@ -61,9 +61,9 @@ impl Shard {
         }
         let bytes_max = u32::try_from(self.settings.sessions.bytes_max).unwrap_or(u32::MAX);
         if let Some(session) = self.session_mut(at) {
-            session.link = Some(SessionLink {
+            session.connection = Some(SessionConnection {
                 connection,
-                place,
+                slot: place,
                 receive_max: open.receive_max.max(1),
                 bytes_max,
                 repeats_refused: open.repeats_refused,
@@ -73,8 +73,8 @@ impl Shard {
             session_present: present.is_some(),
         };
         cx.send_session(connection, after.max(self.sessions.ended_index), output);
-        self.session_came(at.0);
-        self.touch(at.0);
+        self.member_connected(at.0);
+        self.schedule_queue(at.0);
         self.reset_timer(at.0);
     }
 
@@ -107,11 +107,11 @@ impl Shard {
     /// Closes the session's connection in favour of a new one. With `ends`, also ends the session.
     fn take_over(&mut self, cx: &mut Context<'_>, id: QueueId, ends: bool) {
         let queue = self.queues.get(&id);
-        let link = queue.and_then(|queue| queue.session.as_deref()?.link);
+        let link = queue.and_then(|queue| queue.session.as_deref()?.connection);
         if let Some(link) = link {
             let output = SessionOutput::Ended(EndReason::TakenOver);
             cx.send_session(link.connection, 0, output);
-            self.leave_session(cx, link.connection, (true, None));
+            self.disconnect_session(cx, link.connection, (true, None));
         }
         if ends && self.queues.contains_key(&id) {
             self.end_session(cx, id, true);
@@ -122,22 +122,22 @@ impl Shard {
     fn resume_session(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, Place),
+        at: (QueueId, SlotIndex),
         open: &SessionOpen,
-    ) -> ((QueueId, Place), u64) {
-        let state = self.state_of(open);
+    ) -> ((QueueId, SlotIndex), u64) {
+        let state = self.initial_session_state(open);
         if let Some(queue) = self.queues.at_mut(at.1, at.0) {
             // A checkpoint does not record `revoked_below`.
-            let end = queue.place(0, 0, 0);
+            let end = queue.sequence_for(0, 0, 0);
             let session = queue.session.as_deref_mut();
             if let Some(session) = session.filter(|one| one.subscriptions.has_suspended()) {
                 session.revoked_below = end;
             }
         }
-        (at, self.set_state(cx, at, state))
+        (at, self.record_session_state(cx, at, state))
     }
 
-    fn state_of(&self, open: &SessionOpen) -> SessionState {
+    fn initial_session_state(&self, open: &SessionOpen) -> SessionState {
         SessionState {
             expiry: open.expiry.min(self.settings.sessions.expiry_max),
             left_at: None,
@@ -150,8 +150,8 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         open: &SessionOpen,
-    ) -> Option<((QueueId, Place), u64)> {
-        let state = self.state_of(open);
+    ) -> Option<((QueueId, SlotIndex), u64)> {
+        let state = self.initial_session_state(open);
         let id = QueueId(self.next_queue);
         let durable = state.expiry > 0;
         let opened = SessionChange::Opened {
@@ -167,16 +167,16 @@ impl Shard {
             change,
         });
         let after = self.record(cx, Fact::Group(facts.to_vec()), is_written);
-        let place = self.queues.place(&id)?;
+        let place = self.queues.slot_of(&id)?;
         Some(((id, place), after))
     }
 
     /// Records a session's expiry, will and disconnect time. Returns the journal index, or 0 if
     /// nothing is written.
-    pub(super) fn set_state(
+    pub(super) fn record_session_state(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, Place),
+        at: (QueueId, SlotIndex),
         state: SessionState,
     ) -> u64 {
         let had_will = self
@@ -191,7 +191,7 @@ impl Shard {
     }
 
     /// Handles the end of a client's connection. Without `with_will`, the will is discarded.
-    pub(super) fn leave_session(
+    pub(super) fn disconnect_session(
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
@@ -207,7 +207,7 @@ impl Shard {
         let Some(session) = self.session_mut(at) else {
             return;
         };
-        session.link = None;
+        session.connection = None;
         session.route = None;
         let out = session.in_flight.take();
         let mut state = session.state.clone();
@@ -218,14 +218,14 @@ impl Shard {
         state.will.take_if(|_| !with_will);
         if let Some(queue) = self.queues.at_mut(at.1, at.0) {
             for one in out {
-                queue.put_back(one.sequence);
+                queue.requeue(one.sequence);
             }
-            queue.index.pack_returned();
+            queue.index.pack_requeued();
         }
         let is_over = state.expiry == 0;
         let is_due = state.will.as_ref().is_some_and(|will| will.delay == 0);
         let will = state.will.take_if(|_| is_due || is_over);
-        self.session_left(cx, at.0);
+        self.member_disconnected(cx, at.0);
         if let Some(will) = will {
             // Publish before the will's removal is recorded, or a crash in between would lose it.
             self.publish_will(cx, at.0, &will, is_interrupted);
@@ -233,14 +233,14 @@ impl Shard {
         if is_over {
             self.end_session(cx, at.0, false);
         } else {
-            self.set_state(cx, at, state);
+            self.record_session_state(cx, at, state);
             self.reset_timer(at.0);
         }
     }
 
     /// Deletes a session with its messages and subscriptions. With `with_will`, publishes its will.
     pub(super) fn end_session(&mut self, cx: &mut Context<'_>, id: QueueId, with_will: bool) {
-        let Some(place) = self.queues.place(&id) else {
+        let Some(place) = self.queues.slot_of(&id) else {
             return;
         };
         let at = (id, place);
@@ -261,29 +261,32 @@ impl Shard {
         let index = self.record(cx, fact, is_written);
         self.sessions.ended_index = self.sessions.ended_index.max(index);
         if shares {
-            self.end_groups(cx);
+            self.delete_unused_groups(cx);
         }
     }
 
     /// Handles a session's timer: expires the session or publishes its delayed will.
-    pub(in super::super) fn session_due(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let Some(place) = self.queues.place(&id) else {
+    pub(in super::super) fn handle_session_timer(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        let Some(place) = self.queues.slot_of(&id) else {
             return;
         };
         let at = (id, place);
-        let Some(session) = self.session(at).filter(|session| session.link.is_none()) else {
+        let Some(session) = self
+            .session(at)
+            .filter(|session| session.connection.is_none())
+        else {
             return;
         };
         let state = session.state.clone();
-        if ends_at(&state).is_some_and(|end| end <= cx.now) {
+        if session_expires_at(&state).is_some_and(|end| end <= cx.now) {
             self.counters.sessions_expired += 1;
             if state.expiry >= self.settings.sessions.expiry_max {
-                self.note_backlog_discard(id, DiscardReason::SessionExpiry);
+                self.record_backlog_discard(id, DiscardReason::SessionExpiry);
             }
             self.end_session(cx, id, true);
             return;
         }
-        if will_at(&state).is_some_and(|due| due <= cx.now)
+        if will_due_at(&state).is_some_and(|due| due <= cx.now)
             && let Some(will) = &state.will
         {
             self.publish_will(cx, id, will, false);
@@ -291,7 +294,7 @@ impl Shard {
                 will: None,
                 ..state.clone()
             };
-            self.set_state(cx, at, without);
+            self.record_session_state(cx, at, without);
         }
     }
 
@@ -300,7 +303,7 @@ impl Shard {
         let mut ids: Vec<QueueId> = self.sessions.clients.values().copied().collect();
         ids.sort_unstable();
         for id in ids {
-            let Some(place) = self.queues.place(&id) else {
+            let Some(place) = self.queues.slot_of(&id) else {
                 continue;
             };
             let state = self
@@ -326,22 +329,22 @@ impl Shard {
                     is_written,
                 );
             }
-            self.session_left(cx, id);
+            self.member_disconnected(cx, id);
             self.reset_timer(id);
         }
         self.sessions.groups.keep_backlogs();
-        self.end_groups(cx);
+        self.delete_unused_groups(cx);
     }
 }
 
 /// Returns when an offline session expires.
-pub(super) fn ends_at(state: &SessionState) -> Option<u64> {
+pub(super) fn session_expires_at(state: &SessionState) -> Option<u64> {
     let expiry = Some(state.expiry).filter(|expiry| *expiry != NEVER)?;
     Some(state.left_at? + u64::from(expiry) * 1000)
 }
 
 /// Returns when an offline session's will is due.
-pub(super) fn will_at(state: &SessionState) -> Option<u64> {
+pub(super) fn will_due_at(state: &SessionState) -> Option<u64> {
     let will = state.will.as_ref()?;
     Some(state.left_at? + u64::from(will.delay) * 1000)
 }

@@ -10,19 +10,19 @@ use bytes::Bytes;
 use menzil_model::QueueId;
 
 use super::super::Shard;
-use super::lend::{AHEAD, SharedStrategy};
+use super::assign::{ASSIGNED_READY_MAX, SharedStrategy};
 use crate::api::Context;
-use crate::memory::Place;
-use crate::mqtt::{Grant, Member, SessionLink};
-use crate::queue::place_in_session;
+use crate::memory::SlotIndex;
+use crate::mqtt::{DeliveryFlags, Member, SessionConnection};
+use crate::queue::session_sequence;
 
 impl Shard {
     /// Sends messages from the session's next group, unless it is its own backlog's turn.
     pub(super) fn serve_next_group(
         &mut self,
         cx: &mut Context<'_>,
-        link: &SessionLink,
-        at: (QueueId, Place),
+        link: &SessionConnection,
+        at: (QueueId, SlotIndex),
     ) {
         let Some(queue) = self.queues.at(at.1, at.0) else {
             return;
@@ -32,49 +32,61 @@ impl Shard {
             return;
         };
         // With a short backlog the groups assign in order, and assigned entries go first.
-        if queue.index.ready_count() < AHEAD
+        if queue.index.ready_count() < ASSIGNED_READY_MAX
             || session.is_window_full(link)
             || !self.has_credit(link)
-            || !session.lent.keys().all(|lent| queue.index.is_out(*lent))
+            || !session
+                .assigned
+                .keys()
+                .all(|lent| queue.index.is_unacked(*lent))
         {
             return;
         }
         let groups = session.subscriptions.shared();
-        let groups = groups.filter_map(|filter| self.group_ahead(cx.now, filter, at.0));
+        let groups = groups.filter_map(|filter| self.group_to_send_ahead(cx.now, filter, at.0));
         let later = groups.filter(|((id, _), _)| *id > session.last_group);
         if let Some((group, member)) = later.min_by_key(|((id, _), _)| *id) {
             while self.send_ahead(cx, link, group, (at.0, member)) {}
-            self.touch_at(group.0, group.1);
+            self.schedule_queue_at(group.0, group.1);
         } else if let Some(session) = self.session_mut(at) {
             session.last_group = QueueId(0);
         }
     }
 
     /// Returns the group's queue, if its head may be sent ahead to this member.
-    fn group_ahead(
+    fn group_to_send_ahead(
         &self,
         now: u64,
         filter: &Bytes,
         session: QueueId,
-    ) -> Option<((QueueId, Place), Member)> {
+    ) -> Option<((QueueId, SlotIndex), Member)> {
         let group = self.sessions.groups.get(filter)?;
         let is_sticky = self.settings.sessions.shared_strategy == SharedStrategy::Sticky;
-        let mut line = group.line().take(if is_sticky { 1 } else { usize::MAX });
+        let mut line = group
+            .rotation()
+            .take(if is_sticky { 1 } else { usize::MAX });
         let id = group.queue?;
-        let queue = (id, self.queues.place(&id)?);
+        let queue = (id, self.queues.slot_of(&id)?);
         // An empty group is not worth a search for the member.
         self.queues.at(queue.1, id)?.index.head()?;
         let (_, member) = line.find(|(id, _)| *id == session)?;
-        (self.may_go_ahead(now, queue, member)).then_some((queue, member))
+        (self.may_send_ahead(now, queue, member)).then_some((queue, member))
     }
 
     /// Whether the group's head may be sent ahead to this member.
-    fn may_go_ahead(&self, now: u64, (id, place): (QueueId, Place), member: Member) -> bool {
-        let queue = self.queues.at(place, id).filter(|_| !self.over.has(id));
+    fn may_send_ahead(&self, now: u64, (id, place): (QueueId, SlotIndex), member: Member) -> bool {
+        let queue = self
+            .queues
+            .at(place, id)
+            .filter(|_| !self.over_limit.is_suspended(id));
         queue
             .and_then(|queue| queue.index.head())
             .is_some_and(|head| {
-                Grant::of(head.sequence).qos.min(member.options.qos()) < 2 && !head.has_expired(now)
+                DeliveryFlags::of(head.sequence)
+                    .qos
+                    .min(member.options.qos())
+                    < 2
+                    && !head.has_expired(now)
             })
     }
 
@@ -82,24 +94,24 @@ impl Shard {
     fn send_ahead(
         &mut self,
         cx: &mut Context<'_>,
-        link: &SessionLink,
-        group: (QueueId, Place),
+        link: &SessionConnection,
+        group: (QueueId, SlotIndex),
         (id, member): (QueueId, Member),
     ) -> bool {
-        let has_room = self.queues.at(member.place, id).is_some_and(|queue| {
-            let next = place_in_session(queue.next_sequence, 0);
+        let has_room = self.queues.at(member.slot, id).is_some_and(|queue| {
+            let next = session_sequence(queue.next_sequence, 0);
             (queue.session.as_deref()).is_some_and(|session| session.has_room_for(link, next))
         });
-        if !self.may_go_ahead(cx.now, group, member)
-            || !self.has_content(cx, group.0, group.1)
+        if !self.may_send_ahead(cx.now, group, member)
+            || !self.ensure_head_loaded(cx, group.0, group.1)
             || !has_room
             || !self.has_credit(link)
         {
             return false;
         }
-        let lent = self.lend_head(cx, group, (id, member), None);
+        let lent = self.assign_head(cx, group, (id, member), None);
         if lent.is_some() {
-            self.deliver_entry(cx, link, (id, member.place), lent);
+            self.deliver_entry(cx, link, (id, member.slot), lent);
         }
         lent.is_some()
     }

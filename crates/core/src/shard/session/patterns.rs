@@ -24,7 +24,7 @@ impl Shard {
         if let Some(session) = at.and_then(|at| self.session_mut(at)) {
             session.patterns = (!patterns.is_empty()).then_some(patterns);
             self.sessions.has_patterns = true;
-            self.topology.forget_ways();
+            self.topology.invalidate_routes();
         }
     }
 
@@ -33,19 +33,19 @@ impl Shard {
     #[inline(never)]
     pub(super) fn match_patterns_in_budget(&mut self, topic: &[u8], route: &mut TopicRoute) {
         let steps_of = |this: &Self, target: &SessionTarget| {
-            let session = this.session((target.session, target.place));
+            let session = this.session((target.session, target.slot));
             session.map_or(0, |session| session.pattern_steps(topic))
         };
         let all = route.sessions.iter().map(|target| steps_of(self, target));
         let costly = all.filter(|steps| *steps > GUARANTEED_STEPS);
         let (count, steps) = costly.fold((0, 0), |(count, sum), steps| (count + 1, sum + steps));
-        if steps > self.budget.reserve() {
-            let share = (self.budget.reserve() / count).max(GUARANTEED_STEPS);
-            route.holds_once = true;
+        if steps > self.budget.remaining() {
+            let share = (self.budget.remaining() / count).max(GUARANTEED_STEPS);
+            route.is_single_use = true;
             route.sessions.retain(|target| {
                 let fits = steps_of(self, target) <= share;
                 if !fits {
-                    self.note_discard(target.session, DiscardReason::PatternWork, 1);
+                    self.record_discard(target.session, DiscardReason::PatternWork, 1);
                 }
                 fits
             });
@@ -58,7 +58,7 @@ impl Shard {
     pub(super) fn match_patterns(&self, topic: &[u8], route: &mut TopicRoute) -> u64 {
         let mut all_steps = 0;
         route.sessions.retain(|target| {
-            let Some(session) = self.session((target.session, target.place)) else {
+            let Some(session) = self.session((target.session, target.slot)) else {
                 return true;
             };
             let patterns = session.patterns.as_deref().map_or(0, <[_]>::len) as u64;

@@ -11,8 +11,8 @@ use menzil_model::{ConnectionId, Fact, QueueId, Sequence};
 
 use super::super::Shard;
 use crate::api::Context;
-use crate::mqtt::{Grant, Group};
-use crate::queue::{Item, Queue, whole_counter};
+use crate::mqtt::{DeliveryFlags, Group};
+use crate::queue::{Item, Queue, counter_range};
 use crate::{Effects, Log};
 
 /// Memory that a queued message takes in addition to its own bytes, approximately.
@@ -61,7 +61,7 @@ struct Backlog {
 }
 
 impl Backlog {
-    fn note_progress(&mut self, queue: &Queue, batch: u64) {
+    fn record_progress(&mut self, queue: &Queue, batch: u64) {
         if self.progress.0 != progress_of(queue) {
             self.progress = (progress_of(queue), batch);
         }
@@ -71,7 +71,7 @@ impl Backlog {
 impl Qos0Backlogs {
     /// Accounts for a message of `total_bytes` that is queued with this sequence.
     pub(super) fn add(&mut self, queue: &Queue, sequence: Sequence, total_bytes: u64) {
-        let after = Sequence(whole_counter(sequence).first.0.saturating_sub(1));
+        let after = Sequence(counter_range(sequence).first.0.saturating_sub(1));
         let empty = Backlog {
             bytes: 0,
             after,
@@ -79,7 +79,7 @@ impl Qos0Backlogs {
             began: self.batch,
         };
         let backlog = self.by_queue.entry(queue.definition.id).or_insert(empty);
-        backlog.note_progress(queue, self.batch);
+        backlog.record_progress(queue, self.batch);
         self.has_batch_added = true;
         if backlog.bytes == 0 {
             (backlog.after, backlog.began) = (after, self.batch);
@@ -102,7 +102,7 @@ impl Qos0Backlogs {
     }
 
     /// Removes the backlog of a deleted queue.
-    pub(super) fn forget(&mut self, queue: QueueId) {
+    pub(super) fn remove_queue(&mut self, queue: QueueId) {
         self.bytes -= self.by_queue.remove(&queue).map_or(0, |one| one.bytes);
     }
 
@@ -144,7 +144,7 @@ impl Shard {
                 connection.spend(reserved - before);
             }
         }
-        self.settle_down(&mut cx);
+        self.process_pending(&mut cx);
     }
 
     /// Drops QoS 0 messages if they exceed their limit.
@@ -172,7 +172,7 @@ impl Shard {
             };
             let held = queue.ready_weight() + queue.index.ready_count() * ENTRY_BYTES;
             backlog.bytes = backlog.bytes.min(held);
-            backlog.note_progress(queue, batch);
+            backlog.record_progress(queue, batch);
             let is_stalled = batch - backlog.progress.1 >= STALLED_AFTER_BATCHES;
             let is_new = batch - backlog.began < STALLED_AFTER_BATCHES;
             if is_new && !is_stalled && backlog.bytes <= NEW_BACKLOG_BYTES_MAX {
@@ -197,13 +197,13 @@ impl Shard {
         let room = wanted.max(bytes.saturating_sub(dropped_max));
         // A client that only pauses does not lose everything to one that reads slowly.
         let reserved = stalled_bytes.min(room / 4);
-        let unused = self.share_room(log, moving, room - reserved);
-        self.share_room(log, stalled, reserved + unused);
+        let unused = self.divide_qos0_budget(log, moving, room - reserved);
+        self.divide_qos0_budget(log, stalled, reserved + unused);
     }
 
     /// From the shortest backlog up, each keeps at most an equal share of the remaining room.
     /// Returns the room that is left.
-    fn share_room(
+    fn divide_qos0_budget(
         &mut self,
         log: &mut dyn Log,
         mut sizes: Vec<(u64, QueueId)>,
@@ -227,7 +227,11 @@ impl Shard {
             .queues
             .get(&id)
             .and_then(|queue| queue.session.as_deref());
-        session.is_none_or(|session| session.link.is_some_and(|link| self.has_credit(&link)))
+        session.is_none_or(|session| {
+            session
+                .connection
+                .is_some_and(|link| self.has_credit(&link))
+        })
     }
 
     fn drop_oldest_qos0(&mut self, log: &mut dyn Log, id: QueueId, wanted_bytes: u64) {
@@ -243,7 +247,7 @@ impl Shard {
             if !is_droppable(&item, is_qos0_group) {
                 continue;
             }
-            let range = whole_counter(item.sequence);
+            let range = counter_range(item.sequence);
             match ranges.last_mut() {
                 Some(last) if last.last.0 + 1 == range.first.0 => last.last = range.last,
                 Some(_) | None => ranges.push(range),
@@ -269,7 +273,7 @@ impl Shard {
         self.record_lazy(log, Fact::Settled { queue, ranges, why }, durable);
         self.sessions.qos0.is_dropping = false;
         if self.can_deliver_head(id) {
-            self.resume_next_turn(id);
+            self.resume_in_next_call(id);
         }
     }
 }
@@ -277,7 +281,7 @@ impl Shard {
 /// Whether the entry can only be delivered with QoS 0. Retained messages are left alone: they are
 /// on disk, and are queued a few at a time.
 pub(super) fn is_droppable(item: &Item, is_qos0_group: bool) -> bool {
-    let grant = Grant::of(item.sequence);
+    let grant = DeliveryFlags::of(item.sequence);
     let is_retained = grant.retain && item.is_journaled();
     !is_retained && (grant.qos == 0 || is_qos0_group && !item.durable)
 }

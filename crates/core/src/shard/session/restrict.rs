@@ -16,7 +16,7 @@ use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::super::Shard;
 use crate::api::Context;
-use crate::memory::Place;
+use crate::memory::SlotIndex;
 use crate::mqtt::{
     EndReason, Group, Options, SessionOutput, SessionOwner, SessionTarget, Subscribed, TopicNotes,
     TopicRights, shared_filter,
@@ -60,8 +60,8 @@ impl Shard {
             session: id,
             client_id: session.client_id.clone(),
             owner: SessionOwner::decode(&session.user),
-            exchange: Name::cut(self.bridge_of(id)),
-            connection: session.link.map(|link| link.connection),
+            exchange: Name::cut(self.session_exchange(id)),
+            connection: session.connection.map(|link| link.connection),
         })
     }
 
@@ -113,7 +113,7 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
-        let Some(at) = self.queues.place(&id).map(|place| (id, place)) else {
+        let Some(at) = self.queues.slot_of(&id).map(|place| (id, place)) else {
             return;
         };
         let subscriptions = self.session(at).map(|one| one.subscriptions.iter());
@@ -124,7 +124,7 @@ impl Shard {
             }
         }
         self.review_will(&mut cx, at, |topic| may(Right::Write, topic) != Some(false));
-        self.settle_down(&mut cx);
+        self.process_pending(&mut cx);
     }
 
     /// Sets the topic rules of a session; with `None` it may read and write every topic.
@@ -136,9 +136,9 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
-        if let Some(place) = self.queues.place(&id) {
+        if let Some(place) = self.queues.slot_of(&id) {
             self.restrict_session(&mut cx, (id, place), rights, true);
-            self.settle_down(&mut cx);
+            self.process_pending(&mut cx);
         }
     }
 
@@ -189,7 +189,7 @@ impl Shard {
         let client = self
             .session_client(id)
             .filter(|one| one.connection.is_none());
-        if let Some((client, place)) = client.zip(self.queues.place(&id)) {
+        if let Some((client, place)) = client.zip(self.queues.slot_of(&id)) {
             let (user, exchange) = (client.owner.name(), client.exchange.as_bytes());
             self.review_will(&mut Context { now, log, effects }, (id, place), |topic| {
                 may_write(&client.client_id, user, exchange, topic)
@@ -214,13 +214,13 @@ impl Shard {
         let Some(session) = self.session_by_id(id) else {
             return;
         };
-        if let Some(link) = session.link {
+        if let Some(link) = session.connection {
             let output = SessionOutput::Ended(EndReason::UserDeleted);
             cx.send_session(link.connection, 0, output);
-            self.leave_session(&mut cx, link.connection, (false, None));
+            self.disconnect_session(&mut cx, link.connection, (false, None));
         }
         self.end_session(&mut cx, id, false);
-        self.settle_down(&mut cx);
+        self.process_pending(&mut cx);
     }
 
     /// Sets the topic rules of a session. Shared subscriptions resume only if `may_resume`: while
@@ -228,7 +228,7 @@ impl Shard {
     pub(super) fn restrict_session(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, Place),
+        at: (QueueId, SlotIndex),
         rights: Option<Arc<TopicRights>>,
         may_resume: bool,
     ) {
@@ -241,7 +241,7 @@ impl Shard {
         };
         let before = std::mem::replace(&mut session.rights, rights.clone());
         if before != rights && session.subscriptions.len() > 0 {
-            self.topology.forget_ways();
+            self.topology.invalidate_routes();
         }
         for filter in self.shared_filters(at.0) {
             let is_suspended = self
@@ -251,7 +251,7 @@ impl Shard {
             let was_suspended = group.is_some_and(|group| group.is_suspended(at.0));
             if is_suspended != was_suspended && (is_suspended || may_resume) {
                 self.apply_joined(at, &filter);
-                self.topology.forget_ways();
+                self.topology.invalidate_routes();
                 self.membership_changed(cx, at, &filter);
             }
         }
@@ -267,23 +267,27 @@ impl Shard {
         &self,
         topic: &[u8],
         sessions: &mut Vec<SessionTarget>,
-        groups: &mut Vec<(QueueId, Place)>,
+        groups: &mut Vec<(QueueId, SlotIndex)>,
     ) {
         if self.sessions.has_rules {
             sessions.retain(|target| {
-                let session = self.session((target.session, target.place));
+                let session = self.session((target.session, target.slot));
                 let rights = session.and_then(|session| session.rights.as_deref());
                 rights.is_none_or(|rights| rights.may_read(topic))
             });
         }
         if !groups.is_empty() {
-            groups.retain(|(id, _)| self.group_of(*id).is_some_and(Group::collects));
+            groups.retain(|(id, _)| self.group_of(*id).is_some_and(Group::accepts_messages));
         }
     }
 
     /// The change that ends a subscription. A suspended one is kept as withdrawn while messages
     /// are queued, so that unsubscribing does not release them.
-    pub(super) fn end_of_subscription(&self, at: (QueueId, Place), filter: Bytes) -> SessionChange {
+    pub(super) fn unsubscribe_change(
+        &self,
+        at: (QueueId, SlotIndex),
+        filter: Bytes,
+    ) -> SessionChange {
         let queue = self.queues.at(at.1, at.0);
         let has_backlog = queue.is_some_and(|queue| queue.index.len() > 0);
         let subscribed = self
@@ -304,7 +308,7 @@ impl Shard {
     fn review_subscription(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, Place),
+        at: (QueueId, SlotIndex),
         (filter, Subscribed { options, id }): (Bytes, Subscribed),
         is_permitted: bool,
     ) {
@@ -334,7 +338,7 @@ impl Shard {
     fn review_will(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, Place),
+        at: (QueueId, SlotIndex),
         may_write: impl FnOnce(&[u8]) -> bool,
     ) {
         if let Some(session) = self.session(at)
@@ -347,7 +351,7 @@ impl Shard {
         {
             let mut state = session.state.clone();
             state.will = None;
-            self.set_state(cx, at, state);
+            self.record_session_state(cx, at, state);
             self.reset_timer(at.0);
         }
     }

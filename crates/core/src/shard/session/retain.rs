@@ -9,28 +9,28 @@ use bytes::Bytes;
 use menzil_model::fact::{Kept, Packed, SessionChange, StoredEntry};
 use menzil_model::{Fact, QueueId};
 
-use super::super::publish::Intake;
+use super::super::publish::Admission;
 use super::super::{DiscardReason, DiscardSource, Shard};
-use super::apply::item_of;
+use super::apply::retained_item;
 use crate::api::Context;
 use crate::delivery::HeldPublish;
-use crate::memory::Place;
+use crate::memory::SlotIndex;
 use crate::mqtt::{
-    Allowance, Grant, Options, Piece, RetainedTopics, Search, Sending, TopicNotes, TopicPublish,
-    shared_filter,
+    DeliveryFlags, Options, RetainedCursor, RetainedPage, RetainedTopics, SearchBudget,
+    SearchResult, TopicNotes, TopicPublish, shared_filter,
 };
-use crate::queue::{needs_of, place_in_session};
+use crate::queue::{records_of, session_sequence};
 
 /// The size of a retained message in a checkpoint, without its topic.
-const KEPT_BYTES: u64 = 40;
+const RETAINED_OVERHEAD_BYTES: u64 = 40;
 
 /// A session's queue is filled with retained messages up to this many ready entries.
-const AHEAD: u64 = 256;
+const RETAINED_READY_MAX: u64 = 256;
 
 /// The most seeks that all searches may make in one millisecond or one timer call.
-const LEAPS_AT_ONCE: usize = 2048;
+const SEEKS_PER_MS_MAX: usize = 2048;
 /// Seeks allowed for a quick check that a filter matches nothing, which avoids journal records.
-const LEAPS_AT_A_GLANCE: usize = 8;
+const QUICK_CHECK_SEEKS: usize = 8;
 
 /// Rate-limits searches among the retained topics, so that they do not starve other work.
 #[derive(Debug, Default)]
@@ -43,9 +43,9 @@ pub(super) struct Searches {
 }
 
 impl Searches {
-    fn leaps_left(&self, now: u64) -> usize {
+    fn seeks_left(&self, now: u64) -> usize {
         let (at, spent) = self.spent;
-        LEAPS_AT_ONCE - if at == now { spent } else { 0 }
+        SEEKS_PER_MS_MAX - if at == now { spent } else { 0 }
     }
 
     fn take_next(&mut self) -> Option<QueueId> {
@@ -62,12 +62,12 @@ impl Searches {
 impl Shard {
     /// Decides whether to retain a message, which needs `bytes` of journal space. An empty payload
     /// deletes the topic's retained message (MQTT-3.3.1-6).
-    pub(in super::super) fn ask_to_retain(
+    pub(in super::super) fn admit_retained(
         &mut self,
         cx: &Context<'_>,
         held: &HeldPublish,
         bytes: u64,
-        intake: &mut Intake,
+        intake: &mut Admission,
     ) {
         let notes = held.retain.then(|| TopicNotes::read(held.message.notes()));
         let Some(notes) = notes.flatten() else {
@@ -83,7 +83,7 @@ impl Shard {
         let limit = kept.and_then(|_| self.retained_limit(before, held.message.total_bytes()));
         if let Some(reason) = limit {
             let topic = Bytes::copy_from_slice(notes.topic);
-            self.note_discard_of(DiscardSource::Topic(topic), reason, 1);
+            self.record_discard_from(DiscardSource::Topic(topic), reason, 1);
         }
         // A deletion frees space, so it may use the reserve of a full disk.
         let is_taken = kept.is_none()
@@ -119,7 +119,7 @@ impl Shard {
 
     /// Returns the fact that starts sending retained messages to a new subscription, unless none
     /// can match. It must be recorded with the subscription.
-    pub(super) fn retained_for(
+    pub(super) fn start_retained_fact(
         &self,
         session: QueueId,
         filter: &Bytes,
@@ -129,12 +129,15 @@ impl Shard {
         if shared_filter(filter).is_some() || retained.len() == 0 {
             return None;
         }
-        let mut left = Allowance {
+        let mut left = SearchBudget {
             topics: 1,
             bytes: 0,
-            leaps: LEAPS_AT_A_GLANCE,
+            seeks: QUICK_CHECK_SEEKS,
         };
-        let Search { found, behind } = retained.find(filter, None, &mut left);
+        let SearchResult {
+            found,
+            resume_after: behind,
+        } = retained.find(filter, None, &mut left);
         (!found.is_empty() || behind.is_some()).then(|| Fact::Session {
             session,
             change: SessionChange::RetainedBehind {
@@ -146,10 +149,16 @@ impl Shard {
     }
 
     /// Enqueues more retained messages if the session's queue has room.
-    pub(in super::super) fn refill_session(&mut self, cx: &mut Context<'_>, at: (QueueId, Place)) {
-        let subscriptions = self.session(at).map_or(0, |session| session.sending.len());
+    pub(in super::super) fn refill_session(
+        &mut self,
+        cx: &mut Context<'_>,
+        at: (QueueId, SlotIndex),
+    ) {
+        let subscriptions = self
+            .session(at)
+            .map_or(0, |session| session.retained_cursors.len());
         for _ in 0..subscriptions {
-            if self.go_on_sending(cx, at).is_none() {
+            if self.enqueue_retained_batch(cx, at).is_none() {
                 return;
             }
         }
@@ -157,55 +166,68 @@ impl Shard {
 
     /// Enqueues the next batch of retained messages, with one record for the entries and the search
     /// position. Returns `None` if enough are ready or the search must wait.
-    fn go_on_sending(
+    fn enqueue_retained_batch(
         &mut self,
         cx: &mut Context<'_>,
-        (session, place): (QueueId, Place),
+        (session, place): (QueueId, SlotIndex),
     ) -> Option<()> {
         let queue = self.queues.at_mut(place, session)?;
         // Leave room for new publishes, which would otherwise displace the retained messages.
-        let ahead = (self.settings.sessions.messages_max / 2).clamp(1, AHEAD);
+        let ahead = (self.settings.sessions.messages_max / 2).clamp(1, RETAINED_READY_MAX);
         let ready = Some(queue.index.ready_count()).filter(|ready| *ready <= ahead / 2)?;
-        let (filter, sending) = queue.session.as_deref()?.sending.first_key_value()?;
-        let (filter, Sending { options, behind }) = (filter.clone(), sending.clone());
+        let (filter, sending) = queue
+            .session
+            .as_deref()?
+            .retained_cursors
+            .first_key_value()?;
+        let (
+            filter,
+            RetainedCursor {
+                options,
+                resume_after: behind,
+            },
+        ) = (filter.clone(), sending.clone());
         let bytes_ahead = self.settings.sessions.bytes_max / 2;
         let bytes = Some(queue.ready_weight()).filter(|bytes| *bytes <= bytes_ahead / 2)?;
         let searches = &mut self.sessions.searches;
-        let mut left = Allowance {
+        let mut left = SearchBudget {
             topics: usize::try_from(ahead - ready).unwrap_or(usize::MAX),
             bytes: bytes_ahead - bytes,
-            leaps: searches.leaps_left(cx.now),
+            seeks: searches.seeks_left(cx.now),
         };
-        if left.leaps == 0 {
+        if left.seeks == 0 {
             searches.waiting.insert(session);
             return None;
         }
         let retained = &self.sessions.retained;
         let behind = Some(behind.as_ref()).filter(|behind| !behind.is_empty());
-        let Search { found, behind } = retained.find(&filter, behind, &mut left);
-        searches.spent = (cx.now, LEAPS_AT_ONCE - left.leaps);
+        let SearchResult {
+            found,
+            resume_after: behind,
+        } = retained.find(&filter, behind, &mut left);
+        searches.spent = (cx.now, SEEKS_PER_MS_MAX - left.seeks);
         let first = queue.next_sequence;
         let living = found
             .iter()
             .filter(|(_, kept)| kept.expires_at.is_none_or(|at| at > cx.now));
         let end = first + living.clone().count() as u64;
         let (places, head) = (
-            place_in_session(first, 0)..place_in_session(end, 0),
-            queue.next_out(),
+            session_sequence(first, 0)..session_sequence(end, 0),
+            queue.next_delivery_sequence(),
         );
         queue
             .session
             .as_deref_mut()?
-            .note_retained(places, &filter, head);
+            .record_retained_range(places, &filter, head);
         let entries = (first..).zip(living).map(|(counter, (_, kept))| {
-            let grant = Grant {
+            let grant = DeliveryFlags {
                 qos: options.qos().min(kept.qos),
                 retain: true,
                 sent: false,
                 shared: false,
             };
             StoredEntry {
-                sequence: place_in_session(counter, grant.bits()),
+                sequence: session_sequence(counter, grant.bits()),
                 origin: kept.origin,
                 extent: kept.extent,
                 expires_at: kept.expires_at,
@@ -225,32 +247,34 @@ impl Shard {
         let mut facts = vec![Fact::Session { session, change }];
         facts.extend(entries.map(|entries| Fact::Copied { queue, entries }));
         self.record(cx, Fact::Group(facts), durable);
-        self.touch(session);
+        self.schedule_queue(session);
         Some(())
     }
 
     /// Resumes, in rotation, the searches that ran out of seeks.
-    pub(in super::super) fn go_on_searching(&mut self, cx: &mut Context<'_>) {
+    pub(in super::super) fn resume_retained_searches(&mut self, cx: &mut Context<'_>) {
         self.sessions.searches.spent = (cx.now, 0);
-        while self.sessions.searches.leaps_left(cx.now) > 0
+        while self.sessions.searches.seeks_left(cx.now) > 0
             && let Some(session) = self.sessions.searches.take_next()
         {
-            if let Some(place) = self.queues.place(&session) {
+            if let Some(place) = self.queues.slot_of(&session) {
                 self.refill_session(cx, (session, place));
             }
         }
     }
 
     /// Returns a snapshot of all retained messages.
-    pub(in super::super) fn share_retained(&self) -> Vec<Piece> {
-        self.sessions.retained.share()
+    pub(in super::super) fn snapshot_retained(&self) -> Vec<RetainedPage> {
+        self.sessions.retained.snapshot()
     }
 
     /// Calls `each` for the journal records that retained messages reference.
-    pub(in super::super) fn retained_needs(&self, each: &mut dyn FnMut(u64, u64)) {
-        for piece in self.sessions.retained.share() {
+    pub(in super::super) fn for_each_retained_record(&self, each: &mut dyn FnMut(u64, u64)) {
+        for piece in self.sessions.retained.snapshot() {
             for (_, kept) in RetainedTopics::topics_of(&piece) {
-                needs_of(&item_of(&kept), &mut |first, count| each(first, count));
+                records_of(&retained_item(&kept), &mut |first, count| {
+                    each(first, count)
+                });
             }
         }
     }
@@ -258,12 +282,12 @@ impl Shard {
     /// Estimates the size of the retained messages in a checkpoint.
     pub(in super::super) fn retained_bytes_of_checkpoint(&self) -> u64 {
         let retained = &self.sessions.retained;
-        KEPT_BYTES * retained.len() as u64 + retained.bytes()
+        RETAINED_OVERHEAD_BYTES * retained.len() as u64 + retained.bytes()
     }
 
     /// Deletes expired retained messages.
     pub(in super::super) fn expire_retained(&mut self, cx: &mut Context<'_>) {
-        for _ in 0..EXPIRED_AT_ONCE {
+        for _ in 0..EXPIRE_BATCH_MAX {
             let Some((at, topic)) = self.sessions.retained_expiry.first().cloned() else {
                 return;
             };
@@ -284,4 +308,4 @@ impl Shard {
 }
 
 /// The most retained messages that one call expires.
-const EXPIRED_AT_ONCE: usize = 1000;
+const EXPIRE_BATCH_MAX: usize = 1000;

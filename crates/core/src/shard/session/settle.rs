@@ -5,19 +5,19 @@ use menzil_model::{ConnectionId, Fact, QueueId, Sequence};
 
 use super::super::Shard;
 use crate::api::Context;
-use crate::memory::Place;
-use crate::mqtt::{EndReason, Grant, InFlight, Session, SessionOutput};
-use crate::queue::Settled;
+use crate::memory::SlotIndex;
+use crate::mqtt::{DeliveryFlags, EndReason, InFlight, Session, SessionOutput};
+use crate::queue::SettleContext;
 
 impl Shard {
     /// Handles PUBACK for a QoS 1 message. An unknown packet identifier is ignored.
-    pub(super) fn session_acknowledges(
+    pub(super) fn handle_puback(
         &mut self,
         cx: &mut Context<'_>,
-        (connection, at): (ConnectionId, (QueueId, Place)),
+        (connection, at): (ConnectionId, (QueueId, SlotIndex)),
         packet_id: u16,
     ) {
-        let is_meant = |one: &InFlight| Grant::of(one.sequence).qos == 1;
+        let is_meant = |one: &InFlight| DeliveryFlags::of(one.sequence).qos == 1;
         self.finish_in_flight(cx, (connection, at), packet_id, is_meant);
     }
 
@@ -26,7 +26,7 @@ impl Shard {
     fn finish_in_flight(
         &mut self,
         cx: &mut Context<'_>,
-        (connection, at): (ConnectionId, (QueueId, Place)),
+        (connection, at): (ConnectionId, (QueueId, SlotIndex)),
         packet_id: u16,
         is_meant: impl FnOnce(&InFlight) -> bool,
     ) {
@@ -35,7 +35,7 @@ impl Shard {
         };
         match session.in_flight.find(packet_id) {
             Some((found, &mut one)) if is_meant(&one) => {
-                session.in_flight.land(found);
+                session.in_flight.remove_at(found);
                 session.released.remove(&one.sequence);
                 self.settle_in_session(at, one.sequence);
             }
@@ -49,15 +49,15 @@ impl Shard {
     fn end_for_wrong_ack(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         let output = SessionOutput::Ended(EndReason::WrongAck);
         cx.send_session(connection, 0, output);
-        self.leave_session(cx, connection, (true, None));
+        self.disconnect_session(cx, connection, (true, None));
     }
 
     /// Handles PUBREC, which accepts or refuses a QoS 2 message. PUBREL waits for the commit, after
     /// which the message is never sent again.
-    pub(super) fn session_received(
+    pub(super) fn handle_pubrec(
         &mut self,
         cx: &mut Context<'_>,
-        (connection, at): (ConnectionId, (QueueId, Place)),
+        (connection, at): (ConnectionId, (QueueId, SlotIndex)),
         packet_id: u16,
         is_refused: bool,
     ) {
@@ -76,13 +76,13 @@ impl Shard {
             return;
         };
         let sequence = one.sequence;
-        if Grant::of(sequence).qos != 2 {
+        if DeliveryFlags::of(sequence).qos != 2 {
             self.end_for_wrong_ack(cx, connection);
             return;
         }
         let was_released = std::mem::replace(&mut one.is_released, true);
         if is_refused && !was_released {
-            session.in_flight.land(found);
+            session.in_flight.remove_at(found);
             self.settle_in_session(at, sequence);
             return;
         }
@@ -94,7 +94,7 @@ impl Shard {
                 session: at.0,
                 change: SessionChange::DeliveryReceived { sequence },
             };
-            let is_written = self.is_durable_out(at, sequence);
+            let is_written = self.is_unacked_durable(at, sequence);
             self.record(cx, fact, is_written)
         };
         let output = SessionOutput::Release {
@@ -104,16 +104,16 @@ impl Shard {
         cx.send_session(connection, after, output);
     }
 
-    fn is_durable_out(&self, (id, place): (QueueId, Place), sequence: Sequence) -> bool {
+    fn is_unacked_durable(&self, (id, place): (QueueId, SlotIndex), sequence: Sequence) -> bool {
         let queue = self.queues.at(place, id);
         queue.is_some_and(|queue| queue.index.is_durable(sequence))
     }
 
     /// Handles PUBCOMP, which frees the packet identifier.
-    pub(super) fn session_completes(
+    pub(super) fn handle_pubcomp(
         &mut self,
         cx: &mut Context<'_>,
-        (connection, at): (ConnectionId, (QueueId, Place)),
+        (connection, at): (ConnectionId, (QueueId, SlotIndex)),
         packet_id: u16,
     ) {
         self.finish_in_flight(cx, (connection, at), packet_id, |one| one.is_released);
@@ -121,10 +121,10 @@ impl Shard {
 
     /// Handles PUBREL, after which the packet identifier denotes a new message. PUBCOMP waits for
     /// the commit, or after a crash the new message would be treated as a duplicate.
-    pub(super) fn session_releases(
+    pub(super) fn handle_pubrel(
         &mut self,
         cx: &mut Context<'_>,
-        (connection, at): (ConnectionId, (QueueId, Place)),
+        (connection, at): (ConnectionId, (QueueId, SlotIndex)),
         packet_id: u16,
     ) {
         let Some(session) = self.session_mut(at) else {
@@ -151,11 +151,11 @@ impl Shard {
     }
 
     /// Removes an acknowledged entry from a session's queue.
-    fn settle_in_session(&mut self, (id, place): (QueueId, Place), sequence: Sequence) {
+    fn settle_in_session(&mut self, (id, place): (QueueId, SlotIndex), sequence: Sequence) {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;
         };
-        let mut settled = Settled {
+        let mut settled = SettleContext {
             releases: &mut self.releases,
             pool: &mut self.pool,
             settle_batch: &mut self.settle_batch,
@@ -163,15 +163,15 @@ impl Shard {
         if queue.acknowledge_in_session(sequence, &mut settled) {
             self.counters.acknowledged += 1;
         }
-        if Grant::of(sequence).shared {
-            self.settle_lent(id, sequence, Why::Acknowledged);
+        if DeliveryFlags::of(sequence).shared {
+            self.settle_assigned(id, sequence, Why::Acknowledged);
         }
         let Some(queue) = self.queues.at(place, id) else {
             return;
         };
         let shares = |session: &Session| session.subscriptions.has_shared();
         if queue.index.ready_count() > 0 || queue.session.as_deref().is_some_and(shares) {
-            self.touch_at(id, place);
+            self.schedule_queue_at(id, place);
         }
     }
 }

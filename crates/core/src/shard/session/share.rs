@@ -6,15 +6,16 @@ use menzil_model::{Fact, QueueId, Sequence, Table, TableBuilder, Value};
 
 use super::super::{DiscardReason, Shard};
 use crate::api::Context;
-use crate::memory::{Counted, Place};
+use crate::memory::{RemovalCounter, SlotIndex};
 use crate::mqtt::{
-    GROUP_ARGUMENT, Grant, Group, Link, Member, Session, name_of_group, plain_filter, shared_filter,
+    DeliveryFlags, GROUP_ARGUMENT, Group, GroupAssignment, Member, Session, name_of_group,
+    plain_filter, shared_filter,
 };
-use crate::queue::{Queue, whole_counter};
+use crate::queue::{Queue, counter_range};
 
 impl Shard {
     /// Creates the missing groups of these subscriptions. Returns the journal index to wait for.
-    pub(super) fn make_groups(&mut self, cx: &mut Context<'_>, facts: &[Fact]) -> u64 {
+    pub(super) fn create_missing_groups(&mut self, cx: &mut Context<'_>, facts: &[Fact]) -> u64 {
         let mut made: Vec<Fact> = Vec::new();
         let mut filters: Vec<&Bytes> = facts.iter().filter_map(shared_filter_of).collect();
         filters.sort_unstable();
@@ -72,12 +73,14 @@ impl Shard {
     pub(in super::super) fn apply_group_declared(&mut self, queue: Queue, filter: &Bytes) {
         let (id, name) = (queue.definition.id, queue.definition.name.clone());
         self.add_queue(queue);
-        let Some(place) = self.queues.place(&id) else {
+        let Some(place) = self.queues.slot_of(&id) else {
             return;
         };
         self.sessions.groups.set_queue(filter, name, id);
-        self.sessions.tree.share(plain_filter(filter), (id, place));
-        self.topology.forget_ways();
+        self.sessions
+            .tree
+            .add_group(plain_filter(filter), (id, place));
+        self.topology.invalidate_routes();
     }
 
     pub(in super::super) fn apply_group_deleted(
@@ -86,15 +89,15 @@ impl Shard {
         filter: &Bytes,
     ) {
         let groups = &mut self.sessions.groups;
-        groups.forget_queue(filter, &definition.name);
+        groups.remove_queue(filter, &definition.name);
         let tree = &mut self.sessions.tree;
-        tree.unshare(plain_filter(filter), definition.id);
-        self.sessions.qos0.forget(definition.id);
-        self.topology.forget_ways();
+        tree.remove_group(plain_filter(filter), definition.id);
+        self.sessions.qos0.remove_queue(definition.id);
+        self.topology.invalidate_routes();
     }
 
     /// Adds a session to a group, or updates its membership.
-    pub(super) fn apply_joined(&mut self, (id, place): (QueueId, Place), filter: &Bytes) {
+    pub(super) fn apply_joined(&mut self, (id, place): (QueueId, SlotIndex), filter: &Bytes) {
         let Some(queue) = self.queues.at(place, id) else {
             return;
         };
@@ -103,52 +106,52 @@ impl Shard {
         };
         let subscribed = session.subscriptions.get(filter);
         let member = Member {
-            place,
+            slot: place,
             options: subscribed.map(|one| one.options).unwrap_or_default(),
             durable: queue.definition.durable,
             is_suspended: session.is_suspended(filter),
         };
-        let has_client = session.link.is_some();
+        let has_client = session.connection.is_some();
         self.sessions.groups.join(filter, id, member, has_client);
     }
 
     /// Applies an assignment from a group: the entries become unacknowledged in the group's queue.
-    pub(super) fn apply_lent(&mut self, id: QueueId, group: QueueId, entries: &[Lent]) {
+    pub(super) fn apply_assigned(&mut self, id: QueueId, group: QueueId, entries: &[Lent]) {
         let Some(session) = self.session_by_id(id) else {
             return;
         };
         for lent in entries {
-            let link = Link {
+            let link = GroupAssignment {
                 group,
-                there: lent.there,
+                group_sequence: lent.there,
                 durable: true,
             };
-            session.lent.insert(lent.here, link);
+            session.assigned.insert(lent.here, link);
         }
         let Some(queue) = self.queues.get_mut(&group) else {
             return;
         };
         for lent in entries {
-            if !queue.index.is_out(lent.there) {
+            if !queue.index.is_unacked(lent.there) {
                 // The end of a delay is not recorded, so after a restart the entry may be delayed.
                 queue.index.end_delay(lent.there);
-                queue.index.take_out(lent.there);
+                queue.index.take_for_delivery(lent.there);
             }
         }
     }
 
     /// Returns assigned entries to their groups' queues.
-    pub(super) fn apply_given_back(&mut self, origin: Origin, id: QueueId, entries: &[GivenBack]) {
+    pub(super) fn apply_unassigned(&mut self, origin: Origin, id: QueueId, entries: &[GivenBack]) {
         for given in entries {
             let Some(queue) = self.queues.get_mut(&id) else {
                 return;
             };
             let session = queue.session.as_deref_mut();
-            let Some(link) = session.and_then(|session| session.lent.remove(&given.sequence))
+            let Some(link) = session.and_then(|session| session.assigned.remove(&given.sequence))
             else {
                 continue;
             };
-            let mut gone = Counted {
+            let mut gone = RemovalCounter {
                 count: 0,
                 releases: &mut self.releases,
             };
@@ -158,30 +161,30 @@ impl Shard {
                 continue;
             };
             if !given.was_sent {
-                group.index.put_back_unsent(link.there);
-            } else if group.put_back(link.there) {
+                group.index.requeue_unsent(link.group_sequence);
+            } else if group.requeue(link.group_sequence) {
                 group.counters.requeued += 1;
-                group.mark.cover(link.there, origin.index);
+                group.mark.cover(link.group_sequence, origin.index);
             }
         }
     }
 
     /// Removes a session's settled entry from its group's queue too.
-    pub(in super::super) fn settle_lent(&mut self, id: QueueId, sequence: Sequence, why: Why) {
+    pub(in super::super) fn settle_assigned(&mut self, id: QueueId, sequence: Sequence, why: Why) {
         let link = (self.queues.get_mut(&id))
-            .and_then(|queue| queue.session.as_deref_mut()?.lent.remove(&sequence));
+            .and_then(|queue| queue.session.as_deref_mut()?.assigned.remove(&sequence));
         if let Some(link) = link {
-            self.settle_there(link, why);
+            self.settle_in_group(link, why);
         }
     }
 
     /// Settles an assigned entry in its group's queue. This is recorded separately only if the
     /// assignment was not durable; otherwise the session's record implies it.
-    pub(in super::super) fn settle_there(&mut self, link: Link, why: Why) {
+    pub(in super::super) fn settle_in_group(&mut self, link: GroupAssignment, why: Why) {
         let Some(queue) = self.queues.get_mut(&link.group) else {
             return;
         };
-        let there = link.there;
+        let there = link.group_sequence;
         let Some(durable) = (queue.index).settle(there, &mut self.releases, &mut self.pool) else {
             return;
         };
@@ -197,16 +200,20 @@ impl Shard {
         } += 1;
         if durable && !link.durable {
             self.settle_batch
-                .add_range(link.group, whole_counter(there), why);
+                .add_range(link.group, counter_range(there), why);
         }
     }
 
     /// Returns the subscription identifier for an entry that a group assigned.
-    pub(super) fn id_of_share(&self, at: (QueueId, Place), sequence: Sequence) -> Option<u32> {
+    pub(super) fn shared_subscription_id(
+        &self,
+        at: (QueueId, SlotIndex),
+        sequence: Sequence,
+    ) -> Option<u32> {
         let session = self
             .session(at)
             .filter(|session| session.subscriptions.has_ids())?;
-        let link = session.lent.get(&sequence)?;
+        let link = session.assigned.get(&sequence)?;
         let filter = self.queues.get(&link.group)?.group.as_ref()?;
         let subscribed = session.subscriptions.get(filter)?;
         Some(subscribed.id).filter(|id| *id != 0)
@@ -215,29 +222,31 @@ impl Shard {
     /// Before a QoS 0 or 2 message with an unrecorded assignment is sent, removes it from the
     /// group's queue, so that no other member gets it after a crash (MQTT-4.8.2-5). Returns the
     /// journal index that the delivery waits for.
-    pub(super) fn own_before_sending(
+    pub(super) fn detach_from_group(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, Place),
+        at: (QueueId, SlotIndex),
         sequence: Sequence,
     ) -> u64 {
         let Some(session) = self.session_mut(at) else {
             return 0;
         };
-        let Some(link) = session.lent.get(&sequence).copied() else {
+        let Some(link) = session.assigned.get(&sequence).copied() else {
             return 0;
         };
         let queue = self.queues.get(&link.group);
-        let may_go_to_others = Grant::of(sequence).qos == 1 || link.durable;
-        if may_go_to_others || !queue.is_some_and(|queue| queue.index.is_durable(link.there)) {
+        let may_go_to_others = DeliveryFlags::of(sequence).qos == 1 || link.durable;
+        if may_go_to_others
+            || !queue.is_some_and(|queue| queue.index.is_durable(link.group_sequence))
+        {
             return 0;
         }
         if let Some(session) = self.session_mut(at) {
-            session.lent.remove(&sequence);
+            session.assigned.remove(&sequence);
         }
         let fact = Fact::Settled {
             queue: link.group,
-            ranges: [whole_counter(link.there)].into_iter().collect(),
+            ranges: [counter_range(link.group_sequence)].into_iter().collect(),
             why: Why::Acknowledged,
         };
         self.record(cx, fact, true)
@@ -245,11 +254,11 @@ impl Shard {
 
     /// Returns to their groups the assigned entries that `which` selects. Its arguments are the
     /// entry's QoS and flags, whether it was sent, and its group.
-    fn give_back(
+    fn return_to_groups(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, Place),
-        which: impl Fn(Grant, bool, QueueId) -> bool,
+        at: (QueueId, SlotIndex),
+        which: impl Fn(DeliveryFlags, bool, QueueId) -> bool,
     ) {
         let Some(queue) = self.queues.at_mut(at.1, at.0) else {
             return;
@@ -258,11 +267,11 @@ impl Shard {
             return;
         };
         let (mut entries, mut groups, mut durable) = (Vec::new(), Vec::new(), false);
-        for (sequence, link) in &session.lent {
+        for (sequence, link) in &session.assigned {
             let Some(was_sent) = queue.index.was_sent(*sequence) else {
                 continue;
             };
-            if which(Grant::of(*sequence), was_sent, link.group) {
+            if which(DeliveryFlags::of(*sequence), was_sent, link.group) {
                 let sequence = *sequence;
                 entries.push(GivenBack { sequence, was_sent });
                 groups.push(link.group);
@@ -280,7 +289,7 @@ impl Shard {
         groups.sort_unstable();
         groups.dedup();
         for group in groups {
-            self.touch(group);
+            self.schedule_queue(group);
         }
     }
 
@@ -288,7 +297,7 @@ impl Shard {
     pub(super) fn leave_group(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, Place),
+        at: (QueueId, SlotIndex),
         filter: &[u8],
     ) {
         if shared_filter(filter).is_none() {
@@ -296,8 +305,8 @@ impl Shard {
         }
         let group = self.sessions.groups.get(filter);
         let queue = group.and_then(|group| group.queue);
-        self.give_back(cx, at, |_, was_sent, from| !was_sent && Some(from) == queue);
-        self.end_groups(cx);
+        self.return_to_groups(cx, at, |_, was_sent, from| !was_sent && Some(from) == queue);
+        self.delete_unused_groups(cx);
         self.touch_group(filter);
     }
 
@@ -305,15 +314,15 @@ impl Shard {
     pub(super) fn membership_changed(
         &mut self,
         cx: &mut Context<'_>,
-        at: (QueueId, Place),
+        at: (QueueId, SlotIndex),
         filter: &[u8],
     ) {
         let group = self.sessions.groups.get(filter);
         let queue = group.filter(|group| group.is_suspended(at.0));
         if let Some(queue) = queue.and_then(|group| group.queue) {
             // A connected client can still acknowledge what it was sent.
-            let is_offline = self.session(at).is_some_and(|one| one.link.is_none());
-            self.give_back(cx, at, |grant, was_sent, from| {
+            let is_offline = self.session(at).is_some_and(|one| one.connection.is_none());
+            self.return_to_groups(cx, at, |grant, was_sent, from| {
                 from == queue && (!was_sent || is_offline && grant.qos == 1)
             });
         }
@@ -322,17 +331,17 @@ impl Shard {
 
     /// Returns an ending session's unacknowledged entries to their groups, except those sent with
     /// QoS 2, which no other member may get (MQTT-4.8.2-5).
-    pub(super) fn leave_groups(&mut self, cx: &mut Context<'_>, at: (QueueId, Place)) {
-        self.give_back(cx, at, |grant, was_sent, _| !was_sent || grant.qos == 1);
+    pub(super) fn leave_groups(&mut self, cx: &mut Context<'_>, at: (QueueId, SlotIndex)) {
+        self.return_to_groups(cx, at, |grant, was_sent, _| !was_sent || grant.qos == 1);
     }
 
     /// Deletes the groups that have no members, except those that keep a backlog.
-    pub(super) fn end_groups(&mut self, cx: &mut Context<'_>) {
-        for (id, keeps_backlog) in self.sessions.groups.left_alone() {
+    pub(super) fn delete_unused_groups(&mut self, cx: &mut Context<'_>) {
+        for (id, keeps_backlog) in self.sessions.groups.without_members() {
             let is_empty = self.queues.get(&id).is_none_or(|one| one.index.len() == 0);
             if is_empty || !keeps_backlog {
                 let ready = self.queues.get(&id).map(|one| one.index.ready_count());
-                self.note_discard(id, DiscardReason::GroupEnded, ready.unwrap_or(0));
+                self.record_discard(id, DiscardReason::GroupEnded, ready.unwrap_or(0));
                 self.delete_queue(cx, id);
             }
         }
@@ -350,9 +359,9 @@ impl Shard {
     }
 
     /// Adds a connected session to the rotation of each of its groups.
-    pub(super) fn session_came(&mut self, id: QueueId) {
+    pub(super) fn member_connected(&mut self, id: QueueId) {
         for filter in self.shared_filters(id) {
-            self.sessions.groups.came(&filter, id);
+            self.sessions.groups.member_connected(&filter, id);
             self.touch_group(&filter);
         }
     }
@@ -361,21 +370,21 @@ impl Shard {
     fn touch_group(&mut self, filter: &[u8]) {
         let group = self.sessions.groups.get(filter);
         if let Some(queue) = group.and_then(|group| group.queue) {
-            self.touch(queue);
+            self.schedule_queue(queue);
         }
     }
 
     /// Handles a member's disconnect: returns its unsent entries, and those sent out of order, to
     /// their groups.
-    pub(super) fn session_left(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let Some(place) = self.queues.place(&id) else {
+    pub(super) fn member_disconnected(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        let Some(place) = self.queues.slot_of(&id) else {
             return;
         };
         for filter in self.shared_filters(id) {
-            self.sessions.groups.left(&filter, id);
+            self.sessions.groups.member_disconnected(&filter, id);
             self.membership_changed(cx, (id, place), &filter);
         }
-        self.give_back(cx, (id, place), |grant, was_sent, _| {
+        self.return_to_groups(cx, (id, place), |grant, was_sent, _| {
             !was_sent || grant.sent
         });
     }
@@ -397,10 +406,10 @@ impl Shard {
     }
 
     /// Returns the number of entries that groups have assigned to sessions.
-    pub(in super::super) fn lent_count(&self) -> u64 {
+    pub(in super::super) fn assigned_count(&self) -> u64 {
         let sessions = self.queues.values();
         let sessions = sessions.filter_map(|queue| queue.session.as_deref());
-        let links = sessions.flat_map(|session| session.lent.values());
+        let links = sessions.flat_map(|session| session.assigned.values());
         links
             .filter(|link| self.queues.contains_key(&link.group))
             .count() as u64
@@ -414,17 +423,17 @@ impl Shard {
             let Some(session) = queue.session.as_deref() else {
                 continue;
             };
-            for (sequence, link) in &session.lent {
+            for (sequence, link) in &session.assigned {
                 let group = self.queues.get(&link.group);
-                assert!(group.is_none_or(|group| group.index.is_out(link.there)));
+                assert!(group.is_none_or(|group| group.index.is_unacked(link.group_sequence)));
                 assert!(queue.index.items().any(|item| item.sequence == *sequence));
             }
         }
         for (filter, group) in self.sessions.groups.iter() {
             if let Some(id) = group.queue
-                && let Some(place) = self.queues.place(&id)
+                && let Some(place) = self.queues.slot_of(&id)
             {
-                assert!(!self.can_lend(0, (id, place), filter), "a group has both");
+                assert!(!self.can_assign(0, (id, place), filter), "a group has both");
             }
         }
     }

@@ -8,7 +8,7 @@ use menzil_model::{ConnectionId, Fact, QueueId};
 
 use super::super::Shard;
 use crate::api::Context;
-use crate::memory::Place;
+use crate::memory::SlotIndex;
 use crate::mqtt::{Filter, Options, SessionOutput, shared_filter};
 
 /// Quota exceeded (MQTT 5.0 §3.9.3).
@@ -18,26 +18,26 @@ const QUOTA_EXCEEDED: u8 = 0x97;
 const GROUPS_MAX: usize = 256;
 
 /// The shared subscriptions counted so far while a SUBSCRIBE is processed.
-struct Shares {
+struct PendingGroups {
     /// The session's groups.
     joined: BTreeSet<Bytes>,
     /// Groups whose queues must be created.
-    made: BTreeSet<Bytes>,
+    to_create: BTreeSet<Bytes>,
 }
 
 impl Shard {
     /// Counts a shared filter. Returns false if it would exceed the limit on groups or queues.
-    fn admit_share(&self, filter: &Bytes, shares: &mut Shares) -> bool {
+    fn admit_share(&self, filter: &Bytes, shares: &mut PendingGroups) -> bool {
         if shares.joined.len() >= GROUPS_MAX && !shares.joined.contains(filter) {
             return false;
         }
         let group = self.sessions.groups.get(filter);
-        if group.is_none_or(|group| group.queue.is_none()) && !shares.made.contains(filter) {
-            let count = (self.counted_queues() + shares.made.len()) as u64;
+        if group.is_none_or(|group| group.queue.is_none()) && !shares.to_create.contains(filter) {
+            let count = (self.counted_queues() + shares.to_create.len()) as u64;
             if self.terms.queues_max.is_some_and(|limit| count >= limit) {
                 return false;
             }
-            shares.made.insert(filter.clone());
+            shares.to_create.insert(filter.clone());
         }
         shares.joined.insert(filter.clone());
         true
@@ -46,7 +46,7 @@ impl Shard {
     pub(super) fn subscribe(
         &mut self,
         cx: &mut Context<'_>,
-        (connection, at): (ConnectionId, (QueueId, Place)),
+        (connection, at): (ConnectionId, (QueueId, SlotIndex)),
         (packet_id, id): (u16, u32),
         filters: Vec<Filter>,
     ) {
@@ -57,9 +57,9 @@ impl Shard {
         let mut facts = Vec::new();
         let (mut wanted, mut of_system) = (Vec::new(), Vec::new());
         let mut bytes = 0;
-        let mut shares = Shares {
+        let mut shares = PendingGroups {
             joined: session.subscriptions.shared().cloned().collect(),
-            made: BTreeSet::new(),
+            to_create: BTreeSet::new(),
         };
         let mut room =
             (self.settings.sessions.subscriptions_max).saturating_sub(session.subscriptions.len());
@@ -89,7 +89,7 @@ impl Shard {
             codes.push(options.qos());
             let handling = options.retain_handling();
             if handling == 0 || handling == 1 && is_new {
-                wanted.extend(self.retained_for(at.0, &filter, options));
+                wanted.extend(self.start_retained_fact(at.0, &filter, options));
                 of_system.extend(filter.starts_with(b"$SYS/").then(|| filter.clone()));
             }
             let subscription = Subscription {
@@ -103,18 +103,18 @@ impl Shard {
             });
         }
         facts.append(&mut wanted);
-        let made = self.make_groups(cx, &facts);
+        let made = self.create_missing_groups(cx, &facts);
         let is_written = self.is_session_recorded(at);
         let after = match facts.len() {
             0 => 0,
             _ => self.record(cx, Fact::Group(facts), is_written),
         };
         let after = after.max(made);
-        self.session_came(at.0);
+        self.member_connected(at.0);
         let output = SessionOutput::Subscribed { packet_id, codes };
         cx.send_session(connection, after, output);
         for filter in of_system {
-            self.tell_subscriber(cx, at, &filter);
+            self.send_system_topics(cx, at, &filter);
         }
         self.refill_session(cx, at);
     }
@@ -122,7 +122,7 @@ impl Shard {
     pub(super) fn unsubscribe(
         &mut self,
         cx: &mut Context<'_>,
-        (connection, at): (ConnectionId, (QueueId, Place)),
+        (connection, at): (ConnectionId, (QueueId, SlotIndex)),
         packet_id: u16,
         filters: Vec<Bytes>,
     ) {
@@ -139,7 +139,7 @@ impl Shard {
             .collect();
         let fact = |filter| Fact::Session {
             session: at.0,
-            change: self.end_of_subscription(at, filter),
+            change: self.unsubscribe_change(at, filter),
         };
         let facts: Vec<Fact> = gone.iter().cloned().map(fact).collect();
         let is_written = self.is_session_recorded(at);

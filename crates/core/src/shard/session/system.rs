@@ -8,16 +8,16 @@ use std::sync::Arc;
 use menzil_model::QueueId;
 
 use super::super::Shard;
-use super::super::publish::{Intake, Pending};
+use super::super::publish::{Admission, Pending};
 use super::super::summary::QUEUES_COUNTED;
 use crate::api::{Body, Context, Effects, Log};
 use crate::delivery::HeldPublish;
-use crate::memory::Place;
+use crate::memory::SlotIndex;
 use crate::mqtt::{Options, SessionTarget, TopicPublish, TopicRoute, matches};
 
 /// Statistics of all sessions of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Census {
+pub struct SessionStats {
     /// The number of sessions.
     pub sessions: u64,
     /// Sessions whose client is connected.
@@ -34,7 +34,7 @@ pub struct Census {
 
 impl Shard {
     /// Sets a topic under `$SYS/`, and publishes the value if it changed.
-    pub fn tell(
+    pub fn set_system_topic(
         &mut self,
         now: u64,
         (topic, value): (&str, &str),
@@ -53,15 +53,15 @@ impl Shard {
         route.merge();
         (self.ingest).find(topic.as_bytes(), &mut sessions.scratch, &mut route.queues);
         let mut cx = Context { now, log, effects };
-        self.tell_those(&mut cx, (topic, value), route);
-        self.settle_down(&mut cx);
+        self.publish_system_topic(&mut cx, (topic, value), route);
+        self.process_pending(&mut cx);
     }
 
     /// Sends a new subscription the matching `$SYS/` topics, as retained messages.
-    pub(super) fn tell_subscriber(
+    pub(super) fn send_system_topics(
         &mut self,
         cx: &mut Context<'_>,
-        (session, place): (QueueId, Place),
+        (session, place): (QueueId, SlotIndex),
         filter: &[u8],
     ) {
         let system = std::mem::take(&mut self.sessions.system);
@@ -73,23 +73,23 @@ impl Shard {
             let options = Options::RETAIN_AS_PUBLISHED;
             route.sessions.push(SessionTarget {
                 session,
-                place,
+                slot: place,
                 options,
             });
-            self.tell_those(cx, (topic, value), route);
+            self.publish_system_topic(cx, (topic, value), route);
         }
         self.sessions.system = system;
     }
 
-    fn tell_those(
+    fn publish_system_topic(
         &mut self,
         cx: &mut Context<'_>,
         (topic, value): (&str, &str),
         mut route: TopicRoute,
     ) {
         route.sessions.retain(|target| {
-            let session = self.session((target.session, target.place));
-            session.is_some_and(|session| session.link.is_some())
+            let session = self.session((target.session, target.slot));
+            session.is_some_and(|session| session.connection.is_some())
         });
         let publish = TopicPublish {
             packet_id: 0,
@@ -103,23 +103,23 @@ impl Shard {
         let message = Arc::new(self.message_of_topic(QueueId(0), &publish, &route));
         let sessions = std::mem::take(&mut route.sessions);
         let held = HeldPublish::of_topic(message, &publish, sessions, &route);
-        let (pending, mut intake) = (Pending::default(), Intake::default());
-        self.ask_sessions(cx, &held, &pending, &mut intake);
+        let (pending, mut intake) = (Pending::default(), Admission::default());
+        self.admit_to_sessions(cx, &held, &pending, &mut intake);
         // A `$SYS/` message never displaces a client's message.
         intake.entries.retain(|entry| {
             let queue = self.queues.get(&entry.queue);
-            queue.is_some_and(|queue| !queue.is_over(1, publish.total_bytes()))
+            queue.is_some_and(|queue| !queue.would_exceed_limit(1, publish.total_bytes()))
         });
         for backlog in &held.targets {
             let room = (&pending, held.message.total_bytes());
-            self.ask_backlog(cx, (*backlog, &held), room, &mut intake);
+            self.check_backlog(cx, (*backlog, &held), room, &mut intake);
         }
-        self.enter_queues(cx, held.message, intake, &pending, (Vec::new(), false));
+        self.enqueue_message(cx, held.message, intake, &pending, (Vec::new(), false));
     }
 
     /// Counts the sessions in [`QUEUES_COUNTED`] queue slots from `from`. Returns false at the end.
-    pub fn count_sessions(&self, from: usize, census: &mut Census) -> bool {
-        let some = self.queues.some(from, QUEUES_COUNTED);
+    pub fn count_sessions(&self, from: usize, census: &mut SessionStats) -> bool {
+        let some = self.queues.range(from, QUEUES_COUNTED);
         let Some(some) = some.filter(|_| !self.sessions.clients.is_empty()) else {
             return false;
         };
@@ -129,7 +129,7 @@ impl Shard {
             if let Some(session) = &queue.session {
                 let shared = session.subscriptions.shared().count();
                 census.sessions += 1;
-                census.connected += u64::from(session.link.is_some());
+                census.connected += u64::from(session.connection.is_some());
                 census.subscriptions += (session.subscriptions.len() - shared) as u64;
                 census.shared_subscriptions += shared as u64;
                 census.messages += queue.index.unsettled_count();

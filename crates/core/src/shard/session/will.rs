@@ -8,7 +8,7 @@ use crate::api::{Body, Context};
 use crate::mqtt::{TopicNotes, TopicPublish};
 
 impl Shard {
-    /// Publishes a session's will. With `must_last`, durable queues store it whatever its QoS,
+    /// Publishes a session's will. With `force_persistent`, durable queues store it whatever its QoS,
     /// because the node is about to stop.
     pub(super) fn publish_will(
         &mut self,
@@ -36,12 +36,12 @@ impl Shard {
         self.counters.published += 1;
         self.counters.wills += 1;
         let must_last = must_last && cx.log.has_room(will.message.total_bytes());
-        self.publish_for(cx, session, &publish, must_last);
+        self.publish_for_session(cx, session, &publish, must_last);
     }
 
     /// Returns the fact that removes a session's will. It shares a record with the will message,
     /// whose deliveries wait for the commit, so a crash neither loses nor repeats a will.
-    pub(super) fn will_is_gone(&self, session: QueueId) -> Option<Fact> {
+    pub(super) fn will_removed_fact(&self, session: QueueId) -> Option<Fact> {
         let mut state = self.queues.get(&session)?.session.as_deref()?.state.clone();
         state.will = None;
         let change = SessionChange::State(state);

@@ -7,7 +7,7 @@ use menzil_model::{Name, QueueId, Table};
 
 use super::Shard;
 use crate::api::{ChannelKey, Context, Log, Refusal};
-use crate::delivery::{Channel, ConsumerId, Delivery, Taker, Verdict};
+use crate::delivery::{Channel, ConsumerId, ConsumerRef, Delivery, Settlement};
 use crate::stream::{Cursor, Progress, ReadArguments, Reader, Role};
 
 impl Shard {
@@ -19,7 +19,7 @@ impl Shard {
         (stream, no_ack): (&Name, bool),
         arguments: &Table,
     ) -> Result<ReadArguments, Refusal> {
-        let arguments = ReadArguments::parse(stream, arguments, self.by_calendar(cx.now))?;
+        let arguments = ReadArguments::parse(stream, arguments, self.to_wall_clock(cx.now))?;
         if let Some(name) = &arguments.name {
             self.check_room_for_link(stream, name)?;
         }
@@ -38,7 +38,7 @@ impl Shard {
     pub(in crate::shard) fn add_stream_consumer(
         &mut self,
         id: QueueId,
-        taker: Taker,
+        taker: ConsumerRef,
         arguments: ReadArguments,
     ) {
         let Some((queue, stream)) = self.stream(id) else {
@@ -49,12 +49,12 @@ impl Shard {
             .as_ref()
             .and_then(|name| stream.consumers.get(name));
         let next = stored.map_or_else(
-            || self.resolve(id, arguments.start),
+            || self.resolve_start_offset(id, arguments.start),
             |last| last.wrapping_add(1),
         );
         let progress = arguments.name.map(|name| Progress {
             name,
-            unsettled: BTreeSet::new(),
+            unacked: BTreeSet::new(),
             requeued: None,
             resumes_at: next,
             has_changed: false,
@@ -65,9 +65,9 @@ impl Shard {
             cursor: Cursor::new(next, queue.end_offset()),
             filter: arguments.filter,
             delivered: 0,
-            is_in_line: false,
+            is_in_rotation: false,
             role: Role::Consumer {
-                taker: Some(taker),
+                consumer: Some(taker),
                 messages: None,
                 selector: Selector::default(),
                 progress,
@@ -82,7 +82,7 @@ impl Shard {
             return;
         };
         if let Role::Consumer {
-            taker,
+            consumer: taker,
             messages,
             progress: Some(_),
             ..
@@ -110,13 +110,13 @@ impl Shard {
     pub(in crate::shard) fn settle_in_stream(
         &mut self,
         delivery: &Delivery,
-        verdict: Verdict,
+        verdict: Settlement,
     ) -> bool {
-        let queue = self.queues.at_mut(delivery.queue_place, delivery.queue);
+        let queue = self.queues.at_mut(delivery.queue_slot, delivery.queue);
         let Some(queue) = queue.filter(|queue| queue.stream.is_some()) else {
             return false;
         };
-        let acknowledged = u64::from(verdict == Verdict::Acknowledge);
+        let acknowledged = u64::from(verdict == Settlement::Acknowledge);
         queue.counters.acknowledged += acknowledged;
         self.counters.acknowledged += acknowledged;
         let reader =
@@ -127,14 +127,14 @@ impl Shard {
         }) = reader.map(|one| &mut one.role)
         {
             let offset = delivery.sequence.0;
-            progress.unsettled.remove(&offset);
-            if matches!(verdict, Verdict::Requeue | Verdict::Fail) {
+            progress.unacked.remove(&offset);
+            if matches!(verdict, Settlement::Requeue | Settlement::Fail) {
                 progress.requeued =
                     Some(progress.requeued.map_or(offset, |other| other.min(offset)));
             } else {
                 progress.has_changed = true;
             }
-            self.touch_at(delivery.queue, delivery.queue_place);
+            self.schedule_queue_at(delivery.queue, delivery.queue_slot);
         }
         true
     }
@@ -147,7 +147,7 @@ impl Shard {
         reader: &mut Reader,
     ) -> bool {
         let Role::Consumer {
-            taker,
+            consumer: taker,
             progress: Some(progress),
             ..
         } = &mut reader.role
@@ -160,6 +160,6 @@ impl Shard {
         if let Some(taker) = *taker {
             self.claim_offset(log, (id, &progress.name), taker);
         }
-        taker.is_none() && progress.unsettled.is_empty()
+        taker.is_none() && progress.unacked.is_empty()
     }
 }

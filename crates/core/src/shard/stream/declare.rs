@@ -7,7 +7,7 @@ use menzil_model::{ExchangeId, Fact, Name, Properties, QueueId, Set, TableBuilde
 
 use super::Shard;
 use crate::api::{Context, QueueDeclare};
-use crate::shard::exchange::Gone;
+use crate::shard::exchange::DeletedObject;
 use crate::shard::queue::{check_new_queue, check_same_queue, new_definition};
 use crate::stream::{Pairs, StreamError, queue_arguments};
 use crate::topology::{RoutingKeys, Targets};
@@ -34,7 +34,7 @@ impl Shard {
             return Err(StreamError::StreamExists);
         }
         self.terms
-            .check_queue_room(self.counted_queues(), &declare.queue)?;
+            .check_queue_limit(self.counted_queues(), &declare.queue)?;
         self.new_queue(cx, &declare)?;
         Ok(())
     }
@@ -77,7 +77,7 @@ impl Shard {
         for (order, (partition, key)) in (0_u16..).zip(partitions.iter().zip(binding_keys)) {
             let declare = declaration(partition, arguments)?;
             self.terms
-                .check_queue_room(self.counted_queues() + usize::from(order), &declare.queue)?;
+                .check_queue_limit(self.counted_queues() + usize::from(order), &declare.queue)?;
             let id = QueueId(self.next_queue + u64::from(order));
             bytes += PARTITION_BYTES + declare.arguments.as_bytes().len() as u64;
             facts.push(Fact::QueueDeclared(new_definition(id, &declare)));
@@ -118,7 +118,7 @@ impl Shard {
             self.delete_queue(cx, partition);
         }
         if let Some(exchange) = self.topology.exchange(name) {
-            let gone = self.exchanges_gone_with(Gone::Exchange(exchange.id));
+            let gone = self.cascade_deleted_exchanges(DeletedObject::Exchange(exchange.id));
             self.record_deleted(cx, None, &gone);
         }
         Ok(())

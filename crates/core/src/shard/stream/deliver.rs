@@ -11,13 +11,13 @@ use menzil_model::{Message, Name, QueueId, Sequence};
 
 use super::Shard;
 use crate::api::forwarding::{SYNC_PERIOD, repeated_max};
-use crate::api::{Carried, Context, DELIVERY_OVERHEAD_BYTES, Delivering};
+use crate::api::{Context, DELIVERY_OVERHEAD_BYTES, Delivering, DeliveryContent};
 use crate::budget::Budget;
-use crate::delivery::{ConsumerId, Delivery, Taker};
+use crate::delivery::{ConsumerId, ConsumerRef, Delivery};
 use crate::shard::DiscardReason;
 use crate::stream::{
-    Batch, Chunk, Cursor, Filter, Line, Loaded, Reader, Role, StreamMessages, StreamOutput,
-    Subscription, with_offset,
+    Batch, Chunk, Cursor, Filter, Loaded, Reader, ReaderRotation, Role, StreamMessages,
+    StreamOutput, Subscription, with_offset,
 };
 
 /// The protocol counts the entries of a chunk in 16 bits.
@@ -31,7 +31,7 @@ const CONVERSION_STEPS: u64 = 256;
 
 /// Why delivery to a reader stopped.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Halt {
+enum StopReason {
     /// The reader can accept more, but its next entry is not in memory.
     Starved,
     /// The reader has no credit or prefetch capacity left.
@@ -41,7 +41,7 @@ enum Halt {
 }
 
 /// A snapshot of the stream's state, used while its readers are served.
-struct Source {
+struct StreamSnapshot {
     id: QueueId,
     name: Name,
     first: u64,
@@ -68,7 +68,7 @@ impl Shard {
         let Some(mut readers) = self.streams.readers.get_mut(&id).map(std::mem::take) else {
             return;
         };
-        let line = self.streams.lines.get_mut(&id).map(std::mem::take);
+        let line = self.streams.rotations.get_mut(&id).map(std::mem::take);
         let (mut line, mut ended) = (line.unwrap_or_default(), Vec::new());
         for number in line.changed.drain(..) {
             if let Some(reader) = readers.get_mut(&number)
@@ -79,10 +79,10 @@ impl Shard {
         }
         if self.budget.is_spent() {
             self.streams.unfinished.insert(id);
-        } else if let Some(source) = self.source(id) {
-            self.serve_line(cx, &source, &mut line, &mut readers);
+        } else if let Some(source) = self.stream_snapshot(id) {
+            self.serve_waiting_readers(cx, &source, &mut line, &mut readers);
         }
-        self.streams.lines.insert(id, line);
+        self.streams.rotations.insert(id, line);
         self.streams.readers.insert(id, readers);
         for number in ended {
             self.streams.remove(id, number);
@@ -90,11 +90,11 @@ impl Shard {
     }
 
     /// Serves each waiting reader once, as long as the budget lasts.
-    fn serve_line(
+    fn serve_waiting_readers(
         &mut self,
         cx: &mut Context<'_>,
-        source: &Source,
-        line: &mut Line,
+        source: &StreamSnapshot,
+        line: &mut ReaderRotation,
         readers: &mut BTreeMap<ConsumerId, Reader>,
     ) {
         if std::mem::replace(&mut line.end, source.end) != source.end {
@@ -111,7 +111,7 @@ impl Shard {
             let Some(reader) = readers.get_mut(&number) else {
                 continue;
             };
-            reader.is_in_line = false;
+            reader.is_in_rotation = false;
             if reader.is_active() {
                 let delivered = reader.delivered;
                 self.serve_reader(cx, source, reader);
@@ -133,9 +133,9 @@ impl Shard {
         }
     }
 
-    fn source(&self, id: QueueId) -> Option<Source> {
+    fn stream_snapshot(&self, id: QueueId) -> Option<StreamSnapshot> {
         let (queue, stream) = self.stream(id)?;
-        Some(Source {
+        Some(StreamSnapshot {
             id,
             name: queue.definition.name.clone(),
             first: stream.first,
@@ -145,37 +145,41 @@ impl Shard {
         })
     }
 
-    fn serve_reader(&mut self, cx: &mut Context<'_>, source: &Source, reader: &mut Reader) {
+    fn serve_reader(&mut self, cx: &mut Context<'_>, source: &StreamSnapshot, reader: &mut Reader) {
         let halt = match reader.role {
             Role::Consumer {
-                taker: Some(taker), ..
+                consumer: Some(taker),
+                ..
             } => self.serve_consumer(cx, source, reader, taker),
-            Role::Consumer { taker: None, .. } => Halt::Full,
+            Role::Consumer { consumer: None, .. } => StopReason::Full,
             Role::Subscription(_) => self.serve_subscription(cx, source, reader),
         };
-        if halt == Halt::Postponed {
+        if halt == StopReason::Postponed {
             self.streams.unfinished.insert(source.id);
-        } else if halt == Halt::Full && reader.cursor.next >= source.end {
+        } else if halt == StopReason::Full && reader.cursor.next >= source.end {
             // The reader stops being served, so free the entries that it has consumed now.
             reader.cursor.peek(source.first);
         }
         let missed = std::mem::take(&mut reader.cursor.missed);
         if missed > 0 {
-            self.note_discard(source.id, DiscardReason::StreamRetention, missed);
+            self.record_discard(source.id, DiscardReason::StreamRetention, missed);
         }
         let idle_bytes_max = self.streams.idle_bytes_max();
-        if halt == Halt::Full && reader.cursor.window_bytes() > idle_bytes_max {
-            reader.forget_entries(source.end);
+        if halt == StopReason::Full && reader.cursor.window_bytes() > idle_bytes_max {
+            reader.drop_read_ahead(source.end);
         }
         // A reader that has just been served will soon want more, so its next run is read ahead.
         let may_read_ahead = reader.delivered > 0 && reader.cursor.window_bytes() > 0;
-        if (halt == Halt::Starved || may_read_ahead)
+        if (halt == StopReason::Starved || may_read_ahead)
             && let Some(queue) = self.queues.get(&source.id)
         {
-            let wanted =
-                (reader.cursor).ask(&queue.index, queue.end_offset(), self.stream_run_bytes());
+            let wanted = (reader.cursor).request_next_run(
+                &queue.index,
+                queue.end_offset(),
+                self.stream_run_bytes(),
+            );
             if let Some(last) = wanted.last() {
-                self.streams.tails.note_read(source.id, last.sequence.0);
+                self.streams.tails.record_read(source.id, last.sequence.0);
             }
             self.fetch(cx, source.id, wanted);
         }
@@ -185,10 +189,10 @@ impl Shard {
     fn serve_consumer(
         &mut self,
         cx: &mut Context<'_>,
-        source: &Source,
+        source: &StreamSnapshot,
         reader: &mut Reader,
-        taker: Taker,
-    ) -> Halt {
+        taker: ConsumerRef,
+    ) -> StopReason {
         let Reader {
             cursor,
             filter,
@@ -203,35 +207,35 @@ impl Shard {
             ..
         } = reader
         else {
-            return Halt::Full;
+            return StopReason::Full;
         };
         let has_room = |this: &Self| {
-            let consumer = this.consumers.at(taker.place, taker.consumer);
+            let consumer = this.consumers.at(taker.slot, taker.consumer);
             consumer.is_some_and(|consumer| this.can_take(consumer))
         };
         let no_ack = self
             .consumers
-            .at(taker.place, taker.consumer)
+            .at(taker.slot, taker.consumer)
             .is_some_and(|one| one.no_ack);
         let halt = loop {
             if !has_room(self) {
-                break Halt::Full;
+                break StopReason::Full;
             }
             if self.budget.is_spent() {
-                break Halt::Postponed;
+                break StopReason::Postponed;
             }
             if messages.is_none() {
                 skip_filtered(cursor, filter.as_ref(), source.first, &mut self.budget);
             }
             let from = cursor.next;
             let Some(entry) = cursor.peek(source.first) else {
-                break Halt::Starved;
+                break StopReason::Starved;
             };
             let (index, end) = (entry.index, entry.end);
             let open = || StreamMessages::new(&source.name, entry.message, from, end);
             let rest = messages.get_or_insert_with(open);
             if !rest.prepare(source.id, &mut self.streams.decompressed, &mut self.budget) {
-                return Halt::Postponed;
+                return StopReason::Postponed;
             }
             let (offset, message) = rest.next().unwrap_or((end - 1, None));
             self.budget.spend(std::mem::take(&mut rest.steps));
@@ -241,13 +245,13 @@ impl Shard {
                 *messages = None;
             }
             let Some(message) = message else {
-                self.note_discard(source.id, DiscardReason::StreamUndecodable, count);
+                self.record_discard(source.id, DiscardReason::StreamUndecodable, count);
                 self.budget.spend(CONVERSION_STEPS);
                 continue;
             };
             if !selector.is_empty() {
                 let (subject, mut steps) = ((message.exchange(), message.properties()), 0);
-                let matches = selector.matches(subject, self.by_calendar(cx.now), &mut steps);
+                let matches = selector.matches(subject, self.to_wall_clock(cx.now), &mut steps);
                 self.budget.spend(steps);
                 if !matches {
                     (self.budget).spend(CONVERSION_STEPS + message.body_bytes() / 8);
@@ -256,7 +260,7 @@ impl Shard {
             }
             match progress {
                 Some(progress) if no_ack => progress.has_changed = true,
-                Some(progress) => drop(progress.unsettled.insert(offset)),
+                Some(progress) => drop(progress.unacked.insert(offset)),
                 None => {}
             }
             let is_resumed = progress.as_ref().is_some_and(|one| one.is_resumed);
@@ -278,14 +282,14 @@ impl Shard {
     fn deliver_from_stream(
         &mut self,
         cx: &mut Context<'_>,
-        (id, taker): (QueueId, Taker),
+        (id, taker): (QueueId, ConsumerRef),
         position: Position,
         message: &Arc<Message>,
     ) -> Option<()> {
-        let consumer = self.consumers.at(taker.place, taker.consumer)?;
+        let consumer = self.consumers.at(taker.slot, taker.consumer)?;
         let (to, no_ack, queue_place) =
-            (consumer.channel, consumer.no_ack, self.queues.place(&id)?);
-        let tag = self.channels.at_mut(consumer.channel_place, to)?.next_tag();
+            (consumer.channel, consumer.no_ack, self.queues.slot_of(&id)?);
+        let tag = self.channels.at_mut(consumer.channel_slot, to)?.next_tag();
         let (queue, offset) = (self.queues.at_mut(queue_place, id)?, position.offset);
         let message_id;
         let mut delivering = Delivering {
@@ -294,7 +298,7 @@ impl Shard {
             consumer_tag: &consumer.tag,
             delivery_tag: tag,
             redelivered: false,
-            content: Carried::Stored(message),
+            content: DeliveryContent::Stored(message),
             properties: Some(&with_offset(message, offset)),
         };
         if let (Some(ids), Some(stream)) = (&consumer.ids, &mut queue.stream) {
@@ -316,7 +320,7 @@ impl Shard {
         if self.watch.is_tracing {
             (self.watch).trace_delivery(to, &queue.definition.name, message, false);
         }
-        self.take_credit(to.connection, message);
+        self.charge_credit(to.connection, message);
         if no_ack {
             self.count_chunk(id, 1);
             return Some(());
@@ -324,13 +328,13 @@ impl Shard {
         self.queues.at_mut(queue_place, id)?.counters.delivered += 1;
         self.counters.delivered += 1;
         let (sequence, consumer) = (Sequence(offset), Some(taker));
-        self.note_out(
+        self.track_unacked(
             cx.now,
             taker,
             Delivery {
                 tag,
                 queue: id,
-                queue_place,
+                queue_slot: queue_place,
                 sequence,
                 consumer,
             },
@@ -341,9 +345,9 @@ impl Shard {
     fn serve_subscription(
         &mut self,
         cx: &mut Context<'_>,
-        source: &Source,
+        source: &StreamSnapshot,
         reader: &mut Reader,
-    ) -> Halt {
+    ) -> StopReason {
         let Reader {
             cursor,
             filter,
@@ -352,7 +356,7 @@ impl Shard {
             ..
         } = reader
         else {
-            return Halt::Full;
+            return StopReason::Full;
         };
         let to = subscription.connection;
         while subscription.credit > 0 && self.connections.get(&to).is_some_and(|one| one.credit > 0)
@@ -361,7 +365,7 @@ impl Shard {
             let Some((chunk, after)) =
                 self.next_chunk(source, subscription, cursor, filter.as_ref())
             else {
-                return Halt::Starved;
+                return StopReason::Starved;
             };
             let count = cursor.next - chunk.from;
             subscription.credit -= 1;
@@ -372,13 +376,13 @@ impl Shard {
             }
             cx.send_stream(to, after, StreamOutput::Chunk(chunk));
         }
-        Halt::Full
+        StopReason::Full
     }
 
     /// Takes consecutive entries from the cursor. Also returns the index that commits them.
     fn next_chunk(
         &self,
-        source: &Source,
+        source: &StreamSnapshot,
         subscription: &Subscription,
         cursor: &mut Cursor,
         filter: Option<&Filter>,
@@ -391,7 +395,7 @@ impl Shard {
         let Loaded { start, time, .. } = cursor.peek(source.first)?;
         let mut chunk = Chunk {
             subscription: subscription.number,
-            time_ms: self.by_calendar(time),
+            time_ms: self.to_wall_clock(time),
             last_entry: source.last_entry,
             credit_bytes: 0,
             entries: Vec::new(),
@@ -421,7 +425,7 @@ impl Shard {
         if let Some(queue) = self.queues.get_mut(&id) {
             queue.counters.delivered += count;
             queue.counters.acknowledged += count;
-            queue.manners.no_ack += count;
+            queue.delivery_counters.no_ack += count;
         }
         self.counters.delivered += count;
         self.counters.acknowledged += count;
@@ -442,7 +446,7 @@ impl Shard {
             .into_iter()
             .flat_map(|all| all.values_mut())
         {
-            reader.cursor.provide(messages);
+            reader.cursor.fill(messages);
         }
         for (sequence, _) in messages.iter().filter(|(_, message)| message.is_none()) {
             if self
@@ -453,7 +457,7 @@ impl Shard {
                 self.drop_damaged(cx, id, *sequence);
             }
         }
-        self.touch(id);
+        self.schedule_queue(id);
     }
 }
 

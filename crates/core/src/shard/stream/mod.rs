@@ -16,14 +16,14 @@ use menzil_model::{Fact, Message, QueueId, Sequence};
 
 use super::Shard;
 use crate::api::{Context, Effects, Log};
-use crate::memory::Counted;
+use crate::memory::RemovalCounter;
 use crate::queue::{Item, Queue};
 use crate::stream::{StartOffset, Stream};
 
 pub use request::StreamOutcome;
 
 /// The most entries over the size limit that one call drops.
-const DROPPED_AT_ONCE: usize = 4096;
+const DROP_BATCH_MAX: usize = 4096;
 
 impl Shard {
     /// Looks up a stream by name.
@@ -59,7 +59,7 @@ impl Shard {
             stream.last_entry = start.min(item.sequence.0.saturating_sub(1));
             stream.index = stream.index.max(item.origin.index);
         }
-        queue.note_place(item.sequence);
+        queue.record_sequence(item.sequence);
         queue.counters.entered += item.sequence.0.saturating_sub(start);
         queue.index.insert(item, None, 0);
         (self.streams.tails).add(id, start, item, message.filter(|_| is_only_target));
@@ -78,11 +78,11 @@ impl Shard {
             && from >= queue.end_offset()
         {
             // It is beyond the end if the records of the last messages were damaged.
-            queue.note_place(Sequence(from));
+            queue.record_sequence(Sequence(from));
         } else if let StreamChange::Regrouped { from } = change {
             let (first, last) = (Sequence(from.saturating_add(1)), Sequence(u64::MAX));
             let (count, releases) = (0, &mut self.releases);
-            let gone = &mut Counted { count, releases };
+            let gone = &mut RemovalCounter { count, releases };
             queue.index.remove_ranges(&[Range { first, last }], gone);
         }
         if let Some(stream) = &mut queue.stream {
@@ -131,7 +131,7 @@ impl Shard {
     }
 
     /// Returns the offset at which a reader starts.
-    fn resolve(&self, id: QueueId, start: StartOffset) -> u64 {
+    fn resolve_start_offset(&self, id: QueueId, start: StartOffset) -> u64 {
         let Some((queue, stream)) = self.stream(id) else {
             return 0;
         };
@@ -149,7 +149,7 @@ impl Shard {
     }
 
     /// Serves readers and schedules retention, at the end of a call that changed the stream.
-    pub(super) fn settle_stream(&mut self, cx: &mut Context<'_>, id: QueueId) {
+    pub(super) fn process_stream(&mut self, cx: &mut Context<'_>, id: QueueId) {
         self.serve_readers(cx, id);
         self.regroup(cx, id);
         let is_over = self
@@ -160,14 +160,14 @@ impl Shard {
             self.grown.push(id);
         }
         self.reset_timer(id);
-        self.arm_stopwatches();
+        self.start_ack_timers();
     }
 
     /// Enforces the size limit. Returns whether more is to be dropped.
     pub(super) fn drop_over_size(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
         let over = |this: &Self, count| last_over_size(this.queues.get(&id)?, count);
-        if let Some(last) = over(self, DROPPED_AT_ONCE) {
-            self.record_lazy(log, dropped(id, last, Why::Overflow), true);
+        if let Some(last) = over(self, DROP_BATCH_MAX) {
+            self.record_lazy(log, truncation_fact(id, last, Why::Overflow), true);
         }
         over(self, 1).is_some()
     }
@@ -179,7 +179,7 @@ impl Shard {
             queue.index.last_before(oldest + 1)
         });
         if let Some(last) = last {
-            self.record_lazy(cx.log, dropped(id, last, Why::Expired), true);
+            self.record_lazy(cx.log, truncation_fact(id, last, Why::Expired), true);
         }
     }
 
@@ -197,18 +197,22 @@ impl Shard {
         let count = before.saturating_sub(stream.first);
         if count > 0 {
             let mut cx = Context { now, log, effects };
-            self.record(&mut cx, dropped(id, Sequence(before), Why::Purged), true);
+            self.record(
+                &mut cx,
+                truncation_fact(id, Sequence(before), Why::Purged),
+                true,
+            );
             let readers = self.streams.readers.get_mut(&id).into_iter().flatten();
             readers.for_each(|(_, reader)| reader.skip_to(before));
-            self.touch(id);
-            self.settle_down(&mut cx);
+            self.schedule_queue(id);
+            self.process_pending(&mut cx);
         }
         Some(count)
     }
 }
 
 /// Returns the fact that removes the messages before the offset `end`.
-fn dropped(queue: QueueId, end: Sequence, why: Why) -> Fact {
+fn truncation_fact(queue: QueueId, end: Sequence, why: Why) -> Fact {
     let ranges = Ranges::from_slice(&[Range {
         first: Sequence(0),
         last: end,

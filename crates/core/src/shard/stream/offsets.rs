@@ -9,7 +9,7 @@ use menzil_model::{Fact, Name, QueueId};
 use super::Shard;
 use crate::api::forwarding::is_link_name;
 use crate::api::{ChannelKey, Log, Refusal, Warning};
-use crate::delivery::Taker;
+use crate::delivery::ConsumerRef;
 use crate::stream::{NAMES_MAX, Stream, owned_link, owner_change, owner_of};
 
 impl Shard {
@@ -43,9 +43,9 @@ impl Shard {
         }
         if current.is_none()
             && !is_link_name(name.as_bytes())
-            && let Some(name) = to_forget(stream)
+            && let Some(name) = consumer_to_evict(stream)
         {
-            self.warn_of_forgotten(id, &name);
+            self.warn_name_evicted(id, &name);
             changes.push(StreamChange::Consumer { name, offset: None });
         }
         changes.push(StreamChange::Consumer { name, offset });
@@ -75,10 +75,11 @@ impl Shard {
         &mut self,
         log: &mut dyn Log,
         (id, link): (QueueId, &Name),
-        taker: Taker,
+        taker: ConsumerRef,
     ) -> Option<()> {
         is_link_name(link.as_bytes()).then_some(())?;
-        let owner = self.owner_on(self.consumers.at(taker.place, taker.consumer)?.channel)?;
+        let owner =
+            self.channel_owner_hash(self.consumers.at(taker.slot, taker.consumer)?.channel)?;
         let (_, stream) = self.stream(id)?;
         if stream.consumers.contains_key(link) && stream.owners.get(link) != Some(&owner) {
             self.record_changes(log, id, vec![owner_change(link, Some(owner))]);
@@ -95,14 +96,14 @@ impl Shard {
     ) -> bool {
         let found = self.stream_id(stream.as_bytes());
         let owner = found.and_then(|id| self.stream(id)?.1.owners.get(link).copied());
-        owner.is_some() && owner != self.owner_on(key)
+        owner.is_some() && owner != self.channel_owner_hash(key)
     }
 
-    fn owner_on(&self, key: ChannelKey) -> Option<u64> {
+    fn channel_owner_hash(&self, key: ChannelKey) -> Option<u64> {
         Some(owner_of(&self.connections.get(&key.connection)?.user))
     }
 
-    pub(super) fn warn_of_forgotten(&mut self, id: QueueId, name: &Name) {
+    pub(super) fn warn_name_evicted(&mut self, id: QueueId, name: &Name) {
         if let Some(queue) = self.queues.get(&id) {
             let (stream, name) = (queue.definition.name.clone(), name.clone());
             self.watch
@@ -122,7 +123,7 @@ impl Shard {
 }
 
 /// The named consumer that is furthest behind, if there is no room for another.
-fn to_forget(stream: &Stream) -> Option<Name> {
+fn consumer_to_evict(stream: &Stream) -> Option<Name> {
     (stream.consumers.len() >= NAMES_MAX).then_some(())?;
     let mut count = 0;
     let (oldest, _) = (stream.consumers.iter())

@@ -98,7 +98,7 @@ impl Shard {
         {
             client.publishers.insert(number, publisher);
         }
-        self.settle_down(&mut cx);
+        self.process_pending(&mut cx);
         last_error
     }
 
@@ -203,7 +203,7 @@ impl Shard {
                 .map(|change| Fact::Stream { queue: id, change });
             Fact::Group([published].into_iter().chain(changes).collect())
         };
-        self.touch(id);
+        self.schedule_queue(id);
         Ok(self.record(cx, fact, true))
     }
 
@@ -233,7 +233,7 @@ impl Shard {
         if is_new && stream.publishers.len() >= NAMES_MAX {
             let oldest = stream.publishers.iter().min_by_key(|(_, last)| last.offset);
             if let Some(name) = oldest.map(|(name, _)| name.clone()) {
-                self.warn_of_forgotten(publisher.stream, &name);
+                self.warn_name_evicted(publisher.stream, &name);
                 changes.push(StreamChange::Publisher { name, last: None });
             }
         }

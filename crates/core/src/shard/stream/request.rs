@@ -10,7 +10,7 @@ use crate::api::{Context, Effects, Log, Subject};
 use crate::stream::{BEFORE_FIRST, Client, StreamAction, StreamError, StreamOutput, StreamReply};
 
 /// Says whether the user has a permission; `None` while that is being looked up.
-type May<'a> = &'a mut dyn FnMut(Subject<'_>) -> Option<bool>;
+type PermissionCheck<'a> = &'a mut dyn FnMut(Subject<'_>) -> Option<bool>;
 
 /// The outcome of a stream protocol request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,15 +39,15 @@ impl Shard {
         &mut self,
         now: u64,
         (connection, tag, action): (ConnectionId, u64, &StreamAction<'_>),
-        may: May<'_>,
+        may: PermissionCheck<'_>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> StreamOutcome {
         let mut cx = Context { now, log, effects };
-        let result = match self.permit_stream(action, may) {
+        let result = match self.check_stream_permissions(action, may) {
             None => return StreamOutcome::Deferred,
             Some(false) => Err(StreamError::AccessRefused),
-            Some(true) => self.decide_stream(&mut cx, connection, action, may),
+            Some(true) => self.execute_stream_action(&mut cx, connection, action, may),
         };
         let outcome = result
             .clone()
@@ -69,7 +69,7 @@ impl Shard {
         {
             self.elect_for(&mut cx, connection, *subscription);
         }
-        self.settle_down(&mut cx);
+        self.process_pending(&mut cx);
         outcome
     }
 
@@ -86,12 +86,12 @@ impl Shard {
         found.map_or(0, |(_, stream)| stream.index)
     }
 
-    fn decide_stream(
+    fn execute_stream_action(
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
         action: &StreamAction<'_>,
-        may: May<'_>,
+        may: PermissionCheck<'_>,
     ) -> Result<StreamReply, StreamError> {
         let find = |name: &[u8]| self.stream_id(name).ok_or(StreamError::NoStream);
         let state = |name: &[u8]| self.stream(find(name)?).ok_or(StreamError::NoStream);
@@ -101,14 +101,18 @@ impl Shard {
                 name,
                 stream,
             } => {
-                self.declare_publisher(connection, (publisher, reference(name)?), find(stream)?)?;
+                self.declare_publisher(
+                    connection,
+                    (publisher, parse_reference(name)?),
+                    find(stream)?,
+                )?;
             }
             StreamAction::DeletePublisher { publisher } => {
                 self.delete_publisher(connection, publisher)
                     .ok_or(StreamError::NoPublisher)?;
             }
             StreamAction::QuerySequence { name, stream } => {
-                let last = state(stream)?.1.publishers.get(&reference(name)?);
+                let last = state(stream)?.1.publishers.get(&parse_reference(name)?);
                 return Ok(StreamReply::Number(last.map_or(0, |last| last.id)));
             }
             StreamAction::Subscribe {
@@ -149,17 +153,17 @@ impl Shard {
                 stream,
                 offset,
             } => {
-                self.store_offset(find(stream)?, reference(name)?, Some(offset), cx.log);
+                self.store_offset(find(stream)?, parse_reference(name)?, Some(offset), cx.log);
             }
             StreamAction::QueryOffset { name, stream } => {
-                let offset = state(stream)?.1.consumers.get(&reference(name)?);
+                let offset = state(stream)?.1.consumers.get(&parse_reference(name)?);
                 let offset = offset.filter(|offset| **offset != BEFORE_FIRST);
                 return Ok(StreamReply::Number(*offset.ok_or(StreamError::NoOffset)?));
             }
             StreamAction::ResolveOffset { stream, start } => {
                 let end = state(stream)?.0.end_offset();
                 return Ok(StreamReply::Number(
-                    self.resolve(find(stream)?, start).min(end),
+                    self.resolve_start_offset(find(stream)?, start).min(end),
                 ));
             }
             StreamAction::Stats { stream } => {
@@ -188,10 +192,10 @@ impl Shard {
                 routing_key,
                 super_stream,
             } => {
-                return self.names_of(self.route_to_streams(super_stream, routing_key));
+                return self.stream_names_reply(self.route_to_streams(super_stream, routing_key));
             }
             StreamAction::Partitions { super_stream } => {
-                return self.names_of(self.partitions(super_stream));
+                return self.stream_names_reply(self.partitions(super_stream));
             }
             StreamAction::CreateSuper {
                 name,
@@ -206,7 +210,10 @@ impl Shard {
         Ok(StreamReply::Done)
     }
 
-    fn names_of(&self, streams: Option<Vec<QueueId>>) -> Result<StreamReply, StreamError> {
+    fn stream_names_reply(
+        &self,
+        streams: Option<Vec<QueueId>>,
+    ) -> Result<StreamReply, StreamError> {
         let names = self.stream_names(streams.ok_or(StreamError::NoStream)?);
         Ok(StreamReply::Streams(names.cloned().collect()))
     }
@@ -216,7 +223,11 @@ impl Shard {
     }
 
     /// Whether the user has the permissions that RabbitMQ requires for a request.
-    fn permit_stream(&self, action: &StreamAction<'_>, may: May<'_>) -> Option<bool> {
+    fn check_stream_permissions(
+        &self,
+        action: &StreamAction<'_>,
+        may: PermissionCheck<'_>,
+    ) -> Option<bool> {
         let names = |found: Option<_>| {
             self.stream_names(found.unwrap_or_default())
                 .map(Name::as_bytes)
@@ -234,7 +245,7 @@ impl Shard {
             }
             // The reply has a result for each stream, so all answers must be known.
             StreamAction::Metadata { ref streams } => {
-                all(streams.iter().map(|name| may_use(name, may))).map(|_| true)
+                all_permitted(streams.iter().map(|name| may_use(name, may))).map(|_| true)
             }
             StreamAction::Route {
                 routing_key,
@@ -242,14 +253,16 @@ impl Shard {
             } => {
                 let exchange = may(Subject::exchange(super_stream, Write));
                 let streams = names(self.route_to_streams(super_stream, routing_key));
-                all(streams
-                    .map(|name| may(Subject::Queue(name, Write)))
-                    .chain([exchange]))
+                all_permitted(
+                    streams
+                        .map(|name| may(Subject::Queue(name, Write)))
+                        .chain([exchange]),
+                )
             }
             StreamAction::Partitions { super_stream } => {
                 let exchange = read_or_write(|right| may(Subject::exchange(super_stream, right)));
                 let streams = names(self.partitions(super_stream));
-                all(streams.map(|name| may_use(name, may)).chain([exchange]))
+                all_permitted(streams.map(|name| may_use(name, may)).chain([exchange]))
             }
             StreamAction::CreateSuper {
                 name,
@@ -360,14 +373,14 @@ impl Shard {
 }
 
 /// The name of a publisher or consumer.
-pub(super) fn reference(name: &[u8]) -> Result<Name, StreamError> {
+pub(super) fn parse_reference(name: &[u8]) -> Result<Name, StreamError> {
     Name::new(name).ok_or(StreamError::Invalid(
         "the name of a publisher or consumer exceeds 255 bytes",
     ))
 }
 
 /// Asks for every permission, so that the unknown ones are looked up together.
-fn all(answers: impl Iterator<Item = Option<bool>>) -> Option<bool> {
+fn all_permitted(answers: impl Iterator<Item = Option<bool>>) -> Option<bool> {
     let answers: Vec<_> = answers.collect();
     answers
         .into_iter()
@@ -378,7 +391,7 @@ fn read_or_write(mut may: impl FnMut(Right) -> Option<bool>) -> Option<bool> {
     Some(may(Read)? || may(Write)?)
 }
 
-fn may_use(stream: &[u8], may: May<'_>) -> Option<bool> {
+fn may_use(stream: &[u8], may: PermissionCheck<'_>) -> Option<bool> {
     read_or_write(|right| may(Subject::Queue(stream, right)))
 }
 
@@ -386,10 +399,10 @@ fn may_use(stream: &[u8], may: May<'_>) -> Option<bool> {
 fn may_manage<'a>(
     exchange: &[u8],
     partitions: impl Iterator<Item = &'a [u8]>,
-    may: May<'_>,
+    may: PermissionCheck<'_>,
 ) -> Option<bool> {
     let of_exchange = [Configure, Read].map(|right| may(Subject::exchange(exchange, right)));
     let of_streams = partitions
         .flat_map(|name| [Configure, Write].map(|right| may(Subject::Queue(name, right))));
-    all(of_streams.chain(of_exchange))
+    all_permitted(of_streams.chain(of_exchange))
 }

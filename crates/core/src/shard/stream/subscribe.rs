@@ -6,7 +6,7 @@
 use menzil_model::{ConnectionId, Name, QueueId};
 
 use super::Shard;
-use super::request::reference;
+use super::request::parse_reference;
 use crate::api::Context;
 use crate::delivery::ConsumerId;
 use crate::stream::{
@@ -28,7 +28,7 @@ impl Shard {
                 .find(|(one, _)| *one == key)
                 .map(|(_, value)| *value)
         };
-        let name = reference(find(b"name").unwrap_or_default())?;
+        let name = parse_reference(find(b"name").unwrap_or_default())?;
         let group = (find(b"single-active-consumer") == Some(b"true")).then_some(name);
         if group.as_ref().is_some_and(Name::is_empty) {
             return Err(StreamError::Invalid(
@@ -60,7 +60,7 @@ impl Shard {
             cursor: self.cursor_at(stream, start),
             filter: Filter::new(values, find(b"match-unfiltered") == Some(b"true")),
             delivered: 0,
-            is_in_line: false,
+            is_in_rotation: false,
             role: Role::Subscription(subscription),
         };
         let id = ConsumerId(self.next_consumer);
@@ -72,14 +72,14 @@ impl Shard {
         client.subscriptions.insert(number, (stream, id));
         self.next_consumer += 1;
         self.streams.add(stream, id, reader);
-        self.touch(stream);
+        self.schedule_queue(stream);
         Ok(())
     }
 
     fn cursor_at(&self, stream: QueueId, start: StartOffset) -> Cursor {
         Cursor::new(
-            self.resolve(stream, start),
-            self.resolve(stream, StartOffset::Next),
+            self.resolve_start_offset(stream, start),
+            self.resolve_start_offset(stream, StartOffset::Next),
         )
     }
 
@@ -116,7 +116,7 @@ impl Shard {
             .get(&number)?;
         let subscription = self.streams.get_mut(stream, id)?.subscription_mut()?;
         subscription.credit = subscription.credit.saturating_add(credit.into());
-        self.touch(stream);
+        self.schedule_queue(stream);
         Some(())
     }
 
@@ -227,7 +227,7 @@ impl Shard {
         } else {
             Activity::Inactive
         };
-        self.touch(stream);
+        self.schedule_queue(stream);
         self.elect(cx, stream, &group)
     }
 
@@ -241,10 +241,10 @@ impl Shard {
             .values()
             .map(|(stream, _)| *stream)
             .collect();
-        client.turn = (client.turn + 1) % streams.len().max(1);
-        streams.rotate_left(client.turn);
+        client.rotation = (client.rotation + 1) % streams.len().max(1);
+        streams.rotate_left(client.rotation);
         for stream in streams {
-            self.touch(stream);
+            self.schedule_queue(stream);
         }
     }
 }

@@ -4,7 +4,7 @@ use menzil_model::{ConnectionId, Name, QueueId, Sequence};
 
 use super::Shard;
 use crate::delivery::ConsumerId;
-use crate::memory::RUN_BYTES_MAX;
+use crate::memory::READ_BATCH_BYTES_MAX;
 use crate::queue::Queue;
 use crate::stream::{
     BEFORE_FIRST, PublisherView, Reader, ReaderKind, ReaderView, Role, StartOffset, StreamRun,
@@ -64,15 +64,15 @@ impl Shard {
     /// The entries of a stream from a position on: enough for `count` messages, or one run.
     pub fn browse_stream(&self, name: &[u8], start: StartOffset, count: u64) -> Option<StreamRun> {
         let id = self.stream_id(name)?;
-        let from = self.resolve(id, start);
+        let from = self.resolve_start_offset(id, start);
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for item in self.queues.get(&id)?.index.ready_after(Sequence(from)) {
             entries.push((
-                item.wanted(),
-                self.by_calendar(item.expires_at.unwrap_or_default()),
+                item.fetch_request(),
+                self.to_wall_clock(item.expires_at.unwrap_or_default()),
             ));
             bytes += item.content_cost();
-            if item.sequence.0 - from >= count || bytes >= RUN_BYTES_MAX {
+            if item.sequence.0 - from >= count || bytes >= READ_BATCH_BYTES_MAX {
                 break;
             }
         }
@@ -91,7 +91,7 @@ impl Shard {
             next_offset: queue.end_offset(),
             bytes: queue.index.ready_total_bytes(),
             first_time_ms: (queue.index.head())
-                .and_then(|head| Some(self.by_calendar(head.expires_at?))),
+                .and_then(|head| Some(self.to_wall_clock(head.expires_at?))),
             lag_max: lags.max().unwrap_or(0),
         })
     }
@@ -112,7 +112,7 @@ impl Shard {
             .stream
             .as_ref()
             .map(|_| self.subscription_count_of(queue.definition.id));
-        (queue.line.count() + subscriptions.unwrap_or(0)) as u64
+        (queue.consumers.count() + subscriptions.unwrap_or(0)) as u64
     }
 
     fn subscription_count_of(&self, id: QueueId) -> usize {
@@ -125,7 +125,9 @@ impl Shard {
     fn reader_view(&self, queue: &Queue, reader: &Reader) -> Option<ReaderView> {
         let (kind, name) = match &reader.role {
             Role::Consumer {
-                taker, progress, ..
+                consumer: taker,
+                progress,
+                ..
             } => {
                 let consumer = self.consumers.get(&(*taker)?.consumer)?;
                 let (channel, tag) = (consumer.channel, consumer.tag.clone());

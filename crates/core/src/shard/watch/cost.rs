@@ -32,7 +32,7 @@ impl Shard {
 
     /// Runs a traversal that starts at the exchange, and counts its cost.
     #[inline]
-    pub(in super::super) fn costed<T>(
+    pub(in super::super) fn measure_routing<T>(
         &mut self,
         exchange: ExchangeId,
         targets: &mut Targets,

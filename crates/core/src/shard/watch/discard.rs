@@ -186,7 +186,7 @@ impl Shard {
 
     /// Records that a queue or session discarded `count` messages.
     #[cold]
-    pub(in super::super) fn note_discard(
+    pub(in super::super) fn record_discard(
         &mut self,
         id: QueueId,
         reason: DiscardReason,
@@ -199,18 +199,18 @@ impl Shard {
             Some(session) => DiscardSource::Session(session.client_id.clone()),
             None => DiscardSource::Queue(queue.definition.name.clone()),
         };
-        self.note_discard_of(source, reason, count);
+        self.record_discard_from(source, reason, count);
     }
 
-    /// As [`Shard::note_discard`], for everything in a queue that is about to be deleted.
-    pub(in super::super) fn note_backlog_discard(&mut self, id: QueueId, reason: DiscardReason) {
+    /// As [`Shard::record_discard`], for everything in a queue that is about to be deleted.
+    pub(in super::super) fn record_backlog_discard(&mut self, id: QueueId, reason: DiscardReason) {
         let count = self.queues.get(&id).map_or(0, |queue| queue.index.len());
-        self.note_discard(id, reason, count);
+        self.record_discard(id, reason, count);
     }
 
-    /// As [`Shard::note_discard`], for a session or shared subscription at one of its limits.
+    /// As [`Shard::record_discard`], for a session or shared subscription at one of its limits.
     /// `pending` counts entries that it has accepted but not yet enqueued.
-    pub(in super::super) fn note_session_limit(&mut self, id: QueueId, pending: u64, count: u64) {
+    pub(in super::super) fn record_session_limit(&mut self, id: QueueId, pending: u64, count: u64) {
         self.counters.session_limit_dropped += count;
         let ready = self.queues.get(&id).map(|queue| queue.index.ready_count());
         let reason = if self.sessions.qos0.is_dropping {
@@ -220,11 +220,11 @@ impl Shard {
         } else {
             DiscardReason::SessionBytes
         };
-        self.note_discard(id, reason, count);
+        self.record_discard(id, reason, count);
     }
 
     #[cold]
-    pub(in super::super) fn note_discard_of(
+    pub(in super::super) fn record_discard_from(
         &mut self,
         source: DiscardSource,
         reason: DiscardReason,

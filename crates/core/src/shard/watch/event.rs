@@ -9,12 +9,12 @@ use crate::delivery::Consumer;
 
 impl Shard {
     #[inline]
-    pub(in super::super) fn notes_events(&self) -> bool {
+    pub(in super::super) fn emits_events(&self) -> bool {
         self.settings.event_virtual_host.is_some()
     }
 
     /// Emits a fact's events. Call it before applying the fact, while deleted objects have names.
-    pub(in super::super) fn note_fact(&mut self, fact: &Fact) {
+    pub(in super::super) fn emit_fact_events(&mut self, fact: &Fact) {
         for part in fact.parts() {
             if let Some(mut notice) = self.event_of(part) {
                 notice.connection = self.watch.actor;
@@ -23,8 +23,8 @@ impl Shard {
         }
     }
 
-    pub(in super::super) fn note_channel(&mut self, what: &str, key: ChannelKey) {
-        if self.notes_events() {
+    pub(in super::super) fn emit_channel_event(&mut self, what: &str, key: ChannelKey) {
+        if self.emits_events() {
             let number = Value::I32(key.channel.number().into());
             let mut notice = Notice::event(what).with("number", number);
             notice.connection = Some(key.connection);
@@ -32,8 +32,8 @@ impl Shard {
         }
     }
 
-    pub(in super::super) fn note_consumer(&mut self, what: &str, consumer: &Consumer) {
-        if self.notes_events() {
+    pub(in super::super) fn emit_consumer_event(&mut self, what: &str, consumer: &Consumer) {
+        if self.emits_events() {
             let mut notice = Notice::event(what)
                 .text("consumer_tag", consumer.tag.as_bytes())
                 .text(

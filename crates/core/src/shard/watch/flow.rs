@@ -3,7 +3,7 @@
 use menzil_model::{Name, QueueId};
 
 use super::Shard;
-use crate::topology::VIEWED_AT_ONCE;
+use crate::topology::VIEW_PAGE_SLOTS;
 
 /// A queue's load, and where its dead letters go.
 #[derive(Clone, Debug)]
@@ -26,14 +26,14 @@ pub struct QueueFlow {
 impl Shard {
     /// As [`Shard::view_queues`].
     pub fn view_queue_flows(&self, from: usize) -> Option<Vec<QueueFlow>> {
-        let some = self.queues.some(from, VIEWED_AT_ONCE)?;
+        let some = self.queues.range(from, VIEW_PAGE_SLOTS)?;
         let flows = some
             .filter(|queue| queue.is_named())
             .map(|queue| QueueFlow {
                 id: queue.definition.id,
                 name: queue.definition.name.clone(),
                 messages: queue.index.len(),
-                consumers: queue.line.count() as u64,
+                consumers: queue.consumers.count() as u64,
                 has_traffic: queue.counters.entered > 0 || queue.counters.delivered > 0,
                 dead_letters: (queue.settings.dead_letters.as_ref())
                     .map(|to| (to.exchange.clone(), to.routing_key.clone())),

@@ -6,9 +6,9 @@ use super::Shard;
 
 impl Shard {
     /// Sets whether memory or disk is near its watermark. Growth is measured from that moment.
-    pub fn set_tight(&mut self, is_tight: bool) {
-        if self.watch.is_tight != is_tight {
-            self.watch.is_tight = is_tight;
+    pub fn set_near_watermark(&mut self, is_tight: bool) {
+        if self.watch.is_near_watermark != is_tight {
+            self.watch.is_near_watermark = is_tight;
             self.watch.floors = Map::default();
             self.watch.retained_floor = self.sessions.retained_bytes;
         }
@@ -19,7 +19,11 @@ impl Shard {
         std::mem::take(&mut self.watch.growth_bytes)
     }
 
-    pub(super) fn weigh(&mut self, targets: impl Iterator<Item = QueueId>, bytes: u64) {
+    pub(super) fn count_queue_growth(
+        &mut self,
+        targets: impl Iterator<Item = QueueId>,
+        bytes: u64,
+    ) {
         let mut growing = 0;
         for id in targets {
             let Some(queue) = self.queues.get(&id) else {
@@ -29,7 +33,7 @@ impl Shard {
                 + queue.index.unsettled_bytes()
                 + queue.index.len() * ENTRY_BYTES;
             let floor = self.watch.floors.entry(id).or_insert(held);
-            growing += u64::from(grows(held, floor));
+            growing += u64::from(is_growing(held, floor));
         }
         if growing > 0 {
             self.watch.growth_bytes += bytes + growing * ENTRY_BYTES;
@@ -37,15 +41,15 @@ impl Shard {
     }
 
     /// Counts growth of the retained messages, which are treated as one queue.
-    pub(super) fn weigh_retained(&mut self, bytes: u64) {
-        if grows(self.sessions.retained_bytes, &mut self.watch.retained_floor) {
+    pub(super) fn count_retained_growth(&mut self, bytes: u64) {
+        if is_growing(self.sessions.retained_bytes, &mut self.watch.retained_floor) {
             self.watch.growth_bytes += bytes;
         }
     }
 }
 
 /// Lowers `floor` to `held` if that is less. Returns whether `held` is well above `floor`.
-fn grows(held: u64, floor: &mut u64) -> bool {
+fn is_growing(held: u64, floor: &mut u64) -> bool {
     *floor = held.min(*floor);
     held - *floor > SLACK_BYTES
 }

@@ -56,7 +56,7 @@ impl Notice {
     #[must_use]
     pub fn with(mut self, name: &str, value: Value<'_>) -> Self {
         let flaw = match self.kind {
-            NoticeKind::Event => flaw_of(value, 0),
+            NoticeKind::Event => omission_reason(value, 0),
             NoticeKind::Trace => None,
         };
         self.headers = match flaw {
@@ -110,7 +110,7 @@ impl Shard {
         let properties = Properties {
             headers: Some(headers.as_bytes()),
             delivery_mode: is_event.then_some(2),
-            timestamp: is_event.then_some(self.by_calendar(now) / 1000),
+            timestamp: is_event.then_some(self.to_wall_clock(now) / 1000),
             ..Properties::default()
         };
         let keys = RoutingKeys::one(notice.routing_key.as_bytes());
@@ -150,28 +150,28 @@ impl Shard {
             is_moved: false,
         };
         let (mut cx, mut pending) = (Context { now, log, effects }, Pending::default());
-        let intake = self.intake(&mut cx, &held, false, &mut pending);
+        let intake = self.check_admission(&mut cx, &held, false, &mut pending);
         let is_taken = !intake.is_refused();
-        self.enter_queues(&mut cx, held.message, intake, &pending, (Vec::new(), false));
-        self.settle_down(&mut cx);
+        self.enqueue_message(&mut cx, held.message, intake, &pending, (Vec::new(), false));
+        self.process_pending(&mut cx);
         is_taken
     }
 }
 
 /// Returns why common clients might fail to decode the value, if so.
 #[expect(clippy::wildcard_enum_match_arm, reason = "most values are harmless")]
-fn flaw_of(value: Value<'_>, depth: usize) -> Option<&'static str> {
+fn omission_reason(value: Value<'_>, depth: usize) -> Option<&'static str> {
     match value {
         _ if depth > HEADER_NESTING_MAX => Some("nested too deep"),
         Value::LongString(text) if text.len() > HEADER_BYTES_MAX => Some("too large"),
         Value::Table(fields) if fields.rest().len() > HEADER_BYTES_MAX => Some("too large"),
         Value::Table(mut fields) => fields.find_map(|(name, value)| match str::from_utf8(name) {
-            Ok(_) => flaw_of(value, depth + 1),
+            Ok(_) => omission_reason(value, depth + 1),
             Err(_) => Some("a name is not UTF-8"),
         }),
-        Value::Array(mut items) => items.find_map(|item| flaw_of(item, depth + 1)),
+        Value::Array(mut items) => items.find_map(|item| omission_reason(item, depth + 1)),
         Value::Timestamp(YEAR_10000..) => Some("a timestamp is out of range"),
-        Value::F32(number) => flaw_of(Value::F64(number.into()), depth),
+        Value::F32(number) => omission_reason(Value::F64(number.into()), depth),
         Value::F64(number) if !number.is_finite() => Some("a number is not finite"),
         _ => None,
     }

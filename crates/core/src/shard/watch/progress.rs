@@ -39,7 +39,7 @@ impl Shard {
         Some(ConsumerProgress {
             id: id.0,
             unsettled: consumer.unsettled,
-            last_turn: consumer.last_turn,
+            last_turn: consumer.last_served,
             channel_settled: to_settle.saturating_sub(channel.deliveries.len() as u64),
             channel_acks: consumed.ack,
             queue_ready: self.backlog_of(self.queues.get(&consumer.queue)?, *id),

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use menzil_model::{ConnectionId, Name};
 
-use super::unroutable::{Missed, UnroutableFate};
+use super::unroutable::{UnroutableFate, UnroutableMessage};
 
 /// Samples that are kept for one exchange.
 const SAMPLES_MAX: usize = 10;
@@ -40,7 +40,7 @@ pub(super) struct Samples(VecDeque<UnroutableSample>);
 impl Samples {
     pub(super) fn offer(
         &mut self,
-        missed: &Missed<'_>,
+        missed: &UnroutableMessage<'_>,
         at: u64,
         publisher: impl FnOnce() -> Option<(ConnectionId, Name)>,
     ) {

@@ -1,6 +1,6 @@
 //! Totals of the counters of queues, exchanges and channels, including deleted ones.
 //!
-//! Totals are read one slice of [`VIEWED_AT_ONCE`] slots at a time, and objects may be deleted
+//! Totals are read one slice of [`VIEW_PAGE_SLOTS`] slots at a time, and objects may be deleted
 //! between two reads. A deleted object's counters therefore stay in the slice where it was, so
 //! that they are never missed or counted twice.
 
@@ -8,14 +8,14 @@ use super::{Shard, Watch};
 use crate::delivery::Channel;
 use crate::queue::Queue;
 use crate::statistics::Traffic;
-use crate::topology::VIEWED_AT_ONCE;
+use crate::topology::VIEW_PAGE_SLOTS;
 
 impl Shard {
     /// The totals of one slice, which never decrease; `None` past the last slice.
     pub fn traffic(&self, slice: usize) -> Option<Traffic> {
-        let from = slice * VIEWED_AT_ONCE;
-        let queues = self.queues.some(from, VIEWED_AT_ONCE);
-        let channels = self.channels.some(from, VIEWED_AT_ONCE);
+        let from = slice * VIEW_PAGE_SLOTS;
+        let queues = self.queues.range(from, VIEW_PAGE_SLOTS);
+        let channels = self.channels.range(from, VIEW_PAGE_SLOTS);
         let exchanges = self.topology.publishes(from);
         if queues.is_none() && channels.is_none() && exchanges.is_none() {
             return None;
@@ -37,7 +37,7 @@ impl Shard {
 impl Watch {
     /// The totals to which an object's counters are added when it is deleted from that slot.
     pub(in super::super) fn deleted_at(&mut self, slot: usize) -> &mut Traffic {
-        self.deleted.entry(slot / VIEWED_AT_ONCE).or_default()
+        self.deleted.entry(slot / VIEW_PAGE_SLOTS).or_default()
     }
 }
 

@@ -78,7 +78,7 @@ pub struct UnroutableExchange {
 }
 
 /// One unroutable message.
-pub(super) struct Missed<'a> {
+pub(super) struct UnroutableMessage<'a> {
     exchange: &'a [u8],
     pub(super) key: &'a [u8],
     pub(super) properties: &'a [u8],
@@ -87,7 +87,7 @@ pub(super) struct Missed<'a> {
     pub(super) fate: UnroutableFate,
 }
 
-impl<'a> Missed<'a> {
+impl<'a> UnroutableMessage<'a> {
     fn of(message: &'a Message, fate: UnroutableFate) -> Self {
         let first_chunk = message.chunks().first().map(|chunk| &**chunk);
         Self {
@@ -157,7 +157,7 @@ impl Table {
         }
     }
 
-    fn count(&mut self, missed: &Missed<'_>, at: u64) {
+    fn count(&mut self, missed: &UnroutableMessage<'_>, at: u64) {
         let [mut current, previous] = self.windows_at(at);
         current.count(missed.fate);
         (self.windows, self.last_at) = ([current, previous], at);
@@ -188,14 +188,14 @@ impl Shard {
     /// The exchanges that had unroutable messages since the process started; at most 256, in no
     /// particular order.
     pub fn unroutable(&self, now: u64) -> Vec<UnroutableExchange> {
-        let (tables, at) = (self.watch.unroutable.tables.iter(), self.by_calendar(now));
+        let (tables, at) = (self.watch.unroutable.tables.iter(), self.to_wall_clock(now));
         tables.map(|(name, table)| table.view(name, at)).collect()
     }
 
     /// As [`Shard::unroutable`], for one exchange.
     pub fn unroutable_of(&self, now: u64, exchange: &[u8]) -> Option<UnroutableExchange> {
         let (name, table) = self.watch.unroutable.tables.get_key_value(exchange)?;
-        Some(table.view(name, self.by_calendar(now)))
+        Some(table.view(name, self.to_wall_clock(now)))
     }
 
     /// The last unroutable messages of an exchange; at most 10, the newest first.
@@ -206,15 +206,16 @@ impl Shard {
 
     /// Records an unroutable publish that is dropped or returned.
     #[cold]
-    pub(in super::super) fn note_unroutable(
+    pub(in super::super) fn record_unroutable(
         &mut self,
         now: u64,
         key: crate::api::ChannelKey,
         publish: &PublishRef<'_>,
     ) {
         let from = key.connection;
-        let is_link = (self.channels.get(&key)).is_some_and(|channel| channel.announced.is_some());
-        let missed = Missed {
+        let is_link =
+            (self.channels.get(&key)).is_some_and(|channel| channel.publish_ids.is_some());
+        let missed = UnroutableMessage {
             exchange: publish.exchange,
             key: publish.routing_key,
             properties: publish.properties,
@@ -230,25 +231,25 @@ impl Shard {
                 UnroutableFate::Dropped
             },
         };
-        self.note_missed(now, Some(from), &missed);
+        self.record_unroutable_message(now, Some(from), &missed);
     }
 
     /// Records a delayed message that is unroutable in `exchange` when it is due.
-    pub(in super::super) fn note_unroutable_due(
+    pub(in super::super) fn record_unroutable_delayed(
         &mut self,
         now: u64,
         exchange: &Name,
         message: &Message,
     ) {
-        let mut missed = Missed::of(message, UnroutableFate::Dropped);
+        let mut missed = UnroutableMessage::of(message, UnroutableFate::Dropped);
         missed.exchange = exchange.as_bytes();
-        self.note_missed(now, None, &missed);
+        self.record_unroutable_message(now, None, &missed);
     }
 
     /// Records the message if it reaches only a capture queue. A capture queue has a length limit,
     /// so its messages never take a fast path.
     #[inline]
-    pub(in super::super) fn note_if_captured(
+    pub(in super::super) fn record_if_captured(
         &mut self,
         now: u64,
         from: Option<ConnectionId>,
@@ -262,14 +263,19 @@ impl Shard {
             && held.groups.is_empty()
             && !held.message.exchange().is_empty()
         {
-            let missed = Missed::of(&held.message, UnroutableFate::Captured);
-            self.note_missed(now, from, &missed);
+            let missed = UnroutableMessage::of(&held.message, UnroutableFate::Captured);
+            self.record_unroutable_message(now, from, &missed);
         }
     }
 
     #[cold]
-    fn note_missed(&mut self, now: u64, from: Option<ConnectionId>, missed: &Missed<'_>) {
-        let at = self.by_calendar(now);
+    fn record_unroutable_message(
+        &mut self,
+        now: u64,
+        from: Option<ConnectionId>,
+        missed: &UnroutableMessage<'_>,
+    ) {
+        let at = self.to_wall_clock(now);
         let unroutable = &mut self.watch.unroutable;
         let table = match unroutable.tables.get_mut(missed.exchange) {
             Some(table) => Some(table),

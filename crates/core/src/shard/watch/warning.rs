@@ -4,7 +4,7 @@ use menzil_model::{Fact, Name, Table};
 
 use super::Shard;
 use crate::api::{Object, Warning};
-use crate::arguments::{Holder, misplaced};
+use crate::arguments::{ArgumentOwner, misplaced};
 
 impl Shard {
     /// The warnings since the last call.
@@ -13,21 +13,21 @@ impl Shard {
     }
 
     /// Warns about the parts of a new definition that have no effect.
-    pub(in super::super) fn warn_of(&mut self, fact: &Fact) {
+    pub(in super::super) fn warn_of_ignored_arguments(&mut self, fact: &Fact) {
         for part in fact.parts() {
             if let Fact::QueueDeclared(queue) = part {
                 let object = Object::Queue(queue.name.clone());
-                self.warn_of_arguments(Holder::Queue, &queue.arguments, &object);
+                self.warn_of_arguments(ArgumentOwner::Queue, &queue.arguments, &object);
             } else if let Fact::ExchangeDeclared(exchange) = part {
                 let object = Object::Exchange(exchange.name.clone());
-                self.warn_of_arguments(Holder::Exchange, &exchange.arguments, &object);
+                self.warn_of_arguments(ArgumentOwner::Exchange, &exchange.arguments, &object);
             }
         }
     }
 
     pub(in super::super) fn warn_of_arguments(
         &mut self,
-        holder: Holder,
+        holder: ArgumentOwner,
         table: &Table,
         object: &Object,
     ) {

@@ -7,11 +7,11 @@ use super::super::canonical::{Side, put_canonical};
 use super::super::carbon_copy::BCC;
 use super::super::criteria::{Criteria, Mode};
 use super::Miss;
-use super::words::{Budget, letters_apart};
-use crate::arguments::shown;
+use super::words::{Budget, typo_distance};
+use crate::arguments::display_value;
 
 /// Returns the cost of a near miss and the unmet conditions, or `None` if it is not a near miss.
-pub(super) fn near(
+pub(super) fn near_miss(
     criteria: Criteria<'_>,
     headers: Fields<'_>,
     budget: &mut Budget,
@@ -22,13 +22,13 @@ pub(super) fn near(
         if !budget.spend(1 + headers.rest().len()) {
             return None;
         }
-        match missing(name, wanted, headers, budget) {
+        match unmet_condition(name, wanted, headers, budget) {
             None => met += 1,
             Some(miss) => missed.push(miss),
         }
     }
     missed.sort_by_key(|(cost, _)| *cost);
-    let alone = if met == 0 { COST_ALONE } else { 0 };
+    let alone = if met == 0 { COST_NOTHING_MATCHED } else { 0 };
     match criteria.mode {
         // With `any`, meeting the cheapest condition would be enough.
         Mode::Any => {
@@ -45,7 +45,7 @@ pub(super) fn near(
 }
 
 /// Returns the cost and reason of an unmet condition, or `None` if the condition holds.
-fn missing(
+fn unmet_condition(
     name: &[u8],
     wanted: Value<'_>,
     headers: Fields<'_>,
@@ -53,11 +53,11 @@ fn missing(
 ) -> Option<(u32, Miss)> {
     let mut given = headers.filter(|(other, _)| *other == name && *other != BCC);
     let header = Name::cut(name);
-    let wanted_text = (!matches!(wanted, Value::Void)).then(|| shown(wanted));
+    let wanted_text = (!matches!(wanted, Value::Void)).then(|| display_value(wanted));
     let Some((_, given)) = given.by_ref().last() else {
         let mut similar: Option<(u32, Name)> = None;
         for (other, _) in headers.filter(|(other, _)| *other != BCC) {
-            if let Some(apart) = letters_apart(name, other, budget)
+            if let Some(apart) = typo_distance(name, other, budget)
                 && similar.as_ref().is_none_or(|(best, _)| apart < *best)
             {
                 similar = Some((apart, Name::cut(other)));
@@ -79,10 +79,10 @@ fn missing(
     {
         return None;
     }
-    let given_text = shown(given);
+    let given_text = display_value(given);
     let is_close = match (wanted, given) {
         (Value::LongString(wanted), Value::LongString(given)) => {
-            letters_apart(wanted, given, budget).is_some()
+            typo_distance(wanted, given, budget).is_some()
         }
         // For example, the number 5 and the string "5".
         _ => wanted_text.trim_matches('"') == given_text.trim_matches('"'),
@@ -107,5 +107,5 @@ fn canonical(value: Value<'_>, side: Side) -> Vec<u8> {
 const COST_VALUE: u32 = 2;
 const COST_ABSENT: u32 = 3;
 /// Extra cost if none of the binding's conditions holds.
-const COST_ALONE: u32 = 2;
+const COST_NOTHING_MATCHED: u32 = 2;
 const COST_SUM_MAX: u32 = 3;

@@ -16,13 +16,13 @@ use menzil_model::{Name, Properties, Set, Table};
 use super::Topology;
 use super::carbon_copy::RoutingKeys;
 use super::criteria::{Criteria, empty_matches_any};
-use super::index::{End, Index, Scratch};
-use super::point::{Exchange, Point, Role};
+use super::index::{Index, IndexEntry, Scratch};
+use super::node::{Exchange, Role, TopologyNode};
 use crate::api::{Object, Refusal};
 use crate::headers::delay_of;
 
 pub use probe::{NearestSearch, Probe};
-use words::{Budget, letters_apart};
+use words::{Budget, typo_distance};
 
 /// The result of a routing dry run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -218,7 +218,7 @@ struct Walk<'a, 'k, 'p> {
     scratch: Scratch,
     budget: Budget,
     /// Nodes to visit: slot, how it was reached, and whether the message was already delayed.
-    ahead: Vec<(usize, Arrival, bool)>,
+    to_visit: Vec<(usize, Arrival, bool)>,
     /// The message's `x-delay`, in milliseconds.
     delay: Option<u64>,
     /// Traversed edges: source slot, destination slot, and whether the choice was random.
@@ -247,7 +247,7 @@ impl Topology {
             let refusal = Refusal::NotFound(Object::Exchange(exchange.clone()));
             return refused(refusal, self.similar_exchanges(exchange));
         };
-        let point = self.points.get(start).and_then(Point::exchange);
+        let point = self.nodes.get(start).and_then(TopologyNode::exchange);
         if point.is_some_and(|exchange| exchange.definition.internal) {
             return refused(Refusal::InternalExchange(exchange.clone()), Vec::new());
         }
@@ -257,7 +257,7 @@ impl Topology {
             properties,
             scratch: Scratch::default(),
             budget: Budget(BUDGET),
-            ahead: vec![(start, Arrival::Publisher, false)],
+            to_visit: vec![(start, Arrival::Publisher, false)],
             delay: delay_of(properties),
             edges: Vec::new(),
             seen: Set::from_iter([start]),
@@ -265,9 +265,9 @@ impl Topology {
             is_cut: false,
         };
         let mut next = 0;
-        while let Some((number, from, has_waited)) = walk.ahead.get(next).cloned() {
+        while let Some((number, from, has_waited)) = walk.to_visit.get(next).cloned() {
             next += 1;
-            if let Some(exchange) = self.points.get(number).and_then(Point::exchange) {
+            if let Some(exchange) = self.nodes.get(number).and_then(TopologyNode::exchange) {
                 let visit = walk.visit(number, exchange, (from, has_waited));
                 if walk.visits.len() < LISTED_MAX {
                     walk.visits.push(visit);
@@ -283,7 +283,7 @@ impl Topology {
     fn similar_exchanges(&self, name: &Name) -> Vec<Name> {
         let mut budget = Budget(BUDGET);
         let near = self.exchange_names.keys().filter_map(|other| {
-            let apart = letters_apart(name.as_bytes(), other.as_bytes(), &mut budget)?;
+            let apart = typo_distance(name.as_bytes(), other.as_bytes(), &mut budget)?;
             Some((apart, other))
         });
         let mut near: Vec<(u32, &Name)> = near.collect();
@@ -313,15 +313,15 @@ impl Walk<'_, '_, '_> {
             Index::Single(single) => {
                 let choice = single.choice(self.properties);
                 let ends = if choice.by == ChosenBy::Chance {
-                    let ends = single.ends(self.topology.living());
+                    let ends = single.entries(self.topology.destination_filter());
                     ends.map(|end| (end.binding, end)).collect()
                 } else {
-                    self.ends_of(&exchange.index)
+                    self.matching_entries(&exchange.index)
                 };
                 (ends, Some(choice))
             }
             Index::Direct(_) | Index::Fanout(_) | Index::Topic(_) | Index::Headers(_) => {
-                (self.ends_of(&exchange.index), None)
+                (self.matching_entries(&exchange.index), None)
             }
         };
         let by_chance = ends.len() > 1 && choice.as_ref().is_some_and(|c| c.by == ChosenBy::Chance);
@@ -331,23 +331,23 @@ impl Walk<'_, '_, '_> {
         let matched = ends
             .values()
             .take(LISTED_MAX)
-            .filter_map(|end| self.taken(*end, is_default));
+            .filter_map(|end| self.explained_binding(*end, is_default));
         let visit = Visit {
             exchange: definition.name.clone(),
             kind: definition.kind,
             routes_as: definition.routes_as(),
             wait,
             from,
-            bindings: self.bindings_of(number, is_default),
+            bindings: self.binding_count(number, is_default),
             matched_count,
             matched: matched.collect(),
-            near: self.near(number, exchange, &ends),
+            near: self.near_misses(number, exchange, &ends),
             choice,
             alternate: self.alternate(exchange, ends.is_empty() && !exchange.is_broker_only),
         };
         for end in ends.values() {
             let from = || Arrival::Exchange(definition.name.clone());
-            self.go((number, end.point), by_chance, (from, has_waited));
+            self.follow_edge((number, end.node), by_chance, (from, has_waited));
         }
         if let Some(alternate) = visit
             .alternate
@@ -360,12 +360,12 @@ impl Walk<'_, '_, '_> {
                 .copied()
         {
             let from = || Arrival::AlternateOf(definition.name.clone());
-            self.go((number, to), false, (from, has_waited));
+            self.follow_edge((number, to), false, (from, has_waited));
         }
         visit
     }
 
-    fn go(
+    fn follow_edge(
         &mut self,
         (from, to): (usize, usize),
         by_chance: bool,
@@ -373,14 +373,14 @@ impl Walk<'_, '_, '_> {
     ) {
         self.edges.push((from, to, by_chance));
         if self.seen.insert(to) {
-            self.ahead.push((to, how(), has_waited));
+            self.to_visit.push((to, how(), has_waited));
         }
     }
 
     /// Returns the matching bindings, keyed by binding slot.
-    fn ends_of(&mut self, index: &Index) -> BTreeMap<usize, End> {
+    fn matching_entries(&mut self, index: &Index) -> BTreeMap<usize, IndexEntry> {
         let mut ends = BTreeMap::new();
-        let living = self.topology.living();
+        let living = self.topology.destination_filter();
         index.matches(
             self.keys,
             self.properties,
@@ -394,15 +394,15 @@ impl Walk<'_, '_, '_> {
     }
 
     /// Returns the default exchange's implicit bindings to the queues named by the routing keys.
-    fn queues_by_name(&self) -> BTreeMap<usize, End> {
+    fn queues_by_name(&self) -> BTreeMap<usize, IndexEntry> {
         let mut ends = BTreeMap::new();
         for key in self.keys.iter() {
             if let Some(number) = self.topology.queue_names.get(key).copied()
-                && let Some(point) = self.topology.points.get(number)
+                && let Some(point) = self.topology.nodes.get(number)
             {
-                let end = End {
+                let end = IndexEntry {
                     binding: number,
-                    point: number,
+                    node: number,
                     destination: point.destination,
                 };
                 ends.insert(number, end);
@@ -411,15 +411,15 @@ impl Walk<'_, '_, '_> {
         ends
     }
 
-    fn bindings_of(&self, number: usize, is_default: bool) -> usize {
+    fn binding_count(&self, number: usize, is_default: bool) -> usize {
         if is_default {
             return self.topology.queue_names.len();
         }
-        (self.topology.points.get(number)).map_or(0, Point::outgoing_count)
+        (self.topology.nodes.get(number)).map_or(0, TopologyNode::outgoing_count)
     }
 
-    fn taken(&self, end: End, is_default: bool) -> Option<Taken> {
-        let to = self.object(end.point)?;
+    fn explained_binding(&self, end: IndexEntry, is_default: bool) -> Option<Taken> {
+        let to = self.object(end.node)?;
         if is_default {
             let (Object::Queue(name) | Object::Exchange(name)) = &to;
             return Some(Taken {
@@ -440,7 +440,7 @@ impl Walk<'_, '_, '_> {
     }
 
     fn object(&self, point: usize) -> Option<Object> {
-        match &self.topology.points.get(point)?.role {
+        match &self.topology.nodes.get(point)?.role {
             Role::Undeclared => None,
             Role::Queue(name) => Some(Object::Queue(name.clone())),
             Role::Exchange(exchange) => Some(Object::Exchange(exchange.definition.name.clone())),
@@ -458,11 +458,11 @@ impl Walk<'_, '_, '_> {
     }
 
     /// Returns the bindings that do not match the message but almost do.
-    fn near(
+    fn near_misses(
         &mut self,
         number: usize,
         exchange: &Exchange,
-        matched: &BTreeMap<usize, End>,
+        matched: &BTreeMap<usize, IndexEntry>,
     ) -> Vec<Near> {
         let mut near: Vec<(u32, usize, Vec<Miss>)> = Vec::new();
         let keep = |near: &mut Vec<(u32, usize, Vec<Miss>)>, most: usize| {
@@ -472,12 +472,12 @@ impl Walk<'_, '_, '_> {
             }
         };
         let topology = self.topology;
-        let point = topology.points.get(number);
+        let point = topology.nodes.get(number);
         match &exchange.index {
             Index::Default => {
                 for (name, queue) in &topology.queue_names {
                     if !matched.contains_key(queue)
-                        && let Some((cost, miss)) = self.near_key(name.as_bytes(), false)
+                        && let Some((cost, miss)) = self.nearest_key_miss(name.as_bytes(), false)
                     {
                         near.push((cost, *queue, vec![miss]));
                         keep(&mut near, 2 * NEAR_MAX);
@@ -502,10 +502,10 @@ impl Walk<'_, '_, '_> {
                             &record.binding.arguments,
                             empty_matches_any(&exchange.definition),
                         );
-                        headers::near(criteria, headers, &mut self.budget)
+                        headers::near_miss(criteria, headers, &mut self.budget)
                     } else {
                         let key = record.binding.key.as_bytes();
-                        let found = self.near_key(key, is_topic);
+                        let found = self.nearest_key_miss(key, is_topic);
                         found.map(|(cost, miss)| (cost, vec![miss]))
                     };
                     if let Some((cost, misses)) = found {
@@ -524,23 +524,23 @@ impl Walk<'_, '_, '_> {
                 Some(record) => record.target,
                 None => return None,
             };
-            let destination = topology.points.get(point)?.destination;
-            let end = End {
+            let destination = topology.nodes.get(point)?.destination;
+            let end = IndexEntry {
                 binding,
-                point,
+                node: point,
                 destination,
             };
-            let binding = self.taken(end, is_default)?;
+            let binding = self.explained_binding(end, is_default)?;
             Some(Near { binding, misses })
         });
         near.collect()
     }
 
     /// Returns the closest near miss between a binding key and any of the routing keys.
-    fn near_key(&mut self, binding_key: &[u8], is_topic: bool) -> Option<(u32, Miss)> {
+    fn nearest_key_miss(&mut self, binding_key: &[u8], is_topic: bool) -> Option<(u32, Miss)> {
         let budget = &mut self.budget;
         let keys = self.keys.iter();
-        let near = keys.filter_map(|key| words::near(binding_key, key, is_topic, budget));
+        let near = keys.filter_map(|key| words::near_miss(binding_key, key, is_topic, budget));
         near.min_by_key(|(cost, _)| *cost)
     }
 
@@ -561,7 +561,7 @@ impl Walk<'_, '_, '_> {
         }
         let topology = self.topology;
         let reached = self.seen.iter().filter_map(|number| {
-            let point = topology.points.get(*number)?;
+            let point = topology.nodes.get(*number)?;
             match (&point.role, point.destination) {
                 (Role::Queue(name), Destination::Queue(_)) => Some(Reach {
                     queue: name.clone(),

@@ -2,8 +2,8 @@
 
 use menzil_model::{Name, Properties};
 
-use super::super::index::{End, Index, Scratch};
-use super::super::point::Point;
+use super::super::index::{Index, IndexEntry, Scratch};
+use super::super::node::TopologyNode;
 use super::super::{BindingView, RoutingKeys, Targets, Topology};
 use super::Miss;
 use super::words::{self, Budget};
@@ -33,8 +33,8 @@ impl Topology {
             ignored.is_none_or(|prefix| !name.as_bytes().starts_with(prefix.as_bytes()))
         };
         let is_routed = targets.queues().iter().any(|id| {
-            let point = self.point(menzil_model::fact::Destination::Queue(*id));
-            id.is_backlog() || point.and_then(Point::name).is_some_and(counts)
+            let point = self.node(menzil_model::fact::Destination::Queue(*id));
+            id.is_backlog() || point.and_then(TopologyNode::name).is_some_and(counts)
         });
         let mut probe = Probe {
             is_routed,
@@ -45,7 +45,7 @@ impl Topology {
         let passed = targets
             .exchanges()
             .iter()
-            .filter_map(|number| self.points.get(*number)?.exchange());
+            .filter_map(|number| self.nodes.get(*number)?.exchange());
         for passed in passed.filter(|passed| counts(&passed.definition.name)) {
             probe.last = passed.definition.name.clone();
             if !alternates.contains(&probe.last) {
@@ -66,10 +66,16 @@ impl Topology {
             let _routed = self.route(from.id, &keys, &properties, &mut targets);
         }
         let passed = targets.exchanges().iter();
-        for passed in passed.filter_map(|number| self.points.get(*number)?.exchange()) {
+        for passed in passed.filter_map(|number| self.nodes.get(*number)?.exchange()) {
             if matches!(passed.index, Index::Direct(_) | Index::Topic(_)) {
-                let add = |end: End| found.push(end.binding);
-                (passed.index).matches(&keys, &properties, self.living(), &mut scratch, add);
+                let add = |end: IndexEntry| found.push(end.binding);
+                (passed.index).matches(
+                    &keys,
+                    &properties,
+                    self.destination_filter(),
+                    &mut scratch,
+                    add,
+                );
             }
         }
         let views = found.into_iter().filter_map(|one| self.binding_view(one));
@@ -102,7 +108,7 @@ impl NearestSearch {
                 break;
             }
             if let Some((cost, miss)) =
-                words::near(pattern.as_bytes(), key.as_bytes(), is_topic, &mut self.0)
+                words::near_miss(pattern.as_bytes(), key.as_bytes(), is_topic, &mut self.0)
                 && nearest.as_ref().is_none_or(|(least, ..)| cost < *least)
             {
                 nearest = Some((cost, index, miss));

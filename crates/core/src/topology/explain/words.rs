@@ -32,20 +32,20 @@ struct Change {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
     Misspelt,
-    More,
-    Less,
-    Other,
+    ExtraWord,
+    MissingWord,
+    DifferentWord,
 }
 
 /// Returns the cheapest edit that makes the key match the pattern, and its cost. Returns `None` if
 /// there is no near miss or the budget is exhausted.
-pub(super) fn near(
+pub(super) fn near_miss(
     pattern: &[u8],
     key: &[u8],
     has_wildcards: bool,
     budget: &mut Budget,
 ) -> Option<(u32, Miss)> {
-    if is_plainly_far(pattern, key) {
+    if is_clearly_different(pattern, key) {
         return None;
     }
     let (pattern, key) = (words(pattern), words(key));
@@ -76,7 +76,7 @@ pub(super) fn near(
         start.0 = true;
     }
     for (at, word) in pattern.iter().enumerate() {
-        across(&mut row, at, &key, literals);
+        skip_extra_word(&mut row, at, &key, literals);
         let mut next: Vec<(bool, Option<Change>)> = vec![(false, None); key.len() + 1];
         let mut many = (false, None);
         for (place, (clean, changed)) in row.iter().copied().enumerate() {
@@ -91,7 +91,7 @@ pub(super) fn near(
             let is_left = literals > usize::from(is_literal(word));
             let less = (clean && is_left).then_some(Change {
                 cost: COST_COUNT + u32::from(is_literal(word)),
-                kind: Kind::Less,
+                kind: Kind::MissingWord,
                 place: Reverse((at, place)),
             });
             if let Some(here) = next.get_mut(place) {
@@ -115,27 +115,27 @@ pub(super) fn near(
         }
         row = next;
     }
-    across(&mut row, pattern.len(), &key, literals);
+    skip_extra_word(&mut row, pattern.len(), &key, literals);
     let change = row.last()?.1?;
     let Reverse((in_pattern, in_key)) = change.place;
     let wanted = pattern.get(in_pattern).copied().unwrap_or_default();
     let given = key.get(in_key).copied().unwrap_or_default();
     let (place, wanted, given) = (in_key + 1, Name::cut(wanted), Name::cut(given));
     let miss = match change.kind {
-        Kind::Misspelt | Kind::Other => Miss::Word {
+        Kind::Misspelt | Kind::DifferentWord => Miss::Word {
             place,
             wanted,
             given,
         },
-        Kind::More => Miss::WordMore { place, given },
-        Kind::Less => Miss::WordLess { place, wanted },
+        Kind::ExtraWord => Miss::WordMore { place, given },
+        Kind::MissingWord => Miss::WordLess { place, wanted },
     };
     Some((change.cost, miss))
 }
 
 /// A test without allocation that rules out most keys. One change cannot repair both the first and
 /// the last word, nor two words of keys that correspond word by word.
-fn is_plainly_far(pattern: &[u8], key: &[u8]) -> bool {
+fn is_clearly_different(pattern: &[u8], key: &[u8]) -> bool {
     let differs =
         |(wanted, given): (&[u8], &[u8])| wanted != given && !matches!(wanted, b"*" | b"#");
     let is_dot = |byte: &u8| *byte == b'.';
@@ -149,14 +149,14 @@ fn is_plainly_far(pattern: &[u8], key: &[u8]) -> bool {
 }
 
 /// Updates a row with the edits that skip one extra word in the key.
-fn across(row: &mut [(bool, Option<Change>)], at: usize, key: &[&[u8]], literals: usize) {
+fn skip_extra_word(row: &mut [(bool, Option<Change>)], at: usize, key: &[&[u8]], literals: usize) {
     if literals == 0 {
         return;
     }
     for place in 0..key.len() {
         let more = row.get(place).is_some_and(|here| here.0).then_some(Change {
             cost: COST_COUNT,
-            kind: Kind::More,
+            kind: Kind::ExtraWord,
             place: Reverse((at, place)),
         });
         if let Some(there) = row.get_mut(place + 1) {
@@ -178,20 +178,20 @@ fn substitution(
     may_be_other: bool,
     budget: &mut Budget,
 ) -> Option<(u32, Kind)> {
-    match letters_apart(wanted, given, budget) {
+    match typo_distance(wanted, given, budget) {
         Some(letters) => Some((letters, Kind::Misspelt)),
-        None => may_be_other.then_some((COST_OTHER, Kind::Other)),
+        None => may_be_other.then_some((COST_OTHER, Kind::DifferentWord)),
     }
 }
 
 /// Returns the edit distance of two strings if it is small enough for a typo. Insertions,
 /// deletions, substitutions and transpositions each count as one.
-pub(super) fn letters_apart(left: &[u8], right: &[u8], budget: &mut Budget) -> Option<u32> {
+pub(super) fn typo_distance(left: &[u8], right: &[u8], budget: &mut Budget) -> Option<u32> {
     let longer = left.len().max(right.len());
     if left.eq_ignore_ascii_case(right) {
         return Some(1);
     }
-    if longer > LETTERS_MAX || left.len().abs_diff(right.len()) > SLIPS_MAX as usize {
+    if longer > LETTERS_MAX || left.len().abs_diff(right.len()) > TYPOS_MAX as usize {
         return None;
     }
     if !budget.spend(left.len() * right.len()) {
@@ -221,7 +221,7 @@ pub(super) fn letters_apart(left: &[u8], right: &[u8], budget: &mut Budget) -> O
     }
     let apart = row.last().copied()?;
     // More than one edit in three letters is a different word, not a typo.
-    (apart <= SLIPS_MAX && apart as usize * 3 <= longer).then_some(apart)
+    (apart <= TYPOS_MAX && apart as usize * 3 <= longer).then_some(apart)
 }
 
 /// Splits a key into words, as a topic exchange does.
@@ -233,7 +233,7 @@ fn words(text: &[u8]) -> Vec<&[u8]> {
 }
 
 /// Maximum number of typos in one word.
-const SLIPS_MAX: u32 = 2;
+const TYPOS_MAX: u32 = 2;
 /// Longer words are not checked for typos.
 const LETTERS_MAX: usize = 64;
 const COST_COUNT: u32 = 3;
@@ -243,9 +243,9 @@ const COST_OTHER: u32 = 5;
 mod tests {
     use super::*;
 
-    fn said(pattern: &str, key: &str) -> String {
+    fn describe_miss(pattern: &str, key: &str) -> String {
         let mut budget = Budget(1 << 20);
-        match near(pattern.as_bytes(), key.as_bytes(), true, &mut budget) {
+        match near_miss(pattern.as_bytes(), key.as_bytes(), true, &mut budget) {
             None => "far".to_owned(),
             Some((
                 _,
@@ -285,7 +285,7 @@ mod tests {
             ("order.created", "order", "2: created missing"),
             ("order", "ordre", "1: ordre for order"),
         ] {
-            assert_eq!(said(pattern, key), what, "{pattern} and {key}");
+            assert_eq!(describe_miss(pattern, key), what, "{pattern} and {key}");
         }
     }
 
@@ -304,7 +304,7 @@ mod tests {
             ("order.created", "order.created.eu.retry"),
             ("order.*.eu", "orders.created.us"),
         ] {
-            assert_eq!(said(pattern, key), "far", "{pattern} and {key}");
+            assert_eq!(describe_miss(pattern, key), "far", "{pattern} and {key}");
         }
     }
 
@@ -314,9 +314,9 @@ mod tests {
         let key = "b.".repeat(120);
         let mut budget = Budget(5000);
         for _ in 0..10 {
-            near(pattern.as_bytes(), key.as_bytes(), true, &mut budget);
+            near_miss(pattern.as_bytes(), key.as_bytes(), true, &mut budget);
         }
         assert_eq!(budget.0, 0);
-        assert_eq!(near(b"order", b"orders", true, &mut budget), None);
+        assert_eq!(near_miss(b"order", b"orders", true, &mut budget), None);
     }
 }

@@ -62,7 +62,13 @@ fn key_array(keys: &[&str]) -> Vec<u8> {
 }
 
 /// Queues reached with `CC` and `BCC` keys beside the routing key.
-fn copied(topology: &Topology, from: u64, key: &str, cc: &[&str], bcc: &[&str]) -> Vec<u64> {
+fn reached_with_cc(
+    topology: &Topology,
+    from: u64,
+    key: &str,
+    cc: &[&str],
+    bcc: &[&str],
+) -> Vec<u64> {
     let (cc, bcc) = (key_array(cc), key_array(bcc));
     let value = |bytes| read_value(&mut Reader::new(bytes)).unwrap();
     let headers = TableBuilder::new()
@@ -88,16 +94,25 @@ fn a02_every_key_counts_at_every_exchange_and_a_queue_gets_one_copy() {
     for (id, name) in [(1, "q1"), (2, "q2"), (3, "q3")] {
         topology.declare_queue_name(Name::from(name), QueueId(id));
     }
-    assert_eq!(copied(&topology, 0, "q1", &["q2"], &["q3"]), [1, 2, 3]);
-    assert_eq!(copied(&topology, 0, "q1", &["q1", "q1"], &["q1"]), [1]);
-    assert_eq!(copied(&topology, 0, "none", &["q2", "other"], &[]), [2]);
+    assert_eq!(
+        reached_with_cc(&topology, 0, "q1", &["q2"], &["q3"]),
+        [1, 2, 3]
+    );
+    assert_eq!(
+        reached_with_cc(&topology, 0, "q1", &["q1", "q1"], &["q1"]),
+        [1]
+    );
+    assert_eq!(
+        reached_with_cc(&topology, 0, "none", &["q2", "other"], &[]),
+        [2]
+    );
     topology.bind(to_exchange(1, 2, "go"));
     topology.bind(to_queue(2, 1, "a.*", Table::empty()));
     topology.bind(to_queue(2, 2, "go", Table::empty()));
-    assert_eq!(copied(&topology, 1, "go", &[], &["a.b"]), [2, 1]);
-    assert!(copied(&topology, 1, "a.b", &["a.c"], &[]).is_empty());
+    assert_eq!(reached_with_cc(&topology, 1, "go", &[], &["a.b"]), [2, 1]);
+    assert!(reached_with_cc(&topology, 1, "a.b", &["a.c"], &[]).is_empty());
     let long = "a.".to_owned() + &"b".repeat(300);
-    assert_eq!(copied(&topology, 2, "x", &[&long], &[]), [1]);
+    assert_eq!(reached_with_cc(&topology, 2, "x", &[&long], &[]), [1]);
 }
 
 #[test]

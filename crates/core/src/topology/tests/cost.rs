@@ -149,7 +149,7 @@ fn deletion_takes_effect_at_once_and_frees_incrementally() {
     topology.bind(to_queue(2, 2, "", Table::empty()));
     topology.bind(to_queue(3, 2, "", Table::empty()));
     topology.delete_queue(QueueId(1));
-    assert!(topology.is_behind());
+    assert!(topology.has_pending_cleanup());
     assert_eq!(topology.queue(b"q"), None);
     for (source, left) in [(1, 1000), (2, 1), (3, 1)] {
         assert_eq!(reached(&topology, source, "7", None), [2]);
@@ -176,8 +176,8 @@ fn deletion_takes_effect_at_once_and_frees_incrementally() {
     assert_eq!(topology.binding_count(), 2);
     topology.check_invariants();
     let mut calls = 0;
-    while topology.is_behind() {
-        topology.clear_away();
+    while topology.has_pending_cleanup() {
+        topology.run_cleanup();
         calls += 1;
     }
     assert!(
@@ -200,8 +200,8 @@ fn cleanup_frees_fewer_long_bindings_per_step() {
     }
     topology.delete_exchange(ExchangeId(1));
     let mut calls = 1;
-    while topology.is_behind() {
-        topology.clear_away();
+    while topology.has_pending_cleanup() {
+        topology.run_cleanup();
         calls += 1;
     }
     assert_eq!(

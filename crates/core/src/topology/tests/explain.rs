@@ -7,7 +7,7 @@ use crate::api::{Object, Refusal};
 use crate::topology::explain::{Arrival, ChosenBy, Explanation, Miss, Visit};
 
 /// A topic exchange with a bound fanout exchange and an alternate exchange.
-fn article() -> Topology {
+fn orders_topology() -> Topology {
     let mut topology = Topology::default();
     let alternate = TableBuilder::new().field("alternate-exchange", Value::LongString(b"unrouted"));
     topology.declare_exchange(ExchangeDefinition {
@@ -70,7 +70,7 @@ fn word(place: usize, given: &'static str, wanted: &'static str) -> Miss {
 
 #[test]
 fn every_visited_exchange_is_reported_with_its_matches() {
-    let explanation = explain(&article(), "orders", "order.created.eu", None);
+    let explanation = explain(&orders_topology(), "orders", "order.created.eu", None);
     assert_eq!(
         queues(&explanation),
         ["audit", "email", "eu-billing", "push"]
@@ -98,7 +98,7 @@ fn every_visited_exchange_is_reported_with_its_matches() {
 
 #[test]
 fn a_renamed_key_is_a_near_miss_and_an_unrelated_key_is_not() {
-    let topology = article();
+    let topology = orders_topology();
     let renamed = explain(&topology, "orders", "orders.created.eu", None);
     assert_eq!(queues(&renamed), ["unrouted-capture"]);
     let [orders, unrouted] = renamed.visits.as_slice() else {
@@ -138,7 +138,7 @@ fn a_renamed_key_is_a_near_miss_and_an_unrelated_key_is_not() {
 
 #[test]
 fn a_missing_alternate_exchange_is_reported() {
-    let mut topology = article();
+    let mut topology = orders_topology();
     topology.delete_exchange(ExchangeId(3));
     let explanation = explain(&topology, "orders", "invoice.paid", None);
     assert!(explanation.is_unroutable());
@@ -151,7 +151,7 @@ fn a_missing_alternate_exchange_is_reported() {
 
 #[test]
 fn direct_and_default_exchanges_report_near_misses() {
-    let mut topology = article();
+    let mut topology = orders_topology();
     topology.declare_exchange(exchange(0, "", ExchangeKind::Direct));
     topology.declare_exchange(exchange(4, "work", ExchangeKind::Direct));
     topology.bind(to_queue(4, 1, "img.create", Table::empty()));
@@ -304,7 +304,7 @@ fn the_selection_method_is_reported() {
 
 #[test]
 fn refusals_are_reported() {
-    let mut topology = article();
+    let mut topology = orders_topology();
     topology.declare_exchange(ExchangeDefinition {
         internal: true,
         ..exchange(9, "inner", ExchangeKind::Fanout)

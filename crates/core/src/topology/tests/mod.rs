@@ -4,9 +4,9 @@ mod alternate;
 mod cases;
 mod cost;
 mod explain;
-mod naive;
+mod model_check;
+mod reference_model;
 mod single;
-mod twin;
 
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::{ExchangeId, Name, Properties, QueueId, Table};

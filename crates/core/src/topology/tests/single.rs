@@ -3,7 +3,7 @@
 use menzil_model::{TableBuilder, Value};
 
 use super::*;
-use crate::topology::Grounds;
+use crate::topology::RouteDependency;
 
 /// Test vectors from an independent implementation (ADR 0008). They must never change, or keys
 /// would move to other queues in existing deployments.
@@ -393,7 +393,7 @@ fn every_queue_is_as_likely_as_any_other_however_often_it_is_bound() {
             let keys = RoutingKeys::one(b"k");
             let _ = hashing.route(&keys, &Properties::default(), &mut targets);
             assert_eq!(targets.queues().len(), 1);
-            assert_eq!(targets.grounds(), Grounds::Chance);
+            assert_eq!(targets.route_dependency(), RouteDependency::Chance);
             counts[usize::try_from(targets.queues()[0].0).unwrap()] += 1;
         }
         for count in counts {
@@ -410,18 +410,18 @@ fn route_dependencies_are_reported() {
     let one = |kind| hash_exchange(kind, &[("a", 1)]);
     let two = |kind| hash_exchange(kind, &[("a", 1), ("b", 1)]);
     for (hashing, grounds) in [
-        (two(ExchangeKind::Fanout), Grounds::Keys),
-        (two(ExchangeKind::ConsistentHash), Grounds::Keys),
-        (two(ExchangeKind::ModulusHash), Grounds::Keys),
-        (consistent(header), Grounds::Properties),
-        (one(ExchangeKind::Random), Grounds::Keys),
-        (two(ExchangeKind::Random), Grounds::Chance),
+        (two(ExchangeKind::Fanout), RouteDependency::Keys),
+        (two(ExchangeKind::ConsistentHash), RouteDependency::Keys),
+        (two(ExchangeKind::ModulusHash), RouteDependency::Keys),
+        (consistent(header), RouteDependency::Properties),
+        (one(ExchangeKind::Random), RouteDependency::Keys),
+        (two(ExchangeKind::Random), RouteDependency::Chance),
     ] {
         let mut targets = Targets::new();
         let keys = RoutingKeys::one(b"k");
         for _ in 0..2 {
             let _ = hashing.route(&keys, &Properties::default(), &mut targets);
-            assert_eq!(targets.grounds(), grounds);
+            assert_eq!(targets.route_dependency(), grounds);
         }
     }
 }

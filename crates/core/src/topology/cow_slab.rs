@@ -6,7 +6,7 @@ use super::slab::Slab;
 
 /// A copy-on-write slab.
 #[derive(Clone, Debug)]
-pub(crate) struct Shared<T> {
+pub(crate) struct CowSlab<T> {
     blocks: Vec<Block<T>>,
     /// Tracks which slots are in use.
     numbers: Slab<()>,
@@ -17,7 +17,7 @@ type Block<T> = Arc<Vec<Option<T>>>;
 /// Items per block. The first write to a block after a snapshot copies this many.
 const BLOCK_ITEMS: usize = if cfg!(test) { 2 } else { 32 };
 
-impl<T> Default for Shared<T> {
+impl<T> Default for CowSlab<T> {
     fn default() -> Self {
         Self {
             blocks: Vec::new(),
@@ -26,7 +26,7 @@ impl<T> Default for Shared<T> {
     }
 }
 
-impl<T: Clone> Shared<T> {
+impl<T: Clone> CowSlab<T> {
     /// Inserts an item and returns its slot.
     pub(crate) fn insert(&mut self, item: T) -> usize {
         let number = self.numbers.insert(());
@@ -76,16 +76,16 @@ impl<T: Clone> Shared<T> {
     }
 
     /// Takes a snapshot of the items.
-    pub(crate) fn share(&self) -> SharedItems<T> {
-        SharedItems(self.blocks.clone())
+    pub(crate) fn snapshot(&self) -> SlabSnapshot<T> {
+        SlabSnapshot(self.blocks.clone())
     }
 }
 
 /// A snapshot of the items.
 #[derive(Clone, Debug)]
-pub(crate) struct SharedItems<T>(Vec<Block<T>>);
+pub(crate) struct SlabSnapshot<T>(Vec<Block<T>>);
 
-impl<T> SharedItems<T> {
+impl<T> SlabSnapshot<T> {
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.0.iter().flat_map(|block| block.iter().flatten())
     }
@@ -104,8 +104,8 @@ mod tests {
         fn behaves_like_a_slab_and_snapshots_do_not_change(
             steps in prop::collection::vec((0..4_u8, 0..12_usize, any::<u16>()), 0..99),
         ) {
-            let (mut shared, mut slab) = (Shared::default(), Slab::default());
-            let mut copies: Vec<(SharedItems<u16>, Vec<u16>)> = Vec::new();
+            let (mut shared, mut slab) = (CowSlab::default(), Slab::default());
+            let mut copies: Vec<(SlabSnapshot<u16>, Vec<u16>)> = Vec::new();
             for (step, number, item) in steps {
                 match step {
                     0 => prop_assert_eq!(shared.remove(number), slab.remove(number)),
@@ -117,7 +117,7 @@ mod tests {
                     }
                     _ => {
                         let items = slab.iter().map(|(_, item)| *item).collect();
-                        copies.push((shared.share(), items));
+                        copies.push((shared.snapshot(), items));
                     }
                 }
                 let items: BTreeMap<usize, u16> = shared.iter().map(|(n, item)| (n, *item)).collect();

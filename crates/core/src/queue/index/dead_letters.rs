@@ -5,24 +5,24 @@ use std::sync::Arc;
 use menzil_model::fact::Range;
 use menzil_model::{Message, Sequence};
 
-use super::fetch::Asking;
-use super::{Gone, Index, RunMax};
-use crate::api::Wanted;
-use crate::queue::item::{Held, Item};
+use super::fetch::ReadBatch;
+use super::{Index, ReadLimits, RemovalSink};
+use crate::api::FetchRequest;
+use crate::queue::item::{Item, LoadedItem};
 use crate::queue::page::Page;
 
 /// Collects removed ready entries, with their messages if those were in memory.
 struct Taken {
     durable: bool,
-    entries: Vec<Held>,
+    entries: Vec<LoadedItem>,
 }
 
-impl Gone for Taken {
+impl RemovalSink for Taken {
     fn entry(&mut self, item: &Item) {
-        self.entries.push(Held::new(*item, None));
+        self.entries.push(LoadedItem::new(*item, None));
     }
 
-    fn held(&mut self, held: &Held) {
+    fn held(&mut self, held: &LoadedItem) {
         self.entries.push(held.clone());
     }
 
@@ -32,30 +32,30 @@ impl Gone for Taken {
 }
 
 /// The load state of the message of an entry that waits to be moved.
-pub(crate) enum Remains {
+pub(crate) enum DeadLetterContent {
     /// In memory.
-    Here(Arc<Message>),
+    InMemory(Arc<Message>),
     /// Being read from disk.
-    Asked,
+    Loading,
     /// Only on disk.
-    Away,
+    OnDisk,
     /// The entry no longer exists.
-    Gone,
+    Removed,
 }
 
 impl Index {
     /// Marks the entries in `ranges` as unacknowledged, without a consumer. They must be ready,
     /// except during recovery. Returns the sequences found, in order.
-    pub(crate) fn take_to_die(&mut self, ranges: &[Range]) -> Vec<Sequence> {
+    pub(crate) fn take_for_dead_letter(&mut self, ranges: &[Range]) -> Vec<Sequence> {
         let mut taken = Taken {
             durable: self.durable,
             entries: Vec::new(),
         };
         self.remove_ranges(ranges, &mut taken);
-        let mut sequences: Vec<Sequence> = taken.entries.iter().map(Held::sequence).collect();
+        let mut sequences: Vec<Sequence> = taken.entries.iter().map(LoadedItem::sequence).collect();
         sequences.sort_unstable();
         for held in taken.entries {
-            self.content_bytes += held.held_bytes();
+            self.content_bytes += held.evictable_bytes();
             self.transient_bytes += held.item.transient_bytes();
             self.unsettled.insert(held);
         }
@@ -63,58 +63,58 @@ impl Index {
     }
 
     /// Returns the load state of the message of an entry that waits to be moved.
-    pub(crate) fn remains(&self, sequence: Sequence) -> Remains {
+    pub(crate) fn dead_letter_content(&self, sequence: Sequence) -> DeadLetterContent {
         match self.unsettled.get(sequence) {
-            None => Remains::Gone,
+            None => DeadLetterContent::Removed,
             Some(held) => match &held.content {
-                Some(message) => Remains::Here(Arc::clone(message)),
-                None if held.asked => Remains::Asked,
-                None => Remains::Away,
+                Some(message) => DeadLetterContent::InMemory(Arc::clone(message)),
+                None if held.is_loading => DeadLetterContent::Loading,
+                None => DeadLetterContent::OnDisk,
             },
         }
     }
 
     /// Like [`Index::ask`], for entries that wait to be moved.
-    pub(crate) fn ask_dying(
+    pub(crate) fn request_dead_letter_reads(
         &mut self,
         dying: impl Iterator<Item = Sequence>,
-        max: RunMax,
-    ) -> Vec<Wanted> {
-        let mut request = Asking::of(max);
+        max: ReadLimits,
+    ) -> Vec<FetchRequest> {
+        let mut request = ReadBatch::of(max);
         for sequence in dying.take(max.messages) {
             let Some(held) = self.unsettled.get_mut(sequence) else {
                 continue;
             };
-            if !request.ask(held) {
+            if !request.add(held) {
                 break;
             }
         }
-        self.note_asked(&request.wanted);
+        self.record_read(&request.wanted);
         request.wanted
     }
 
     /// Attaches a fetched message to an entry that waits to be moved.
-    pub(super) fn provide_dying(
+    pub(super) fn provide_dead_letter(
         &mut self,
         sequence: Sequence,
         content: Option<Arc<Message>>,
     ) -> bool {
         let held = self.unsettled.get_mut(sequence);
-        let Some(held) = held.filter(|held| held.asked) else {
+        let Some(held) = held.filter(|held| held.is_loading) else {
             return false;
         };
-        held.asked = false;
+        held.is_loading = false;
         if content.is_some() && held.content.is_none() {
             held.content = content;
-            self.content_bytes += held.held_bytes();
+            self.content_bytes += held.evictable_bytes();
         }
         true
     }
 
     /// Evicts the message of an entry that waits to be moved, if it can be read again.
-    pub(crate) fn strip_dying(&mut self, sequence: Sequence) {
+    pub(crate) fn evict_dead_letter(&mut self, sequence: Sequence) {
         if let Some(held) = self.unsettled.get_mut(sequence) {
-            self.content_bytes -= held.strip();
+            self.content_bytes -= held.evict();
         }
     }
 }

@@ -3,12 +3,12 @@
 
 /// A number is in the set if its element of `seen` equals `round`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Marks {
+pub(crate) struct VisitedSet {
     round: u64,
     seen: Vec<u64>,
 }
 
-impl Marks {
+impl VisitedSet {
     /// Empties the set.
     pub(crate) fn clear(&mut self) {
         self.round += 1;
@@ -41,7 +41,7 @@ mod tests {
 
     #[test]
     fn a_number_is_new_once_after_each_clear() {
-        let mut marks = Marks::default();
+        let mut marks = VisitedSet::default();
         for _ in 0..3 {
             marks.clear();
             assert!(marks.add(5));

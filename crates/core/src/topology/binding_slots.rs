@@ -9,19 +9,23 @@ use hashbrown::HashTable;
 use menzil_model::FixedHasher;
 use menzil_model::fact::Binding;
 
-use super::Record;
-use super::shared::Shared;
+use super::BindingRecord;
+use super::cow_slab::CowSlab;
 
 /// A hash table from bindings to their slots.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Numbers {
+pub(super) struct BindingSlots {
     /// Pairs of a binding's hash and its slot.
     table: HashTable<(u64, usize)>,
     hasher: FixedHasher,
 }
 
-impl Numbers {
-    pub(super) fn find(&self, bindings: &Shared<Record>, binding: &Binding) -> Option<usize> {
+impl BindingSlots {
+    pub(super) fn find(
+        &self,
+        bindings: &CowSlab<BindingRecord>,
+        binding: &Binding,
+    ) -> Option<usize> {
         let hash = self.hasher.hash_one(binding);
         let is_it = |(other, number): &(u64, usize)| {
             let record = bindings.get(*number).filter(|_| *other == hash);

@@ -19,11 +19,11 @@ use crate::headers::Reason;
 
 /// The pending dead letters of one queue.
 #[derive(Debug, Default)]
-pub(crate) struct Dying {
+pub(crate) struct PendingDeadLetters {
     /// Entries that have not been tried.
-    line: VecDeque<(Sequence, Reason)>,
+    untried: VecDeque<(Sequence, Reason)>,
     /// The number of entries at the end of `line` that are not yet recorded in the journal.
-    fresh: usize,
+    unrecorded: usize,
     /// The number of the first entry in `line`. Entries are numbered in the order of insertion.
     next_number: u64,
     /// Entries that were refused, by number.
@@ -39,20 +39,20 @@ pub(crate) struct Attempt {
     pub(crate) reason: Reason,
     number: Sequence,
     /// If the entry was refused before, the queue whose wait list it heads.
-    line: Option<QueueId>,
+    waits_for: Option<QueueId>,
 }
 
 /// The wait list of entries that need a route or disk space. No queue has this ID.
 const NO_QUEUE: QueueId = QueueId(0);
 
-impl Dying {
+impl PendingDeadLetters {
     /// The maximum number of entries that wait for their first attempt. Rejected entries may exceed
     /// it.
     pub(crate) const MAX: usize = 512;
 
     /// Returns how many more entries may be added.
     pub(crate) fn room(&self) -> usize {
-        (self.overdue.room().min(Self::MAX)).saturating_sub(self.line.len())
+        (self.overdue.room().min(Self::MAX)).saturating_sub(self.untried.len())
     }
 
     /// Whether there is no room until a target queue accepts an entry that it refused.
@@ -61,54 +61,56 @@ impl Dying {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.line.len() + self.refused.len()
+        self.untried.len() + self.refused.len()
     }
 
     pub(crate) fn push(&mut self, sequence: Sequence, reason: Reason) {
-        self.line.push_back((sequence, reason));
-        self.fresh += 1;
+        self.untried.push_back((sequence, reason));
+        self.unrecorded += 1;
         // Nothing reports a new route or free disk space, and earlier entries are to go first.
         self.overdue.wake(NO_QUEUE);
     }
 
     /// Adds an entry that the journal already records as waiting.
-    pub(crate) fn push_noted(&mut self, sequence: Sequence, reason: Reason) {
-        debug_assert_eq!(self.fresh, 0, "those that are written come first");
-        self.line.push_back((sequence, reason));
+    pub(crate) fn push_recorded(&mut self, sequence: Sequence, reason: Reason) {
+        debug_assert_eq!(self.unrecorded, 0, "those that are written come first");
+        self.untried.push_back((sequence, reason));
     }
 
     /// If earlier entries were refused, returns the entries that are not yet in the journal. The
     /// caller must record them.
-    pub(crate) fn note_waiting(&mut self) -> impl Iterator<Item = (Sequence, Reason)> + '_ {
+    pub(crate) fn take_unrecorded_if_blocked(
+        &mut self,
+    ) -> impl Iterator<Item = (Sequence, Reason)> + '_ {
         let noted = if self.refused.is_empty() {
-            self.line.len()
+            self.untried.len()
         } else {
-            self.note_all()
+            self.mark_all_recorded()
         };
-        self.line.range(noted..).copied()
+        self.untried.range(noted..).copied()
     }
 
     /// Returns the entries that are not yet in the journal. The caller must record them.
-    pub(crate) fn note(&mut self) -> impl Iterator<Item = (Sequence, Reason)> + '_ {
-        let noted = self.note_all();
-        self.line.range(noted..).copied()
+    pub(crate) fn take_unrecorded(&mut self) -> impl Iterator<Item = (Sequence, Reason)> + '_ {
+        let noted = self.mark_all_recorded();
+        self.untried.range(noted..).copied()
     }
 
-    fn note_all(&mut self) -> usize {
-        let noted = self.line.len().saturating_sub(self.fresh);
-        self.fresh = 0;
+    fn mark_all_recorded(&mut self) -> usize {
+        let noted = self.untried.len().saturating_sub(self.unrecorded);
+        self.unrecorded = 0;
         noted
     }
 
     /// Keeps only the entries that still exist. Used after recovery, when all entries are recorded.
     pub(crate) fn retain(&mut self, is_here: impl Fn(Sequence) -> bool) {
-        self.line.retain(|(sequence, _)| is_here(*sequence));
+        self.untried.retain(|(sequence, _)| is_here(*sequence));
     }
 
     /// Iterates in order over the entries that the journal records as waiting.
-    pub(crate) fn noted(&self) -> impl Iterator<Item = (Sequence, Reason)> + '_ {
-        let noted = self.line.len().saturating_sub(self.fresh);
-        let all = self.refused.values().chain(self.line.range(..noted));
+    pub(crate) fn recorded(&self) -> impl Iterator<Item = (Sequence, Reason)> + '_ {
+        let noted = self.untried.len().saturating_sub(self.unrecorded);
+        let all = self.refused.values().chain(self.untried.range(..noted));
         all.copied()
     }
 
@@ -117,24 +119,24 @@ impl Dying {
         let (line, number, entry) = match self.overdue.next(now) {
             Some((by, number)) => (Some(by), number, self.refused.get(&number)),
             None if self.overdue.is_reading() => return None,
-            None => (None, Sequence(self.next_number), self.line.front()),
+            None => (None, Sequence(self.next_number), self.untried.front()),
         };
         entry.map(|&(sequence, reason)| Attempt {
             sequence,
             reason,
             number,
-            line,
+            waits_for: line,
         })
     }
 
     /// Returns the targets that the entry must wait for, if an earlier entry waits for any of them.
     pub(crate) fn blocked_by(&self, attempt: Attempt, targets: &[QueueId]) -> Vec<QueueId> {
-        self.overdue.blocks_all(attempt.number, targets)
+        self.overdue.blocking_targets(attempt.number, targets)
     }
 
     /// Removes the entry.
     pub(crate) fn remove(&mut self, attempt: Attempt) {
-        if attempt.line.is_some() {
+        if attempt.waits_for.is_some() {
             self.refused.remove(&attempt.number);
             self.overdue.set(attempt.number, &[], 0);
         } else {
@@ -143,24 +145,24 @@ impl Dying {
     }
 
     fn pop(&mut self) {
-        self.line.pop_front();
-        self.fresh = self.fresh.min(self.line.len());
+        self.untried.pop_front();
+        self.unrecorded = self.unrecorded.min(self.untried.len());
         self.next_number += 1;
     }
 
     /// Whether the entry is not yet recorded in the journal.
-    pub(crate) fn is_fresh(&self, attempt: Attempt) -> bool {
-        attempt.line.is_none() && self.fresh == self.line.len()
+    pub(crate) fn is_unrecorded(&self, attempt: Attempt) -> bool {
+        attempt.waits_for.is_none() && self.unrecorded == self.untried.len()
     }
 
     /// Makes the entry wait for these queues, or for a route or disk space if `by` is empty.
     /// Returns the entries whose messages need not stay in memory.
-    pub(crate) fn put_off(&mut self, attempt: Attempt, by: &[QueueId], at: u64) -> Vec<Sequence> {
+    pub(crate) fn postpone(&mut self, attempt: Attempt, by: &[QueueId], at: u64) -> Vec<Sequence> {
         let by = if by.is_empty() { &[NO_QUEUE] } else { by };
         self.overdue.set(attempt.number, by, at);
-        match attempt.line {
+        match attempt.waits_for {
             Some(line) if by.contains(&line) => {
-                let numbers = self.overdue.put_off(line, at);
+                let numbers = self.overdue.postpone(line, at);
                 return self.sequences_of(&numbers);
             }
             Some(_) => {}
@@ -174,10 +176,10 @@ impl Dying {
     }
 
     /// Returns the entry and the following entries whose messages should be read with it.
-    pub(crate) fn run(&self, attempt: Attempt) -> Vec<Sequence> {
-        match attempt.line {
-            Some(by) => self.sequences_of(&self.overdue.run(by)),
-            None => (self.line.iter().take(Self::MAX).map(|entry| entry.0)).collect(),
+    pub(crate) fn read_batch(&self, attempt: Attempt) -> Vec<Sequence> {
+        match attempt.waits_for {
+            Some(by) => self.sequences_of(&self.overdue.read_batch(by)),
+            None => (self.untried.iter().take(Self::MAX).map(|entry| entry.0)).collect(),
         }
     }
 
@@ -189,15 +191,15 @@ impl Dying {
     /// Records that the entry's message is being read. Returns true if another wait list may be
     /// tried meanwhile.
     pub(crate) fn await_read(&mut self, attempt: Attempt, at: u64) -> bool {
-        if let Some(by) = attempt.line {
+        if let Some(by) = attempt.waits_for {
             self.overdue.await_read(by, at);
         }
-        attempt.line.is_some()
+        attempt.waits_for.is_some()
     }
 
     /// Makes the wait lists whose messages were being read due again.
-    pub(crate) fn read_came(&mut self) {
-        self.overdue.read_came();
+    pub(crate) fn read_completed(&mut self) {
+        self.overdue.read_completed();
     }
 
     /// When refused entries are to be tried again, in milliseconds since 1970.
@@ -217,7 +219,11 @@ mod tests {
 
     /// Tries every due entry and returns the accepted ones. Entries below 50 go to queue 1, the
     /// others to queue 2.
-    fn try_all(pending: &mut Dying, now: u64, has_room: impl Fn(u64) -> bool) -> Vec<u64> {
+    fn try_all(
+        pending: &mut PendingDeadLetters,
+        now: u64,
+        has_room: impl Fn(u64) -> bool,
+    ) -> Vec<u64> {
         let mut taken = Vec::new();
         while let Some(attempt) = pending.next(now) {
             let target = [QueueId(1 + attempt.sequence.0 / 50)];
@@ -225,14 +231,14 @@ mod tests {
                 taken.push(attempt.sequence.0);
                 pending.remove(attempt);
             } else {
-                pending.put_off(attempt, &target, now + 10);
+                pending.postpone(attempt, &target, now + 10);
             }
         }
         taken
     }
 
-    fn with(count: u64) -> Dying {
-        let mut pending = Dying::default();
+    fn with(count: u64) -> PendingDeadLetters {
+        let mut pending = PendingDeadLetters::default();
         for sequence in 0..count {
             pending.push(Sequence(sequence), Reason::Expired);
         }

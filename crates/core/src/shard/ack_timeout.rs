@@ -4,9 +4,9 @@
 use menzil_model::{DeliveryTag, QueueId};
 
 use super::Shard;
-use super::expire::EXPIRED_AT_ONCE;
+use super::expire::EXPIRED_PER_CALL;
 use crate::api::{ChannelKey, Context, Output, Refusal};
-use crate::delivery::{Consumer, ConsumerId, Delivery, Mode, Verdict};
+use crate::delivery::{Consumer, ConsumerId, Delivery, Mode, Settlement};
 
 /// The maximum number of timed-out deliveries that a channel may still settle, without effect.
 const SETTLED_LATE_MAX: usize = 65_536;
@@ -15,7 +15,7 @@ impl Shard {
     /// Removes a consumer and its timer from the shard.
     pub(super) fn take_consumer(&mut self, id: ConsumerId) -> Option<Consumer> {
         let consumer = self.consumers.remove(&id)?;
-        self.note_consumer("consumer.deleted", &consumer);
+        self.emit_consumer_event("consumer.deleted", &consumer);
         self.cancel_stream_consumer(consumer.queue, id);
         if let Some(at) = consumer.ack_timeout.as_ref().and_then(|watch| watch.timer) {
             self.consumer_timers.remove(&(at, id));
@@ -24,13 +24,13 @@ impl Shard {
     }
 
     /// Starts the acknowledgement timers of consumers that got their first delivery in this call.
-    pub(super) fn arm_stopwatches(&mut self) {
-        while let Some(id) = self.unarmed.pop() {
-            self.arm_stopwatch(id);
+    pub(super) fn start_ack_timers(&mut self) {
+        while let Some(id) = self.pending_ack_timers.pop() {
+            self.start_ack_timer(id);
         }
     }
 
-    fn arm_stopwatch(&mut self, id: ConsumerId) {
+    fn start_ack_timer(&mut self, id: ConsumerId) {
         let consumer = self.consumers.get_mut(&id);
         let Some(watch) = consumer.and_then(|consumer| consumer.ack_timeout.as_mut()) else {
             return;
@@ -43,7 +43,7 @@ impl Shard {
     /// Cancels a bounded number of consumers whose acknowledgement timeout has passed.
     pub(super) fn time_out_consumers(&mut self, cx: &mut Context<'_>) {
         let due = (self.consumer_timers.iter()).take_while(|(at, _)| *at <= cx.now);
-        let due: Vec<(u64, ConsumerId)> = due.take(EXPIRED_AT_ONCE).copied().collect();
+        let due: Vec<(u64, ConsumerId)> = due.take(EXPIRED_PER_CALL).copied().collect();
         let mut late: Vec<(ChannelKey, ConsumerId)> = Vec::new();
         for (at, id) in due {
             self.consumer_timers.remove(&(at, id));
@@ -56,7 +56,7 @@ impl Shard {
             match is_late {
                 Some(channel) => late.push((channel, id)),
                 // The delivery that the timer was set for has been settled.
-                None => self.arm_stopwatch(id),
+                None => self.start_ack_timer(id),
             }
         }
         late.sort_unstable();
@@ -92,7 +92,7 @@ impl Shard {
             self.refuse(cx, key, refusal, NO_METHOD);
             return;
         }
-        let mut back = channel.deliveries.void(is_late);
+        let mut back = channel.deliveries.void_matching(is_late);
         if let Mode::Transaction(transaction) = &mut channel.mode {
             let settles = transaction
                 .settles
@@ -104,18 +104,18 @@ impl Shard {
                     .map(Delivery::make_void),
             );
         }
-        channel.consumed_unsettled -= back.len() as u64;
+        channel.consumer_unacked -= back.len() as u64;
         for (_, id) in late {
-            self.cancel_and_tell(cx, *id);
+            self.cancel_and_notify(cx, *id);
         }
         for delivery in back {
-            self.carry_out(cx, &delivery, Verdict::Requeue);
+            self.apply_verdict(cx, &delivery, Settlement::Requeue);
         }
-        self.touch_queues_of(key);
+        self.schedule_channel_queues(key);
     }
 
     /// Starts the acknowledgement timeout for a `basic.get`, if the queue has one.
-    pub(super) fn watch_get(
+    pub(super) fn start_get_timer(
         &mut self,
         now: u64,
         key: ChannelKey,
@@ -130,7 +130,7 @@ impl Shard {
             return;
         };
         let gets = channel.get_timeouts.get_or_insert_default();
-        gets.took(queue, limit, tag, now);
+        gets.record_delivery(queue, limit, tag, now);
         if gets.timer.is_none() {
             gets.timer = gets.deadline().map(|(at, _)| at);
             self.channel_timers.extend(gets.timer.map(|at| (at, key)));
@@ -141,7 +141,7 @@ impl Shard {
     /// is no consumer to cancel.
     pub(super) fn time_out_gets(&mut self, cx: &mut Context<'_>) {
         let due = (self.channel_timers.iter()).take_while(|(at, _)| *at <= cx.now);
-        let due: Vec<(u64, ChannelKey)> = due.take(EXPIRED_AT_ONCE).copied().collect();
+        let due: Vec<(u64, ChannelKey)> = due.take(EXPIRED_PER_CALL).copied().collect();
         for (at, key) in due {
             self.channel_timers.remove(&(at, key));
             let channel = self.channels.get_mut(&key);
@@ -167,7 +167,7 @@ impl Shard {
         }
     }
 
-    fn cancel_and_tell(&mut self, cx: &mut Context<'_>, id: ConsumerId) {
+    fn cancel_and_notify(&mut self, cx: &mut Context<'_>, id: ConsumerId) {
         let Some(consumer) = self.consumers.get(&id) else {
             return;
         };

@@ -15,15 +15,15 @@ use super::super::publish::Pending;
 use super::qos0::is_droppable;
 use crate::api::Context;
 use crate::delivery::HeldPublish;
-use crate::memory::Place;
-use crate::mqtt::{Grant, Group, Link, Member, TopicNotes};
-use crate::queue::{Item, needs_of, place_in_session};
+use crate::memory::SlotIndex;
+use crate::mqtt::{DeliveryFlags, Group, GroupAssignment, Member, TopicNotes};
+use crate::queue::{Item, records_of, session_sequence};
 
 /// A member is assigned no more entries while this many are ready in its queue.
-pub(super) const AHEAD: u64 = 32;
+pub(super) const ASSIGNED_READY_MAX: u64 = 32;
 
 /// The most entries that one record assigns.
-const LENT_AT_ONCE: usize = 256;
+const ASSIGN_BATCH_MAX: usize = 256;
 
 /// The most members whose loads are compared for one message, in round-robin order.
 const COMPARED_MAX: usize = 32;
@@ -42,18 +42,23 @@ pub enum SharedStrategy {
 
 /// An entry that is being assigned to a member.
 #[derive(Debug)]
-pub(super) struct Loan {
+pub(super) struct Assignment {
     entry: StoredEntry,
-    there: Sequence,
+    group_sequence: Sequence,
     content: Option<Arc<Message>>,
 }
 
 /// The assignments to record, by session.
-type Loans = BTreeMap<QueueId, Vec<Loan>>;
+type Assignments = BTreeMap<QueueId, Vec<Assignment>>;
 
 impl Shard {
     /// Assigns entries until the group's queue is empty or no member can accept more.
-    pub(in super::super) fn lend(&mut self, cx: &mut Context<'_>, id: QueueId, place: Place) {
+    pub(in super::super) fn dispatch_group(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        place: SlotIndex,
+    ) {
         let filter = self
             .queues
             .at(place, id)
@@ -61,19 +66,19 @@ impl Shard {
         let Some(filter) = filter else {
             return;
         };
-        while !self.over.has(id) && self.lend_some(cx, (id, place), &filter) {}
+        while !self.over_limit.is_suspended(id) && self.assign_batch(cx, (id, place), &filter) {}
     }
 
     /// Assigns one record's worth of entries. Returns true if there may be more to assign.
-    fn lend_some(
+    fn assign_batch(
         &mut self,
         cx: &mut Context<'_>,
-        (id, place): (QueueId, Place),
+        (id, place): (QueueId, SlotIndex),
         filter: &Bytes,
     ) -> bool {
-        let mut loans = Loans::new();
+        let mut loans = Assignments::new();
         let mut count = 0;
-        while count < LENT_AT_ONCE {
+        while count < ASSIGN_BATCH_MAX {
             let head = self
                 .queues
                 .at(place, id)
@@ -87,50 +92,58 @@ impl Shard {
                 }
                 break;
             }
-            let Some((at, session, member)) = self.next_taker(filter, &head, &loans) else {
+            let Some((at, session, member)) = self.next_member(filter, &head, &loans) else {
                 break;
             };
             if self.settings.sessions.shared_strategy != SharedStrategy::Sticky
                 && let Some(group) = self.sessions.groups.get_mut(filter)
             {
-                group.has_turn(at);
+                group.rotate_past(at);
             }
-            self.lend_head(cx, (id, place), (session, member), Some(&mut loans));
+            self.assign_head(cx, (id, place), (session, member), Some(&mut loans));
             count += 1;
         }
-        self.record_loans(cx, id, loans);
-        count == LENT_AT_ONCE
+        self.record_assignments(cx, id, loans);
+        count == ASSIGN_BATCH_MAX
     }
 
     /// Whether the head of the group's queue could be assigned to a member now.
-    pub(super) fn can_lend(&self, now: u64, (id, place): (QueueId, Place), filter: &Bytes) -> bool {
+    pub(super) fn can_assign(
+        &self,
+        now: u64,
+        (id, place): (QueueId, SlotIndex),
+        filter: &Bytes,
+    ) -> bool {
         let queue = self.queues.at(place, id);
         let head = queue.and_then(|queue| queue.index.head());
         let living = head.filter(|head| !head.has_expired(now));
-        !self.over.has(id)
-            && living.is_some_and(|head| self.next_taker(filter, head, &Loans::new()).is_some())
+        !self.over_limit.is_suspended(id)
+            && living.is_some_and(|head| {
+                self.next_member(filter, head, &Assignments::new())
+                    .is_some()
+            })
     }
 
     /// Chooses the member that receives the entry. Also returns its position in the rotation.
-    fn next_taker(
+    fn next_member(
         &self,
         filter: &Bytes,
         head: &Item,
-        loans: &Loans,
+        loans: &Assignments,
     ) -> Option<(usize, QueueId, Member)> {
         let group = self.sessions.groups.get(filter)?;
         let pending = |id: &QueueId| loans.get(id).map_or(&[][..], Vec::as_slice);
         let has_room = |(_, (id, member)): &(usize, (QueueId, Member))| {
-            self.has_room_to_lend((*id, member.place), head, pending(id))
+            self.has_room_to_assign((*id, member.slot), head, pending(id))
         };
-        let mut line = group.line().enumerate();
+        let mut line = group.rotation().enumerate();
         let found = match self.settings.sessions.shared_strategy {
             SharedStrategy::RoundRobin => line.find(has_room),
             SharedStrategy::Sticky => line.next().filter(has_room),
             SharedStrategy::LeastInFlight => {
                 let compared = line.filter(has_room).take(COMPARED_MAX);
                 compared.min_by_key(|(_, (id, member))| {
-                    let queue = self.queues.at(member.place, *id);
+                    let queue = self.queues.at(member.slot, *id);
                     queue.map_or(0, |queue| queue.index.len()) + pending(id).len() as u64
                 })
             }
@@ -139,11 +152,11 @@ impl Shard {
     }
 
     /// Whether a session's client can accept one more message now or soon.
-    fn has_room_to_lend(
+    fn has_room_to_assign(
         &self,
-        (id, place): (QueueId, Place),
+        (id, place): (QueueId, SlotIndex),
         head: &Item,
-        pending: &[Loan],
+        pending: &[Assignment],
     ) -> bool {
         let Some(queue) = self.queues.at(place, id) else {
             return false;
@@ -151,10 +164,10 @@ impl Shard {
         let Some(session) = queue.session.as_deref() else {
             return false;
         };
-        let Some(link) = session.link else {
+        let Some(link) = session.connection else {
             return false;
         };
-        let connection = self.connections.at(link.place, link.connection);
+        let connection = self.connections.at(link.slot, link.connection);
         let bytes: u64 = pending
             .iter()
             .map(|loan| loan.entry.extent.total_bytes)
@@ -165,32 +178,32 @@ impl Shard {
         let waiting = queue.index.ready_count() + pending.len() as u64;
         let out = session.in_flight.len() as u64;
         // QoS 0 does not count against Receive Maximum, but waits behind messages that do.
-        let passes = Grant::of(head.sequence).qos == 0 && waiting == 0;
+        let passes = DeliveryFlags::of(head.sequence).qos == 0 && waiting == 0;
         connection.is_some_and(|connection| connection.credit > bytes)
-            && waiting < AHEAD
+            && waiting < ASSIGNED_READY_MAX
             && (passes || fits && out + waiting < u64::from(link.receive_max))
     }
 
     /// Assigns the group's head to a member and returns its sequence in the member's queue. A
     /// durable assignment is added to `loans`. Without `loans`, the caller must send the entry at
     /// once, out of order.
-    pub(super) fn lend_head(
+    pub(super) fn assign_head(
         &mut self,
         cx: &mut Context<'_>,
-        (id, place): (QueueId, Place),
+        (id, place): (QueueId, SlotIndex),
         (session, member): (QueueId, Member),
-        loans: Option<&mut Loans>,
+        loans: Option<&mut Assignments>,
     ) -> Option<Sequence> {
         let queue = self.queues.at_mut(place, id)?;
         let (item, content) = queue.index.take_head()?;
         if is_droppable(&item, member.options.qos() == 0) {
             self.sessions.qos0.remove(id, &item);
         }
-        queue.content.warm();
+        queue.content.mark_used();
         let there = item.sequence;
-        let content = content.or_else(|| queue.index.content_out(there).cloned());
-        let published = Grant::of(there);
-        let grant = Grant {
+        let content = content.or_else(|| queue.index.unacked_content(there).cloned());
+        let published = DeliveryFlags::of(there);
+        let grant = DeliveryFlags {
             qos: published.qos.min(member.options.qos()),
             retain: published.retain && member.options.retain_as_published(),
             sent: loans.is_none(),
@@ -198,42 +211,42 @@ impl Shard {
         };
         let pending = loans.as_ref().and_then(|loans| loans.get(&session));
         let pending = pending.map_or(0, |loans| loans.len() as u64);
-        let target = self.queues.at_mut(member.place, session)?;
+        let target = self.queues.at_mut(member.slot, session)?;
         if let Some(session) = target.session.as_deref_mut() {
             session.last_group = id;
         }
-        let here = place_in_session(target.next_sequence + pending, grant.bits());
+        let here = session_sequence(target.next_sequence + pending, grant.bits());
         let entry = StoredEntry {
             sequence: here,
             ..item.to_stored()
         };
-        let loan = Loan {
+        let loan = Assignment {
             entry,
-            there,
+            group_sequence: there,
             content,
         };
         if let Some(loans) = loans.filter(|_| item.durable && member.durable && grant.qos > 0) {
             loans.entry(session).or_default().push(loan);
         } else {
-            self.lend_unrecorded(cx, (id, item.durable), (session, member.place), loan);
+            self.assign_unrecorded(cx, (id, item.durable), (session, member.slot), loan);
         }
         Some(here)
     }
 
     /// Assigns an entry without recording the assignment. After a crash, a durable entry is ready
     /// in the group's queue again.
-    fn lend_unrecorded(
+    fn assign_unrecorded(
         &mut self,
         cx: &mut Context<'_>,
         (group, is_durable): (QueueId, bool),
-        (session, place): (QueueId, Place),
-        loan: Loan,
+        (session, place): (QueueId, SlotIndex),
+        loan: Assignment,
     ) {
-        let there = loan.there;
+        let there = loan.group_sequence;
         let queue = self.queues.get(&group);
         let due = queue.and_then(|queue| queue.mark.due(there));
         // With QoS 0 or 2, the entry leaves the group's queue before it is sent.
-        let may_come_again = is_durable && Grant::of(loan.entry.sequence).qos == 1;
+        let may_come_again = is_durable && DeliveryFlags::of(loan.entry.sequence).qos == 1;
         let marked = match due.filter(|_| may_come_again) {
             Some(below) => self.record(
                 cx,
@@ -246,8 +259,8 @@ impl Shard {
             None => 0,
         };
         let mut item = Item::unpacked(loan.entry, false);
-        needs_of(&item, &mut |first, count| cx.log.retain_run(first, count));
-        if let Some(pager) = self.shelf.pager().filter(|_| item.is_paged()) {
+        records_of(&item, &mut |first, count| cx.log.retain_run(first, count));
+        if let Some(pager) = self.page_budget.pager().filter(|_| item.is_paged()) {
             pager.retain(item.origin);
         }
         let Some(queue) = self.queues.at_mut(place, session) else {
@@ -259,24 +272,24 @@ impl Shard {
         if is_droppable(&item, false) {
             (self.sessions.qos0).add(queue, item.sequence, item.extent.total_bytes);
         }
-        queue.moved.note(false, marked);
-        queue.note_place(item.sequence);
+        queue.moved.record(false, marked);
+        queue.record_sequence(item.sequence);
         queue.counters.entered += 1;
         queue.index.insert(item, loan.content, u64::MAX);
-        let link = Link {
+        let link = GroupAssignment {
             group,
-            there,
+            group_sequence: there,
             durable: false,
         };
         if let Some(session) = queue.session.as_deref_mut() {
-            session.lent.insert(item.sequence, link);
-            session.note_waiting(item.sequence);
+            session.assigned.insert(item.sequence, link);
+            session.record_enqueued(item.sequence);
         }
-        self.touch_at(session, place);
+        self.schedule_queue_at(session, place);
     }
 
     /// Writes all durable assignments as one record.
-    fn record_loans(&mut self, cx: &mut Context<'_>, group: QueueId, loans: Loans) {
+    fn record_assignments(&mut self, cx: &mut Context<'_>, group: QueueId, loans: Assignments) {
         if loans.is_empty() {
             return;
         }
@@ -289,35 +302,38 @@ impl Shard {
             facts.push(Fact::Copied { queue, entries });
             let entries = loans.iter().map(|loan| Lent {
                 here: loan.entry.sequence,
-                there: loan.there,
+                there: loan.group_sequence,
             });
             let entries = entries.collect();
             facts.push(Fact::Session {
                 session: queue,
                 change: SessionChange::Lent { group, entries },
             });
-            facts.extend(self.mark_of_loan(queue, loans));
+            facts.extend(self.assignment_delivery_mark(queue, loans));
         }
         self.record(cx, Fact::Group(facts), true);
         for (session, loans) in loans {
             if let Some(queue) = self.queues.get_mut(&session) {
                 for loan in loans {
-                    queue.index.hold(loan.entry.sequence, loan.content);
+                    queue
+                        .index
+                        .attach_content(loan.entry.sequence, loan.content);
                 }
             }
-            self.touch(session);
+            self.schedule_queue(session);
         }
     }
 
     /// Returns a delivery mark for the same record, if the entry is sure to be sent in this call.
-    fn mark_of_loan(&self, session: QueueId, loans: &[Loan]) -> Option<Fact> {
+    fn assignment_delivery_mark(&self, session: QueueId, loans: &[Assignment]) -> Option<Fact> {
         let [loan] = loans else {
             return None;
         };
         let queue = self.queues.get(&session)?;
         let sequence = loan.entry.sequence;
-        let is_next =
-            queue.index.ready_count() == 0 && loan.content.is_some() && Grant::of(sequence).qos > 0;
+        let is_next = queue.index.ready_count() == 0
+            && loan.content.is_some()
+            && DeliveryFlags::of(sequence).qos > 0;
         is_next.then_some(Fact::Delivering {
             queue: session,
             below: Sequence(sequence.0 + 1),
@@ -326,58 +342,59 @@ impl Shard {
 
     /// Schedules delivery from a session's groups when its client can accept more. The groups
     /// rotate, starting after the one that assigned last.
-    pub(super) fn take_from_groups(&mut self, now: u64, at: (QueueId, Place)) {
+    pub(super) fn schedule_member_groups(&mut self, now: u64, at: (QueueId, SlotIndex)) {
         let session = self.session(at);
         let Some(member) = session.filter(|session| session.subscriptions.has_shared()) else {
             return;
         };
         let lends = |filter: &Bytes| {
             let id = self.sessions.groups.get(filter)?.queue?;
-            let group = (id, self.queues.place(&id)?);
-            self.can_lend(now, group, filter).then_some(group)
+            let group = (id, self.queues.slot_of(&id)?);
+            self.can_assign(now, group, filter).then_some(group)
         };
         let mut groups: Vec<_> = member.subscriptions.shared().filter_map(lends).collect();
         groups.sort_unstable_by_key(|(id, _)| (*id <= member.last_group, *id));
         for (id, place) in groups {
-            self.touch_at(id, place);
+            self.schedule_queue_at(id, place);
         }
     }
 
     /// Decides whether a group's queue accepts a message. Returns `None` if the queue is full, or
     /// for QoS 0 if no consumer is connected and such messages are not queued.
-    pub(super) fn ask_group(
+    pub(super) fn admit_to_group(
         &mut self,
         now: u64,
         held: &HeldPublish,
         pending: &Pending,
-        ((id, place), is_stored): ((QueueId, Place), bool),
+        ((id, place), is_stored): ((QueueId, SlotIndex), bool),
     ) -> Option<Entry> {
         let queue = self.queues.at(place, id)?;
         let group = queue.group.as_deref();
         let group = group.and_then(|filter| self.sessions.groups.get(filter));
-        let is_attended = group.is_some_and(Group::is_attended);
+        let is_attended = group.is_some_and(Group::has_connected_member);
         let is_qos0_group = group.is_some_and(Group::is_qos0);
-        let has_consumer = is_attended || !queue.line.is_unused();
+        let has_consumer = is_attended || !queue.consumers.is_unused();
         let published = TopicNotes::read(held.message.notes()).unwrap_or_default();
         if published.qos == 0 && !has_consumer && !self.settings.sessions.queue_qos0 {
             self.counters.session_offline_dropped += 1;
             return None;
         }
         let (before, bytes_before) = pending.load_of(id);
-        let is_over = queue.is_over(before + 1, bytes_before + held.message.total_bytes());
-        if is_over && !queue.sheds_for(held.message.total_bytes()) {
-            self.note_session_limit(id, before, 1);
+        let is_over =
+            queue.would_exceed_limit(before + 1, bytes_before + held.message.total_bytes());
+        if is_over && !queue.drops_head_for(held.message.total_bytes()) {
+            self.record_session_limit(id, before, 1);
             if let Some(queue) = self.queues.at_mut(place, id) {
                 queue.counters.refused += 1;
             }
             return None;
         }
-        let grant = Grant {
+        let grant = DeliveryFlags {
             qos: published.qos,
             retain: held.retain,
-            ..Grant::default()
+            ..DeliveryFlags::default()
         };
-        let sequence = queue.place(grant.bits(), now, before);
+        let sequence = queue.sequence_for(grant.bits(), now, before);
         if published.qos == 0 || is_qos0_group && !is_stored {
             (self.sessions.qos0).add(queue, sequence, held.message.total_bytes());
         }

@@ -13,34 +13,34 @@
 
 use std::collections::VecDeque;
 
-use crate::delivery::{ConsumerId, Taker};
+use crate::delivery::{ConsumerId, ConsumerRef};
 
 /// The consumers of a queue, in dispatch order.
 #[derive(Debug, Default)]
-pub(crate) struct Line {
-    open: VecDeque<Taker>,
+pub(crate) struct ConsumerList {
+    eligible: VecDeque<ConsumerRef>,
     /// `None` for plain round-robin.
-    special: Option<Box<Special>>,
+    rules: Option<Box<DispatchRules>>,
 }
 
 #[derive(Debug, Default)]
-struct Special {
+struct DispatchRules {
     /// The priority levels in `open`, highest first. None is empty.
-    ranks: Vec<Rank>,
-    single: Option<Single>,
+    levels: Vec<PriorityLevel>,
+    single: Option<SingleActive>,
     groups: bool,
 }
 
 /// Adjacent consumers in the list that have the same priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Rank {
+struct PriorityLevel {
     priority: i64,
     count: usize,
 }
 
 /// `x-single-active-consumer`.
 #[derive(Debug, Default)]
-struct Single {
+struct SingleActive {
     active: Option<Candidate>,
     /// The inactive consumers, in the order in which they become active.
     waiting: Vec<Candidate>,
@@ -49,44 +49,44 @@ struct Single {
 #[derive(Clone, Copy, Debug)]
 struct Candidate {
     priority: i64,
-    taker: Taker,
+    recipient: ConsumerRef,
 }
 
-impl Line {
+impl ConsumerList {
     /// Creates an empty list. `single_active` is the queue's argument. With `groups`,
-    /// [`Line::is_special`] is always true.
+    /// [`ConsumerList::has_dispatch_rules`] is always true.
     pub(crate) fn new(single_active: bool, groups: bool) -> Self {
         let special = (single_active || groups).then(|| {
-            Box::new(Special {
-                ranks: Vec::new(),
-                single: single_active.then(Single::default),
+            Box::new(DispatchRules {
+                levels: Vec::new(),
+                single: single_active.then(SingleActive::default),
                 groups,
             })
         });
         Self {
-            open: VecDeque::new(),
-            special,
+            eligible: VecDeque::new(),
+            rules: special,
         }
     }
 
     /// Returns the consumers that may receive entries, in dispatch order.
     #[inline]
-    pub(crate) fn takers(&self) -> &VecDeque<Taker> {
-        &self.open
+    pub(crate) fn eligible(&self) -> &VecDeque<ConsumerRef> {
+        &self.eligible
     }
 
     /// Returns the number of consumers, including inactive ones.
     pub(crate) fn count(&self) -> usize {
         match self.single() {
             Some(single) => single.waiting.len() + usize::from(single.active.is_some()),
-            None => self.open.len(),
+            None => self.eligible.len(),
         }
     }
 
     /// Whether there is no consumer.
     #[inline]
     pub(crate) fn is_unused(&self) -> bool {
-        self.open.is_empty() && self.count() == 0
+        self.eligible.is_empty() && self.count() == 0
     }
 
     /// Whether only one consumer may take entries at a time.
@@ -94,62 +94,71 @@ impl Line {
         self.single().is_some()
     }
 
-    fn single(&self) -> Option<&Single> {
-        self.special.as_ref()?.single.as_ref()
+    fn single(&self) -> Option<&SingleActive> {
+        self.rules.as_ref()?.single.as_ref()
     }
 
     /// Adds a consumer.
-    pub(crate) fn add(&mut self, taker: Taker, priority: i64) {
-        if priority != 0 && self.special.is_none() {
-            let ranks = Rank::of_equal(self.open.len());
-            self.special = Some(Box::new(Special {
-                ranks,
-                ..Special::default()
+    pub(crate) fn add(&mut self, taker: ConsumerRef, priority: i64) {
+        if priority != 0 && self.rules.is_none() {
+            let ranks = PriorityLevel::default_levels(self.eligible.len());
+            self.rules = Some(Box::new(DispatchRules {
+                levels: ranks,
+                ..DispatchRules::default()
             }));
         }
-        match &mut self.special {
-            None => self.open.push_back(taker),
+        match &mut self.rules {
+            None => self.eligible.push_back(taker),
             Some(special) => match &mut special.single {
-                Some(single) => single.wait(Candidate { priority, taker }),
-                None => self.open.insert(special.rank(priority), taker),
+                Some(single) => single.wait(Candidate {
+                    priority,
+                    recipient: taker,
+                }),
+                None => self
+                    .eligible
+                    .insert(special.insert_position(priority), taker),
             },
         }
     }
 
     /// Removes a consumer.
     pub(crate) fn remove(&mut self, consumer: ConsumerId) {
-        if let Some(single) = self.special.as_mut().and_then(|s| s.single.as_mut()) {
-            single.forget(consumer);
+        if let Some(single) = self.rules.as_mut().and_then(|s| s.single.as_mut()) {
+            single.remove(consumer);
         }
-        let Some(at) = (self.open.iter()).position(|recipient| recipient.consumer == consumer)
+        let Some(at) = (self.eligible.iter()).position(|recipient| recipient.consumer == consumer)
         else {
             return;
         };
-        self.open.remove(at);
-        let Some(special) = self.special.as_mut().filter(|s| s.single.is_none()) else {
+        self.eligible.remove(at);
+        let Some(special) = self.rules.as_mut().filter(|s| s.single.is_none()) else {
             return;
         };
-        special.leave(at);
-        if !special.groups && special.ranks.iter().all(|rank| rank.priority == 0) {
-            self.special = None;
+        special.remove_at(at);
+        if !special.groups && special.levels.iter().all(|rank| rank.priority == 0) {
+            self.rules = None;
         }
     }
 
     /// Removes and returns all consumers.
-    pub(crate) fn take_all(&mut self) -> Vec<Taker> {
-        let all = self.everyone().collect();
-        let groups = self.special.as_ref().is_some_and(|special| special.groups);
+    pub(crate) fn take_all(&mut self) -> Vec<ConsumerRef> {
+        let all = self.iter_all().collect();
+        let groups = self.rules.as_ref().is_some_and(|special| special.groups);
         *self = Self::new(self.is_single_active(), groups);
         all
     }
 
     /// Iterates over all consumers, active ones first.
-    pub(crate) fn everyone(&self) -> impl Iterator<Item = Taker> + '_ {
+    pub(crate) fn iter_all(&self) -> impl Iterator<Item = ConsumerRef> + '_ {
         let single = self.single();
-        let open = self.open.iter().copied().filter(move |_| single.is_none());
+        let open = self
+            .eligible
+            .iter()
+            .copied()
+            .filter(move |_| single.is_none());
         let candidates = single.into_iter().flat_map(|single| {
             let candidates = single.active.iter().chain(&single.waiting);
-            candidates.map(|candidate| candidate.taker)
+            candidates.map(|candidate| candidate.recipient)
         });
         open.chain(candidates)
     }
@@ -157,116 +166,124 @@ impl Line {
     /// Moves the consumer at `at`, which was just served, to the end of its priority level,
     /// together with the skipped consumers before it.
     #[inline]
-    pub(crate) fn has_turn(&mut self, at: usize) {
-        if self.open.len() > 1 {
-            self.turn(at, 1);
+    pub(crate) fn rotate_past(&mut self, at: usize) {
+        if self.eligible.len() > 1 {
+            self.rotate(at, 1);
         }
     }
 
     /// Makes the consumer at `at` the next to be served in its priority level.
     #[inline]
-    pub(crate) fn is_next(&mut self, at: usize) {
-        self.turn(at, 0);
+    pub(crate) fn rotate_to(&mut self, at: usize) {
+        self.rotate(at, 0);
     }
 
     #[inline(never)]
-    fn turn(&mut self, at: usize, past: usize) {
-        match &self.special {
-            None => self.open.rotate_left(at + past),
-            Some(special) => special.turn(&mut self.open, at, past),
+    fn rotate(&mut self, at: usize, past: usize) {
+        match &self.rules {
+            None => self.eligible.rotate_left(at + past),
+            Some(special) => special.rotate(&mut self.eligible, at, past),
         }
     }
 
-    /// Whether dispatch needs more than round-robin: priorities, [`Line::elect`] or message groups.
+    /// Whether dispatch needs more than round-robin: priorities, [`ConsumerList::elect`] or message groups.
     #[inline]
-    pub(crate) fn is_special(&self) -> bool {
-        self.special.is_some()
+    pub(crate) fn has_dispatch_rules(&self) -> bool {
+        self.rules.is_some()
     }
 
     /// Selects the single active consumer, if the queue has one. `holds` tells whether a consumer
     /// has unacknowledged deliveries.
     #[cold]
-    pub(crate) fn elect(&mut self, holds: impl Fn(Taker) -> bool) {
-        let Some(single) = self.special.as_mut().and_then(|s| s.single.as_mut()) else {
+    pub(crate) fn elect(&mut self, holds: impl Fn(ConsumerRef) -> bool) {
+        let Some(single) = self.rules.as_mut().and_then(|s| s.single.as_mut()) else {
             return;
         };
-        let active = single.elect(holds).map(|candidate| candidate.taker);
-        if self.open.front().copied() != active {
-            self.open.clear();
-            self.open.extend(active);
+        let active = single.elect(holds).map(|candidate| candidate.recipient);
+        if self.eligible.front().copied() != active {
+            self.eligible.clear();
+            self.eligible.extend(active);
         }
     }
 
     /// Checks the order; for tests. `priority` returns each consumer's priority.
-    pub(crate) fn check_invariants(&self, priority: impl Fn(Taker) -> i64) {
-        let Some(special) = &self.special else {
-            assert!(self.open.iter().all(|recipient| priority(*recipient) == 0));
+    pub(crate) fn check_invariants(&self, priority: impl Fn(ConsumerRef) -> i64) {
+        let Some(special) = &self.rules else {
+            assert!(
+                self.eligible
+                    .iter()
+                    .all(|recipient| priority(*recipient) == 0)
+            );
             return;
         };
         if let Some(single) = &special.single {
-            let key = |one: &Candidate| (-i128::from(one.priority), one.taker.consumer);
+            let key = |one: &Candidate| (-i128::from(one.priority), one.recipient.consumer);
             assert!(single.waiting.is_sorted_by_key(key));
-            assert!(self.open.len() <= 1);
-            let active = single.active.map(|active| active.taker);
-            assert!(self.open.iter().all(|recipient| Some(*recipient) == active));
+            assert!(self.eligible.len() <= 1);
+            let active = single.active.map(|active| active.recipient);
+            assert!(
+                self.eligible
+                    .iter()
+                    .all(|recipient| Some(*recipient) == active)
+            );
             return;
         }
-        let ranks = special.ranks.iter();
+        let ranks = special.levels.iter();
         let named = ranks.flat_map(|rank| std::iter::repeat_n(rank.priority, rank.count));
-        assert!(named.eq(self.open.iter().map(|recipient| priority(*recipient))));
-        assert!((special.ranks).is_sorted_by(|a, b| a.priority > b.priority));
-        assert!(special.ranks.iter().all(|rank| rank.count > 0));
+        assert!(named.eq(self.eligible.iter().map(|recipient| priority(*recipient))));
+        assert!((special.levels).is_sorted_by(|a, b| a.priority > b.priority));
+        assert!(special.levels.iter().all(|rank| rank.count > 0));
     }
 }
 
-impl Rank {
+impl PriorityLevel {
     /// Returns the levels for `count` consumers with the default priority.
-    fn of_equal(count: usize) -> Vec<Self> {
+    fn default_levels(count: usize) -> Vec<Self> {
         let all = Self { priority: 0, count };
         (count > 0).then_some(all).into_iter().collect()
     }
 }
 
-impl Special {
+impl DispatchRules {
     /// Counts a new consumer at the end of its priority level, and returns its position in the
     /// list.
-    fn rank(&mut self, priority: i64) -> usize {
-        let at = (self.ranks).partition_point(|rank| rank.priority > priority);
-        let before: usize = self.ranks.iter().take(at).map(|rank| rank.count).sum();
-        match self.ranks.get_mut(at) {
+    fn insert_position(&mut self, priority: i64) -> usize {
+        let at = (self.levels).partition_point(|rank| rank.priority > priority);
+        let before: usize = self.levels.iter().take(at).map(|rank| rank.count).sum();
+        match self.levels.get_mut(at) {
             Some(rank) if rank.priority == priority => {
                 rank.count += 1;
                 before + rank.count - 1
             }
             _ => {
-                self.ranks.insert(at, Rank { priority, count: 1 });
+                self.levels.insert(at, PriorityLevel { priority, count: 1 });
                 before
             }
         }
     }
 
     /// Records the removal of the consumer at `at`.
-    fn leave(&mut self, at: usize) {
+    fn remove_at(&mut self, at: usize) {
         let mut end = 0;
-        let rank = self.ranks.iter_mut().find(|rank| {
+        let rank = self.levels.iter_mut().find(|rank| {
             end += rank.count;
             at < end
         });
         if let Some(rank) = rank {
             rank.count -= 1;
         }
-        self.ranks.retain(|rank| rank.count > 0);
+        self.levels.retain(|rank| rank.count > 0);
     }
 
     /// Rotates the priority level of the consumer at `at` so that it is first (`past` = 0) or last
     /// (`past` = 1).
-    fn turn(&self, open: &mut VecDeque<Taker>, at: usize, past: usize) {
-        if self.ranks.len() <= 1 {
+    fn rotate(&self, open: &mut VecDeque<ConsumerRef>, at: usize, past: usize) {
+        if self.levels.len() <= 1 {
             open.rotate_left(at + past);
             return;
         }
         let mut end = 0;
-        for rank in &self.ranks {
+        for rank in &self.levels {
             let first = end;
             end += rank.count;
             if at < end {
@@ -279,27 +296,27 @@ impl Special {
     }
 }
 
-impl Single {
+impl SingleActive {
     fn wait(&mut self, candidate: Candidate) {
         let place = (self.waiting).partition_point(|other| {
-            let (theirs, own) = (other.taker.consumer, candidate.taker.consumer);
+            let (theirs, own) = (other.recipient.consumer, candidate.recipient.consumer);
             other.priority > candidate.priority
                 || other.priority == candidate.priority && theirs < own
         });
         self.waiting.insert(place, candidate);
     }
 
-    fn forget(&mut self, consumer: ConsumerId) {
-        (self.active).take_if(|active| active.taker.consumer == consumer);
-        (self.waiting).retain(|waiting| waiting.taker.consumer != consumer);
+    fn remove(&mut self, consumer: ConsumerId) {
+        (self.active).take_if(|active| active.recipient.consumer == consumer);
+        (self.waiting).retain(|waiting| waiting.recipient.consumer != consumer);
     }
 
     /// Returns the consumer that may receive entries now, if any.
-    fn elect(&mut self, holds: impl Fn(Taker) -> bool) -> Option<Candidate> {
+    fn elect(&mut self, holds: impl Fn(ConsumerRef) -> bool) -> Option<Candidate> {
         let next = self.waiting.first().copied();
         match (self.active, next) {
             (Some(active), Some(next)) if next.priority > active.priority => {
-                if holds(active.taker) {
+                if holds(active.recipient) {
                     return None;
                 }
                 self.waiting.remove(0);
@@ -319,42 +336,42 @@ impl Single {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::Place;
+    use crate::memory::SlotIndex;
     use proptest::prelude::*;
 
-    fn recipient(number: u64) -> Taker {
-        Taker {
+    fn recipient(number: u64) -> ConsumerRef {
+        ConsumerRef {
             consumer: ConsumerId(number),
-            place: Place::default(),
+            slot: SlotIndex::default(),
         }
     }
 
-    fn numbers(line: &Line) -> Vec<u64> {
-        line.takers().iter().map(|t| t.consumer.0).collect()
+    fn numbers(line: &ConsumerList) -> Vec<u64> {
+        line.eligible().iter().map(|t| t.consumer.0).collect()
     }
 
     #[test]
     fn higher_priorities_come_first_and_equal_ones_rotate() {
-        let mut line = Line::default();
+        let mut line = ConsumerList::default();
         for (number, priority) in [(1, 0), (2, 0), (3, 5), (4, -1), (5, 5)] {
             line.add(recipient(number), priority);
         }
         assert_eq!(numbers(&line), [3, 5, 1, 2, 4]);
-        line.has_turn(0);
+        line.rotate_past(0);
         assert_eq!(numbers(&line), [5, 3, 1, 2, 4]);
-        line.has_turn(2);
+        line.rotate_past(2);
         assert_eq!(numbers(&line), [5, 3, 2, 1, 4]);
-        line.is_next(3);
+        line.rotate_to(3);
         assert_eq!(numbers(&line), [5, 3, 1, 2, 4]);
         for number in [3, 5, 4] {
             line.remove(ConsumerId(number));
         }
-        assert!(line.special.is_none(), "all are equal again");
+        assert!(line.rules.is_none(), "all are equal again");
     }
 
     #[test]
     fn higher_priority_takes_over_once_deliveries_are_settled() {
-        let mut line = Line::new(true, false);
+        let mut line = ConsumerList::new(true, false);
         line.add(recipient(1), 0);
         line.add(recipient(2), 0);
         line.elect(|_| false);
@@ -372,7 +389,7 @@ mod tests {
 
     #[test]
     fn active_consumer_resumes_if_the_higher_priority_one_cancels() {
-        let mut line = Line::new(true, false);
+        let mut line = ConsumerList::new(true, false);
         line.add(recipient(1), 0);
         line.elect(|_| false);
         line.add(recipient(2), 1);
@@ -389,7 +406,7 @@ mod tests {
         fn behaves_as_a_list_sorted_by_priority_and_turn(
             steps in prop::collection::vec((0..4_u8, 0..8_usize, -1..2_i64), 0..120)
         ) {
-            let mut line = Line::default();
+            let mut line = ConsumerList::default();
             let mut model: Vec<(i64, u64, u64)> = Vec::new();
             let (mut next, mut turns) = (0, 0);
             for (step, at, priority) in steps {
@@ -406,7 +423,7 @@ mod tests {
                         line.remove(ConsumerId(gone));
                     }
                     _ if !model.is_empty() => {
-                        line.has_turn(at);
+                        line.rotate_past(at);
                         let rank = model[at].0;
                         for (past, one) in (0..).zip(model[..=at].iter_mut().filter(|o| o.0 == rank)) {
                             one.1 = turns * 100 + past;

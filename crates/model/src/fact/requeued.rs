@@ -11,13 +11,13 @@ use crate::wire::{Reader, Writer};
 use crate::{QueueId, Sequence};
 
 /// Maximum entries in a run-encoded fact, so that a few bytes cannot cause a large allocation.
-const IN_RUNS_MAX: usize = 1024;
+const RUN_ENTRIES_MAX: usize = 1024;
 
 /// Encodes the fact with its tag. Message groups are written only if an entry has one.
 pub(super) fn encode(queue: QueueId, entries: &[Returned], out: &mut Vec<u8>) {
     let found = if entries.iter().any(|entry| entry.group.is_some()) {
         tag::RETURNED_GROUPED
-    } else if entries.len() <= IN_RUNS_MAX && 2 * runs(entries).count() < entries.len() {
+    } else if entries.len() <= RUN_ENTRIES_MAX && 2 * runs(entries).count() < entries.len() {
         tag::RETURNED_RUNS
     } else {
         tag::RETURNED
@@ -53,10 +53,10 @@ pub(super) fn decode(reader: &mut Reader<'_>, found: u8) -> Result<Vec<Returned>
         entries.push(entry);
         if found == tag::RETURNED_RUNS {
             let (more, step) = (reader.varint()?, reader.varint()?);
-            if count > IN_RUNS_MAX as u64 || more > count - entries.len() as u64 {
+            if count > RUN_ENTRIES_MAX as u64 || more > count - entries.len() as u64 {
                 return Err(FactError::Invalid("run length"));
             }
-            entries.extend((1..=more).map(|nth| behind(&entry, nth, step)));
+            entries.extend((1..=more).map(|nth| nth_in_run(&entry, nth, step)));
         }
     }
     Ok(entries)
@@ -71,14 +71,14 @@ fn runs(mut entries: &[Returned]) -> impl Iterator<Item = (&Returned, usize, u64
             .map_or(0, |next| next.sequence.0.wrapping_sub(first.sequence.0));
         let numbered = rest.iter().zip(1..);
         let more = numbered
-            .take_while(|(entry, nth)| **entry == behind(first, *nth, step))
+            .take_while(|(entry, nth)| **entry == nth_in_run(first, *nth, step))
             .count();
         entries = rest.get(more..)?;
         Some((first, more, step))
     })
 }
 
-fn behind(first: &Returned, nth: u64, step: u64) -> Returned {
+fn nth_in_run(first: &Returned, nth: u64, step: u64) -> Returned {
     let sequence = Sequence(first.sequence.0.wrapping_add(nth.wrapping_mul(step)));
     Returned { sequence, ..*first }
 }
@@ -122,7 +122,7 @@ mod tests {
                     at = at.wrapping_add_signed(step);
                 }
             }
-            let is_short = entries.len() <= IN_RUNS_MAX;
+            let is_short = entries.len() <= RUN_ENTRIES_MAX;
             let (fact, mut bytes) = (Fact::Returned { queue: QueueId(1), entries }, Vec::new());
             fact.encode(&mut bytes);
             prop_assert!(!is_short || bytes.len() <= 8 + 32 * runs.len());

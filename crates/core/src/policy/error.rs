@@ -3,18 +3,18 @@
 use menzil_model::{Escaped, Value};
 
 use super::keys::{KEYS, Key};
-use crate::arguments::{Term, shown};
+use crate::arguments::{Term, display_value};
 
 /// An error in one field of a policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PolicyMistake {
+pub struct PolicyError {
     /// RabbitMQ's wording, for compatible files and protocols.
     pub text: String,
     /// A plain description of the invalid value and of what is expected.
     pub plain: String,
 }
 
-impl PolicyMistake {
+impl PolicyError {
     pub(super) fn new(text: impl Into<String>, plain: impl Into<String>) -> Self {
         Self {
             text: text.into(),
@@ -25,8 +25,13 @@ impl PolicyMistake {
     /// Returns the error for an invalid value of `key`.
     pub(super) fn value(key: &Key, value: Value<'_>) -> Self {
         Self::new(
-            format!("{} {}", Term(value), key.wrong),
-            format!("{} must be {}, got {}", key.name, key.wanted, given(value)),
+            format!("{} {}", Term(value), key.rabbitmq_error),
+            format!(
+                "{} must be {}, got {}",
+                key.name,
+                key.expected,
+                describe_value(value)
+            ),
         )
     }
 
@@ -37,7 +42,9 @@ impl PolicyMistake {
             format!("{{{},{}}}", Term(name), Term(*value))
         });
         let terms: Vec<String> = terms.collect();
-        let plain = fields.iter().map(|(name, _)| unknown(name, is_operator));
+        let plain = fields
+            .iter()
+            .map(|(name, _)| unknown_key_message(name, is_operator));
         let plain: Vec<String> = plain.collect();
         Self::new(
             format!("[{}] are not recognised policy settings", terms.join(",")),
@@ -47,7 +54,7 @@ impl PolicyMistake {
 }
 
 /// Formats a value for an error message, in JSON terms.
-pub(super) fn given(value: Value<'_>) -> String {
+pub(super) fn describe_value(value: Value<'_>) -> String {
     if matches!(value, Value::Table(_)) {
         return "an object".to_owned();
     }
@@ -57,10 +64,10 @@ pub(super) fn given(value: Value<'_>) -> String {
     if matches!(value, Value::Void) {
         return "null".to_owned();
     }
-    shown(value)
+    display_value(value)
 }
 
-fn unknown(name: &[u8], is_operator: bool) -> String {
+fn unknown_key_message(name: &[u8], is_operator: bool) -> String {
     let shown = Escaped(name);
     if is_operator && Key::find(name).is_some() {
         return format!(
@@ -70,7 +77,10 @@ fn unknown(name: &[u8], is_operator: bool) -> String {
     // The user may have written the queue argument instead of the policy key.
     let bare = name.strip_prefix(b"x-").unwrap_or(name);
     let of_argument = Key::find(bare).filter(|_| bare.len() < name.len());
-    let meant = of_argument.or_else(|| KEYS.iter().find(|key| is_near(key.name.as_bytes(), name)));
+    let meant = of_argument.or_else(|| {
+        KEYS.iter()
+            .find(|key| is_typo_of(key.name.as_bytes(), name))
+    });
     match meant {
         Some(key) => format!("unknown policy key {shown}: did you mean {}?", key.name),
         None => format!(
@@ -82,7 +92,7 @@ fn unknown(name: &[u8], is_operator: bool) -> String {
 
 /// Whether `name` differs from `key` by at most one inserted, deleted, replaced or transposed
 /// letter. Case is ignored, and underscores count as hyphens.
-fn is_near(key: &[u8], name: &[u8]) -> bool {
+fn is_typo_of(key: &[u8], name: &[u8]) -> bool {
     let plain = |byte: &u8| match byte {
         b'_' => b'-',
         other => other.to_ascii_lowercase(),
@@ -124,18 +134,18 @@ mod tests {
             ("overfloww", "overflow"),
             ("x-overflow", "overflow"),
         ] {
-            let error = unknown(name.as_bytes(), false);
+            let error = unknown_key_message(name.as_bytes(), false);
             assert!(
                 error.ends_with(&format!(": did you mean {meant}?")),
                 "{error}"
             );
         }
         for name in ["ha-mode", "", "x-", "length"] {
-            let error = unknown(name.as_bytes(), false);
+            let error = unknown_key_message(name.as_bytes(), false);
             assert!(error.contains("docs/reference/arguments.md"), "{error}");
         }
         assert_eq!(
-            unknown(b"dead-letter-exchange", true),
+            unknown_key_message(b"dead-letter-exchange", true),
             "dead-letter-exchange is not allowed in an operator policy: set it in a policy without \
              --operator"
         );

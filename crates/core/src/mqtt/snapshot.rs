@@ -6,11 +6,11 @@ use bytes::Bytes;
 use menzil_model::fact::{Lent, SessionChange, SessionState, Shift, Subscription};
 use menzil_model::{Fact, Name, QueueId, Sequence};
 
-use super::session::{Sending, Session};
+use super::session::{RetainedCursor, Session};
 
 /// A snapshot of a session for a checkpoint.
 #[derive(Debug)]
-pub(crate) struct FrozenSession {
+pub(crate) struct SessionSnapshot {
     client_id: Bytes,
     user: Name,
     durable: bool,
@@ -19,12 +19,12 @@ pub(crate) struct FrozenSession {
     received: Vec<u16>,
     released: Vec<Sequence>,
     shifts: Vec<Shift>,
-    sending: Vec<(Bytes, Sending)>,
+    retained_cursors: Vec<(Bytes, RetainedCursor)>,
     /// The entries assigned by shared subscriptions, by group queue.
-    lent: BTreeMap<QueueId, Vec<Lent>>,
+    assigned: BTreeMap<QueueId, Vec<Lent>>,
 }
 
-impl FrozenSession {
+impl SessionSnapshot {
     /// Takes a snapshot. If the session ends with its connection, only its will is durable.
     pub(crate) fn of(session: &Session, durable: bool) -> Self {
         let subscriptions = session.subscriptions.iter();
@@ -35,15 +35,15 @@ impl FrozenSession {
         });
         let all = usize::MAX * usize::from(durable);
         let mut lent: BTreeMap<QueueId, Vec<Lent>> = BTreeMap::new();
-        for (here, link) in session.lent.iter().filter(|(_, link)| link.durable) {
-            let (here, there) = (*here, link.there);
+        for (here, link) in session.assigned.iter().filter(|(_, link)| link.durable) {
+            let (here, there) = (*here, link.group_sequence);
             lent.entry(link.group)
                 .or_default()
                 .push(Lent { here, there });
         }
         // Omit unrecorded packet identifiers, because their release is not recorded either.
         let received = session.received.iter().filter(|(_, index)| **index > 0);
-        let sending = session.sending.iter();
+        let sending = session.retained_cursors.iter();
         let sending = sending.map(|(filter, sending)| (filter.clone(), sending.clone()));
         Self {
             client_id: session.client_id.clone(),
@@ -57,8 +57,8 @@ impl FrozenSession {
                 .collect(),
             released: session.released.iter().copied().take(all).collect(),
             shifts: session.in_flight.shifts().to_vec(),
-            sending: sending.take(all).collect(),
-            lent,
+            retained_cursors: sending.take(all).collect(),
+            assigned: lent,
         }
     }
 
@@ -84,18 +84,18 @@ impl FrozenSession {
                 shifts: self.shifts,
             });
         }
-        for (filter, sending) in self.sending {
+        for (filter, sending) in self.retained_cursors {
             put(SessionChange::RetainedBehind {
                 filter,
                 options: sending.options.0,
-                topic: sending.behind,
+                topic: sending.resume_after,
             });
         }
     }
 
     /// Returns the facts of the assigned entries, which must follow those of the groups' queues.
-    pub(crate) fn take_lent(&mut self, session: QueueId) -> Vec<Fact> {
-        let lent = std::mem::take(&mut self.lent).into_iter();
+    pub(crate) fn take_assignment_facts(&mut self, session: QueueId) -> Vec<Fact> {
+        let lent = std::mem::take(&mut self.assigned).into_iter();
         let fact = |(group, entries)| Fact::Session {
             session,
             change: SessionChange::Lent { group, entries },
@@ -111,10 +111,10 @@ pub(crate) fn session_bytes(session: &Session) -> u64 {
         .filters()
         .map(|filter| filter.len() + 16)
         .sum();
-    let noted = session.received.len() + session.released.len() + session.lent.len();
-    let sending = session.sending.iter();
+    let noted = session.received.len() + session.released.len() + session.assigned.len();
+    let sending = session.retained_cursors.iter();
     let sending: usize = sending
-        .map(|(filter, sending)| filter.len() + sending.behind.len() + 32)
+        .map(|(filter, sending)| filter.len() + sending.resume_after.len() + 32)
         .sum();
     let noted = 16 * (noted + session.in_flight.shifts().len()) + sending;
     let will = session.state.will.as_ref();

@@ -11,17 +11,17 @@ use menzil_model::fact::{Chunks, Entries, Entry, Extent, Origin, PublishedRef};
 use menzil_model::{DeliveryTag, Message, QueueId, Sequence};
 
 use super::Shard;
-use super::deliver::Takers;
+use super::deliver::ConsumerLookup;
 use crate::api::{
-    Body, Carried, ChannelKey, Context, DELIVERY_OVERHEAD_BYTES, Delivering, PublishRef,
+    Body, ChannelKey, Context, DELIVERY_OVERHEAD_BYTES, Delivering, DeliveryContent, PublishRef,
 };
-use crate::delivery::{Delivery, Mode, Taker};
-use crate::memory::{MessagePool, Place};
+use crate::delivery::{ConsumerRef, Delivery, Mode};
+use crate::memory::{MessagePool, SlotIndex};
 use crate::queue::Item;
 use crate::routing::Route;
 
 /// A publish on the fast path.
-struct Passage<'a> {
+struct FastPublish<'a> {
     publish: &'a PublishRef<'a>,
     route: &'a Route,
     body: &'a [u8],
@@ -32,7 +32,7 @@ struct Passage<'a> {
     message: Option<Arc<Message>>,
 }
 
-impl<'a> Passage<'a> {
+impl<'a> FastPublish<'a> {
     /// Returns `None` if the body is not contiguous or is too large for one record.
     #[inline]
     fn of(publish: &'a PublishRef<'a>, route: &'a Route, chunk_bytes: usize) -> Option<Self> {
@@ -75,10 +75,10 @@ impl Shard {
     /// exchange and routing key. Returns false, without publishing, if the fast path does not
     /// apply.
     #[inline]
-    pub(super) fn pass_again(
+    pub(super) fn publish_fast_cached(
         &mut self,
         cx: &mut Context<'_>,
-        (key, place): (ChannelKey, Place),
+        (key, place): (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
     ) -> bool {
         let generation = self.topology.generation();
@@ -90,7 +90,7 @@ impl Shard {
             Mode::Confirm { last } => Some(last + 1),
             Mode::Transaction(_) => return false,
         };
-        if open.parked.is_some() || open.announced.is_some() {
+        if open.blocked.is_some() || open.publish_ids.is_some() {
             return false;
         }
         let Some(last) = &mut open.route else {
@@ -106,16 +106,16 @@ impl Shard {
             };
             self.next_route += 1;
             last.restart(self.next_route, generation, publish);
-            last.take(cached);
+            last.fill_from(cached);
             last.complete();
         }
-        if !last.is_usual {
+        if !last.is_fast_path {
             return false;
         }
         let Some(route) = open.route.take() else {
             return false;
         };
-        let is_published = self.pass(cx, key, publish, &route, confirm);
+        let is_published = self.publish_fast(cx, key, publish, &route, confirm);
         self.counters.published += u64::from(is_published);
         if let Some(open) = self.channels.at_mut(place, key) {
             if is_published {
@@ -134,7 +134,7 @@ impl Shard {
     /// Publishes an unmodified message to queues that cannot refuse it. Returns false, without
     /// publishing, if the message needs the admission checks of the slow path.
     #[inline]
-    pub(super) fn pass(
+    pub(super) fn publish_fast(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -142,22 +142,27 @@ impl Shard {
         route: &Route,
         confirm: Option<u64>,
     ) -> bool {
-        let Some(mut fast) = Passage::of(publish, route, self.settings.chunk_bytes) else {
+        let Some(mut fast) = FastPublish::of(publish, route, self.settings.chunk_bytes) else {
             return false;
         };
-        if route.is_durable && !self.depart(cx, &mut fast, confirm.is_some()) {
+        if route.is_durable && !self.append_fast_publish(cx, &mut fast, confirm.is_some()) {
             return false;
         }
         self.confirm(cx, key, confirm, fast.origin.index, true);
         self.counters.routed += u64::from(!route.is_unroutable());
         for target in &route.targets {
-            self.bring(cx, &mut fast, *target);
+            self.deliver_or_enqueue(cx, &mut fast, *target);
         }
         true
     }
 
     /// Writes the message to the journal. Returns false if the disk is full.
-    fn depart(&mut self, cx: &mut Context<'_>, fast: &mut Passage<'_>, is_confirmed: bool) -> bool {
+    fn append_fast_publish(
+        &mut self,
+        cx: &mut Context<'_>,
+        fast: &mut FastPublish<'_>,
+        is_confirmed: bool,
+    ) -> bool {
         if !cx.log.has_room(fast.extent.total_bytes) {
             return false;
         }
@@ -180,7 +185,7 @@ impl Shard {
             // The confirm must also guarantee that earlier settles are on disk.
             self.settle_batch.write(cx.log);
         } else {
-            self.settle_batch.write_asked(cx.log);
+            self.settle_batch.write_if_requested(cx.log);
         }
         fast.origin.index = cx.log.append_published(&published, references);
         true
@@ -188,22 +193,32 @@ impl Shard {
 
     /// Delivers or enqueues the message for one target queue.
     #[inline]
-    fn bring(&mut self, cx: &mut Context<'_>, fast: &mut Passage<'_>, target: (QueueId, Place)) {
-        if !self.hand_over(cx, fast, target)
+    fn deliver_or_enqueue(
+        &mut self,
+        cx: &mut Context<'_>,
+        fast: &mut FastPublish<'_>,
+        target: (QueueId, SlotIndex),
+    ) {
+        if !self.deliver_directly(cx, fast, target)
             && let Some(entry) = self.entry_for(cx, target, fast.route)
         {
-            self.enter(fast, target, &entry);
+            self.enqueue_fast(fast, target, &entry);
         }
     }
 
     /// Enqueues the message.
-    fn enter(&mut self, fast: &mut Passage<'_>, (id, place): (QueueId, Place), entry: &Entry) {
+    fn enqueue_fast(
+        &mut self,
+        fast: &mut FastPublish<'_>,
+        (id, place): (QueueId, SlotIndex),
+        entry: &Entry,
+    ) {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;
         };
         let had_ready = queue.index.ready_count() > 0;
-        if fast.route.has_terms {
-            queue.note_place(entry.sequence);
+        if fast.route.has_ttl_or_order {
+            queue.record_sequence(entry.sequence);
         } else {
             queue.next_sequence = entry.sequence.0 + 1;
         }
@@ -211,11 +226,11 @@ impl Shard {
         let item = fast.item(entry);
         let reach = self
             .content
-            .reach_for(queue, &item, !queue.line.is_unused());
+            .resident_limit_for(queue, &item, !queue.consumers.is_unused());
         queue
             .index
             .insert_with(item, reach, || Some(fast.message(&mut self.pool)));
-        if id.is_store() && queue.is_read() {
+        if id.is_store() && queue.has_replay_readers() {
             let message = fast.message(&mut self.pool);
             self.arrived.push((id, item, message));
         }
@@ -225,10 +240,10 @@ impl Shard {
             // No dispatch is needed: a consumer with capacity would have taken the previous
             // message.
             if item.is_stored() || queue.content.is_outdated(&queue.index) {
-                self.note_content(id, place);
+                self.update_content_memory(id, place);
             }
         } else {
-            self.touch_at(id, place);
+            self.schedule_queue_at(id, place);
         }
     }
 
@@ -236,13 +251,13 @@ impl Shard {
     pub(super) fn entry_for(
         &self,
         cx: &Context<'_>,
-        (id, place): (QueueId, Place),
+        (id, place): (QueueId, SlotIndex),
         route: &Route,
     ) -> Option<Entry> {
         let queue = self.queues.at(place, id)?;
-        let (sequence, expires_at) = if route.has_terms {
+        let (sequence, expires_at) = if route.has_ttl_or_order {
             let expires_at = queue.expires_at(cx.now, route.ttl);
-            (queue.place(route.priority, cx.now, 0), expires_at)
+            (queue.sequence_for(route.priority, cx.now, 0), expires_at)
         } else {
             (Sequence(queue.next_sequence), None)
         };
@@ -256,20 +271,20 @@ impl Shard {
 
     /// Delivers the message directly to the next consumer if the queue is empty. Returns whether it
     /// did.
-    fn hand_over(
+    fn deliver_directly(
         &mut self,
         cx: &mut Context<'_>,
-        fast: &mut Passage<'_>,
-        (id, place): (QueueId, Place),
+        fast: &mut FastPublish<'_>,
+        (id, place): (QueueId, SlotIndex),
     ) -> bool {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return false;
         };
-        if queue.index.ready_count() > 0 || queue.line.takers().is_empty() {
+        if queue.index.ready_count() > 0 || queue.consumers.eligible().is_empty() {
             return false;
         }
-        let sequence = if fast.route.has_terms {
-            queue.place(fast.route.priority, cx.now, 0)
+        let sequence = if fast.route.has_ttl_or_order {
+            queue.sequence_for(fast.route.priority, cx.now, 0)
         } else {
             Sequence(queue.next_sequence)
         };
@@ -279,7 +294,7 @@ impl Shard {
         if durable && queue.mark.due(sequence).is_some() {
             return false;
         }
-        let takers = Takers {
+        let takers = ConsumerLookup {
             consumers: &self.consumers,
             connections: &self.connections,
             channels: &self.channels,
@@ -290,9 +305,9 @@ impl Shard {
         if consumer.ids.is_some() {
             return false;
         }
-        queue.line.has_turn(at);
+        queue.consumers.rotate_past(at);
         let to = consumer.channel;
-        let Some(channel) = self.channels.at_mut(consumer.channel_place, to) else {
+        let Some(channel) = self.channels.at_mut(consumer.channel_slot, to) else {
             return false;
         };
         let delivery_tag = channel.next_tag();
@@ -308,7 +323,7 @@ impl Shard {
         queue.counters.entered += 1;
         queue.counters.delivered += 1;
         self.counters.delivered += 1;
-        let connection = consumer.connection_place;
+        let connection = consumer.connection_slot;
         if let Some(connection) = self.connections.at_mut(connection, to.connection) {
             connection.spend(fast.extent.total_bytes + DELIVERY_OVERHEAD_BYTES);
         }
@@ -324,7 +339,7 @@ impl Shard {
             delivery_tag,
             redelivered: false,
             properties: None,
-            content: Carried::Passing {
+            content: DeliveryContent::Passing {
                 publish: fast.publish,
                 envelope: fast.route.number,
             },
@@ -332,8 +347,8 @@ impl Shard {
         if consumer.no_ack {
             queue.counters.acknowledged += 1;
             self.counters.acknowledged += 1;
-            queue.manners.no_ack += 1;
-            channel.manners.no_ack += 1;
+            queue.delivery_counters.no_ack += 1;
+            channel.delivery_counters.no_ack += 1;
             self.counters.manners.no_ack += 1;
             if fast.origin.index == 0 {
                 return true;
@@ -348,40 +363,46 @@ impl Shard {
         if consumer.no_ack {
             self.releases.entry(&fast.item(&entry));
             if durable {
-                self.settle_batch.add_unasked(id, sequence);
+                self.settle_batch.add_auto_ack(id, sequence);
             }
         } else {
-            self.go_out(cx.now, fast, (id, place), &entry, (recipient, delivery_tag));
+            self.track_direct_delivery(
+                cx.now,
+                fast,
+                (id, place),
+                &entry,
+                (recipient, delivery_tag),
+            );
         }
         true
     }
 
     /// Registers a directly delivered entry as unacknowledged.
     #[inline]
-    fn go_out(
+    fn track_direct_delivery(
         &mut self,
         now: u64,
-        fast: &mut Passage<'_>,
-        (id, place): (QueueId, Place),
+        fast: &mut FastPublish<'_>,
+        (id, place): (QueueId, SlotIndex),
         entry: &Entry,
-        (recipient, tag): (Taker, DeliveryTag),
+        (recipient, tag): (ConsumerRef, DeliveryTag),
     ) {
         let item = fast.item(entry);
         let message = (!item.is_stored()).then(|| fast.message(&mut self.pool));
         if let Some(queue) = self.queues.at_mut(place, id) {
-            queue.content.warm();
-            queue.index.insert_out(item, message);
+            queue.content.mark_used();
+            queue.index.insert_unacked(item, message);
             if queue.content.is_outdated(&queue.index) {
-                self.note_content(id, place);
+                self.update_content_memory(id, place);
             }
         }
         let delivery = Delivery {
             tag,
             queue: id,
-            queue_place: place,
+            queue_slot: place,
             sequence: entry.sequence,
             consumer: Some(recipient),
         };
-        self.note_out(now, recipient, delivery);
+        self.track_unacked(now, recipient, delivery);
     }
 }

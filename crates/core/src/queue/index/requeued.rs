@@ -6,7 +6,7 @@
 use menzil_model::Sequence;
 
 use super::Index;
-use crate::queue::item::Held;
+use crate::queue::item::LoadedItem;
 use crate::queue::page::Page;
 
 /// Requeued entries that are merged with one page in one step.
@@ -15,17 +15,17 @@ const MERGED_AT_ONCE: usize = 8192;
 impl Index {
     /// Merges the requeued entries into the order if they fill a page.
     #[inline]
-    pub(crate) fn pack_returned(&mut self) {
-        if self.returned.len() >= self.page_entries() {
-            self.merge_returned();
+    pub(crate) fn pack_requeued(&mut self) {
+        if self.requeued.len() >= self.page_entries() {
+            self.merge_requeued();
         }
     }
 
     #[cold]
-    fn merge_returned(&mut self) {
-        let returned = std::mem::take(&mut self.returned);
+    fn merge_requeued(&mut self) {
+        let returned = std::mem::take(&mut self.requeued);
         let first = returned.first_key_value().map(|(first, _)| *first);
-        if first < self.head.back().map(Held::sequence) {
+        if first < self.head.back().map(LoadedItem::sequence) {
             let head = std::mem::take(&mut self.head);
             self.insert_pages(0, head.into());
         }
@@ -34,17 +34,18 @@ impl Index {
             self.seal_tail();
         }
         let mut returned = returned.into_values().peekable();
-        while let Some(first) = returned.peek().map(Held::sequence) {
+        while let Some(first) = returned.peek().map(LoadedItem::sequence) {
             let at = self.pages.partition_point(|page| page.last < first);
             let page = self.pages.remove(at);
             let last = page.as_ref().map_or(Sequence(u64::MAX), |page| page.last);
             let next = || returned.next_if(|held| held.sequence() <= last);
-            let mut entries: Vec<Held> = std::iter::from_fn(next).take(MERGED_AT_ONCE).collect();
+            let mut entries: Vec<LoadedItem> =
+                std::iter::from_fn(next).take(MERGED_AT_ONCE).collect();
             let expires_at = entries.iter().find_map(|held| held.item.expires_at);
-            self.expiry.note_between(expires_at);
+            self.expiry.record_out_of_order(expires_at);
             if let Some(page) = page {
                 entries.extend(page.open(self.durable));
-                entries.sort_by_key(Held::sequence);
+                entries.sort_by_key(LoadedItem::sequence);
             }
             self.insert_pages(at, entries);
         }
@@ -53,17 +54,17 @@ impl Index {
     }
 
     /// Inserts sorted entries as pages of equal size before the page `at`.
-    fn insert_pages(&mut self, at: usize, mut entries: Vec<Held>) {
+    fn insert_pages(&mut self, at: usize, mut entries: Vec<LoadedItem>) {
         // A read in progress will not find these entries in a page.
         for held in &mut entries {
-            held.asked = false;
+            held.is_loading = false;
         }
         let pages = (entries.len() / self.page_entries()).max(1);
         let size = entries.len().div_ceil(pages);
         self.pages.rotate_left(at);
         while !entries.is_empty() {
             let page = entries.split_off(entries.len().saturating_sub(size));
-            if let Some(page) = Page::seal(page, &self.shelf) {
+            if let Some(page) = Page::seal(page, &self.page_budget) {
                 self.pages.push_front(page);
             }
         }

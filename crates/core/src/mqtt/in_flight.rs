@@ -17,8 +17,8 @@ use crate::queue::SESSION_FLAG_BITS;
 
 /// The in-flight entries of a session.
 #[derive(Debug, Default)]
-pub(crate) struct Flight {
-    out: VecDeque<InFlight>,
+pub(crate) struct InFlightWindow {
+    unacked: VecDeque<InFlight>,
     /// The total size of the in-flight messages.
     bytes: u64,
     shifts: Vec<Shift>,
@@ -36,9 +36,9 @@ pub(crate) struct InFlight {
     pub(crate) is_released: bool,
 }
 
-impl Flight {
+impl InFlightWindow {
     pub(crate) fn len(&self) -> usize {
-        self.out.len()
+        self.unacked.len()
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -60,43 +60,47 @@ impl Flight {
         if self.has_after(sequence) {
             self.insert(one);
         } else {
-            self.out.push_back(one);
+            self.unacked.push_back(one);
         }
         packet_id
     }
 
     #[cold]
     fn insert(&mut self, one: InFlight) {
-        let at = self.out.partition_point(|out| out.sequence < one.sequence);
-        self.out.insert(at, one);
+        let at = self
+            .unacked
+            .partition_point(|out| out.sequence < one.sequence);
+        self.unacked.insert(at, one);
     }
 
     /// Whether a later entry is in flight, sent out of order for a shared subscription. No shift
     /// may begin before such an entry.
     #[inline]
     pub(crate) fn has_after(&self, sequence: Sequence) -> bool {
-        self.out.back().is_some_and(|last| last.sequence > sequence)
+        self.unacked
+            .back()
+            .is_some_and(|last| last.sequence > sequence)
     }
 
     /// Returns the journal index that deliveries wait for, so their identifiers survive a crash.
-    pub(crate) fn waits_for(&self) -> u64 {
+    pub(crate) fn required_index(&self) -> u64 {
         self.shifts_index
     }
 
     /// Returns the position and the entry with this packet identifier.
     #[inline]
     pub(crate) fn find(&mut self, packet_id: u16) -> Option<(usize, &mut InFlight)> {
-        let mut out = self.out.iter_mut().enumerate();
+        let mut out = self.unacked.iter_mut().enumerate();
         out.find(|(_, one)| one.packet_id == packet_id)
     }
 
     /// Removes the acknowledged entry at this position.
     #[inline]
-    pub(crate) fn land(&mut self, at: usize) {
+    pub(crate) fn remove_at(&mut self, at: usize) {
         let removed = if at == 0 {
-            self.out.pop_front()
+            self.unacked.pop_front()
         } else {
-            self.out.remove(at)
+            self.unacked.remove(at)
         };
         self.bytes -= removed.map_or(0, |one| u64::from(one.bytes));
     }
@@ -104,21 +108,23 @@ impl Flight {
     /// Removes and returns all entries, when the client disconnects.
     pub(crate) fn take(&mut self) -> VecDeque<InFlight> {
         self.bytes = 0;
-        std::mem::take(&mut self.out)
+        std::mem::take(&mut self.unacked)
     }
 
     /// Whether any entry in this range of sequences is in flight.
     pub(crate) fn has_any(&self, places: &Range<Sequence>) -> bool {
-        let at = self.out.partition_point(|one| one.sequence < places.start);
-        self.out
+        let at = self
+            .unacked
+            .partition_point(|one| one.sequence < places.start);
+        self.unacked
             .get(at)
             .is_some_and(|one| one.sequence < places.end)
     }
 
     /// Whether the packet identifier of the next entry to be sent is in use.
     #[inline]
-    pub(crate) fn is_busy(&self, sequence: Sequence) -> bool {
-        let Some(first) = self.out.front().map(|first| first.sequence) else {
+    pub(crate) fn is_packet_id_in_use(&self, sequence: Sequence) -> bool {
+        let Some(first) = self.unacked.front().map(|first| first.sequence) else {
             return false;
         };
         let is_one_round = counter(sequence).abs_diff(counter(first)) < PACKET_IDS
@@ -126,13 +132,13 @@ impl Flight {
             && !self.has_after(sequence);
         !is_one_round && {
             let wanted = packet_id(sequence, self.shift_at(sequence));
-            self.out.iter().any(|one| one.packet_id == wanted)
+            self.unacked.iter().any(|one| one.packet_id == wanted)
         }
     }
 
     /// Returns shifts that give the entry `from` a free identifier and keep those in flight.
     pub(crate) fn shifts_for(&self, from: Sequence) -> Vec<Shift> {
-        let busy: BTreeSet<u16> = self.out.iter().map(|one| one.packet_id).collect();
+        let busy: BTreeSet<u16> = self.unacked.iter().map(|one| one.packet_id).collect();
         let now = self.shift_at(from);
         let mut round = (now..u16::MAX).chain(0..now);
         let by = round.find(|by| !busy.contains(&packet_id(from, *by)));
@@ -159,12 +165,12 @@ impl Flight {
         shift.map_or(0, |shift| shift.by)
     }
 
-    /// Asserts the invariants. `is_out` says whether the queue has an entry as unacknowledged.
+    /// Asserts the invariants. `is_unacked` says whether the queue has an entry as unacknowledged.
     pub(crate) fn check_invariants(&self, is_out: impl Fn(Sequence) -> bool) {
-        let bytes = self.out.iter().map(|one| u64::from(one.bytes));
+        let bytes = self.unacked.iter().map(|one| u64::from(one.bytes));
         assert_eq!(self.bytes, bytes.sum::<u64>());
         let mut packets = BTreeSet::new();
-        for one in &self.out {
+        for one in &self.unacked {
             assert!(is_out(one.sequence));
             assert_eq!(
                 one.packet_id,
@@ -175,7 +181,7 @@ impl Flight {
                 "a packet identifier is out twice"
             );
         }
-        assert!(self.out.iter().is_sorted_by_key(|one| one.sequence));
+        assert!(self.unacked.iter().is_sorted_by_key(|one| one.sequence));
     }
 }
 
@@ -197,7 +203,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::queue::place_in_session;
+    use crate::queue::session_sequence;
 
     proptest! {
         #[test]
@@ -207,18 +213,18 @@ mod tests {
                 0..80,
             ),
         ) {
-            let (mut flight, mut counter) = (Flight::default(), 0);
+            let (mut flight, mut counter) = (InFlightWindow::default(), 0);
             for (gap, answered) in steps {
                 counter += gap;
-                let sequence = place_in_session(counter, 1);
-                if flight.is_busy(sequence) {
+                let sequence = session_sequence(counter, 1);
+                if flight.is_packet_id_in_use(sequence) {
                     flight.renumber(flight.shifts_for(sequence), 0);
                     prop_assert!(flight.shifts().len() <= flight.len() + 1);
                 }
                 flight.send(sequence, 1, false);
                 flight.check_invariants(|_| true);
                 if let Some(at) = answered {
-                    flight.land(at);
+                    flight.remove_at(at);
                 }
             }
         }

@@ -14,25 +14,26 @@ use super::super::Shard;
 use crate::api::{Body, Context};
 use crate::memory::MessagePool;
 use crate::mqtt::{
-    Copy, CopyContent, Grant, Ids, SessionLink, SessionTarget, TopicPublish, TopicRoute, Verdict,
+    Copy, CopyContent, DeliveryFlags, SessionConnection, SessionTarget, SubscriptionIds,
+    TopicPublish, TopicRoute, Verdict,
 };
 use crate::queue::{Item, Queue};
 
 /// What the fast path does with a PUBLISH for one session.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Step {
+pub(super) enum FastAction {
     /// Deliver it with QoS 0 and keep nothing.
-    Through(SessionLink),
+    Deliver(SessionConnection),
     /// Deliver it and keep it as unacknowledged.
-    Out(SessionLink, Entry),
+    DeliverUnacked(SessionConnection, Entry),
     /// Enqueue it.
-    Waits(Entry),
+    Enqueue(Entry),
     /// Drop it, because it has QoS 0 and the client is offline.
     Dropped,
 }
 
 /// A PUBLISH on the fast path.
-struct Passage<'a> {
+struct FastPublish<'a> {
     notes: &'a [u8],
     body: &'a [u8],
     /// Its journal location; the index is 0 if it is not written.
@@ -44,7 +45,7 @@ struct Passage<'a> {
 impl Shard {
     /// Publishes on the fast path and acknowledges. Returns false, having changed nothing, if the
     /// general path is needed.
-    pub(super) fn pass_topic(
+    pub(super) fn publish_topic_fast(
         &mut self,
         cx: &mut Context<'_>,
         publisher: ConnectionId,
@@ -60,7 +61,7 @@ impl Shard {
         if !is_alone || has_companions {
             return false;
         }
-        let mut fast = Passage {
+        let mut fast = FastPublish {
             notes: &route.notes,
             body,
             origin: Origin::default(),
@@ -69,27 +70,40 @@ impl Shard {
         let mut steps = std::mem::take(&mut self.sessions.steps);
         steps.clear();
         steps.extend(
-            (route.sessions.iter()).map_while(|target| self.step_of(cx.now, publish, target)),
+            (route.sessions.iter())
+                .map_while(|target| self.fast_action_for(cx.now, publish, target)),
         );
         let is_fast = steps.len() == route.sessions.len()
-            && steps.iter().any(|step| !matches!(step, Step::Dropped))
-            && (!route.has_durable || self.write_passage(cx, &mut fast, &steps));
+            && steps
+                .iter()
+                .any(|step| !matches!(step, FastAction::Dropped))
+            && (!route.has_durable || self.write_fast_topic_publish(cx, &mut fast, &steps));
         if is_fast {
             self.counters.routed += 1;
             let verdict = (Verdict::Accepted, fast.origin.index);
-            self.answer_publish(cx, publisher, publish, verdict);
+            self.acknowledge_topic_publish(cx, publisher, publish, verdict);
             let after = fast.origin.index * u64::from(self.is_replicated);
             for (target, step) in route.sessions.iter().zip(&steps) {
                 match step {
-                    Step::Through(link) => {
-                        self.hand_copy(cx, (publish, route), (target, link), (0, after));
+                    FastAction::Deliver(link) => {
+                        self.deliver_topic_directly(
+                            cx,
+                            (publish, route),
+                            (target, link),
+                            (0, after),
+                        );
                     }
-                    Step::Out(link, entry) => {
-                        let packet_id = self.keep_out(&mut fast, target, entry);
-                        self.hand_copy(cx, (publish, route), (target, link), (packet_id, after));
+                    FastAction::DeliverUnacked(link, entry) => {
+                        let packet_id = self.add_session_unacked(&mut fast, target, entry);
+                        self.deliver_topic_directly(
+                            cx,
+                            (publish, route),
+                            (target, link),
+                            (packet_id, after),
+                        );
                     }
-                    Step::Waits(entry) => self.keep_waiting(&mut fast, target, entry),
-                    Step::Dropped => self.drop_offline((target.session, target.place)),
+                    FastAction::Enqueue(entry) => self.add_session_ready(&mut fast, target, entry),
+                    FastAction::Dropped => self.drop_offline((target.session, target.slot)),
                 }
             }
         }
@@ -99,16 +113,18 @@ impl Shard {
 
     /// The sessions in which a PUBLISH on the general path overtakes waiting entries, and the
     /// others.
-    pub(super) fn overtaken(
+    pub(super) fn split_overtaking_targets(
         &self,
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
-    ) -> (Vec<(SessionTarget, SessionLink)>, Vec<SessionTarget>) {
+    ) -> (Vec<(SessionTarget, SessionConnection)>, Vec<SessionTarget>) {
         let mut overtaken = Vec::new();
         let mut others = Vec::with_capacity(route.sessions.len());
         for target in &route.sessions {
-            let queue = self.queues.at(target.place, target.session);
-            match queue.and_then(|queue| self.overtaker_of(queue, grant_of(publish, target))) {
+            let queue = self.queues.at(target.slot, target.session);
+            match queue.and_then(|queue| {
+                self.overtaking_connection(queue, delivery_flags_for(publish, target))
+            }) {
                 Some(link) => overtaken.push((*target, link)),
                 None => others.push(*target),
             }
@@ -118,69 +134,77 @@ impl Shard {
 
     /// Decides what to do with a PUBLISH for one session; `None` if the session is at its limit.
     #[inline]
-    fn step_of(
+    fn fast_action_for(
         &self,
         now: u64,
         publish: &TopicPublish<'_>,
         target: &SessionTarget,
-    ) -> Option<Step> {
-        let queue = self.queues.at(target.place, target.session)?;
-        let grant = grant_of(publish, target);
-        let recipient = self.taker_of(queue, queue.place(grant.bits(), now, 0));
+    ) -> Option<FastAction> {
+        let queue = self.queues.at(target.slot, target.session)?;
+        let grant = delivery_flags_for(publish, target);
+        let recipient = self.ready_connection(queue, queue.sequence_for(grant.bits(), now, 0));
         let entry = |sent| Entry {
             queue: target.session,
-            sequence: queue.place(Grant { sent, ..grant }.bits(), now, 0),
+            sequence: queue.sequence_for(DeliveryFlags { sent, ..grant }.bits(), now, 0),
             expires_at: queue.expires_at(now, publish.ttl()),
             durable: grant.qos > 0 && queue.is_durable(),
         };
-        let waits = || grant.qos > 0 || queue.has_taker() || self.settings.sessions.queue_qos0;
-        match recipient.or_else(|| self.overtaker_of(queue, grant)) {
-            Some(link) if grant.qos == 0 => Some(Step::Through(link)),
-            Some(link) => Some(Step::Out(link, entry(true))),
-            None if !waits() => Some(Step::Dropped),
-            None if queue.is_over(1, publish.total_bytes()) => None,
-            None => Some(Step::Waits(entry(false))),
+        let waits = || grant.qos > 0 || queue.has_recipient() || self.settings.sessions.queue_qos0;
+        match recipient.or_else(|| self.overtaking_connection(queue, grant)) {
+            Some(link) if grant.qos == 0 => Some(FastAction::Deliver(link)),
+            Some(link) => Some(FastAction::DeliverUnacked(link, entry(true))),
+            None if !waits() => Some(FastAction::Dropped),
+            None if queue.would_exceed_limit(1, publish.total_bytes()) => None,
+            None => Some(FastAction::Enqueue(entry(false))),
         }
     }
 
     /// Returns the session's connection if no entry is ready and the client can accept an entry
     /// with this sequence now.
     #[inline]
-    pub(super) fn taker_of(&self, queue: &Queue, place: Sequence) -> Option<SessionLink> {
+    pub(super) fn ready_connection(
+        &self,
+        queue: &Queue,
+        place: Sequence,
+    ) -> Option<SessionConnection> {
         let session = queue.session.as_deref()?;
-        session.link.filter(|link| {
+        session.connection.filter(|link| {
             queue.index.ready_count() == 0
                 && self.has_credit(link)
-                && (Grant::of(place).qos == 0 || session.has_room_for(link, place))
+                && (DeliveryFlags::of(place).qos == 0 || session.has_room_for(link, place))
         })
     }
 
     /// Returns the session's connection if a QoS 0 message may overtake entries that wait only for
     /// acknowledgements. Receive Maximum does not count QoS 0 (MQTT 5.0 §4.9).
-    fn overtaker_of(&self, queue: &Queue, grant: Grant) -> Option<SessionLink> {
+    fn overtaking_connection(
+        &self,
+        queue: &Queue,
+        grant: DeliveryFlags,
+    ) -> Option<SessionConnection> {
         let session = queue.session.as_deref().filter(|_| grant.qos == 0)?;
         let head = queue.index.head()?.sequence;
-        session.link.filter(|link| {
+        session.connection.filter(|link| {
             head > session.ordered_until && session.is_window_full(link) && self.has_credit(link)
         })
     }
 
     #[inline]
-    pub(super) fn has_credit(&self, link: &SessionLink) -> bool {
-        let connection = self.connections.at(link.place, link.connection);
+    pub(super) fn has_credit(&self, link: &SessionConnection) -> bool {
+        let connection = self.connections.at(link.slot, link.connection);
         connection.is_some_and(|connection| connection.credit > 0)
     }
 
     /// Writes the message to the journal if any entry is durable. Returns false on a full disk.
-    fn write_passage(
+    fn write_fast_topic_publish(
         &mut self,
         cx: &mut Context<'_>,
-        fast: &mut Passage<'_>,
-        steps: &[Step],
+        fast: &mut FastPublish<'_>,
+        steps: &[FastAction],
     ) -> bool {
-        let entry = |step: &Step| match step {
-            Step::Out(_, entry) | Step::Waits(entry) => Some(*entry),
-            Step::Through(_) | Step::Dropped => None,
+        let entry = |step: &FastAction| match step {
+            FastAction::DeliverUnacked(_, entry) | FastAction::Enqueue(entry) => Some(*entry),
+            FastAction::Deliver(_) | FastAction::Dropped => None,
         };
         let entries: Entries = steps.iter().filter_map(entry).collect();
         if !entries.iter().any(|entry| entry.durable) {
@@ -206,15 +230,20 @@ impl Shard {
 
     /// Adds an entry that is delivered at once as unacknowledged. Returns its packet identifier.
     #[inline]
-    fn keep_out(&mut self, fast: &mut Passage<'_>, target: &SessionTarget, entry: &Entry) -> u16 {
-        let Some(queue) = self.queues.at_mut(target.place, target.session) else {
+    fn add_session_unacked(
+        &mut self,
+        fast: &mut FastPublish<'_>,
+        target: &SessionTarget,
+        entry: &Entry,
+    ) -> u16 {
+        let Some(queue) = self.queues.at_mut(target.slot, target.session) else {
             return 0;
         };
         let item = Item::of(entry, fast.origin, fast.extent());
         let message = (!item.is_stored()).then(|| fast.message(&mut self.pool));
-        queue.note_place(item.sequence);
-        queue.content.warm();
-        queue.index.insert_out(item, message);
+        queue.record_sequence(item.sequence);
+        queue.content.mark_used();
+        queue.index.insert_unacked(item, message);
         let session = queue.session.as_deref_mut();
         session.map_or(0, |session| {
             session
@@ -224,45 +253,52 @@ impl Shard {
     }
 
     /// Adds a ready entry to a session's queue.
-    fn keep_waiting(&mut self, fast: &mut Passage<'_>, target: &SessionTarget, entry: &Entry) {
-        let Some(queue) = self.queues.at_mut(target.place, target.session) else {
+    fn add_session_ready(
+        &mut self,
+        fast: &mut FastPublish<'_>,
+        target: &SessionTarget,
+        entry: &Entry,
+    ) {
+        let Some(queue) = self.queues.at_mut(target.slot, target.session) else {
             return;
         };
         let mut item = Item::of(entry, fast.origin, fast.extent());
         if self.is_replicated {
             queue.keep_transient(&mut item);
         }
-        if Grant::of(item.sequence).qos == 0 {
+        if DeliveryFlags::of(item.sequence).qos == 0 {
             (self.sessions.qos0).add(queue, item.sequence, item.extent.total_bytes);
         }
         let is_behind = queue.index.ready_count() > 0;
-        queue.note_place(item.sequence);
+        queue.record_sequence(item.sequence);
         queue.counters.entered += 1;
-        let reach = self.content.reach_for(queue, &item, queue.has_taker());
+        let reach = self
+            .content
+            .resident_limit_for(queue, &item, queue.has_recipient());
         (queue.index).insert_with(item, reach, || Some(fast.message(&mut self.pool)));
         if let Some(session) = &mut queue.session {
-            session.note_waiting(item.sequence);
+            session.record_enqueued(item.sequence);
         }
         if is_behind && item.expires_at.is_none() {
-            self.note_content(target.session, target.place);
+            self.update_content_memory(target.session, target.slot);
         } else {
-            self.touch_at(target.session, target.place);
+            self.schedule_queue_at(target.session, target.slot);
         }
     }
 
     /// Sends a PUBLISH to a session's client without enqueuing it.
     #[inline]
-    pub(super) fn hand_copy(
+    pub(super) fn deliver_topic_directly(
         &mut self,
         cx: &mut Context<'_>,
         (publish, route): (&TopicPublish<'_>, &TopicRoute),
-        (target, link): (&SessionTarget, &SessionLink),
+        (target, link): (&SessionTarget, &SessionConnection),
         (packet_id, after): (u16, u64),
     ) {
-        let Some(queue) = self.queues.at_mut(target.place, target.session) else {
+        let Some(queue) = self.queues.at_mut(target.slot, target.session) else {
             return;
         };
-        let grant = grant_of(publish, target);
+        let grant = delivery_flags_for(publish, target);
         queue.counters.entered += 1;
         queue.counters.delivered += 1;
         self.counters.delivered += 1;
@@ -275,7 +311,7 @@ impl Shard {
             .map(|session| &session.subscriptions)
         {
             Some(subscriptions) if subscriptions.has_ids() => subscriptions.ids_of(publish.topic),
-            Some(_) | None => Ids::new(),
+            Some(_) | None => SubscriptionIds::new(),
         };
         let copy = Copy {
             to: link.connection,
@@ -292,13 +328,13 @@ impl Shard {
             },
         };
         cx.effects.deliver_copy(&copy);
-        if let Some(connection) = self.connections.at_mut(link.place, link.connection) {
+        if let Some(connection) = self.connections.at_mut(link.slot, link.connection) {
             connection.spend(copy.credit_bytes());
         }
     }
 }
 
-impl Passage<'_> {
+impl FastPublish<'_> {
     fn extent(&self) -> Extent {
         Extent {
             body_bytes: self.body.len() as u64,
@@ -308,14 +344,14 @@ impl Passage<'_> {
     }
 
     fn message(&mut self, pool: &mut MessagePool) -> Arc<Message> {
-        let made = || pool.noted(self.notes, self.body);
+        let made = || pool.message_with_notes(self.notes, self.body);
         Arc::clone(self.message.get_or_insert_with(made))
     }
 }
 
 /// Returns the QoS and flags with which a session receives a PUBLISH.
-fn grant_of(publish: &TopicPublish<'_>, target: &SessionTarget) -> Grant {
-    Grant {
+fn delivery_flags_for(publish: &TopicPublish<'_>, target: &SessionTarget) -> DeliveryFlags {
+    DeliveryFlags {
         qos: publish.qos.min(target.options.qos()),
         retain: publish.retain && target.options.retain_as_published(),
         sent: false,

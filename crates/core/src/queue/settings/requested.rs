@@ -13,7 +13,7 @@ const QUORUM_DELIVERY_LIMIT: u64 = 20;
 
 /// Requested queue settings; `None` means unspecified. Names and units are those of [`Settings`].
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub(crate) struct Asked {
+pub(crate) struct RequestedSettings {
     pub(crate) is_quorum: bool,
     pub(crate) is_stream: bool,
     pub(crate) age_max: Option<u64>,
@@ -38,7 +38,7 @@ pub(crate) struct Asked {
     pub(crate) group_header: Option<Name>,
 }
 
-impl Asked {
+impl RequestedSettings {
     /// Parses and validates a queue's arguments.
     pub(crate) fn of(queue: &Name, arguments: &Table) -> Result<Self, Refusal> {
         read(queue, arguments)
@@ -82,7 +82,7 @@ impl Asked {
             priority_max: self.priority_max,
             single_active_consumer: self.single_active_consumer,
             is_lazy: self.is_lazy,
-            counts_returns: self.is_quorum
+            counts_requeues: self.is_quorum
                 || delivery_limit.is_some()
                 || delayed_retry.kind != RetryKind::Disabled,
             delivery_limit,

@@ -10,7 +10,7 @@ use super::Queue;
 
 /// One requeued delivery.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Return {
+pub(crate) struct DeferredRequeue {
     pub(crate) sequence: Sequence,
     /// The requeue counts as a failed delivery.
     pub(crate) has_failed: bool,
@@ -18,38 +18,41 @@ pub(crate) struct Return {
 
 /// The deferred requeues of a queue. Invariant: it is not empty.
 #[derive(Debug, Default)]
-pub(crate) struct Returning {
-    returns: VecDeque<Return>,
+pub(crate) struct Requeuing {
+    requeues: VecDeque<DeferredRequeue>,
     /// When the last requeue was requested.
     at: u64,
 }
 
 impl Queue {
     /// Defers the requeue of a delivery.
-    pub(crate) fn defer_return(&mut self, one: Return, now: u64) {
-        let returning = self.returning.get_or_insert_default();
-        returning.returns.push_back(one);
+    pub(crate) fn defer_requeue(&mut self, one: DeferredRequeue, now: u64) {
+        let returning = self.requeuing.get_or_insert_default();
+        returning.requeues.push_back(one);
         returning.at = now;
     }
 
     /// Takes the next deferred requeue, with the time at which it was requested.
-    pub(crate) fn next_return(&mut self) -> Option<(Return, u64)> {
-        let returning = self.returning.as_deref_mut()?;
-        let next = returning.returns.pop_front().map(|one| (one, returning.at));
-        if returning.returns.is_empty() {
-            self.returning = None;
+    pub(crate) fn next_requeue(&mut self) -> Option<(DeferredRequeue, u64)> {
+        let returning = self.requeuing.as_deref_mut()?;
+        let next = returning
+            .requeues
+            .pop_front()
+            .map(|one| (one, returning.at));
+        if returning.requeues.is_empty() {
+            self.requeuing = None;
         }
         next
     }
 
     /// Returns the number of deferred requeues.
-    pub(crate) fn returning_count(&self) -> u64 {
-        let returning = self.returning.as_deref();
-        returning.map_or(0, |all| all.returns.len() as u64)
+    pub(crate) fn requeuing_count(&self) -> u64 {
+        let returning = self.requeuing.as_deref();
+        returning.map_or(0, |all| all.requeues.len() as u64)
     }
 
     /// The message count that clients see: ready entries, and requeued ones that soon will be.
     pub(crate) fn message_count(&self) -> u64 {
-        self.ready_count() + self.returning_count()
+        self.ready_count() + self.requeuing_count()
     }
 }

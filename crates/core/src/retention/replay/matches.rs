@@ -7,7 +7,7 @@ use std::sync::Arc;
 use menzil_model::fact::{Extent, Packed, StoredEntry};
 use menzil_model::{Message, Sequence};
 
-use crate::memory::{Shelf, Shelved};
+use crate::memory::{PageBudget, StoredPage};
 use crate::queue::Item;
 
 /// A message that the journal does not have.
@@ -20,24 +20,24 @@ pub(crate) struct Volatile {
 
 /// Consecutive matches of one kind.
 #[derive(Debug)]
-pub(crate) enum Piece {
+pub(crate) enum MatchRun {
     /// A page of references with sequences from 1, and their count.
-    Stored(Shelved, u64),
+    Stored(StoredPage, u64),
     /// Messages that exist only in memory.
     Volatile(Vec<Volatile>),
 }
 
 /// The ordered matches of a replay for one queue.
 #[derive(Debug, Default)]
-pub(crate) struct Found {
+pub(crate) struct ReplayMatches {
     /// The sealed matches.
-    pieces: VecDeque<Piece>,
+    runs: VecDeque<MatchRun>,
     /// The latest matches, which are not sealed yet.
     open: VecDeque<(Item, Option<Arc<Message>>)>,
     count: u64,
 }
 
-impl Found {
+impl ReplayMatches {
     /// Returns the number of matches.
     pub(crate) fn count(&self) -> u64 {
         self.count
@@ -55,14 +55,19 @@ impl Found {
     }
 
     /// Seals the latest matches if they fill a page.
-    pub(crate) fn seal_pages(&mut self, page_entries: usize, shelf: &Arc<Shelf>, before: bool) {
+    pub(crate) fn seal_pages(
+        &mut self,
+        page_entries: usize,
+        shelf: &Arc<PageBudget>,
+        before: bool,
+    ) {
         if self.open.len() >= page_entries {
             self.seal(page_entries, shelf, before);
         }
     }
 
     /// Seals all remaining matches.
-    pub(crate) fn seal(&mut self, page_entries: usize, shelf: &Arc<Shelf>, before: bool) {
+    pub(crate) fn seal(&mut self, page_entries: usize, shelf: &Arc<PageBudget>, before: bool) {
         let mut pieces = Vec::new();
         let mut stored: Vec<Item> = Vec::new();
         let mut volatile: Vec<Volatile> = Vec::new();
@@ -77,7 +82,7 @@ impl Found {
                 continue;
             }
             if !volatile.is_empty() {
-                pieces.push(Piece::Volatile(std::mem::take(&mut volatile)));
+                pieces.push(MatchRun::Volatile(std::mem::take(&mut volatile)));
             }
             stored.push(item);
             if stored.len() >= page_entries {
@@ -86,27 +91,27 @@ impl Found {
         }
         pieces.extend(pack(&mut stored, shelf));
         if !volatile.is_empty() {
-            pieces.push(Piece::Volatile(volatile));
+            pieces.push(MatchRun::Volatile(volatile));
         }
         if before {
             pieces
                 .into_iter()
                 .rev()
-                .for_each(|piece| self.pieces.push_front(piece));
+                .for_each(|piece| self.runs.push_front(piece));
         } else {
-            self.pieces.extend(pieces);
+            self.runs.extend(pieces);
         }
     }
 
     /// Appends the matches of `other`. Both must be sealed.
     pub(crate) fn append(&mut self, other: Self) {
         self.count += other.count;
-        self.pieces.extend(other.pieces);
+        self.runs.extend(other.runs);
     }
 
     /// Keeps the first matches, up to `count` messages and `bytes` of bodies. Returns the number
     /// dropped. All matches must be sealed.
-    pub(crate) fn cut(&mut self, count: u64, bytes: u64, shelf: &Arc<Shelf>) -> u64 {
+    pub(crate) fn truncate(&mut self, count: u64, bytes: u64, shelf: &Arc<PageBudget>) -> u64 {
         let (mut kept, mut count, mut bytes) = (0, count, bytes);
         let mut fits = |extent: &Extent| {
             let fits = count > 0 && extent.body_bytes <= bytes;
@@ -115,43 +120,43 @@ impl Found {
             fits
         };
         let mut pieces = VecDeque::new();
-        for piece in std::mem::take(&mut self.pieces) {
+        for piece in std::mem::take(&mut self.runs) {
             match piece {
-                Piece::Stored(page, _) => {
+                MatchRun::Stored(page, _) => {
                     let packed = page.packed();
                     let entries = packed.entries();
                     let first: Vec<_> = entries.take_while(|entry| fits(&entry.extent)).collect();
                     let count = first.len() as u64;
                     kept += count;
                     let packed = Packed::pack(first.into_iter());
-                    pieces.extend(packed.map(|packed| Piece::Stored(shelf.put(packed), count)));
+                    pieces.extend(packed.map(|packed| MatchRun::Stored(shelf.put(packed), count)));
                 }
-                Piece::Volatile(mut messages) => {
+                MatchRun::Volatile(mut messages) => {
                     let first = messages.iter().take_while(|one| fits(&one.extent)).count();
                     messages.truncate(first);
                     kept += first as u64;
-                    pieces.push_back(Piece::Volatile(messages));
+                    pieces.push_back(MatchRun::Volatile(messages));
                 }
             }
         }
-        self.pieces = pieces;
+        self.runs = pieces;
         let gone = self.count - kept;
         self.count = kept;
         gone
     }
 
     /// Returns the sealed matches, in order.
-    pub(crate) fn into_pieces(self) -> impl Iterator<Item = Piece> {
-        self.pieces.into_iter()
+    pub(crate) fn into_runs(self) -> impl Iterator<Item = MatchRun> {
+        self.runs.into_iter()
     }
 }
 
-fn pack(stored: &mut Vec<Item>, shelf: &Arc<Shelf>) -> Option<Piece> {
+fn pack(stored: &mut Vec<Item>, shelf: &Arc<PageBudget>) -> Option<MatchRun> {
     let count = stored.len() as u64;
     let numbered = (1..).zip(stored.drain(..));
     let packed = Packed::pack(numbered.map(|(sequence, item)| StoredEntry {
         sequence: Sequence(sequence),
         ..item.to_stored()
     }))?;
-    Some(Piece::Stored(shelf.put(packed), count))
+    Some(MatchRun::Stored(shelf.put(packed), count))
 }

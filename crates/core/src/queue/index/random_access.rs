@@ -8,9 +8,9 @@ use std::sync::Arc;
 use menzil_model::fact::Range;
 use menzil_model::{Message, Sequence};
 
-use super::fetch::{Asking, Body, RunMax, find};
-use super::{Held, Index};
-use crate::api::Wanted;
+use super::fetch::{ContentState, ReadBatch, ReadLimits, find};
+use super::{Index, LoadedItem};
+use crate::api::FetchRequest;
 use crate::queue::item::Item;
 
 /// The size of the head, in pages, at which no more pages are unpacked into it.
@@ -27,11 +27,11 @@ impl Index {
         }
         self.open_to(first);
         let at = self.head.partition_point(|held| held.sequence() < first);
-        let in_head = self.head.get(at).map(Held::sequence);
-        if in_head.is_none() && !self.returned.contains_key(&first) {
+        let in_head = self.head.get(at).map(LoadedItem::sequence);
+        if in_head.is_none() && !self.requeued.contains_key(&first) {
             self.unpack_range(first, last);
         }
-        let returned = self.returned.range(first..).next();
+        let returned = self.requeued.range(first..).next();
         let found = in_head.into_iter().chain(returned.map(|(at, _)| *at));
         found.min().filter(|found| *found <= last)
     }
@@ -43,29 +43,29 @@ impl Index {
         if at == self.pages.len() && self.last_in_order() >= Some(first) {
             self.seal_tail();
         }
-        let known = self.returned.range(first..=last).next();
+        let known = self.requeued.range(first..=last).next();
         let limit = known.map_or(last, |(at, _)| *at);
         if self.pages.get(at).is_none_or(|page| page.first > limit) {
             return;
         }
         let mut taken = Vec::new();
         self.edit_page(at, |entries| {
-            let inside = |held: &mut Held| (first..=last).contains(&held.sequence());
+            let inside = |held: &mut LoadedItem| (first..=last).contains(&held.sequence());
             taken.extend(entries.extract_if(.., inside));
         });
         let taken = taken.into_iter().map(|held| (held.sequence(), held));
-        self.returned.extend(taken);
+        self.requeued.extend(taken);
     }
 
     /// Packs entries again that were moved out of their pages, if there are many.
     pub(crate) fn limit_unpacked(&mut self) {
-        if self.returned.len() > UNPACKED_MAX.max(4 * self.page_entries()) {
-            self.pack_returned();
+        if self.requeued.len() > UNPACKED_MAX.max(4 * self.page_entries()) {
+            self.pack_requeued();
         }
     }
 
     /// The first ready entries of these ranges, in order.
-    pub(crate) fn run_in(&mut self, ranges: &[Range], most: usize) -> Vec<Sequence> {
+    pub(crate) fn ready_in_ranges(&mut self, ranges: &[Range], most: usize) -> Vec<Sequence> {
         let mut run = Vec::new();
         for mut range in ranges.iter().copied() {
             while run.len() < most
@@ -79,53 +79,63 @@ impl Index {
     }
 
     /// Returns a ready entry, its message if that is in memory, and the message's load state.
-    pub(crate) fn entry(&mut self, sequence: Sequence) -> Option<(Item, Option<&Message>, Body)> {
-        let held = self.held(sequence)?;
-        let body = match (&held.content, held.asked) {
-            (Some(_), _) => Body::Here,
-            (None, true) => Body::Asked,
-            (None, false) => Body::Away,
+    pub(crate) fn entry(
+        &mut self,
+        sequence: Sequence,
+    ) -> Option<(Item, Option<&Message>, ContentState)> {
+        let held = self.ready_entry_mut(sequence)?;
+        let body = match (&held.content, held.is_loading) {
+            (Some(_), _) => ContentState::InMemory,
+            (None, true) => ContentState::Loading,
+            (None, false) => ContentState::OnDisk,
         };
         Some((held.item, held.content.as_deref(), body))
     }
 
     /// Like [`Index::take_head`], for any ready entry.
-    pub(crate) fn take_out(&mut self, sequence: Sequence) -> Option<(Item, Option<Arc<Message>>)> {
+    pub(crate) fn take_for_delivery(
+        &mut self,
+        sequence: Sequence,
+    ) -> Option<(Item, Option<Arc<Message>>)> {
         self.open_to(sequence);
         let held = self.take(sequence)?;
-        Some(self.send_out(held))
+        Some(self.mark_unacked(held))
     }
 
     /// Like [`Index::ask`], for the given entries.
-    pub(crate) fn ask_for(&mut self, sequences: &[Sequence], max: RunMax) -> Vec<Wanted> {
-        let mut request = Asking::of(max);
+    pub(crate) fn request_reads_for(
+        &mut self,
+        sequences: &[Sequence],
+        max: ReadLimits,
+    ) -> Vec<FetchRequest> {
+        let mut request = ReadBatch::of(max);
         for sequence in sequences.iter().take(max.messages) {
-            let Some(held) = self.held(*sequence) else {
+            let Some(held) = self.ready_entry_mut(*sequence) else {
                 continue;
             };
-            if !request.ask(held) {
+            if !request.add(held) {
                 break;
             }
         }
-        self.note_asked(&request.wanted);
+        self.record_read(&request.wanted);
         request.wanted
     }
 
     /// Evicts the message of a ready entry, if it can be read again.
-    pub(crate) fn strip_one(&mut self, sequence: Sequence) {
-        let Some(held) = self.held(sequence) else {
+    pub(crate) fn evict_one(&mut self, sequence: Sequence) {
+        let Some(held) = self.ready_entry_mut(sequence) else {
             return;
         };
-        let stripped = held.strip();
+        let stripped = held.evict();
         self.content_bytes -= stripped;
     }
 
-    fn held(&mut self, sequence: Sequence) -> Option<&mut Held> {
+    fn ready_entry_mut(&mut self, sequence: Sequence) -> Option<&mut LoadedItem> {
         self.ready_in(Range {
             first: sequence,
             last: sequence,
         })?;
-        let returned = self.returned.get_mut(&sequence);
+        let returned = self.requeued.get_mut(&sequence);
         returned.or_else(|| find(&mut self.head, sequence))
     }
 
@@ -140,7 +150,7 @@ impl Index {
     /// Appends the next page, or the tail, to the head. Returns false if nothing follows the head.
     fn open_more(&mut self) -> bool {
         if let Some(page) = self.pages.pop_front() {
-            page.open_behind(&mut self.head, self.durable);
+            page.append_to(&mut self.head, self.durable);
             return true;
         }
         let has_more = self.tail_len() > 0;

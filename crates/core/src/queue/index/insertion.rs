@@ -14,8 +14,8 @@ use std::sync::Arc;
 use menzil_model::Sequence;
 
 use super::Index;
-use crate::queue::item::Held;
-use crate::queue::page::{Form, Page};
+use crate::queue::item::LoadedItem;
+use crate::queue::page::{Page, PageForm};
 
 /// The maximum total number of entries in open pages, excluding the latest page.
 const OPEN_ENTRIES_MAX: u64 = 2048;
@@ -25,10 +25,10 @@ const OPEN_PAGES_MAX: usize = 32;
 
 /// A page buffers at most its size divided by this number. The buffer stays in memory even if no
 /// more entries arrive.
-const BESIDE_SHARE: usize = 8;
+const BUFFER_DIVISOR: usize = 8;
 
 /// The minimum capacity of a page's insertion buffer.
-const BESIDE_LEAST: usize = 2;
+const BUFFER_ENTRIES_MIN: usize = 2;
 
 /// The number of entries that the head may have to hold, whatever the page size: enough for two
 /// read batches.
@@ -36,7 +36,7 @@ pub(super) const HEAD_ENTRIES: usize = 512;
 
 /// A page that was opened. It may since have been removed or packed.
 #[derive(Clone, Copy, Debug)]
-struct Spot {
+struct OpenPage {
     /// The last entry of the page.
     last: Sequence,
     /// The most recently inserted entry.
@@ -45,10 +45,10 @@ struct Spot {
 
 /// The open pages, least recently used first.
 #[derive(Debug, Default)]
-pub(super) struct Opened(Vec<Spot>);
+pub(super) struct OpenPages(Vec<OpenPage>);
 
-impl Opened {
-    fn take(&mut self, last: Sequence) -> Option<Spot> {
+impl OpenPages {
+    fn take(&mut self, last: Sequence) -> Option<OpenPage> {
         let at = self.0.iter().rposition(|spot| spot.last == last)?;
         Some(self.0.remove(at))
     }
@@ -56,12 +56,12 @@ impl Opened {
 
 impl Index {
     #[cold]
-    pub(super) fn insert_between(&mut self, held: Held) {
+    pub(super) fn insert_between(&mut self, held: LoadedItem) {
         let sequence = held.sequence();
-        let is_in_head = |last: &Held| last.sequence() >= sequence;
+        let is_in_head = |last: &LoadedItem| last.sequence() >= sequence;
         if self.head.back().is_some_and(is_in_head) {
             insert_sorted(&mut self.head, held);
-            self.cut_head();
+            self.trim_head();
             return;
         }
         let at = self.pages.partition_point(|page| page.last < sequence);
@@ -77,19 +77,19 @@ impl Index {
     }
 
     /// Packs the end of an oversized head into pages, keeping the entries that are delivered soon.
-    fn cut_head(&mut self) {
+    fn trim_head(&mut self) {
         let keep = 2 * self.page_entries().max(HEAD_ENTRIES);
         if self.head.len() < 2 * keep {
             return;
         }
         while self.head.len() > keep {
             let at = keep.max(self.head.len() - self.page_entries());
-            let mut entries: Vec<Held> = self.head.split_off(at).into();
+            let mut entries: Vec<LoadedItem> = self.head.split_off(at).into();
             // A read in progress will not find these entries in a page.
             for held in &mut entries {
-                held.asked = false;
+                held.is_loading = false;
             }
-            if let Some(page) = Page::seal(entries, &self.shelf) {
+            if let Some(page) = Page::seal(entries, &self.page_budget) {
                 self.pages.push_front(page);
             }
         }
@@ -98,9 +98,9 @@ impl Index {
 
     /// Inserts an entry into page `at`. If the entry precedes that page, and the previous page is
     /// open and has room, appends it to the previous page instead.
-    fn insert_into_page(&mut self, at: usize, held: Held) {
+    fn insert_into_page(&mut self, at: usize, held: LoadedItem) {
         let (entries_max, sequence) = (2 * self.page_entries(), held.sequence());
-        let beside_max = (self.page_entries() / BESIDE_SHARE).max(BESIDE_LEAST);
+        let beside_max = (self.page_entries() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
         let is_behind = (self.pages.get(at)).is_some_and(|page| page.first > sequence);
         let before = at.checked_sub(1).filter(|_| is_behind);
         let has_room = |at: &usize| {
@@ -114,12 +114,12 @@ impl Index {
         };
         let known = opened.take(page.last);
         if known.is_none() {
-            if page.count < entries_max as u64 && page.has_room_beside(&held, beside_max) {
-                page.add_beside(&held);
+            if page.count < entries_max as u64 && page.can_buffer(&held, beside_max) {
+                page.buffer_entry(&held);
                 self.opened = Some(opened);
                 return;
             }
-            self.close_some(&mut opened.0);
+            self.close_oldest_pages(&mut opened.0);
         }
         let Some(page) = self.pages.get_mut(at) else {
             return;
@@ -135,7 +135,7 @@ impl Index {
             };
             last = self.split_page(at, cut, closes_front).unwrap_or(last);
         }
-        opened.0.push(Spot {
+        opened.0.push(OpenPage {
             last,
             newest: sequence,
         });
@@ -149,9 +149,9 @@ impl Index {
         let mut front = page.take_entries(self.durable);
         let back = front.split_off(cut);
         let (front, back) = if closes_front {
-            (Page::seal(front, &self.shelf)?, Page::plain(back)?)
+            (Page::seal(front, &self.page_budget)?, Page::plain(back)?)
         } else {
-            (Page::plain(front)?, Page::seal(back, &self.shelf)?)
+            (Page::plain(front)?, Page::seal(back, &self.page_budget)?)
         };
         let open = if closes_front { back.last } else { front.last };
         *page = back;
@@ -161,8 +161,8 @@ impl Index {
 
     /// Packs the least recently used open pages until another can be opened. Page positions do not
     /// change.
-    fn close_some(&mut self, opened: &mut Vec<Spot>) {
-        let count_of = |spot: &Spot| {
+    fn close_oldest_pages(&mut self, opened: &mut Vec<OpenPage>) {
+        let count_of = |spot: &OpenPage| {
             let page = open_page(&self.pages, spot.last).and_then(|at| self.pages.get(at));
             page.map_or(0, |page| page.count)
         };
@@ -183,8 +183,8 @@ impl Index {
     /// Checks the limits on open pages, page sizes and insertion buffers; for tests.
     pub(super) fn check_pages(&self) {
         let is_open = |page: &&Page| match &page.form {
-            Form::Packed(_) => false,
-            Form::Plain(entries) => entries.iter().all(Page::is_packable),
+            PageForm::Packed(_) => false,
+            PageForm::Plain(entries) => entries.iter().all(Page::is_packable),
         };
         let known = self.opened.as_ref().map_or(&[][..], |opened| &opened.0);
         for page in self.pages.iter().filter(is_open) {
@@ -193,9 +193,9 @@ impl Index {
         assert!(known.len() <= OPEN_PAGES_MAX);
         let entries_max = 2 * self.page_entries() as u64;
         assert!(self.pages.iter().all(|page| page.count <= entries_max));
-        let beside_max = (self.page_entries() / BESIDE_SHARE).max(BESIDE_LEAST);
+        let beside_max = (self.page_entries() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
         for page in &self.pages {
-            if let Form::Packed(page) = &page.form {
+            if let PageForm::Packed(page) = &page.form {
                 assert!(page.added_count() <= beside_max);
             }
         }
@@ -209,7 +209,7 @@ fn open_page(pages: &VecDeque<Page>, last: Sequence) -> Option<usize> {
     page.is_open().then_some(at)
 }
 
-fn insert_sorted(list: &mut VecDeque<Held>, held: Held) {
+fn insert_sorted(list: &mut VecDeque<LoadedItem>, held: LoadedItem) {
     let sequence = held.sequence();
     let at = list.partition_point(|other| other.sequence() < sequence);
     list.insert(at, held);
@@ -217,40 +217,40 @@ fn insert_sorted(list: &mut VecDeque<Held>, held: Held) {
 
 impl Page {
     fn is_open(&self) -> bool {
-        matches!(self.form, Form::Plain(_))
+        matches!(self.form, PageForm::Plain(_))
     }
 
     /// Returns the number of entries of an open page up to and including `sequence`.
     fn count_up_to(&self, sequence: Sequence) -> usize {
         match &self.form {
-            Form::Packed(_) => 0,
-            Form::Plain(entries) => entries.partition_point(|held| held.sequence() <= sequence),
+            PageForm::Packed(_) => 0,
+            PageForm::Plain(entries) => entries.partition_point(|held| held.sequence() <= sequence),
         }
     }
 
     /// Whether the page is packed and its insertion buffer can take the entry.
-    fn has_room_beside(&self, held: &Held, most: usize) -> bool {
+    fn can_buffer(&self, held: &LoadedItem, most: usize) -> bool {
         match &self.form {
-            Form::Packed(page) => {
+            PageForm::Packed(page) => {
                 page.added_count() < most && !page.has_history() && Self::is_packable(held)
             }
-            Form::Plain(_) => false,
+            PageForm::Plain(_) => false,
         }
     }
 
     /// Adds an entry to the page's insertion buffer.
-    fn add_beside(&mut self, held: &Held) {
-        self.count_in(held);
-        if let Form::Packed(page) = &mut self.form {
+    fn buffer_entry(&mut self, held: &LoadedItem) {
+        self.add_to_totals(held);
+        if let PageForm::Packed(page) = &mut self.form {
             page.add(&held.item.to_stored());
         }
     }
 
-    fn count_in(&mut self, held: &Held) {
+    fn add_to_totals(&mut self, held: &LoadedItem) {
         self.count += 1;
         self.body_bytes += held.item.extent.body_bytes;
         self.total_bytes += held.item.extent.total_bytes;
-        self.content_bytes += held.held_bytes();
+        self.content_bytes += held.evictable_bytes();
         self.transient_bytes += held.item.transient_bytes();
         let expiries = [self.expires_first, held.item.expires_at];
         self.expires_first = expiries.into_iter().flatten().min();
@@ -260,10 +260,10 @@ impl Page {
 
     /// Converts the page to a plain list and inserts an entry. Returns the entry's index in the
     /// list.
-    fn insert(&mut self, held: Held, durable: bool) -> usize {
-        self.count_in(&held);
+    fn insert(&mut self, held: LoadedItem, durable: bool) -> usize {
+        self.add_to_totals(&held);
         self.make_plain(durable);
-        let Form::Plain(entries) = &mut self.form else {
+        let PageForm::Plain(entries) = &mut self.form else {
             return 0;
         };
         let entries = Arc::make_mut(entries);
@@ -274,9 +274,9 @@ impl Page {
     }
 
     fn make_plain(&mut self, durable: bool) {
-        if matches!(self.form, Form::Packed(_)) {
+        if matches!(self.form, PageForm::Packed(_)) {
             let entries = self.take_entries(durable);
-            self.form = Form::Plain(Arc::new(entries));
+            self.form = PageForm::Plain(Arc::new(entries));
         }
     }
 }

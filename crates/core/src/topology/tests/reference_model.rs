@@ -10,13 +10,13 @@ use super::*;
 
 /// Stores definitions and bindings, and answers every query with a full scan.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Naive {
+pub(super) struct ReferenceModel {
     pub(super) exchanges: BTreeMap<ExchangeId, ExchangeDefinition>,
     pub(super) queues: BTreeMap<QueueId, Name>,
     pub(super) bindings: Vec<Binding>,
 }
 
-impl Naive {
+impl ReferenceModel {
     pub(super) fn bind(&mut self, binding: &Binding) -> bool {
         let new = !self.bindings.iter().any(|other| same(other, binding));
         if new {
@@ -56,7 +56,7 @@ impl Naive {
             let Some(exchange) = self.exchanges.get(&here) else {
                 continue;
             };
-            let mut destinations = self.leave(exchange, keys, headers);
+            let mut destinations = self.destinations_of(exchange, keys, headers);
             if destinations.is_empty()
                 && let Some(Value::LongString(name)) =
                     exchange.arguments.find(b"alternate-exchange")
@@ -78,7 +78,7 @@ impl Naive {
         queues
     }
 
-    fn leave(
+    fn destinations_of(
         &self,
         exchange: &ExchangeDefinition,
         keys: &[&[u8]],
@@ -96,7 +96,7 @@ impl Naive {
             ExchangeKind::Topic => keys
                 .iter()
                 .any(|key| topic(&words(binding.key.as_bytes()), &words(key))),
-            ExchangeKind::Headers => fits(&binding.arguments, headers),
+            ExchangeKind::Headers => headers_match(&binding.arguments, headers),
             ExchangeKind::Fanout
             | ExchangeKind::RecentHistory
             | ExchangeKind::FederationUpstream
@@ -119,7 +119,7 @@ impl Naive {
                 let key = on.map_or(Some(keys[0]), |_| text_of(headers, b"h"));
                 self.by_weight(&taking, key).into_iter().collect()
             }
-            ExchangeKind::ModulusHash => self.by_number(&taking, keys).into_iter().collect(),
+            ExchangeKind::ModulusHash => self.by_modulus(&taking, keys).into_iter().collect(),
             ExchangeKind::Direct
             | ExchangeKind::Delayed
             | ExchangeKind::Fanout
@@ -172,7 +172,7 @@ impl Naive {
         best.map(|(_, destination)| destination)
     }
 
-    fn by_number(&self, bindings: &[&Binding], keys: &[&[u8]]) -> Option<Destination> {
+    fn by_modulus(&self, bindings: &[&Binding], keys: &[&[u8]]) -> Option<Destination> {
         let named = bindings.iter().map(|binding| {
             let is_exchange = matches!(binding.destination, Destination::Exchange(_));
             (
@@ -235,7 +235,7 @@ fn topic(pattern: &[&[u8]], key: &[&[u8]]) -> bool {
     }
 }
 
-fn fits(arguments: &Table, headers: &Table) -> bool {
+fn headers_match(arguments: &Table, headers: &Table) -> bool {
     let (any, with_x) = match arguments.find(b"x-match") {
         Some(Value::LongString(b"any")) => (true, false),
         Some(Value::LongString(b"any-with-x")) => (true, true),

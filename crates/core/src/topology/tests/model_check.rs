@@ -8,7 +8,7 @@ use menzil_model::wire::{Reader, Writer};
 use menzil_model::{TableBuilder, Value};
 use proptest::prelude::*;
 
-use super::naive::Naive;
+use super::reference_model::ReferenceModel;
 use super::*;
 
 #[derive(Clone, Debug)]
@@ -163,7 +163,7 @@ fn publish() -> impl Strategy<Value = Publish> {
     })
 }
 
-fn take(topology: &mut Topology, naive: &mut Naive, step: &Step) {
+fn apply_step(topology: &mut Topology, naive: &mut ReferenceModel, step: &Step) {
     match step {
         Step::DeclareExchange(definition) => {
             topology.declare_exchange(definition.clone());
@@ -186,11 +186,11 @@ fn take(topology: &mut Topology, naive: &mut Naive, step: &Step) {
         }
         Step::Bind(binding) => assert_eq!(topology.bind(binding.clone()), naive.bind(binding)),
         Step::Unbind(binding) => assert_eq!(topology.unbind(binding), naive.unbind(binding)),
-        Step::ClearAway => topology.clear_away(),
+        Step::ClearAway => topology.run_cleanup(),
     }
 }
 
-fn rebuilt(naive: &Naive) -> Topology {
+fn rebuilt(naive: &ReferenceModel) -> Topology {
     let mut topology = Topology::default();
     // Bind first: the order of facts about different objects does not matter. The order of bindings
     // to the same destination matters for a consistent hash exchange.
@@ -257,9 +257,9 @@ proptest! {
         publishes in prop::collection::vec(publish(), 1..20),
     ) {
         let mut topology = Topology::default();
-        let mut naive = Naive::default();
+        let mut naive = ReferenceModel::default();
         for step in &steps {
-            take(&mut topology, &mut naive, step);
+            apply_step(&mut topology, &mut naive, step);
             topology.check_invariants();
         }
         prop_assert_eq!(topology.binding_count(), naive.bindings.len());
@@ -278,8 +278,8 @@ proptest! {
         }
         topology.check_invariants();
         prop_assert_eq!(topology.binding_count(), 0);
-        while topology.is_behind() {
-            topology.clear_away();
+        while topology.has_pending_cleanup() {
+            topology.run_cleanup();
             topology.check_invariants();
         }
     }
@@ -291,19 +291,19 @@ proptest! {
         messages in prop::collection::vec(table(false), 1..30),
     ) {
         let mut topology = Topology::default();
-        let mut naive = Naive::default();
+        let mut naive = ReferenceModel::default();
         let declare = Step::DeclareExchange(exchange(1, "h", ExchangeKind::Headers));
-        take(&mut topology, &mut naive, &declare);
+        apply_step(&mut topology, &mut naive, &declare);
         let mut bound = Vec::new();
         for (id, arguments) in (0..).zip(bindings) {
             let name = Name::new(format!("q{id}").as_bytes()).unwrap();
-            take(&mut topology, &mut naive, &Step::DeclareQueue(name, QueueId(id)));
+            apply_step(&mut topology, &mut naive, &Step::DeclareQueue(name, QueueId(id)));
             let binding = to_queue(1, id, "", arguments);
-            take(&mut topology, &mut naive, &Step::Bind(binding.clone()));
+            apply_step(&mut topology, &mut naive, &Step::Bind(binding.clone()));
             bound.push(binding);
         }
         for index in removed.iter().filter(|_| !bound.is_empty()) {
-            take(&mut topology, &mut naive, &Step::Unbind(index.get(&bound).clone()));
+            apply_step(&mut topology, &mut naive, &Step::Unbind(index.get(&bound).clone()));
             topology.check_invariants();
         }
         let mut scratch = Targets::new();
@@ -321,9 +321,9 @@ proptest! {
     ) {
         let mut orders = Vec::new();
         for _ in 0..2 {
-            let (mut topology, mut naive) = (Topology::default(), Naive::default());
+            let (mut topology, mut naive) = (Topology::default(), ReferenceModel::default());
             for step in &steps {
-                take(&mut topology, &mut naive, step);
+                apply_step(&mut topology, &mut naive, step);
             }
             let mut scratch = Targets::new();
             routed(&topology, &publish, &mut scratch);

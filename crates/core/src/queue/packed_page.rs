@@ -8,9 +8,9 @@ use std::sync::Arc;
 use menzil_model::fact::{Packed, Packing, StoredEntry};
 
 use super::history::History;
-use super::index::needs_of;
+use super::index::records_of;
 use super::item::Item;
-use crate::memory::{Shelf, Shelved, is_paged};
+use crate::memory::{PageBudget, StoredPage, is_paged};
 
 /// The usual upper bound on the size of an entry in a packed page.
 pub(crate) const ENTRY_PACKED_BYTES: u64 = 24;
@@ -20,15 +20,15 @@ const PAGE_OVERHEAD_BYTES: u64 = 16;
 
 /// A packed page with its buffered insertions and delivery history. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Amended {
-    page: Shelved,
+pub(crate) struct PackedPage {
+    page: StoredPage,
     /// Buffered entries in insertion order. Shared with checkpoint snapshots.
     added: Option<Arc<Packing>>,
     history: Option<Arc<History>>,
 }
 
-impl Amended {
-    pub(crate) fn new(packed: Packed, history: Option<History>, shelf: &Arc<Shelf>) -> Self {
+impl PackedPage {
+    pub(crate) fn new(packed: Packed, history: Option<History>, shelf: &Arc<PageBudget>) -> Self {
         Self {
             page: shelf.put(packed),
             added: None,
@@ -74,7 +74,7 @@ impl Amended {
         added.for_each(each);
     }
 
-    /// Like [`Amended::for_each`], with each entry's delivery history. `durable` is the queue's
+    /// Like [`PackedPage::for_each`], with each entry's delivery history. `durable` is the queue's
     /// flag.
     pub(crate) fn for_each_item(&self, durable: bool, mut each: impl FnMut(Item)) {
         let Some(history) = &self.history else {
@@ -94,8 +94,8 @@ impl Amended {
         Packed::pack(entries.into_iter())
     }
 
-    /// As [`Packed::needs`], in no order. Returns whether some entries need the pager instead.
-    pub(crate) fn needs(&self, each: &mut dyn FnMut(u64, u64)) -> bool {
+    /// As [`Packed::referenced_records`], in no order. Returns whether some entries need the pager instead.
+    pub(crate) fn referenced_records(&self, each: &mut dyn FnMut(u64, u64)) -> bool {
         let mut has_paged = false;
         self.page.packed().needs(&mut |first, count| {
             if is_paged(first) {
@@ -106,7 +106,7 @@ impl Amended {
         });
         for entry in self.added() {
             has_paged |= is_paged(entry.origin.index);
-            needs_of(&Item::unpacked(entry, true), each);
+            records_of(&Item::unpacked(entry, true), each);
         }
         has_paged
     }
@@ -118,9 +118,9 @@ impl Amended {
     }
 
     /// Returns the approximate number of bytes in memory.
-    pub(crate) fn bytes_here(&self) -> u64 {
+    pub(crate) fn bytes_in_memory(&self) -> u64 {
         self.bytes()
-            - if self.page.is_here() {
+            - if self.page.is_in_memory() {
                 0
             } else {
                 self.page.bytes()
@@ -128,7 +128,7 @@ impl Amended {
     }
 
     /// Hints that the page will be needed soon.
-    pub(crate) fn announce(&self) {
-        self.page.announce();
+    pub(crate) fn prefetch(&self) {
+        self.page.prefetch();
     }
 }

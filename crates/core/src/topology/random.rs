@@ -3,9 +3,9 @@
 
 /// A `SplitMix64` generator.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Chance(u64);
+pub(crate) struct SplitMix(u64);
 
-impl Chance {
+impl SplitMix {
     /// Creates a generator from a seed.
     pub(crate) fn from(seed: u64) -> Self {
         Self(seed)
@@ -28,7 +28,7 @@ mod tests {
 
     #[test]
     fn numbers_are_uniformly_distributed() {
-        let mut chance = Chance::from(7);
+        let mut chance = SplitMix::from(7);
         let mut counts = [0_u32; 5];
         for _ in 0..50_000 {
             counts[chance.below(5)] += 1;
@@ -44,7 +44,7 @@ mod tests {
     #[test]
     fn the_same_seed_gives_the_same_sequence() {
         let numbers = |seed| {
-            let mut chance = Chance::from(seed);
+            let mut chance = SplitMix::from(seed);
             (0..20).map(|_| chance.below(1000)).collect::<Vec<_>>()
         };
         assert_eq!(numbers(3), numbers(3));

@@ -10,11 +10,11 @@ use super::{DiscardReason, Shard};
 use crate::api::{ChannelKey, Context, Refusal};
 use crate::delivery::Delivery;
 use crate::headers::{Reason, death};
-use crate::memory::Place;
-use crate::queue::{DelayedRetry, Item, Queue, RetryKind, Return};
+use crate::memory::SlotIndex;
+use crate::queue::{DeferredRequeue, DelayedRetry, Item, Queue, RetryKind};
 
 /// The maximum number of entries whose retry delay ends in one call.
-const READY_AT_ONCE: usize = 1000;
+const READY_PER_CALL: usize = 1000;
 
 /// Size limits for the headers that consumers add. When a queue reaches its limit, stale
 /// annotations are removed, and the rest must fit in half of the limit.
@@ -38,106 +38,106 @@ impl DelayedRetry {
 impl Shard {
     /// Requeues a delivery, or defers that if this call's requeue budget is used up.
     pub(super) fn requeue(&mut self, now: u64, delivery: &Delivery, has_failed: bool) {
-        let (id, place) = (delivery.queue, delivery.queue_place);
+        let (id, place) = (delivery.queue, delivery.queue_slot);
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;
         };
-        let one = Return {
+        let one = DeferredRequeue {
             sequence: delivery.sequence,
             has_failed,
         };
-        if queue.returning.is_some() {
-            queue.defer_return(one, now);
+        if queue.requeuing.is_some() {
+            queue.defer_requeue(one, now);
             return;
         }
-        if self.over.take_return() {
-            self.put_back(now, (id, place), one);
+        if self.over_limit.try_charge_requeue() {
+            self.requeue_entry(now, (id, place), one);
         } else {
-            queue.defer_return(one, now);
-            self.over.suspend(id);
+            queue.defer_requeue(one, now);
+            self.over_limit.suspend(id);
         }
-        self.touch_at(id, place);
+        self.schedule_queue_at(id, place);
     }
 
     /// Continues a queue's deferred requeues within this call's budget. Returns false if more
     /// remain.
-    pub(super) fn return_slice(&mut self, id: QueueId, place: Place) -> bool {
+    pub(super) fn continue_requeues(&mut self, id: QueueId, place: SlotIndex) -> bool {
         while let Some(queue) = self.queues.at_mut(place, id)
-            && queue.returning.is_some()
+            && queue.requeuing.is_some()
         {
-            if !self.over.take_return() {
-                queue.index.pack_returned();
+            if !self.over_limit.try_charge_requeue() {
+                queue.index.pack_requeued();
                 return false;
             }
-            if let Some((one, at)) = queue.next_return() {
-                self.put_back(at, (id, place), one);
+            if let Some((one, at)) = queue.next_requeue() {
+                self.requeue_entry(at, (id, place), one);
             }
         }
         true
     }
 
     /// Completes all deferred requeues of a queue.
-    pub(super) fn finish_returns(&mut self, id: QueueId) {
-        let Some(place) = self.queues.place(&id) else {
+    pub(super) fn finish_requeues(&mut self, id: QueueId) {
+        let Some(place) = self.queues.slot_of(&id) else {
             return;
         };
         while let Some(queue) = self.queues.at_mut(place, id)
-            && let Some((one, at)) = queue.next_return()
+            && let Some((one, at)) = queue.next_requeue()
         {
-            queue.index.pack_returned();
-            self.put_back(at, (id, place), one);
+            queue.index.pack_requeued();
+            self.requeue_entry(at, (id, place), one);
         }
     }
 
     /// Completes all deferred requeues before a clean shutdown, so that delivery counts are
     /// written.
-    pub(super) fn finish_all_returns(&mut self) {
-        for id in self.over.suspended() {
-            self.finish_returns(id);
+    pub(super) fn finish_all_requeues(&mut self) {
+        for id in self.over_limit.suspended() {
+            self.finish_requeues(id);
         }
     }
 
-    fn put_back(&mut self, now: u64, (id, place): (QueueId, Place), one: Return) {
+    fn requeue_entry(&mut self, now: u64, (id, place): (QueueId, SlotIndex), one: DeferredRequeue) {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return;
         };
-        let is_back = if queue.settings.counts_returns {
-            self.count_return(now, (id, place), one.sequence, one.has_failed)
+        let is_back = if queue.settings.counts_requeues {
+            self.requeue_counted(now, (id, place), one.sequence, one.has_failed)
         } else {
-            queue.put_back(one.sequence)
+            queue.requeue(one.sequence)
         };
         if is_back {
             if let Some(queue) = self.queues.at_mut(place, id) {
                 queue.counters.requeued += 1;
             }
             self.counters.requeued += 1;
-            self.note_over(id, place);
+            self.suspend_if_over_limit(id, place);
         }
     }
 
     /// Requeues an entry in a queue that counts deliveries. Returns false if the entry was not
     /// requeued, for example because it exceeded the delivery limit.
-    fn count_return(
+    fn requeue_counted(
         &mut self,
         now: u64,
-        (id, place): (QueueId, Place),
+        (id, place): (QueueId, SlotIndex),
         sequence: Sequence,
         has_failed: bool,
     ) -> bool {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return false;
         };
-        let Some(item) = queue.index.out(sequence) else {
+        let Some(item) = queue.index.unacked_item(sequence) else {
             return false;
         };
         let failed = item.failed.saturating_add(u16::from(has_failed));
         let limit = queue.settings.delivery_limit;
         if limit.is_some_and(|limit| u64::from(failed) > limit) {
-            if queue.dead_letters() {
-                self.doom((id, place), sequence, Reason::DeliveryLimit);
+            if queue.has_dead_letter_exchange() {
+                self.mark_for_dead_letter((id, place), sequence, Reason::DeliveryLimit);
             } else {
                 self.settle((id, place), sequence, Why::DeliveryLimit);
-                self.note_discard(id, DiscardReason::DeliveryLimit, 1);
+                self.record_discard(id, DiscardReason::DeliveryLimit, 1);
             }
             return false;
         }
@@ -148,14 +148,14 @@ impl Shard {
             acquired: item.acquired.saturating_add(1),
             ready_at: delay.map(|delay| now.saturating_add(delay)),
             group: match &queue.groups {
-                Some(groups) if delay.is_some() => groups.of_out(sequence),
+                Some(groups) if delay.is_some() => groups.group_of_unacked(sequence),
                 Some(_) | None => None,
             },
         };
         if item.durable {
-            self.settle_batch.add_returned(id, returned);
+            self.settle_batch.add_requeued(id, returned);
         }
-        queue.give_back(&returned)
+        queue.apply_requeue(&returned)
     }
 
     /// Adds headers to an unacknowledged entry. As in RabbitMQ, only quorum queues keep them.
@@ -185,7 +185,7 @@ impl Shard {
         let before = queue
             .annotations_of(sequence)
             .map_or(&[][..], Table::as_bytes);
-        let merged = death::merged(headers.as_bytes(), before, None);
+        let merged = death::merge_tables(headers.as_bytes(), before, None);
         if merged.len() as u64 > ANNOTATION_BYTES_MAX {
             return Err(Refusal::LimitReached {
                 what: "annotation bytes of a message",
@@ -218,16 +218,16 @@ impl Shard {
     }
 
     /// Makes entries ready whose retry delay has ended.
-    pub(super) fn end_delays(&mut self, now: u64, id: QueueId, place: Place) {
+    pub(super) fn end_retry_delays(&mut self, now: u64, id: QueueId, place: SlotIndex) {
         if let Some(queue) = self.queues.at_mut(place, id)
             && queue.index.has_delayed()
         {
             let before = queue.index.ready_count();
-            queue.end_delays(now, READY_AT_ONCE);
+            queue.end_delays(now, READY_PER_CALL);
             // Check only if a delay ended: other new entries are dispatched before the limit
             // applies.
             if queue.index.ready_count() > before {
-                self.note_over(id, place);
+                self.suspend_if_over_limit(id, place);
             }
         }
     }
@@ -264,7 +264,7 @@ pub(super) fn annotated(queue: &Queue, sequence: Sequence, message: &Message) ->
             &properties,
         )
     };
-    death::fits(&properties).then(|| changed().with_notes(message.notes()))
+    death::fits_in_frame(&properties).then(|| changed().with_notes(message.notes()))
 }
 
 #[cold]

@@ -10,7 +10,7 @@ use crate::statistics::Publishes;
 
 /// A queue or exchange, which may be undeclared or deleted.
 #[derive(Clone, Debug)]
-pub(crate) struct Point {
+pub(crate) struct TopologyNode {
     pub(crate) destination: Destination,
     pub(crate) role: Role,
     /// The slots of the outgoing bindings.
@@ -18,7 +18,7 @@ pub(crate) struct Point {
     /// The slots of the incoming bindings.
     pub(crate) incoming: Dense<usize>,
     /// Whether the node is deleted and awaiting cleanup.
-    pub(crate) is_gone: bool,
+    pub(crate) is_deleted: bool,
     /// The number of outgoing bindings whose destination is deleted.
     pub(crate) dead_outgoing: usize,
 }
@@ -55,26 +55,26 @@ pub(crate) fn is_broker_only(exchange: &Name) -> bool {
     exchange.as_bytes().starts_with(b"amq.rabbitmq.")
 }
 
-impl Point {
+impl TopologyNode {
     pub(crate) fn new(destination: Destination) -> Self {
         Self {
             destination,
             role: Role::Undeclared,
             outgoing: Dense::default(),
             incoming: Dense::default(),
-            is_gone: false,
+            is_deleted: false,
             dead_outgoing: 0,
         }
     }
 
     pub(crate) fn is_declared(&self) -> bool {
-        !self.is_gone && !matches!(self.role, Role::Undeclared)
+        !self.is_deleted && !matches!(self.role, Role::Undeclared)
     }
 
     /// Whether the node is undeclared, has no bindings and is not awaiting cleanup.
     pub(crate) fn is_vacant(&self) -> bool {
         let is_free = self.outgoing.is_empty() && self.incoming.is_empty();
-        matches!(self.role, Role::Undeclared) && !self.is_gone && is_free
+        matches!(self.role, Role::Undeclared) && !self.is_deleted && is_free
     }
 
     /// Returns the number of outgoing bindings whose destination is not deleted.
@@ -98,14 +98,14 @@ impl Point {
 
     pub(crate) fn exchange(&self) -> Option<&Exchange> {
         match &self.role {
-            Role::Exchange(exchange) if !self.is_gone => Some(exchange),
+            Role::Exchange(exchange) if !self.is_deleted => Some(exchange),
             Role::Undeclared | Role::Queue(_) | Role::Exchange(_) => None,
         }
     }
 
     pub(crate) fn exchange_mut(&mut self) -> Option<&mut Exchange> {
         match &mut self.role {
-            Role::Exchange(exchange) if !self.is_gone => Some(exchange),
+            Role::Exchange(exchange) if !self.is_deleted => Some(exchange),
             Role::Undeclared | Role::Queue(_) | Role::Exchange(_) => None,
         }
     }
@@ -137,7 +137,7 @@ impl Exchange {
     }
 
     /// Enables or disables retention. Returns true if the setting changed.
-    pub(crate) fn set_store(&mut self, keeps: bool) -> bool {
+    pub(crate) fn set_retention(&mut self, keeps: bool) -> bool {
         let id = self.definition.id;
         let store = keeps.then(|| QueueId::store_of(id, StorePurpose::Retention));
         let is_change = self.store != store;
