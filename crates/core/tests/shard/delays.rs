@@ -154,13 +154,13 @@ fn an_unroutable_due_message_goes_to_the_alternate_exchange_or_is_reported() {
     world.publish_delayed(("x", "k"), &delay(10), "lost", false);
     world.tick(10);
     assert_eq!(world.shard.counters().unroutable_delayed, 1);
-    let strays = world.shard.take_strays();
+    let strays = world.shard.take_unroutable_delayed();
     assert_eq!(strays[0].routing_key, name("k"));
     world.bind("q", "amq.fanout", "");
     world.publish_delayed(("x", "k"), &delay(10), "kept", false);
     world.tick(10);
     assert_eq!(world.drain("q"), ["kept"]);
-    assert_eq!(world.shard.take_strays(), []);
+    assert_eq!(world.shard.take_unroutable_delayed(), []);
     check_references(&world);
 }
 

@@ -70,7 +70,7 @@ fn refused_messages_wait_and_arrive_in_order_when_there_is_room() {
     assert_eq!(waiting(&world), (3, 2));
     let counters = world.shard.counters();
     assert_eq!((counters.delays_refused, counters.undelayed), (2, 1));
-    let strays = world.shard.take_strays();
+    let strays = world.shard.take_unroutable_delayed();
     assert!(strays.len() == 2 && strays.iter().all(|stray| stray.refused));
     let list = world.shard.list_delays(b"x", Sequence(0), 9).unwrap();
     let listed: Vec<_> = list.iter().map(|d| (d.due_at - 1000, d.refused)).collect();

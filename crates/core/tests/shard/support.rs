@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::{
-    ChannelKey, Command, Consume, Effect, ExchangeDeclare, Log, Output, Publish, QueueBind,
-    QueueDeclare, Refusal, Rejection, Reply, Request, Shard, ShardSettings, Wanted,
+    ChannelKey, Command, Consume, Effect, ExchangeDeclare, FetchRequest, Log, Output, Publish,
+    QueueBind, QueueDeclare, Refusal, Rejection, Reply, Request, Shard, ShardSettings,
 };
 use menzil_model::fact::{Content, read_chunk, read_message, read_short_message};
 use menzil_model::{
@@ -33,7 +33,7 @@ impl Records {
     /// because the entry was removed after the read was requested.
     pub(crate) fn message(
         &self,
-        wanted: &Wanted,
+        wanted: &FetchRequest,
         spare: Option<Arc<Message>>,
     ) -> Option<Arc<Message>> {
         if wanted.is_paged() {
@@ -305,7 +305,7 @@ impl World {
         all
     }
 
-    fn read(&self, queue: QueueId, wanted: &[Wanted], spare: Vec<Arc<Message>>) -> Command {
+    fn read(&self, queue: QueueId, wanted: &[FetchRequest], spare: Vec<Arc<Message>>) -> Command {
         assert!(spare.len() <= wanted.len());
         let mut spare = spare.into_iter();
         let messages = wanted
