@@ -7,6 +7,8 @@ pub mod fact;
 mod id;
 mod index;
 mod message;
+#[doc(hidden)]
+pub mod mqtt;
 mod name;
 mod properties;
 pub mod table;

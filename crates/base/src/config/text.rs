@@ -149,7 +149,7 @@ pub enum SharedStrategy {
     Sticky,
 }
 
-impl From<SharedStrategy> for menzil_core::SharedStrategy {
+impl From<SharedStrategy> for menzil_model::mqtt::SharedStrategy {
     fn from(strategy: SharedStrategy) -> Self {
         match strategy {
             SharedStrategy::RoundRobin => Self::RoundRobin,
@@ -172,7 +172,7 @@ pub enum SessionLimit {
     Disconnect,
 }
 
-impl From<SessionLimit> for menzil_core::SessionLimit {
+impl From<SessionLimit> for menzil_model::mqtt::SessionLimit {
     fn from(limit: SessionLimit) -> Self {
         match limit {
             SessionLimit::DropOldest => Self::DropOldest,
@@ -193,7 +193,7 @@ pub enum Unanswered {
     Silent,
 }
 
-impl From<Unanswered> for menzil_mqtt::Denied {
+impl From<Unanswered> for menzil_model::mqtt::Denied {
     fn from(setting: Unanswered) -> Self {
         match setting {
             Unanswered::Close => Self::Close,
@@ -213,7 +213,7 @@ pub enum Translation {
     Plain,
 }
 
-impl From<Translation> for menzil_core::Translation {
+impl From<Translation> for menzil_model::mqtt::Translation {
     fn from(setting: Translation) -> Self {
         match setting {
             Translation::Reversible => Self::Reversible,

@@ -4,7 +4,6 @@
 //! paging, checkpoints and recovery are those of queues. The state specific to sessions is here,
 //! and the logic is in `shard/session/`. See ADR 0017.
 
-mod bridge;
 mod glob;
 mod group;
 mod in_flight;
@@ -21,8 +20,8 @@ mod subscriptions;
 mod topic_route;
 mod tree;
 
-pub use bridge::Translation;
 pub use glob::Glob;
+pub use menzil_model::mqtt::Translation;
 pub use notes::TopicNotes;
 pub use output::{Copy, CopyContent, EndReason, OwnedCopy, SessionOutput, Verdict};
 pub use owner::SessionOwner;

@@ -23,7 +23,7 @@ use menzil_model::table::write_value;
 use menzil_model::wire::{Reader, Writer};
 use menzil_model::{Name, Properties, Value};
 
-use super::bridge::Translation;
+use menzil_model::mqtt::Translation;
 
 /// Identifiers of properties (MQTT 5.0 §2.2.2.2).
 const PAYLOAD_FORMAT: u8 = 0x01;

@@ -4,6 +4,8 @@ use menzil_model::Name;
 
 use crate::codec::{Qos, TextPolicy, Version};
 
+pub use menzil_model::mqtt::Denied;
+
 /// Settings shared by all connections of a listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MqttConfig {
@@ -76,16 +78,6 @@ pub struct MqttConfig {
     /// Whether to ignore a subscription identifier in a client's PUBLISH instead of treating it as
     /// a protocol error (MQTT-3.3.4-6).
     pub lets_subscription_ids_pass: bool,
-}
-
-/// The response to a denied publish before 5.0. Only a bridge's state is acknowledged.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Denied {
-    /// The connection closes.
-    #[default]
-    Close,
-    /// The message is dropped without an acknowledgement.
-    Silent,
 }
 
 impl Default for MqttConfig {

@@ -19,6 +19,8 @@ use crate::memory::SlotIndex;
 use crate::mqtt::{DeliveryFlags, Group, GroupAssignment, Member, TopicNotes};
 use crate::queue::{Item, records_of, session_sequence};
 
+pub use menzil_model::mqtt::SharedStrategy;
+
 /// A member is assigned no more entries while this many are ready in its queue.
 pub(super) const ASSIGNED_READY_MAX: u64 = 32;
 
@@ -27,18 +29,6 @@ const ASSIGN_BATCH_MAX: usize = 256;
 
 /// The most members whose loads are compared for one message, in round-robin order.
 const COMPARED_MAX: usize = 32;
-
-/// Which connected member of a shared subscription gets a message.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SharedStrategy {
-    /// The next member in rotation that can accept a message.
-    #[default]
-    RoundRobin,
-    /// The member with the fewest unacknowledged messages; ties rotate.
-    LeastInFlight,
-    /// The member that has been connected longest. Messages wait while it is full.
-    Sticky,
-}
 
 /// An entry that is being assigned to a member.
 #[derive(Debug)]

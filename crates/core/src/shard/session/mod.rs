@@ -41,6 +41,8 @@ pub use manage::{RetainedSlice, RetainedView, SessionSummary};
 pub use restrict::{Permitted, SessionClient};
 pub use system::SessionStats;
 
+pub use menzil_model::mqtt::SessionLimit;
+
 /// Settings and limits of MQTT sessions.
 #[derive(Clone, Debug)]
 pub struct SessionSettings {
@@ -72,18 +74,6 @@ pub struct SessionSettings {
     pub queue_qos0: bool,
     /// Which member of a shared subscription gets a message.
     pub shared_strategy: SharedStrategy,
-}
-
-/// What happens when a session's queue is full.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SessionLimit {
-    /// The oldest message is dropped.
-    #[default]
-    DropOldest,
-    /// The new message is dropped.
-    DropNewest,
-    /// The new message is dropped and the client is disconnected.
-    Disconnect,
 }
 
 impl Default for SessionSettings {

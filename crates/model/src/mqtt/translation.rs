@@ -7,7 +7,7 @@
 
 use std::borrow::Cow;
 
-use menzil_model::Name;
+use crate::Name;
 
 /// How topics are translated to routing keys and back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
