@@ -147,7 +147,7 @@ impl Key {
             "overflow" => asked.overflow = text(value).and_then(Overflow::from_name),
             "delayed-retry-type" => asked.retry_kind = text(value).and_then(RetryKind::from_name),
             "dead-letter-strategy" => {
-                asked.at_least_once = text(value).and_then(RequestedSettings::strategy)
+                asked.at_least_once = text(value).and_then(RequestedSettings::strategy);
             }
             "dead-letter-exchange" => asked.dead_letter_exchange = text(value).and_then(Name::new),
             "dead-letter-routing-key" => {

@@ -720,7 +720,7 @@ impl Index {
                     page.referenced_records(each);
                 }
                 PageForm::Plain(entries) => {
-                    entries.iter().for_each(|held| records_of(&held.item, each))
+                    entries.iter().for_each(|held| records_of(&held.item, each));
                 }
             }
         }

@@ -17,6 +17,7 @@ mod overdue;
 mod packed_page;
 mod page;
 mod requeuing;
+mod role;
 mod settings;
 mod unsettled;
 mod window;
@@ -52,6 +53,7 @@ pub(crate) use overdue::Overdue;
 pub(crate) use packed_page::PackedPage;
 pub(crate) use page::{Page, PageForm};
 pub(crate) use requeuing::{DeferredRequeue, Requeuing};
+pub(crate) use role::Role;
 pub(crate) use settings::{
     Arguments, DeadLetters, DelayedRetry, Overflow, RequestedSettings, RetryKind, Settings,
     equivalence_arguments, queue_type,
@@ -100,16 +102,9 @@ pub(crate) struct Queue {
     pub(crate) overdue: Option<Box<Overdue>>,
     /// The deduplication keys, once the queue has stored any.
     pub(crate) windows: Option<Box<Windows>>,
-    /// The additional state of an exchange's hidden queue.
-    pub(crate) store: Option<Box<Store>>,
-    /// The additional state of a stream.
-    pub(crate) stream: Option<Box<Stream>>,
+    pub(crate) role: Role,
     /// The records of moves into this queue that may not be committed yet.
     pub(crate) moved: Moved,
-    /// The MQTT session, if this is a session's queue.
-    pub(crate) session: Option<Box<Session>>,
-    /// The topic filter, if this is the queue of an MQTT shared subscription.
-    pub(crate) group: Option<Box<Bytes>>,
     /// `Some` once entries have had to wait for the queue's consumers.
     pub(crate) lag: Option<Box<Lag>>,
     pub(crate) annotations: Option<Box<annotations::Annotations>>,
@@ -180,6 +175,13 @@ impl Queue {
         shelf: Arc<PageBudget>,
     ) -> Self {
         let order = Order::of_priorities(settings.priority_max);
+        let role = if definition.id.is_backlog() {
+            Role::CollectionBacklog
+        } else if settings.stream.is_some() {
+            Role::Stream(Box::default())
+        } else {
+            Role::Classic
+        };
         Self {
             index: Index::new(page_entries, definition.durable, shelf),
             definition,
@@ -206,13 +208,10 @@ impl Queue {
             entries_at_start: 0,
             timer: None,
             counters: QueueCounters::default(),
-            stream: settings.stream.map(|_| Box::default()),
+            role,
             settings,
             windows: None,
-            store: None,
             moved: Moved::default(),
-            session: None,
-            group: None,
             lag: None,
         }
     }
@@ -228,7 +227,7 @@ impl Queue {
         Self {
             order: Order::Session,
             mark: Marks::new(Order::Session),
-            group: Some(Box::new(filter)),
+            role: Role::SharedSubscription(Box::new(filter)),
             ..Self::new(definition, settings, page_entries, shelf)
         }
     }
@@ -244,7 +243,7 @@ impl Queue {
         let mut queue = Self {
             order: Order::Session,
             mark: Marks::new(Order::Session),
-            session: Some(Box::new(session)),
+            role: Role::Session(Box::new(session)),
             ..Self::new(definition, settings, page_entries, shelf)
         };
         queue.index.retain_delivered();
@@ -265,7 +264,7 @@ impl Queue {
         };
         Self {
             order: Order::Time,
-            store: Some(Box::new(store)),
+            role: Role::RetentionStore(Box::new(store)),
             ..Self::new(definition, Arc::default(), page_entries, shelf)
         }
     }
@@ -279,6 +278,7 @@ impl Queue {
         let definition = store_definition(exchange, StorePurpose::Delay);
         Self {
             order: Order::Due,
+            role: Role::DelayStore,
             ..Self::new(definition, Arc::default(), page_entries, shelf)
         }
     }
@@ -392,14 +392,14 @@ impl Queue {
     pub(crate) fn recovered(&mut self, now: u64) {
         self.unused_since = now;
         // A truncation may have outlived the records of the last messages.
-        if let Some(first) = self.stream.as_ref().map(|stream| stream.first) {
+        if let Some(first) = self.role.stream().map(|stream| stream.first) {
             self.record_sequence(Sequence(first));
         }
         let next = self.order.start_of(self.next_sequence);
         let below = self.mark.recovered(next);
         self.index.recovered(below, self.order.sent_bits(), next);
         let end = self.end_offset();
-        if let Some(stream) = &mut self.stream {
+        if let Some(stream) = self.role.stream_mut() {
             stream.forwarded_below = end;
         }
         if let Some(dying) = &mut self.pending_dead_letters {
@@ -409,16 +409,10 @@ impl Queue {
         self.pending_dead_letters.take_if(|dying| dying.len() == 0);
     }
 
-    /// Whether this is an AMQP queue, rather than a hidden queue or an MQTT session.
-    pub(crate) fn is_named(&self) -> bool {
-        let id = self.definition.id;
-        !id.is_store() && !id.is_backlog() && self.session.is_none()
-    }
-
     /// Whether the queue has a consumer, or is an MQTT session whose client is connected.
     #[inline]
     pub(crate) fn has_recipient(&self) -> bool {
-        let session = self.session.as_deref();
+        let session = self.role.session();
         !self.consumers.is_unused() || session.is_some_and(|session| session.connection.is_some())
     }
 
@@ -440,8 +434,8 @@ impl Queue {
     /// Messages that wait for a consumer, or that a stream retains.
     pub(crate) fn ready_count(&self) -> u64 {
         let retained = |stream: &Stream| self.end_offset().saturating_sub(stream.first);
-        self.stream
-            .as_deref()
+        self.role
+            .stream()
             .map_or_else(|| self.index.ready_count(), retained)
     }
 
@@ -654,7 +648,7 @@ impl Queue {
     /// Returns when an entry that arrives now expires, given the message's own `ttl`. The entries
     /// of a stream do not expire, and keep their arrival time instead.
     pub(crate) fn expires_at(&self, now: u64, ttl: Option<u64>) -> Option<u64> {
-        if self.stream.is_some() {
+        if self.role.is_stream() {
             return Some(now);
         }
         let ttl = match (ttl, self.settings.message_ttl) {
@@ -669,27 +663,27 @@ impl Queue {
         self.timer.is_some()
             || self.settings.expires.is_some()
             || self.next_expiry().is_some()
-            || self.store.is_some()
+            || self.role.store().is_some()
             || self.delays()
             || self.pending_dead_letters.is_some()
             || self.index.has_delayed()
-            || (self.session.as_deref()).is_some_and(|session| session.due_at.is_some())
+            || (self.role.session()).is_some_and(|session| session.due_at.is_some())
     }
 
     /// Returns a lower bound on when the first ready entry expires.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
-        let store = self.store.as_deref();
+        let store = self.role.store();
         if store.is_some_and(|store| store.retention.is_history || store.readers > 0) {
             return None;
         }
         // A backlog's entries keep their receipt in that field, and a stream's their time.
-        let is_expiry = || !self.definition.id.is_backlog() && self.stream.is_none();
+        let is_expiry = || !self.role.is_backlog() && !self.role.is_stream();
         self.index.next_expiry().filter(|_| is_expiry())
     }
 
     /// Whether a replay is reading from the queue.
     pub(crate) fn has_replay_readers(&self) -> bool {
-        self.store.as_deref().is_some_and(|store| store.readers > 0)
+        self.role.store().is_some_and(|store| store.readers > 0)
     }
 
     /// When the first entry of a store or a stream is too old to be kept.
@@ -703,7 +697,7 @@ impl Queue {
                 .checked_add(stream.age_max?)?;
             return at.checked_next_multiple_of(1000);
         }
-        let store = self.store.as_deref().filter(|store| store.readers == 0)?;
+        let store = self.role.store().filter(|store| store.readers == 0)?;
         let came_at = time_of(self.index.head()?.sequence);
         Some(came_at.saturating_add(store.retention.age_max?))
     }
@@ -746,7 +740,7 @@ impl Queue {
     /// Returns when the queue's next timer is due.
     pub(crate) fn deadline(&self) -> Option<u64> {
         let lease = match self.settings.expires {
-            Some(time) if self.consumers.is_unused() && self.group.is_none() => {
+            Some(time) if self.consumers.is_unused() && self.role.shared_filter().is_none() => {
                 Some(self.unused_since + time)
             }
             _ => None,
@@ -765,7 +759,7 @@ impl Queue {
             self.due_at(),
             self.overdue_at(),
             self.index.delayed_until(),
-            self.session.as_deref().and_then(|session| session.due_at),
+            self.role.session().and_then(|session| session.due_at),
         ];
         // By reference: moving the array makes the processor wait for each of its stores.
         times.iter().filter_map(|time| *time).min()
@@ -780,7 +774,7 @@ impl Queue {
         }
         // A stream counts messages, of which an entry may have many.
         assert!(
-            self.stream.is_some()
+            self.role.is_stream()
                 || self.entries_at_start + self.counters.entered
                     == self.counters.left() + self.index.len(),
             "entries of queue {} do not add up",

@@ -112,7 +112,7 @@ impl Shard {
                 }
             }
             Fact::Dying { queue, why, ranges } => {
-                self.apply_pending_dead_letters(queue, why, &ranges)
+                self.apply_pending_dead_letters(queue, why, &ranges);
             }
             Fact::Annotated {
                 queue,
@@ -190,10 +190,10 @@ impl Shard {
         };
         self.topology.delete_queue(id);
         self.ingest.deleted(id);
-        if let Some(filter) = queue.group.as_deref() {
+        if let Some(filter) = queue.role.shared_filter() {
             self.apply_group_deleted(&queue.definition, filter);
         }
-        if let Some(session) = &mut queue.session {
+        if let Some(session) = queue.role.session_mut() {
             for (_, link) in std::mem::take(&mut session.assigned) {
                 self.settle_in_group(link, Why::Purged);
             }
@@ -238,7 +238,7 @@ impl Shard {
                 let (at, index) = (keys.at, if entry.durable { origin.index } else { 0 });
                 queue.record_key(WindowEntry { key, at, index }, entry.durable);
             }
-            if queue.stream.is_some() {
+            if queue.role.is_stream() {
                 self.apply_appended(entry.queue, item, message.as_ref(), last == 0);
                 continue;
             }
@@ -255,11 +255,10 @@ impl Shard {
                 self.content
                     .resident_limit_for(queue, &item, queue.has_recipient())
             };
-            if let Some(session) = &mut queue.session {
+            if let Some(session) = queue.role.session_mut() {
                 session.record_enqueued(item.sequence);
             }
-            if entry.queue.is_store()
-                && queue.has_replay_readers()
+            if queue.has_replay_readers()
                 && let Some(message) = &content
             {
                 self.arrived.push((entry.queue, item, Arc::clone(message)));
@@ -292,10 +291,10 @@ impl Shard {
         if !queue.delays() {
             queue.record_sequence(summary.last);
         }
-        if let Some(session) = &mut queue.session {
+        if let Some(session) = queue.role.session_mut() {
             session.ordered_until = session.ordered_until.max(summary.last);
         }
-        if let Some(stream) = &mut queue.stream {
+        if let Some(stream) = queue.role.stream_mut() {
             stream.last_entry = summary.last.0.saturating_sub(1);
             (stream.index, stream.copied_index) = (index, index);
         }
@@ -318,7 +317,8 @@ impl Shard {
         queue.index.remove_ranges(ranges, &mut gone);
         let mut count = gone.count;
         let id = queue.definition.id;
-        let mut is_store = id.is_store() || id.is_backlog() && why == Why::Acknowledged;
+        let mut is_store =
+            queue.role.is_exchange_store() || queue.role.is_backlog() && why == Why::Acknowledged;
         if let (
             Some(stream),
             [
@@ -327,17 +327,18 @@ impl Shard {
                     last,
                 },
             ],
-        ) = (&mut queue.stream, ranges)
+        ) = (queue.role.stream_mut(), ranges)
         {
             (count, is_store) = (last.0.saturating_sub(stream.first), true);
             stream.first += count;
         }
-        let session = queue.session.as_deref_mut();
+        let session = queue.role.session_mut();
         let lent = session.map(|session| session.remove_entries(ranges));
         if let Some(groups) = &mut queue.groups {
             groups.remove_ranges(ranges);
         }
-        let is_session_limit = why == Why::Overflow && (lent.is_some() || queue.group.is_some());
+        let is_session_limit =
+            why == Why::Overflow && (lent.is_some() || queue.role.shared_filter().is_some());
         let (queue, shard) = (&mut queue.counters, &mut self.counters);
         let (of_queue, of_shard) = match why {
             Why::Acknowledged => (&mut queue.acknowledged, &mut shard.acknowledged),

@@ -116,7 +116,7 @@ impl Frozen {
 impl FrozenQueue {
     /// Copies a queue. Returns `None` if the queue does not survive a restart.
     fn of(queue: &Queue) -> Option<Self> {
-        let session = queue.session.as_deref();
+        let session = queue.role.session();
         let outlives_it = session.is_some_and(|session| session.state.will.is_some());
         let (pages, plain, packed_tail) = if queue.definition.durable {
             queue.index.freeze()
@@ -138,7 +138,7 @@ impl FrozenQueue {
                 .as_ref()
                 .map(|all| all.by_entry.clone())
                 .unwrap_or_default(),
-            stream: queue.stream.clone(),
+            stream: queue.role.stream().cloned().map(Box::new),
             session: session.map(|session| SessionSnapshot::of(session, queue.definition.durable)),
         })
     }
@@ -357,8 +357,8 @@ impl Shard {
             let arguments = queue.definition.arguments.as_bytes().len() as u64;
             let noted = DEDUPLICATION_KEY_BYTES * queue.keys_remembered()
                 + PENDING_DEAD_LETTER_BYTES * queue.pending_dead_letter_count();
-            let session = queue.session.as_deref().map_or(0, session_bytes);
-            let stream = queue.stream.as_deref().map_or(0, Stream::checkpoint_bytes);
+            let session = queue.role.session().map_or(0, session_bytes);
+            let stream = queue.role.stream().map_or(0, Stream::checkpoint_bytes);
             arguments
                 + queue.index.packed_bytes()
                 + noted

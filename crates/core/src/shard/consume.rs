@@ -72,7 +72,7 @@ impl Shard {
             return Ok(());
         };
         let asked = ConsumeArguments::parse(&name, &arguments, queue.type_name())?;
-        let reading = (queue.stream.as_ref())
+        let reading = (queue.role.stream())
             .map(|_| self.check_stream_consumer(cx, channel, (&name, no_ack), &arguments))
             .transpose()?;
         let exclusive = exclusive && !queue.is_single_active_quorum() && reading.is_none();

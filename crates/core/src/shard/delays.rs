@@ -11,7 +11,7 @@ use menzil_model::{Name, QueueId, Sequence, StorePurpose};
 use super::Shard;
 use super::due::settled;
 use crate::api::{Context, Effects, Log};
-use crate::queue::{Item, Order, Queue, time_of};
+use crate::queue::{Item, Queue, Role, time_of};
 
 /// A delayed message that waits in an exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl Queue {
     /// Whether this queue is the delay store of an exchange.
     #[inline]
     pub(crate) fn delays(&self) -> bool {
-        self.order == Order::Due
+        matches!(self.role, Role::DelayStore)
     }
 }
 

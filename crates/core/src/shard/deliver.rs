@@ -276,7 +276,7 @@ impl Shard {
         let Some(queue) = self
             .queues
             .at_mut(place, id)
-            .filter(|one| one.stream.is_none())
+            .filter(|one| !one.role.is_stream())
         else {
             return DispatchStop::End;
         };

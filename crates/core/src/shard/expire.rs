@@ -46,10 +46,10 @@ impl Shard {
     pub fn depends_on_time(&self) -> bool {
         self.retained_deadline().is_some()
             || self.queues.values().any(|queue| {
-                queue.index.next_expiry().is_some() && !queue.definition.id.is_backlog()
+                queue.index.next_expiry().is_some() && !queue.role.is_backlog()
                     || queue.index.delayed_count() > 0
                     || queue.keys_remembered() > 0
-                    || queue.definition.id.is_store() && queue.index.len() > 0
+                    || queue.role.is_exchange_store() && queue.index.len() > 0
             })
     }
 
@@ -110,7 +110,7 @@ impl Shard {
     fn is_queue_expired(&self, id: QueueId, now: u64) -> bool {
         self.queues.get(&id).is_some_and(|queue| {
             queue.consumers.is_unused()
-                && queue.group.is_none()
+                && queue.role.shared_filter().is_none()
                 && queue
                     .settings
                     .expires

@@ -230,13 +230,13 @@ impl Shard {
         queue
             .index
             .insert_with(item, reach, || Some(fast.message(&mut self.pool)));
-        if id.is_store() && queue.has_replay_readers() {
+        if queue.has_replay_readers() {
             let message = fast.message(&mut self.pool);
             self.arrived.push((id, item, message));
         }
         // A message with a higher priority may overtake the messages that are being read from disk.
         let is_behind = had_ready && queue.settings.priority_max == 0;
-        if is_behind && entry.expires_at.is_none() && !id.is_store() {
+        if is_behind && entry.expires_at.is_none() && !queue.role.is_exchange_store() {
             // No dispatch is needed: a consumer with capacity would have taken the previous
             // message.
             if item.is_stored() || queue.content.is_outdated(&queue.index) {

@@ -97,7 +97,7 @@ impl Shard {
         let Some(queue) = self.queues.get_mut(&id) else {
             return;
         };
-        if queue.stream.is_some() {
+        if queue.role.is_stream() {
             return self.fetched_for_stream(cx, id, &messages);
         }
         queue.index.read_completed();

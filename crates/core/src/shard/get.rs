@@ -26,7 +26,7 @@ impl Shard {
         }
         let (id, name) = self.queue_for(key, queue)?;
         if let Some(queue) = self.queues.get_mut(&id) {
-            if queue.stream.is_some() {
+            if queue.role.is_stream() {
                 return Err(Refusal::StreamGet(name));
             }
             if queue.is_single_active_quorum() {

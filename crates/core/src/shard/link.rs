@@ -150,14 +150,14 @@ impl Shard {
             Terminus::Queue(name) => {
                 is_stream = self
                     .attach_to_queue(cx, key, &name, is_temporary)?
-                    .is_some_and(|queue| queue.stream.is_some());
+                    .is_some_and(|queue| queue.role.is_stream());
                 if self.topology.queue(name.as_bytes()).is_none() {
                     return Err(Refusal::NotFound(Object::Queue(name)));
                 }
             }
             Terminus::Source(consume, selector) => {
                 let queue = self.attach_to_queue(cx, key, &consume.queue, is_temporary)?;
-                is_stream = queue.is_some_and(|queue| queue.stream.is_some());
+                is_stream = queue.is_some_and(|queue| queue.role.is_stream());
                 if queue.is_some() && !is_stream && !selector.is_empty() {
                     let (object, argument) = (Object::Queue(consume.queue), Name::from("filter"));
                     return Err(Refusal::InvalidArgument {

@@ -633,7 +633,7 @@ impl Shard {
         let Some(queue) = self.queues.at_mut(place, id) else {
             return self.end_stream_clients(cx, id);
         };
-        if queue.stream.is_some() {
+        if queue.role.is_stream() {
             return self.process_stream(cx, id);
         }
         // A queue with groups stores the entries that it is reading together with the requeued
@@ -642,7 +642,7 @@ impl Shard {
             queue.index.pack_requeued();
         }
         queue.record_lag(cx.now);
-        if id.is_store() && self.grown.last() != Some(&id) {
+        if queue.role.is_exchange_store() && self.grown.last() != Some(&id) {
             self.grown.push(id);
         }
         if queue.has_deadlines() || queue.has_dead_letter_exchange() {

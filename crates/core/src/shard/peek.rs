@@ -171,7 +171,10 @@ impl Shard {
         first: Sequence,
         count: usize,
     ) -> Option<QueueSlice> {
-        let queue = self.queues.get(&queue).filter(|one| one.stream.is_none())?;
+        let queue = self
+            .queues
+            .get(&queue)
+            .filter(|one| !one.role.is_stream())?;
         Some(QueueSlice {
             slice: queue.index.slice(state, first, count),
             order: queue.order,
@@ -221,7 +224,7 @@ impl Shard {
     pub fn view_heads(&self, from: usize) -> Option<Vec<QueueHead>> {
         let some = self.queues.range(from, VIEW_PAGE_SLOTS)?;
         let heads = some
-            .filter(|queue| queue.is_named() && queue.stream.is_none())
+            .filter(|queue| queue.role.is_named() && !queue.role.is_stream())
             .map(|queue| {
                 let (ready, letters) = (queue.index.ready_count(), &queue.settings.dead_letters);
                 let head = queue.index.peek_first().map(|held| PeekedEntry {

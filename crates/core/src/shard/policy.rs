@@ -110,7 +110,10 @@ impl Shard {
     fn list_objects(&mut self) {
         let exchanges = self.topology.exchanges().map(|exchange| exchange.id);
         let exchanges = exchanges.map(Destination::Exchange);
-        let queues = self.queues.iter().filter(|(_, queue)| queue.is_named());
+        let queues = self
+            .queues
+            .iter()
+            .filter(|(_, queue)| queue.role.is_named());
         let queues = queues.map(|(id, _)| Destination::Queue(*id));
         let mut left: Vec<_> = queues.chain(exchanges).collect();
         // The list is popped from the end: exchanges before queues, oldest first.
@@ -178,8 +181,8 @@ impl Shard {
         self.refresh_objects(now, usize::MAX);
         // Unacknowledged entries are ready again, and a crash may have preceded the enforcement of
         // a limit.
-        let over = self.queues.iter().filter(|(id, queue)| {
-            !id.is_store()
+        let over = self.queues.iter().filter(|(_, queue)| {
+            !queue.role.is_exchange_store()
                 && queue.settings.overflow == Overflow::DropHead
                 && queue.would_exceed_limit(0, 0)
         });

@@ -241,7 +241,7 @@ impl Shard {
         let Some(queue) = self.queues.get(&id) else {
             return Vec::new();
         };
-        self.counters.queues_deleted += u64::from(queue.is_named());
+        self.counters.queues_deleted += u64::from(queue.role.is_named());
         let durable = queue.definition.durable;
         if let Some(connection) = queue
             .owner
@@ -249,7 +249,7 @@ impl Shard {
         {
             connection.owned.remove(&id);
         }
-        if self.links.on_queue_deleted(id) || queue.stream.is_some() {
+        if self.links.on_queue_deleted(id) || queue.role.is_stream() {
             // The queue's links and stream clients are notified at the end of the call, after the
             // reply.
             self.schedule_queue(id);
@@ -277,7 +277,7 @@ impl Shard {
         let Some(queue) = self.queues.get(&id) else {
             return Ok(());
         };
-        if queue.stream.is_some() {
+        if queue.role.is_stream() {
             return Err(Refusal::StreamPurge(name));
         }
         let (ranges, message_count) = (queue.index.ready_ranges(), queue.index.ready_count());
@@ -354,7 +354,11 @@ impl Shard {
             return Err(Refusal::NotFound(Object::Exchange(bind.exchange.clone())));
         }
         let queue = self.queue_named(key, name)?;
-        if self.queues.get(&queue.0).is_some_and(|q| q.group.is_some()) {
+        if self
+            .queues
+            .get(&queue.0)
+            .is_some_and(|q| q.role.shared_filter().is_some())
+        {
             // A shared subscription's queue cannot be bound, because its messages need an MQTT
             // topic.
             return Err(Refusal::ReservedPrefix(Object::Queue(queue.1)));

@@ -76,7 +76,7 @@ impl Shard {
             return;
         };
         let end = queue.sequence_for(0, 0, 0);
-        if let Some(kept) = &mut queue.store {
+        if let Some(kept) = queue.role.store_mut() {
             kept.readers += 1;
         }
         let mut replay = Replay {
@@ -276,7 +276,7 @@ impl Shard {
     /// Drops the entries whose records cannot be read, unless another replay is using the store.
     fn drop_unreadable(&mut self, cx: &mut Context<'_>, replay: &Replay, entries: &[Scanned]) {
         let store = self.queues.get(&replay.store);
-        let readers = store.and_then(|queue| Some(queue.store.as_ref()?.readers));
+        let readers = store.and_then(|queue| Some(queue.role.store()?.readers));
         if readers != Some(1) {
             return;
         }
@@ -340,7 +340,7 @@ impl Shard {
             if must_copy && entry.item.is_journaled() {
                 of_queue.moved.record(false, entry.item.origin.index);
             }
-            let own = item.expires_at.filter(|_| of_queue.stream.is_none());
+            let own = item.expires_at.filter(|_| !of_queue.role.is_stream());
             let expires_at = [own, of_queue.expires_at(cx.now, None)];
             let item = Item {
                 expires_at: expires_at.into_iter().flatten().min(),
@@ -373,10 +373,7 @@ impl Shard {
         let Some(at) = item.expires_at else {
             return Some(None);
         };
-        let store = self
-            .queues
-            .get(&store)
-            .and_then(|queue| queue.store.as_ref());
+        let store = self.queues.get(&store).and_then(|queue| queue.role.store());
         if store.is_some_and(|store| store.retention.is_history) {
             let lives = at.saturating_sub(time_of(item.sequence));
             return Some(Some(now.saturating_add(lives)));
@@ -417,7 +414,7 @@ impl Shard {
         }
         let done = self.enqueue_replayed(cx, &mut replay);
         if let Some(queue) = self.queues.get_mut(&replay.store)
-            && let Some(store) = &mut queue.store
+            && let Some(store) = queue.role.store_mut()
         {
             store.readers -= 1;
             if store.readers == 0 {
@@ -599,7 +596,7 @@ impl Shard {
     pub(super) fn check_replays(&self) {
         for (id, queue) in self.queues.iter() {
             let readers = self.replays.values().filter(|replay| replay.store == *id);
-            let known = queue.store.as_ref().map_or(0, |store| store.readers);
+            let known = queue.role.store().map_or(0, |store| store.readers);
             assert_eq!(known, readers.count(), "readers of a store are off");
         }
     }

@@ -78,7 +78,7 @@ impl Shard {
         let queue = self
             .queues
             .get(&source)
-            .filter(|one| one.stream.is_none())?;
+            .filter(|one| !one.role.is_stream())?;
         let item = queue.index.find_ready(sequence);
         let item = item.filter(|item| !item.has_expired(now))?;
         let held = match target {

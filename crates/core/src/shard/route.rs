@@ -174,7 +174,7 @@ impl Shard {
             };
             known.is_unlimited &= !queue.is_limited() && queue.settings.deduplication.is_none();
             known.is_unlimited &=
-                queue.groups.is_none() && !id.is_backlog() && queue.stream.is_none();
+                queue.groups.is_none() && !id.is_backlog() && !queue.role.is_stream();
             known.is_durable |= queue.is_durable();
             known.is_quorum |= queue.settings.persists_all();
             known.has_ttl_or_order |= queue.settings.message_ttl.is_some();

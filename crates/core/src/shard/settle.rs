@@ -77,7 +77,7 @@ impl Shard {
                 }
                 match take_next(channel, &mut rest) {
                     Ok(Some(other)) if first.has_same_queue_and_consumer(&other) => {
-                        delivery = other
+                        delivery = other;
                     }
                     Ok(other) => {
                         next = other;

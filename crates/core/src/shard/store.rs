@@ -63,7 +63,7 @@ impl Shard {
             (None, Some(retention)) => self.make_store(exchange, retention),
             (Some(queue), retention) => {
                 let retention = retention.unwrap_or(Retention::NOTHING);
-                if let Some(store) = &mut queue.store
+                if let Some(store) = queue.role.store_mut()
                     && store.retention != retention
                 {
                     store.retention = retention;
@@ -158,7 +158,7 @@ impl Shard {
 /// Returns the last of the oldest entries that exceed a store's limits, examining at most
 /// `at_once`.
 fn last_over_limit(queue: &Queue, at_once: usize) -> Option<Sequence> {
-    let retention = queue.store.as_deref()?.retention;
+    let retention = queue.role.store()?.retention;
     let mut count = queue.index.ready_count();
     let mut bytes = queue.index.ready_bytes();
     let is_over = |count: u64, bytes: u64| {
@@ -183,6 +183,6 @@ fn last_over_limit(queue: &Queue, at_once: usize) -> Option<Sequence> {
 /// Returns the first sequence within the store's maximum age. An entry of exactly that age has
 /// expired.
 fn first_within_age(queue: &Queue, now: u64) -> Option<Sequence> {
-    let age_max = queue.store.as_deref()?.retention.age_max?;
+    let age_max = queue.role.store()?.retention.age_max?;
     Some(sequence_at(now.saturating_sub(age_max) + 1))
 }

@@ -1,10 +1,10 @@
 //! Object counts of a shard, and checks of its invariants.
 
-use menzil_model::{Map, Name, Set, StorePurpose};
+use menzil_model::{Map, Name, Set};
 
 use super::Shard;
 use crate::policy::settings_of;
-use crate::queue::{Queue, QueueCounters};
+use crate::queue::{Queue, QueueCounters, Role};
 use crate::statistics::Counters;
 use crate::topology::Topology;
 
@@ -117,21 +117,21 @@ impl Shard {
         };
         for queue in some {
             let messages = queue.index.len();
-            match queue.definition.id.store() {
-                None if let Some(session) = queue.session.as_deref() => {
+            match &queue.role {
+                Role::Session(session) => {
                     summary.sessions += 1;
                     summary.sessions_connected += u64::from(session.connection.is_some());
                     summary.session_messages += messages;
                 }
-                None if queue.definition.id.is_backlog() => {}
-                None => {
+                Role::Classic | Role::SharedSubscription(_) | Role::Stream(_) => {
                     summary.queues += 1;
                     let one = self.summary_of(queue);
                     summary.messages += one.ready + one.unsettled;
                     queues.push(one);
                 }
-                Some((_, StorePurpose::Retention)) => summary.retained += messages,
-                Some((_, StorePurpose::Delay)) => summary.delayed += messages,
+                Role::RetentionStore(_) => summary.retained += messages,
+                Role::DelayStore => summary.delayed += messages,
+                Role::CollectionBacklog => {}
             }
         }
         true
@@ -175,7 +175,7 @@ impl Shard {
         self.check_sessions();
         self.check_consumers();
         if !self.policies.is_empty() && self.sweep.is_up_to_date() {
-            for queue in self.queues.values().filter(|queue| queue.is_named()) {
+            for queue in self.queues.values().filter(|queue| queue.role.is_named()) {
                 let settings = settings_of(&queue.definition, &self.policies);
                 assert_eq!(*queue.settings, settings, "a policy did not reach a queue");
             }
@@ -199,7 +199,7 @@ impl Shard {
             for delivery in deliveries.iter().filter(|d| {
                 self.queues
                     .get(&d.queue)
-                    .is_some_and(|q| q.stream.is_none())
+                    .is_some_and(|q| !q.role.is_stream())
             }) {
                 let new = out.insert((delivery.queue, delivery.sequence));
                 assert!(new, "an entry is out on two channels");
@@ -208,7 +208,7 @@ impl Shard {
         let unsettled: u64 = self
             .queues
             .values()
-            .filter(|queue| !queue.delays() && queue.session.is_none())
+            .filter(|queue| !queue.delays() && queue.role.session().is_none())
             .map(|q| {
                 q.index.unsettled_count() - q.pending_dead_letter_count() - q.requeuing_count()
             })

@@ -235,7 +235,7 @@ impl Shard {
         let delivery = &held.delivery;
         let queue = self.queues.at(delivery.queue_slot, delivery.queue);
         match held.verdict {
-            _ if queue.is_some_and(|queue| queue.stream.is_some()) => false,
+            _ if queue.is_some_and(|queue| queue.role.is_stream()) => false,
             Settlement::Acknowledge => true,
             Settlement::Reject => !self.dead_letters((delivery.queue, delivery.queue_slot)),
             Settlement::Requeue | Settlement::Fail => false,

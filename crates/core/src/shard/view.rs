@@ -144,7 +144,7 @@ impl Shard {
     pub fn view_queue_by_id(&self, id: QueueId) -> Option<QueueView> {
         self.queues
             .get(&id)
-            .filter(|queue| queue.is_named())
+            .filter(|queue| queue.role.is_named())
             .map(|queue| self.queue_view(queue))
     }
 
@@ -154,7 +154,7 @@ impl Shard {
         let some = self.queues.range(from, VIEW_PAGE_SLOTS)?;
         let mut views = Vec::with_capacity(self.queues.len().min(VIEW_PAGE_SLOTS));
         views.extend(
-            some.filter(|queue| queue.is_named())
+            some.filter(|queue| queue.role.is_named())
                 .map(|queue| self.queue_view(queue)),
         );
         Some(views)

@@ -231,7 +231,7 @@ impl Topology {
             match exchange.delays.filter(|_| walk == RouteMode::Delayed) {
                 Some(store) => reached.delays.push(store),
                 None => {
-                    self.route_exchange(exchange, (keys, properties), is_local, reached, scratch)
+                    self.route_exchange(exchange, (keys, properties), is_local, reached, scratch);
                 }
             }
         }

@@ -101,12 +101,12 @@ impl Shard {
     }
 
     pub(super) fn session_by_id(&mut self, id: QueueId) -> Option<&mut Session> {
-        self.queues.get_mut(&id)?.session.as_deref_mut()
+        self.queues.get_mut(&id)?.role.session_mut()
     }
 
     fn apply_opened(&mut self, id: QueueId, (client_id, user): (Bytes, Name), durable: bool) {
         if let Some(queue) = self.queues.get_mut(&id) {
-            if let Some(session) = &mut queue.session {
+            if let Some(session) = queue.role.session_mut() {
                 session.user = user;
             }
             return;
@@ -168,7 +168,7 @@ impl Shard {
             return;
         };
         let end = queue.sequence_for(0, 0, 0);
-        let Some(session) = queue.session.as_deref_mut() else {
+        let Some(session) = queue.role.session_mut() else {
             return;
         };
         session.subscriptions.insert(filter.clone(), subscribed);

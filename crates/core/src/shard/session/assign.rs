@@ -52,7 +52,7 @@ impl Shard {
         let filter = self
             .queues
             .at(place, id)
-            .and_then(|queue| queue.group.as_deref().cloned());
+            .and_then(|queue| queue.role.shared_filter().cloned());
         let Some(filter) = filter else {
             return;
         };
@@ -151,7 +151,7 @@ impl Shard {
         let Some(queue) = self.queues.at(place, id) else {
             return false;
         };
-        let Some(session) = queue.session.as_deref() else {
+        let Some(session) = queue.role.session() else {
             return false;
         };
         let Some(link) = session.connection else {
@@ -202,7 +202,7 @@ impl Shard {
         let pending = loans.as_ref().and_then(|loans| loans.get(&session));
         let pending = pending.map_or(0, |loans| loans.len() as u64);
         let target = self.queues.at_mut(member.slot, session)?;
-        if let Some(session) = target.session.as_deref_mut() {
+        if let Some(session) = target.role.session_mut() {
             session.last_group = id;
         }
         let here = session_sequence(target.next_sequence + pending, grant.bits());
@@ -271,7 +271,7 @@ impl Shard {
             group_sequence: there,
             durable: false,
         };
-        if let Some(session) = queue.session.as_deref_mut() {
+        if let Some(session) = queue.role.session_mut() {
             session.assigned.insert(item.sequence, link);
             session.record_enqueued(item.sequence);
         }
@@ -359,7 +359,7 @@ impl Shard {
         ((id, place), is_stored): ((QueueId, SlotIndex), bool),
     ) -> Option<Entry> {
         let queue = self.queues.at(place, id)?;
-        let group = queue.group.as_deref();
+        let group = queue.role.shared_filter();
         let group = group.and_then(|filter| self.sessions.groups.get(filter));
         let is_attended = group.is_some_and(Group::has_connected_member);
         let is_qos0_group = group.is_some_and(Group::is_qos0);

@@ -58,8 +58,8 @@ impl Shard {
         let own = || {
             self.queues
                 .get(&session)?
-                .session
-                .as_deref()?
+                .role
+                .session()?
                 .state
                 .exchange
                 .as_ref()
@@ -109,7 +109,7 @@ impl Shard {
         let keys = RoutingKeys::one(&key);
         let _somewhere = self.measure_routing(exchange, &mut targets, |shard, targets| {
             let session = shard.queues.get(&publisher);
-            let link = session.and_then(|queue| queue.session.as_deref()?.connection);
+            let link = session.and_then(|queue| queue.role.session()?.connection);
             let from = link.map(|link| link.connection);
             shard.route_from(from, (exchange, &keys, &properties), false, targets)
         });
@@ -129,7 +129,7 @@ impl Shard {
         let translation = self.settings.sessions.translation;
         let terms = (publish.qos, publish.expiry);
         let publisher = publisher.filter(|_| self.settings.sessions.sender_headers);
-        let session = publisher.and_then(|id| self.queues.get(&id)?.session.as_deref());
+        let session = publisher.and_then(|id| self.queues.get(&id)?.role.session());
         let owner = session.map(|session| SessionOwner::decode(&session.user));
         let sender = session.zip(owner.as_ref()).map(|(session, owner)| Sender {
             client_id: &session.client_id,

@@ -81,7 +81,7 @@ impl Shard {
         (id, place): (QueueId, SlotIndex),
     ) -> Option<DispatchStop> {
         let queue = self.queues.at(place, id)?;
-        let session = queue.session.as_deref()?;
+        let session = queue.role.session()?;
         let Some((head, body)) = queue.index.next() else {
             return Some(DispatchStop::End);
         };
@@ -168,7 +168,7 @@ impl Shard {
         let Some(queue) = self.queues.at_mut(at.1, at.0) else {
             return;
         };
-        let session = queue.session.as_deref();
+        let session = queue.role.session();
         let is_released = session.is_some_and(|session| session.released.contains(&sequence));
         let taken = match ahead {
             None => queue.index.take_head(),
@@ -190,7 +190,7 @@ impl Shard {
         // packet identifier and the client would treat it as a duplicate.
         let recorded = Some(item.origin.index).filter(|_| grant.qos == 2 && item.durable);
         let after = after.max(owned).max(recorded.unwrap_or_default());
-        let (packet_id, after) = match queue.session.as_deref_mut() {
+        let (packet_id, after) = match queue.role.session_mut() {
             Some(session) if grant.qos > 0 => {
                 let flight = &mut session.in_flight;
                 (
@@ -253,7 +253,7 @@ fn is_head_revoked(queue: &Queue) -> bool {
     let is_own = head.is_some_and(|head| !DeliveryFlags::of(head.sequence).shared);
     let message = queue.index.content().filter(|_| is_own);
     let notes = message.and_then(|message| TopicNotes::read(message.notes()));
-    (queue.session.as_deref().zip(notes))
+    (queue.role.session().zip(notes))
         .is_some_and(|(session, notes)| session.subscriptions.is_revoked(notes.topic))
 }
 
@@ -266,7 +266,7 @@ fn send_publish(
     message: &Arc<Message>,
 ) -> u64 {
     let grant = DeliveryFlags::of(item.sequence);
-    let ids = match queue.session.as_deref() {
+    let ids = match queue.role.session() {
         Some(_) if grant.shared => share_id.into_iter().collect(),
         Some(session) if session.subscriptions.has_ids() || grant.retain => {
             let notes = TopicNotes::read(message.notes()).unwrap_or_default();
@@ -298,7 +298,7 @@ pub(super) fn seconds_left(expires_at: u64, now: u64) -> u32 {
 /// Returns the sequence after the last entry that can be delivered now, so that one record marks
 /// all those entries as delivered and no others.
 fn delivery_mark_end(queue: &Queue, link: &SessionConnection, mut credit: i64) -> Sequence {
-    let session = queue.session.as_deref();
+    let session = queue.role.session();
     let out = session.map_or(0, |session| session.in_flight.len());
     let mut room = usize::from(link.receive_max).saturating_sub(out);
     let mut bytes_out = session.map_or(0, |session| session.in_flight.bytes());

@@ -167,7 +167,7 @@ impl Shard {
         queue: &Queue,
         place: Sequence,
     ) -> Option<SessionConnection> {
-        let session = queue.session.as_deref()?;
+        let session = queue.role.session()?;
         session.connection.filter(|link| {
             queue.index.ready_count() == 0
                 && self.has_credit(link)
@@ -182,7 +182,7 @@ impl Shard {
         queue: &Queue,
         grant: DeliveryFlags,
     ) -> Option<SessionConnection> {
-        let session = queue.session.as_deref().filter(|_| grant.qos == 0)?;
+        let session = queue.role.session().filter(|_| grant.qos == 0)?;
         let head = queue.index.head()?.sequence;
         session.connection.filter(|link| {
             head > session.ordered_until && session.is_window_full(link) && self.has_credit(link)
@@ -244,7 +244,7 @@ impl Shard {
         queue.record_sequence(item.sequence);
         queue.content.mark_used();
         queue.index.insert_unacked(item, message);
-        let session = queue.session.as_deref_mut();
+        let session = queue.role.session_mut();
         session.map_or(0, |session| {
             session
                 .in_flight
@@ -276,7 +276,7 @@ impl Shard {
             .content
             .resident_limit_for(queue, &item, queue.has_recipient());
         (queue.index).insert_with(item, reach, || Some(fast.message(&mut self.pool)));
-        if let Some(session) = &mut queue.session {
+        if let Some(session) = queue.role.session_mut() {
             session.record_enqueued(item.sequence);
         }
         if is_behind && item.expires_at.is_none() {
@@ -305,11 +305,7 @@ impl Shard {
         queue.counters.acknowledged += u64::from(grant.qos == 0);
         self.counters.manners.no_ack += u64::from(grant.qos == 0);
         self.counters.acknowledged += u64::from(grant.qos == 0);
-        let ids = match queue
-            .session
-            .as_deref()
-            .map(|session| &session.subscriptions)
-        {
+        let ids = match queue.role.session().map(|session| &session.subscriptions) {
             Some(subscriptions) if subscriptions.has_ids() => subscriptions.ids_of(publish.topic),
             Some(_) | None => SubscriptionIds::new(),
         };

@@ -102,7 +102,7 @@ impl Shard {
 
     /// Returns a session's first `count` subscriptions, sorted by filter.
     pub fn view_subscriptions(&self, client_id: &[u8], count: usize) -> Option<Vec<Subscription>> {
-        let session = self.queue_of_client(client_id)?.session.as_deref()?;
+        let session = self.queue_of_client(client_id)?.role.session()?;
         let all = session.subscriptions.iter();
         let some = all
             .filter(|(_, one)| one.options != Options::WITHDRAWN)
@@ -189,7 +189,7 @@ impl Shard {
 }
 
 fn summary_of(queue: &Queue) -> Option<SessionSummary> {
-    let session = queue.session.as_deref()?;
+    let session = queue.role.session()?;
     Some(SessionSummary {
         client_id: session.client_id.clone(),
         user: session.user.clone(),

@@ -185,11 +185,11 @@ impl Shard {
     }
 
     fn session(&self, (id, place): (QueueId, SlotIndex)) -> Option<&Session> {
-        self.queues.at(place, id)?.session.as_deref()
+        self.queues.at(place, id)?.role.session()
     }
 
     fn session_mut(&mut self, (id, place): (QueueId, SlotIndex)) -> Option<&mut Session> {
-        self.queues.at_mut(place, id)?.session.as_deref_mut()
+        self.queues.at_mut(place, id)?.role.session_mut()
     }
 
     /// Whether changes to the session are written to the journal.
@@ -206,7 +206,7 @@ impl Shard {
         self.check_groups();
         let mut subscriptions = 0;
         for (id, queue) in self.queues.iter() {
-            let Some(session) = queue.session.as_deref() else {
+            let Some(session) = queue.role.session() else {
                 continue;
             };
             assert_eq!(self.sessions.clients.get(&session.client_id), Some(id));

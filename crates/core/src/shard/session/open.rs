@@ -107,7 +107,7 @@ impl Shard {
     /// Closes the session's connection in favour of a new one. With `ends`, also ends the session.
     fn take_over(&mut self, cx: &mut Context<'_>, id: QueueId, ends: bool) {
         let queue = self.queues.get(&id);
-        let link = queue.and_then(|queue| queue.session.as_deref()?.connection);
+        let link = queue.and_then(|queue| queue.role.session()?.connection);
         if let Some(link) = link {
             let output = SessionOutput::Ended(EndReason::TakenOver);
             cx.send_session(link.connection, 0, output);
@@ -129,7 +129,7 @@ impl Shard {
         if let Some(queue) = self.queues.at_mut(at.1, at.0) {
             // A checkpoint does not record `revoked_below`.
             let end = queue.sequence_for(0, 0, 0);
-            let session = queue.session.as_deref_mut();
+            let session = queue.role.session_mut();
             if let Some(session) = session.filter(|one| one.subscriptions.has_suspended()) {
                 session.revoked_below = end;
             }

@@ -27,7 +27,7 @@ impl Shard {
         let Some(queue) = self.queues.at(at.1, at.0) else {
             return;
         };
-        let session = queue.session.as_deref();
+        let session = queue.role.session();
         let Some(session) = session.filter(|session| session.subscriptions.has_shared()) else {
             return;
         };
@@ -100,7 +100,7 @@ impl Shard {
     ) -> bool {
         let has_room = self.queues.at(member.slot, id).is_some_and(|queue| {
             let next = session_sequence(queue.next_sequence, 0);
-            (queue.session.as_deref()).is_some_and(|session| session.has_room_for(link, next))
+            (queue.role.session()).is_some_and(|session| session.has_room_for(link, next))
         });
         if !self.may_send_ahead(cx.now, group, member)
             || !self.ensure_head_loaded(cx, group.0, group.1)

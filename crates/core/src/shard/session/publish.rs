@@ -363,7 +363,7 @@ impl Shard {
         (target, is_stored): (&SessionTarget, bool),
     ) -> Option<Entry> {
         let queue = self.queues.at(target.slot, target.session)?;
-        let session = queue.session.as_deref()?;
+        let session = queue.role.session()?;
         let published = TopicNotes::read(held.message.notes()).unwrap_or_default();
         let qos = published.qos.min(target.options.qos());
         if qos == 0 && session.connection.is_none() && !self.settings.sessions.queue_qos0 {

@@ -223,10 +223,7 @@ impl Shard {
 
     /// False for a session without credit: nothing can be sent to it, whatever its head is.
     fn can_deliver_head(&self, id: QueueId) -> bool {
-        let session = self
-            .queues
-            .get(&id)
-            .and_then(|queue| queue.session.as_deref());
+        let session = self.queues.get(&id).and_then(|queue| queue.role.session());
         session.is_none_or(|session| {
             session
                 .connection

@@ -55,7 +55,7 @@ impl Shard {
 
     /// The client of that session.
     pub fn session_client(&self, id: QueueId) -> Option<SessionClient> {
-        let session = self.queues.get(&id)?.session.as_deref()?;
+        let session = self.queues.get(&id)?.role.session()?;
         Some(SessionClient {
             session: id,
             client_id: session.client_id.clone(),
@@ -68,7 +68,7 @@ impl Shard {
     /// Returns the sessions, connected or offline, whose owner matches the predicate.
     pub fn sessions_of(&self, is_meant: impl Fn(&Name) -> bool) -> Vec<QueueId> {
         let meant = self.queues.iter().filter(|(_, queue)| {
-            let session = queue.session.as_deref();
+            let session = queue.role.session();
             session.is_some_and(|session| is_meant(&session.user))
         });
         meant.map(|(id, _)| *id).collect()
@@ -86,7 +86,7 @@ impl Shard {
         let Some(queue) = self.queues.get(&id) else {
             return;
         };
-        let Some(session) = queue.session.as_deref().filter(|one| one.user != user) else {
+        let Some(session) = queue.role.session().filter(|one| one.user != user) else {
             return;
         };
         let durable = queue.definition.durable;

@@ -175,11 +175,7 @@ impl Shard {
         // Leave room for new publishes, which would otherwise displace the retained messages.
         let ahead = (self.settings.sessions.messages_max / 2).clamp(1, RETAINED_READY_MAX);
         let ready = Some(queue.index.ready_count()).filter(|ready| *ready <= ahead / 2)?;
-        let (filter, sending) = queue
-            .session
-            .as_deref()?
-            .retained_cursors
-            .first_key_value()?;
+        let (filter, sending) = queue.role.session()?.retained_cursors.first_key_value()?;
         let (
             filter,
             RetainedCursor {
@@ -216,8 +212,8 @@ impl Shard {
             queue.next_delivery_sequence(),
         );
         queue
-            .session
-            .as_deref_mut()?
+            .role
+            .session_mut()?
             .record_retained_range(places, &filter, head);
         let entries = (first..).zip(living).map(|(counter, (_, kept))| {
             let grant = DeliveryFlags {
@@ -273,7 +269,7 @@ impl Shard {
         for piece in self.sessions.retained.snapshot() {
             for (_, kept) in RetainedTopics::topics_of(&piece) {
                 records_of(&retained_item(&kept), &mut |first, count| {
-                    each(first, count)
+                    each(first, count);
                 });
             }
         }

@@ -170,7 +170,7 @@ impl Shard {
             return;
         };
         let shares = |session: &Session| session.subscriptions.has_shared();
-        if queue.index.ready_count() > 0 || queue.session.as_deref().is_some_and(shares) {
+        if queue.index.ready_count() > 0 || queue.role.session().is_some_and(shares) {
             self.schedule_queue_at(id, place);
         }
     }

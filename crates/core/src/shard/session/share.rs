@@ -101,7 +101,7 @@ impl Shard {
         let Some(queue) = self.queues.at(place, id) else {
             return;
         };
-        let Some(session) = queue.session.as_deref() else {
+        let Some(session) = queue.role.session() else {
             return;
         };
         let subscribed = session.subscriptions.get(filter);
@@ -146,7 +146,7 @@ impl Shard {
             let Some(queue) = self.queues.get_mut(&id) else {
                 return;
             };
-            let session = queue.session.as_deref_mut();
+            let session = queue.role.session_mut();
             let Some(link) = session.and_then(|session| session.assigned.remove(&given.sequence))
             else {
                 continue;
@@ -172,7 +172,7 @@ impl Shard {
     /// Removes a session's settled entry from its group's queue too.
     pub(in super::super) fn settle_assigned(&mut self, id: QueueId, sequence: Sequence, why: Why) {
         let link = (self.queues.get_mut(&id))
-            .and_then(|queue| queue.session.as_deref_mut()?.assigned.remove(&sequence));
+            .and_then(|queue| queue.role.session_mut()?.assigned.remove(&sequence));
         if let Some(link) = link {
             self.settle_in_group(link, why);
         }
@@ -214,7 +214,7 @@ impl Shard {
             .session(at)
             .filter(|session| session.subscriptions.has_ids())?;
         let link = session.assigned.get(&sequence)?;
-        let filter = self.queues.get(&link.group)?.group.as_ref()?;
+        let filter = self.queues.get(&link.group)?.role.shared_filter()?;
         let subscribed = session.subscriptions.get(filter)?;
         Some(subscribed.id).filter(|id| *id != 0)
     }
@@ -263,7 +263,7 @@ impl Shard {
         let Some(queue) = self.queues.at_mut(at.1, at.0) else {
             return;
         };
-        let Some(session) = queue.session.as_deref() else {
+        let Some(session) = queue.role.session() else {
             return;
         };
         let (mut entries, mut groups, mut durable) = (Vec::new(), Vec::new(), false);
@@ -349,7 +349,7 @@ impl Shard {
 
     /// Returns the group that owns the queue.
     pub(super) fn group_of(&self, queue: QueueId) -> Option<&Group> {
-        let filter = self.queues.get(&queue)?.group.as_deref()?;
+        let filter = self.queues.get(&queue)?.role.shared_filter()?;
         self.sessions.groups.get(filter)
     }
 
@@ -391,7 +391,7 @@ impl Shard {
 
     pub(super) fn shared_filters(&self, id: QueueId) -> Vec<Bytes> {
         let queue = self.queues.get(&id);
-        let session = queue.and_then(|queue| queue.session.as_deref());
+        let session = queue.and_then(|queue| queue.role.session());
         session.map_or_else(Vec::new, Session::shared_filters)
     }
 
@@ -408,7 +408,7 @@ impl Shard {
     /// Returns the number of entries that groups have assigned to sessions.
     pub(in super::super) fn assigned_count(&self) -> u64 {
         let sessions = self.queues.values();
-        let sessions = sessions.filter_map(|queue| queue.session.as_deref());
+        let sessions = sessions.filter_map(|queue| queue.role.session());
         let links = sessions.flat_map(|session| session.assigned.values());
         links
             .filter(|link| self.queues.contains_key(&link.group))
@@ -420,7 +420,7 @@ impl Shard {
     pub(super) fn check_groups(&self) {
         self.sessions.groups.check_invariants();
         for queue in self.queues.values() {
-            let Some(session) = queue.session.as_deref() else {
+            let Some(session) = queue.role.session() else {
                 continue;
             };
             for (sequence, link) in &session.assigned {

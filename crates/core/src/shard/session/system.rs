@@ -123,10 +123,12 @@ impl Shard {
         let Some(some) = some.filter(|_| !self.sessions.clients.is_empty()) else {
             return false;
         };
-        for queue in some.filter(|queue| queue.session.is_some() || queue.group.is_some()) {
+        for queue in some
+            .filter(|queue| queue.role.session().is_some() || queue.role.shared_filter().is_some())
+        {
             census.messages += queue.index.ready_count();
             census.payload_bytes += queue.index.ready_bytes();
-            if let Some(session) = &queue.session {
+            if let Some(session) = queue.role.session() {
                 let shared = session.subscriptions.shared().count();
                 census.sessions += 1;
                 census.connected += u64::from(session.connection.is_some());

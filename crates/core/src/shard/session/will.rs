@@ -42,7 +42,7 @@ impl Shard {
     /// Returns the fact that removes a session's will. It shares a record with the will message,
     /// whose deliveries wait for the commit, so a crash neither loses nor repeats a will.
     pub(super) fn will_removed_fact(&self, session: QueueId) -> Option<Fact> {
-        let mut state = self.queues.get(&session)?.session.as_deref()?.state.clone();
+        let mut state = self.queues.get(&session)?.role.session()?.state.clone();
         state.will = None;
         let change = SessionChange::State(state);
         Some(Fact::Session { session, change })

@@ -113,7 +113,7 @@ impl Shard {
         verdict: Settlement,
     ) -> bool {
         let queue = self.queues.at_mut(delivery.queue_slot, delivery.queue);
-        let Some(queue) = queue.filter(|queue| queue.stream.is_some()) else {
+        let Some(queue) = queue.filter(|queue| queue.role.is_stream()) else {
             return false;
         };
         let acknowledged = u64::from(verdict == Settlement::Acknowledge);

@@ -301,7 +301,7 @@ impl Shard {
             content: DeliveryContent::Stored(message),
             properties: Some(&with_offset(message, offset)),
         };
-        if let (Some(ids), Some(stream)) = (&consumer.ids, &mut queue.stream) {
+        if let (Some(ids), Some(stream)) = (&consumer.ids, queue.role.stream_mut()) {
             message_id = ids.tag_at(offset, position.index, message);
             delivering.consumer_tag = &message_id;
             // The credit of an AMQP 1.0 link is not known in advance.

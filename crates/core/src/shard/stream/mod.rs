@@ -35,7 +35,7 @@ impl Shard {
 
     fn stream(&self, id: QueueId) -> Option<(&Queue, &Stream)> {
         let queue = self.queues.get(&id)?;
-        Some((queue, queue.stream.as_deref()?))
+        Some((queue, queue.role.stream()?))
     }
 
     /// Appends an entry. Its message stays in memory only for the readers that are at the end.
@@ -55,7 +55,7 @@ impl Shard {
             // The entry was rewritten by a regrouping, so it is not new.
             return queue.index.insert(item, None, 0);
         }
-        if let Some(stream) = &mut queue.stream {
+        if let Some(stream) = queue.role.stream_mut() {
             stream.last_entry = start.min(item.sequence.0.saturating_sub(1));
             stream.index = stream.index.max(item.origin.index);
         }
@@ -85,7 +85,7 @@ impl Shard {
             let gone = &mut RemovalCounter { count, releases };
             queue.index.remove_ranges(&[Range { first, last }], gone);
         }
-        if let Some(stream) = &mut queue.stream {
+        if let Some(stream) = queue.role.stream_mut() {
             stream.apply(index, change);
         }
     }

@@ -81,7 +81,7 @@ impl Shard {
 
     /// Returns a stream's statistics; `None` if the queue is not a stream.
     pub(in crate::shard) fn stream_summary(&self, queue: &Queue) -> Option<StreamSummary> {
-        let first_offset = queue.stream.as_ref()?.first;
+        let first_offset = queue.role.stream()?.first;
         let lags = self
             .streams
             .of(queue.definition.id)
@@ -109,8 +109,8 @@ impl Shard {
     /// Counts a queue's consumers, including subscriptions of the stream protocol.
     pub(in crate::shard) fn consumer_count(&self, queue: &Queue) -> u64 {
         let subscriptions = queue
-            .stream
-            .as_ref()
+            .role
+            .stream()
             .map(|_| self.subscription_count_of(queue.definition.id));
         (queue.consumers.count() + subscriptions.unwrap_or(0)) as u64
     }

@@ -195,7 +195,7 @@ impl Shard {
         let Some(queue) = self.queues.get(&id) else {
             return;
         };
-        let source = match queue.session.as_deref() {
+        let source = match queue.role.session() {
             Some(session) => DiscardSource::Session(session.client_id.clone()),
             None => DiscardSource::Queue(queue.definition.name.clone()),
         };

@@ -109,7 +109,7 @@ impl Shard {
     }
 
     fn name_of_queue(&self, id: QueueId) -> Option<&[u8]> {
-        let queue = self.queues.get(&id).filter(|queue| queue.is_named())?;
+        let queue = self.queues.get(&id).filter(|queue| queue.role.is_named())?;
         Some(queue.definition.name.as_bytes())
     }
 }

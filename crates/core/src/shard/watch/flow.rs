@@ -28,7 +28,7 @@ impl Shard {
     pub fn view_queue_flows(&self, from: usize) -> Option<Vec<QueueFlow>> {
         let some = self.queues.range(from, VIEW_PAGE_SLOTS)?;
         let flows = some
-            .filter(|queue| queue.is_named())
+            .filter(|queue| queue.role.is_named())
             .map(|queue| QueueFlow {
                 id: queue.definition.id,
                 name: queue.definition.name.clone(),

@@ -21,7 +21,7 @@ impl Shard {
     ) {
         let queues = targets
             .filter_map(|id| self.queues.get(&id))
-            .filter(|queue| queue.is_named());
+            .filter(|queue| queue.role.is_named());
         let names = queues.map(|queue| queue.definition.name.as_bytes());
         let mut notice = trace([b"publish.", message.exchange()], from, message);
         notice.headers = notice.headers.texts("routed_queues", names);

@@ -43,7 +43,7 @@ impl Watch {
 
 impl Traffic {
     pub(crate) fn add_queue(&mut self, queue: &Queue) {
-        if queue.is_named() {
+        if queue.role.is_named() {
             self.enqueued += queue.counters.entered;
             self.queue_deliveries += queue.consumed();
         }

@@ -1,0 +1,104 @@
+//! What a queue is used for, with the state that only that use needs.
+
+use bytes::Bytes;
+
+use crate::mqtt::Session;
+use crate::retention::Store;
+use crate::stream::Stream;
+
+/// A queue's role is set when it is created, and never changes.
+#[derive(Debug)]
+pub(crate) enum Role {
+    /// A classic or quorum queue.
+    Classic,
+    /// The messages of an MQTT session.
+    Session(Box<Session>),
+    /// The messages of an MQTT shared subscription, with its topic filter.
+    SharedSubscription(Box<Bytes>),
+    Stream(Box<Stream>),
+    /// The messages that an exchange retains for later bindings.
+    RetentionStore(Box<Store>),
+    /// The messages that an exchange delays.
+    DelayStore,
+    /// The messages that are not in a collection's sink yet.
+    CollectionBacklog,
+}
+
+impl Role {
+    /// Whether AMQP clients, policies and lists see the queue.
+    pub(crate) fn is_named(&self) -> bool {
+        matches!(
+            self,
+            Self::Classic | Self::SharedSubscription(_) | Self::Stream(_)
+        )
+    }
+
+    #[inline]
+    pub(crate) fn is_stream(&self) -> bool {
+        matches!(self, Self::Stream(_))
+    }
+
+    pub(crate) fn is_exchange_store(&self) -> bool {
+        matches!(self, Self::RetentionStore(_) | Self::DelayStore)
+    }
+
+    pub(crate) fn is_backlog(&self) -> bool {
+        matches!(self, Self::CollectionBacklog)
+    }
+
+    #[inline]
+    pub(crate) fn session(&self) -> Option<&Session> {
+        let Self::Session(state) = self else {
+            return None;
+        };
+        Some(state)
+    }
+
+    #[inline]
+    pub(crate) fn session_mut(&mut self) -> Option<&mut Session> {
+        let Self::Session(state) = self else {
+            return None;
+        };
+        Some(state)
+    }
+
+    #[inline]
+    pub(crate) fn shared_filter(&self) -> Option<&Bytes> {
+        let Self::SharedSubscription(state) = self else {
+            return None;
+        };
+        Some(state)
+    }
+
+    #[inline]
+    pub(crate) fn stream(&self) -> Option<&Stream> {
+        let Self::Stream(state) = self else {
+            return None;
+        };
+        Some(state)
+    }
+
+    #[inline]
+    pub(crate) fn stream_mut(&mut self) -> Option<&mut Stream> {
+        let Self::Stream(state) = self else {
+            return None;
+        };
+        Some(state)
+    }
+
+    #[inline]
+    pub(crate) fn store(&self) -> Option<&Store> {
+        let Self::RetentionStore(state) = self else {
+            return None;
+        };
+        Some(state)
+    }
+
+    #[inline]
+    pub(crate) fn store_mut(&mut self) -> Option<&mut Store> {
+        let Self::RetentionStore(state) = self else {
+            return None;
+        };
+        Some(state)
+    }
+}
