@@ -1,9 +1,4 @@
 //! What the tests share: a replaying side that keeps everything, and small journals.
-#![allow(dead_code, unreachable_pub, reason = "each test uses its own part")]
-#![allow(
-    clippy::allow_attributes,
-    reason = "expect would fail where all is used"
-)]
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,14 +9,14 @@ use menzil_model::{Class, Position, ShardId};
 
 /// Keeps what is replayed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Kept {
-    pub checkpoints: BTreeMap<ShardId, (u64, Vec<u8>)>,
-    pub records: BTreeMap<ShardId, Vec<(u64, Class, Vec<u8>)>>,
-    pub quarantined: Vec<(Position, Class)>,
+pub(crate) struct Kept {
+    pub(crate) checkpoints: BTreeMap<ShardId, (u64, Vec<u8>)>,
+    pub(crate) records: BTreeMap<ShardId, Vec<(u64, Class, Vec<u8>)>>,
+    pub(crate) quarantined: Vec<(Position, Class)>,
 }
 
 impl Kept {
-    pub fn payloads(&self, shard: u32) -> Vec<Vec<u8>> {
+    pub(crate) fn payloads(&self, shard: u32) -> Vec<Vec<u8>> {
         let records = self
             .records
             .get(&ShardId(shard))
@@ -55,9 +50,9 @@ impl Replay for Kept {
     }
 }
 
-pub const SEGMENT: u64 = 64 << 10;
+pub(crate) const SEGMENT: u64 = 64 << 10;
 
-pub fn small() -> Options {
+pub(crate) fn small() -> Options {
     Options {
         segment_bytes: SEGMENT,
         checkpoint_reserve_bytes: 4096,
@@ -65,11 +60,11 @@ pub fn small() -> Options {
     }
 }
 
-pub fn open(disk: &MemoryDisk) -> Result<(Journal<MemoryDisk>, Kept), OpenError> {
+pub(crate) fn open(disk: &MemoryDisk) -> Result<(Journal<MemoryDisk>, Kept), OpenError> {
     open_with(disk, small())
 }
 
-pub fn open_with(
+pub(crate) fn open_with(
     disk: &MemoryDisk,
     options: Options,
 ) -> Result<(Journal<MemoryDisk>, Kept), OpenError> {
@@ -83,7 +78,7 @@ pub fn open_with(
 }
 
 /// Gives up all records of the shard but those in `live`.
-pub fn release_all_but<D: Disk>(journal: &Journal<D>, shard: u32, live: &[u64]) {
+pub(crate) fn release_all_but<D: Disk>(journal: &Journal<D>, shard: u32, live: &[u64]) {
     let shard = ShardId(shard);
     let all = 1..=journal.appended(shard);
     let mut batch = journal.batch();
@@ -93,7 +88,7 @@ pub fn release_all_but<D: Disk>(journal: &Journal<D>, shard: u32, live: &[u64]) 
 }
 
 /// A checkpoint of the shard where it stands, which needs the records in `live` alone.
-pub fn checkpoint<D: Disk>(
+pub(crate) fn checkpoint<D: Disk>(
     journal: &Journal<D>,
     shard: u32,
     state: &[u8],
@@ -104,11 +99,11 @@ pub fn checkpoint<D: Disk>(
     journal.install_checkpoint(freeze, &[state])
 }
 
-pub fn append(journal: &Journal<MemoryDisk>, shard: u32, payload: &[u8]) -> Position {
+pub(crate) fn append(journal: &Journal<MemoryDisk>, shard: u32, payload: &[u8]) -> Position {
     append_class(journal, shard, Class::Message, payload)
 }
 
-pub fn append_class(
+pub(crate) fn append_class(
     journal: &Journal<MemoryDisk>,
     shard: u32,
     class: Class,
@@ -121,23 +116,23 @@ pub fn append_class(
 
 /// A small generator with a seed, so that a failure can be repeated.
 #[derive(Clone, Debug)]
-pub struct Random(pub u64);
+pub(crate) struct Random(pub(crate) u64);
 
 impl Random {
-    pub fn next(&mut self) -> u64 {
+    pub(crate) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         mixed ^ (mixed >> 31)
     }
 
-    pub fn below(&mut self, bound: u64) -> u64 {
+    pub(crate) fn below(&mut self, bound: u64) -> u64 {
         if bound == 0 { 0 } else { self.next() % bound }
     }
 }
 
 /// Polls with a generous limit.
-pub fn eventually(what: &str, mut done: impl FnMut() -> bool) {
+pub(crate) fn eventually(what: &str, mut done: impl FnMut() -> bool) {
     let start = Instant::now();
     while !done() {
         assert!(

@@ -7,12 +7,11 @@
     reason = "a test may"
 )]
 
-mod common;
-
-use common::{Random, append, checkpoint, open_with};
 use menzil_journal::Options;
 use menzil_journal::testing::MemoryDisk;
 use menzil_model::{Position, ShardId};
+
+use crate::common::{self, Random, append, checkpoint, open_with};
 
 const SHARD: ShardId = ShardId(1);
 

@@ -6,12 +6,11 @@
     reason = "a test may"
 )]
 
-mod common;
-
-use common::{Kept, SEGMENT, append, checkpoint, small};
 use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Journal, Options, ReadError, Space, dump, repair, verify};
 use menzil_model::{Position, ShardId};
+
+use crate::common::{self, Kept, SEGMENT, append, checkpoint, small};
 
 const SHARD: ShardId = ShardId(1);
 const RECORDS: u64 = 1000;

@@ -8,14 +8,13 @@
     reason = "a test may"
 )]
 
-mod common;
-
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::{Kept, Random, append_class, small};
 use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Disk as _, Dumped, Journal, Options, ReadError, dump, repair, verify};
 use menzil_model::{Class, Position, ShardId};
+
+use crate::common::{self, Kept, Random, append_class, small};
 
 /// By shard and index.
 type Name = (u32, u64);

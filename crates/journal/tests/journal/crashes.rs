@@ -8,14 +8,13 @@
     reason = "a test may"
 )]
 
-mod common;
-
 use std::collections::BTreeMap;
 
-use common::{Kept, Random};
 use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Freeze, Journal, Options, ReadError};
 use menzil_model::{Class, Position, ShardId};
+
+use crate::common::{self, Kept, Random};
 
 /// What one shard must hold.
 #[derive(Clone, Debug, Default)]

@@ -2,16 +2,15 @@
 #![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(clippy::unwrap_used, reason = "a test helper may panic")]
 
-mod common;
-
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use common::Kept;
 use menzil_journal::{Journal, Options, OsDisk, repair, verify};
 use menzil_model::{Class, Position, ShardId};
+
+use crate::common::Kept;
 
 const SHARD: ShardId = ShardId(1);
 const RECORD_BYTES: usize = 2000;

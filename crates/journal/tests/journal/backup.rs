@@ -2,16 +2,15 @@
 #![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(clippy::unwrap_used, reason = "a test may")]
 
-mod common;
-
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
-use common::{Random, SEGMENT, append, open_with, small};
 use menzil_journal::backup::{BackupError, Next, Receiver, Sender, Until, restore, span};
 use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Disk, Journal, Options, Space, verify};
 use menzil_model::{Position, ShardId};
+
+use crate::common::{Random, SEGMENT, append, open_with, small};
 
 thread_local!(static SECONDS: Cell<u32> = const { Cell::new(1) });
 

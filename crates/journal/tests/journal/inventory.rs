@@ -3,12 +3,11 @@
 #![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(clippy::unwrap_used, reason = "a test may")]
 
-mod common;
-
-use common::{Random, append, checkpoint, open_with, small};
 use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Disk as _, Journal, OpenError, Options, repair, repair_with, verify};
 use menzil_model::{Position, ShardId};
+
+use crate::common::{Random, append, checkpoint, open_with, small};
 
 const INVENTORIES: [&str; 2] = ["inventory", "inventory.copy"];
 

@@ -7,14 +7,15 @@
     reason = "a test may"
 )]
 
-mod common;
-
 use std::collections::BTreeMap;
 
-use common::{Kept, append, append_class, checkpoint, open, open_with, release_all_but};
 use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{DamageKind, Dumped, OpenError, Options, ReadError, dump, repair, verify};
 use menzil_model::{Class, Position, ShardId};
+
+use crate::common::{
+    self, Kept, append, append_class, checkpoint, open, open_with, release_all_but,
+};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Stored {

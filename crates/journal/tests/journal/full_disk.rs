@@ -3,17 +3,16 @@
 #![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(clippy::unwrap_used, reason = "a test may")]
 
-mod common;
-
 use std::time::Duration;
 
-use common::{Kept, SEGMENT, append, checkpoint, eventually, open_with, small};
 use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{
     CheckpointError, Disk as _, DiskFile as _, Journal, OpenError, Options, SegmentUse, Space,
     StorageError,
 };
 use menzil_model::{Class, Position, ShardId};
+
+use crate::common::{self, Kept, SEGMENT, append, checkpoint, eventually, open_with, small};
 
 const SHARD: ShardId = ShardId(1);
 

@@ -2,16 +2,15 @@
 #![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(clippy::cast_possible_truncation, reason = "a test may")]
 
-mod common;
-
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use common::{Kept, eventually};
 use menzil_journal::{Journal, OpenError, Options, OsDisk, StorageError, verify};
 use menzil_model::{Class, ShardId};
+
+use crate::common::{self, Kept, eventually};
 
 /// A folder that goes when the test ends.
 struct Folder(PathBuf);

@@ -2,12 +2,11 @@
 #![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(clippy::cast_possible_truncation, reason = "a test may")]
 
-mod common;
-
-use common::{SEGMENT, append, append_class, open, small};
 use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Dumped, Journal, OpenError, ReadError, StorageError, dump, verify};
 use menzil_model::{Class, Position, ShardId};
+
+use crate::common::{self, SEGMENT, append, append_class, open, small};
 
 #[test]
 fn records_come_back_once_and_in_order_and_indexes_go_on() {
