@@ -1,11 +1,12 @@
-//! A copy of a journal that is in use, and a data folder made of such a copy.
+//! Online backup of a journal, and restore into a data directory.
 //!
-//! Lacks a way between the two sides, and any idea of payloads. Invariant: a backup is the
-//! checkpoints of one moment, the files that were there at that moment, and every batch since; so
-//! wherever it is cut behind its checkpoints, it is what a crash might have left.
+//! The caller provides the transport between sender and receiver. Invariant: a backup consists of
+//! the checkpoints of one moment, the files that existed at that moment, and every batch since.
+//! Truncating it anywhere after its checkpoints therefore gives a state that a crash could have
+//! left.
 //!
 //! ```text
-//! Journal::backup → Sender ── pieces ──► Receiver → backup folder ── restore ──► data folder
+//! Journal::backup → Sender ── chunks ──► Receiver → backup directory ── restore ──► data directory
 //! ```
 
 mod manifest;
@@ -27,25 +28,25 @@ pub use span::{Span, Until, span};
 
 use crate::error::OpenError;
 
-/// Why there is no backup, or no data folder of it.
+/// An error during a backup or a restore.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// The journal's disk is full, and took back segments that were not copied yet.
+    /// The journal's disk is full, so it reclaimed segments that were not copied yet.
     Overtaken,
-    /// The folder to write to has that file.
+    /// The target directory is not empty: it contains the named file.
     NotEmpty(String),
-    /// What came is no piece of a backup.
+    /// The received bytes are not a valid backup chunk.
     Malformed,
-    /// The folder is no backup, or one that was never finished.
+    /// The directory is not a backup, or the backup was never finished.
     Unfinished,
     /// Files of the backup, or the end of its log, are missing.
     Incomplete,
-    /// The backup cannot be cut there; that is what it spans.
+    /// The restore point is outside the range that the backup covers.
     Outside(Span),
-    /// Its files are not understood.
+    /// The backup's files cannot be read as a journal.
     Open(OpenError),
-    /// The system refused, or the other side went away.
+    /// An I/O error occurred, or the peer disconnected.
     Io(io::Error),
 }
 

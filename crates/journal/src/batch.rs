@@ -1,7 +1,7 @@
-//! The header of a batch: what one sync covered.
+//! The header of a batch, the unit that one sync makes durable.
 //!
-//! Lacks a checksum of the body, which the records have themselves. Invariant: a batch is
-//! written only after the one before it was synced, so a valid batch proves all before it.
+//! The body has no checksum, because each record has its own. Invariant: a batch is written only
+//! after the previous one was synced, so a valid batch proves that all earlier ones were durable.
 //!
 //! ```text
 //!  0       4    6    8        16        24        32         40      44      48       56  60  64
@@ -11,9 +11,9 @@
 //! then `count` records up to `length`, then zeros to the end of the sector
 //! ver.      1, or 2 if the zeros continue to the end of the page
 //! cls.      one bit for each class present
-//! number    counts all batches of the journal
+//! number    the sequence number of the batch in the journal
 //! previous  the segment that holds batch number-1, 0 for none
-//! sec       when its write began, in seconds since 1970; 0 where that is not known
+//! sec       the time of the write, in seconds since 1970; 0 if unknown
 //! ```
 
 use menzil_model::Class;
@@ -27,7 +27,7 @@ const HEADER: usize = 64;
 /// continues in new blocks takes up to twice as long.
 pub(crate) const LONG_BYTES: u64 = 32 << 10;
 
-/// The header of a batch, its checksum aside.
+/// The fields of a batch header, without the checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchHeader {
     pub(crate) classes: Classes,
@@ -35,7 +35,7 @@ pub(crate) struct BatchHeader {
     pub(crate) segment: u64,
     pub(crate) number: u64,
     pub(crate) previous: u64,
-    /// With this header, without the padding.
+    /// The length of the batch, including this header and excluding the padding.
     pub(crate) length: u32,
     pub(crate) count: u32,
     pub(crate) offset: u64,
@@ -64,8 +64,8 @@ impl BatchHeader {
         bytes
     }
 
-    /// The header of a batch of that segment at `offset` of its bytes. Where the salt is not
-    /// known, any is taken.
+    /// Decodes the batch header at `offset` of a segment's bytes. If `salt` is `None`, any salt is
+    /// accepted.
     pub(crate) fn decode(
         bytes: &[u8],
         offset: u64,
@@ -77,7 +77,7 @@ impl BatchHeader {
         (end <= bytes.len() as u64).then_some(batch)
     }
 
-    /// As [`decode`](Self::decode), where the bytes of the batch itself are not at hand.
+    /// As [`decode`](Self::decode), but `bytes` need not include the body of the batch.
     pub(crate) fn decode_prefix(
         bytes: &[u8],
         offset: u64,
@@ -88,7 +88,7 @@ impl BatchHeader {
         Self::decode_at(header, offset, segment, salt)
     }
 
-    /// As [`decode_prefix`](Self::decode_prefix), of bytes that start with the header.
+    /// As [`decode_prefix`](Self::decode_prefix), for a slice that starts with the header.
     pub(crate) fn decode_at(
         header: &[u8],
         offset: u64,
@@ -119,12 +119,12 @@ impl BatchHeader {
         (placed && u64::from(batch.length) >= HEADER_BYTES).then_some(batch)
     }
 
-    /// Where its last record ends.
+    /// Returns the offset at which the last record ends.
     pub(crate) fn end(&self) -> u64 {
         self.offset + u64::from(self.length)
     }
 
-    /// Where the next batch starts.
+    /// Returns the offset at which the next batch starts.
     pub(crate) fn next(&self) -> u64 {
         if self.fills_page {
             self.end().next_multiple_of(PAGE)
@@ -133,7 +133,7 @@ impl BatchHeader {
         }
     }
 
-    /// Whether a header of this use was begun at `offset`, valid or not.
+    /// Whether a header with this salt was at least partly written at `offset`.
     pub(crate) fn is_begun(bytes: &[u8], offset: u64, salt: u64) -> bool {
         range(bytes, offset, offset.saturating_add(HEADER_BYTES)).is_some_and(|header| {
             header.get(..4) == Some(&MAGIC) && u64_at(header, 8) == Some(salt)
@@ -141,7 +141,7 @@ impl BatchHeader {
     }
 }
 
-/// Whether the bytes begin like a batch.
+/// Whether the bytes start with the magic number of a batch.
 pub(crate) fn is_magic(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC)
 }
@@ -151,7 +151,7 @@ pub(crate) fn is_magic(bytes: &[u8]) -> bool {
 pub(crate) struct Classes(u16);
 
 impl Classes {
-    /// What must be assumed of records nothing is known about.
+    /// All classes, assumed for records about which nothing is known.
     pub(crate) const ALL: Self = Self(0b1110);
 
     pub(crate) fn insert(&mut self, class: Class) {
@@ -162,8 +162,8 @@ impl Classes {
         self.0 & (1 << (class as u8)) != 0
     }
 
-    /// The class that a lost record of such a batch must be taken for: the gravest, unless
-    /// what was left of its header names one that is possible.
+    /// Returns the class to assume for a lost record of a batch with these classes. Topology takes
+    /// precedence; otherwise `hint`, from the damaged header, is used if the batch has that class.
     pub(crate) fn assume(self, hint: Option<Class>) -> Class {
         if self.contains(Class::Topology) {
             return Class::Topology;

@@ -1,8 +1,9 @@
-//! The state of a shard after one of its records, and what it sets free.
+//! Checkpoints: the state of a shard after one of its records.
 //!
-//! Lacks any idea of the payload. Invariant: a checkpoint is current only after `committed`
-//! reached it and its file and name are durable; only then the one before it goes, and only
-//! then the segments that neither needs. Each checkpoint is written twice, except on a full disk.
+//! The payload is opaque to the journal. Invariant: a checkpoint becomes current only after its
+//! record is committed and its file and name are durable. Only then is the previous checkpoint
+//! removed, and after that the segments that neither needs. Each checkpoint is written twice,
+//! except on a full disk.
 //!
 //! ```text
 //!  0       4       8        12  16       24       32            40           44   48
@@ -25,27 +26,27 @@ use crate::layout::{put, u32_at, u64_at};
 use crate::preparer::folder;
 use crate::space::Space;
 
-/// Why a checkpoint was not installed. The one before it stays current.
+/// The reason why a checkpoint was not installed. The previous checkpoint stays current.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum CheckpointError {
-    /// The record it stands after is not durable yet.
+    /// The last record that the checkpoint covers is not durable yet.
     NotCommitted {
-        /// Where it stands.
+        /// The index of the checkpoint.
         index: u64,
-        /// How far the shard is.
+        /// The shard's last committed index.
         committed: u64,
     },
-    /// A later one is there already.
+    /// A newer checkpoint already exists.
     Older {
-        /// Where the later one stands.
+        /// The index of the newer checkpoint.
         current: u64,
     },
-    /// There is no space for it, not even in the reserve.
+    /// There is no space for the checkpoint, even in the reserve.
     Full,
-    /// The system refused to write it.
+    /// Writing the checkpoint failed.
     Io(io::Error),
-    /// The journal has failed, or failed over this.
+    /// The journal has failed, before or during this call.
     Storage(StorageError),
 }
 
@@ -68,8 +69,8 @@ impl fmt::Display for CheckpointError {
 
 impl std::error::Error for CheckpointError {}
 
-/// The moment that a checkpoint is of: the last record of the shard, and which files nobody
-/// needs by then.
+/// The point at which a checkpoint is taken: the shard's last record, and the files in which the
+/// shard has no live records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "a freeze without its checkpoint sets nothing free"]
 pub struct Freeze {
@@ -79,27 +80,26 @@ pub struct Freeze {
 }
 
 impl Freeze {
-    /// The record that the state stands after.
+    /// Returns the index of the last record that the checkpoint covers.
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// Whether its checkpoint would set a file free.
+    /// Whether installing the checkpoint would free a file.
     pub fn frees_files(&self) -> bool {
         !self.unneeded.is_empty()
     }
 }
 
-/// A freeze that lies about its place: a bug for the simulation to find.
+/// Returns a freeze with a wrong index. The simulation uses it to plant a bug.
 pub fn freeze_at(freeze: Freeze, index: u64) -> Freeze {
     Freeze { index, ..freeze }
 }
 
 impl<D: Disk> Journal<D> {
-    /// To be called while the shard is held, after everything that it did was appended and
-    /// released; the state of that moment is what [`install_checkpoint`] takes.
-    ///
-    /// [`install_checkpoint`]: Self::install_checkpoint
+    /// Marks the point for a checkpoint. Call it with the shard locked, after all of its appends
+    /// and releases, and pass the state of that moment to
+    /// [`install_checkpoint`](Self::install_checkpoint).
     pub fn freeze(&self, shard: ShardId) -> Freeze {
         let index = self.appended(shard);
         self.count_committed_releases();
@@ -115,8 +115,8 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Makes `payload` the state of the shard at the freeze, and sets free the files that nobody
-    /// needed then: neither this state nor any later one names a record in them.
+    /// Stores `payload` as the shard's state at the freeze, and frees the files that had no live
+    /// records then. Neither this state nor a later one refers to a record in those files.
     pub fn install_checkpoint(
         &self,
         freeze: Freeze,
@@ -140,7 +140,8 @@ impl<D: Disk> Journal<D> {
         if let Some(current) = current.filter(|current| index < *current) {
             return Err(CheckpointError::Older { current });
         }
-        // Written over itself it would take a reserve of a full disk, and leave no file for one.
+        // On a full disk, rewriting a checkpoint would use up a reserve and free no file to replace
+        // it.
         let is_new = current != Some(index) || !self.is_written(shard, index, payload);
         if is_new {
             self.write_checkpoint(shard, index, payload)?;
@@ -176,7 +177,7 @@ impl<D: Disk> Journal<D> {
             .map_err(CheckpointError::Storage)
     }
 
-    /// Bytes of the files that the next checkpoints would set free.
+    /// Returns the total size of the files that the next checkpoints would free.
     pub fn unneeded_bytes(&self) -> u64 {
         if !self.needs_known.load(Ordering::Acquire) {
             return 0;
@@ -184,8 +185,8 @@ impl<D: Disk> Journal<D> {
         reading(&self.directory).unneeded_bytes(|shard| self.committed(shard))
     }
 
-    /// Counts the releases that wait for a commit though their records are on disk already, so
-    /// that a freeze knows of them.
+    /// Applies the pending releases of records that are already on disk, so that a freeze sees
+    /// them.
     fn count_committed_releases(&self) {
         let mut pending = locked(&self.pending);
         let releases = pending.releases.take();
@@ -200,8 +201,9 @@ impl<D: Disk> Journal<D> {
         self.count_releases(&counted);
     }
 
-    /// Whether this very checkpoint is there, and sound. Where space is short any after that record
-    /// will do: they differ only in what no record says, and a crash may forget.
+    /// Whether an intact checkpoint with this index and payload exists. When space is short, any
+    /// payload is accepted: checkpoints at one index differ only in state that is not journaled,
+    /// which a crash may lose anyway.
     fn is_written(&self, shard: ShardId, index: u64, payload: &[&[u8]]) -> bool {
         let Ok(Some(written)) = read(&self.disk, Name::Checkpoint(shard, index)) else {
             return false;
@@ -271,14 +273,15 @@ fn is_older(name: Name, shard: ShardId, index: u64) -> bool {
         .is_some_and(|(of, at)| of == shard && at < index)
 }
 
-/// How much of its file a checkpoint takes; `None` where its header is damaged.
+/// Returns the number of bytes that a checkpoint uses in its file, or `None` if its header is
+/// damaged.
 pub(crate) fn used_bytes(file: &impl DiskFile) -> Option<u64> {
     let mut header = [0; HEADER];
     file.read_at(&mut header, 0).ok()?;
     payload_bytes(&header)?.checked_add(HEADER as u64)
 }
 
-/// What a header says, if it is sound.
+/// Returns the payload length from a header, if the header is valid.
 fn payload_bytes(header: &[u8]) -> Option<u64> {
     let mut blank = [0; HEADER];
     put(&mut blank, 0, header);
@@ -294,12 +297,12 @@ pub(crate) fn decode(bytes: &[u8], shard: ShardId, index: u64) -> Option<&[u8]> 
     let header = bytes.get(..HEADER)?;
     let length = usize::try_from(payload_bytes(header)?).ok()?;
     (u32_at(header, 8)? == shard.0 && u64_at(header, 16)? == index).then_some(())?;
-    // In the space of a reserve there may be more bytes than were written.
+    // A checkpoint that was written into a reserve file may be followed by unused bytes.
     let payload = bytes.get(HEADER..HEADER.checked_add(length)?)?;
     (crate::layout::checksum(payload) == u32_at(header, PAYLOAD_CRC)?).then_some(payload)
 }
 
-/// What follows the header of a damaged checkpoint file.
+/// Returns the bytes after the header of a damaged checkpoint file.
 pub(crate) fn unchecked_payload(bytes: &[u8]) -> &[u8] {
     bytes.get(HEADER..).unwrap_or_default()
 }
@@ -348,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checkpoint_is_read_back_and_every_flipped_byte_is_noticed() {
+    fn a_checkpoint_round_trips_and_every_flipped_byte_is_detected() {
         let mut bytes = encode_header(ShardId(3), 9, &[b"ab", b"", b"cd"]).to_vec();
         bytes.extend_from_slice(b"abcd");
         assert_eq!(decode(&bytes, ShardId(3), 9), Some(&b"abcd"[..]));

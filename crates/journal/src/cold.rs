@@ -1,17 +1,17 @@
-//! A cold file: records that were saved out of files that are mostly dead.
+//! Cold files, which hold live records copied out of mostly dead files.
 //!
-//! It is laid out as a segment is, so it is read and scanned by the same code; but its batches
-//! are no part of the log's order, and it never grows. Lacks the choice of what is saved.
-//! Invariant: under its name a cold file is whole, with its directory in a sidecar, before
-//! anybody counts on it; the records in it keep position, class, payload and payload checksum.
+//! A cold file has the layout of a segment, so the same code reads and scans both. Its batches are
+//! not part of the log's order, and it never grows. Invariant: a cold file is complete and its
+//! sidecar is written before it gets its final name. Its records keep their position, class,
+//! payload and payload checksum.
 //!
 //! ```text
-//! cold-N.tmp ── header, records by position, sync ── directory-N ── rename, sync folder ─► cold-N
+//! cold-N.tmp ── header, records by position, sync ── directory-N ── rename, sync dir ─► cold-N
 //! ```
 //!
-//! Until its source is set free a record is in both files and is read from either. After a
-//! crash both are there, or the cold file is not: recovery counts references in the newest cold
-//! file that has the record, and then the source dies with the next checkpoint as it would have.
+//! Until its source file is freed, a record exists in both files and may be read from either. After
+//! a crash, either both exist or only the source does. Recovery counts references in the newest
+//! cold file that has the record, so the next checkpoint frees the source as usual.
 
 use std::io;
 use std::sync::Arc;
@@ -32,11 +32,11 @@ use crate::sidecar;
 use crate::survey::{Survey, Surveyed};
 use crate::walk::Visitor;
 
-/// A cold file in the making.
+/// A cold file that is being written.
 pub(crate) struct ColdFile<F> {
     segment: Segment<F>,
     contents: Contents,
-    /// The batch that is gathering.
+    /// The batch being assembled.
     batch: Vec<u8>,
     records: u32,
     classes: Classes,
@@ -48,7 +48,7 @@ impl<F: DiskFile> ColdFile<F> {
         self.contents.records()
     }
 
-    /// Adds a record; they come ascending.
+    /// Adds a record. Records must be added in ascending order.
     pub(crate) fn push(&mut self, (header, payload): &Record) -> io::Result<()> {
         let size = header.size();
         if self.records > 0 && self.batch.len() as u64 + size > BATCH_BYTES {
@@ -102,8 +102,7 @@ impl<F: DiskFile> ColdFile<F> {
     }
 }
 
-/// Begins a cold file of that number, in the space of the reserve if `reserved`, else in new
-/// space.
+/// Starts the cold file `id`, in the reclamation reserve if `reserved`, otherwise in free space.
 pub(crate) fn begin<D: Disk>(disk: &D, id: u64, reserved: bool) -> io::Result<ColdFile<D::File>> {
     let temporary = temporary(&Name::Cold(id).to_string());
     let file = if reserved {
@@ -145,7 +144,7 @@ pub(crate) fn begin<D: Disk>(disk: &D, id: u64, reserved: bool) -> io::Result<Co
     }
 }
 
-/// Makes the file durable under its name.
+/// Makes the file durable under its final name.
 pub(crate) fn finish<D: Disk>(
     disk: &D,
     cold: &mut ColdFile<D::File>,
@@ -156,7 +155,7 @@ pub(crate) fn finish<D: Disk>(
     let Segment { id, salt, .. } = cold.segment;
     let directory = sidecar::encode(id, salt, &cold.contents);
     match write_whole(disk, &Name::Directory(id).to_string(), &[&directory]) {
-        // Without it the start reads the file.
+        // The sidecar is optional: without it, recovery scans the file.
         Err(error) if is_full(&error) => {}
         written => written?,
     }
@@ -166,7 +165,7 @@ pub(crate) fn finish<D: Disk>(
     Ok((cold.segment.clone(), std::mem::take(&mut cold.contents)))
 }
 
-/// What was begun goes; a name left over is removed at the next open.
+/// Removes an unfinished cold file. If that fails, the next open removes it.
 pub(crate) fn abandon<D: Disk>(disk: &D, cold: &ColdFile<D::File>) {
     let name = Name::Cold(cold.segment.id);
     drop(disk.remove(&temporary(&name.to_string())));
@@ -174,8 +173,8 @@ pub(crate) fn abandon<D: Disk>(disk: &D, cold: &ColdFile<D::File>) {
     drop(disk.remove(&sidecar.to_string()));
 }
 
-/// What is sound in a damaged file moves to a new one, and the file is set aside. What was done,
-/// a line each.
+/// Copies the intact records of a damaged cold file to a new one, and quarantines the old file.
+/// Returns one line for each action.
 pub(crate) fn mend<D: Disk>(
     disk: &D,
     surveyed: &Surveyed<D::File>,
@@ -220,25 +219,25 @@ pub(crate) fn mend<D: Disk>(
 pub(crate) struct FoundCold<F> {
     pub(crate) segment: Segment<F>,
     pub(crate) contents: Contents,
-    /// Its sidecar is to be written again.
+    /// Whether the file was scanned, so that its sidecar must be rewritten.
     pub(crate) is_rebuilt: bool,
 }
 
-/// Whether nothing of the file can be told.
+/// Whether the contents of the file are completely unknown.
 pub(crate) fn is_lost<F>(surveyed: &Surveyed<F>) -> bool {
     let is_empty = !surveyed.headless && surveyed.segment.length == segment::HEADER_BYTES;
     surveyed.contents.is_none() && surveyed.number == 0 && !is_empty
 }
 
-/// Whether the file is shorter than it was written.
+/// Whether the file is shorter than when it was written.
 pub(crate) fn is_cut_off<F>(surveyed: &Surveyed<F>) -> bool {
     let length = surveyed.segment.length;
     let known = surveyed.contents.as_ref();
     length < known.map_or_else(|| sectors(length), |known| known.end)
 }
 
-/// All cold files with what they hold. One is read only if its sidecar is damaged or missing;
-/// what is damaged in it is reported.
+/// Returns all cold files with their contents. A file is scanned only if its sidecar is damaged or
+/// missing; damage found by the scan is reported.
 pub(crate) fn read_all<F: DiskFile>(
     survey: &Survey<F>,
     visitor: &mut dyn Visitor,
@@ -263,7 +262,7 @@ pub(crate) fn read_all<F: DiskFile>(
     Ok(found)
 }
 
-/// Reads the whole file.
+/// Rebuilds the contents of a cold file by scanning it.
 pub(crate) fn rebuild<F: DiskFile>(
     surveyed: &Surveyed<F>,
     visitor: &mut dyn Visitor,
@@ -293,7 +292,7 @@ pub(crate) fn rebuild<F: DiskFile>(
                 visitor.quarantined(position, class, damage);
                 found
             }
-            // Which records are lost shows where they are needed.
+            // The lost records are identified later, when the state refers to them.
             Event::Missing(missing) => {
                 let line = format!("{name} has lost records: {}", missing.damage);
                 return report.segments_damaged.push(line);

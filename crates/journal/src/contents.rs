@@ -1,12 +1,13 @@
-//! What one file of records holds: for each shard where its records lie and who needs them.
+//! The sparse index of one segment or cold file: each shard's record locations and reference
+//! counts.
 //!
-//! Lacks the file. Invariant: the marks of a run ascend in index, offset and rank, and every
-//! record begins less than [`REACH_MAX`] bytes after the mark before it, or has one itself.
+//! Invariant: the index points of a run ascend in index, offset and rank. Every record either has
+//! an index point or starts less than [`REACH_MAX`] bytes after the previous one.
 //!
 //! ```text
-//! run:   first ── 64 records ── mark ── 64 records ── mark …      (offset, index, rank, bytes)
-//! log:   indexes after a mark are consecutive                      gaps: none
-//! cold:  they ascend; how far each is from the one before is noted gaps: a byte each
+//! run:   first ── 64 records ── point ── 64 records ── point …    (offset, index, rank, bytes)
+//! log:   indexes after a point are consecutive                     deltas: none
+//! cold:  indexes ascend, and each difference is stored             deltas: one byte each
 //! ```
 
 use std::collections::BTreeMap;
@@ -17,14 +18,14 @@ use menzil_model::{Position, ShardId};
 use crate::counts::References;
 use crate::layout::to_u32;
 
-/// What a file holds; this, the references aside, is what a sidecar file keeps.
+/// The index of one file. A sidecar file stores all of it except the reference counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Contents {
-    /// Where the last batch ends.
+    /// The offset at which the last batch ends.
     pub(crate) end: u64,
     pub(crate) first_number: u64,
     pub(crate) last_number: u64,
-    /// The segment of the batch before the first.
+    /// The segment that holds the batch before this file's first batch.
     pub(crate) previous: u64,
     pub(crate) runs: BTreeMap<ShardId, Run>,
 }
@@ -37,23 +38,24 @@ pub(crate) struct Run {
     pub(crate) last: u64,
     pub(crate) records: u32,
     pub(crate) marks: Vec<Mark>,
-    /// Of a cold file: for each record how much its index is above the one before, 0 at a mark.
+    /// Only in a cold file: each record's index minus the previous record's, or 0 at an index
+    /// point.
     pub(crate) gaps: Vec<u8>,
     pub(crate) references: References,
-    /// About the bytes of the records that are needed, once no more records come: kept up to
-    /// date, because going over all of them takes long.
+    /// The approximate size of the live records, once the run is sealed. It is maintained
+    /// incrementally, because recounting is slow.
     pub(crate) sealed_live_bytes: Option<u64>,
-    /// A checkpoint was installed at whose freeze nobody needed any of it.
+    /// Whether a checkpoint was installed at whose freeze the run had no live records.
     pub(crate) free: bool,
 }
 
-/// A record that is found without walking.
+/// An entry of the sparse index: a record whose offset is known without scanning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub(crate) index: u64,
     pub(crate) offset: u32,
     pub(crate) rank: u32,
-    /// Of its record and those up to the next mark.
+    /// The total size of this record and the following ones up to the next index point.
     pub(crate) bytes: u32,
 }
 
@@ -81,26 +83,26 @@ impl Contents {
         self.runs.values().map(|run| run.references.live()).sum()
     }
 
-    /// The bytes of all records.
+    /// Returns the total size of all records.
     pub(crate) fn record_bytes(&self) -> u64 {
         let marks = self.runs.values().flat_map(|run| &run.marks);
         marks.map(|mark| u64::from(mark.bytes)).sum()
     }
 
-    /// About how many bytes are needed: within the few records between two marks all are taken
-    /// for equal.
+    /// Returns the approximate size of the live records. Records between two index points are
+    /// assumed to be of equal size.
     pub(crate) fn live_bytes(&self) -> u64 {
         self.runs.values().map(Run::live_bytes).sum()
     }
 }
 
 impl Run {
-    /// Whether it has no index at all, not even one without a record.
+    /// Whether the run covers no index, not even a dropped one.
     pub(crate) fn is_empty(&self) -> bool {
         self.last == 0
     }
 
-    /// Whether some indexes of a part of the log have no record: a repair took them out.
+    /// Whether this run of a segment has indexes whose records a repair dropped.
     pub(crate) fn has_holes(&self) -> bool {
         let indexes = self.last.saturating_sub(self.first).saturating_add(1);
         self.gaps.is_empty() && !self.is_empty() && u64::from(self.records) != indexes
@@ -129,7 +131,7 @@ impl Run {
         self.references.push(references);
     }
 
-    /// Adds a record to a cold file: any that comes after the one before.
+    /// Adds a record to a cold file. Its index must be higher than the previous one.
     pub(crate) fn push_cold(&mut self, index: u64, offset: u32, size: u64, references: u32) {
         if self.is_empty() {
             self.first = index;
@@ -156,7 +158,7 @@ impl Run {
         self.references.push(references);
     }
 
-    /// Adds the records of a batch that follows.
+    /// Appends the records of the next batch.
     pub(crate) fn extend(&mut self, batch: &Self) {
         if self.is_empty() {
             self.first = batch.first;
@@ -192,13 +194,13 @@ impl Run {
         self.references = references;
     }
 
-    /// No record of it is needed.
+    /// Sets all reference counts to zero.
     pub(crate) fn clear_references(&mut self) {
         self.references.zero();
         self.sealed_live_bytes = self.sealed_live_bytes.map(|_| 0);
     }
 
-    /// No more records come.
+    /// Marks the run as complete, and releases unused memory.
     pub(crate) fn seal(&mut self) {
         self.sealed_live_bytes = Some(self.count_live_bytes());
         self.marks.shrink_to_fit();
@@ -206,7 +208,7 @@ impl Run {
         self.references.seal();
     }
 
-    /// Which record of the run it is, `None` if there is none of that index.
+    /// Returns the record's rank, which is its ordinal within the run, or `None` if it is absent.
     pub(crate) fn rank(&self, index: u64) -> Option<u32> {
         let at = self.mark_before(index)?;
         let mark = self.marks.get(at)?;
@@ -227,8 +229,8 @@ impl Run {
         (at == index).then_some(rank)
     }
 
-    /// From where to where in the file the record lies, and up to which index those after it
-    /// do so too.
+    /// Returns the byte range of the file that contains the record, and the last index up to which
+    /// the following records are in that range too.
     pub(crate) fn stretch(&self, index: u64, end: u64) -> Option<(Range<u64>, u64)> {
         let rank = self.rank(index)?;
         let at = self.mark_before(index)?;
@@ -242,7 +244,7 @@ impl Run {
         Some((u64::from(self.marks.get(at)?.offset)..end, last))
     }
 
-    /// The records from `first` to `last`, by index and rank.
+    /// Iterates over the index and rank of each record from `first` to `last`.
     pub(crate) fn ranks(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u32)> + '_ {
         let from = self.mark_before(first).unwrap_or(0);
         let marks = self.marks.get(from..).unwrap_or_default();
@@ -264,7 +266,7 @@ impl Run {
             .filter(move |(index, _)| (first..=last).contains(index))
     }
 
-    /// Takes so many references from each record; `missed` hears of what was not there to take.
+    /// Removes `count` references from each record, and calls `missed` with any shortfall.
     pub(crate) fn release(
         &mut self,
         first: u64,
@@ -287,7 +289,7 @@ impl Run {
         }
     }
 
-    /// Adds so many references to each record that has some; `missed` hears of the others.
+    /// Adds `count` references to each live record, and calls `missed` for the other indexes.
     pub(crate) fn retain(
         &mut self,
         first: u64,
@@ -304,7 +306,7 @@ impl Run {
         });
     }
 
-    /// Takes references from one record that is here; how many there were to take.
+    /// Removes up to `count` references from a record of this run. Returns the number removed.
     pub(crate) fn take(&mut self, index: u64, rank: u32, count: u32) -> u32 {
         let taken = self.references.take(rank, count);
         if taken > 0 && self.references.of(rank) == 0 {
@@ -316,7 +318,7 @@ impl Run {
         taken
     }
 
-    /// Adds references to one record that is here.
+    /// Adds references to a record of this run.
     pub(crate) fn add(&mut self, index: u64, rank: u32, count: u32) {
         if self.references.of(rank) == 0 {
             let weight = self.weight(self.mark_before(index).unwrap_or(0));
@@ -327,8 +329,8 @@ impl Run {
         self.references.add(rank, count, self.records);
     }
 
-    /// Adds references to the records from `first` to `last` of the log that are here; how many
-    /// are. `missed` hears of the others.
+    /// Adds references to the records from `first` to `last` in a segment. Returns the number of
+    /// records found, and calls `missed` for the other indexes.
     pub(crate) fn need_of_log(
         &mut self,
         first: u64,
@@ -353,7 +355,8 @@ impl Run {
         needed
     }
 
-    /// As [`need_of_log`](Self::need_of_log), where of a wide range only few indexes may be here.
+    /// As [`need_of_log`](Self::need_of_log), for a cold file, which may hold few records of a wide
+    /// range.
     pub(crate) fn need_of_cold(
         &mut self,
         first: u64,
@@ -370,8 +373,8 @@ impl Run {
         needed
     }
 
-    /// Goes over all indexes from `first` to `last`, with the rank and about the bytes of each
-    /// that has a record.
+    /// Calls `each` for every index from `first` to `last`, with the rank and approximate size of
+    /// its record, if there is one.
     fn visit(
         &mut self,
         first: u64,
@@ -386,7 +389,7 @@ impl Run {
                 continue;
             };
             let at = self.mark_before(index).unwrap_or(0);
-            // Where indexes are consecutive, so are ranks, up to the next mark.
+            // In a segment, ranks are consecutive like indexes, up to the next index point.
             let end = if self.gaps.is_empty() {
                 self.end_rank(at)
             } else {
@@ -421,7 +424,7 @@ impl Run {
         groups.map(live).sum()
     }
 
-    /// The bytes of each record from that mark on, all taken for equal.
+    /// Returns the average size of the records that an index point covers.
     fn weight(&self, mark: usize) -> u64 {
         let Some(first) = self.marks.get(mark) else {
             return 0;
@@ -452,13 +455,14 @@ impl Run {
 }
 
 impl Mark {
-    /// Whether a record of the log is found by counting from here: every index between has one.
+    /// Whether this index point can cover a record of a segment: it is near enough, and no index in
+    /// between is missing.
     #[inline]
     fn leads_to(&self, index: u64, rank: u32, offset: u32, bytes: u32) -> bool {
         self.index + u64::from(rank - self.rank) == index && self.takes(rank, offset, bytes)
     }
 
-    /// Whether a record of that rank is near enough to be found from here.
+    /// Whether a record is near and small enough for this index point to cover it.
     #[inline]
     fn takes(&self, rank: u32, offset: u32, bytes: u32) -> bool {
         let records = rank - self.rank;
@@ -467,17 +471,17 @@ impl Mark {
     }
 }
 
-/// Records that a mark stands for at most.
+/// The maximum number of records that one index point covers.
 const MARK_EVERY: u32 = 64;
-/// How far from its mark a record of a batch begins at most; a batch may share the mark of the
-/// one before.
+/// The maximum distance of a record from its index point within one batch. A batch may also share
+/// the last index point of the previous batch.
 const REACH: u32 = 16 << 10;
-/// How far from its mark any record begins at most.
+/// The maximum distance of any record from its index point.
 pub(crate) const REACH_MAX: u64 = 2 * REACH as u64;
-/// A record of that size has a mark of its own, so that its bytes are counted for it alone.
+/// A record of at least this size gets its own index point, so that its size is counted exactly.
 const OWN_MARK_BYTES: u32 = 4 << 10;
 
-/// How many marks a run may have; more cannot lie in a file.
+/// Returns the maximum number of index points that a run in a file of this size can have.
 pub(crate) fn marks_max(file_bytes: u64) -> u32 {
     to_u32(usize::try_from(file_bytes / crate::record::HEADER_BYTES).unwrap_or(usize::MAX))
 }
@@ -487,7 +491,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_record_is_found_and_no_other_is() {
+    fn lookups_find_exactly_the_stored_records() {
         let mut run = Run::default();
         let mut offset = 512;
         let indexes = (1..200).chain(300..310).chain(311..600);
@@ -513,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn records_after_indexes_without_one_are_found_and_counted() {
+    fn records_after_dropped_indexes_are_found_and_counted() {
         let shard = ShardId(1);
         let position = |index| Position { shard, index };
         let mut contents = Contents::default();
@@ -549,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_that_follow_one_another_share_their_marks() {
+    fn consecutive_batches_share_index_points() {
         let (mut whole, mut parts) = (Run::default(), Run::default());
         for batch in 0..40_u64 {
             let mut part = Run::default();
@@ -570,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cold_run_knows_its_gaps() {
+    fn a_cold_run_finds_nonconsecutive_indexes() {
         let mut run = Run::default();
         let indexes: Vec<u64> = (1..400_u64).map(|n| n * n).collect();
         for (n, index) in (0..).zip(&indexes) {

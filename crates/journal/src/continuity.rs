@@ -1,25 +1,25 @@
-//! Do the records hang together? Finds the names of records that are missing.
+//! Checks that each shard's record indexes are consecutive, and identifies the missing records.
 //!
-//! Lacks IO. Invariant: past the checkpoint of its shard no index is skipped unnoticed: each is
-//! replayed, named as lost, or refuses the start.
+//! This module does no I/O. Invariant: every index after a shard's checkpoint is replayed, is
+//! reported as lost, or prevents the start.
 
 use menzil_model::{Class, Map, Position, ShardId};
 
 use crate::damage::Damage;
 use crate::scan::{Found, Hint, Missing, assumed_class};
 
-/// Follows the records in the order of the log.
+/// Tracks record indexes in log order.
 #[derive(Debug, Default)]
 pub(crate) struct Continuity {
     checkpoints: Map<ShardId, u64>,
     /// The last index seen of each shard.
     last: Map<ShardId, u64>,
     missing: Vec<Missing>,
-    /// Damage that cost an unknown number of records, with `last` as it was there.
+    /// Damage that destroyed an unknown number of records, with the value of `last` at that point.
     uncounted: Vec<(Damage, Map<ShardId, u64>)>,
 }
 
-/// A run of records that is lost, now that its name is known.
+/// A range of lost records whose positions have been identified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Lost {
     pub(crate) first: Position,
@@ -28,7 +28,7 @@ pub(crate) struct Lost {
     pub(crate) damage: Damage,
 }
 
-/// The log does not hang together.
+/// A break in the record sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Broken {
     /// Records are missing and no damage explains it.
@@ -39,7 +39,7 @@ pub(crate) enum Broken {
     },
     /// A record comes after one with a higher index.
     Order { position: Position, last: u64 },
-    /// Records are lost and cannot be named.
+    /// Records are lost and cannot be identified.
     Nameless {
         damage: Damage,
         classes_topology: bool,
@@ -56,7 +56,7 @@ impl Continuity {
         }
     }
 
-    /// Records up to there lie in a segment that need not be read.
+    /// Skips the shard's records up to `last`, which are in a segment that need not be read.
     pub(crate) fn skip(&mut self, shard: ShardId, last: u64) {
         let seen = self.last.entry(shard).or_default();
         *seen = last.max(*seen);
@@ -69,7 +69,7 @@ impl Continuity {
         self.missing.push(missing);
     }
 
-    /// The next record of the log; the result is what lies between it and the one before.
+    /// Checks the next record of the log. Returns the records lost between it and its predecessor.
     pub(crate) fn record(&mut self, found: &Found) -> Result<Option<Lost>, Broken> {
         let position = found.position();
         let covered = self.covered(position.shard);
@@ -79,8 +79,8 @@ impl Continuity {
         }
         let end = position.index.saturating_add(found.span).saturating_sub(1);
         self.last.insert(position.shard, end);
-        // Below the checkpoint records may be gone with their segments, so a gap there is one
-        // only where damage asks for it.
+        // Segments below the checkpoint may have been freed, so a gap there counts only if damage
+        // explains it.
         let base = seen.unwrap_or(0).max(covered.min(position.index - 1));
         for last in [seen.unwrap_or(base), base] {
             let count = (position.index - 1).saturating_sub(last);
@@ -100,7 +100,7 @@ impl Continuity {
                 }));
             }
         }
-        // Such damage may have cost records of every shard, not only of the first that shows a gap.
+        // Such damage may have destroyed records of every shard, not only the first to show a gap.
         let mut uncounted = self.uncounted.iter().rev();
         let since = uncounted.find(|(_, last)| last.get(&position.shard).copied() == seen);
         if let Some((damage, _)) = since.filter(|_| base > 0) {
@@ -121,7 +121,7 @@ impl Continuity {
         })
     }
 
-    /// The log ends; what is lost of its last records must be named by what is left of them.
+    /// Ends the log. Records lost at its end must be identified from their damaged headers.
     pub(crate) fn finish(&mut self) -> Result<Vec<Lost>, Broken> {
         let mut lost = Vec::new();
         for missing in std::mem::take(&mut self.missing) {
@@ -173,11 +173,11 @@ impl Continuity {
             .max(self.covered(shard))
     }
 
-    /// The damage that `count` missing records are put down to: first what is left of their own
-    /// headers, then the earliest that does not name others, and where several share in it the
-    /// gravest class.
+    /// Attributes `count` missing records to damage: first to damaged headers that identify them,
+    /// then to the earliest damage that is not known to affect other records. If several damaged
+    /// places are involved, the topology class takes precedence.
     fn explain(&mut self, first: Position, count: u64) -> Option<(Class, Damage)> {
-        // A damaged batch header does not say how many are missing: it explains any number, once.
+        // A damaged batch header gives no count, so it can explain any number of records, once.
         let known = self
             .missing
             .iter()
@@ -209,7 +209,7 @@ impl Continuity {
         explained
     }
 
-    /// Which shards the records at the end of the log were of.
+    /// Infers the shards of the records lost at the end of the log.
     fn guess(&self, missing: &Missing, count: u64) -> Vec<(ShardId, u64)> {
         let mut known = self.last_indexes();
         let mut shards: Vec<(ShardId, u64)> = Vec::new();
@@ -232,15 +232,15 @@ impl Continuity {
     }
 }
 
-/// How many of the `count` records from `first` on the damage names by what is left of their
-/// headers.
+/// Returns how many of the `count` records from `first` on are identified by the damaged headers.
 fn own(missing: &Missing, first: Position, count: u64) -> u64 {
     let hints = missing.hints.iter();
     let named = hints.filter(|hint| hint.mended && is_in(hint, first, count));
     named.count() as u64
 }
 
-/// How many it may have cost that are not named to be others.
+/// Returns how many records the damage may have destroyed, excluding those identified as outside
+/// the range.
 fn not_of_others(missing: &Missing, first: Position, count: u64) -> u64 {
     let hints = missing.hints.iter();
     let others = hints.filter(|hint| hint.mended && !is_in(hint, first, count));
@@ -256,8 +256,8 @@ fn is_in(hint: &Hint, first: Position, count: u64) -> bool {
     shard == first.shard && (first.index..first.index.saturating_add(count)).contains(&index)
 }
 
-/// The shard that a damaged header was of: index and shard fit together, or only one of the two
-/// is damaged and the other leaves no choice.
+/// Infers the shard of a damaged header. This succeeds if its index and shard are consistent, or if
+/// only one of the two is damaged and the other leaves a single candidate.
 fn guess_shard(hint: &Hint, known: &Map<ShardId, u64>) -> Option<ShardId> {
     let Position { shard, index } = hint.header.position;
     let last = known.get(&shard).copied();

@@ -1,12 +1,12 @@
-//! What the journal did, counted. Lacks rates and clocks. Invariant: counts only grow.
+//! Counters of the journal's activity. They only increase; the caller computes rates.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A reading of the journal's counters since it was opened.
+/// A snapshot of the journal's counters since it was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Syncs of segments that returned.
+    /// Completed segment syncs.
     pub syncs: u64,
     /// Batches committed.
     pub batches: u64,
@@ -18,41 +18,41 @@ pub struct Counters {
     pub batch_records_max: u64,
     /// The longest batch in bytes.
     pub batch_bytes_max: u64,
-    /// Batches by how many records they had: see [`BATCH_RECORDS_BOUNDS`].
+    /// A histogram of records per batch, with the buckets of [`BATCH_RECORDS_BOUNDS`].
     pub batch_records: [u64; 8],
-    /// Batches by how long writing and syncing them took: see [`COMMIT_BOUNDS_US`].
+    /// A histogram of the time to write and sync a batch, with the buckets of [`COMMIT_BOUNDS_US`].
     pub commit_time: [u64; 8],
-    /// Microseconds that writing and syncing batches took together.
+    /// The total time spent writing and syncing batches, in microseconds.
     pub commit_us: u64,
     /// Segments prepared, new or recycled.
     pub segments_prepared: u64,
-    /// Segments that died and were set free.
+    /// Dead segments that were freed.
     pub segments_recycled: u64,
     /// Bytes of zeros written ahead of batches, and into files that could not be allocated.
     pub zero_bytes: u64,
     /// Checkpoints installed.
     pub checkpoints: u64,
-    /// Bytes of their payloads.
+    /// The total size of the checkpoint payloads.
     pub checkpoint_bytes: u64,
-    /// Files that records were evacuated from, the last of them.
+    /// Files from which space reclamation moved the last live record.
     pub segments_evacuated: u64,
     /// Cold files written.
     pub cold_files: u64,
-    /// Records evacuated.
+    /// Records moved by space reclamation.
     pub records_evacuated: u64,
-    /// Bytes written to evacuate them.
+    /// Bytes written by space reclamation.
     pub evacuation_bytes: u64,
     /// Records read back.
     pub reads: u64,
-    /// Bytes read for them.
+    /// Bytes read to fetch records.
     pub read_bytes: u64,
-    /// References that were given back to records which had none, or added to such: a bug of the
-    /// owner.
+    /// References that were released from, or added to, records that had none. This indicates a bug
+    /// in the caller.
     pub released_unknown: u64,
 }
 
-/// Records of a batch up to which it counts in each place of [`Counters::batch_records`]; the
-/// last has no bound.
+/// The inclusive upper bounds of the buckets of [`Counters::batch_records`]. The last bucket is
+/// unbounded.
 pub const BATCH_RECORDS_BOUNDS: [u64; 7] = [1, 4, 16, 64, 256, 1024, 4096];
 
 /// As [`BATCH_RECORDS_BOUNDS`], in microseconds, for [`Counters::commit_time`].
@@ -114,7 +114,7 @@ impl Counts {
         add(&self.checkpoint_bytes, bytes);
     }
 
-    /// A cold file was written.
+    /// Counts a cold file written by space reclamation.
     pub(crate) fn evacuated(&self, records: u64, bytes: u64) {
         add(&self.cold_files, 1);
         add(&self.records_evacuated, records);

@@ -1,18 +1,17 @@
-//! How many still need each record of a run: a byte for each.
+//! Reference counts for the records of a run, in one byte per record.
 //!
-//! Lacks positions: records are told by their rank in the run. Invariant: `live` is the number of
-//! records with a count above zero; once it is zero in a run that does not grow, there are no
-//! bytes.
+//! Records are identified by their rank in the run. Invariant: `live` is the number of records with
+//! a count above zero. A run that is sealed with no live records allocates no counts.
 
 use std::collections::BTreeMap;
 
 use crate::layout::to_u32;
 
-/// See the module.
+/// The reference count of each record of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct References {
     bytes: Vec<u8>,
-    /// What does not fit in a byte, by rank.
+    /// The counts that do not fit in a byte, by rank.
     large: BTreeMap<u32, u32>,
     live: u32,
 }
@@ -30,7 +29,7 @@ impl References {
         }
     }
 
-    /// Makes room for that many records, which nobody needs.
+    /// Resizes to `records` counts. New counts are zero.
     pub(crate) fn resize(&mut self, records: u32) {
         self.bytes.resize(records as usize, 0);
     }
@@ -51,7 +50,7 @@ impl References {
         }
     }
 
-    /// Adds references to a record of a run with so many records.
+    /// Adds `count` references to one record. `records` is the length of the run.
     pub(crate) fn add(&mut self, rank: u32, count: u32, records: u32) {
         if self.bytes.len() < records as usize {
             self.resize(records);
@@ -60,7 +59,7 @@ impl References {
         self.set(rank, count);
     }
 
-    /// Takes references away; how many of them there were.
+    /// Removes up to `count` references, and returns the number removed.
     pub(crate) fn take(&mut self, rank: u32, count: u32) -> u32 {
         let before = self.of(rank);
         let taken = before.min(count);
@@ -70,7 +69,7 @@ impl References {
         taken
     }
 
-    /// No more records come.
+    /// Releases unused memory once the run is complete.
     pub(crate) fn seal(&mut self) {
         if self.live == 0 {
             self.bytes = Vec::new();
@@ -86,14 +85,14 @@ impl References {
         self.live = 0;
     }
 
-    /// Forgets all; the memory stays.
+    /// Removes all counts, and keeps the allocation.
     pub(crate) fn clear(&mut self) {
         self.bytes.clear();
         self.large.clear();
         self.live = 0;
     }
 
-    /// How many of these ranks are needed.
+    /// Returns the number of live records among these ranks.
     pub(crate) fn live_in(&self, ranks: std::ops::Range<u32>) -> u64 {
         if self.live == 0 {
             return 0;
@@ -103,7 +102,7 @@ impl References {
         ranks.filter(|byte| **byte > 0).count() as u64
     }
 
-    /// The bytes in memory.
+    /// Returns the memory use in bytes.
     pub(crate) fn memory(&self) -> u64 {
         self.bytes.capacity() as u64 + self.large.len() as u64 * 16
     }
@@ -135,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_of_any_size_go_up_and_down() {
+    fn counts_of_any_size_are_added_and_removed() {
         let mut references = References::default();
         let counts = [0, 1, 254, 255, 256, 70_000];
         for count in counts {

@@ -1,37 +1,37 @@
-//! What is wrong with which bytes. Lacks what follows from it, which is recovery's to say.
+//! Descriptions of damaged bytes. Recovery decides on the consequences.
 
 use std::fmt;
 
-/// Bytes of a segment that are not what was written.
+/// A range of a segment whose bytes differ from those written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Damage {
     /// Number in the segment's file name.
     pub segment: u64,
-    /// First damaged byte, as far as it can be told.
+    /// The offset of the first damaged byte, as far as it is known.
     pub offset: u64,
     /// How many bytes cannot be trusted.
     pub length: u64,
-    /// What is wrong.
+    /// The kind of damage.
     pub kind: DamageKind,
 }
 
-/// What is wrong with damaged bytes.
+/// The kind of a [`Damage`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DamageKind {
-    /// A payload does not have its checksum.
+    /// A payload does not match its checksum.
     Payload {
         /// The checksum in the record's header.
         expected: u32,
-        /// The checksum of the bytes that are there.
+        /// The checksum of the bytes found.
         actual: u32,
     },
     /// There is no valid record header where one must be.
     RecordHeader,
-    /// There is no valid batch header though later batches of the same use follow.
+    /// A batch header is invalid, although valid batches follow in the segment.
     BatchHeader,
     /// The segment's own header is not valid.
     SegmentHeader,
-    /// Batches are missing between this place and the next segment.
+    /// Batches are missing between this offset and the next segment.
     MissingBatches,
 }
 

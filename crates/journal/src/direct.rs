@@ -1,8 +1,8 @@
-//! Past the system's cache: what is written once and seldom read again needs no copy there.
+//! Direct I/O, which keeps data that is written once and rarely read out of the page cache.
 //!
-//! Lacks any file of its own. Invariant: nothing is read from a block that the file was written
-//! to after it; where a file system, the memory or a length do not allow it, the way through the
-//! cache is as good.
+//! Invariant: a cached block is never used after that part of its file has changed. If the file
+//! system, the memory alignment or the length rules out direct I/O, buffered I/O gives the same
+//! result.
 
 use std::fs::File;
 use std::io;
@@ -11,7 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::layout::{PAGE, to_usize};
 
-/// A second handle of the file that goes past the cache, `None` where that cannot be had.
+/// Opens a second handle of the file for direct I/O. Returns `None` if that is not supported.
 #[cfg(target_os = "linux")]
 pub(crate) fn reopen(file: &File) -> Option<File> {
     use std::os::fd::AsRawFd as _;
@@ -21,7 +21,7 @@ pub(crate) fn reopen(file: &File) -> Option<File> {
 
     let found = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok()?;
     let (memory, offset) = (found.stx_dio_mem_align, found.stx_dio_offset_align);
-    // Zeros where the system cannot tell or the file system cannot do it.
+    // The alignments are zero if the kernel or the file system does not report support.
     let can = memory > 0 && PAGE.is_multiple_of(u64::from(memory));
     let can = can && offset > 0 && crate::layout::SECTOR.is_multiple_of(u64::from(offset));
     can.then_some(())?;
@@ -33,14 +33,14 @@ pub(crate) fn reopen(file: &File) -> Option<File> {
         .ok()
 }
 
-/// Other systems have no such handle.
+/// Direct I/O is used only on Linux.
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn reopen(_file: &File) -> Option<File> {
     None
 }
 
-/// Which parts of a file were read past the cache: who reads one again is not the only one, and
-/// the next finds it in the cache.
+/// The regions of a file that were read with direct I/O. A second read of a region suggests several
+/// readers, so it goes through the page cache for the benefit of the next one.
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
     parts: Mutex<Vec<bool>>,
@@ -68,7 +68,7 @@ impl Seen {
     }
 }
 
-/// Zeroed memory that begins on a page.
+/// A zeroed, page-aligned buffer.
 #[derive(Debug)]
 pub(crate) struct Aligned {
     bytes: Vec<u8>,
@@ -87,38 +87,36 @@ impl Aligned {
         }
     }
 
-    /// All of it.
     pub(crate) fn bytes(&self) -> &[u8] {
         let bytes = self.bytes.get(self.start..self.start + self.length);
         bytes.unwrap_or_default()
     }
 
-    /// As [`bytes`](Self::bytes), to be filled.
     pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
         let bytes = self.bytes.get_mut(self.start..self.start + self.length);
         bytes.unwrap_or_default()
     }
 }
 
-/// Which state of which file something was read from.
+/// Identifies the file, and the version of its contents, from which a block was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Version {
     pub(crate) file: u64,
-    /// Changes with each write that is not behind all before it.
+    /// Incremented by every write that is not an append.
     pub(crate) changes: u64,
 }
 
-/// A file as it is now.
+/// The current state of a file, as needed for a direct read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Source<'a> {
     pub(crate) direct: &'a File,
     pub(crate) version: Version,
-    /// What lies before this changes only with the version.
+    /// Bytes before this offset change only together with the version.
     pub(crate) stable: u64,
     pub(crate) seen: &'a Seen,
 }
 
-/// The blocks that were read last, for who reads on.
+/// A cache of the most recently read blocks, for sequential readers.
 #[derive(Debug, Default)]
 pub(crate) struct Blocks {
     kept: Mutex<Vec<Block>>,
@@ -133,7 +131,8 @@ struct Block {
 }
 
 impl Blocks {
-    /// Fills `bytes` from `offset` on; false where the cache is the better way.
+    /// Fills `bytes` from `offset` on. Returns false if the caller should read through the page
+    /// cache instead.
     pub(crate) fn read(
         &self,
         source: Source<'_>,
@@ -149,7 +148,8 @@ impl Blocks {
                     self.kept().insert(0, block);
                     return Ok(false);
                 }
-                // Who goes on where a block ends will go on again.
+                // A read that starts at the end of a block is probably sequential, so load a full
+                // block.
                 let goes_on = block.ends(version, offset);
                 let start = offset - offset % PAGE;
                 let wanted = to_usize(offset - start).saturating_add(rest.len());
@@ -170,8 +170,7 @@ impl Blocks {
         Ok(true)
     }
 
-    /// Who read up to there, or nearly, from a block is going to read on: has the next one
-    /// ready.
+    /// Loads the next block if a sequential reader at `offset` is near the end of a cached one.
     pub(crate) fn read_ahead(&self, source: Source<'_>, offset: u64) {
         let version = source.version;
         let kept = self.kept();
@@ -195,8 +194,8 @@ impl Blocks {
         }
     }
 
-    /// The block that has what lies there; else one that ends there or the oldest, to be used
-    /// for it.
+    /// Takes the block that contains `offset` out of the cache. Failing that, takes a block to
+    /// reuse: one that ends at `offset`, or the oldest.
     fn take(&self, version: Version, offset: u64) -> Block {
         let mut kept = self.kept();
         let has = kept.iter().position(|block| block.has(version, offset));
@@ -243,7 +242,7 @@ impl Block {
         self.has(version, offset) || self.ends(version, offset)
     }
 
-    /// Forgets what may have changed since.
+    /// Discards the bytes from `stable` on, which may have changed since they were read.
     fn settle(&mut self, stable: u64) {
         let length = to_usize(stable.saturating_sub(self.start));
         self.length = self.length.min(length);
@@ -272,20 +271,20 @@ impl Block {
     }
 }
 
-/// A read costs some 80 µs of the processor whatever its length (ADR 0007).
+/// A read costs about 80 µs of CPU time regardless of its length (ADR 0007).
 const BLOCK_BYTES: usize = 1 << 20;
 const BLOCKS_MAX: usize = 4;
 const PART: u64 = 16 << 10;
 
 #[cfg(test)]
-#[expect(clippy::cast_possible_truncation, reason = "a test may")]
+#[expect(clippy::cast_possible_truncation, reason = "acceptable in tests")]
 mod tests {
     use std::io::IoSlice;
 
     use crate::disk::{Disk as _, DiskFile as _};
     use crate::os_disk::OsDisk;
 
-    /// Numbers that look random.
+    /// A pseudo-random number generator.
     struct Numbers(u64);
 
     impl Numbers {
@@ -298,7 +297,7 @@ mod tests {
         }
     }
 
-    /// Writes and reads of any kind on files of some folder, beside vectors.
+    /// Runs random writes and reads on files in a directory, and compares them with vectors.
     fn behaves_like_vectors(folder: &std::path::Path) {
         drop(std::fs::remove_dir_all(folder));
         let disk = OsDisk::new(folder).unwrap();
@@ -337,7 +336,7 @@ mod tests {
                     twin[at + 3..end].copy_from_slice(&bytes[..end - at - 3]);
                 }
                 2 => file.read_ahead(reads_on),
-                // Read on where the last one ended.
+                // Continue from the end of the previous read.
                 3..=5 if (reads_on as usize) < length => {
                     let rest = length - reads_on as usize;
                     let mut bytes = vec![9; rest.min(count + 40_000)];
@@ -371,8 +370,8 @@ mod tests {
     }
 
     #[test]
-    fn past_the_cache_a_file_reads_as_it_was_written() {
-        // Beside the build, where a real file system is.
+    fn direct_reads_return_the_written_bytes() {
+        // The build directory is on a real file system.
         let name = format!("direct-{}", std::process::id());
         behaves_like_vectors(
             &std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -380,7 +379,7 @@ mod tests {
                 .join(&name),
         );
         behaves_like_vectors(&std::env::temp_dir().join(&name));
-        // Memory has no way past itself.
+        // A memory file system exercises the fallback to buffered I/O.
         if std::path::Path::new("/dev/shm").is_dir() {
             behaves_like_vectors(&std::path::Path::new("/dev/shm").join(&name));
         }

@@ -1,7 +1,7 @@
-//! Where each record lies and who needs it: by position to a file and a stretch of it.
+//! The location index: maps a record's position to a file and a byte range, and counts references.
 //!
-//! Lacks payloads and files' names. Invariant: the runs of a shard in segments do not overlap;
-//! a record that is in several files, because it was evacuated, is counted in one of them.
+//! Invariant: a shard's runs in different segments do not overlap. A record that space reclamation
+//! has copied to several files has its references counted in only one of them.
 //!
 //! ```text
 //! shard → first index → segment, and its cold files
@@ -18,13 +18,14 @@ use crate::contents::{Contents, Run};
 use crate::releases::{Release, Way};
 use crate::segment::Segment;
 
-/// All records that can be read.
+/// The locations and reference counts of all readable records.
 #[derive(Debug)]
 pub(crate) struct Directory<F> {
     files: BTreeMap<u64, Entry<F>>,
     shards: Map<ShardId, Places>,
     pub(crate) pins: Pins,
-    /// See [`Journal::keep_log`](crate::Journal::keep_log).
+    /// For each shard, the first index that [`Journal::keep_log`](crate::Journal::keep_log)
+    /// protects.
     kept_from: Map<ShardId, u64>,
 }
 
@@ -37,55 +38,56 @@ struct Places {
     cold: Vec<u64>,
 }
 
-/// What a file is.
+/// The role of a file of records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A part of the log that may grow.
+    /// The segment that is being written.
     Open,
-    /// A part of the log that no batch will follow in.
+    /// A segment to which no more batches are written.
     Sealed,
-    /// What was saved out of others.
+    /// A cold file: records copied out of other files.
     Cold,
 }
 
-/// One file in the directory.
+/// One file in the location index.
 #[derive(Debug)]
 pub(crate) struct Entry<F> {
     pub(crate) segment: Segment<F>,
     pub(crate) contents: Contents,
     pub(crate) kind: Kind,
-    /// References are still being moved to it: that nobody needs it says nothing yet.
+    /// References are still being moved to this file, so it must not be freed even if it has none.
     filling: bool,
 }
 
-/// How much of a segment, or of a cold file, is still needed.
+/// The usage of a segment or cold file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentUse {
     /// Number in the file's name.
     pub segment: u64,
     /// Length of the file.
     pub length: u64,
-    /// Bytes that batches take.
+    /// Bytes occupied by batches.
     pub used_bytes: u64,
-    /// Records it holds.
+    /// The number of records in the file.
     pub records: u64,
-    /// Records that somebody needs.
+    /// The number of records that have references.
     pub live_records: u64,
-    /// About their bytes, headers included.
+    /// The approximate size of the live records, including headers.
     pub live_bytes: u64,
-    /// Whether no batch will follow.
+    /// Whether the file is complete, so that no more batches are written to it.
     pub sealed: bool,
-    /// Whether it holds what was evacuated.
+    /// Whether the file is a cold file.
     pub cold: bool,
 }
 
-/// Where a record lies.
+/// The location of a record.
 #[derive(Debug)]
 pub(crate) struct Place<F> {
     pub(crate) segment: Segment<F>,
-    /// From a record at or shortly before it to one after it, or to the end.
+    /// The byte range from this record, or one shortly before it, to a later record or the end of
+    /// the data.
     pub(crate) stretch: Range<u64>,
-    /// From its index up to this one there are records, and they begin in that stretch.
+    /// All indexes from the record's up to this one have records that start in the range.
     pub(crate) last: u64,
 }
 
@@ -101,7 +103,7 @@ impl<F> Default for Directory<F> {
 }
 
 impl<F> Directory<F> {
-    /// Adds a file with what it holds.
+    /// Adds a file and its contents.
     pub(crate) fn add(&mut self, segment: Segment<F>, contents: Contents, kind: Kind) {
         let id = segment.id;
         for (shard, run) in &contents.runs {
@@ -173,7 +175,8 @@ impl<F> Directory<F> {
         self.files.values()
     }
 
-    /// Where the record lies. One that was evacuated may be in two places, which say the same.
+    /// Returns the location of a record. Space reclamation may have left two identical copies;
+    /// either may be returned.
     pub(crate) fn find(&self, position: Position) -> Option<Place<F>> {
         let places = self.shards.get(&position.shard)?;
         places
@@ -181,8 +184,8 @@ impl<F> Directory<F> {
             .find_map(|file| self.files.get(&file)?.place(position))
     }
 
-    /// Counts what was told, in its order; what is of records that are nowhere, or that nobody
-    /// needed, is left over.
+    /// Applies reference changes in order. Returns the number of references that could not be
+    /// applied, because the record is absent or has none.
     pub(crate) fn release(&mut self, releases: &[Release]) -> u64 {
         let mut unknown = 0;
         let mut missed = Vec::new();
@@ -198,7 +201,7 @@ impl<F> Directory<F> {
         unknown
     }
 
-    /// Adds references to consecutive records; how many of those are there.
+    /// Adds references to consecutive records. Returns the number of records found.
     pub(crate) fn need(&mut self, shard: ShardId, first: u64, last: u64, count: u32) -> u64 {
         let Some(places) = self.shards.get(&shard) else {
             return 0;
@@ -209,7 +212,7 @@ impl<F> Directory<F> {
         for file in places.between(first, last) {
             let entry = self.files.get_mut(&file);
             let run = entry.and_then(|entry| entry.contents.runs.get_mut(&shard));
-            // What is needed of a run that was set free has been evacuated.
+            // The live records of a freed run have moved to cold files.
             let Some(run) = run.filter(|run| !run.free) else {
                 continue;
             };
@@ -217,7 +220,7 @@ impl<F> Directory<F> {
                 elsewhere.push((next, run.first - 1));
             }
             let (from, to) = (first.max(run.first), last.min(run.last));
-            // What a repair took out of the log may have been evacuated before.
+            // A record that a repair dropped from the log may still have a copy in a cold file.
             needed += run.need_of_log(from, to, count, &mut |hole| elsewhere.push((hole, hole)));
             next = next.max(run.last.saturating_add(1));
         }
@@ -231,8 +234,8 @@ impl<F> Directory<F> {
         needed
     }
 
-    /// Where a record is both in a segment and in a cold file, because there was no time to
-    /// set the segment free, the newest cold file is the one that counts.
+    /// Moves the references of each duplicated record to the newest cold file that has it.
+    /// Duplicates remain if the journal stopped before the source file was freed.
     pub(crate) fn settle_copies(&mut self) {
         let cold: Vec<u64> = self
             .files
@@ -245,7 +248,7 @@ impl<F> Directory<F> {
         }
     }
 
-    /// Moves the references of all records that a cold file holds to it, unless a newer one has
+    /// Moves the references of all records in a cold file to that file, unless a newer one holds
     /// them.
     pub(crate) fn take_over(&mut self, file: u64) {
         let Some(entry) = self.files.get(&file) else {
@@ -281,7 +284,7 @@ impl<F> Directory<F> {
         }
     }
 
-    /// While it is, a cold file does not go though nobody needs anything of it.
+    /// Sets whether a cold file is still receiving references, which protects it from being freed.
     pub(crate) fn set_filling(&mut self, file: u64, filling: bool) {
         if let Some(entry) = self.files.get_mut(&file) {
             entry.filling = filling;
@@ -305,7 +308,7 @@ impl<F> Directory<F> {
         }
     }
 
-    /// Files that hold nothing of the shard that is needed and nothing past the index.
+    /// Returns the files in which the shard has no live records and no records after `index`.
     pub(crate) fn unneeded(&self, shard: ShardId, index: u64) -> Vec<u64> {
         let unneeded = |entry: &&Entry<F>| {
             let run = entry.contents.runs.get(&shard);
@@ -320,18 +323,21 @@ impl<F> Directory<F> {
         run.references.live() == 0 && run.last <= index && !self.keeps(shard, run)
     }
 
-    /// A checkpoint of the shard needs nothing of these files.
+    /// Records that the shard's checkpoint no longer needs these files.
     pub(crate) fn set_free(&mut self, shard: ShardId, files: &[u64]) {
         for file in files {
             if let Some(run) = self.run_mut(*file, shard) {
-                debug_assert!(run.references.live() == 0, "what is free is not needed");
+                debug_assert!(
+                    run.references.live() == 0,
+                    "a freed run has no live records"
+                );
                 run.references.seal();
                 run.free = true;
             }
         }
     }
 
-    /// Bytes of the files that checkpoints at these indexes would set free.
+    /// Returns the total size of the files that checkpoints at these indexes would free.
     pub(crate) fn unneeded_bytes(&self, index: impl Fn(ShardId) -> u64) -> u64 {
         let is_unneeded = |entry: &&Entry<F>| {
             let gone = |(shard, run): (&ShardId, &Run)| {
@@ -343,14 +349,14 @@ impl<F> Directory<F> {
         unneeded.map(|entry| entry.segment.length).sum()
     }
 
-    /// Ends the backups for which alone a file is kept.
+    /// Aborts the backups that pin a file which could otherwise be freed.
     pub(crate) fn break_pins(&mut self) {
         for entry in self.files.values().filter(|entry| entry.is_free()) {
             self.pins.break_for(entry);
         }
     }
 
-    /// Takes out the files that nobody needs.
+    /// Removes and returns the files that every shard has freed and no backup pins.
     pub(crate) fn take_dead(&mut self) -> Vec<Entry<F>> {
         let is_dead = |entry: &&Entry<F>| entry.is_free() && !self.pins.hold(entry);
         let dead = self.files.values().filter(is_dead);
@@ -358,12 +364,12 @@ impl<F> Directory<F> {
         dead.into_iter().filter_map(|id| self.remove(id)).collect()
     }
 
-    /// How much of each file is still needed.
+    /// Returns the usage of each file.
     pub(crate) fn uses(&self) -> Vec<SegmentUse> {
         self.files.values().map(Entry::usage).collect()
     }
 
-    /// The bytes that finding and counting take in memory.
+    /// Returns the memory use of the index in bytes.
     pub(crate) fn memory(&self) -> u64 {
         let runs = self
             .files
@@ -450,7 +456,7 @@ impl<F> Directory<F> {
         left
     }
 
-    /// Adds references where some are; how many found no place.
+    /// Adds references to a live record in a cold file. Returns the number that could not be added.
     fn retain_cold(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
         let Some(places) = self.shards.get(&shard) else {
             return count;
@@ -470,7 +476,7 @@ impl<F> Directory<F> {
         count
     }
 
-    /// As [`need`](Self::need) in cold files: what is in several counts in the newest.
+    /// As [`need`](Self::need), for cold files. A duplicated record is counted in the newest file.
     fn need_cold(
         &mut self,
         shard: ShardId,
@@ -510,14 +516,14 @@ impl Places {
         }
     }
 
-    /// The files that may have the record.
+    /// Returns the files that may contain the record.
     fn candidates(&self, index: u64) -> impl Iterator<Item = u64> + '_ {
         let in_log = self.log.range(..=index).next_back();
         let in_log = in_log.map(|(_, file)| *file);
         in_log.into_iter().chain(self.cold.iter().copied())
     }
 
-    /// The segments that may have records between, in their order.
+    /// Returns the segments that may contain records from `first` to `last`, in log order.
     fn between(&self, first: u64, last: u64) -> Vec<u64> {
         let before = self.log.range(..first).next_back();
         let within = self.log.range(first..=last);
@@ -540,7 +546,8 @@ impl<F> Entry<F> {
         })
     }
 
-    /// Whether what it holds only becomes less, and what of it nobody needs stays so.
+    /// Whether the file gains no more records or references from other files, so that its dead
+    /// records stay dead.
     fn is_complete(&self) -> bool {
         self.kind != Kind::Open && !self.filling
     }

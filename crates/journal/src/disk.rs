@@ -1,42 +1,42 @@
-//! The seam to the outside: one flat folder of named files.
+//! The storage interface: one flat directory of named files.
 //!
-//! Lacks paths, permissions and every kind of caching: a name is a file directly in the folder.
-//! Invariant asked of implementers: bytes are durable once `sync_data` of their file returned,
-//! names once `sync_folder` returned, and nothing is durable before.
+//! A name refers to a file directly in the directory. Implementations must make a file's bytes
+//! durable by the time `sync_data` returns, and names by the time `sync_folder` returns. The
+//! journal assumes that nothing is durable earlier.
 
 use std::io::{self, IoSlice};
 
 use crate::layout::PAGE;
 
-/// A folder that belongs to one journal.
+/// A directory that belongs to one journal.
 pub trait Disk: Send + Sync {
     /// An open file.
     type File: DiskFile;
-    /// Held for as long as the folder is ours.
+    /// A guard that holds the directory's lock until it is dropped.
     type Lock: Send + Sync;
 
     /// Creates an empty file, replacing one of that name.
     fn create(&self, name: &str) -> io::Result<Self::File>;
     /// Opens a file that exists for reading and writing.
     fn open(&self, name: &str) -> io::Result<Self::File>;
-    /// The names in the folder, in no particular order.
+    /// Lists the file names in the directory, in no particular order.
     fn list(&self) -> io::Result<Vec<String>>;
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Renames a file, replacing the target.
     fn rename(&self, source: &str, target: &str) -> io::Result<()>;
-    /// Makes names durable.
+    /// Syncs the directory, which makes created, renamed and removed names durable.
     fn sync_folder(&self) -> io::Result<()>;
-    /// Takes the exclusive lock on the file of that name, creating it if need be.
-    /// `WouldBlock` says that somebody else has it.
+    /// Takes an exclusive lock on the named file, creating it if necessary. Fails with `WouldBlock`
+    /// if the lock is already held.
     fn lock(&self, name: &str) -> io::Result<Self::Lock>;
     /// As [`lock`](Self::lock), but `None` instead of creating the file.
     fn lock_existing(&self, name: &str) -> io::Result<Option<Self::Lock>> {
         self.lock(name).map(Some)
     }
-    /// A number that a client cannot guess and that no earlier call gave.
+    /// Returns a number that a client cannot guess and that no earlier call returned.
     fn entropy(&self) -> u64;
-    /// How many bytes more it would take now, if it can tell.
+    /// Returns the free space in bytes, if known.
     fn free_bytes(&self) -> Option<u64> {
         None
     }
@@ -50,13 +50,13 @@ pub trait DiskFile: Send + Sync {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.write_vectored_at(&[IoSlice::new(bytes)], offset)
     }
-    /// As [`write_vectored_at`](Self::write_vectored_at), for what is synced at once and seldom
-    /// read again: it need not stay in memory. What is not whole sectors goes the other way.
+    /// As [`write_vectored_at`](Self::write_vectored_at), for data that is synced at once and
+    /// rarely read, and so may bypass the page cache. A write of partial sectors uses the cache.
     fn write_sectors_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         self.write_vectored_at(slices, offset)
     }
-    /// A write by [`write_sectors_at`](Self::write_sectors_at) that ends on a multiple of that
-    /// makes the system read nothing.
+    /// Returns the alignment at which a [`write_sectors_at`](Self::write_sectors_at) must end to
+    /// avoid a read-modify-write.
     fn padding(&self) -> u64 {
         PAGE
     }
@@ -66,7 +66,8 @@ pub trait DiskFile: Send + Sync {
     fn read_sectors_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         self.read_at(bytes, offset)
     }
-    /// Somebody has read up to there and is going to read on. Only a hint, which takes its time.
+    /// Hints that a sequential reader has reached this offset. The call may block while it reads
+    /// ahead.
     fn read_ahead(&self, _offset: u64) {}
     /// Makes the bytes (and the length needed to find them) durable.
     fn sync_data(&self) -> io::Result<()>;
@@ -76,25 +77,25 @@ pub trait DiskFile: Send + Sync {
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// What memory has of the file from there on is not worth keeping. Only a hint, but with a
-    /// point: where it is in memory in large pieces, each small write makes all of a piece dirty.
+    /// Hints that the file can be evicted from the page cache from this offset on. This matters if
+    /// it is cached in large folios, because a small write makes a whole folio dirty.
     fn forget(&self, _offset: u64) {}
     /// Writes zeros over the first `length` bytes, allocating them.
     fn zero_fill(&self, length: u64) -> io::Result<()>;
-    /// Gives an empty file `length` bytes that read as zeros and have their space on the disk.
-    /// Returns how many bytes it had to write for that.
+    /// Allocates `length` bytes of disk space, which read as zeros, for an empty file. Returns the
+    /// number of bytes that had to be written to do so.
     fn allocate(&self, length: u64) -> io::Result<u64> {
         self.zero_fill(length).map(|()| length)
     }
-    /// An offset from which on the file was only allocated, and never written.
+    /// Returns an offset from which the file is only allocated and has never been written.
     fn written_end(&self) -> u64 {
         u64::MAX
     }
-    /// Gives back what lies past `length`, which is less than the file has.
+    /// Shortens the file to `length`, which must be less than its current length.
     fn truncate(&self, length: u64) -> io::Result<()>;
 }
 
-/// Whether the error says that there is no space, which is a state and not a failure.
+/// Whether the error means that the disk is full, which the journal can recover from.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -102,7 +103,7 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
     )
 }
 
-/// The whole content of a file.
+/// Reads the whole file.
 pub(crate) fn read_all(file: &impl DiskFile) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; crate::layout::to_usize(file.len()?)];
     file.read_at(&mut bytes, 0)?;

@@ -1,6 +1,5 @@
-//! Everything in the log, one thing after the other, for people to look at.
-//!
-//! Lacks an idea of the payloads; the caller has the bytes.
+//! Lists the contents of a data directory in log order, for diagnosis. The caller decodes the
+//! payloads.
 
 use menzil_model::{Class, Position, ShardId};
 
@@ -12,17 +11,17 @@ use crate::record;
 use crate::scan::{Event, Found};
 use crate::survey::{enter_known, survey};
 
-/// One thing found in the folder.
+/// One item found in the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Dumped<'a> {
-    /// The newest sound checkpoint of a shard.
+    /// The newest intact checkpoint of a shard.
     Checkpoint {
-        /// Whose state it is.
+        /// The shard that the checkpoint belongs to.
         shard: ShardId,
-        /// The record it stands after.
+        /// The last record that the checkpoint covers.
         index: u64,
-        /// The state.
+        /// The encoded state.
         payload: &'a [u8],
     },
     /// A segment begins.
@@ -32,7 +31,7 @@ pub enum Dumped<'a> {
         /// Length of the file.
         length: u64,
     },
-    /// A cold file begins: records that were evacuated.
+    /// The start of a cold file, which holds records moved by space reclamation.
     Cold {
         /// Number in its file name.
         file: u64,
@@ -41,51 +40,52 @@ pub enum Dumped<'a> {
     },
     /// A batch begins.
     Batch {
-        /// Counts the batches of the journal.
+        /// The sequence number of the batch in the journal.
         number: u64,
-        /// Where it starts.
+        /// The offset of the batch in its file.
         offset: u64,
         /// Its length without padding.
         length: u64,
-        /// How many records it has.
+        /// The number of records in the batch.
         records: u64,
     },
-    /// A sound record.
+    /// An intact record.
     Record {
-        /// Its name.
+        /// The shard and index of the record.
         position: Position,
-        /// What it is about.
+        /// The class of the record.
         class: Class,
-        /// Where it starts.
+        /// The offset of the record in its file.
         offset: u64,
-        /// How many indexes a repair made it stand for; 0 for a record as it was written.
+        /// The number of dropped records that this placeholder from a repair replaces; 0 for a
+        /// normal record.
         dropped: u64,
-        /// What it says.
+        /// The payload of the record.
         payload: &'a [u8],
     },
-    /// Something is wrong.
+    /// Damaged bytes.
     Damaged {
-        /// The record, where its header is sound.
+        /// The position of the affected record, if its header is intact.
         position: Option<Position>,
-        /// What is wrong.
+        /// The location and kind of the damage.
         damage: Damage,
     },
     /// The log ends in an unfinished batch.
     Torn {
-        /// Where it starts.
+        /// The offset of the unfinished batch.
         offset: u64,
-        /// Its length, as far as it can be told.
+        /// Its length, as far as it is known.
         bytes: u64,
     },
 }
 
-/// Tells everything in the folder, in the order of the log. It takes the lock.
+/// Locks the directory and calls `tell` for each item in it, in log order.
 pub fn dump<D: Disk>(disk: &D, tell: &mut dyn FnMut(&Dumped<'_>)) -> Result<(), OpenError> {
     let _lock = enter_known(disk)?;
     dump_unlocked(disk, tell)
 }
 
-/// As [`dump`], of a folder that is only read: a backup.
+/// As [`dump`], without the lock, for a read-only directory such as a backup.
 pub fn dump_unlocked<D: Disk>(
     disk: &D,
     tell: &mut dyn FnMut(&Dumped<'_>),

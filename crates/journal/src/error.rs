@@ -1,4 +1,4 @@
-//! What can go wrong, one enum for each who asks. Invariant: a [`StorageError`] is for ever.
+//! The errors of writing, opening and reading a journal.
 
 use std::fmt;
 use std::io;
@@ -8,7 +8,7 @@ use menzil_model::{Position, ShardId};
 
 use crate::folder::Name;
 
-/// The journal is out of order and stays so: nothing will be committed any more. The node stops.
+/// A permanent failure of the journal: nothing more will be committed, and the node stops.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum StorageError {
@@ -16,28 +16,30 @@ pub enum StorageError {
     Write {
         /// Number in the segment's file name.
         segment: u64,
-        /// Where the batch was to start.
+        /// The offset at which the batch was being written.
         offset: u64,
-        /// What the system said.
+        /// The operating system's error.
         error: Arc<io::Error>,
     },
-    /// Syncing a segment failed. What it covered may or may not be on disk; nobody was told so.
+    /// Syncing a segment failed. The batch may or may not be on disk, and was not reported as
+    /// committed.
     Sync {
         /// Number in the segment's file name.
         segment: u64,
-        /// What the system said.
+        /// The operating system's error.
         error: Arc<io::Error>,
     },
-    /// Preparing, recycling or describing a segment failed for another reason than space.
+    /// A file operation, such as preparing or recycling a segment, failed for a reason other than
+    /// lack of space.
     Folder {
-        /// What was being done.
+        /// The operation that failed.
         what: &'static str,
-        /// What the system said.
+        /// The operating system's error.
         error: Arc<io::Error>,
     },
     /// The disk is full and even the reserve is used up.
     Full,
-    /// An encoder took away bytes that others had appended; that is a bug of the caller.
+    /// An encoder removed bytes of other records from the buffer, which is a bug in the caller.
     Encoder,
     /// The journal was closed.
     Closed,
@@ -69,90 +71,91 @@ impl fmt::Display for StorageError {
 
 impl std::error::Error for StorageError {}
 
-/// Why a data directory was not opened. Unless writing to it failed, nothing in it was changed.
+/// The reason why a data directory could not be opened. The directory is unchanged, unless the
+/// error came from writing to it.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// Another journal has the folder.
+    /// Another journal holds the directory's lock.
     Locked,
-    /// The folder was written by a newer version.
+    /// The directory was written by a newer release.
     NewerFormat {
-        /// What the folder has.
+        /// The format version of the directory.
         found: u64,
-        /// The newest that is understood.
+        /// The newest format version that this release reads.
         known: u64,
     },
-    /// The `format` file is missing though segments exist, or says something unknown.
+    /// The `format` file is missing although journal files exist, or its content is invalid.
     Format {
-        /// What is wrong.
+        /// A description of the problem.
         what: String,
     },
     /// A topology record is damaged or lost.
     CorruptTopology {
-        /// Its name, as far as it can be told.
+        /// The position of the record, if known.
         position: Option<Position>,
         /// Number in the segment's file name.
         segment: u64,
-        /// Where in the segment.
+        /// The offset in the segment.
         offset: u64,
-        /// What is wrong.
+        /// A description of the damage.
         what: String,
     },
     /// Required files are missing or unreadable.
     Files {
-        /// One line for each, with its name.
+        /// One line for each file, including its name.
         problems: Vec<String>,
     },
-    /// The log does not hang together.
+    /// The sequence of records in the log is inconsistent.
     Corrupt {
         /// Number in the segment's file name.
         segment: u64,
-        /// Where in the segment.
+        /// The offset in the segment.
         offset: u64,
-        /// What is wrong.
+        /// A description of the inconsistency.
         what: String,
     },
-    /// Records are missing, and neither a checkpoint nor any damage accounts for them: a file
-    /// was deleted or cut off. No repair brings them back.
+    /// Records are missing, and neither a checkpoint nor damage accounts for them: a file was
+    /// deleted or truncated. A repair cannot recover them.
     Incomplete {
-        /// Whose records.
+        /// The shard of the missing records.
         shard: ShardId,
-        /// The first that is missing.
+        /// The first missing index.
         first: u64,
-        /// The last that is missing.
+        /// The last missing index.
         last: u64,
-        /// The segment that goes on after them: number in its file name.
+        /// The number of the segment that has the shard's next record.
         segment: u64,
     },
-    /// The log went on after its last segment, and no later one is there: files were deleted, or
-    /// a copy of the folder is not whole.
+    /// The log continued after the last segment found, but the later segments are missing: files
+    /// were deleted, or the directory is an incomplete copy.
     EndMissing {
-        /// The last that is there: number in its file name.
+        /// The number of the last segment found.
         segment: u64,
     },
     /// The newest checkpoint of a shard has no intact copy, and the log cannot replace it.
     CorruptCheckpoint {
-        /// Whose state it was.
+        /// The shard that the checkpoint belongs to.
         shard: ShardId,
-        /// The record it stood after.
+        /// The last record that the checkpoint covered.
         index: u64,
-        /// The file.
+        /// The name of the checkpoint file.
         name: String,
     },
-    /// The replaying side refused.
+    /// The caller's [`Replay`](crate::Replay) returned an error.
     Replay {
-        /// The record, or none for a checkpoint.
+        /// The position of the record, or `None` for a checkpoint.
         position: Option<Position>,
-        /// What it said.
+        /// The error message.
         message: String,
     },
     /// There is no space for the first segment.
     Full,
-    /// The system refused.
+    /// An I/O operation failed.
     Io {
-        /// What was being done.
+        /// The operation or file that failed.
         what: String,
-        /// What the system said.
+        /// The operating system's error.
         error: io::Error,
     },
     /// Preparing to write failed.
@@ -165,7 +168,7 @@ impl OpenError {
         move |error| Self::Io { what, error }
     }
 
-    /// What is wrong, without what to do about it.
+    /// Returns the error message without the advice at its end.
     pub(crate) fn what(&self) -> String {
         let text = self.to_string();
         let advised = |advice: &&str| text.ends_with(*advice);
@@ -279,26 +282,26 @@ impl From<StorageError> for OpenError {
     }
 }
 
-/// Why a record was not read.
+/// The reason why a record could not be read.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// The bytes are not what was written.
+    /// The record fails its checksum.
     Corrupt {
-        /// The record.
+        /// The position of the record.
         position: Position,
         /// Number in the segment's file name.
         segment: u64,
-        /// Where the record starts.
+        /// The offset of the record in the segment.
         offset: u64,
-        /// The checksum in its header, 0 where the header is damaged.
+        /// The checksum in the record's header, or 0 if the header is damaged.
         expected: u32,
-        /// The checksum of the bytes that are there.
+        /// The checksum of the bytes found.
         actual: u32,
     },
-    /// There is no such record: not yet, or not any more.
+    /// The record does not exist: it has not been appended yet, or has been freed or dropped.
     Gone(Position),
-    /// The system refused.
+    /// Reading the file failed.
     Io(io::Error),
 }
 

@@ -1,12 +1,11 @@
-//! Gives disk space back that a few records hold: they move to a cold file, and their file dies.
+//! Space reclamation: copies the few live records of mostly dead files to a cold file.
 //!
-//! Lacks setting files free, which is the checkpoints' business. Invariant: only records at or
-//! below the checkpoint of their shard move, and only in files of which no record lies above
-//! one; a record that cannot be read stays where it is, and its file with it.
+//! A later checkpoint frees the source files. Invariant: a file is reclaimed only if checkpoints
+//! cover all of its records. An unreadable record is not moved, and its file is kept.
 //!
-//! The debt is what the dead bytes of such files are over what is tolerated: as much as is
-//! needed, and [`TOLERATED_SEGMENTS`] segments. Each step pays a part of it. Where there is none,
-//! a file that is being used up is left alone: what would be copied of it is soon gone anyway.
+//! The *debt* is the amount by which the dead bytes in such files exceed the allowance: the size of
+//! all live records plus [`TOLERATED_SEGMENTS`] segments. Each step reduces it. While there is no
+//! debt, files that are being drained are skipped, because their records will soon be dead anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,10 +23,10 @@ use crate::journal::{Journal, locked, reading, writing};
 use crate::options::Options;
 use crate::preparer::folder;
 
-/// What evacuation remembers between its steps.
+/// The state that space reclamation keeps between steps.
 #[derive(Debug, Default)]
 pub(crate) struct Evacuation {
-    /// Held by whoever evacuates.
+    /// Locked for the duration of a step.
     state: Mutex<State>,
     signal: Mutex<Signal>,
     wake: Condvar,
@@ -42,15 +41,14 @@ impl Evacuation {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Files with a record that cannot be read: they stay as they are.
+    /// Files that are skipped because they have an unreadable record.
     stuck: BTreeSet<u64>,
-    /// How many records of each file were needed at the last look.
+    /// The number of live records in each file at the previous step.
     needed: BTreeMap<u64, u64>,
 }
 
 impl State {
-    /// Looks at all files; those of which fewer records are needed than the last time are being
-    /// used up.
+    /// Returns the files that have fewer live records than at the previous step.
     fn look<F>(&mut self, directory: &Directory<F>) -> BTreeSet<u64> {
         let live = |entry: &Entry<F>| (entry.segment.id, entry.contents.live());
         let now: BTreeMap<u64, u64> = directory.entries().map(live).collect();
@@ -69,18 +67,18 @@ struct Signal {
     stop: bool,
 }
 
-/// What one step did.
+/// The result of one step of space reclamation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Evacuated {
-    /// Records that moved.
+    /// The number of records moved.
     pub records: u64,
-    /// Bytes written for it.
+    /// The number of bytes written.
     pub bytes: u64,
-    /// Files nothing of which is needed any more; the next checkpoints set them free.
+    /// The number of files left without live records. The next checkpoints free them.
     pub files: u64,
 }
 
-/// A file to be evacuated.
+/// A file that is eligible for reclamation.
 #[derive(Clone, Copy, Debug)]
 struct Victim {
     file: u64,
@@ -88,7 +86,7 @@ struct Victim {
     length: u64,
 }
 
-/// What one step is to do.
+/// The files and records selected for one step.
 #[derive(Default)]
 struct Work {
     loads: Vec<Load>,
@@ -103,8 +101,8 @@ struct Load {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Evacuates the worst files, as far as one step goes. `None` if nothing is worth it. No
-    /// space is no error: then nothing moves.
+    /// Runs one step of space reclamation, starting with the files that have the smallest live
+    /// share. Returns `None` if no file qualifies or there is no space for the copy.
     pub fn evacuate_step(&self) -> Result<Option<Evacuated>, StorageError> {
         if !self.needs_known.load(Ordering::Acquire) {
             return Ok(None);
@@ -116,14 +114,14 @@ impl<D: Disk> Journal<D> {
         if work.loads.is_empty() {
             return Ok(None);
         }
-        // What is free is the next checkpoint's first: without that one no file comes free.
+        // The next checkpoint has priority for free space, because only a checkpoint frees files.
         if !self.lacks_checkpoint_reserve() {
             match self.evacuate(&mut state, &work, false) {
                 Err(error) if is_full(&error) => {}
                 done => return self.outcome(done),
             }
         }
-        // In the reserve's space only what sets a whole file free is worth it.
+        // Use the reserve only for files whose live records all fit in it.
         let room = self.options.evacuation_reserve_bytes / 8 * 7;
         let room = room.saturating_sub(ROOM_FOR_HEADERS);
         let work = self.choose(&state, &falling, room, true);
@@ -135,7 +133,7 @@ impl<D: Disk> Journal<D> {
         self.reserve_later();
         match done {
             Err(error) if is_full(&error) || error.kind() == io::ErrorKind::NotFound => {
-                // What cannot be paid is not asked for.
+                // Clear a debt that cannot be reduced, so that publishers do not wait for it.
                 self.debt.store(0, Ordering::Relaxed);
                 self.tell_room();
                 Ok(None)
@@ -144,20 +142,20 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Dead bytes over what is tolerated, as of the last look: what evacuation is behind. It
-    /// counts only what a step can pay, so whoever holds publishers back while it is high
-    /// always lets them go on.
+    /// Returns the backlog of space reclamation: the dead bytes above the allowance, as of the last
+    /// step. Only reclaimable bytes count, so publishers that are throttled on this value always
+    /// resume.
     pub fn evacuation_debt_bytes(&self) -> u64 {
         self.debt.load(Ordering::Relaxed)
     }
 
-    /// A checkpoint may have made something worth it.
+    /// Wakes the reclamation thread, because a checkpoint may have made files eligible.
     pub(crate) fn evacuate_soon(&self) {
         locked(&self.evacuation.signal).due = true;
         self.evacuation.wake.notify_one();
     }
 
-    /// What the evacuating thread does until it is told to stop or the journal fails.
+    /// Runs the reclamation thread until it is stopped or the journal fails.
     pub(crate) fn evacuate_until_stopped(&self) {
         loop {
             match self.evacuate_step() {
@@ -200,8 +198,8 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Looks for the worst files and for what of them is to be saved in one step, which has room
-    /// for so many bytes.
+    /// Updates the debt and selects up to `room` bytes of live records, from the files with the
+    /// smallest live share. If `whole`, only files that fit completely are selected.
     fn choose(&self, state: &State, falling: &BTreeSet<u64>, room: u64, whole: bool) -> Work {
         let checkpoints = locked(&self.checkpoints).clone();
         let directory = reading(&self.directory);
@@ -237,7 +235,7 @@ impl<D: Disk> Journal<D> {
         work
     }
 
-    /// Writes the cold file and lets it stand for its sources.
+    /// Writes the cold file and moves the records' references to it.
     fn evacuate(&self, state: &mut State, work: &Work, reserved: bool) -> io::Result<Evacuated> {
         let mut cold = cold::begin(&self.disk, self.next_file(), reserved)?;
         let finished = self
@@ -261,7 +259,7 @@ impl<D: Disk> Journal<D> {
         directory.add(segment, contents, Kind::Cold);
         directory.set_filling(file, true);
         drop(directory);
-        // In parts: a commit waits for each.
+        // Work in chunks, because commits wait for the lock.
         for part in moved.chunks(FORWARDED_AT_ONCE) {
             let mut directory = writing(&self.directory);
             for (shard, index, source) in part {
@@ -285,7 +283,7 @@ impl<D: Disk> Journal<D> {
         })
     }
 
-    /// Copies the records; returns which, and where from.
+    /// Copies the records. Returns the shard, index and source file of each copied record.
     fn save(
         &self,
         state: &mut State,
@@ -311,7 +309,7 @@ impl<D: Disk> Journal<D> {
     }
 }
 
-/// The records of each shard, ascending, each with the file that it is saved from.
+/// Groups the records by shard in ascending order, each with its source file.
 fn in_order(loads: &[Load]) -> Vec<(ShardId, Vec<(u64, u64)>)> {
     let mut shards: Vec<(ShardId, Vec<(u64, u64)>)> = Vec::new();
     for load in loads {
@@ -329,7 +327,7 @@ fn in_order(loads: &[Load]) -> Vec<(ShardId, Vec<(u64, u64)>)> {
     shards
 }
 
-/// What is needed of a file, as far as there is room for it.
+/// Selects the live records of a file, up to `room` bytes.
 fn load<F>(entry: &Entry<F>, room: &mut u64, loads: &mut Vec<Load>) {
     for (shard, run) in &entry.contents.runs {
         let live = run.references.live();
@@ -356,8 +354,8 @@ fn live_bytes<F>(directory: &Directory<F>) -> u64 {
     files.map(|entry| entry.contents.live_bytes()).sum()
 }
 
-/// Files that are mostly dead, old enough and wholly below the checkpoints; and cold files that
-/// are small, once there are many.
+/// Returns the files to reclaim. They must be covered by checkpoints, and be either mostly dead and
+/// old enough, or one of many small cold files.
 fn victims<F>(
     directory: &Directory<F>,
     checkpoints: &Map<ShardId, u64>,
@@ -386,7 +384,7 @@ fn victims<F>(
         .filter(|entry| is_small(entry) && entry.contents.live() > 0)
         .count();
     let victim = |entry: &Entry<F>| {
-        // A cold file has no more bytes than it needs, but some for headers.
+        // Count only a cold file's records, so that its headers do not count as dead space.
         let length = match entry.kind {
             Kind::Cold => entry.contents.record_bytes(),
             Kind::Open | Kind::Sealed => entry.segment.length,
@@ -409,11 +407,11 @@ fn victims<F>(
         .collect()
 }
 
-/// Dead segments that are no debt.
+/// The number of segments of dead space that do not count as debt.
 const TOLERATED_SEGMENTS: u64 = 2;
 const VICTIMS_MAX: usize = 64;
 const SMALL_FILES_MAX: usize = 8;
 const RECORDS_AT_ONCE: usize = 256;
 const FORWARDED_AT_ONCE: usize = 4096;
-/// Of the file, and of a batch with its padding.
+/// Space for the file header, and for one batch header with padding.
 const ROOM_FOR_HEADERS: u64 = 2048;

@@ -1,7 +1,7 @@
-//! The backlog on its way to disk: cut into batches that fit, sealed where they will lie.
+//! Splits the in-flight records into batches, and computes their checksums for their final offsets.
 //!
-//! Lacks IO. Invariant: a cut takes whole records in their order, as many as fit in the
-//! segment and in [`BATCH_BYTES_MAX`], and what is cut is sealed.
+//! This module does no I/O. Invariant: a batch takes whole records in order, as many as fit in the
+//! segment and in [`BATCH_BYTES_MAX`], and every record in it has its checksums.
 
 use std::io::IoSlice;
 
@@ -13,20 +13,20 @@ use crate::layout::{PAGE, to_u32, to_usize};
 use crate::pending::Backlog;
 use crate::record;
 
-/// How far the backlog was cut.
+/// The position of the first record in the buffer that is not in a batch yet.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Cursor {
     chunk: usize,
     at: usize,
 }
 
-/// Where the next batch will lie.
+/// The location at which the next batch will be written.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Target {
     pub(crate) segment: u64,
     pub(crate) salt: u64,
     pub(crate) offset: u64,
-    /// Bytes from there to the end of the segment.
+    /// Bytes from `offset` to the end of the segment.
     pub(crate) room: u64,
 }
 
@@ -35,21 +35,22 @@ pub(crate) struct Target {
 pub(crate) struct Cut {
     /// Chunk, start and end of consecutive records.
     slices: Vec<(usize, usize, usize)>,
-    /// The records of each shard. The first so many are in use; the others keep their memory.
+    /// The records of each shard. The first `used` runs are in use; the rest are kept for their
+    /// allocations.
     runs: Vec<(ShardId, Run)>,
     used: usize,
     shards: Map<ShardId, usize>,
-    /// The shard of the last record.
+    /// The slot in `runs` of the most recent record's shard.
     recent: usize,
     pub(crate) records: u32,
     pub(crate) length: u64,
     classes: Classes,
-    /// Bytes of the first record that did not fit, 0 if all did.
+    /// The size of the first record that did not fit, or 0 if all did.
     pub(crate) left_out: u64,
 }
 
 impl Cut {
-    /// A batch without records, which proves the one before it.
+    /// Returns an empty batch, which serves to prove that the previous batch was synced.
     pub(crate) fn empty() -> Self {
         Self {
             length: batch::HEADER_BYTES,
@@ -57,7 +58,7 @@ impl Cut {
         }
     }
 
-    /// Cuts as many records as fit from the cursor on.
+    /// Fills the batch with as many records as fit, starting at the cursor.
     pub(crate) fn take(&mut self, backlog: &mut Backlog, cursor: &mut Cursor, target: Target) {
         self.slices.clear();
         self.records = 0;
@@ -114,7 +115,7 @@ impl Cut {
         used.map(|(shard, run)| (*shard, run))
     }
 
-    /// Where the run of the shard is.
+    /// Returns the slot of the shard's run, adding one if necessary.
     fn run(&mut self, shard: ShardId) -> usize {
         let used = self.runs.get(..self.used);
         let recent = used.and_then(|runs| runs.get(self.recent));
@@ -157,7 +158,7 @@ impl Cut {
         }
     }
 
-    /// The bytes of the batch, followed by that many zeros.
+    /// Returns the bytes of the batch, followed by `zeros` zero bytes.
     pub(crate) fn io_slices<'a>(
         &self,
         header: &'a [u8],
@@ -188,5 +189,5 @@ impl Cut {
 const BATCH_BYTES_MAX: u64 = 2 << 20;
 const ZEROS: [u8; 4096] = [0; 4096];
 const _: () = assert!(PAGE == 4096, "the zeros fill a page");
-/// Runs of shards that keep their memory.
+/// The maximum number of runs whose allocations are kept between batches.
 const RUNS_KEPT: usize = 64;

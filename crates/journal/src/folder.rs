@@ -1,7 +1,6 @@
-//! The names of the files in the folder, and small files written whole.
+//! File names in the data directory, and atomic writes of small files.
 //!
-//! Lacks their contents. Invariant: a file written by `write_whole` is there wholly or not at
-//! all, whenever the power goes.
+//! Invariant: after a power failure, a file written by `write_whole` is either complete or absent.
 
 use std::io;
 
@@ -10,7 +9,7 @@ use menzil_model::ShardId;
 use crate::backup::MANIFEST;
 use crate::disk::{Disk, DiskFile};
 
-/// What a file in the folder is.
+/// The parsed name of a file in the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Name {
     Segment(u64),
@@ -86,7 +85,7 @@ impl std::fmt::Display for Name {
     }
 }
 
-/// Whether a journal gives a file of its folder that name, finished or not.
+/// Whether this is the name of a journal file, including temporary and quarantined ones.
 pub fn is_own_name(name: &str) -> bool {
     let kept = [LOCK, FORMAT, RESUME, EVACUATION_RESERVE, LOG_RESERVE];
     Name::parse(name) != Name::Other
@@ -107,7 +106,7 @@ fn is_quarantined(rest: &str) -> bool {
             .is_some_and(|(start, end)| is_number(end) && (is_number(start) || is_file(start)))
 }
 
-/// An unused name for a file that is set aside: a directory may be repaired many times.
+/// Returns an unused name under which to quarantine a file. A directory may be repaired many times.
 pub(crate) fn quarantine<D: Disk>(disk: &D, name: &str) -> io::Result<String> {
     let names = disk.list()?;
     let plain = format!("{QUARANTINE}{name}");
@@ -116,7 +115,8 @@ pub(crate) fn quarantine<D: Disk>(disk: &D, name: &str) -> io::Result<String> {
     Ok(all.find(|name| !names.contains(name)).unwrap_or(plain))
 }
 
-/// Writes a file whole: under a temporary name, synced, renamed, the name synced.
+/// Writes a file atomically: writes and syncs a temporary file, renames it, and syncs the
+/// directory.
 pub(crate) fn write_whole<D: Disk>(disk: &D, name: &str, parts: &[&[u8]]) -> io::Result<()> {
     let temporary = temporary(name);
     let written = (|| {
@@ -126,7 +126,7 @@ pub(crate) fn write_whole<D: Disk>(disk: &D, name: &str, parts: &[&[u8]]) -> io:
         disk.sync_folder()
     })();
     if written.is_err() {
-        // The error that matters is the first; an unfinished file is removed at the next open.
+        // Report the original error. The next open removes a leftover temporary file.
         drop(disk.remove(&temporary));
     }
     written
@@ -142,7 +142,7 @@ pub(crate) fn fill(file: &impl DiskFile, parts: &[&[u8]]) -> io::Result<()> {
     file.sync_data()
 }
 
-/// The name of the file while it is unfinished.
+/// Returns the temporary name that a file has until it is complete.
 pub(crate) fn temporary(name: &str) -> String {
     format!("{name}{TEMPORARY}")
 }
@@ -152,13 +152,13 @@ pub(crate) const FORMAT: &str = "format";
 pub(crate) const RESUME: &str = "resume";
 /// The two files of the inventory.
 pub(crate) const INVENTORIES: [&str; 2] = ["inventory", "inventory.copy"];
-/// Space kept aside for one step of evacuation on a full disk.
+/// The file that reserves space for one step of space reclamation on a full disk.
 pub(crate) const EVACUATION_RESERVE: &str = "evacuation-reserve";
-/// Space kept aside for a short segment on a full disk: in it the log goes on while a checkpoint
-/// sets the one before it free.
+/// The file that reserves space for a short segment on a full disk. The log continues there while a
+/// checkpoint frees the previous segment.
 pub(crate) const LOG_RESERVE: &str = "log-reserve";
-/// Space kept aside for checkpoints on a full disk. One more than there are shards, as far as
-/// they go: a checkpoint may set nothing free, and the next must have its space all the same.
+/// The files that reserve space for checkpoints on a full disk. The journal keeps one more than it
+/// has shards, up to three: a checkpoint may free nothing, and the next one still needs space.
 pub(crate) const CHECKPOINT_RESERVES: [&str; 3] = [
     "checkpoint-reserve",
     "checkpoint-reserve-2",
@@ -166,7 +166,7 @@ pub(crate) const CHECKPOINT_RESERVES: [&str; 3] = [
 ];
 const COPY: &str = ".copy";
 const TEMPORARY: &str = ".tmp";
-/// What a repair or a recovery set aside begins with.
+/// The name prefix of files that a repair or recovery has quarantined.
 const QUARANTINE: &str = "quarantine-";
 
 #[cfg(test)]
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_name_of_ours_is_known() {
+    fn only_journal_file_names_are_recognized() {
         let numbered = Name::Cold(7).to_string();
         let unfinished = temporary(FORMAT);
         let kept = [LOCK, FORMAT, RESUME, EVACUATION_RESERVE, LOG_RESERVE];
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_read_as_they_are_written_and_no_other_way() {
+    fn only_canonical_names_are_parsed() {
         for name in [
             Name::Segment(7),
             Name::Cold(7),

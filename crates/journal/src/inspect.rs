@@ -1,6 +1,6 @@
-//! What a folder holds, counted: files, classes of records, what is needed and what is not.
+//! Usage statistics of a data directory: files, record classes, and live and dead space.
 //!
-//! Lacks damage, which is `verify`'s to tell, and an idea of who needs what: the owner says.
+//! The caller supplies the reference counts. Use `verify` to report damage.
 
 use std::collections::BTreeMap;
 
@@ -17,17 +17,17 @@ use crate::scan::Event;
 use crate::survey::{Survey, enter_known, survey};
 use crate::walk::{Visitor, Walk};
 
-/// A folder that was looked through.
+/// The usage statistics of a data directory.
 #[derive(Debug)]
 pub struct Inspection<D: Disk> {
     directory: Directory<D::File>,
     /// Records and bytes of each class that are in the log, headers included.
     pub classes: BTreeMap<Class, (u64, u64)>,
-    /// The newest sound checkpoint of each shard: its index and its bytes.
+    /// The index and size of each shard's newest intact checkpoint.
     pub checkpoints: BTreeMap<ShardId, (u64, u64)>,
     /// Segments that are ready to be written to.
     pub prepared: u64,
-    /// Dead segments that wait for their next use.
+    /// The number of dead segments kept for reuse.
     pub spares: u64,
     /// Bytes of all files.
     pub folder_bytes: u64,
@@ -35,7 +35,7 @@ pub struct Inspection<D: Disk> {
 }
 
 impl<D: Disk> Inspection<D> {
-    /// Reads the whole folder and replays it. It takes the lock.
+    /// Locks the directory, reads all of it and replays it.
     pub fn new(disk: &D, replay: &mut dyn Replay) -> Result<Self, OpenError> {
         let lock = enter_known(disk)?;
         let survey = survey(disk)?;
@@ -73,20 +73,21 @@ impl<D: Disk> Inspection<D> {
         })
     }
 
-    /// So many need each of `count` consecutive records; how many of the records are there.
+    /// Adds `references` to each of `count` consecutive records. Returns the number of records
+    /// found.
     pub fn need(&mut self, shard: ShardId, first: u64, count: u64, references: u32) -> u64 {
         let last = first.saturating_add(count.saturating_sub(1));
         self.directory.need(shard, first, last, references)
     }
 
-    /// The files and how much of each is needed, once all needs were told.
+    /// Returns the usage of each file. Call it after all references have been added.
     pub fn files(&mut self) -> Vec<SegmentUse> {
         self.directory.settle_copies();
         self.directory.uses()
     }
 }
 
-/// Counts what it hands on.
+/// Counts records by class, and forwards them to a `Replay`.
 struct Counting<'a> {
     replay: &'a mut dyn Replay,
     classes: BTreeMap<Class, (u64, u64)>,
@@ -126,7 +127,7 @@ fn log<F>(survey: Survey<F>, walk: Walk) -> Directory<F> {
 fn folder_bytes<D: Disk>(disk: &D) -> Result<u64, OpenError> {
     let names = disk.list();
     let names = names.map_err(OpenError::io("listing the data directory"))?;
-    // What cannot be opened is no file of ours.
+    // An entry that cannot be opened is not a journal file.
     let length = |name: &String| disk.open(name).and_then(|file| file.len()).unwrap_or(0);
     let ours = |name: &&String| !matches!(Name::parse(name), Name::Temporary);
     Ok(names.iter().filter(ours).map(length).sum())

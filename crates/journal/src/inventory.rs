@@ -44,7 +44,7 @@ enum State {
     Damaged,
     /// A crash interrupted an update.
     Torn,
-    /// Has the list of this generation.
+    /// The file holds the list of this generation.
     Intact(u64),
 }
 
@@ -117,8 +117,8 @@ impl Inventory {
         self.store(disk, names)
     }
 
-    /// Writes both files, the worse one first. If there is no space to create a file, the next
-    /// update tries again.
+    /// Writes both files, starting with the one in the worse state. If there is no space to create
+    /// a file, the next update tries again.
     fn store<D: Disk>(&mut self, disk: &D, names: BTreeSet<Name>) -> io::Result<()> {
         self.generation += 1;
         let bytes = encode(self.generation, &names);
@@ -150,7 +150,8 @@ impl Inventory {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Changes the list durably. An error must stop the journal, so it is never a full disk.
+    /// Updates the list durably. Any error must stop the journal, so none is reported as a full
+    /// disk.
     pub(crate) fn update_inventory(
         &self,
         change: impl FnOnce(&mut BTreeSet<Name>),
@@ -232,7 +233,7 @@ fn decode(bytes: &[u8]) -> Result<(u64, BTreeSet<Name>), State> {
     Ok((generation, names.lines().map(Name::parse).collect()))
 }
 
-/// The part of the list in a sector, if its checksum holds.
+/// Returns the part of the list that a sector holds, if the sector's checksum is valid.
 fn list_part(sector: &[u8]) -> Option<&[u8]> {
     (u32_at(sector, CRC)? == checksum(sector.get(..CRC)?)).then_some(sector.get(LIST..CRC)?)
 }

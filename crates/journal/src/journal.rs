@@ -1,7 +1,6 @@
-//! The journal as the rest of the node sees it: append, ask how far it is committed.
+//! The open journal: appending records, counting references and querying commit progress.
 //!
-//! Lacks everything that happens on disk, which is in `writer`, `preparer`, `recovery`,
-//! `checkpoint` and `reader`. Invariant: once it failed, it has failed for ever.
+//! Invariant: a failure of the journal is permanent.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
@@ -36,31 +35,32 @@ pub struct Journal<D: Disk> {
     pub(crate) directory: RwLock<Directory<D::File>>,
     pub(crate) preparer: Preparer<D::File>,
     pub(crate) evacuation: Evacuation,
-    /// Called when what publishers wait for may be there.
+    /// Called when room for publishers may have become available.
     pub(crate) room_hook: OnceLock<RoomHook>,
-    /// Dead bytes over what is tolerated.
+    /// The reclamation debt: dead bytes above the allowance.
     pub(crate) debt: AtomicU64,
     /// The newest checkpoint of each shard.
     pub(crate) checkpoints: Mutex<Map<ShardId, u64>>,
     /// Locked last: no other lock is taken while it is held.
     pub(crate) inventory: Mutex<Inventory>,
-    /// Who needs what was in the folder is known.
+    /// Whether the caller has restored the reference counts after opening.
     pub(crate) needs_known: AtomicBool,
     pub(crate) marks: AllMarks,
     pub(crate) room: Room,
     pub(crate) counts: Counts,
     pub(crate) offsets: crate::sparse::Offsets,
-    /// What the owner expects the next checkpoints to take, 0 where it has not said.
+    /// The size of the next checkpoints for which space is reserved, or 0 if the caller has given
+    /// no estimate.
     pub(crate) checkpoint_bytes: AtomicU64,
-    /// Records committed when it last said so.
+    /// The number of records committed at the time of the latest estimate.
     pub(crate) checkpoint_told_at: AtomicU64,
-    /// The last word on it.
+    /// The caller's latest estimate of the size of the next checkpoints.
     pub(crate) checkpoint_told: AtomicU64,
-    /// What was admitted since.
+    /// The checkpoint growth admitted since the latest estimate, in bytes.
     pub(crate) checkpoint_added: AtomicU64,
-    /// What each of its reserves held when they were last complete.
+    /// The size of the smallest checkpoint reserve when all were last complete.
     pub(crate) checkpoint_kept: AtomicU64,
-    /// What a record adds to it, as learnt.
+    /// The observed checkpoint growth per record, in bytes.
     pub(crate) checkpoint_record_bytes: AtomicU64,
     /// Bytes written when the last saved resume point was taken.
     pub(crate) resumed_at: AtomicU64,
@@ -71,13 +71,13 @@ pub struct Journal<D: Disk> {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Encodes a record straight into the pending buffer and names it. It is durable once
-    /// `committed` of its shard has reached the index. It is kept for as long as no checkpoint
-    /// covers it, and then until as many [`release`](Batch::release)s as it has `references`.
+    /// Encodes a record directly into the pending buffer, and returns its position. The record is
+    /// durable once `committed` of its shard reaches its index. It is kept until a checkpoint
+    /// covers it and all of its `references` have been [released](Batch::release).
     ///
     /// # Panics
     /// If the payload is longer than [`Options::record_bytes_max`], or if `encode` does anything
-    /// but append to the buffer, which holds the records of others; the latter ends the journal.
+    /// but append to the buffer, which also holds other records. The latter fails the journal.
     pub fn append(
         &self,
         shard: ShardId,
@@ -88,8 +88,8 @@ impl<D: Disk> Journal<D> {
         self.batch().append(shard, class, references, encode)
     }
 
-    /// As [`append`](Self::append), for a record nobody waits for: it rides with the next
-    /// commit, or is committed after [`Options::lazy_delay`].
+    /// As [`append`](Self::append), for a record that no caller waits for. It is written with the
+    /// next commit, or after [`Options::lazy_delay`].
     pub fn append_lazy(
         &self,
         shard: ShardId,
@@ -99,7 +99,8 @@ impl<D: Disk> Journal<D> {
         self.batch().append_lazy(shard, class, encode)
     }
 
-    /// Appends many records under one lock. Keep it short: everybody else waits.
+    /// Locks the pending buffer for several appends. Drop the result soon: it blocks all other
+    /// appends.
     pub fn batch(&self) -> Batch<'_> {
         Batch {
             pending: Some(locked(&self.pending)),
@@ -113,7 +114,7 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Commits what is pending without delay, lazy records too.
+    /// Asks the writer to commit all pending records, including lazy ones, without delay.
     pub fn hurry(&self) {
         let mut pending = locked(&self.pending);
         pending.pressed |= !pending.backlog.is_empty();
@@ -123,8 +124,8 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// After opening, before anything is released: so many need each of `count` consecutive
-    /// records. Several calls for one record add up. How many of the records are there.
+    /// Adds `references` to each of `count` consecutive records, and returns the number of records
+    /// found. Call it after opening and before any release. Several calls for one record add up.
     pub fn need(&self, shard: ShardId, first: u64, count: u64, references: u32) -> u64 {
         if count == 0 || references == 0 {
             return 0;
@@ -133,7 +134,8 @@ impl<D: Disk> Journal<D> {
         writing(&self.directory).need(shard, first, last, references)
     }
 
-    /// All needs were told. Before this nothing is set free and nothing evacuated.
+    /// Declares that all references have been restored with [`need`](Self::need). Until then, no
+    /// file is freed or reclaimed.
     pub fn needs_known(&self) {
         writing(&self.directory).settle_copies();
         self.needs_known.store(true, Ordering::Release);
@@ -144,17 +146,18 @@ impl<D: Disk> Journal<D> {
         self.marks.find(shard).map_or(0, |marks| marks.committed())
     }
 
-    /// The last index of the shard that was handed out, 0 before the first.
+    /// The last index assigned in the shard, 0 before the first.
     pub fn appended(&self, shard: ShardId) -> u64 {
         self.marks.find(shard).map_or(0, |marks| marks.appended())
     }
 
-    /// Both marks of a shard, to be kept by who asks often.
+    /// Returns a handle to the shard's appended and committed indexes, for callers that read them
+    /// often.
     pub fn marks(&self, shard: ShardId) -> Arc<Marks> {
         self.marks.of(shard)
     }
 
-    /// What an ordinary user may still write to its disk, if that can tell.
+    /// Returns the disk space available to an unprivileged user, if known.
     pub fn free_bytes(&self) -> Option<u64> {
         self.disk.free_bytes()
     }
@@ -164,28 +167,30 @@ impl<D: Disk> Journal<D> {
         self.room.space()
     }
 
-    /// Whether payloads of that many bytes together may be appended without touching the
-    /// reserve and without more pending than allowed. Publishes ask; settles need not.
+    /// Whether payloads of this total size can be appended without using the reserve or exceeding
+    /// the limit on pending bytes. Publishes must check this; acknowledgements need not.
     pub fn has_room(&self, bytes: u64) -> bool {
         self.failure.get().is_none()
             && self.room.unwritten().saturating_add(bytes) <= self.options.pending_bytes_max
             && self.room.has_room(bytes, self.options.segment_bytes)
     }
 
-    /// Whether [`make_room`](Self::make_room) would have nothing to do for that many bytes.
+    /// Whether this many bytes fit in the prepared segments, without
+    /// [`make_room`](Self::make_room).
     pub fn fits(&self, bytes: u64) -> bool {
         self.room.fits(bytes)
     }
 
-    /// As [`has_room`](Self::has_room), the reserve included: for what makes room by and by.
+    /// As [`has_room`](Self::has_room), but including the reserve. Use it for records that lead to
+    /// freeing space.
     pub fn has_reserve(&self, bytes: u64) -> bool {
         self.failure.get().is_none() && self.room.has_reserve(bytes)
     }
 
-    /// Whether the reserve of a full disk is used up. Little more can be committed, and a
-    /// checkpoint waits for all that was appended before it: so appends are to pause for two
-    /// rounds of checkpoints, each followed by [`renew_reserve`](Self::renew_reserve). The first
-    /// sets the reserve's segment free, the second the short one.
+    /// Whether the reserve of a full disk is exhausted. Little more can then be committed, and a
+    /// checkpoint must wait for all earlier appends. The caller should pause appends for two rounds
+    /// of checkpoints, each followed by [`renew_reserve`](Self::renew_reserve). The first round
+    /// frees the reserve segment, and the second the short segment.
     pub fn is_overdrawn(&self) -> bool {
         self.room.is_overdrawn()
     }
@@ -195,10 +200,11 @@ impl<D: Disk> Journal<D> {
         self.room.unwritten()
     }
 
-    /// To be called, by the thread that made it so, whenever a segment was prepared or debt of
-    /// evacuation paid: who holds publishers back looks again. Set once; it is to be quick.
+    /// Sets a hook that is called whenever a segment is prepared or the reclamation debt falls, so
+    /// that blocked publishers can be checked again. It runs on the thread that made the change and
+    /// must return quickly.
     pub fn on_room(&self, hook: impl Fn() + Send + Sync + 'static) {
-        // A second one has nobody to serve.
+        // Only the first hook is kept.
         drop(self.room_hook.set(RoomHook(Box::new(hook))));
     }
 
@@ -214,32 +220,32 @@ impl<D: Disk> Journal<D> {
         self.wake.notify_all();
     }
 
-    /// What opening found.
+    /// Returns the report of the recovery that ran when the journal was opened.
     pub fn report(&self) -> &OpenReport {
         &self.report
     }
 
-    /// What else opening found that the operator should know, one line each.
+    /// Returns the recovery's warnings for the operator, one line each.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
 
-    /// How much of each segment is still needed.
+    /// Returns the usage of each segment and cold file.
     pub fn segments(&self) -> Vec<SegmentUse> {
         reading(&self.directory).uses()
     }
 
-    /// Bytes of memory that finding records and counting their references take.
+    /// Returns the memory that the index of record locations and reference counts uses, in bytes.
     pub fn directory_bytes(&self) -> u64 {
         reading(&self.directory).memory()
     }
 
-    /// What the writer did so far.
+    /// Returns a snapshot of the journal's counters.
     pub fn counters(&self) -> Counters {
         self.counts.read()
     }
 
-    /// Why nothing will be committed any more.
+    /// Returns the error that stopped the journal, if any.
     pub fn failure(&self) -> Option<StorageError> {
         self.failure.get().cloned()
     }
@@ -250,17 +256,17 @@ impl<D: Disk> Journal<D> {
             .map_or(Ok(()), |failure| Err(failure.clone()))
     }
 
-    /// The journal has failed; the first failure is the one that stays.
+    /// Marks the journal as failed, and returns the first error recorded.
     pub(crate) fn fail(&self, error: StorageError) -> StorageError {
         let failure = self.failure.get_or_init(|| error).clone();
-        // Under the lock, or a writer that is about to wait would miss it.
+        // Take the lock, or a writer that is about to wait could miss the notification.
         drop(locked(&self.pending));
         self.wake.notify_all();
         failure
     }
 }
 
-/// See [`Journal::on_room`].
+/// The callback set by [`Journal::on_room`].
 pub(crate) struct RoomHook(Box<dyn Fn() + Send + Sync>);
 
 impl std::fmt::Debug for RoomHook {
@@ -289,7 +295,7 @@ impl Batch<'_> {
         self.bytes
     }
 
-    /// See [`Journal::append`].
+    /// Appends a record, as [`Journal::append`] does.
     pub fn append(
         &mut self,
         shard: ShardId,
@@ -304,7 +310,7 @@ impl Batch<'_> {
         position
     }
 
-    /// See [`Journal::append_lazy`].
+    /// Appends a record that no caller waits for, as [`Journal::append_lazy`] does.
     pub fn append_lazy(
         &mut self,
         shard: ShardId,
@@ -327,7 +333,7 @@ impl Batch<'_> {
         self.push(shard, class, references, encode)
     }
 
-    /// Somebody waits for that record, so it is committed without delay.
+    /// Marks a pending record as awaited, so that it is committed without delay.
     pub fn wait_for(&mut self, position: Position) {
         if let Some(pending) = self.pending.as_mut()
             && pending.backlog.has(position)
@@ -337,8 +343,8 @@ impl Batch<'_> {
         }
     }
 
-    /// So many that needed the record are gone. What caused it is appended before, or in this
-    /// batch, so that the record goes only after that is durable.
+    /// Removes `count` references from a record. Append the record that causes the release earlier
+    /// or in this batch, so that the released record is freed only after the cause is durable.
     pub fn release(&mut self, shard: ShardId, index: u64, count: u32) {
         self.tell(Release {
             shard,
@@ -349,7 +355,7 @@ impl Batch<'_> {
         });
     }
 
-    /// As [`release`](Self::release), of one that needed each of `records` consecutive records.
+    /// As [`release`](Self::release), for one reference to each of `records` consecutive records.
     pub fn release_run(&mut self, shard: ShardId, first: u64, records: u64) {
         self.tell(Release {
             shard,
@@ -360,9 +366,9 @@ impl Batch<'_> {
         });
     }
 
-    /// One more needs each of `records` consecutive records, which others need and have not
-    /// released: the opposite of [`release_run`](Self::release_run). After a crash it counts as
-    /// said by [`Journal::need`] only.
+    /// Adds one reference to each of `records` consecutive records, which must still have
+    /// references. This is the inverse of [`release_run`](Self::release_run). It is not stored:
+    /// after a restart, only the counts passed to [`Journal::need`] apply.
     pub fn retain_run(&mut self, shard: ShardId, first: u64, records: u64) {
         self.tell(Release {
             shard,
@@ -421,10 +427,10 @@ impl Drop for Batch<'_> {
     }
 }
 
-/// Releases that may gather without a commit.
+/// The number of pending releases that triggers a commit.
 const RELEASES_MAX: usize = 16 << 10;
 
-// A panic inside one of our locks leaves plain data that is still whole, see `pending`.
+// Poisoning is ignored: a panic under one of these locks leaves consistent data (see `pending`).
 
 pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -1,13 +1,12 @@
-//! Little-endian fields at fixed places, and the checksum of everything on disk.
+//! Little-endian fields at fixed offsets, alignment, and the checksum of all on-disk data.
 //!
-//! Lacks any structure: each format file says where its fields lie. Invariant: reading outside
-//! of the bytes is `None`, never a panic.
+//! Invariant: an out-of-bounds read returns `None` and never panics.
 
-/// What a disk writes wholly or not at all. Batches start on a sector, so that a batch that is
-/// torn cannot take its committed neighbour with it.
+/// The unit that a disk writes atomically. Batches start on a sector boundary, so a torn batch
+/// cannot damage the committed batch before it.
 pub(crate) const SECTOR: u64 = 512;
 
-/// What the system keeps and writes as one.
+/// The unit in which the operating system caches and writes files.
 pub(crate) const PAGE: u64 = 4096;
 
 pub(crate) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
@@ -22,7 +21,7 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     field(bytes, at).map(u64::from_le_bytes)
 }
 
-/// Writes a field; the caller's buffer is as long as its layout says.
+/// Writes a field at an offset. The buffer must be long enough.
 pub(crate) fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
     let target = at
         .checked_add(value.len())
@@ -43,22 +42,22 @@ pub(crate) fn checksum(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }
 
-/// The next multiple of eight.
+/// Rounds up to a multiple of eight.
 pub(crate) fn align(length: u64) -> u64 {
     length.next_multiple_of(8)
 }
 
-/// The next multiple of a sector.
+/// Rounds up to a multiple of the sector size.
 pub(crate) fn sectors(length: u64) -> u64 {
     length.next_multiple_of(SECTOR)
 }
 
-/// A length that is known to fit in memory; the platforms we run on have 64 bits.
+/// Converts a length that is known to fit in memory. All supported platforms are 64-bit.
 pub(crate) fn to_usize(length: u64) -> usize {
     usize::try_from(length).unwrap_or(usize::MAX)
 }
 
-/// A length that its bounds keep under 4 GiB.
+/// Converts a length that is known to be below 4 GiB.
 pub(crate) fn to_u32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }

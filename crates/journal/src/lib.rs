@@ -1,37 +1,39 @@
 //! The durable log of the broker: records, segments, group commit, checkpoints and recovery.
 //!
-//! It sees bytes and a [`Class`](menzil_model::Class) and never knows a queue. What it
-//! deliberately lacks: any idea of what a payload means, threads of its own (the caller lends
-//! them to [`Journal::run`]), retries of a failed sync, and compaction in place.
+//! A record is an opaque payload with a [`Class`](menzil_model::Class); the journal knows nothing
+//! about queues. It runs background work only within [`Journal::run`], never retries a failed
+//! sync, and never compacts a file in place.
 //!
-//! Invariant: `committed(shard)` covers exactly what a sync that returned has covered, and what
-//! it covered is replayed once, in order, by every later [`Journal::open`].
+//! Invariant: `committed(shard)` covers exactly the records of completed syncs. Every later
+//! [`Journal::open`] replays them once and in order, or a checkpoint that covers them.
 //!
 //! ```text
-//! folder:
-//!   lock                    held while a journal is open
-//!   format                  "menzil journal 3"; 2 until the directory has an inventory
-//!   inventory, inventory.copy     the files that must be there     see inventory.rs
-//!   segment-0000000007      header │ batch │ batch │ …       see segment.rs, batch.rs, record.rs
-//!   cold-0000000009         records saved out of dead segments     see cold.rs, evacuation.rs
-//!   directory-0000000007    where the records of a sealed segment or cold file lie: sidecar.rs
-//!   resume                  the same for the start of the last segment     see resume.rs
-//!   spare-0000000005        a dead segment that waits for its next use
-//!   checkpoint-3-1042       state of shard 3 after its record 1042     see checkpoint.rs
-//!   checkpoint-3-1042.copy  the same again
-//!   quarantine-…            bytes that `repair` took out of the way
-//!   checkpoint-reserve      space for a checkpoint on a full disk
-//!   evacuation-reserve      space for a step of evacuation on a full disk
-//!   any of these + .tmp     unfinished, removed at the next open
+//! append → pending ──swap──► in flight ──pwritev, fdatasync──► segment ──► committed
 //! ```
 //!
-//! A record lies in one file, or, while it is evacuated, in two that say the same. The file that
-//! it was appended to is set free by the first checkpoint that found nobody who needs anything
-//! of it; a cold file likewise. After a crash the newest cold file that has a record is the one
-//! it is counted in, so that the other can die.
+//! A record is *live* while it has references, and *dead* afterwards. A file is freed once every
+//! shard with records in it has a checkpoint that covers them and found none of them live. Space
+//! reclamation copies the few live records of a mostly dead file to a *cold file*, so a record may
+//! briefly exist twice. After a crash, its references are counted in the newest cold file that has
+//! it, so that the other copy can be freed.
 //!
+//! # Files
 //! ```text
-//! append → pending ──swap──► flight ──pwritev, fdatasync──► segment ──► committed
+//! lock                          locked while a journal is open
+//! format                        "menzil journal 3"; 2 until the directory has an inventory
+//! inventory, inventory.copy     the list of required files
+//! segment-0000000007            header │ batch │ batch │ …
+//! cold-0000000009               live records copied out of mostly dead files
+//! directory-0000000007          sidecar: the record index of a sealed segment or cold file
+//! resume                        the record index of the start of the last segment
+//! spare-0000000005              a dead segment kept for reuse
+//! checkpoint-3-1042             the state of shard 3 after its record 1042
+//! checkpoint-3-1042.copy        a second copy of that checkpoint
+//! quarantine-…                  damaged data saved by recovery or `repair`
+//! checkpoint-reserve            space for a checkpoint on a full disk
+//! log-reserve                   space for a short segment on a full disk
+//! evacuation-reserve            space for one step of space reclamation on a full disk
+//! any of these + .tmp           an unfinished file, removed at the next open
 //! ```
 
 pub mod backup;
@@ -113,7 +115,8 @@ pub use space::{Reservation, Space};
 pub use verify::{verify, verify_with};
 pub use writer::Commit;
 
-/// A disk in memory that forgets, tears, fails and fills up on command.
+/// Test support: an in-memory disk that simulates crashes, torn writes, I/O errors and lack of
+/// space.
 pub mod testing {
     pub use crate::checkpoint::freeze_at;
     pub use crate::memory_disk::{MemoryDisk, MemoryFile, MemoryLock};

@@ -15,7 +15,7 @@ use crate::preparer::folder;
 use crate::segment::{self, Segment};
 use crate::{batch, record};
 
-/// A segment that waits for its record.
+/// A segment prepared for an oversized record that has not been written yet.
 #[derive(Debug)]
 pub(crate) struct Long<F> {
     segment: Segment<F>,
@@ -25,10 +25,10 @@ pub(crate) struct Long<F> {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Makes sure that the writer will not wait for space because of the shard's next record, whose
-    /// payload has at most that many bytes. A record that is longer than a segment needs a segment
-    /// of its own, which is prepared on the calling thread; false if the disk has no room for it.
-    /// The caller then holds no [`Batch`](crate::Batch).
+    /// Ensures that the writer will not wait for space for the shard's next record, whose payload
+    /// has at most `bytes` bytes. A record longer than a segment gets its own segment, which is
+    /// prepared on the calling thread. Returns false if the disk has no room for it. The caller
+    /// must not hold a [`Batch`](crate::Batch).
     pub fn make_room_for_record(&self, shard: ShardId, bytes: u64) -> bool {
         if !self.is_longer_than_segment(bytes) {
             return true;
@@ -67,7 +67,8 @@ impl<D: Disk> Journal<D> {
         length_for(bytes) > self.options.segment_bytes
     }
 
-    /// The shortest waiting segment of at least that length, so that each long record finds one.
+    /// Takes the shortest oversized segment of at least `length`, leaving longer ones for longer
+    /// records.
     pub(crate) fn take_long(&self, length: u64) -> Option<Segment<D::File>> {
         if length <= self.options.segment_bytes {
             return None;
@@ -78,8 +79,8 @@ impl<D: Disk> Journal<D> {
         Some(waiting.swap_remove(at).segment)
     }
 
-    /// Removes the segments whose records turned out to fit into a regular one: their shards have
-    /// gone on, and no long record waits for the writer.
+    /// Removes the oversized segments whose records fitted into a regular segment after all: the
+    /// shard has committed a later record, and no oversized record is pending.
     pub(crate) fn remove_unused_long(&self) -> io::Result<()> {
         let mut waiting = locked(&self.preparer.long);
         let is_due = |long: &mut Long<D::File>| {

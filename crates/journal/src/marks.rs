@@ -1,14 +1,14 @@
-//! How far each shard has come: appended and committed.
+//! The last appended and the last committed index of each shard.
 //!
-//! Lacks waiting: who waits is told by the commit. Invariant: committed ≤ appended, and neither
-//! goes back.
+//! Waiters are notified by the commit callback, not here. Invariant: committed ≤ appended, and
+//! neither decreases.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use menzil_model::{Map, ShardId};
 
-/// The two marks of one shard.
+/// The last appended and the last committed index of one shard.
 #[derive(Debug, Default)]
 pub struct Marks {
     appended: AtomicU64,
@@ -16,12 +16,12 @@ pub struct Marks {
 }
 
 impl Marks {
-    /// The last index handed out, 0 before the first.
+    /// The last index assigned, 0 before the first.
     pub fn appended(&self) -> u64 {
         self.appended.load(Ordering::Acquire)
     }
 
-    /// The last index that a sync covered, 0 before the first.
+    /// The last durable index, 0 before the first.
     pub fn committed(&self) -> u64 {
         self.committed.load(Ordering::Acquire)
     }
@@ -43,7 +43,7 @@ pub(crate) struct AllMarks {
 }
 
 impl AllMarks {
-    /// The marks of the shard, which are made if it has none yet.
+    /// Returns the shard's marks, creating them if necessary.
     pub(crate) fn of(&self, shard: ShardId) -> Arc<Marks> {
         if let Some(marks) = self.find(shard) {
             return marks;
@@ -63,7 +63,7 @@ impl AllMarks {
         shards.values().filter(|marks| marks.appended() > 0).count()
     }
 
-    /// What recovery found is both appended and committed.
+    /// Sets both marks to the last index that recovery found.
     pub(crate) fn recovered(&self, shard: ShardId, index: u64) {
         let marks = self.of(shard);
         marks.append(index);

@@ -1,11 +1,11 @@
-//! A disk in memory that keeps synced and unsynced bytes apart.
+//! An in-memory disk that tracks synced and unsynced data separately.
 //!
-//! Lacks real time and threads of its own. Invariant: it is deterministic: the same calls with
-//! the same choices give the same bytes, names and errors.
+//! Invariant: it is deterministic. The same calls with the same choices give the same bytes, names
+//! and errors.
 //!
 //! ```text
-//! inode: durable ─── what a crash leaves        names: durable ─── what a crash leaves
-//!        current ─── what reads see                    current ─── what reads see
+//! inode: durable ─── survives a crash           names: durable ─── survives a crash
+//!        current ─── visible to reads                  current ─── visible to reads
 //!        dirty   ─── sectors that differ               changes ─── in order, not yet durable
 //! ```
 
@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crate::disk::{Disk, DiskFile};
 use crate::layout::{PAGE, SECTOR, to_usize};
 
-/// The disk. Clones share it.
+/// An in-memory [`Disk`] for tests. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct MemoryDisk {
     state: Arc<Mutex<State>>,
@@ -34,12 +34,13 @@ impl MemoryDisk {
         }
     }
 
-    /// The power goes: each unsynced sector is kept or forgotten, and of the unsynced changes
-    /// of names a prefix or any choice survives. `choose(n)` gives a number below `n`. Open handles and locks
-    /// are dead, planned failures forgotten.
+    /// Simulates a power failure. Each unsynced sector is kept or lost, and either a prefix or an
+    /// arbitrary subset of the unsynced directory changes survives. `choose(n)` must return a
+    /// number below `n`. Open handles and locks become invalid, and scheduled failures are
+    /// cancelled.
     pub fn crash(&self, choose: &mut dyn FnMut(u64) -> u64) {
         let mut state = self.state();
-        // File systems that keep the order of such changes leave a prefix, others anything.
+        // File systems that order directory changes keep a prefix; others keep any subset.
         let ordered = choose(2) == 0;
         let survive = to_usize(choose(state.changes.len() as u64 + 1));
         for (at, change) in std::mem::take(&mut state.changes).into_iter().enumerate() {
@@ -58,8 +59,8 @@ impl MemoryDisk {
         state.restart();
     }
 
-    /// The process dies and the disk lives: unsynced bytes stay unsynced and readable. Open
-    /// handles and locks are dead.
+    /// Simulates killing the process: unsynced bytes stay readable and unsynced. Open handles and
+    /// locks become invalid.
     pub fn kill(&self) {
         self.state().restart();
     }
@@ -75,28 +76,27 @@ impl MemoryDisk {
         self.state().writes_left = Some(nth.saturating_sub(1));
     }
 
-    /// After `operations` more changing calls every call fails, until the disk is restarted.
+    /// Makes every call fail after `operations` more modifying calls, until the disk is restarted.
     pub fn power_off_after(&self, operations: u64) {
         self.state().operations_left = Some(operations);
     }
 
-    /// How many bytes the files may have together; `None` is no limit.
+    /// Limits the total size of all files. `None` removes the limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state().capacity = bytes;
     }
 
-    /// Batches are padded to whole sectors, as on a disk that is written to past the cache of
-    /// its system; without this to whole pages.
+    /// Pads batches to whole sectors, as with direct I/O. The default is whole pages.
     pub fn pad_to_sectors(&self) {
         self.state().pads_to_sectors = true;
     }
 
-    /// How many bytes the files have together.
+    /// Returns the total size of all files.
     pub fn used(&self) -> u64 {
         self.state().used()
     }
 
-    /// How many calls of sync on files have returned well.
+    /// Returns the number of successful file syncs.
     pub fn syncs(&self) -> u64 {
         self.state().syncs
     }
@@ -111,7 +111,7 @@ impl MemoryDisk {
         inode.map(|inode| inode.current.clone())
     }
 
-    /// Replaces the bytes of a file, durably: how a test damages what lies on disk.
+    /// Replaces the contents of a file durably. Tests use this to inject damage.
     pub fn set_bytes(&self, name: &str, bytes: &[u8]) {
         let mut state = self.state();
         let id = state.names.get(name).copied().unwrap_or_else(|| {
@@ -128,7 +128,7 @@ impl MemoryDisk {
         state.inodes.insert(id, inode);
     }
 
-    /// A copy that shares nothing with this one, with all handles and locks dead.
+    /// Returns an independent copy of the disk, without open handles or locks.
     #[must_use]
     pub fn fork(&self) -> Self {
         let mut state = self.state().clone();
@@ -251,7 +251,7 @@ impl MemoryFile {
 impl DiskFile for MemoryFile {
     fn write_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         let mut state = self.state()?;
-        // When the power goes during a write, some of it may have reached the disk.
+        // A write that is interrupted by a power failure may partly reach the disk.
         let powered = state.operate();
         let counted = spend(&mut state.writes_left, "planned write failure");
         let mut offset = offset;
@@ -359,7 +359,7 @@ impl State {
         self.sweep();
     }
 
-    /// Forgets files that no name leads to; their handles are dead by now.
+    /// Removes the inodes that have no name. Their handles are already invalid.
     fn sweep(&mut self) {
         let mut known: BTreeSet<u64> = self.names.values().copied().collect();
         known.extend(self.durable.values());
@@ -402,7 +402,7 @@ impl State {
         lengths.map(|inode| inode.current.len() as u64).sum()
     }
 
-    /// Makes the file at least that long, as far as there is space.
+    /// Extends the file to at least `length`, as far as the capacity allows.
     fn grow(&mut self, id: u64, length: u64) -> io::Result<()> {
         let used = self.used();
         let free = self
@@ -421,7 +421,7 @@ impl State {
     }
 }
 
-/// Takes one from what is left before the planned failure.
+/// Counts down to a scheduled failure, and fails at zero.
 fn spend(left: &mut Option<u64>, failure: &'static str) -> io::Result<()> {
     match left {
         None => Ok(()),
@@ -437,7 +437,8 @@ fn spend(left: &mut Option<u64>, failure: &'static str) -> io::Result<()> {
 enum Change {
     Link(String, u64),
     Remove(String),
-    /// From a name to another, of that file: whatever else is lost, no other gets its name.
+    /// The old name, the new name and the inode. The inode ensures that the new name refers to this
+    /// file even if earlier changes are lost.
     Rename(String, String, u64),
 }
 

@@ -65,7 +65,7 @@ pub(crate) fn replaceable<F>(survey: &Survey<F>) -> Vec<String> {
     lines
 }
 
-/// What a start that goes ahead has to tell the operator.
+/// Returns warnings about problems that do not prevent a start.
 pub(crate) fn warnings<F>(survey: &Survey<F>, walk: &Walk) -> Vec<String> {
     let line = |problem| format!("{problem}; the other copy was used");
     let mut lines: Vec<String> = replaceable(survey).into_iter().map(line).collect();
@@ -81,7 +81,8 @@ pub(crate) fn warnings<F>(survey: &Survey<F>, walk: &Walk) -> Vec<String> {
     lines
 }
 
-/// Names the file behind a gap in the log, if its sidecar is left.
+/// Replaces an error about a gap in the log with one that names the missing file, if its sidecar
+/// still exists.
 pub(crate) fn name_file<F>(survey: &Survey<F>, error: OpenError) -> OpenError {
     if let OpenError::Incomplete { shard, first, .. } = error
         && let Some(name) = survey.orphan_with(shard, first)
@@ -98,7 +99,7 @@ pub(crate) fn absent<F>(survey: &Survey<F>) -> Vec<Name> {
     let is_replaced = |name: &Name| {
         name.checkpoint().is_some_and(|(shard, index)| {
             current.get(&shard).is_some_and(|newest| index <= *newest)
-                // Whether the log replaces a damaged checkpoint is for the walk to find.
+                // The log walk determines whether the log can replace a damaged checkpoint.
                 || survey.checkpoints.damaged.contains(&(shard, index))
         })
     };
@@ -203,7 +204,7 @@ fn absent_records<F>(
             if let Some(name) = survey.orphan_with(shard, index) {
                 named.insert(name);
             } else {
-                // Between two segments that are there, one record stands for all.
+                // Report only the first missing record of each gap between segments.
                 unnamed.entry((shard, end)).or_insert(index);
             }
         }

@@ -1,4 +1,4 @@
-//! How large things may get. Invariant: `checked` values can be laid out on disk.
+//! The journal's size limits, reserves and delays.
 
 use std::time::Duration;
 
@@ -7,11 +7,10 @@ use std::time::Duration;
 pub struct Options {
     /// Length of a segment file. A multiple of 4096, at most 2 GiB.
     pub segment_bytes: u64,
-    /// The longest payload that may be appended; one over it is a bug of the caller.
+    /// The maximum payload length. Appending a longer payload is a bug in the caller.
     pub record_bytes_max: u64,
-    /// How many appended bytes may wait for their commit before [`has_room`] says no.
-    ///
-    /// [`has_room`]: crate::Journal::has_room
+    /// The maximum number of uncommitted bytes, above which [`has_room`](crate::Journal::has_room)
+    /// returns false.
     pub pending_bytes_max: u64,
     /// Segments kept ready ahead of use, the last of which is the reserve. At least 1.
     pub prepared_segments: usize,
@@ -19,29 +18,30 @@ pub struct Options {
     pub spare_segments_max: usize,
     /// How long a lazily appended record may wait when nothing else is committed.
     pub lazy_delay: Duration,
-    /// How many bytes of them may wait so.
+    /// The number of lazily appended bytes that triggers a commit.
     pub lazy_bytes_max: u64,
-    /// How often a full disk is tried again.
+    /// The interval between attempts to allocate space on a full disk.
     pub full_retry: Duration,
-    /// Space kept aside so that a checkpoint can be written on a full disk; it grows with the
-    /// checkpoints. 0 keeps none.
+    /// The minimum space reserved for writing a checkpoint on a full disk. The reserve grows with
+    /// the checkpoints. 0 disables it.
     pub checkpoint_reserve_bytes: u64,
-    /// Space kept aside for a short segment, so that the last prepared one can be used again and
-    /// again on a full disk by what sets nothing free. In whole pages, at most half a segment. 0 keeps
-    /// none.
+    /// The space reserved for a short segment. On a full disk the log continues there while the
+    /// last prepared segment is freed for reuse, so records that free no space can be written
+    /// indefinitely. Rounded to whole pages, and at most half a segment. 0 disables it.
     pub log_reserve_bytes: u64,
-    /// Space kept aside so that records can be evacuated on a full disk. 0 keeps none.
+    /// The space reserved for space reclamation on a full disk. 0 disables it.
     pub evacuation_reserve_bytes: u64,
-    /// Files of which a smaller share than this many per cent is needed are evacuated. 0 to 90.
+    /// Files whose live share is below this percentage are reclaimed. 0 to 90.
     pub evacuate_below_percent: u64,
-    /// Segments that were begun since, before one is old enough to be evacuated: what is young
-    /// may still die by itself.
+    /// The number of newer segments that must exist before a segment is reclaimed. A recent segment
+    /// may still become dead without copying.
     pub evacuate_age_segments: u64,
-    /// How many bytes one step of evacuation moves, about.
+    /// The approximate number of bytes that one step of space reclamation moves.
     pub evacuate_bytes: u64,
-    /// How often it is looked for something to evacuate, besides after each checkpoint.
+    /// The interval between checks for reclaimable files. A check also follows each checkpoint.
     pub evacuate_every: Duration,
-    /// Seconds since 1970, kept with each batch for a restore to a time; 0 for not known.
+    /// Returns the time in seconds since 1970, or 0 if unknown. It is stored with each batch for
+    /// point-in-time restores.
     pub clock: fn() -> u32,
 }
 
@@ -69,7 +69,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// The same with every value inside its bounds.
+    /// Clamps every value to the range that the on-disk format supports.
     pub(crate) fn checked(mut self) -> Self {
         self.segment_bytes = self
             .segment_bytes

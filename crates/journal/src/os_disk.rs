@@ -1,8 +1,8 @@
-//! A folder of the operating system.
+//! The [`Disk`] implementation for a directory of the file system.
 //!
-//! Lacks rings. Batches, zeros and long reads go past the system's cache where that can be had
-//! (ADR 0007). Invariant: `sync_data` is the real sync of the platform (`fdatasync` on Linux, the
-//! only one that is tested).
+//! It uses blocking system calls, not `io_uring`. Batches, zero fills and long reads use direct I/O
+//! where it is available (ADR 0007). Invariant: `sync_data` is the platform's real sync
+//! (`fdatasync` on Linux, the only tested platform).
 
 use std::fs::{self, DirBuilder, File};
 use std::hash::{BuildHasher, RandomState};
@@ -18,7 +18,7 @@ use crate::direct::{self, Aligned, Blocks, Seen, Source, Version};
 use crate::disk::{Disk, DiskFile};
 use crate::layout::{PAGE, SECTOR, to_usize};
 
-/// A folder of the operating system as a [`Disk`].
+/// A directory of the file system, as a [`Disk`].
 #[derive(Debug)]
 pub struct OsDisk {
     path: PathBuf,
@@ -27,25 +27,25 @@ pub struct OsDisk {
     shared: Arc<Shared>,
 }
 
-/// What the files of a disk have in common.
+/// The state shared by all files of a disk.
 #[derive(Debug, Default)]
 struct Shared {
     files: AtomicU64,
     blocks: Blocks,
-    /// Where batches are put together on their way past the cache.
+    /// The aligned buffer in which batches are assembled for direct writes.
     stage: Mutex<Option<Aligned>>,
 }
 
 impl OsDisk {
-    /// The folder at `path`, created with its parents if it does not exist. A new one is open
-    /// to its owner alone, as are the files made in it; parents are made as the system is set.
+    /// Opens the directory at `path`, creating it and its parents if necessary. A new directory and
+    /// its files are accessible only to their owner; parents get the default permissions.
     pub fn new(path: impl AsRef<Path>) -> io::Result<Self> {
         let path = path.as_ref().to_path_buf();
         if !path.is_dir() {
             if let Some(parent) = path.parent() {
                 fs::create_dir_all(parent)?;
             }
-            // Somebody else may have made it meanwhile.
+            // Another process may have created the directory meanwhile.
             if let Err(error) = DirBuilder::new().mode(OWNER_FOLDER).create(&path)
                 && !path.is_dir()
             {
@@ -61,7 +61,7 @@ impl OsDisk {
         })
     }
 
-    /// The folder at `path`, which exists; its files are opened for reading alone.
+    /// Opens the existing directory at `path`. Its files are opened read-only.
     pub fn to_read(path: impl AsRef<Path>) -> io::Result<Self> {
         Ok(Self {
             path: path.as_ref().to_path_buf(),
@@ -83,7 +83,7 @@ impl OsDisk {
         }
     }
 
-    /// Where the folder is.
+    /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -164,13 +164,13 @@ impl Disk for OsDisk {
 #[derive(Debug)]
 pub struct OsFile {
     file: File,
-    /// No other file of the disk had it.
+    /// A number that is unique among the disk's file handles.
     number: u64,
-    /// Counted before each write and after it, but for those behind all others.
+    /// Incremented before and after each write that is not an append.
     changes: AtomicU64,
-    /// Where the next of those begins.
+    /// The offset at which the next append starts.
     end: AtomicU64,
-    /// The handle that goes past the cache, once it was asked for.
+    /// The handle for direct I/O, opened on first use.
     direct: OnceLock<Option<File>>,
     seen: Seen,
     shared: Arc<Shared>,
@@ -182,8 +182,8 @@ impl OsFile {
         direct.as_ref()
     }
 
-    /// What a read that begins now may keep of what it finds, where the file can be read past
-    /// the cache.
+    /// Returns the state that decides which blocks a read may cache, or `None` if the file has no
+    /// handle for direct I/O.
     fn source(&self) -> Option<Source<'_>> {
         let direct = self.direct.get()?.as_ref()?;
         let changes = self.changes.load(Ordering::SeqCst);
@@ -205,7 +205,8 @@ impl OsFile {
         done
     }
 
-    /// As [`changing`](Self::changing), of what a log grows by.
+    /// Runs a write to the log. Unlike [`changing`](Self::changing), an append keeps cached blocks
+    /// valid.
     fn growing(
         &self,
         offset: u64,
@@ -213,7 +214,8 @@ impl OsFile {
         write: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
         if offset < self.end.load(Ordering::SeqCst) {
-            // Before what was read: so is the first, which says where the log is.
+            // This write may change cached bytes. The first write also takes this branch, and sets
+            // `end`.
             self.changing(|| {
                 self.end.store(offset, Ordering::SeqCst);
                 write()
@@ -225,7 +227,7 @@ impl OsFile {
         Ok(())
     }
 
-    /// Puts the slices together where they can be written from.
+    /// Copies the slices into the aligned buffer and writes them with direct I/O.
     fn write_staged(
         &self,
         direct: &File,
@@ -238,7 +240,7 @@ impl OsFile {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let stage = stage.get_or_insert_with(|| Aligned::new(STAGE_BYTES));
-        // Pieces end on a page: one that ends inside a new block makes the file system zero the rest.
+        // Each write ends on a page: ending inside a new block makes the file system zero the rest.
         let (mut filled, mut piece) = (0, STAGE_BYTES - to_usize(offset % PAGE));
         for slice in slices {
             let mut rest: &[u8] = slice;
@@ -310,7 +312,7 @@ impl DiskFile for OsFile {
         let are_sectors = (offset | length).is_multiple_of(SECTOR);
         self.growing(offset, length, || match self.direct() {
             Some(direct) if are_sectors => match self.write_staged(direct, slices, offset) {
-                // Refused, so nothing was written: this file takes it only through the cache.
+                // The direct write was rejected and wrote nothing, so fall back to buffered I/O.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                     self.write_cached(slices, offset)
                 }
@@ -329,8 +331,8 @@ impl DiskFile for OsFile {
     }
 
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        // A short one is as well served by the cache, and a file that was never written to
-        // past it may be there as a whole.
+        // Use the page cache for short reads, and for files that were never accessed with direct
+        // I/O, which may be fully cached.
         if bytes.len() >= DIRECT_READ_BYTES
             && let Some(source) = self.source()
             && self.shared.blocks.read(source, bytes, offset)?
@@ -367,7 +369,7 @@ impl DiskFile for OsFile {
 
     #[cfg(target_os = "linux")]
     fn forget(&self, offset: u64) {
-        // A hint; without it the figures are worse and the bytes the same.
+        // Only a hint: a failure affects performance, not correctness.
         let _ = rustix::fs::fadvise(&self.file, offset, None, rustix::fs::Advice::DontNeed);
     }
 
@@ -428,7 +430,7 @@ impl DiskFile for OsFile {
 const SLICES_MAX: usize = 1024;
 const ZEROS_BYTES: u64 = 1 << 20;
 const STAGE_BYTES: usize = 512 << 10;
-/// Shorter reads go through the system's cache.
+/// Shorter reads go through the page cache.
 const DIRECT_READ_BYTES: usize = 8 << 10;
 const OWNER_FOLDER: u32 = 0o700;
 const OWNER_FILE: u32 = 0o600;

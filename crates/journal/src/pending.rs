@@ -1,7 +1,7 @@
-//! What was appended and is not committed yet.
+//! The buffer of appended records that are not committed yet.
 //!
-//! Lacks checksums, which depend on where a record will lie: the writer adds them. Invariant:
-//! the records of a shard lie in index order without gaps, and a record never spans chunks.
+//! The writer adds the checksums later, because they depend on a record's offset. Invariant: a
+//! shard's records are in index order without gaps, and no record spans two chunks.
 //!
 //! ```text
 //! chunk 0: │ header 0 │ payload │ header │ payload │ …      chunk 1: │ header │ …
@@ -17,36 +17,36 @@ use crate::marks::{AllMarks, Marks};
 use crate::record::{self, HEADER, RecordHeader};
 use crate::releases::Releases;
 
-/// Everything behind the one short mutex that appending takes.
+/// The state protected by the append mutex.
 #[derive(Debug, Default)]
 pub(crate) struct Pending {
     pub(crate) backlog: Backlog,
     shards: Vec<Next>,
     places: Map<ShardId, usize>,
-    /// The shard of the last append: most often that of the next.
+    /// The slot of the most recently used shard, which the next append probably uses too.
     recent: usize,
-    /// What is needed no more, to be counted with the next commit.
+    /// Reference changes to apply with the next commit.
     pub(crate) releases: Releases,
-    /// Records of the backlog that somebody waits for.
+    /// The number of buffered records that a caller waits for.
     pub(crate) awaited: u64,
-    /// Releases alone are reason enough for a commit.
+    /// Whether to commit at once, even if no record is awaited.
     pub(crate) pressed: bool,
     pub(crate) waiting: Waiting,
     pub(crate) closed: bool,
 }
 
-/// What the writer thread does while there is nothing to do.
+/// The condition that the writer thread is waiting for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Waiting {
-    /// It does not wait.
+    /// The writer is not waiting.
     #[default]
     No,
-    /// It waits for any record.
+    /// The writer waits for any record.
     Idle,
-    /// It knows of lazy records and waits for an eager one, for so many bytes, or for their
-    /// time.
+    /// Only lazy records are pending. The writer waits for an awaited record, for `bytes` bytes, or
+    /// for the lazy delay to end.
     Lazy { bytes: u64 },
-    /// It knows of eager records and waits until there are so many, or for a short while.
+    /// The writer delays a group commit briefly, until `awaited` records are awaited.
     Company { awaited: u64 },
 }
 
@@ -57,19 +57,19 @@ struct Next {
     marks: Arc<Marks>,
 }
 
-/// What is appended.
+/// The properties of a record to append.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Kind {
     pub(crate) shard: ShardId,
     pub(crate) class: Class,
-    /// How many will need it.
+    /// The initial reference count.
     pub(crate) references: u32,
-    /// Bytes that the payload may take.
+    /// The maximum payload length.
     pub(crate) payload_max: u64,
 }
 
 impl Pending {
-    /// Encodes a record in place. Returns its position and its bytes on disk.
+    /// Encodes a record in place. Returns its position and its size on disk.
     pub(crate) fn append(
         &mut self,
         all: &AllMarks,
@@ -90,7 +90,7 @@ impl Pending {
         (position, bytes)
     }
 
-    /// Whether something is to be committed without delay.
+    /// Whether a commit should start without delay.
     pub(crate) fn is_eager(&self) -> bool {
         self.awaited > 0 || self.pressed
     }
@@ -129,20 +129,20 @@ impl Pending {
     }
 }
 
-/// Encoded records in the order of their appending.
+/// Encoded records, in the order in which they were appended.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     chunks: Vec<Vec<u8>>,
-    /// Chunks in use; those after them are empty and keep their memory for later.
+    /// The number of chunks in use. Later chunks are empty and kept for reuse.
     used: usize,
     /// Where the last whole record of the last used chunk ends.
     tail: usize,
     runs: Vec<Run>,
-    /// Where the run of each shard is.
+    /// The slot in `runs` of each shard.
     shards: Map<ShardId, usize>,
     recent: usize,
     bytes: u64,
-    /// An encoder took away what others had appended.
+    /// Whether an encoder removed bytes of earlier records.
     broken: bool,
 }
 
@@ -151,7 +151,7 @@ struct Run {
     shard: ShardId,
     first: u64,
     records: u64,
-    /// Record number, chunk and offset of every so manieth record.
+    /// A sparse index: the number, chunk and offset of some of the records.
     places: Vec<(u32, u32, u32)>,
 }
 
@@ -173,7 +173,7 @@ impl Backlog {
         self.chunks.get(..self.used)?.get(chunk).map(Vec::as_slice)
     }
 
-    /// As [`chunk`](Self::chunk), to be sealed.
+    /// As [`chunk`](Self::chunk), but mutable, for adding the checksums.
     pub(crate) fn chunk_mut(&mut self, chunk: usize) -> Option<&mut [u8]> {
         self.chunks
             .get_mut(..self.used)?
@@ -181,14 +181,14 @@ impl Backlog {
             .map(Vec::as_mut_slice)
     }
 
-    /// Whether a record that was appended is here, and so not on its way to the disk yet.
+    /// Whether an appended record is still in this buffer, and so is not being written yet.
     pub(crate) fn has(&self, position: Position) -> bool {
         let run = self.shards.get(&position.shard);
         let run = run.and_then(|at| self.runs.get(*at));
         run.is_some_and(|run| run.first <= position.index)
     }
 
-    /// The payload of a record that is here.
+    /// Returns the payload of a record, if it is in this buffer.
     pub(crate) fn find(&self, position: Position) -> Option<&[u8]> {
         let run = self.runs.get(*self.shards.get(&position.shard)?)?;
         let number = position.index.checked_sub(run.first)?;
@@ -207,7 +207,8 @@ impl Backlog {
         }
     }
 
-    /// Forgets the records; memory is kept for the next, but not that of an exceptional burst.
+    /// Removes all records. Allocations are kept for reuse, except those of an unusually large
+    /// burst.
     pub(crate) fn clear(&mut self) {
         self.chunks.truncate(CHUNKS_KEPT);
         self.chunks
@@ -257,7 +258,7 @@ impl Backlog {
         header.size()
     }
 
-    /// Notes where the record lies, unless one shortly before it is noted.
+    /// Adds the record to the sparse index, unless a record shortly before it is indexed.
     fn note(&mut self, position: Position, chunk: usize, offset: usize) {
         let recent = self.runs.get(self.recent);
         if recent.is_none_or(|run| run.shard != position.shard) {
@@ -287,12 +288,12 @@ impl Backlog {
         run.records += 1;
     }
 
-    /// The chunk that takes the next record.
+    /// Returns the number of the chunk for the next record, starting a new chunk if necessary.
     fn open_chunk(&mut self) -> usize {
         if let Some(last) = self.used.checked_sub(1)
             && let Some(chunk) = self.chunks.get_mut(last)
         {
-            // An encoder that panicked has left half a record behind.
+            // Discard any partial record left by an encoder that panicked.
             chunk.truncate(self.tail);
             if chunk.len() < CHUNK_BYTES - CHUNK_BYTES / 8 {
                 return last;
@@ -352,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn an_encoder_that_panics_leaves_nothing_behind() {
+    fn a_panicking_encoder_leaves_no_partial_record() {
         let (mut pending, marks) = (Pending::default(), AllMarks::default());
         append(&mut pending, &marks, 1, b"before");
         let panicked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
@@ -368,20 +369,20 @@ mod tests {
     }
 
     #[test]
-    fn the_writer_is_woken_only_for_what_it_waits_for() {
+    fn the_writer_is_woken_only_when_its_condition_is_met() {
         let (mut pending, marks) = (Pending::default(), AllMarks::default());
         append(&mut pending, &marks, 1, b"settled");
-        assert!(!pending.wake(), "it does not wait");
+        assert!(!pending.wake(), "the writer is not waiting");
         pending.waiting = Waiting::Idle;
         assert!(pending.wake());
         let bytes = pending.backlog.bytes() + 1;
         pending.waiting = Waiting::Lazy { bytes };
         assert!(!pending.wake());
         append(&mut pending, &marks, 1, b"settled");
-        assert!(pending.wake(), "so many bytes");
+        assert!(pending.wake(), "the byte limit is reached");
         pending.waiting = Waiting::Lazy { bytes: 1 << 20 };
         pending.awaited = 1;
-        assert!(pending.wake(), "somebody waits");
+        assert!(pending.wake(), "a record is awaited");
         pending.waiting = Waiting::Company { awaited: 3 };
         pending.awaited = 2;
         assert!(!pending.wake());
@@ -391,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn clearing_starts_the_runs_anew() {
+    fn clearing_removes_records_and_indexes_continue() {
         let (mut pending, marks) = (Pending::default(), AllMarks::default());
         let first = append(&mut pending, &marks, 1, b"one");
         pending.backlog.clear();

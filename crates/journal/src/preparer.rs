@@ -1,15 +1,14 @@
-//! Segments ahead of their use: allocated or recycled, synced, named.
+//! Prepares segments before they are needed, by allocating new files or recycling dead ones.
 //!
-//! Lacks the commit path: it runs beside it. Invariant: a segment is handed out only after its
-//! bytes and its name are durable and the inventory lists it, so a commit never extends a file and
-//! never syncs a folder.
+//! This runs alongside the commit path. Invariant: a segment is used only after its bytes and name
+//! are durable and the inventory lists it, so a commit never extends a file or syncs the directory.
 //!
 //! ```text
 //! (new)  x.tmp ── space, header, sync ──┐
-//!                                       ├─ rename, sync folder ─► segment-N ─► prepared ─► active
+//!                                       ├─ rename, sync dir ────► segment-N ─► prepared ─► active
 //! spare-M ─────── header, sync ─────────┘                                                   │
 //!    ▲                                                                                   sealed
-//!    └───────────────── rename, sync folder ◄───── dead ◄──── checkpoint ◄────────────────┘
+//!    └───────────────── rename, sync dir ◄──────── dead ◄──── checkpoint ◄────────────────┘
 //! ```
 
 use std::collections::VecDeque;
@@ -30,18 +29,18 @@ use crate::sidecar;
 use crate::space::{Reservation, Space};
 use crate::writer::Active;
 
-/// What is ready and what is to be done.
+/// The prepared segments, and the preparer's outstanding work.
 #[derive(Debug)]
 pub(crate) struct Preparer<F> {
     state: Mutex<State<F>>,
     wake: Condvar,
-    /// Held by whoever prepares.
+    /// Locked while a segment or a reserve is being created.
     pub(crate) busy: Mutex<()>,
     /// Segments that wait for records longer than a regular segment.
     pub(crate) long: Mutex<Vec<Long<F>>>,
-    /// Whether a thread prepares by itself.
+    /// Whether the preparer thread is running.
     pub(crate) background: AtomicBool,
-    /// How often more the writer may wait for space.
+    /// The number of times that the writer may still retry on a full disk.
     waits_left: AtomicI64,
 }
 
@@ -55,7 +54,7 @@ struct State<F> {
     /// Sealed segments that have no sidecar yet.
     sealed: Vec<u64>,
     next_id: u64,
-    /// Whether the checkpoints' reserve is to be looked after.
+    /// Whether the reserve files need to be checked.
     reserve_due: bool,
     stop: bool,
 }
@@ -88,8 +87,8 @@ impl<F> Preparer<F> {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Prepares segments until as many are ready as the options ask for. Running out of space
-    /// is no error but [`Space::Full`]; any other failure ends the journal.
+    /// Prepares segments until the configured number is ready. Lack of space returns
+    /// [`Space::Full`]; any other error fails the journal.
     pub fn prepare(&self) -> Result<Space, StorageError> {
         self.prepare_up_to(self.options.prepared_segments)
     }
@@ -99,13 +98,13 @@ impl<D: Disk> Journal<D> {
         self.check()?;
         self.describe_sealed();
         if locked(&self.preparer.state).reserve_due {
-            // It is short and comes before the segments; whether it is there is seen below.
+            // The log reserve is small, so it goes before the segments. A failure is handled below.
             drop(reserve::keep_log_reserve(self));
         }
         while locked(&self.preparer.state).ready.len() < count {
-            // First the space for the checkpoint that what the segment takes will need: a small
-            // disk may fill before anybody says what to expect. The reserve's own segment
-            // takes no messages.
+            // First reserve the checkpoint space that the new segment's records will need, because
+            // a small disk may fill before the caller's next estimate. The reserve segment is
+            // exempt: it holds no messages.
             let is_reserve = self.room.is_short() && !self.has_prepared();
             if !is_reserve && self.keep_grown_reserve() == Space::Full {
                 self.room.set_space(Space::Full);
@@ -119,7 +118,7 @@ impl<D: Disk> Journal<D> {
                     drop(state);
                     self.tell_room();
                     if self.room.is_short() {
-                        // The writer goes on in it.
+                        // Wake the writer, so that it leaves the short segment for this one.
                         locked(&self.pending).pressed = true;
                         self.wake.notify_all();
                     }
@@ -160,9 +159,9 @@ impl<D: Disk> Journal<D> {
         Ok(Space::Ample)
     }
 
-    /// How many segments the preparing thread has ready. The last of them is not made before
-    /// half of the active one is used: by then one that died may have come free, whose blocks
-    /// are cheaper to write to.
+    /// Returns the number of segments that the preparer thread should have ready. The last one is
+    /// deferred until half of the active segment is used: by then a dead segment may be available,
+    /// whose blocks are cheaper to write.
     fn prepared_due(&self) -> usize {
         let count = self.options.prepared_segments;
         if self.room.active() > self.options.segment_bytes / 2 {
@@ -172,39 +171,39 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// The active segment has so many bytes left, and had so many before.
+    /// Records the space left in the active segment, and wakes the preparer if it has just fallen
+    /// to half. `before` is the previous value.
     pub(crate) fn has_left(&self, active: &Active<D::File>, before: u64) {
         let left = active.left();
         self.room.set_active(left, active.is_short(&self.options));
         let half = self.options.segment_bytes / 2;
         if left <= half && half < before {
-            // Under the lock, or a thread that is about to wait would miss it.
+            // Take the lock, or a thread that is about to wait could miss the notification.
             drop(locked(&self.preparer.state));
             self.preparer.wake.notify_one();
         }
     }
 
-    /// Gives the space of a file that waits to be used again back to the disk.
+    /// Removes one spare file to free disk space. Returns false if there is none.
     pub(crate) fn drop_spare(&self) -> bool {
         let Some(id) = locked(&self.preparer.state).spares.pop() else {
             return false;
         };
-        // One that stays is found at the next open.
+        // If the removal fails, the next open finds the file again.
         drop(self.disk.remove(&Name::Spare(id).to_string()));
         true
     }
 
-    /// Keeps as many dead files for their next use as were taken into use since the last call,
-    /// and gives the others back to the disk: how many that is follows the traffic. So do the
-    /// checkpoints' reserves.
+    /// Removes the spare files that exceed the number of segments taken into use since the last
+    /// call, so that their number follows the traffic. Also shrinks oversized checkpoint reserves.
     pub fn trim_spares(&self) -> Result<(), StorageError> {
         let used = {
             let mut state = locked(&self.preparer.state);
-            // Without a prepared segment one is the reserve, on its way back.
+            // If no segment is prepared, keep one spare to become the reserve segment again.
             std::mem::take(&mut state.taken).max(state.ready.is_empty().into())
         };
         let busy = locked(&self.preparer.busy);
-        // What is there stays where there is no space for less beside it.
+        // If there is no space to create a smaller reserve, the existing one stays.
         drop(reserve::keep_reserve(self, true));
         drop(busy);
         self.remove_unused_long()
@@ -220,16 +219,16 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// A number that no file has.
+    /// Allocates an unused file number.
     pub(crate) fn next_file(&self) -> u64 {
         let mut state = locked(&self.preparer.state);
         state.next_id += 1;
         state.next_id - 1
     }
 
-    /// The next segment of at least that length. Waits for one that is being prepared, and,
-    /// while a thread runs the journal, for space: what was appended cannot be taken back, and
-    /// nothing of it is acknowledged before it is written, so a full disk loses nothing.
+    /// Takes the next segment of at least `length`. Waits for one that is being prepared and, while
+    /// the journal's threads run, for disk space. Appends cannot be undone and are not acknowledged
+    /// until written, so waiting on a full disk loses nothing.
     pub(crate) fn take_prepared(&self, length: u64) -> Result<Segment<D::File>, StorageError> {
         loop {
             match self.try_take_prepared(length) {
@@ -242,8 +241,8 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Before a stop: a writer without space tries so many times more, and then fails with
-    /// [`StorageError::Full`].
+    /// Limits the writer to `tries` more attempts to get space, after which it fails with
+    /// [`StorageError::Full`]. Call it before a shutdown.
     pub fn limit_waiting(&self, tries: u32) {
         self.preparer
             .waits_left
@@ -283,18 +282,19 @@ impl<D: Disk> Journal<D> {
         })
     }
 
-    /// A segment that was taken and not written to is the next again.
+    /// Returns a segment that was taken but not written to the front of the queue.
     pub(crate) fn give_back(&self, segment: Segment<D::File>) {
         let mut state = locked(&self.preparer.state);
         state.ready.push_front(segment);
         self.refresh_room(&state);
     }
 
-    /// Prepares as many segments as payloads of that many bytes need, on the calling thread.
-    /// False where the disk has no room for them. The caller holds no [`Batch`](crate::Batch).
+    /// Prepares enough segments for payloads of this total size, on the calling thread. Returns
+    /// false if the disk has no room for them. The caller must not hold a [`Batch`](crate::Batch).
     pub fn make_room(&self, bytes: u64) -> bool {
         loop {
-            // Under the lock no segment is between prepared and active, and counted as neither.
+            // The lock excludes the moment in which a segment counts as neither prepared nor
+            // active.
             let state = locked(&self.preparer.state);
             if self.room.fits(bytes) {
                 return true;
@@ -307,15 +307,16 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// As [`make_room`](Self::make_room), and keeps that room from other callers. `None` if the
-    /// disk has none.
+    /// As [`make_room`](Self::make_room), and reserves the room for the caller. Returns `None` if
+    /// the disk has no room.
     pub fn reserve_room(&self, bytes: u64) -> Option<Reservation<'_>> {
-        // First without the promise, so that an attempt that fails takes nobody's room.
+        // Make the room before reserving it, so that a failed attempt takes no room from others.
         let reservation = self.make_room(bytes).then(|| self.room.promise(bytes))?;
         self.make_room(0).then_some(reservation)
     }
 
-    /// Without room for a checkpoint a full disk could never be drained.
+    /// Grows the checkpoint reserves as needed. Without room for a checkpoint, a full disk could
+    /// never be drained.
     fn keep_grown_reserve(&self) -> Space {
         match reserve::keep_reserve(self, false) {
             Err(error) if is_full(&error) && self.expected_checkpoint_bytes() > 0 => Space::Full,
@@ -323,9 +324,10 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Says how large the next checkpoints of all shards may be, so that there is room for them
-    /// on a full disk too. Between two words on it the journal counts what is appended, and it
-    /// learns from them what a record adds: one that names many queues adds much.
+    /// Sets the estimated total size of the next checkpoints of all shards, so that they fit even
+    /// on a full disk. Between estimates the journal extrapolates from the number of appended
+    /// records. It learns the growth per record from successive estimates, because a record that is
+    /// routed to many queues adds more.
     pub fn expect_checkpoint_bytes(&self, bytes: u64) {
         let records = self.counts.read().records;
         let told_at = self.checkpoint_told_at.swap(records, Ordering::Relaxed);
@@ -335,13 +337,13 @@ impl<D: Disk> Journal<D> {
         if since >= LEARNT_FROM_RECORDS {
             let each = bytes.saturating_sub(told).div_ceil(since);
             let known = self.checkpoint_record_bytes.load(Ordering::Relaxed);
-            // What is drained meanwhile hides it, so it is forgotten only by and by.
+            // Draining queues can hide the growth, so the learned value decays only slowly.
             let kept = known - known / 64;
             self.checkpoint_record_bytes
                 .store(each.max(kept), Ordering::Relaxed);
         }
         let before = self.checkpoint_bytes.load(Ordering::Relaxed);
-        // What is little beside a segment is not worth another word.
+        // Ignore a decrease that is small, either in proportion or compared with a segment.
         let little = (self.options.segment_bytes / 16).min(1 << 20);
         if bytes <= before && before <= bytes.saturating_mul(4).max(little) {
             return;
@@ -350,8 +352,8 @@ impl<D: Disk> Journal<D> {
         self.reserve_later();
     }
 
-    /// What the next checkpoints may take, once what is prepared now has been used too; 0 where
-    /// nobody has said.
+    /// Returns the expected size of the next checkpoints once all prepared segments are filled, or
+    /// 0 if the caller has given no estimate.
     pub(crate) fn expected_checkpoint_bytes(&self) -> u64 {
         let told = self.checkpoint_bytes.load(Ordering::Relaxed);
         if told == 0 {
@@ -366,19 +368,19 @@ impl<D: Disk> Journal<D> {
         known.saturating_add(records.saturating_mul(each.max(CHECKPOINT_RECORD_BYTES_LEAST)))
     }
 
-    /// The checkpoints' reserve was used or has to grow.
+    /// Asks the preparer to check the reserve files, because one was used or must grow.
     pub(crate) fn reserve_later(&self) {
         locked(&self.preparer.state).reserve_due = true;
         self.preparer.wake.notify_one();
     }
 
-    /// A sidecar is to be written for that segment.
+    /// Asks the preparer to write the sidecar of a segment.
     pub(crate) fn describe_later(&self, segment: u64) {
         locked(&self.preparer.state).sealed.push(segment);
         self.preparer.wake.notify_one();
     }
 
-    /// Sets free the files of segments that are in the directory no more.
+    /// Removes or recycles files that have been taken out of the location index.
     pub(crate) fn recycle(&self, dead: Vec<Entry<D::File>>) -> io::Result<()> {
         if dead.is_empty() {
             return Ok(());
@@ -398,28 +400,28 @@ impl<D: Disk> Journal<D> {
                 self.disk.rename(&name, &Name::Spare(id).to_string())?;
                 spares.push(id);
             } else if length == self.options.log_reserve_bytes && kind != Kind::Cold {
-                // Others would have the space before it could be set aside again.
+                // Rename the file: if it were removed, another process could take the space first.
                 self.disk.rename(&name, LOG_RESERVE)?;
                 self.reserve_later();
             } else {
                 self.disk.remove(&name)?;
             }
-            // Without its segment a sidecar is nothing; the next open removes it too.
+            // Ignore a failure: the next open removes sidecars that have no segment.
             drop(self.disk.remove(&Name::Directory(id).to_string()));
             locked(&self.preparer.state)
                 .sealed
                 .retain(|sealed| *sealed != id);
             self.counts.recycled();
         }
-        // Only a durable name may be given away, or a crash brings the segment back with
-        // somebody else's bytes in it.
+        // Sync the renames before the files are reused. Otherwise a crash could restore a segment's
+        // old name with new contents.
         self.disk.sync_folder()?;
         locked(&self.preparer.state).spares.extend(spares);
         self.preparer.wake.notify_one();
         Ok(())
     }
 
-    /// What the preparing thread does until it is told to stop or the journal fails.
+    /// Runs the preparer thread until it is stopped or the journal fails.
     pub(crate) fn prepare_until_stopped(&self) {
         loop {
             let Ok(space) = self.prepare_up_to(self.prepared_due()) else {
@@ -481,7 +483,7 @@ impl<D: Disk> Journal<D> {
         !locked(&self.preparer.state).ready.is_empty()
     }
 
-    /// Takes the prepared segments that recovery found into account.
+    /// Adds the prepared segments that recovery found to the available room.
     pub(crate) fn refresh_prepared(&self) {
         self.refresh_room(&locked(&self.preparer.state));
     }
@@ -491,7 +493,7 @@ impl<D: Disk> Journal<D> {
             .set_prepared(state.ready.iter().map(|segment| segment.length));
     }
 
-    /// Writes the sidecars that are due. One that cannot be written is rebuilt at the next open.
+    /// Writes the outstanding sidecars. If a write fails, the next open rebuilds that sidecar.
     fn describe_sealed(&self) {
         for id in std::mem::take(&mut locked(&self.preparer.state).sealed) {
             let encoded = reading(&self.directory)
@@ -507,7 +509,7 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Makes a segment of that length out of a spare one or of new space.
+    /// Creates a segment of this length, from a spare file or in free space.
     pub(crate) fn make(&self, length: u64) -> io::Result<Segment<D::File>> {
         let (id, spare) = {
             let mut state = locked(&self.preparer.state);
@@ -543,8 +545,8 @@ impl<D: Disk> Journal<D> {
         })
     }
 
-    /// Makes a segment of the space that is kept for it; `None` where there is none, or too
-    /// little.
+    /// Turns the log reserve into a short segment. Returns `None` if the reserve is missing or too
+    /// small.
     fn make_short(&self, length: u64) -> io::Result<Option<Segment<D::File>>> {
         let kept = match self.disk.open(LOG_RESERVE).and_then(|file| file.len()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -579,7 +581,7 @@ impl<D: Disk> Journal<D> {
             self.name(file, &temporary, header)
         });
         if created.is_err() {
-            // The space is needed by others; a name left over is removed at the next open.
+            // Free the space again. If that fails, the next open removes the file.
             drop(self.disk.remove(&temporary));
         }
         created
@@ -591,7 +593,8 @@ impl<D: Disk> Journal<D> {
     }
 
     fn name(&self, file: D::File, source: &str, header: SegmentHeader) -> io::Result<D::File> {
-        // The copy shows a start that a reused file has no batch, without reading the rest.
+        // A second copy of the header tells recovery that a reused file has no batches, without a
+        // scan.
         let copies = if header.fresh { 1 } else { 2 };
         file.write_at(&header.encode().repeat(copies), 0)?;
         file.sync_data()?;
@@ -605,7 +608,7 @@ impl<D: Disk> Journal<D> {
     }
 }
 
-/// The name of a file of records.
+/// Returns the name of a segment or cold file.
 pub(crate) fn name_of(id: u64, kind: Kind) -> Name {
     match kind {
         Kind::Open | Kind::Sealed => Name::Segment(id),
@@ -613,12 +616,13 @@ pub(crate) fn name_of(id: u64, kind: Kind) -> Name {
     }
 }
 
-/// What a checkpoint says of one message in one queue, about: entries that are alike take one
-/// byte or two in a packed page.
+/// The minimum checkpoint growth assumed per record. Similar queue entries take one or two bytes
+/// each in a packed page.
 const CHECKPOINT_RECORD_BYTES_LEAST: u64 = 4;
-/// Fewer may all lie in pages that are not packed yet.
+/// The minimum sample for learning the growth per record. Fewer records may all be in pages that
+/// are not packed yet.
 const LEARNT_FROM_RECORDS: u64 = 16 << 10;
-/// Few records are shorter than this.
+/// The minimum average record size assumed. Few records are shorter.
 const RECORD_BYTES_LIKELY: u64 = 128;
 
 pub(crate) fn folder(what: &'static str, error: io::Error) -> StorageError {

@@ -1,8 +1,8 @@
-//! Reading records by their positions, neighbours together.
+//! Reads records by position, combining adjacent records into one read.
 //!
-//! Scattered records are left to `sparse` first. Invariant: what is returned has the position and the checksum that were asked
-//! for; a segment that is recycled under a reader fails the salted checksum, and the record is
-//! then looked for again.
+//! Scattered records are tried in `sparse` first. Invariant: a returned record has the requested
+//! position and valid checksums. If a segment is recycled during a read, the salted checksum fails
+//! and the record is looked up again.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -25,7 +25,8 @@ pub(crate) type Record = (RecordHeader, Vec<u8>);
 
 type Read = Result<Record, ReadError>;
 
-/// Hears of each record that was asked for, by its place among them: once, in any order.
+/// A callback that is called once for each requested record, in any order, with the record's offset
+/// in the request.
 pub(crate) type Each<'a> = dyn FnMut(usize, Result<(RecordHeader, &[u8]), ReadError>) + 'a;
 
 impl<D: Disk> Journal<D> {
@@ -37,7 +38,8 @@ impl<D: Disk> Journal<D> {
             .unwrap_or(Err(ReadError::Gone(Position { shard, index })))
     }
 
-    /// The payloads of records, which must ascend. Neighbours are read at once.
+    /// Returns the payloads of records, which must be in ascending order. Adjacent records are read
+    /// together.
     #[doc(hidden)]
     pub fn payloads(
         &self,
@@ -54,8 +56,8 @@ impl<D: Disk> Journal<D> {
         read
     }
 
-    /// As [`payloads`](Self::payloads), without a copy: calls `each` once for every record, with
-    /// its place among `records`. Those that fail may come last.
+    /// As [`payloads`](Self::payloads), without copying: calls `each` once for every record, with
+    /// its offset in `records`. Failures may be reported last.
     #[doc(hidden)]
     pub fn visit_payloads(
         &self,
@@ -67,7 +69,7 @@ impl<D: Disk> Journal<D> {
         self.visit(shard, &indexes, each);
     }
 
-    /// Asks the system to load what follows a record, on the calling thread.
+    /// Prefetches the data that follows a record, on the calling thread.
     #[doc(hidden)]
     pub fn prefetch_after(&self, shard: ShardId, RecordIndex(index): RecordIndex) {
         let place = reading(&self.directory).find(Position { shard, index });
@@ -84,7 +86,7 @@ impl<D: Disk> Journal<D> {
         self.payload(position.shard, RecordIndex(position.index))
     }
 
-    /// The payloads of records, which must ascend.
+    /// Returns the payloads of records, which must be in ascending order.
     #[deprecated(
         note = "use `payloads`: a plain index is easily that of a fact, which differs in a cluster"
     )]
@@ -92,7 +94,7 @@ impl<D: Disk> Journal<D> {
         self.payloads(shard, indexes.iter().copied().map(RecordIndex))
     }
 
-    /// Calls `each` once for every record, with its place among `indexes`, which must ascend.
+    /// Calls `each` once for every record, with its offset in `indexes`, which must be ascending.
     #[deprecated(
         note = "use `visit_payloads`: a plain index is easily that of a fact, which differs in a cluster"
     )]
@@ -105,7 +107,7 @@ impl<D: Disk> Journal<D> {
         self.visit(shard, indexes, each);
     }
 
-    /// Asks the system to load what follows a record.
+    /// Prefetches the data that follows a record.
     #[deprecated(
         note = "use `prefetch_after`: a plain index is easily that of a fact, which differs in a cluster"
     )]
@@ -131,14 +133,14 @@ impl<D: Disk> Journal<D> {
                 each(at, Ok(&payload));
                 continue;
             }
-            // It was committed meanwhile, or never was.
+            // The record was committed meanwhile, or does not exist.
             self.visit_records(shard, &[index], &mut |_, record| {
                 each(at, record.map(|(_, payload)| payload));
             });
         }
     }
 
-    /// Records that are on disk, with their headers.
+    /// Reads committed records with their headers.
     pub(crate) fn read_records(&self, shard: ShardId, indexes: &[u64]) -> Vec<Read> {
         let mut read: Vec<Read> = gone(shard, indexes).collect();
         self.visit_records(shard, indexes, &mut |at, record| {
@@ -174,7 +176,7 @@ impl<D: Disk> Journal<D> {
                 };
                 let directory = reading(&self.directory);
                 let is_there = directory.entry(segment).is_some();
-                // A file that was set free under the reader is in the directory no more.
+                // Retry if the file was freed during the read: the record may have moved.
                 let again = !is_there && attempt < ATTEMPTS_MAX;
                 let again = again && directory.find(position).is_some();
                 drop(directory);
@@ -192,7 +194,8 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Records move from pending to flight to disk, so they are looked for in that order.
+    /// Records move from the pending buffer to the in-flight buffer to disk, so search in that
+    /// order.
     fn read_uncommitted(&self, position: Position) -> Option<Vec<u8>> {
         let pending = locked(&self.pending)
             .backlog
@@ -246,7 +249,7 @@ impl<D: Disk> Journal<D> {
     }
 }
 
-/// What is said of records until they are read.
+/// Returns a `Gone` error for each index, as the initial result of a read.
 fn gone<T>(shard: ShardId, indexes: &[u64]) -> impl Iterator<Item = Result<T, ReadError>> {
     let gone = move |index: &u64| {
         let index = *index;
@@ -255,11 +258,11 @@ fn gone<T>(shard: ShardId, indexes: &[u64]) -> impl Iterator<Item = Result<T, Re
     indexes.iter().map(gone)
 }
 
-/// Records that are read at once.
+/// Records that are fetched with one read.
 struct Group<F> {
     segment: Segment<F>,
     stretch: Range<u64>,
-    /// Records up to this index, from the last on, lie in the stretch too.
+    /// The records after the last requested one, up to this index, are also in the range.
     known_until: u64,
     wanted: Vec<(usize, Position)>,
 }
@@ -303,8 +306,8 @@ impl<F: DiskFile> Group<F> {
         };
         let mut at = 0;
         for (target, position) in &self.wanted {
-            // Whatever is wrong on the way may lie before this record: it is looked for
-            // again with more care.
+            // Damage in an earlier record can make the fast search fail, so search again with
+            // checksums.
             let found = walk.find(*position, at, false);
             let found = found.or_else(|| walk.find(*position, 0, true));
             let Some((offset, header)) = found else {
@@ -322,7 +325,8 @@ impl<F: DiskFile> Group<F> {
         }
     }
 
-    /// The payload of the record at `at` of the bytes, which may end before it does.
+    /// Returns the verified payload of the record at `at`. Reads from the file if `bytes` ends
+    /// before the payload does.
     fn payload<'a>(
         &self,
         bytes: &'a [u8],
@@ -362,7 +366,7 @@ impl<F: DiskFile> Group<F> {
     }
 }
 
-/// A stretch of the log in memory.
+/// A cursor over the records in a part of a file that has been read into memory.
 pub(crate) struct Walk<'a> {
     pub(crate) bytes: &'a [u8],
     pub(crate) start: u64,
@@ -370,7 +374,7 @@ pub(crate) struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// What looks like the next record from `at` on, and where it begins.
+    /// Returns the offset and unverified header of the next record from `at` on.
     pub(crate) fn next(&self, mut at: u64) -> Option<(u64, RecordHeader)> {
         loop {
             let rest = self.bytes.get(to_usize(at)..)?;
@@ -381,8 +385,8 @@ impl Walk<'_> {
         }
     }
 
-    /// The record and where it begins, from `at` on. A careful walk believes no length that is
-    /// not covered by a checksum.
+    /// Finds a record from `at` on, and returns its offset and header. If `careful`, only lengths
+    /// from headers with a valid checksum are followed.
     fn find(&self, position: Position, at: u64, careful: bool) -> Option<(u64, RecordHeader)> {
         let mut at = at;
         loop {
@@ -413,8 +417,8 @@ impl Walk<'_> {
         }
     }
 
-    /// Where to look for the next record: after the padding of a batch and the header of the
-    /// next, or, with care, at the next place where one may be.
+    /// Returns the offset at which to look for the next record: after a batch's padding and the
+    /// next batch header or, if `careful`, at the next aligned offset.
     fn after_gap(&self, at: u64, careful: bool) -> Option<u64> {
         if careful {
             return (at < self.bytes.len() as u64).then_some(at + 8);
@@ -427,12 +431,12 @@ impl Walk<'_> {
     }
 }
 
-/// How many indexes the record stands for.
+/// Returns the number of indexes that the record covers.
 fn span(record: &[u8], header: &RecordHeader) -> u64 {
     record::span(header, record::payload(record, header).unwrap_or_default())
 }
 
-/// As much of the stretch as is to be read: the record begins in it.
+/// Limits a long range to the part in which the record can start.
 pub(crate) fn bounded(stretch: &Range<u64>) -> Range<u64> {
     let Range { start, end } = *stretch;
     if end - start <= GROUP_BYTES_MAX {
@@ -441,7 +445,7 @@ pub(crate) fn bounded(stretch: &Range<u64>) -> Range<u64> {
     start..(start + REACH_MAX + record::HEADER_BYTES).min(end)
 }
 
-/// Of a stretch that is not read as a whole nothing is known but that its record begins in it.
+/// Returns the last index known to start in the range to be read, or 0 if the range was shortened.
 fn known_until<F>(place: &Place<F>) -> u64 {
     if bounded(&place.stretch) == place.stretch {
         place.last
@@ -454,9 +458,9 @@ fn copy(error: &std::io::Error) -> std::io::Error {
     std::io::Error::new(error.kind(), error.to_string())
 }
 
-/// Fewer records are read one by one, however close they are: the stretches at both ends would
-/// hold more than they do.
+/// The minimum number of records for a dense read. With fewer, the unwanted records at both ends of
+/// the range would outweigh the requested ones.
 const DENSE_LEAST: usize = 128;
 const GROUP_BYTES_MAX: u64 = 256 << 10;
-/// Each time the file was set free between finding and reading.
+/// The maximum number of attempts when files are freed between the lookup and the read.
 const ATTEMPTS_MAX: usize = 8;

@@ -1,8 +1,8 @@
-//! One record: a header that names it and the payload.
+//! The format of a record: a header with its position, and an opaque payload.
 //!
-//! Lacks any idea of the payload. Invariant: a header is accepted only where it was written, in
-//! the use of the segment it was written for, because its checksum covers the salt and the
-//! offset; neither a stale record nor a copy inside somebody's payload can pass for one.
+//! Invariant: the header's checksum covers the segment's salt and the record's offset. Neither a
+//! stale record in a recycled segment nor a copy of a record inside a payload can therefore be
+//! accepted as valid.
 //!
 //! ```text
 //!  0        4     5     6       8       12       16       20      24              32
@@ -11,7 +11,9 @@
 //! └────────┴─────┴─────┴───────┴───────┴ crc ───┴ crc ───┴───────┴───────────────┴ zeros to 8
 //! header crc = crc32c(salt ‖ offset in the segment ‖ header with this field zero)
 //! ```
-//! Until a record is sealed, the place of the header's checksum holds the number of references.
+//!
+//! Until a record is sealed (its checksums computed), the header checksum field holds its reference
+//! count.
 
 use menzil_model::{Class, Position, ShardId};
 
@@ -21,20 +23,20 @@ use crate::layout::{align, checksum, put, range, to_usize, u32_at, u64_at};
 pub(crate) const HEADER_BYTES: u64 = 32;
 pub(crate) const HEADER: usize = 32;
 
-/// The record was taken out by a repair. Its payload, if any, starts with the count (u64) of
-/// consecutive indexes that it stands for; without payload it stands for one.
+/// The flag of a placeholder for records that a repair dropped. Its payload starts with the number
+/// (u64) of consecutive indexes that it covers. Without a payload it covers one.
 pub(crate) const DROPPED: u8 = 1;
-/// The record only fills a hole that a repair left; it has no position.
+/// The flag of a record that only fills a hole left by a repair. It has no position.
 pub(crate) const FILLER: u8 = 2;
 
-/// The header of a record, checksums aside.
+/// The fields of a record header, without the header checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordHeader {
     pub(crate) position: Position,
     pub(crate) class: Class,
     pub(crate) flags: u8,
     pub(crate) term: u32,
-    /// Of the payload.
+    /// The length of the payload.
     pub(crate) length: u32,
     pub(crate) payload_crc: u32,
 }
@@ -45,7 +47,7 @@ impl RecordHeader {
         align(HEADER_BYTES + u64::from(self.length))
     }
 
-    /// The header without its checksums, which `seal` adds when the place is known.
+    /// Encodes the header without its checksums, which `seal` adds once the offset is known.
     pub(crate) fn encode(&self, references: u32) -> [u8; HEADER] {
         let mut bytes = [0; HEADER];
         put(&mut bytes, 0, &self.length.to_le_bytes());
@@ -59,7 +61,7 @@ impl RecordHeader {
         bytes
     }
 
-    /// The header at the start of `record` as it stands, whatever its checksum says.
+    /// Decodes the header at the start of `record` without verifying its checksum.
     #[inline]
     pub(crate) fn decode_unchecked(record: &[u8]) -> Option<Self> {
         let record = record.first_chunk::<HEADER>()?;
@@ -76,21 +78,23 @@ impl RecordHeader {
         })
     }
 
-    /// As [`decode_unchecked`](Self::decode_unchecked), if there seems to be one at all.
+    /// As [`decode_unchecked`](Self::decode_unchecked), but checks the magic number.
     #[inline]
     pub(crate) fn peek(record: &[u8]) -> Option<Self> {
         (record.get(6..8)? == MAGIC).then_some(())?;
         Self::decode_unchecked(record)
     }
 
-    /// The header at `offset` of the segment's bytes, if it is one and its record ends by `end`.
+    /// Decodes and verifies the header at `offset` of a segment's bytes. The record must end by
+    /// `end`.
     pub(crate) fn decode(segment: &[u8], offset: u64, end: u64, salt: u64) -> Option<Self> {
         let record = range(segment, offset, segment.len() as u64)?;
         let header = Self::check(record, offset, salt)?;
         (offset.checked_add(header.size())? <= end).then_some(header)
     }
 
-    /// The header at the start of `record`, which lies at `offset`, if its checksum holds.
+    /// Decodes and verifies the header at the start of `record`, whose offset in the file is
+    /// `offset`.
     pub(crate) fn check(record: &[u8], offset: u64, salt: u64) -> Option<Self> {
         let header = Self::peek(record)?;
         let stored = u32_at(record, HEADER_CRC)?;
@@ -98,8 +102,8 @@ impl RecordHeader {
     }
 }
 
-/// What a damaged header said before one of its bytes went bad. Good for naming what is lost,
-/// not for believing it: among so many tries a wrong one may pass, if seldom.
+/// Reconstructs a header with one damaged byte by trying every value. Use the result only to
+/// identify a lost record: with so many attempts, a wrong header occasionally passes the checksum.
 pub(crate) fn mend(record: &[u8], offset: u64, salt: u64) -> Option<RecordHeader> {
     let mut header = [0; HEADER];
     header.copy_from_slice(record.get(..HEADER)?);
@@ -121,8 +125,8 @@ pub(crate) fn payload<'a>(record: &'a [u8], header: &RecordHeader) -> Option<&'a
     record.get(HEADER..HEADER.checked_add(to_usize(u64::from(header.length)))?)
 }
 
-/// Computes both checksums of the record that starts `record` and will lie at `offset`. Returns
-/// how many will need it.
+/// Computes both checksums of the record at the start of `record`, for the given file offset.
+/// Returns the record's reference count.
 pub(crate) fn seal(record: &mut [u8], offset: u64, salt: u64) -> Option<u32> {
     let header = RecordHeader::decode_unchecked(record)?;
     let references = u32_at(record, HEADER_CRC)?;
@@ -132,14 +136,14 @@ pub(crate) fn seal(record: &mut [u8], offset: u64, salt: u64) -> Option<u32> {
     Some(references)
 }
 
-/// Computes the checksum of the header alone: the record was sealed before, for another place.
+/// Recomputes only the header checksum, for a sealed record that is copied to another location.
 pub(crate) fn seal_header(record: &mut [u8], offset: u64, salt: u64) -> Option<()> {
     let crc = header_crc(record.first_chunk()?, offset, salt);
     put(record, HEADER_CRC, &crc.to_le_bytes());
     Some(())
 }
 
-/// How many indexes the record stands for: one, unless a repair made it stand for a run.
+/// Returns the number of indexes that the record covers: one, except for a repair's placeholder.
 pub(crate) fn span(header: &RecordHeader, payload: &[u8]) -> u64 {
     if header.flags & DROPPED == 0 {
         1
@@ -186,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_record_is_read_back_where_it_was_written() {
+    fn a_sealed_record_is_valid_at_its_offset() {
         let (bytes, header) = sealed(b"hello", 512, 7);
         assert_eq!(RecordHeader::check(&bytes, 512, 7), Some(header));
         assert_eq!(payload(&bytes, &header), Some(&b"hello"[..]));
@@ -194,14 +198,14 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_another_use_or_place_is_none() {
+    fn a_record_with_another_salt_or_offset_is_rejected() {
         let (bytes, _) = sealed(b"hello", 512, 7);
         assert_eq!(RecordHeader::check(&bytes, 512, 8), None);
         assert_eq!(RecordHeader::check(&bytes, 520, 7), None);
     }
 
     #[test]
-    fn a_header_with_one_bad_byte_still_names_its_record() {
+    fn a_header_with_one_bad_byte_is_corrected() {
         let (bytes, header) = sealed(b"hello", 512, 7);
         for at in 0..HEADER {
             let mut damaged = bytes.clone();
@@ -212,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_header_bit_is_noticed() {
+    fn every_flipped_header_bit_is_detected() {
         let (bytes, _) = sealed(b"hello", 512, 7);
         for bit in 0..HEADER * 8 {
             let mut damaged = bytes.clone();

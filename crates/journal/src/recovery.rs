@@ -1,12 +1,13 @@
-//! Opening a folder: checkpoints and the tail after them are replayed, the torn end is cut.
+//! Opens a data directory: replays the checkpoints and the records after them, and truncates a torn
+//! tail.
 //!
-//! Lacks repair: what is corrupt refuses the start by name. Invariant: nothing in the folder is
-//! changed before everything was read and found to hang together; and what was found is synced
-//! before it is called committed, because after a mere kill it may never have been.
+//! Corruption prevents the start and is reported; `repair` fixes it. Invariant: nothing in the
+//! directory changes until everything has been read and found consistent. Recovered data is synced
+//! before it counts as committed, because a killed process may not have synced it.
 //!
 //! ```text
-//! read:  format, lock → survey → required files → checkpoints → walk
-//! write: cut the torn tail → inventory → clean up → prepare → mark → second copies
+//! read:  format, lock → listing → required files → checkpoints → walk
+//! write: truncate the torn tail → inventory → clean up → prepare → end marker → second copies
 //! ```
 
 use std::collections::VecDeque;
@@ -39,13 +40,14 @@ use crate::walk::{Visitor, Walk};
 use crate::writer::{Active, Writer};
 use crate::{cold, missing};
 
-/// Who takes over what was stored: first all checkpoints, then the records after them.
+/// Receives the stored state during recovery: first all checkpoints, then the records after them.
 pub trait Replay {
-    /// The state of a shard after its record `index`.
+    /// Receives the state of a shard after its record `index`.
     fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> Result<(), String>;
-    /// The next record of its shard.
+    /// Receives the next record of a shard.
     fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String>;
-    /// A record that is damaged or lost. It may also be one that a checkpoint still refers to.
+    /// Reports a damaged or lost record. It may precede the checkpoint, which may still refer to
+    /// it.
     fn quarantined(&mut self, position: Position, class: Class, what: &Damage);
     /// After the replay of a directory without an inventory: calls `each` with the shard, the first
     /// index and the length of each run of records that the state refers to.
@@ -68,12 +70,12 @@ impl Visitor for &mut dyn Replay {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Opens the folder, creating what is missing, and replays what it holds.
+    /// Opens the data directory, creates any missing files, and replays its contents.
     pub fn open(disk: D, options: Options, replay: &mut dyn Replay) -> Result<Self, OpenError> {
         let options = options.checked();
         let lock = enter(&disk)?;
-        // A process that died may have left names that the disk does not have yet: what is built
-        // on them, such as the removal of what they replace, must not outlive them.
+        // A killed process may have left unsynced names. Sync them before any change that depends
+        // on them, such as removing the files that they replace.
         disk.sync_folder()
             .map_err(OpenError::io("syncing the data directory"))?;
         let mut survey = survey(&disk)?;
@@ -184,8 +186,8 @@ impl<D: Disk> Journal<D> {
             .map_err(OpenError::io("restoring checkpoints"))
     }
 
-    /// Makes sure of a segment to write to and of the reserve, and marks the end of what was
-    /// recovered, so that damage in it can never be taken for a torn tail again.
+    /// Ensures an active segment and the reserves, and writes an end marker after the recovered
+    /// data, so that later damage to that data is not mistaken for a torn tail.
     fn get_ready(&self, older_checkpoints: &[Name]) -> Result<(), OpenError> {
         for name in older_checkpoints {
             self.retire_checkpoint(&name.to_string())
@@ -210,7 +212,7 @@ impl<D: Disk> Journal<D> {
     }
 }
 
-/// Cuts off what is torn and makes durable what is not.
+/// Zeroes a torn tail, and syncs the last segment.
 fn settle_tail<F: DiskFile>(last: &Surveyed<F>, torn: Option<TornTail>) -> io::Result<()> {
     let file = &last.segment.file;
     if let Some(torn) = torn {
@@ -242,12 +244,12 @@ fn open_report<F: DiskFile>(survey: &Survey<F>, walk: &Walk) -> OpenReport {
 
 type Ready<F> = (VecDeque<Segment<F>>, Vec<u64>);
 
-/// Whether an unused segment stays, to be written to.
+/// Whether an unused segment can be kept as a prepared segment.
 fn is_ready<F>(unused: &Surveyed<F>, options: &Options) -> bool {
     !unused.headless && unused.segment.length == options.segment_bytes
 }
 
-/// Removes what is not needed; returns the segments and spares that can be used.
+/// Removes obsolete files. Returns the usable prepared segments and spares.
 fn clean_up<D: Disk>(
     disk: &D,
     survey: &Survey<D::File>,
@@ -258,7 +260,7 @@ fn clean_up<D: Disk>(
         let name = name.to_string();
         disk.rename(&name, &quarantine(disk, &name)?)?;
     }
-    // The last segment is written to again, so what a sidecar says of it would become untrue.
+    // The last segment will be written again, so its sidecar would become stale.
     let sealed = survey
         .used
         .split_last()
@@ -302,7 +304,7 @@ fn clean_up<D: Disk>(
     Ok((ready, spares))
 }
 
-/// The segment of the last batch, 0 for none: a torn first batch leaves its segment empty.
+/// Returns the segment of the last batch, or 0 if none. A torn first batch leaves a segment empty.
 fn last_with_batches<F>(survey: &Survey<F>, walk: &Walk) -> u64 {
     let used = survey.used.iter().zip(&walk.contents).rev();
     let mut with_batches = used.filter(|(_, contents)| contents.end > segment::HEADER_BYTES);
@@ -311,7 +313,7 @@ fn last_with_batches<F>(survey: &Survey<F>, walk: &Walk) -> u64 {
         .map_or(0, |(surveyed, _)| surveyed.segment.id)
 }
 
-/// The directory of all used segments, and which of them still need a sidecar.
+/// Builds the location index of the used segments, and lists those that still need a sidecar.
 fn directory<F>(survey: Survey<F>, walk: Walk) -> (Directory<F>, Vec<u64>) {
     let mut directory = Directory::default();
     let mut sealed = Vec::new();

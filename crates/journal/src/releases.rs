@@ -1,23 +1,21 @@
-//! What is needed no more, and what is needed by more, as it is told: gathered under the pending
-//! lock, counted with the next commit.
+//! Reference count changes, collected under the append lock and applied with the next commit.
 //!
-//! Lacks any idea of where records lie. Invariants: both are told after the append of what they
-//! are about, so when they are counted the record is in the directory. What is told of one record
-//! is counted in the order of telling: one that is retained before it is released is needed all
-//! the time.
+//! Invariants: a change is queued after its record was appended, so the record is in the location
+//! index when the change is applied. Changes to one record are applied in order, so a record that
+//! is retained and then released never reaches zero in between.
 
 use menzil_model::ShardId;
 
-/// Which way a count goes.
+/// The direction of a reference count change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Way {
-    /// So many need the record no more.
+    /// References are removed.
     Down,
-    /// So many more need it, beside those who do.
+    /// References are added to a record that already has some.
     Up,
 }
 
-/// Consecutive records, each with so many references less, or more.
+/// A change of `count` references to each of a range of consecutive records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Release {
     pub(crate) shard: ShardId,
@@ -32,7 +30,7 @@ impl Release {
         (self.first + self.records).saturating_sub(1)
     }
 
-    /// The part up to that record, and the part after it.
+    /// Splits the change into the part up to `committed` and the part after it.
     pub(crate) fn split(self, committed: u64) -> (Option<Self>, Option<Self>) {
         let within = (committed + 1).saturating_sub(self.first).min(self.records);
         let before = Self {
@@ -49,7 +47,7 @@ impl Release {
     }
 }
 
-/// Releases in the order in which they were told; neighbours are one.
+/// A queue of reference count changes. Adjacent changes are merged.
 #[derive(Debug, Default)]
 pub(crate) struct Releases {
     runs: Vec<Release>,
@@ -81,7 +79,7 @@ impl Releases {
         self.runs.push(told);
     }
 
-    /// Gives back what could not be counted yet.
+    /// Restores changes that could not be applied yet.
     pub(crate) fn put_back(&mut self, runs: Vec<Release>) {
         self.runs = runs;
     }
@@ -91,7 +89,7 @@ impl Releases {
         self.runs.is_empty()
     }
 
-    /// How many runs there are.
+    /// Returns the number of queued changes, after merging.
     pub(crate) fn len(&self) -> usize {
         self.runs.len()
     }
@@ -106,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbours_become_one_run() {
+    fn adjacent_releases_are_merged() {
         let mut releases = Releases::default();
         let one = |shard, first, count, way| Release {
             shard: ShardId(shard),
@@ -138,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_split_where_it_is_committed() {
+    fn a_release_is_split_at_the_committed_index() {
         let run = Release {
             shard: ShardId(1),
             first: 5,

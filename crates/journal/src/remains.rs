@@ -1,6 +1,6 @@
-//! The bytes of a damaged payload as they are, for people who ask what was lost.
+//! Reads a damaged payload, to show the operator what was lost.
 //!
-//! Invariant: nothing is done with them but shown.
+//! Invariant: the bytes are only displayed, never replayed.
 
 use crate::damage::{Damage, DamageKind};
 use crate::disk::{Disk, DiskFile};
@@ -8,8 +8,8 @@ use crate::folder::Name;
 use crate::layout::to_usize;
 use crate::record::{self, RecordHeader};
 
-/// What stands where a payload is damaged; `None` where more than the payload is. Not to be
-/// believed: at least one byte of it is wrong.
+/// Returns the bytes of a damaged payload, or `None` if the damage is not limited to the payload.
+/// At least one of the bytes is wrong.
 pub fn remains<D: Disk>(disk: &D, damage: &Damage) -> Option<Vec<u8>> {
     let DamageKind::Payload { expected, .. } = damage.kind else {
         return None;

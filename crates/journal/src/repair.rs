@@ -1,8 +1,8 @@
-//! Mending a folder that `open` refuses, or that keeps naming the same damage.
+//! Repairs a data directory that cannot be opened, or that reports the same damage at every start.
 //!
-//! Lacks any way to bring bytes back: it names what is lost and makes the rest readable.
-//! Invariant: damaged bytes are copied to a `quarantine-…` file, durably, before they are
-//! written over; and what was lost stays accounted for, index by index.
+//! A repair cannot recover lost bytes: it reports the losses and makes the rest readable.
+//! Invariant: damaged bytes are durably copied to a `quarantine-…` file before they are
+//! overwritten, and every lost index is accounted for by a placeholder record.
 //!
 //! ```text
 //! │ record 4 │ ✗✗✗✗✗✗✗✗✗✗✗✗✗✗✗ │ record 7 │
@@ -31,9 +31,9 @@ use crate::survey::{Surveyed, enter_known, hold, survey};
 use crate::walk::{Visitor, Walk};
 use crate::{cold, missing};
 
-/// Sets aside what is damaged and names what is lost by it. The report tells what was found
-/// and, in its actions, what was done; opening the folder afterwards tells whether it is enough.
-/// A shard that has lost its checkpoint needs [`repair_with`].
+/// Quarantines damaged data and reports the lost records. The report lists the findings and the
+/// actions taken; open the directory afterwards to see whether they were sufficient. A shard that
+/// has lost its checkpoint needs [`repair_with`].
 pub fn repair<D: Disk>(disk: &D) -> Result<Report, OpenError> {
     repair_all(disk, None)
 }
@@ -75,7 +75,7 @@ fn repair_all<D: Disk>(disk: &D, salvage: Option<&mut Salvage<'_>>) -> Result<Re
     Ok(report)
 }
 
-/// What the walk found that is to be mended.
+/// The damage that the log walk found.
 #[derive(Debug, Default)]
 struct Plan {
     segments: Map<u64, Wounds>,
@@ -88,9 +88,9 @@ struct Wounds {
     /// Records with a damaged payload.
     payloads: Vec<(Found, Damage)>,
     missing: Vec<Missing>,
-    /// Damaged batch headers whose records are all there.
+    /// Damaged headers that caused no loss of records.
     batches: Vec<Damage>,
-    /// Where sound records lie, and where batches start.
+    /// The valid record headers, by offset. `starts` has the batch headers.
     records: BTreeMap<u64, RecordHeader>,
     starts: BTreeMap<u64, BatchHeader>,
     end: u64,
@@ -138,7 +138,7 @@ impl Visitor for Plan {
     }
 }
 
-/// One line for each run of records that is lost.
+/// Returns one line for each range of lost records.
 fn name_lost(plan: &Plan) -> Vec<String> {
     let line = |lost: &Lost| {
         let last = lost.first.index + lost.count - 1;
@@ -147,14 +147,14 @@ fn name_lost(plan: &Plan) -> Vec<String> {
     plan.lost.iter().map(line).collect()
 }
 
-/// What was done to a segment, and what could not be.
+/// The actions taken on a segment, and the damage that could not be repaired.
 #[derive(Default)]
 struct Done {
     actions: Vec<String>,
     unmended: Vec<String>,
 }
 
-/// Writes over the damage of one segment what makes it readable.
+/// Overwrites the damage in one segment, so that the segment is readable.
 fn mend<D: Disk>(
     disk: &D,
     surveyed: &Surveyed<D::File>,
@@ -176,7 +176,7 @@ fn mend<D: Disk>(
         .max(surveyed.segment.length);
     let is_cut_off = surveyed.segment.length < made;
     if is_cut_off {
-        // What was cut off is damaged like anything else: lost, with a place to note it.
+        // Treat the truncated part as damage. Restoring the length gives room for placeholders.
         bytes.resize(to_usize(made), 0);
     }
     let mut mended = Mended {
@@ -237,7 +237,8 @@ fn mend<D: Disk>(
     }
     if new != bytes {
         if surveyed.contents.is_some() && unmended.is_empty() {
-            // It says that what was taken out is there. The next start reads the segment.
+            // The sidecar still lists the dropped records. Without it, the next start scans the
+            // segment.
             disk.remove(&Name::Directory(surveyed.segment.id).to_string())?;
             disk.sync_folder()?;
         }
@@ -250,7 +251,7 @@ fn same_place(one: &Damage, other: &Damage) -> bool {
     (one.segment, one.offset) == (other.segment, other.offset)
 }
 
-/// Copies every sector that changes into a quarantine file, then changes it.
+/// Copies every changed sector to a quarantine file, then overwrites it.
 fn replace<D: Disk>(
     disk: &D,
     surveyed: &Surveyed<D::File>,
@@ -286,7 +287,7 @@ fn replace<D: Disk>(
     Ok(actions)
 }
 
-/// The bytes of a segment while they are mended.
+/// An in-memory copy of a segment that is being repaired.
 struct Mended<'a, F> {
     surveyed: &'a Surveyed<F>,
     bytes: Vec<u8>,
@@ -298,7 +299,7 @@ impl<F> Mended<'_, F> {
         crate::layout::put(&mut self.bytes, to_usize(offset), bytes);
     }
 
-    /// The record keeps its name and length and says that it was taken out.
+    /// Replaces a record with a placeholder of the same position and length.
     fn drop_record(&mut self, found: &Found) {
         let size = found.header.size();
         let run = Run {
@@ -309,8 +310,8 @@ impl<F> Mended<'_, F> {
         self.note(found.offset, size, Some(run));
     }
 
-    /// Notes the lost runs in the place of the missing records. `None` if there is not enough
-    /// place for the notes.
+    /// Writes placeholders for the lost ranges over the damaged regions. Returns `None` if they do
+    /// not fit.
     fn fill(&mut self, missing: &Missing, lost: &[&Lost], before_next: u64) -> Option<()> {
         let runs: Vec<Run> = lost.iter().map(|lost| Run::of(lost)).collect();
         match missing.damage.kind {
@@ -347,8 +348,7 @@ impl<F> Mended<'_, F> {
         }
     }
 
-    /// Puts a run where its order in the shard is kept: after the records before it and before
-    /// those after it.
+    /// Assigns a lost range to a damaged region that keeps the shard's records in index order.
     fn place(&self, run: Run, regions: &mut [(u64, u64, Vec<Run>)]) -> Option<()> {
         let of_shard = |header: &RecordHeader| header.position.shard == run.first.shard;
         let records = self
@@ -372,7 +372,7 @@ impl<F> Mended<'_, F> {
         Some(())
     }
 
-    /// Covers a region with notes of the runs and filler for the rest.
+    /// Fills a region with placeholders for the lost ranges, and the rest with a filler record.
     fn fill_region(&mut self, offset: u64, length: u64, runs: &[Run]) -> Option<()> {
         let end = offset + length;
         let mut offset = offset;
@@ -394,13 +394,13 @@ impl<F> Mended<'_, F> {
         Some(())
     }
 
-    /// A record of that size which stands for a run, or for nothing.
+    /// Writes a placeholder of `size` bytes for a lost range, or a filler record if there is none.
     fn note(&mut self, offset: u64, size: u64, run: Option<Run>) {
         let bytes = encode_note(run, size, offset, self.surveyed.segment.salt);
         self.write(offset, &bytes);
     }
 
-    /// Gives a batch a header again that lost its own; its records are sound by now.
+    /// Rewrites the damaged header of a batch whose records are already valid.
     fn head_batch(&mut self, start: u64, before_next: u64) {
         match self.wounds.starts.range(start + 1..).next() {
             Some((next, header)) => self.head(start, *next, header.number.saturating_sub(1)),
@@ -417,8 +417,7 @@ impl<F> Mended<'_, F> {
             classes.insert(header.class);
             offset += header.size();
         }
-        // Within a segment the batch before lies in the same one; of the first it is not known
-        // any more which it was.
+        // The previous batch is in this segment, except for the first batch, where it is unknown.
         let previous = if start == segment::HEADER_BYTES {
             0
         } else {
@@ -441,7 +440,8 @@ impl<F> Mended<'_, F> {
     }
 }
 
-/// A record of that size, sealed for that offset, which stands for a run or for nothing.
+/// Encodes a sealed placeholder of `size` bytes for a lost range, or a filler record if there is
+/// none.
 pub(crate) fn encode_note(run: Option<Run>, size: u64, offset: u64, salt: u64) -> Vec<u8> {
     let length = size.saturating_sub(record::HEADER_BYTES);
     let nothing = Run {
@@ -492,7 +492,7 @@ impl Run {
         }
     }
 
-    /// What its note takes at least.
+    /// Returns the minimum size of the placeholder.
     pub(crate) fn bytes(&self) -> u64 {
         if self.count == 1 {
             record::HEADER_BYTES

@@ -1,8 +1,8 @@
-//! What a replicated shard needs beyond appending: references that are counted after the commit,
-//! a log that outlives its checkpoint, and records that come from another node.
+//! Journal operations for replicated shards: counting references after the commit, keeping the log
+//! beyond its checkpoint, and importing records from another node.
 //!
-//! Invariant: references are changed here only for records that are on disk, and take effect at
-//! once.
+//! Invariant: these operations change references only for records on disk, and take effect
+//! immediately.
 
 use std::io;
 
@@ -24,22 +24,22 @@ use crate::releases::{Release, Way};
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ShardBytes {
-    /// In files to which nothing more is written.
+    /// The size of its records in files that are no longer written.
     pub held: u64,
-    /// About those that have references.
+    /// The approximate size of its records that have references.
     pub needed: u64,
 }
 
 impl<D: Disk> Journal<D> {
-    /// Takes time in proportion to the shard's records.
+    /// Returns the disk space of a shard's records. Takes time proportional to their number.
     #[doc(hidden)]
     pub fn shard_bytes(&self, shard: ShardId) -> ShardBytes {
         let (held, needed) = reading(&self.directory).bytes_of(shard);
         ShardBytes { held, needed }
     }
 
-    /// Adds references to consecutive records that have some, or removes references if `change` is
-    /// negative. [`Journal::need`] gives a record its first.
+    /// Adds references to consecutive live records, or removes references if `change` is negative.
+    /// Use [`Journal::need`] for a record that has none.
     pub fn adjust(&self, shard: ShardId, first: u64, records: u64, change: i64) {
         self.count_releases(&[Release {
             shard,
@@ -50,8 +50,8 @@ impl<D: Disk> Journal<D> {
         }]);
     }
 
-    /// Replaces all references of a shard by those that `count` adds with [`Journal::need`].
-    /// Nothing is evacuated meanwhile; the caller must not freeze the shard.
+    /// Replaces all references of a shard with those that `count` adds through [`Journal::need`].
+    /// Space reclamation is suspended meanwhile, and the caller must not freeze the shard.
     pub fn recount<T>(&self, shard: ShardId, count: impl FnOnce() -> T) -> T {
         let _evacuation = self.evacuation.suspend();
         writing(&self.directory).clear_references(shard);
@@ -75,8 +75,8 @@ impl<D: Disk> Journal<D> {
         counts
     }
 
-    /// Keeps the shard's records from that index on in place, whatever its checkpoints cover. With
-    /// 0 nothing of it is moved or set free; `u64::MAX` ends that.
+    /// Keeps the shard's records from index `first` on in the log, even if checkpoints cover them.
+    /// With 0, none of its records is moved or freed; `u64::MAX` removes the protection.
     pub fn keep_log(&self, shard: ShardId, first: u64) {
         writing(&self.directory).keep_log(shard, first);
     }

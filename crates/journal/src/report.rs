@@ -1,4 +1,4 @@
-//! What opening, verifying and repairing found. Plain data with a text for people.
+//! Reports of opening, verifying and repairing a journal, with their text for the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,23 +14,23 @@ use crate::damage::Damage;
 pub struct OpenReport {
     /// Segments that hold records.
     pub segments: u64,
-    /// How many of them had to be read.
+    /// The number of segments that had to be read.
     pub segments_read: u64,
     /// Checkpoints that were replayed.
     pub checkpoints: Vec<(ShardId, u64)>,
-    /// Newer checkpoints that were damaged and passed over.
+    /// Newer checkpoints that were ignored because they are damaged.
     pub checkpoints_damaged: Vec<String>,
     /// Records replayed.
     pub records: u64,
-    /// Bytes of their payloads.
+    /// The total payload size of the replayed records.
     pub bytes: u64,
     /// When the last batch was written, in seconds since 1970; 0 where that is not known.
     pub last_seconds: u32,
-    /// What was cut off the end of the log.
+    /// The torn tail that was truncated from the log, if any.
     pub torn: Option<TornTail>,
     /// Records that are damaged or lost.
     pub quarantined: Vec<Quarantined>,
-    /// Damage that cost no record.
+    /// Damage that affects no record.
     pub harmless: Vec<Damage>,
 }
 
@@ -61,14 +61,14 @@ impl fmt::Display for OpenReport {
     }
 }
 
-/// The unfinished end of the log, which nobody was told was committed.
+/// An unfinished batch at the end of the log, which was never reported as committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TornTail {
     /// Number in the segment's file name.
     pub segment: u64,
-    /// Where the log ends.
+    /// The offset at which the log now ends.
     pub offset: u64,
-    /// How many bytes were cut.
+    /// The number of bytes truncated.
     pub bytes: u64,
 }
 
@@ -89,11 +89,11 @@ impl fmt::Display for TornTail {
 /// A record that is damaged or lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quarantined {
-    /// Its name.
+    /// The shard and index of the record.
     pub position: Position,
-    /// What it was about, as far as it can be told.
+    /// The class of the record, as far as it is known.
     pub class: Class,
-    /// What is wrong.
+    /// The damage that affects the record.
     pub damage: Damage,
 }
 
@@ -112,17 +112,17 @@ impl fmt::Display for Quarantined {
 pub struct Report {
     /// Segments that hold records.
     pub segments: u64,
-    /// Cold files, and the records in them.
+    /// The number of cold files.
     pub cold_files: u64,
-    /// See [`cold_files`](Self::cold_files).
+    /// The number of records in cold files.
     pub cold_records: u64,
     /// Valid batches.
     pub batches: u64,
     /// Valid records.
     pub records: u64,
-    /// Bytes of their payloads.
+    /// The total payload size of the valid records.
     pub bytes: u64,
-    /// Records that an earlier repair took out.
+    /// Records that an earlier repair dropped.
     pub dropped: u64,
     /// Valid checkpoints.
     pub checkpoints: Vec<(ShardId, u64)>,
@@ -134,30 +134,30 @@ pub struct Report {
     pub torn: Option<TornTail>,
     /// Records that are damaged or lost.
     pub quarantined: Vec<Quarantined>,
-    /// Damage that cost no record.
+    /// Damage that affects no record.
     pub harmless: Vec<Damage>,
-    /// Indexes of each shard that have a record in some file, damaged ones included; those that
-    /// an earlier repair took out have none.
+    /// For each shard, the indexes that have a record in some file. Damaged records are included;
+    /// records that an earlier repair dropped are not.
     pub held: BTreeMap<ShardId, Vec<RangeInclusive<u64>>>,
-    /// What keeps the folder from being opened.
+    /// The problems that prevent opening the directory.
     pub refusals: Vec<String>,
-    /// Whether one of them is about data that is gone, which a repair can only give up.
+    /// Whether any refusal is about lost data, which a repair cannot recover.
     pub past_repair: bool,
-    /// What a repair did, one line each.
+    /// The actions that a repair took, one line each.
     pub actions: Vec<String>,
-    /// What a repair would mend and cannot, one line each.
+    /// The damage that a repair could not fix, one line each.
     pub unmended: Vec<String>,
 }
 
 impl Report {
-    /// Takes what a cold file holds into account.
+    /// Adds the contents of a cold file to the report.
     pub(crate) fn count_cold(&mut self, contents: &Contents) {
         self.cold_files += 1;
         self.cold_records += contents.records();
         self.hold(contents);
     }
 
-    /// Notes which records a file has.
+    /// Adds the indexes of a file's records to `held`.
     pub(crate) fn hold(&mut self, contents: &Contents) {
         for (shard, run) in &contents.runs {
             let held = self.held.entry(*shard).or_default();
@@ -170,7 +170,7 @@ impl Report {
         }
     }
 
-    /// Whether nothing is wrong. A torn tail is not: it is how a crash looks.
+    /// Whether no damage was found. A torn tail is not damage, but the normal result of a crash.
     pub fn is_sound(&self) -> bool {
         self.checkpoints_damaged.is_empty()
             && self.segments_damaged.is_empty()
@@ -179,13 +179,13 @@ impl Report {
             && self.refusals.is_empty()
     }
 
-    /// Those of the indexes, which come ascending, that have no record: nothing is damaged where
-    /// they were, they are just not there, or a repair took them out.
+    /// Returns those of the ascending `indexes` that have no record, because it is absent or a
+    /// repair dropped it. Quarantined records are not included.
     pub fn missing(&self, shard: ShardId, indexes: &[u64]) -> Vec<u64> {
         let mut held = self.held.get(&shard).cloned().unwrap_or_default();
         held.sort_unstable_by_key(|run| *run.start());
-        // A cold file may repeat some of a segment that is still there: each run reaches as far
-        // as any before it, or one that lies inside another would hide the rest of that.
+        // A cold file may duplicate part of a segment, so ranges can be nested. Extend each range
+        // to the highest end so far, or an inner range would hide the rest of the outer one.
         let mut reach = 0;
         for run in &mut held {
             reach = reach.max(*run.end());
@@ -248,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_inside_another_hides_nothing_of_it() {
+    fn a_nested_range_does_not_hide_the_outer_range() {
         let shard = ShardId(1);
         let mut report = Report::default();
         report

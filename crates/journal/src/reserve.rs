@@ -1,10 +1,10 @@
-//! Files that keep space aside for what drains a full disk (ADR 0003).
+//! Reserve files, which hold the space needed to drain a full disk (ADR 0003).
 //!
-//! Lacks the last prepared segment, which is in `space`. Invariant: space stays in a file for as
-//! long as that can be: what comes free is taken by whoever else fills the disk.
+//! The reserve segment is handled in `space`. Invariant: reserved space stays allocated to a file
+//! whenever possible, because another process may take any space that is freed.
 //!
 //! ```text
-//! checkpoint-reserve ── written over ──► checkpoint ── replaced ──► checkpoint-reserve
+//! checkpoint-reserve ── overwritten ──► checkpoint ── replaced ──► checkpoint-reserve
 //! ```
 
 use std::io;
@@ -20,14 +20,15 @@ use crate::journal::{Journal, locked};
 use crate::layout::PAGE;
 use crate::space::Space;
 
-/// With that much free, and so many times the checkpoints' size, nobody waits for their reserves
-/// to follow: a disk does not lose it in the moment that this takes.
+/// With at least this much free space, and `PLENTY_TIMES` times the checkpoints' size, growth is
+/// admitted before the reserves have grown. A disk is unlikely to lose that much meanwhile.
 const PLENTY_BYTES: u64 = 1 << 30;
 const PLENTY_TIMES: u64 = 8;
 
 impl<D: Disk> Journal<D> {
-    /// Counts bytes by which the next checkpoints grow, if there will be space for them.
-    /// Where not, [`grow_checkpoint_reserve`](Self::grow_checkpoint_reserve) may make it.
+    /// Admits growth of the next checkpoints by `bytes`, if there will be space for it. If this
+    /// returns false, [`grow_checkpoint_reserve`](Self::grow_checkpoint_reserve) may create the
+    /// space.
     pub fn admit_checkpoint_bytes(&self, bytes: u64) -> bool {
         let all = self.checkpoint_told.load(Ordering::Relaxed)
             + self.checkpoint_added.load(Ordering::Relaxed)
@@ -44,8 +45,8 @@ impl<D: Disk> Journal<D> {
         true
     }
 
-    /// Counts such bytes and sets space aside for them, on the calling thread. False where there
-    /// is none. The caller holds no [`Batch`](crate::Batch).
+    /// Grows the checkpoint reserves by `bytes`, on the calling thread. Returns false if there is
+    /// no space. The caller must not hold a [`Batch`](crate::Batch).
     pub fn grow_checkpoint_reserve(&self, bytes: u64) -> bool {
         if self.space() == Space::Full {
             return false;
@@ -60,16 +61,16 @@ impl<D: Disk> Journal<D> {
         is_kept
     }
 
-    /// Whether a checkpoint of that size has space that the one after it will have too.
+    /// Whether there is space for a checkpoint of this size, and for the one after it.
     pub fn holds_checkpoint(&self, bytes: u64) -> bool {
         let longest = self.checkpoint_reserves().pop().unwrap_or_default().0;
         bytes <= longest.max(self.checkpoint_kept.load(Ordering::Relaxed))
             || self.free_bytes().is_none_or(|free| bytes <= free / 2)
     }
 
-    /// Writes a checkpoint for which the disk has no free space.
+    /// Writes a checkpoint using the reserves, when the disk has no free space.
     pub(crate) fn write_in_reserve(&self, name: &str, parts: &[&[u8]]) -> io::Result<()> {
-        // An attempt at a segment takes all that is free for a moment.
+        // Exclude the preparer, whose attempt to allocate a segment briefly takes all free space.
         let _busy = locked(&self.preparer.busy);
         let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
         let lacks_space = |written: &io::Result<()>| written.as_ref().is_err_and(is_full);
@@ -95,7 +96,8 @@ impl<D: Disk> Journal<D> {
         written
     }
 
-    /// Gives so many bytes back to the disk, of what checkpoints in reserves do not use of them.
+    /// Frees up to `bytes` by truncating the unused ends of checkpoints that were written into
+    /// reserves.
     fn shorten_checkpoints(&self, bytes: u64) -> io::Result<()> {
         let mut missing = bytes.next_multiple_of(PAGE);
         for name in self.disk.list()? {
@@ -115,13 +117,15 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// A checkpoint that is replaced takes the place of a reserve that is gone or smaller.
+    /// Turns an obsolete checkpoint file into a reserve if one is missing or smaller, and otherwise
+    /// removes it.
     pub(crate) fn retire_checkpoint(&self, name: &str) -> io::Result<()> {
         let smaller = || {
             let (length, reserve) = *self.checkpoint_reserves().first()?;
             (length < self.length_of(name)).then_some(reserve)
         };
-        // That reserve may be growing. Mostly there is none, and no segment is waited for.
+        // Check again under the lock, because the reserve may be growing. The first check avoids
+        // waiting for the preparer in the common case.
         if smaller().is_some() {
             let _busy = locked(&self.preparer.busy);
             if let Some(reserve) = smaller() {
@@ -131,13 +135,13 @@ impl<D: Disk> Journal<D> {
         self.disk.remove(name)
     }
 
-    /// Whether the space that was kept aside for checkpoints has been used.
+    /// Whether all checkpoint reserves have been used.
     pub(crate) fn lacks_checkpoint_reserve(&self) -> bool {
         let longest = self.checkpoint_reserves().pop();
         longest.is_some_and(|(length, _)| length < self.options.checkpoint_reserve_bytes)
     }
 
-    /// Those that there are to be, with their lengths, the shortest first.
+    /// Returns the lengths and names of the required checkpoint reserves, shortest first.
     fn checkpoint_reserves(&self) -> Vec<(u64, &'static str)> {
         if self.options.checkpoint_reserve_bytes == 0 {
             return Vec::new();
@@ -149,14 +153,14 @@ impl<D: Disk> Journal<D> {
         reserves
     }
 
-    /// 0 for a file that is not there.
+    /// Returns the length of a file, or 0 if it does not exist.
     fn length_of(&self, name: &str) -> u64 {
         let length = self.disk.open(name).and_then(|file| file.len());
         length.unwrap_or(0)
     }
 }
 
-/// Keeps space aside for the short segment.
+/// Ensures that the reserve for the short segment exists.
 pub(crate) fn keep_log_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
     let wanted = journal.options.log_reserve_bytes;
     let kept = set_aside(journal, LOG_RESERVE, wanted..=wanted, wanted);
@@ -164,16 +168,17 @@ pub(crate) fn keep_log_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()> 
     kept
 }
 
-/// Keeps space aside for a step of evacuation.
+/// Ensures that the reserve for one step of space reclamation exists.
 pub(crate) fn keep_evacuation_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
     let wanted = journal.options.evacuation_reserve_bytes;
     let made = wanted.next_multiple_of(PAGE);
     set_aside(journal, EVACUATION_RESERVE, wanted..=u64::MAX, made)
 }
 
-/// Keeps space aside for the next checkpoint: at least what the options say and what the owner
-/// expects; as long as nobody has said what to expect, twice the largest there is. If `trim`,
-/// also not much more. In whole pages, whose zeros need not go through the system's cache.
+/// Ensures that each checkpoint reserve has at least the configured size and the expected
+/// checkpoint size or, without an estimate, twice the size of the largest checkpoint. If `trim`,
+/// also shrinks reserves that are much larger. Sizes are whole pages, so that zeros can be written
+/// with direct I/O.
 pub(crate) fn keep_reserve<D: Disk>(journal: &Journal<D>, trim: bool) -> io::Result<()> {
     if journal.options.checkpoint_reserve_bytes == 0 {
         return Ok(());
@@ -186,7 +191,7 @@ pub(crate) fn keep_reserve<D: Disk>(journal: &Journal<D>, trim: bool) -> io::Res
             wanted = wanted.max(journal.disk.open(&name)?.len()?.saturating_mul(2));
         }
     }
-    // In steps, so that a growing backlog does not write it again for each segment.
+    // Add headroom, so that a growing backlog does not recreate the reserves for each segment.
     let made = wanted.saturating_add(expected / 2);
     let made = (made.checked_next_multiple_of(PAGE)).unwrap_or(made);
     let most = if trim { made } else { u64::MAX };
@@ -199,7 +204,7 @@ pub(crate) fn keep_reserve<D: Disk>(journal: &Journal<D>, trim: bool) -> io::Res
     Ok(())
 }
 
-/// A file of that many bytes is there under that name; if it has to be made, it has `bytes`.
+/// Ensures that the named file has a length in `enough`, by creating it with `bytes` if necessary.
 fn set_aside<D: Disk>(
     journal: &Journal<D>,
     name: &str,

@@ -1,8 +1,8 @@
 //! The resume file, which lets a start skip the part of a segment that checkpoints cover.
 //!
 //! It is the sidecar of a segment that was still growing. It is only a hint and is not synced.
-//! Invariant: it is used only if its checksum and salt are right, and the next batch is where it
-//! says.
+//! Invariant: it is used only if its checksum and salt are valid, and the next batch is at the
+//! recorded offset.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -16,7 +16,7 @@ use crate::sidecar;
 use crate::space::Space;
 use crate::survey::Surveyed;
 
-/// Less is read faster than the file is written.
+/// Below this size, reading the log is faster than writing the resume file.
 const SKIPPED_BYTES_LEAST: u64 = 1 << 20;
 
 /// The committed end of the log at one moment.
@@ -30,7 +30,8 @@ pub struct ResumePoint {
 }
 
 impl<D: Disk> Journal<D> {
-    /// To be called before a round of checkpoints. `None` if a start would gain too little.
+    /// Takes a resume point. Call it before a round of checkpoints. Returns `None` if it would save
+    /// a start too little reading.
     pub fn resume_point(&self) -> Option<ResumePoint> {
         let bytes = self.counts.read().bytes;
         if bytes < self.resumed_at.load(Ordering::Relaxed) + SKIPPED_BYTES_LEAST {
@@ -47,8 +48,8 @@ impl<D: Disk> Journal<D> {
         })
     }
 
-    /// To be called after that round. A later start reads the log from this point on, if the
-    /// checkpoints of all shards cover it.
+    /// Saves a resume point after the round of checkpoints. A later start reads the log from this
+    /// point on, if the checkpoints of all shards cover it.
     pub fn save_resume_point(&self, point: &ResumePoint) -> Result<(), StorageError> {
         // A writer that waits for space holds its lock.
         if self.space() == Space::Full {
@@ -64,7 +65,7 @@ impl<D: Disk> Journal<D> {
         }
         self.resumed_at.store(point.bytes, Ordering::Relaxed);
         let file = self.disk.create(RESUME);
-        // Without it a start reads more.
+        // Ignore a failure: without the file, a start only reads more.
         drop(file.and_then(|file| file.write_at(&point.sidecar, 0)));
         Ok(())
     }
@@ -76,7 +77,7 @@ pub(crate) fn read<D: Disk>(disk: &D) -> Vec<u8> {
     file.and_then(|file| read_all(&file)).unwrap_or_default()
 }
 
-/// What the segment holds up to the resume point, if that lies in it.
+/// Returns the segment's contents up to the resume point, if the point is valid for this segment.
 pub(crate) fn decode<F: DiskFile>(bytes: &[u8], of: &Surveyed<F>) -> io::Result<Option<Contents>> {
     let segment = &of.segment;
     let Some(mut contents) = sidecar::decode(bytes, segment.id, segment.salt, segment.length)
@@ -91,7 +92,7 @@ pub(crate) fn decode<F: DiskFile>(bytes: &[u8], of: &Surveyed<F>) -> io::Result<
     Ok(is_followed.then_some(contents))
 }
 
-/// To be called before records are changed in place.
+/// Removes the resume file. Call it before records are changed in place.
 pub(crate) fn remove<D: Disk>(disk: &D) -> io::Result<()> {
     match disk.remove(RESUME) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -1,8 +1,8 @@
-//! The loop of the writer thread and its sleep.
+//! The main loop of the writer thread, and the timing of group commits.
 //!
-//! Lacks a delay where few wait: a batch is then whatever arrived during the last sync. Many who
-//! wait at once share one (ADR 0007). Invariant: an append that somebody waits for never
-//! sleeps with the writer for longer than half of what the last commit took.
+//! With few awaited records, a commit starts at once, and a batch is whatever arrived during the
+//! previous sync. With many, the writer waits briefly so that they share one sync (ADR 0007).
+//! Invariant: this delay is at most half the duration of the previous commit.
 
 use std::sync::PoisonError;
 use std::thread;
@@ -22,7 +22,7 @@ enum Woken {
     TimedOut,
 }
 
-/// How many records that somebody waits for the next commit is worth waiting for, and how long.
+/// The target size and the deadline of the next group commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Company {
     awaited: u64,
@@ -30,9 +30,9 @@ struct Company {
 }
 
 impl Company {
-    /// Who was just told that they are committed are likely to send as much again; with those
-    /// who came meanwhile they share a sync, where else each half would have one of its own.
-    /// Nobody waits longer for that than half of what the last commit took.
+    /// Predicts the next group commit. Publishers that were just confirmed are likely to send as
+    /// much again. Waiting lets them share a sync with the records that arrived meanwhile, instead
+    /// of the two sets alternating. The wait is at most half the duration of the last commit.
     fn expected(commit: &Commit, waiting: u64, took: Duration, now: Instant) -> Option<Self> {
         let awaited = commit.awaited + waiting;
         let is_worth_it = awaited >= COMPANY_LEAST && commit.bytes <= COMPANY_BYTES_MAX;
@@ -48,9 +48,9 @@ impl Company {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Commits until the journal is closed or fails; segments are prepared and records evacuated
-    /// on threads of their own.
-    /// `on_commit` hears of each commit on this thread, between two syncs: it is to be quick.
+    /// Commits until the journal is closed or fails. Segment preparation and space reclamation run
+    /// on their own threads. `on_commit` is called on this thread after each commit and delays the
+    /// next one, so it must return quickly.
     pub fn run(&self, mut on_commit: impl FnMut(&Commit)) -> Result<(), StorageError> {
         self.check()?;
         self.start_preparing();
@@ -78,8 +78,8 @@ impl<D: Disk> Journal<D> {
         })
     }
 
-    /// Waits until there is something to commit, at most that long. Lazy records count once
-    /// they have waited for their time. Also returns when the journal is closed or has failed.
+    /// Waits up to `timeout` for records to commit. Lazy records count once their delay has passed.
+    /// Also returns when the journal is closed or has failed.
     pub fn wait_pending(&self, timeout: Duration) -> bool {
         self.wait_until(Instant::now().checked_add(timeout), None) == Woken::Work
     }
@@ -135,15 +135,16 @@ impl<D: Disk> Journal<D> {
     }
 }
 
-/// Fewer do not wait for each other: what they would save is little, and they would see it.
+/// The minimum number of awaited records for delaying a commit. With fewer, the saving is small and
+/// the added latency is noticeable.
 const COMPANY_LEAST: u64 = 64;
-/// One in so many may stay away.
+/// The target size is the expected number of records, less one in this many.
 const COMPANY_SLACK: u64 = 8;
-/// In a larger batch the sync is the small part.
+/// No delay follows a batch larger than this, where the sync is a small part of the cost.
 const COMPANY_BYTES_MAX: u64 = 1 << 20;
 const COMPANY_PATIENCE: Duration = Duration::from_millis(1);
 
-/// Ends the preparing thread however the writer ends, so that the scope can.
+/// Stops the background threads however the writer exits, so that the thread scope can end.
 struct Stop<'a, D: Disk>(&'a Journal<D>);
 
 impl<D: Disk> Drop for Stop<'_, D> {
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn many_who_answer_commits_wait_for_each_other_and_few_do_not() {
+    fn a_commit_is_delayed_only_for_many_small_awaited_records() {
         let (took, now) = (Duration::from_micros(200), Instant::now());
         let expected = |awaited, waiting, bytes| {
             let company = Company::expected(&commit(awaited, bytes), waiting, took, now);
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_longer_than_half_of_what_the_last_commit_took() {
+    fn the_delay_is_at_most_half_the_duration_of_the_last_commit() {
         let now = Instant::now();
         let until = |took| {
             let company = Company::expected(&commit(100, 512), 0, took, now);

@@ -33,7 +33,8 @@ pub struct LostShard<'a> {
     pub shard: ShardId,
     /// Its last known record. The replacement checkpoint gets this index.
     pub index: u64,
-    /// The payload of a damaged checkpoint, or nothing. At least one byte of it is wrong.
+    /// The payload of a damaged checkpoint, or empty if there is none. At least one byte of it is
+    /// wrong.
     pub damaged_checkpoint: &'a [u8],
     /// The indexes of its intact records, ascending.
     pub records: &'a [u64],
@@ -41,12 +42,12 @@ pub struct LostShard<'a> {
     pub read: &'a dyn Fn(u64) -> io::Result<Vec<u8>>,
 }
 
-/// Saves what it can of a lost shard, durably, and returns the payload of the checkpoint that the
-/// shard continues with. That state must not refer to any record.
+/// A callback that durably saves what it can of a lost shard, and returns the payload of the
+/// shard's replacement checkpoint. That state must not refer to any record.
 pub type Salvage<'a> = dyn FnMut(&LostShard<'_>) -> io::Result<Vec<u8>> + 'a;
 
-/// Gives up the `absent` files and all that depends on them. Without `salvage`, a directory with
-/// a lost shard is left as it is.
+/// Accepts the loss of the `absent` files and everything that depends on them. Without `salvage`, a
+/// directory with a lost shard is left unchanged.
 pub(crate) fn give_up<D: Disk>(
     disk: &D,
     absent: &[Name],
@@ -93,7 +94,8 @@ pub(crate) fn give_up<D: Disk>(
     Ok(())
 }
 
-/// Lists the files that the directory has now, unless the inventory has just these.
+/// Rewrites the inventory from the existing files, unless it is intact and already lists exactly
+/// those.
 pub(crate) fn write_inventory<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
     let mut found = survey(disk)?;
     let names = found.required(|_| true);
@@ -139,7 +141,7 @@ fn lost_shards<F>(survey: &Survey<F>, walk: &Walk, cold: &[&Contents]) -> BTreeM
     lost
 }
 
-/// Hands the readable records of a lost shard to its owner, and writes the new checkpoint.
+/// Passes the readable records of a lost shard to `salvage`, and writes the new checkpoint.
 fn replace_state<D: Disk>(
     disk: &D,
     survey: &Survey<D::File>,
@@ -197,8 +199,8 @@ fn replace_state<D: Disk>(
     Ok(actions)
 }
 
-/// Notes the records of each gap as dropped, in a new segment that takes the place of the missing
-/// ones in the order of the log.
+/// Writes placeholders for the records of each gap, in a new segment that takes the position of the
+/// missing ones in the log.
 fn bridge<'a, D: Disk>(
     disk: &D,
     survey: &Survey<D::File>,
@@ -217,7 +219,7 @@ fn bridge<'a, D: Disk>(
     }
     let mut bridges: BTreeMap<u64, Vec<&Gap>> = BTreeMap::new();
     for gap in gaps {
-        // The note must come after the earlier records of its shard.
+        // The placeholder must come after the earlier records of its shard.
         let has_earlier = |file: &&Contents| {
             let run = file.runs.get(&gap.shard);
             run.is_some_and(|run| run.first < gap.first)
@@ -244,7 +246,7 @@ fn bridge<'a, D: Disk>(
     Ok(actions)
 }
 
-/// A segment of one batch, with a note for each gap.
+/// Encodes a segment of one batch, with a placeholder for each gap.
 fn encode_bridge(id: u64, salt: u64, number: u64, gaps: &[&Gap]) -> Vec<u8> {
     let start = segment::HEADER_BYTES + batch::HEADER_BYTES;
     let mut records = Vec::new();
@@ -284,7 +286,7 @@ fn encode_bridge(id: u64, salt: u64, number: u64, gaps: &[&Gap]) -> Vec<u8> {
     bytes
 }
 
-/// Rewrites checkpoint files from their intact copies, and sets aside those that the log replaces.
+/// Rewrites checkpoint files from their intact copies, and quarantines those that the log replaces.
 fn restore_checkpoints<D: Disk>(disk: &D, survey: &Survey<D::File>) -> io::Result<Vec<String>> {
     let mut actions = Vec::new();
     let lacking: BTreeSet<&Name> = survey.checkpoints.lacking.iter().collect();

@@ -1,7 +1,7 @@
-//! Reading a segment's bytes: which records and which damage they hold, in order.
+//! Scans the bytes of one segment, and reports its records and damage in order.
 //!
-//! Lacks IO and any knowledge of other segments. Invariant: whatever the bytes, it never panics
-//! and never takes a record that was not written there in this use of the segment.
+//! This module does no I/O. Invariant: no input makes it panic, and it accepts a record only if it
+//! was written at that offset since the file was last recycled.
 //!
 //! ```text
 //! batch │ batch │ ✗ damaged ✗ │ batch │ ✗ no valid batch after it ✗
@@ -18,7 +18,7 @@ use crate::layout::{SECTOR, checksum, range};
 use crate::record::{self, DROPPED, FILLER, RecordHeader};
 use crate::segment;
 
-/// What a segment holds, its events aside.
+/// The summary of a segment scan.
 #[derive(Debug, Default)]
 pub(crate) struct Scan {
     pub(crate) batches: u64,
@@ -31,7 +31,7 @@ pub(crate) struct Scan {
 }
 
 impl Scan {
-    /// Before the first batch.
+    /// Returns the state before the first batch.
     pub(crate) fn new() -> Self {
         Self {
             end: segment::HEADER_BYTES,
@@ -47,16 +47,16 @@ impl Scan {
     }
 }
 
-/// One thing found, in the order of the bytes.
+/// An item found by a scan. Events are reported in file order.
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
     Batch(BatchHeader),
     Record(Found),
-    /// A record whose header is sound and whose payload is not.
+    /// A record with a valid header and a damaged payload.
     Payload(Found, Damage),
-    /// Records that were there and are not readable.
+    /// Records that were written but cannot be read.
     Missing(Missing),
-    /// Damage that cost no record.
+    /// Damage that affects no record.
     Harmless(Damage),
 }
 
@@ -77,7 +77,7 @@ impl Event {
 pub(crate) struct Found {
     pub(crate) header: RecordHeader,
     pub(crate) offset: u64,
-    /// How many indexes it stands for.
+    /// The number of indexes that the record covers.
     pub(crate) span: u64,
 }
 
@@ -86,12 +86,12 @@ impl Found {
         self.header.position
     }
 
-    /// Whether a repair took it out.
+    /// Whether this is a placeholder for records that a repair dropped.
     pub(crate) fn is_dropped(&self) -> bool {
         self.header.flags & DROPPED != 0
     }
 
-    /// Whether it only fills a hole.
+    /// Whether this record only fills a hole left by a repair.
     pub(crate) fn is_filler(&self) -> bool {
         self.header.flags & FILLER != 0
     }
@@ -101,46 +101,46 @@ impl Found {
 #[derive(Clone, Debug)]
 pub(crate) struct Missing {
     pub(crate) damage: Damage,
-    /// What they may have been about.
+    /// The classes that the records may have had.
     pub(crate) classes: Classes,
-    /// How many, if the batch header that counts them is sound.
+    /// The number of records, if their batch header is intact.
     pub(crate) count: Option<u64>,
-    /// Where their batch starts.
+    /// The offset of their batch.
     pub(crate) batch: u64,
-    /// Where they lay: offset and length.
+    /// The offset and length of each damaged region.
     pub(crate) regions: Vec<(u64, u64)>,
-    /// What is left of the headers, to be believed only where nothing else is known.
+    /// The damaged record headers, to be trusted only if there is no better evidence.
     pub(crate) hints: Vec<Hint>,
 }
 
-/// What is left of a damaged record header.
+/// The fields that can still be read from a damaged record header.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Hint {
     pub(crate) header: RecordHeader,
-    /// One byte was damaged and the checksum says which.
+    /// Whether a single damaged byte was found and corrected using the checksum.
     pub(crate) mended: bool,
 }
 
-/// Which bytes are looked at.
+/// The bytes of a segment, with the information needed to scan them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Source<'a> {
     pub(crate) bytes: &'a [u8],
     pub(crate) segment: u64,
     pub(crate) salt: u64,
-    /// Whether the file was zeros before this use.
+    /// Whether the file was newly allocated, and so contains no stale data.
     pub(crate) fresh: bool,
-    /// Where the last batch ends and its number, if a sidecar knows.
+    /// The end offset and number of the last batch, if known from a sidecar.
     pub(crate) known_end: Option<(u64, u64)>,
 }
 
 impl Source<'_> {
-    /// Reads the whole segment, telling what is found batch by batch: there are too many records
-    /// to remember. In the `last` one the final batch may be torn.
+    /// Scans the whole segment, and reports events batch by batch because there are too many
+    /// records to collect. In the `last` segment, the final batch may be torn.
     pub(crate) fn scan(&self, last: bool, tell: &mut dyn FnMut(&Event)) -> Scan {
         self.scan_from(Scan::new(), last, tell)
     }
 
-    /// As [`scan`](Self::scan), behind the batches that are known already.
+    /// As [`scan`](Self::scan), but continues after the batches that `scan` already covers.
     pub(crate) fn scan_from(
         &self,
         mut scan: Scan,
@@ -181,7 +181,7 @@ impl Source<'_> {
         }
     }
 
-    /// The valid batch that starts there.
+    /// Returns the valid batch header at `offset`, if any.
     pub(crate) fn batch(&self, offset: u64) -> Option<BatchHeader> {
         BatchHeader::decode(self.bytes, offset, self.segment, Some(self.salt))
     }
@@ -198,7 +198,7 @@ impl Source<'_> {
         None
     }
 
-    /// What a batch whose header is damaged still holds, up to the `next` valid batch.
+    /// Scans a batch whose header is damaged, up to the `next` valid batch.
     fn region(&self, start: u64, next: u64) -> Vec<Event> {
         let damage = self.damage(start, next - start, DamageKind::BatchHeader);
         let (mut events, _) = self.records(start + batch::HEADER_BYTES, next, Classes::ALL, None);
@@ -215,8 +215,8 @@ impl Source<'_> {
         events
     }
 
-    /// The records from `start` to `end`, and whether all are sound. Without a count, zeros that
-    /// fill the last sector are no damage.
+    /// Scans the records from `start` to `end`, and returns whether all are intact. Without a
+    /// `count`, zeros that pad the last sector are not damage.
     fn records(
         &self,
         start: u64,
@@ -254,8 +254,8 @@ impl Source<'_> {
         }
         let missing = count.map(|count| u64::from(count).saturating_sub(found));
         sound &= missing.is_none_or(|missing| missing == 0);
-        // All that is missing from a batch is told at its first damaged place: later records of
-        // the same shards show which indexes are meant.
+        // Report all missing records of a batch at its first damaged offset. Later records of the
+        // same shards show which indexes are missing.
         if let Some((at, damage)) = damages.first().copied().filter(|_| missing != Some(0)) {
             let length = damages.iter().map(|(_, damage)| damage.length).sum();
             let damage = Damage { length, ..damage };
@@ -331,7 +331,7 @@ impl Source<'_> {
         let unit = if is_long { PAGE as u64 } else { SECTOR };
         match range(self.bytes, offset, end) {
             Some(rest) => end - offset < unit && rest.iter().all(|byte| *byte == 0),
-            // Beyond the end of a truncated file, only what is too short for a record.
+            // Past the end of a truncated file, only a gap too short for a record is padding.
             None => end - offset < record::HEADER_BYTES,
         }
     }
@@ -345,7 +345,7 @@ impl Source<'_> {
         }
     }
 
-    /// How many bytes past the end of the log were written in this use, as far as it shows.
+    /// Estimates how many bytes were written past the end of the log since the file was prepared.
     fn torn_bytes(&self, end: u64) -> u64 {
         if self.fresh {
             let rest = range(self.bytes, end, self.bytes.len() as u64).unwrap_or_default();
@@ -363,7 +363,7 @@ impl Source<'_> {
     }
 }
 
-/// The class that a missing record is taken for: the gravest possible, unless it is known.
+/// Returns the class of a missing record if known, and otherwise the most critical one possible.
 pub(crate) fn assumed_class(missing: &Missing) -> Class {
     match missing.hints.as_slice() {
         [hint] if hint.mended && missing.count == Some(1) => hint.header.class,
@@ -374,7 +374,8 @@ pub(crate) fn assumed_class(missing: &Missing) -> Class {
 }
 
 const PAGE: usize = 4096;
-/// A header is mended by trying; where more are damaged, naming them is hopeless anyway.
+/// The maximum number of headers to correct per batch. Correction is brute force, and with more
+/// damage the records cannot be identified anyway.
 const HINTS_MAX: usize = 16;
 
 #[cfg(test)]

@@ -1,15 +1,16 @@
-//! A segment: a file of fixed length that batches are written into, one use after another.
+//! The format of a segment: a reusable file of fixed length into which batches are written.
 //!
-//! Lacks an end mark: the log ends where no batch of this use follows. Invariant: the header is
-//! synced before the file gets its name, and the salt is new for each use.
+//! There is no end marker: the log ends where no batch with the current salt follows. Invariant:
+//! the header is synced before the file gets its name, and the salt changes whenever the file is
+//! reused.
 //!
 //! ```text
 //!  0        4    6      8        16      24        32                          60  64   512
 //! ┌────────┬────┬──────┬────────┬───────┬─────────┬───────────────────────────┬───┬────┬──────
 //! │ magic  │ver.│flags │ id     │ salt  │ length  │ 0                         │crc│ 0  │ batch…
 //! └────────┴────┴──────┴────────┴───────┴─────────┴───────────────────────────┴───┴────┴──────
-//! flags bit 0: allocated for this use, so what follows the log is zeros
-//!       bit 1: a cold file: batches of evacuated records, which are no part of the log's order
+//! flags bit 0: newly allocated, so the bytes after the log are zeros
+//!       bit 1: a cold file, whose batches are not part of the log's order
 //! ```
 
 use std::sync::Arc;
@@ -39,15 +40,15 @@ impl<F> Clone for Segment<F> {
     }
 }
 
-/// The header of a segment, its checksum aside.
+/// The fields of a segment header, without the checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
     pub(crate) id: u64,
     pub(crate) salt: u64,
     pub(crate) length: u64,
-    /// Whether the file was zeros before this use.
+    /// Whether the file was newly allocated, and so contains no stale data.
     pub(crate) fresh: bool,
-    /// Whether it holds what was evacuated.
+    /// Whether the file is a cold file.
     pub(crate) cold: bool,
 }
 
@@ -66,7 +67,7 @@ impl SegmentHeader {
         bytes
     }
 
-    /// Whether at least two of magic number, id and length are as they should be.
+    /// Whether at least two of the magic number, id and length have the expected values.
     pub(crate) fn resembles(bytes: &[u8], id: u64, length: u64) -> bool {
         let fields = [
             bytes.starts_with(&MAGIC),
@@ -76,7 +77,8 @@ impl SegmentHeader {
         length > HEADER_BYTES && fields.into_iter().filter(|is_right| *is_right).count() >= 2
     }
 
-    /// The header of segment `id`, `None` if it is damaged or of another one.
+    /// Decodes the header of segment `id`. Returns `None` if it is damaged or belongs to another
+    /// segment.
     pub(crate) fn decode(bytes: &[u8], id: u64) -> Option<Self> {
         let sound = bytes.get(..4)? == MAGIC
             && u32_at(bytes, CRC)? == checksum(bytes.get(..CRC)?)

@@ -1,14 +1,14 @@
-//! The directory of a sealed segment on disk, so that a start need not read the segment.
+//! Sidecar files (`directory-N`), which store the index of a sealed segment or a cold file so that
+//! a start need not read that file.
 //!
-//! Lacks anything that cannot be had from the segment: a sidecar that is missing or damaged is
-//! rebuilt by scanning. Invariant: it is believed only if its salt is that of the segment, and of
-//! a segment with holes, where a repair took records out, only in the version that finds the
-//! records after a hole: the one before counted holes as if they were none.
+//! A missing or damaged sidecar is rebuilt by scanning. Invariant: a sidecar is accepted only if
+//! its salt matches the segment's. If a repair left holes in the segment, the sidecar must also
+//! have version 3, because version 2 locates the records after a hole incorrectly.
 //!
 //! ```text
 //! magic 4 │ version 4 │ segment 8 │ salt 8 │ end 8 │ first, last batch number 8+8 │ previous 8 │
-//! shards 8 │ for each: shard 4 │ marks 4 │ records 4 │ gaps 4 │ first, last index 8+8 │
-//!            marks × (index 8 │ offset 4 │ rank 4 │ bytes 4) │ gaps × 1 │ … │ crc 4
+//! shards 8 │ for each: shard 4 │ points 4 │ records 4 │ deltas 4 │ first, last index 8+8 │
+//!            points × (index 8 │ offset 4 │ rank 4 │ bytes 4) │ deltas × 1 │ … │ crc 4
 //! ```
 
 use menzil_model::ShardId;
@@ -52,7 +52,7 @@ pub(crate) fn encode(segment: u64, salt: u64, contents: &Contents) -> Vec<u8> {
     bytes
 }
 
-/// What the segment holds, `None` if the sidecar is damaged or of another use.
+/// Decodes a sidecar. Returns `None` if it is damaged or belongs to another segment or salt.
 pub(crate) fn decode(
     bytes: &[u8],
     segment: u64,
@@ -137,7 +137,7 @@ mod tests {
     use crate::counts::References;
 
     #[test]
-    fn a_sidecar_is_read_back_and_every_flipped_byte_is_noticed() {
+    fn a_sidecar_round_trips_and_every_flipped_byte_is_detected() {
         let mut contents = Contents {
             end: 4096,
             first_number: 7,
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sidecar_that_counted_holes_as_records_is_not_believed() {
+    fn a_version_2_sidecar_with_holes_is_rejected() {
         let mut contents = Contents::default();
         let position = |index| Position {
             shard: ShardId(2),

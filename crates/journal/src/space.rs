@@ -1,16 +1,16 @@
-//! How much may be appended before there is no place for it.
+//! Tracks how many bytes can still be appended to the prepared segments.
 //!
-//! Lacks locks: a reading may be a few records old, which the reserve absorbs. Invariant: while
-//! `has_room` says yes, what is appended fits without touching the reserve, which is the last
-//! prepared segment.
+//! The counters are read without locks and may be a few records out of date, which the reserve
+//! absorbs. Invariant: while `has_room` returns true, appends fit without using the reserve, which
+//! is the last prepared segment.
 //!
-//! The reserve is not the end: once it is used up the log goes on in a short segment, whose
-//! space is kept aside too. A checkpoint then sets the reserve's segment free, if nothing in it
-//! is needed, and the log returns to it.
+//! Once the reserve is used up, the log continues in a short segment, whose space is also reserved.
+//! A checkpoint then frees the reserve segment if it has no live records, and the log returns to
+//! it.
 //!
 //! ```text
 //! active: │ written │ left │   prepared: │ segment │ … │   last prepared: │ reserve │
-//!                    └─────── publishes ───────────────┘ └ settles only ───────────┘
+//!                    └─────── publishes ───────────────┘ └ acknowledgements only ──┘
 //! ```
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,13 +22,13 @@ use crate::record;
 /// Whether segments can be prepared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Space {
-    /// The last segment could be prepared.
+    /// The last attempt to prepare a segment succeeded.
     Ample,
-    /// There was no space to prepare the next one. It is tried again.
+    /// There was no space for the next segment. The journal keeps retrying.
     Full,
 }
 
-/// Room in segments that are ready, in bytes.
+/// The free bytes in the active and prepared segments.
 #[derive(Debug, Default)]
 pub(crate) struct Room {
     active: AtomicU64,
@@ -55,25 +55,26 @@ impl Room {
         self.full.store(space == Space::Full, Ordering::Release);
     }
 
-    /// So many bytes are left in the active segment. What is left of a short one is for what
-    /// asks nobody: with a message in it, it could not be used again.
+    /// Sets the bytes left in the active segment. A short segment counts as having none, so that it
+    /// gets no messages: a live message would prevent its reuse.
     pub(crate) fn set_active(&self, bytes: u64, is_short: bool) {
         self.short.store(is_short, Ordering::Release);
         let bytes = if is_short { 0 } else { bytes };
         self.active.store(bytes, Ordering::Release);
     }
 
-    /// The log goes on in the short segment.
+    /// Whether the active segment is the short segment.
     pub(crate) fn is_short(&self) -> bool {
         self.short.load(Ordering::Acquire)
     }
 
-    /// No space is kept aside for a short segment: it is in use, or was not to be had.
+    /// Records whether the reserve for the short segment is missing, because it is in use or could
+    /// not be allocated.
     pub(crate) fn set_lacks_short(&self, lacks: bool) {
         self.lacks_short.store(lacks, Ordering::Release);
     }
 
-    /// See [`Journal::is_overdrawn`](crate::Journal::is_overdrawn).
+    /// Whether the reserve of a full disk is exhausted.
     pub(crate) fn is_overdrawn(&self) -> bool {
         self.space() == Space::Full
             && (self.lacks_short.load(Ordering::Acquire) || self.unwritten() > self.free())
@@ -84,7 +85,7 @@ impl Room {
         self.active.load(Ordering::Acquire)
     }
 
-    /// The lengths of the prepared segments in their order.
+    /// Sets the lengths of the prepared segments, in order. The last one is the reserve.
     pub(crate) fn set_prepared(&self, lengths: impl Iterator<Item = u64>) {
         let (mut sum, mut last) = (0, 0);
         for length in lengths {
@@ -107,19 +108,20 @@ impl Room {
         self.unwritten.load(Ordering::Acquire)
     }
 
-    /// Whether payloads of that many bytes together have room outside the reserve. Without a
-    /// prepared segment what is left of the active one is the reserve.
+    /// Whether payloads of this total size fit outside the reserve. If no segment is prepared, the
+    /// rest of the active segment is the reserve.
     pub(crate) fn has_room(&self, bytes: u64, segment_bytes: u64) -> bool {
         if self.reserve.load(Ordering::Acquire) == 0 {
             return false;
         }
         let need = need(bytes);
         if need > segment_bytes - SECTOR {
-            // It will get a segment of its own; whether that can be had shows only then.
+            // The record will get its own segment, whose space is only allocated then.
             return self.space() == Space::Ample;
         }
         let left = self.active.load(Ordering::Acquire) + self.prepared.load(Ordering::Acquire);
-        // While segments can be prepared, a caller that needs the promised room prepares more.
+        // Reservations count only on a full disk. Otherwise their holders can prepare more
+        // segments.
         let promised = if self.space() == Space::Full {
             self.promised()
         } else {
@@ -128,17 +130,17 @@ impl Room {
         self.unwritten() + promised + need <= left
     }
 
-    /// Whether records of that many bytes together, none of them longer than a segment, have
-    /// room outside the reserve.
+    /// Whether records of this total size, none longer than a segment, fit outside the reserve.
     pub(crate) fn fits(&self, bytes: u64) -> bool {
-        // What is left at the end of each segment is lost to a record that does not fit there.
+        // Add a quarter for the space wasted at the end of each segment when a record does not fit.
         let need = need(bytes.saturating_add(bytes / 4));
         let left = self.active.load(Ordering::Acquire) + self.prepared.load(Ordering::Acquire);
         self.reserve.load(Ordering::Acquire) > 0
             && self.unwritten() + self.promised() + need <= left
     }
 
-    /// Keeps the room that [`fits`](Self::fits) asks for from everybody who asks from now on.
+    /// Reserves the room that [`fits`](Self::fits) requires for `bytes`, so that later callers
+    /// cannot use it.
     pub(crate) fn promise(&self, bytes: u64) -> Reservation<'_> {
         let bytes = bytes.saturating_add(bytes / 4);
         self.promised.fetch_add(bytes, Ordering::AcqRel);
@@ -149,7 +151,7 @@ impl Room {
         self.promised.load(Ordering::Acquire)
     }
 
-    /// Bytes that are ready to be written to.
+    /// Returns the free bytes in the active and prepared segments, including the reserve.
     pub(crate) fn free(&self) -> u64 {
         self.active.load(Ordering::Acquire)
             + self.prepared.load(Ordering::Acquire)
@@ -162,7 +164,8 @@ impl Room {
     }
 }
 
-/// Room in prepared segments that its holder may fill without asking, until it is dropped.
+/// Room in the prepared segments that the holder may fill without further checks, until it is
+/// dropped.
 #[derive(Debug)]
 pub struct Reservation<'a> {
     room: &'a Room,
@@ -175,7 +178,7 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// The bytes that a payload takes at most, alone in its batch.
+/// Returns the maximum disk space of a payload that is alone in its batch.
 fn need(bytes: u64) -> u64 {
     align(
         bytes

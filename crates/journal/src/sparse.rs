@@ -1,9 +1,10 @@
-//! Reading records that are scattered among others, without reading those others.
+//! Reads scattered records without reading the records between them.
 //!
-//! The directory knows where a stretch of up to 64 records starts, not where each of them does.
-//! If they are of one size, the offset is calculated. Otherwise the stretch is read once, and the
-//! offsets are remembered for its other records. Invariant: an offset is only a guess until the
-//! record's checksums hold; whatever fails here is left to `reader`, which reports the reason.
+//! The location index gives the start of an extent of up to 64 records, not the offset of each
+//! record. If the records have equal sizes, the offset is calculated. Otherwise the extent is read
+//! once, and the offsets of its other records are cached. Invariant: an offset is only a guess
+//! until the record's checksums are verified. Any failure is passed to `reader`, which reports the
+//! reason.
 
 use std::ops::Range;
 use std::sync::Mutex;
@@ -18,47 +19,47 @@ use crate::reader::{Each, Walk, bounded};
 use crate::record::{self, DROPPED, RecordHeader};
 use crate::segment::Segment;
 
-/// Stretches whose offsets are remembered: some 20 MiB at most, for 3 to 4 million records.
+/// The maximum number of extents with cached offsets: about 20 MiB, for 3 to 4 million records.
 const STRETCHES_MAX: usize = 1 << 16;
 
-/// Bytes of adjacent records that are read with one call.
+/// The maximum size of one read of adjacent records.
 const READ_BYTES_MAX: u64 = 256 << 10;
 
-/// A stretch is read in pieces of this size, which go through the system's cache: its other
-/// records are then found there.
+/// An extent is read in pieces of this size. They go through the page cache, so later reads of its
+/// other records are served from there.
 const PIECE_BYTES: usize = 4 << 10;
 
 /// Records are aligned to this.
 const UNIT_BYTES: u64 = 8;
 
-/// The offsets of the records of stretches, by segment and start.
+/// A cache of the record offsets within extents, by segment and extent start.
 #[derive(Debug, Default)]
 pub(crate) struct Offsets {
     layouts: Mutex<Map<(u64, u64), Layout>>,
-    /// The newest segment of which a stretch was read.
+    /// The newest segment from which an extent was read.
     newest: AtomicU64,
 }
 
 #[derive(Debug)]
 struct Layout {
-    /// Start within the stretch and size of each record of the shard, in units.
+    /// The offset within the extent and the size of each of the shard's records, in `UNIT_BYTES`.
     records: Box<[(u16, u16)]>,
-    /// Reads after which every record has probably been read, and the layout is forgotten.
+    /// The number of reads until the layout is evicted, when every record has probably been read.
     reads_left: usize,
 }
 
-/// What the directory knows of the stretch that a record is in.
+/// The extent that contains a record: the byte range from one index point to the next.
 struct Stretch<F> {
     segment: Segment<F>,
     bytes: Range<u64>,
-    /// Which of the shard's records in the stretch it is.
+    /// The ordinal of the record among the shard's records in the extent.
     nth: u32,
     records: u32,
-    /// The sum of their sizes.
+    /// The total size of the shard's records in the extent.
     record_bytes: u32,
 }
 
-/// A record that is asked for.
+/// A request for one record.
 struct Wanted<F> {
     target: usize,
     position: Position,
@@ -74,7 +75,8 @@ pub(crate) fn is_dense(indexes: &[u64]) -> bool {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Reads what it can of the records. Returns the others, with their places among the indexes.
+    /// Reads as many of the records as it can. Returns the others, each with its offset in
+    /// `indexes`.
     pub(crate) fn read_sparse(
         &self,
         shard: ShardId,
@@ -163,7 +165,7 @@ impl<D: Disk> Journal<D> {
         missed
     }
 
-    /// Forgets the layouts of files that are gone, once for each new segment that is read.
+    /// Evicts the layouts of freed files. This runs once for each new segment that is read.
     fn forget_freed(&self, segment: u64) {
         if self.offsets.newest.fetch_max(segment, Ordering::Relaxed) < segment {
             let mut all = locked(&self.offsets.layouts);
@@ -172,7 +174,7 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Reads a whole stretch for some of its records, and remembers where the others are.
+    /// Reads a whole extent for the requested records, and caches the offsets of the others.
     fn read_stretch(
         &self,
         wanted: &[Wanted<D::File>],
@@ -213,7 +215,8 @@ impl<D: Disk> Journal<D> {
 }
 
 impl<F> Wanted<F> {
-    /// Hands the record to `each` if it is at `offset`. The bytes are the file's from `start` on.
+    /// Passes the record to `each` if it is valid at `offset`. `bytes` holds the file from `start`
+    /// on.
     fn deliver(&self, bytes: &[u8], start: u64, offset: u64, each: &mut Each<'_>) -> bool {
         let rest = range(bytes, offset - start, bytes.len() as u64).unwrap_or_default();
         let header = RecordHeader::check(rest, offset, self.stretch.segment.salt);
@@ -229,7 +232,8 @@ impl<F: DiskFile> Stretch<F> {
         (self.segment.id, self.bytes.start)
     }
 
-    /// Where the record is if all of the stretch have one size and follow each other.
+    /// Calculates the record's byte range, assuming that the extent's records are contiguous and of
+    /// equal size.
     fn calculate(&self) -> Option<Range<u64>> {
         let size = u64::from(self.record_bytes.checked_div(self.records)?);
         let is_even = self.record_bytes.is_multiple_of(self.records);
@@ -237,7 +241,8 @@ impl<F: DiskFile> Stretch<F> {
         (is_even && size.is_multiple_of(UNIT_BYTES)).then_some(start..start + size)
     }
 
-    /// Reads the stretch into `buffer`, as far as the shard's records go, and lists them.
+    /// Reads the extent into `buffer` up to the shard's last record, and returns the records'
+    /// offsets and sizes.
     fn scan(&self, shard: ShardId, buffer: &mut Vec<u8>) -> Vec<(u16, u16)> {
         let mut records = Vec::with_capacity(self.records as usize);
         let (start, mut at) = (self.bytes.start, 0);
@@ -265,7 +270,8 @@ impl<F: DiskFile> Stretch<F> {
         records
     }
 
-    /// Appends the next piece of the stretch. False at its end, or if the read fails.
+    /// Appends the next piece of the extent to `buffer`. Returns false at the end, or if the read
+    /// fails.
     fn read_piece(&self, buffer: &mut Vec<u8>) -> bool {
         let have = buffer.len();
         let length = to_usize(self.bytes.end - self.bytes.start).min(have + PIECE_BYTES);
@@ -283,7 +289,7 @@ fn bytes_of<F>(records: &[(u16, u16)], stretch: &Stretch<F>) -> Option<Range<u64
 }
 
 impl Offsets {
-    /// Where a record is, if that is remembered; counts as one read of its stretch.
+    /// Returns a record's cached byte range, and counts one read of its extent.
     fn take<F: DiskFile>(&self, stretch: &Stretch<F>) -> Option<Range<u64>> {
         let mut all = locked(&self.layouts);
         let layout = all.get_mut(&stretch.key())?;
@@ -298,7 +304,7 @@ impl Offsets {
         Some(bytes)
     }
 
-    /// Remembers a layout. When there are too many, an arbitrary eighth is forgotten.
+    /// Caches a layout. If the cache is full, an arbitrary eighth is evicted.
     fn insert(&self, key: (u64, u64), layout: Layout) {
         let mut all = locked(&self.layouts);
         if all.len() >= STRETCHES_MAX {

@@ -1,7 +1,7 @@
-//! Segment files that are not as they were made: cut off, unreadable, or under another's name.
+//! Detects and handles segment files that are truncated, unreadable or wrongly named.
 //!
-//! Lacks their records, which the walk sees as missing. Invariant: a file keeps its bytes and
-//! never takes the place of another.
+//! The log walk reports their records as missing. Invariant: a file's bytes are preserved, and no
+//! file replaces another.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,7 +13,8 @@ use crate::layout::{to_usize, u64_at};
 use crate::segment::{self, SegmentHeader};
 use crate::survey::{Survey, Surveyed, survey};
 
-/// What is wrong with the file as a whole. A used one without a header is the walk's to name.
+/// Describes a problem with the file as a whole, if there is one. The log walk, not this function,
+/// reports the damaged header of a used segment.
 pub(crate) fn misfit<F: DiskFile>(
     surveyed: &Surveyed<F>,
     used: bool,
@@ -43,12 +44,12 @@ pub(crate) fn has_flipped_header<F: DiskFile>(surveyed: &Surveyed<F>) -> io::Res
     Ok(id_of(&head).is_none() && SegmentHeader::resembles(&head, segment.id, segment.length))
 }
 
-/// The number that the segment was made with, if its header is sound.
+/// Returns the segment number stored in the header, if the header is intact.
 pub(crate) fn original_id<F: DiskFile>(surveyed: &Surveyed<F>) -> io::Result<Option<u64>> {
     read_head(surveyed).map(|head| id_of(&head))
 }
 
-/// The length that the segment was made with, if its header is sound and its own.
+/// Returns the length stored in the header, if the header is intact and matches the file name.
 pub(crate) fn made_length<F: DiskFile>(surveyed: &Surveyed<F>) -> io::Result<Option<u64>> {
     let head = read_head(surveyed)?;
     let header = SegmentHeader::decode(&head, surveyed.segment.id);
@@ -66,9 +67,9 @@ fn id_of(head: &[u8]) -> Option<u64> {
     u64_at(head, 8).filter(|id| SegmentHeader::decode(head, *id).is_some())
 }
 
-/// Segment files whose header says that they were made under another name get it again, unless
-/// another file has it by right. By way of names that no start touches, since two may have been
-/// swapped.
+/// Renames segment files to the names stored in their headers, unless another file rightly has that
+/// name. Two files may have been swapped, so the renames go through intermediate names that a start
+/// ignores.
 pub(crate) fn rename_back<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError> {
     let survey = survey(disk)?;
     let mut made_as: BTreeMap<u64, u64> = BTreeMap::new();
@@ -81,7 +82,7 @@ pub(crate) fn rename_back<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError> {
     }
     let files = survey.used.iter().chain(&survey.unused);
     let ids: Vec<u64> = files.map(|surveyed| surveyed.segment.id).collect();
-    // A name is free if nobody has it or who has it leaves it; who stays keeps others staying.
+    // Cancel each rename whose target is held by a file that stays. That may block further renames.
     while let Some(original) = made_as.keys().copied().find(|original| {
         let leaves = made_as.values().any(|id| id == original);
         ids.contains(original) && !leaves
@@ -110,7 +111,7 @@ pub(crate) fn rename_back<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError> {
     Ok(made_as.iter().map(line).collect())
 }
 
-/// Sets aside the segment files of which nothing can be read.
+/// Quarantines the segment files that are completely unreadable.
 pub(crate) fn set_aside_unreadable<D: Disk>(
     disk: &D,
     survey: &Survey<D::File>,
@@ -132,7 +133,7 @@ pub(crate) fn set_aside_unreadable<D: Disk>(
     Ok(actions)
 }
 
-/// Where all later segments are gone, the log goes on in the last that is there.
+/// Accepts the loss of all segments after the last existing one, so that the log continues there.
 pub(crate) fn accept_end<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
     let Some(id) = survey(disk)?.false_end() else {
         return Ok(None);

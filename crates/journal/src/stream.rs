@@ -37,7 +37,7 @@ impl Window {
         }
     }
 
-    /// Reads at least the bytes from `start` to `end`, as far as the segment has them.
+    /// Reads at least the bytes from `start` to `end`, or up to the end of the segment.
     fn read<F: DiskFile>(&mut self, from: &Surveyed<F>, start: u64, end: u64) -> io::Result<()> {
         self.start = start - start % PAGE;
         self.end = end.next_multiple_of(PAGE).min(from.segment.length);
@@ -118,7 +118,7 @@ impl<F: DiskFile> Surveyed<F> {
                 window
             });
         }
-        // Reading and verifying take about as long as replaying, so they run beside it.
+        // Reading and verifying take about as long as replaying, so they run in parallel with it.
         let (verified, to_replay) = mpsc::sync_channel(1);
         let (replayed, to_reuse) = mpsc::channel();
         thread::scope(|scope| {
@@ -183,7 +183,7 @@ impl<F: DiskFile> Surveyed<F> {
         }
     }
 
-    /// Whether nothing was written from `offset` on in this use of the segment.
+    /// Whether nothing was written from `offset` on since the segment was prepared.
     fn ends_at(&self, mut offset: u64, written: u64, mut window: Window) -> io::Result<bool> {
         if let Some(known) = &self.contents {
             return Ok(known.end == offset);

@@ -1,8 +1,8 @@
-//! A look at the folder before anything is read in earnest: which files are there, in which
-//! order the segments were used, what their sidecars say.
+//! Lists the files of a data directory, reads their headers and sidecars, and takes the directory's
+//! lock.
 //!
-//! Lacks judgement and changes nothing. Invariant: segments are ordered by the number of their
-//! first batch, since their file names only tell them apart.
+//! Listing changes nothing and leaves all decisions to the caller. Invariant: segments are ordered
+//! by the number of their first batch, because file numbers only identify them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,19 +22,19 @@ use crate::scan::Source;
 use crate::segment::{self, Segment, SegmentHeader};
 use crate::sidecar;
 
-/// What the folder holds.
+/// The files of a data directory.
 #[derive(Debug)]
 pub(crate) struct Survey<F> {
-    /// Everything in the directory.
+    /// All file names in the directory.
     pub(crate) names: BTreeSet<String>,
     pub(crate) inventory: Inventory,
-    /// Segments and cold files that are gone while their sidecars are not, with what they held.
+    /// The contents of missing segments and cold files whose sidecars still exist.
     pub(crate) orphans: BTreeMap<Name, Contents>,
-    /// Segments with batches, in the order of their use.
+    /// Segments with batches, in log order.
     pub(crate) used: Vec<Surveyed<F>>,
-    /// Segments without, by number.
+    /// Segments without batches, by number.
     pub(crate) unused: Vec<Surveyed<F>>,
-    /// Files of evacuated records, by number.
+    /// Cold files, by number.
     pub(crate) cold: Vec<Surveyed<F>>,
     pub(crate) spares: Vec<u64>,
     pub(crate) sidecars: Vec<u64>,
@@ -42,34 +42,34 @@ pub(crate) struct Survey<F> {
     pub(crate) resume: Vec<u8>,
     pub(crate) temporaries: Vec<String>,
     pub(crate) checkpoints: Checkpoints,
-    /// No file has that number or a higher one.
+    /// A number higher than that of any file.
     pub(crate) next_id: u64,
 }
 
-/// One segment.
+/// An open segment or cold file, with the information from its header and sidecar.
 #[derive(Debug)]
 pub(crate) struct Surveyed<F> {
     pub(crate) segment: Segment<F>,
     pub(crate) fresh: bool,
-    /// The header is damaged; what is known was taken from a batch.
+    /// Whether the header is damaged. The salt then comes from a batch header.
     pub(crate) headless: bool,
     pub(crate) first: Option<BatchHeader>,
     /// Number of the first batch.
     pub(crate) number: u64,
-    /// From the sidecar.
+    /// The contents from the sidecar, if it is valid.
     pub(crate) contents: Option<Contents>,
 }
 
-/// The checkpoints of the folder.
+/// The checkpoints in the data directory.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
-    /// The newest sound one of each shard, with its payload, by shard.
+    /// The newest intact checkpoint of each shard, with its payload, ordered by shard.
     pub(crate) newest: Vec<(ShardId, u64, Vec<u8>)>,
-    /// Files of these that are damaged or absent; the other file of each is intact.
+    /// Damaged or absent files of the `newest` checkpoints. The other copy of each is intact.
     pub(crate) lacking: Vec<Name>,
-    /// Files of those that a sound one replaces.
+    /// The files of checkpoints that a newer intact one replaces.
     pub(crate) older: Vec<Name>,
-    /// Those without an intact file that are newer than the newest sound one of their shard.
+    /// Checkpoints with no intact file that are newer than their shard's newest intact one.
     pub(crate) damaged: Vec<(ShardId, u64)>,
 }
 
@@ -83,7 +83,7 @@ impl<F> Survey<F> {
         listed.is_some_and(|listed| listed.contains(&name))
     }
 
-    /// The files for the inventory, with those unused segments that are kept.
+    /// Returns the files to list in the inventory. `is_kept` selects the unused segments.
     pub(crate) fn required(&self, is_kept: impl Fn(&Surveyed<F>) -> bool) -> BTreeSet<Name> {
         let unused = self.unused.iter().filter(|surveyed| is_kept(surveyed));
         let segments = self.used.iter().chain(unused);
@@ -97,7 +97,7 @@ impl<F> Survey<F> {
             .collect()
     }
 
-    /// The files of the checkpoints that have no intact one.
+    /// Returns the existing files of checkpoints that have no intact copy.
     pub(crate) fn damaged_checkpoint_files(&self) -> impl Iterator<Item = Name> {
         let damaged = self.checkpoints.damaged.iter();
         damaged
@@ -113,8 +113,8 @@ impl<F> Survey<F> {
         })
     }
 
-    /// The last segment, where it cannot have been the last: a segment gets its sidecar once the
-    /// log has gone on to another, which is there from then on, if only empty.
+    /// Returns the last segment if its successor is missing. A segment gets its sidecar only once
+    /// the log has moved to another segment, which must then exist, even if it is empty.
     pub(crate) fn false_end(&self) -> Option<u64> {
         let last = self.used.last()?;
         let is_gone = |id| !self.has(Name::Segment(id)) && !self.has(Name::Cold(id));
@@ -141,8 +141,8 @@ impl<F: DiskFile> Surveyed<F> {
         read_all(&*self.segment.file)
     }
 
-    /// As [`read`](Self::read), into memory that was used before: fresh memory is the larger part
-    /// of what reading costs.
+    /// As [`read`](Self::read), into a reused buffer. Faulting in new memory costs more than the
+    /// read itself.
     pub(crate) fn read_into(&self, bytes: &mut Vec<u8>) -> io::Result<()> {
         bytes.resize(to_usize(self.segment.file.len()?), 0);
         self.segment.file.read_at(bytes, 0)
@@ -165,8 +165,8 @@ impl<F: DiskFile> Surveyed<F> {
     }
 }
 
-/// Checks the format of a directory that must be a journal's, and takes its lock. A directory
-/// without a lock file has no server, and the file is not created.
+/// Checks the format of an existing journal directory, and takes its lock. A directory without a
+/// lock file has no running server, and the file is not created.
 pub(crate) fn enter_known<D: Disk>(disk: &D) -> Result<Option<D::Lock>, OpenError> {
     if check_format(disk)?.is_none() {
         return Err(OpenError::Format {
@@ -176,7 +176,7 @@ pub(crate) fn enter_known<D: Disk>(disk: &D) -> Result<Option<D::Lock>, OpenErro
     disk.lock_existing(LOCK).map_err(lock_error)
 }
 
-/// As [`enter_known`], but an empty directory becomes a journal's.
+/// As [`enter_known`], but initializes an empty directory as a journal.
 pub(crate) fn enter<D: Disk>(disk: &D) -> Result<Option<D::Lock>, OpenError> {
     if check_format(disk)?.is_some() {
         return enter_known(disk);
@@ -190,7 +190,7 @@ pub(crate) fn enter<D: Disk>(disk: &D) -> Result<Option<D::Lock>, OpenError> {
     Ok(Some(lock))
 }
 
-/// Makes sure of the lock before the first change, creating the lock file if there was none.
+/// Ensures that the lock is held before the first change, creating the lock file if there was none.
 pub(crate) fn hold<D: Disk>(disk: &D, lock: Option<D::Lock>) -> Result<D::Lock, OpenError> {
     match lock {
         Some(lock) => Ok(lock),
@@ -252,7 +252,7 @@ pub(crate) fn check_format<D: Disk>(disk: &D) -> Result<Option<u64>, OpenError> 
     }
 }
 
-/// Looks at all files.
+/// Lists all files, and reads their headers, sidecars and checkpoints.
 pub(crate) fn survey<D: Disk>(disk: &D) -> Result<Survey<D::File>, OpenError> {
     let mut names = disk
         .list()
@@ -367,7 +367,7 @@ fn survey_segment<D: Disk>(disk: &D, name: Name, id: u64) -> io::Result<Surveyed
     file.read_at(&mut head, 0)?;
     let is_cold = matches!(name, Name::Cold(_));
     let header = SegmentHeader::decode(&head, id).filter(|header| header.cold == is_cold);
-    // A batch says where it lies, so without a header the first sound one still knows the salt.
+    // If the segment header is damaged, the first valid batch header supplies the salt.
     let salt = header.map(|header| header.salt);
     let mut first = first_batch(&head, length, id, salt);
     if first.is_none() && !is_untouched(&head, header) {
@@ -380,7 +380,8 @@ fn survey_segment<D: Disk>(disk: &D, name: Name, id: u64) -> io::Result<Surveyed
         .open(&Name::Directory(id).to_string())
         .and_then(|file| read_all(&file))
         .ok()
-        // Not limited by the length of a cold file: only its sidecar shows that it is cut off.
+        // Do not limit a cold file's sidecar by the file length: only the sidecar reveals a
+        // truncation.
         .and_then(|bytes| {
             let length = if is_cold { u32::MAX.into() } else { length };
             sidecar::decode(&bytes, id, salt, length)
@@ -403,7 +404,7 @@ fn survey_segment<D: Disk>(disk: &D, name: Name, id: u64) -> io::Result<Surveyed
     })
 }
 
-/// The batch that starts behind the segment's header; of its bytes only the first are at hand.
+/// Decodes the first batch header from `head`, which holds only the start of the segment.
 fn first_batch(head: &[u8], length: u64, id: u64, salt: Option<u64>) -> Option<BatchHeader> {
     let first = BatchHeader::decode_prefix(head, segment::HEADER_BYTES, id, salt)?;
     (first.offset + sectors(u64::from(first.length)) <= length).then_some(first)

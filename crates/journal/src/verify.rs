@@ -1,7 +1,7 @@
-//! Reading everything and saying what is wrong, without changing anything.
+//! Reads a whole data directory and reports its problems, without changing it.
 //!
-//! Invariant: what `open` would refuse or quarantine is in the report, and more, since even
-//! segments below the checkpoints are read.
+//! Invariant: the report includes everything that `open` would refuse or quarantine. It also covers
+//! the segments below the checkpoints, which `open` skips.
 
 use menzil_model::{Class, Position, ShardId};
 
@@ -15,13 +15,13 @@ use crate::survey::{Survey, enter_known, survey};
 use crate::walk::Walk;
 use crate::{cold, missing, segment};
 
-/// Reads the whole folder. It takes the lock, so it is refused while a journal is open.
+/// Verifies the whole data directory. This takes the lock, so it fails while a journal is open.
 pub fn verify<D: Disk>(disk: &D) -> Result<Report, OpenError> {
     verify_with(disk, &mut Nobody)
 }
 
-/// As [`verify`], and replays what is sound, so that the caller can tell which records are
-/// needed; [`Report::held`] says which are there.
+/// As [`verify`], and replays the intact data, so that the caller can compare the records that its
+/// state needs with [`Report::held`].
 pub fn verify_with<D: Disk>(disk: &D, replay: &mut dyn Replay) -> Result<Report, OpenError> {
     let _lock = enter_known(disk)?;
     let survey = survey(disk)?;
@@ -35,7 +35,7 @@ pub fn verify_with<D: Disk>(disk: &D, replay: &mut dyn Replay) -> Result<Report,
     for surveyed in survey.cold.iter().filter(|file| !cold::is_lost(file)) {
         cold.push(cold::rebuild(surveyed, &mut visitor, &mut walk.report)?);
     }
-    // As at a start, a record counts as present if the sidecar has it, damaged or not.
+    // As in `open`, a record counts as present if the sidecar lists it, even if it is damaged.
     let mut nobody: &mut dyn Replay = &mut Nobody;
     let known = cold::read_all(&survey, &mut nobody, &mut Report::default())?;
     let known: Vec<_> = known.iter().map(|file| &file.contents).collect();
@@ -65,7 +65,7 @@ pub(crate) fn unused_with_damaged_header<F: DiskFile>(
     })
 }
 
-/// Has no use for what was stored.
+/// A `Replay` that discards everything.
 pub(crate) struct Nobody;
 
 impl Replay for Nobody {

@@ -1,7 +1,7 @@
-//! The walk over the whole log in order, for recovery, verification and repair alike.
+//! The read-only pass over the whole log, shared by recovery, verification and repair.
 //!
-//! Lacks writing. Invariant: what cannot be explained ends the walk, unless the walker is lenient
-//! and collects it: nothing is passed over in silence.
+//! Invariant: no inconsistency is silently ignored. It ends the walk or, in lenient mode, is added
+//! to the report.
 
 use menzil_model::{Class, Position, ShardId};
 
@@ -19,19 +19,19 @@ use crate::scan::{Event, Found, Missing, Scan};
 use crate::segment;
 use crate::survey::{Survey, Surveyed};
 
-/// Who hears of what the walk finds.
+/// Receives the findings of a log walk.
 pub(crate) trait Visitor {
-    /// A sound record that lies past the checkpoint of its shard.
+    /// Receives an intact record that follows the checkpoint of its shard.
     fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String>;
     /// A record that is damaged or lost.
     fn quarantined(&mut self, position: Position, class: Class, what: &Damage);
-    /// Something was found in a segment, in the order of its bytes.
+    /// Receives each scan event of a segment, in file order.
     fn found(&mut self, _segment: u64, _event: &Event) {}
     /// A segment was read.
     fn segment(&mut self, _segment: u64, _scan: &Scan) {}
     /// Batches are missing at the end of a segment.
     fn end_missing(&mut self, _missing: &Missing) {}
-    /// Names what a damage cost.
+    /// Receives a range of records that damage has destroyed.
     fn lost(&mut self, _lost: &Lost) {}
 }
 
@@ -45,14 +45,15 @@ pub(crate) struct Gap {
     pub(crate) segment: u64,
 }
 
-/// The walk and what it gathers.
+/// The state and results of a log walk.
 #[derive(Debug)]
 pub(crate) struct Walk {
     continuity: Continuity,
     damaged_checkpoints: Vec<(ShardId, u64)>,
-    /// Read even what the sidecars know, and go on after what refuses a start.
+    /// Whether to read even the segments that checkpoints cover, and to continue after errors that
+    /// would prevent a start.
     lenient: bool,
-    /// The bytes of one segment after the other.
+    /// A buffer for the segment being read, reused between segments.
     buffer: Vec<u8>,
     pub(crate) report: Report,
     pub(crate) segments_read: u64,
@@ -60,7 +61,7 @@ pub(crate) struct Walk {
     pub(crate) replayed_bytes: u64,
     pub(crate) last_number: u64,
     pub(crate) last_seconds: u32,
-    /// What each used segment holds, in their order.
+    /// The contents of each used segment, in log order.
     pub(crate) contents: Vec<Contents>,
     pub(crate) gaps: Vec<Gap>,
 }
@@ -130,7 +131,7 @@ impl Walk {
         }
     }
 
-    /// What was found, with which records each shard has.
+    /// Returns the report, completed with the indexes that each shard has.
     pub(crate) fn into_report(mut self) -> Report {
         for contents in &self.contents {
             self.report.hold(contents);
@@ -304,7 +305,7 @@ impl Walk {
         }
     }
 
-    /// Checks that the record comes next, and names what is lost before it.
+    /// Checks that the record is the next of its shard, and reports any records lost before it.
     fn follow(
         &mut self,
         found: &Found,
@@ -349,7 +350,7 @@ impl Walk {
             damage,
         });
         if class == Class::Topology {
-            // What it said is in the checkpoint already, if it is below one.
+            // The checkpoint already includes the effect of a record that it covers.
             if position.index <= self.continuity.covered(position.shard) {
                 return Ok(());
             }
@@ -364,7 +365,7 @@ impl Walk {
         Ok(())
     }
 
-    /// A segment after which another was used must end right before that one's first batch.
+    /// Checks that a segment's last batch directly precedes the first batch of the next segment.
     fn check_end<F>(
         &mut self,
         id: u64,
@@ -397,7 +398,7 @@ impl Walk {
         }
     }
 
-    /// What replaces a damaged checkpoint must reach at least as far.
+    /// Checks that the recovered state reaches at least the index of each damaged checkpoint.
     fn check_damaged_checkpoints(&mut self) -> Result<(), OpenError> {
         let last = self.continuity.last_indexes();
         for (shard, index) in self.damaged_checkpoints.clone() {
@@ -464,7 +465,7 @@ impl Walk {
         self.refuse(error)
     }
 
-    /// Hands the checkpoints to their owner.
+    /// Passes the newest intact checkpoints to `replay`.
     pub(crate) fn replay_checkpoints<F>(
         &mut self,
         survey: &Survey<F>,
@@ -481,7 +482,7 @@ impl Walk {
         Ok(())
     }
 
-    /// Refuses a directory for these files, if there are any.
+    /// Refuses the start if there are problems with files. In lenient mode, only reports them.
     pub(crate) fn refuse_files(&mut self, problems: Vec<String>) -> Result<(), OpenError> {
         if self.lenient {
             self.report.past_repair |= !problems.is_empty();
@@ -492,8 +493,8 @@ impl Walk {
         Ok(())
     }
 
-    /// The walk ends here, or goes on with the refusal noted, without advice: that depends on
-    /// who walks.
+    /// Ends the walk with the error. In lenient mode, adds it to the report instead, without its
+    /// advice, which depends on the command.
     pub(crate) fn refuse(&mut self, error: OpenError) -> Result<(), OpenError> {
         if self.lenient {
             self.report.past_repair |= matches!(

@@ -1,12 +1,13 @@
-//! The group commit: swap the backlog, write it, sync it, say so.
+//! Group commit: takes the pending records, writes and syncs them, and advances the committed
+//! indexes.
 //!
-//! Lacks retries: the first failed write or sync ends the journal, because after it nobody knows
-//! what is on disk. Invariant: one unsynced batch at a time. The next is not written, in this
-//! segment or another, before the sync of the one before returned.
+//! Nothing is retried: the first failed write or sync fails the journal, because the state on disk
+//! is then unknown. Invariant: at most one batch is unsynced. The next batch is not written, in any
+//! segment, until the previous sync has returned.
 //!
 //! ```text
-//! lock order: writer → flight → pending; directory alone
-//! a record is at any time in pending, in flight or in the directory, and moves only that way
+//! lock order: writer → in_flight → pending; locations alone
+//! a record is always in pending, in_flight or locations, and moves only in that order
 //! ```
 
 use std::collections::BTreeMap;
@@ -26,31 +27,31 @@ use crate::options::Options;
 use crate::releases::Release;
 use crate::segment::{self, Segment};
 
-/// What one group commit made durable.
+/// The result of one group commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Commit {
     /// The new `committed` of every shard that had records in it.
     pub shards: BTreeMap<ShardId, u64>,
-    /// How many records.
+    /// The number of records committed.
     pub records: u64,
-    /// How many of them somebody waits for.
+    /// The number of these records that a caller waits for.
     pub awaited: u64,
     /// Bytes written, headers and padding included.
     pub bytes: u64,
 }
 
-/// Where the log grows.
+/// The writer's position in the log.
 #[derive(Debug)]
 pub(crate) struct Writer<F> {
     pub(crate) active: Option<Active<F>>,
     /// Number of the next batch.
     pub(crate) number: u64,
-    /// The segment of the batch before, 0 for none.
+    /// The segment of the previous batch, or 0 if none.
     pub(crate) previous: u64,
     pub(crate) cut: Cut,
     /// A moving average of the length of batches.
     pub(crate) typical_bytes: u64,
-    /// `Some` while a part of the backlog in flight is unwritten.
+    /// `Some` while part of the in-flight buffer is unwritten.
     pub(crate) taken: Option<Taken>,
 }
 
@@ -59,7 +60,7 @@ pub(crate) struct Writer<F> {
 pub(crate) struct Active<F> {
     pub(crate) segment: Segment<F>,
     pub(crate) offset: u64,
-    /// See [`DiskFile::written_end`].
+    /// The offset from which the file is only allocated, and has never been written.
     written_end: u64,
 }
 
@@ -73,10 +74,10 @@ impl<F: DiskFile> Active<F> {
         }
     }
 
-    /// Where the write of a batch that ends at `end` is to end, filled with zeros.
+    /// Returns the offset up to which to pad the write of a batch that ends at `end` with zeros.
     ///
-    /// The first write to a block changes the file's metadata, which makes its sync slower. That
-    /// matters only for small batches, so only they write zeros ahead for those that follow.
+    /// The first write to a block changes the file's metadata, which slows its sync. That matters
+    /// only for small batches, so only they write zeros ahead for the following batches.
     fn write_end(&self, end: u64, typical_bytes: u64) -> u64 {
         if end <= self.written_end {
             return end.next_multiple_of(self.segment.file.padding().clamp(SECTOR, PAGE));
@@ -109,25 +110,25 @@ impl<F> Active<F> {
         self.segment.length.saturating_sub(self.offset)
     }
 
-    /// Whether it is the short segment, or one of a time when segments were shorter.
+    /// Whether this is the short segment, or one created with a smaller configured segment size.
     pub(crate) fn is_short(&self, options: &Options) -> bool {
         self.segment.length < options.segment_bytes
     }
 }
 
-/// What was pending and is in flight now.
+/// The progress of writing the in-flight buffer.
 #[derive(Debug)]
 pub(crate) struct Taken {
-    /// How many records somebody waits for.
+    /// The number of records that a caller waits for.
     awaited: u64,
-    /// What was released with them.
+    /// The reference changes to apply once all of the records are committed.
     releases: Vec<Release>,
     cursor: Cursor,
 }
 
 impl<D: Disk> Journal<D> {
-    /// One group commit on the calling thread: everything appended so far, lazy records too.
-    /// `None` if there was nothing. Without a preparing thread it also prepares what is missing.
+    /// Commits everything appended so far, including lazy records, on the calling thread. Returns
+    /// `None` if nothing was pending. Also prepares segments if the preparer thread is not running.
     pub fn step(&self) -> Result<Option<Commit>, StorageError> {
         let mut writer = locked(&self.writer);
         self.check()?;
@@ -148,9 +149,9 @@ impl<D: Disk> Journal<D> {
         Ok((commit, writer.taken.is_some()))
     }
 
-    /// Commits what is pending, marks the end of the log and closes the journal: what is
-    /// appended after this is never committed. A log that ends with the mark cannot be taken
-    /// for torn, so damage in its last batch is told apart from a crash.
+    /// Commits the pending records, writes an end marker and closes the journal. Later appends are
+    /// never committed. The marker distinguishes damage in the last batch from a write torn by a
+    /// crash.
     pub fn finish(&self) -> Result<(), StorageError> {
         let mut writer = locked(&self.writer);
         self.check()?;
@@ -161,7 +162,7 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Writes an empty batch after the last, if there is one and it has room.
+    /// Writes an empty batch as an end marker, if the log has a batch and the segment has room.
     pub(crate) fn mark(&self, writer: &mut Writer<D::File>) -> Result<(), StorageError> {
         let Some(active) = &writer.active else {
             return Ok(());
@@ -174,15 +175,15 @@ impl<D: Disk> Journal<D> {
         self.write_batch(writer, target).map(drop)
     }
 
-    /// Takes what checkpoints have set free into use, without waiting for the journal's threads;
-    /// see [`is_overdrawn`](Self::is_overdrawn).
+    /// Restores the reserve from the space that checkpoints have freed, without waiting for the
+    /// journal's threads. See [`is_overdrawn`](Self::is_overdrawn).
     pub fn renew_reserve(&self) -> Result<(), StorageError> {
         self.prepare()?;
         let left = self.leave_short(&mut locked(&self.writer));
         left.map_err(|error| self.fail(error))
     }
 
-    /// What is left of the short segment is for the next time.
+    /// Leaves the short segment as soon as a regular one is prepared, so that it can be reused.
     fn leave_short(&self, writer: &mut Writer<D::File>) -> Result<(), StorageError> {
         if self.room.is_short() && self.has_prepared() {
             self.roll(writer, 0)?;
@@ -202,7 +203,7 @@ impl<D: Disk> Journal<D> {
         Ok((commit.records > 0).then_some(commit))
     }
 
-    /// Writes the next batch of what is in flight, or else of what is pending.
+    /// Writes the next batch from the in-flight buffer, or else from the pending records.
     fn commit_batch(
         &self,
         writer: &mut Writer<D::File>,
@@ -243,7 +244,7 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Counts what is needed no more; the records are in the directory.
+    /// Applies reference changes. Their records must be in the location index.
     pub(crate) fn count_releases(&self, releases: &[Release]) {
         if !releases.is_empty() {
             let unknown = writing(&self.directory).release(releases);
@@ -251,7 +252,8 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Moves the backlog into flight. Without one, releases are counted at once.
+    /// Moves the pending records to the in-flight buffer. If there are none, applies the pending
+    /// releases at once.
     fn take_pending(&self) -> Result<Option<Taken>, StorageError> {
         let mut flight = writing(&self.flight);
         let mut pending = locked(&self.pending);
@@ -349,7 +351,7 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Goes on in the next segment, which has room for a record of that size.
+    /// Switches to the next segment, which has room for a record of `size` bytes.
     pub(crate) fn roll(
         &self,
         writer: &mut Writer<D::File>,

@@ -1,6 +1,6 @@
-//! The file that says that a folder is a backup, and how far it is whole.
+//! The manifest file, which marks a directory as a backup and records how much of it is complete.
 //!
-//! Invariant: it is the first file of its folder, and says only what is durable.
+//! Invariant: the manifest is the first file written, and it describes only durable data.
 
 use std::io;
 
@@ -8,19 +8,20 @@ use super::BackupError;
 use crate::disk::{Disk, read_all};
 use crate::folder::write_whole;
 
-/// A folder with a file of this name is a backup, or is being restored to: no data folder.
+/// The name of the manifest file. A directory that contains it is a backup or an unfinished
+/// restore, and cannot be opened as a data directory.
 pub const MANIFEST: &str = "backup-manifest";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Manifest {
-    /// Checkpoints, cold files and segments.
+    /// The total number of checkpoints, cold files and segments.
     pub(super) files: usize,
-    /// Number of the last batch; what lies behind it was still being written.
+    /// The number of the last complete batch. Later data may be partly written.
     pub(super) batch: u64,
 }
 
 impl Manifest {
-    /// Takes an empty folder, and marks it as unfinished.
+    /// Checks that the directory is empty, and marks it as an unfinished backup.
     pub(super) fn begin<D: Disk>(disk: &D) -> Result<(), BackupError> {
         let counts = |name: &String| name != "lost+found" && !name.starts_with('.');
         match disk.list()?.into_iter().find(counts) {

@@ -1,13 +1,14 @@
-//! A backup on its way: stretches of files, one file after the other.
+//! The transfer format of a backup: chunks of files, one file after another.
 //!
-//! Lacks checksums, which the files have. Invariant: whatever comes, a name is one of the
-//! journal's, and so never leads out of the folder.
+//! Chunks have no checksums, because the files have their own. Invariant: only journal file names
+//! are accepted, so no input can name a path outside the directory.
 //!
 //! ```text
 //! "mBk1" │ name bytes 4 │ data bytes 4 │ length of the file 8 │ offset 8 │ name │ data
 //! ```
-//! Without a name it says that all is there up to the batch whose number stands for the offset,
-//! and with [`FINISHED`] for the length that no more is to come.
+//!
+//! A chunk without a name ends a round: its offset field holds the number of the last complete
+//! batch. If its length field is [`FINISHED`], no more rounds follow.
 
 use std::io::Read;
 
@@ -78,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sender_chooses_neither_the_place_nor_the_memory() {
+    fn foreign_names_and_oversized_chunks_are_rejected() {
         for (name, bytes) in [
             ("../format", 1),
             ("/x.tmp", 1),

@@ -1,6 +1,7 @@
-//! Which segments backups have yet to copy: those are not used again.
+//! Pins that prevent the reuse of segments which a backup has not copied yet.
 //!
-//! A cold file needs no pin: it is removed and never written over, so an open one stays as it is.
+//! A cold file needs no pin: it is only ever removed, never overwritten, so an open handle stays
+//! valid.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +15,14 @@ pub(crate) struct Pins {
 }
 
 impl Pins {
-    /// A pin that holds all segments.
+    /// Adds a pin on all segments, and returns its id.
     pub(super) fn add(&mut self) -> u64 {
         self.last_id += 1;
         self.floors.insert(self.last_id, 0);
         self.last_id
     }
 
-    /// False if the pin was broken.
+    /// Moves a pin forward to `floor`. Returns false if the pin was revoked.
     pub(super) fn advance(&mut self, pin: u64, floor: u64) -> bool {
         self.floors.get_mut(&pin).map(|own| *own = floor).is_some()
     }

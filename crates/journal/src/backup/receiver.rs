@@ -1,6 +1,7 @@
-//! The side of a backup that writes its folder.
+//! The receiving side of a backup, which writes the backup directory.
 //!
-//! Invariant: however it ends, the folder can be restored to the end of the last whole round.
+//! Invariant: after any interruption, the backup can be restored to the end of the last complete
+//! round.
 
 use std::io::{self, Read};
 
@@ -10,18 +11,18 @@ use super::piece::{FINISHED, Piece};
 use crate::disk::{Disk, DiskFile};
 use crate::folder::FORMAT;
 
-/// Writes what a [`Sender`](super::Sender) read.
+/// Writes the output of a [`Sender`](super::Sender) to a backup directory.
 #[derive(Debug)]
 pub struct Receiver<'a, D: Disk> {
     disk: &'a D,
-    /// The file of the last piece, with its name.
+    /// The name and handle of the file being written.
     current: Option<(String, D::File)>,
     files: usize,
     is_finished: bool,
 }
 
 impl<'a, D: Disk> Receiver<'a, D> {
-    /// Takes a folder, which has to be empty.
+    /// Starts a backup in a directory, which must be empty.
     pub fn new(disk: &'a D) -> Result<Self, BackupError> {
         Manifest::begin(disk)?;
         Ok(Self {
@@ -32,7 +33,7 @@ impl<'a, D: Disk> Receiver<'a, D> {
         })
     }
 
-    /// Takes a round and makes it durable. How many bytes of files it had.
+    /// Receives one round and makes it durable. Returns the number of file bytes received.
     pub fn round(&mut self, source: &mut dyn Read) -> Result<u64, BackupError> {
         let mut bytes = 0;
         let batch = loop {
@@ -56,7 +57,7 @@ impl<'a, D: Disk> Receiver<'a, D> {
         Ok(bytes)
     }
 
-    /// Whether the sender said that the last round was its last.
+    /// Whether the sender has announced that no more rounds follow.
     pub fn is_finished(&self) -> bool {
         self.is_finished
     }
@@ -83,7 +84,7 @@ impl<'a, D: Disk> Receiver<'a, D> {
     }
 }
 
-/// A new file of that many zeros, which take no space where the file system has holes.
+/// Creates a file of `length` zero bytes, sparse if the file system supports that.
 fn create_sparse<D: Disk>(disk: &D, name: &str, length: u64) -> io::Result<D::File> {
     let file = disk.create(name)?;
     if let Some(last) = length.checked_sub(1) {

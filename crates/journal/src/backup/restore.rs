@@ -1,7 +1,8 @@
-//! A data folder made of a backup.
+//! Restores a backup into a data directory.
 //!
-//! Lacks mending: damage is copied, and `verify` names it. Invariant: the backup is only read, and
-//! the target has its manifest, which keeps servers off, until all else is durable.
+//! Damage is copied unrepaired; `verify` reports it. Invariant: the backup is only read, and the
+//! target contains a manifest, which prevents a server from starting, until everything else is
+//! durable.
 
 use std::io;
 
@@ -16,8 +17,8 @@ use crate::layout::{put, to_usize};
 use crate::salvage::write_inventory;
 use crate::survey::Surveyed;
 
-/// Fills the empty folder `target`. When the last batch of it was written, in seconds since 1970,
-/// if that is known.
+/// Restores the backup into the empty directory `target`. Returns the time of the last restored
+/// batch in seconds since 1970, if known.
 pub fn restore<D: Disk>(backup: &D, target: &D, until: Until) -> Result<Option<u32>, BackupError> {
     restore_with(backup, target, until, &mut || Ok(()))
 }
@@ -60,7 +61,8 @@ pub fn restore_with<D: Disk>(
     Ok(cut.map(|cut| cut.seconds).filter(|seconds| *seconds > 0))
 }
 
-/// The log goes on in this one, so its zeros are written: a commit never has to find space.
+/// Copies the last segment up to the restore point. The log continues in this segment, so the rest
+/// is filled with zeros: a commit must never have to allocate space.
 fn copy_last<D: Disk>(
     surveyed: &Surveyed<D::File>,
     cut: &BatchHeader,

@@ -1,6 +1,7 @@
-//! The journal's side of a backup. It goes in rounds, each up to what was committed as it began.
+//! The sending side of a backup. It works in rounds; each round sends what was committed when it
+//! began.
 //!
-//! Invariant: no commit waits for a read of it.
+//! Invariant: no commit waits for a backup's reads.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -17,15 +18,15 @@ use crate::layout::to_usize;
 use crate::preparer::name_of;
 use crate::survey::{FORMAT_WITHOUT_INVENTORY, format_text};
 
-/// A backup under way. Until it is dropped, segments that it has not read stay on the disk,
-/// unless that is full.
+/// A backup in progress. Until it is dropped, the segments that it has not read are kept, unless
+/// the disk is full.
 pub struct Sender<'a, D: Disk> {
     journal: &'a Journal<D>,
     pin: u64,
     stretches: VecDeque<Stretch<D::File>>,
     has_sent_format: bool,
     is_in_round: bool,
-    /// Where the last round that was begun ends.
+    /// The end of the current or most recent round.
     end: End,
 }
 
@@ -34,18 +35,19 @@ pub struct Sender<'a, D: Disk> {
 pub enum Next {
     /// More follow in this round.
     Part(Vec<u8>),
-    /// With these the backup is whole. Who asks again begins a round of what came since.
+    /// The last bytes of a round, which complete the backup. Reading again starts a new round with
+    /// the data committed since.
     Last(Vec<u8>),
 }
 
-/// What is to be sent of a file.
+/// A byte range of a file that is still to be sent.
 #[derive(Debug)]
 struct Stretch<F> {
     name: String,
     file: Arc<F>,
     length: u64,
     range: Range<u64>,
-    /// Where the pin stands while it is sent.
+    /// The position of the backup's pin while this range is sent.
     floor: u64,
 }
 
@@ -58,9 +60,9 @@ struct End {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Begins a backup, which has at least what is committed by now.
+    /// Starts a backup that includes at least everything committed so far.
     pub fn backup(&self) -> Result<Sender<'_, D>, BackupError> {
-        // While no checkpoint is installed, no file goes that the current ones need.
+        // The lock blocks new checkpoints, so no file that the current ones need is removed.
         let checkpoints = locked(&self.checkpoints);
         let mut stretches = VecDeque::new();
         for (shard, index) in checkpoints.iter() {
@@ -97,7 +99,7 @@ impl<D: Disk> Journal<D> {
 }
 
 impl<D: Disk> Sender<'_, D> {
-    /// Reads on, about a MiB at most.
+    /// Reads the next chunk, of about 1 MiB at most.
     pub fn read(&mut self) -> Result<Next, BackupError> {
         if !self.is_in_round {
             self.begin_round();
@@ -124,7 +126,7 @@ impl<D: Disk> Sender<'_, D> {
             return Ok(Next::Last(last.encode()));
         };
         let piece = stretch.take()?;
-        // After the read: a pin that still stands proves that the bytes are the segment's.
+        // Checked after the read: if the pin is still valid, the segment was not reused meanwhile.
         self.advance(stretch.floor)?;
         if !stretch.range.is_empty() {
             self.stretches.push_front(stretch);
@@ -132,7 +134,8 @@ impl<D: Disk> Sender<'_, D> {
         Ok(Next::Part(piece.encode()))
     }
 
-    /// To follow a [`Next::Last`]: an empty round, which says that there is no other.
+    /// Returns an empty round that tells the receiver that the backup has ended. Call it after a
+    /// [`Next::Last`].
     pub fn finish(self) -> Vec<u8> {
         let last = Piece {
             length: FINISHED,

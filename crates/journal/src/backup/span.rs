@@ -1,6 +1,7 @@
-//! Where a backup can be cut: behind all that its checkpoints know, and where its log has no gap.
+//! Finds the valid restore points of a backup: after all of its checkpoints, and after any gap in
+//! its log.
 //!
-//! Changes nothing and takes no lock: the backup may still be growing.
+//! The search writes nothing and takes no lock, because the backup may still be growing.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -15,45 +16,46 @@ use crate::layout::{to_u32, to_usize};
 use crate::scan::{Event, Found};
 use crate::survey::{Survey, check_format, survey};
 
-/// How much of a backup is wanted.
+/// The point up to which a backup is restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Until {
-    /// All.
+    /// The whole backup.
     End,
-    /// What was written before that second since 1970 began.
+    /// Everything written before this time, in seconds since 1970.
     Time(u32),
-    /// That record, and what was appended before it to any shard.
+    /// Up to and including this record, with all earlier records of every shard.
     Position(Position),
-    /// The same without that record.
+    /// All records of every shard that were appended before this record.
     Before(Position),
 }
 
-/// What a backup can be restored to, besides its end.
+/// The restore points that a backup offers, in addition to its end.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Span {
-    /// For [`Until::Time`], if there are any.
+    /// The valid times for [`Until::Time`], if any.
     pub seconds: Option<RangeInclusive<u32>>,
-    /// For [`Until::Position`], of the shards that have any.
+    /// The valid indexes for [`Until::Position`], for each shard that has any.
     pub indexes: BTreeMap<ShardId, RangeInclusive<u64>>,
 }
 
-/// Reads the whole log of a backup.
+/// Returns the restore points of a backup. This reads its whole log.
 pub fn span<D: Disk>(backup: &D) -> Result<Span, BackupError> {
     Ok(search(backup, Until::End)?.1.span)
 }
 
-/// A place in the log is the header of a batch as it would be if the log ended there.
+/// The search for a restore point. Each point is represented by the header that its batch would
+/// have if the log ended there.
 pub(super) struct Search {
     until: Until,
     checkpoints: Map<ShardId, u64>,
-    /// Behind the last record.
+    /// The point after the last record seen.
     here: Option<BatchHeader>,
-    /// Behind the last batch.
+    /// The point after the last batch seen.
     last: Option<BatchHeader>,
-    /// Behind the last record that can be the end.
+    /// The point after the last record at which the log may end.
     latest: Option<BatchHeader>,
     found: Option<BatchHeader>,
-    /// The latest time so far: a clock may have been set back.
+    /// The maximum time seen so far; the clock may have been set back.
     seconds: u32,
     span: Span,
 }
@@ -102,7 +104,7 @@ pub(super) fn search<D: Disk>(
 }
 
 impl Search {
-    /// Where the log is to end; `None` where there is no log.
+    /// Returns the point at which the restored log ends, or `None` if the log is empty.
     pub(super) fn cut(self) -> Result<Option<BatchHeader>, BackupError> {
         match (self.until, self.found) {
             (Until::End, _) => Ok(self.last),
@@ -141,7 +143,7 @@ impl Search {
         };
         let length = (found.offset + found.header.size()).saturating_sub(here.offset);
         if length > u64::from(last.length) {
-            // Of a batch whose header is damaged.
+            // The record belongs to a batch whose header is damaged.
             return;
         }
         here.length = to_u32(to_usize(length));
@@ -167,7 +169,7 @@ impl Search {
         *indexes = *indexes.start()..=index;
     }
 
-    /// No place before this one will do.
+    /// Discards all restore points before the current one.
     fn begin_anew(&mut self) {
         self.latest = None;
         self.found = None;

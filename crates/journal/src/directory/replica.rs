@@ -1,4 +1,4 @@
-//! The directory's part of what replicated shards need; see [`crate::replica`].
+//! Operations on the location index for replicated shards.
 
 use menzil_model::ShardId;
 
@@ -14,18 +14,18 @@ impl<F> Directory<F> {
         }
     }
 
-    /// Whether the run has records of a log that is kept.
+    /// Whether the run has records that `keep_log` protects.
     pub(crate) fn keeps(&self, shard: ShardId, run: &Run) -> bool {
         (self.kept_from.get(&shard)).is_some_and(|first| run.last >= *first)
     }
 
-    /// Whether a file has records of the shard.
+    /// Whether any file has records of the shard.
     pub(crate) fn has(&self, shard: ShardId) -> bool {
         let places = self.shards.get(&shard);
         places.is_some_and(|places| !places.log.is_empty() || !places.cold.is_empty())
     }
 
-    /// The bytes of the shard's records in complete files, and of those that have references.
+    /// Returns the size of the shard's records in complete files, and the size of its live records.
     pub(crate) fn bytes_of(&self, shard: ShardId) -> (u64, u64) {
         let (mut held, mut needed) = (0, 0);
         for entry in self.files.values() {

@@ -47,7 +47,7 @@ fn retain(first: u64, records: u64) -> Release {
 }
 
 #[test]
-fn a_file_goes_when_a_checkpoint_found_that_nobody_needs_it() {
+fn a_file_without_live_records_is_freed_after_a_checkpoint() {
     let mut directory = Directory::default();
     let batch = run(1..11, 1);
     directory.commit(&segment(4), [(SHARD, &batch)].into_iter(), 1, 0, 1024);
@@ -59,7 +59,7 @@ fn a_file_goes_when_a_checkpoint_found_that_nobody_needs_it() {
     assert_eq!(directory.release(&[release(10, 1)]), 0);
     assert!(
         directory.unneeded(SHARD, 9).is_empty(),
-        "it has a record past it"
+        "the file has a record after the index"
     );
     assert_eq!(directory.unneeded(SHARD, 10), [4]);
     assert!(directory.take_dead().is_empty(), "no checkpoint yet");
@@ -69,7 +69,7 @@ fn a_file_goes_when_a_checkpoint_found_that_nobody_needs_it() {
 }
 
 #[test]
-fn evacuated_records_are_needed_in_their_cold_file_alone() {
+fn moved_records_are_counted_only_in_their_cold_file() {
     let mut directory = Directory::default();
     directory.add(segment(4), contents(run(1..11, 2)), Kind::Sealed);
     let mut cold = Run::default();
@@ -91,7 +91,7 @@ fn evacuated_records_are_needed_in_their_cold_file_alone() {
 }
 
 #[test]
-fn needs_are_counted_where_the_record_is_and_once() {
+fn references_to_duplicated_records_are_counted_once() {
     let mut directory = Directory::default();
     directory.add(segment(4), contents(run(5..11, 0)), Kind::Sealed);
     for (file, indexes) in [(6, vec![2, 6]), (7, vec![2, 3])] {
@@ -113,7 +113,7 @@ fn needs_are_counted_where_the_record_is_and_once() {
 }
 
 #[test]
-fn what_is_retained_counts_where_it_is_counted_and_in_the_order_of_telling() {
+fn retains_apply_in_order_to_the_file_that_holds_the_references() {
     let mut directory = Directory::default();
     let batch = run(1..11, 1);
     directory.commit(&segment(4), [(SHARD, &batch)].into_iter(), 1, 0, 1024);
@@ -130,9 +130,13 @@ fn what_is_retained_counts_where_it_is_counted_and_in_the_order_of_telling() {
             .map(|usage| usage.live_records)
             .collect::<Vec<_>>()
     };
-    assert_eq!(live(&directory), [9, 1], "an evacuated one stays there");
+    assert_eq!(
+        live(&directory),
+        [9, 1],
+        "a moved record is counted in its cold file"
+    );
     assert_eq!(directory.release(&[release(1, 10)]), 0);
     assert_eq!(live(&directory), [0, 0]);
     assert_eq!(directory.release(&[retain(3, 1), retain(20, 1)]), 2);
-    assert_eq!(live(&directory), [0, 0], "what is gone does not come back");
+    assert_eq!(live(&directory), [0, 0], "a dead record cannot be retained");
 }

@@ -1,6 +1,6 @@
-//! Backups of a journal that recycles and evacuates between any two pieces.
+//! Backups of a journal that recycles segments and reclaims space between any two chunks.
 #![expect(deprecated, reason = "keeps the released read methods tested")]
-#![expect(clippy::unwrap_used, reason = "a test may")]
+#![expect(clippy::unwrap_used, reason = "acceptable in tests")]
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -25,12 +25,12 @@ fn payload(position: Position) -> Vec<u8> {
     format!("{position} ").repeat(300).into_bytes()
 }
 
-/// Traffic of two shards, a few records of which stay for long.
+/// A workload on two shards, in which a few records stay live for a long time.
 struct Load<'a> {
     journal: &'a Journal<MemoryDisk>,
     random: Random,
     live: BTreeSet<Position>,
-    /// Each record, with its second and what was needed once it was appended.
+    /// Each record, with its time and the set of live records after it was appended.
     history: Vec<(Position, u32, BTreeSet<Position>)>,
 }
 
@@ -95,7 +95,7 @@ impl<'a> Load<'a> {
         }
     }
 
-    /// What is restored has exactly the first `count` records of the history.
+    /// Checks that a restore has exactly the first `count` records of the history.
     fn check(&self, backup: &MemoryDisk, until: Until, count: usize) {
         let target = MemoryDisk::new(2);
         restore(backup, &target, until).unwrap();
@@ -111,7 +111,7 @@ impl<'a> Load<'a> {
 }
 
 #[test]
-fn it_is_restored_to_its_end_to_times_and_to_positions() {
+fn a_backup_is_restored_to_its_end_a_time_or_a_position() {
     for seed in 0..4 {
         let (journal, _) = open_with(&MemoryDisk::new(seed), options()).unwrap();
         let mut load = Load::new(&journal, seed);
@@ -161,7 +161,7 @@ fn it_is_restored_to_its_end_to_times_and_to_positions() {
 }
 
 #[test]
-fn one_that_is_unfinished_or_lacks_a_file_is_refused() {
+fn an_unfinished_or_incomplete_backup_is_refused() {
     let (journal, _) = open_with(&MemoryDisk::new(0), options()).unwrap();
     let mut load = Load::new(&journal, 0);
     load.run(40);
@@ -179,7 +179,7 @@ fn one_that_is_unfinished_or_lacks_a_file_is_refused() {
 }
 
 #[test]
-fn a_full_disk_takes_back_what_a_backup_holds() {
+fn a_full_disk_aborts_a_backup_that_pins_dead_segments() {
     let disk = MemoryDisk::new(0);
     let (journal, _) = open_with(&disk, options()).unwrap();
     let mut sender = journal.backup().unwrap();

@@ -1,4 +1,4 @@
-//! What the tests share: a replaying side that keeps everything, and small journals.
+//! Shared test helpers: a `Replay` that records everything, and small journals.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{CheckpointError, Damage, Disk, Journal, OpenError, Options, Replay};
 use menzil_model::{Class, Position, ShardId};
 
-/// Keeps what is replayed.
+/// Everything that a recovery replayed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Kept {
     pub(crate) checkpoints: BTreeMap<ShardId, (u64, Vec<u8>)>,
@@ -77,7 +77,7 @@ pub(crate) fn open_with(
     Ok((journal, kept))
 }
 
-/// Gives up all records of the shard but those in `live`.
+/// Releases all records of the shard except those in `live`.
 pub(crate) fn release_all_but<D: Disk>(journal: &Journal<D>, shard: u32, live: &[u64]) {
     let shard = ShardId(shard);
     let all = 1..=journal.appended(shard);
@@ -87,7 +87,7 @@ pub(crate) fn release_all_but<D: Disk>(journal: &Journal<D>, shard: u32, live: &
     }
 }
 
-/// A checkpoint of the shard where it stands, which needs the records in `live` alone.
+/// Installs a checkpoint at the shard's last record, with only the records in `live` referenced.
 pub(crate) fn checkpoint<D: Disk>(
     journal: &Journal<D>,
     shard: u32,
@@ -131,7 +131,7 @@ impl Random {
     }
 }
 
-/// Polls with a generous limit.
+/// Polls until `done` returns true, and panics after 30 seconds.
 pub(crate) fn eventually(what: &str, mut done: impl FnMut() -> bool) {
     let start = Instant::now();
     while !done() {

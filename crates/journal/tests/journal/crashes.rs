@@ -1,11 +1,11 @@
-//! The journal against a `Vec`: random appends, commits, checkpoints and reads, with the power
-//! going, the process dying or a clean stop at any moment.
+//! Compares the journal with a reference model under random appends, commits, checkpoints and
+//! reads, with power failures, killed processes and clean stops at any moment.
 #![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(
     clippy::unwrap_used,
     clippy::cast_possible_truncation,
     clippy::indexing_slicing,
-    reason = "a test may"
+    reason = "acceptable in tests"
 )]
 
 use std::collections::BTreeMap;
@@ -16,19 +16,20 @@ use menzil_model::{Class, Position, ShardId};
 
 use crate::common::{self, Kept, Random};
 
-/// What one shard must hold.
+/// The reference model of one shard.
 #[derive(Clone, Debug, Default)]
 struct Twin {
     records: Vec<(Class, Vec<u8>)>,
-    /// How many need each record.
+    /// The reference count of each record.
     references: Vec<u32>,
     committed: usize,
-    /// The checkpoint that is current, and the one that may have become so: the references
-    /// that records had at its freeze.
+    /// The index of the current checkpoint, and the reference counts at its freeze. `attempted` is
+    /// a checkpoint whose installation may or may not have succeeded.
     checkpoint: Option<(u64, Vec<u32>)>,
     attempted: Option<(u64, Vec<u32>)>,
     frozen: Option<(Freeze, Vec<u32>)>,
-    /// What was released, or retained, as the record says that was appended before it.
+    /// Reference changes: the index of the causing record, the affected record, and the number
+    /// released (negative if retained).
     releases: Vec<(u64, u64, i64)>,
 }
 
@@ -158,7 +159,7 @@ impl World {
             let committed = self.journal.as_ref().unwrap().committed(ShardId(*shard));
             assert!(
                 committed as usize >= twin.committed,
-                "committed never goes back"
+                "the committed index never decreases"
             );
             twin.committed = committed as usize;
         }
@@ -184,8 +185,7 @@ impl World {
         evacuated.is_ok()
     }
 
-    /// Gives some references of records back, and has some records needed by more, after a record
-    /// that says so.
+    /// Appends a record as the cause, then releases and retains random references.
     fn release(&mut self) {
         let shard = 1 + self.random.below(3) as u32;
         let few = self.random.below(8) > 0;
@@ -269,7 +269,7 @@ impl World {
         }
     }
 
-    /// Ends the journal in one way or another and opens it again.
+    /// Stops the journal in a random way, and opens it again.
     fn stop(&mut self) {
         let journal = self.journal.take().unwrap();
         match self.random.below(4) {
@@ -298,7 +298,7 @@ impl World {
     fn crash(&mut self) {
         self.crashes += 1;
         let mut random = Random(self.random.next());
-        // Sometimes all is forgotten, sometimes nearly all survives.
+        // Vary the crash from losing all unsynced data to keeping nearly all of it.
         let bias = random.below(4);
         self.disk.crash(&mut |bound| {
             let choice = random.below(bound);
@@ -311,7 +311,7 @@ impl World {
     }
 
     fn reopen(&mut self) {
-        // The power may go again while the journal recovers.
+        // The power may fail again during recovery.
         for _ in 0..self.random.below(3) {
             let operations = self.random.below(12);
             self.disk.power_off_after(operations);
@@ -355,8 +355,7 @@ impl World {
             }
             twin.records.truncate(last);
             twin.references.truncate(last);
-            // What was said to be gone by a record that is lost is needed again, and who was said
-            // to need it besides does not.
+            // Undo the reference changes whose causing records were lost.
             let lost = twin
                 .releases
                 .iter()
@@ -393,7 +392,8 @@ impl World {
         self.check_counts();
     }
 
-    /// The journal counts what the twins count, once all releases are counted.
+    /// Checks that the journal and the models agree on the live records, once all releases are
+    /// applied.
     fn check_counts(&self) {
         let live: u64 = self
             .journal()
@@ -412,7 +412,7 @@ impl World {
 }
 
 #[test]
-fn random_lives_of_a_journal_lose_double_and_resurrect_nothing() {
+fn random_crashes_never_lose_duplicate_or_resurrect_records() {
     let seeds = std::env::var("MENZIL_SEEDS")
         .ok()
         .and_then(|seeds| seeds.parse().ok());
@@ -443,7 +443,7 @@ fn random_lives_of_a_journal_lose_double_and_resurrect_nothing() {
 }
 
 #[test]
-fn a_torn_tail_is_cut_again_and_again_and_what_follows_it_stands() {
+fn records_committed_after_repeated_torn_tails_survive() {
     for seed in 0..30 {
         let mut random = Random(seed);
         let disk = MemoryDisk::new(seed);
@@ -458,7 +458,7 @@ fn a_torn_tail_is_cut_again_and_again_and_what_follows_it_stands() {
                 "seed {seed} round {round}"
             );
             expected = found;
-            // One batch is synced, the next is written and only some of its sectors stay.
+            // One batch is synced. The next is written, and only some of its sectors survive.
             common::append(&journal, 1, &random.next().to_le_bytes());
             journal.step().unwrap();
             let position = Position {

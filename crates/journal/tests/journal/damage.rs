@@ -1,10 +1,10 @@
-//! Every byte of a small log damaged, one at a time; torn tails told apart from damage; repair.
+//! Damage to each byte of a small log, the distinction between torn tails and damage, and repair.
 #![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(
     clippy::unwrap_used,
     clippy::cast_possible_truncation,
     clippy::wildcard_enum_match_arm,
-    reason = "a test may"
+    reason = "acceptable in tests"
 )]
 
 use std::collections::BTreeMap;
@@ -82,7 +82,7 @@ fn as_map(kept: &Kept) -> BTreeMap<(u32, u64), (Class, Vec<u8>)> {
 }
 
 #[test]
-fn every_damaged_byte_costs_at_most_its_record_and_is_never_believed() {
+fn a_damaged_byte_loses_at_most_one_record_and_is_never_replayed() {
     let disk = small_log();
     let records = stored(&disk);
     assert_eq!(records.len(), 9);
@@ -132,7 +132,7 @@ fn every_damaged_byte_costs_at_most_its_record_and_is_never_believed() {
                 }
                 quarantined += lost.len();
                 harmless += usize::from(lost.is_empty());
-                // Indexes go on after the last, damaged or not.
+                // Indexes continue after the last record, even if it is damaged.
                 assert_eq!(append(&journal, 1, b"next").index, 7);
                 assert_eq!(append(&journal, 2, b"next").index, 3);
                 assert_eq!(append(&journal, 3, b"next").index, 2);
@@ -167,7 +167,8 @@ fn every_damaged_byte_costs_at_most_its_record_and_is_never_believed() {
     assert!(refused > 0 && quarantined > 0 && harmless > 0);
 }
 
-/// After a repair the folder opens, what is lost was named, the rest is there.
+/// Checks that after a repair the directory opens, the losses are reported and all other records
+/// remain.
 fn check_repair(damaged: &MemoryDisk, at: usize, all: &BTreeMap<(u32, u64), (Class, Vec<u8>)>) {
     let report = repair(damaged).unwrap();
     assert!(
@@ -203,7 +204,7 @@ fn check_repair(damaged: &MemoryDisk, at: usize, all: &BTreeMap<(u32, u64), (Cla
 }
 
 #[test]
-fn a_quarantined_message_is_set_aside_by_repair_and_named_no_more() {
+fn a_damaged_message_is_quarantined_by_repair_and_no_longer_reported() {
     let disk = small_log();
     let message = stored(&disk)
         .into_iter()
@@ -249,7 +250,7 @@ fn a_quarantined_message_is_set_aside_by_repair_and_named_no_more() {
 }
 
 #[test]
-fn several_damaged_places_are_each_named_or_refused_and_repair_opens_the_folder() {
+fn multiple_damage_is_reported_or_refused_and_repair_allows_a_start() {
     let disk = small_log();
     let records = stored(&disk);
     let whole = disk.bytes("segment-0000000001").unwrap();
@@ -297,7 +298,7 @@ fn several_damaged_places_are_each_named_or_refused_and_repair_opens_the_folder(
 }
 
 #[test]
-fn damaged_headers_are_told_apart_by_what_is_left_of_them() {
+fn lost_records_are_identified_from_their_damaged_headers() {
     let disk = MemoryDisk::new(2);
     let (journal, _) = open(&disk).unwrap();
     for shard in [1, 3, 1, 3, 3] {
@@ -306,7 +307,7 @@ fn damaged_headers_are_told_apart_by_what_is_left_of_them() {
     }
     journal.finish().unwrap();
     drop(journal);
-    // The last of shard 1, and one of shard 3 that is missed by the one after it.
+    // The last record of shard 1, and a record of shard 3 whose successor reveals the gap.
     let hit: Vec<Stored> = stored(&disk).drain(2..4).collect();
     let mut bytes = disk.bytes("segment-0000000001").unwrap();
     for record in &hit {
@@ -325,10 +326,10 @@ fn damaged_headers_are_told_apart_by_what_is_left_of_them() {
 }
 
 #[test]
-fn stale_records_of_an_earlier_use_never_fill_a_damaged_batch() {
+fn stale_records_of_a_recycled_segment_are_never_accepted() {
     let disk = MemoryDisk::new(3);
     let (journal, _) = open(&disk).unwrap();
-    // The same lengths in every use, so that stale records lie exactly where new ones do.
+    // Use equal lengths in every round, so that stale records have the same offsets as new ones.
     let fill = |from: u64| {
         for n in from..from + 700 {
             append(&journal, 1, &n.to_le_bytes().repeat(40));
@@ -344,7 +345,7 @@ fn stale_records_of_an_earlier_use_never_fill_a_damaged_batch() {
     journal.finish().unwrap();
     drop(journal);
     let records = stored(&disk);
-    // What lay there in the use before comes back: the place itself is that of a valid record.
+    // Simulate stale data: overwrite a record with one from the same offset of another segment.
     let record = records.iter().rev().nth(20).unwrap();
     let at = record.offset as usize;
     let name = format!("segment-{:010}", record.segment);
@@ -395,7 +396,7 @@ fn a_bad_last_batch_is_a_torn_tail_and_a_bad_one_before_it_is_not() {
         [line]
     );
     drop(journal);
-    // Opening has marked the end, so the same damage is corruption from now on.
+    // Opening wrote an end marker, so the same damage now counts as corruption.
     let (journal, _) = open(&torn).unwrap();
     assert_eq!(journal.report().torn, None);
     assert_eq!(append(&journal, 1, b"again").index, 2);
@@ -450,7 +451,7 @@ fn a_damaged_sidecar_is_rebuilt_and_a_covered_segment_is_not_read() {
 }
 
 #[test]
-fn a_damaged_checkpoint_is_refused_by_name_unless_the_log_can_stand_in_for_it() {
+fn a_damaged_checkpoint_prevents_a_start_unless_the_log_can_replace_it() {
     let disk = MemoryDisk::new(6);
     let (journal, _) = open(&disk).unwrap();
     let mut freeze = None;
@@ -496,7 +497,7 @@ fn a_damaged_checkpoint_is_refused_by_name_unless_the_log_can_stand_in_for_it() 
 }
 
 #[test]
-fn every_damaged_byte_of_a_log_of_several_segments_costs_at_most_its_record() {
+fn a_damaged_byte_in_a_log_of_several_segments_loses_at_most_one_record() {
     let options = Options {
         segment_bytes: 4096,
         ..common::small()

@@ -1,7 +1,7 @@
-//! Running out of space while preparing: publishes are refused, settles and checkpoints go on,
-//! and once there is space again nothing needs a restart.
+//! A full disk: publishes are refused, acknowledgements and checkpoints continue, and the journal
+//! recovers without a restart once space is available.
 #![expect(deprecated, reason = "keeps the released read methods tested")]
-#![expect(clippy::unwrap_used, reason = "a test may")]
+#![expect(clippy::unwrap_used, reason = "acceptable in tests")]
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::common::{self, Kept, SEGMENT, append, checkpoint, eventually, open_wi
 
 const SHARD: ShardId = ShardId(1);
 
-/// A disk that has room for the files it has and nothing more, once its journal is set up.
+/// Opens a journal, then limits its disk to the space already used.
 fn full_disk(options: Options) -> (MemoryDisk, Journal<MemoryDisk>) {
     let disk = MemoryDisk::new(1);
     let (journal, _) = open_with(&disk, options).unwrap();
@@ -25,7 +25,7 @@ fn full_disk(options: Options) -> (MemoryDisk, Journal<MemoryDisk>) {
     (disk, journal)
 }
 
-/// Appends records of a kilobyte while `more` says so, committing each. Returns how many.
+/// Appends and commits 1 kB records while `more` returns true. Returns their number.
 fn fill(journal: &Journal<MemoryDisk>, more: impl Fn() -> bool) -> u64 {
     let mut count = 0;
     while more() {
@@ -38,12 +38,12 @@ fn fill(journal: &Journal<MemoryDisk>, more: impl Fn() -> bool) -> u64 {
 }
 
 #[test]
-fn publishes_stop_at_the_reserve_and_settles_use_it_to_the_end() {
+fn publishes_stop_at_the_reserve_and_acknowledgements_can_use_all_of_it() {
     let (disk, journal) = full_disk(small());
     assert!(journal.has_room(1000));
     let published = fill(&journal, || journal.has_room(1000));
     assert_eq!(journal.space(), Space::Full);
-    // What is left of the active segment and one whole one were filled, the reserve was not.
+    // The active segment and one prepared segment were filled, but not the reserve.
     assert!(published > 2 * SEGMENT / 2000, "{published}");
     assert!(!journal.has_room(1));
     assert!(journal.has_reserve(1000));
@@ -52,7 +52,7 @@ fn publishes_stop_at_the_reserve_and_settles_use_it_to_the_end() {
     assert_eq!(journal.committed(SHARD), published + settled);
     assert!(journal.failure().is_none());
 
-    // Only past the reserve is it an error.
+    // Appending fails only once the reserve is used up.
     for _ in 0..3 {
         append(&journal, 1, &[7; 1000]);
         if let Err(error) = journal.step() {
@@ -72,7 +72,7 @@ fn publishes_stop_at_the_reserve_and_settles_use_it_to_the_end() {
 }
 
 #[test]
-fn space_that_returns_needs_no_restart() {
+fn freed_disk_space_is_used_without_a_restart() {
     let (disk, journal) = full_disk(small());
     fill(&journal, || journal.has_room(1000));
     assert_eq!(journal.prepare().unwrap(), Space::Full);
@@ -117,7 +117,7 @@ fn reserves_are_whole_pages() {
     let length = |name: &str| disk.open(name).unwrap().len().unwrap();
     assert_eq!(length("checkpoint-reserve"), 12 << 10);
     assert_eq!(length("evacuation-reserve"), 8 << 10);
-    // What is a little larger than expected is not made again.
+    // A reserve that is slightly larger than needed is not recreated.
     disk.set_capacity(None);
     journal.expect_checkpoint_bytes(20_001);
     journal.prepare().unwrap();
@@ -150,7 +150,7 @@ fn a_checkpoint_that_frees_nothing_leaves_space_for_the_next() {
 }
 
 #[test]
-fn a_checkpoint_without_space_leaves_the_one_before_it() {
+fn a_checkpoint_without_space_leaves_the_stored_state_unchanged() {
     let options = Options {
         checkpoint_reserve_bytes: 0,
         ..small()
@@ -182,7 +182,7 @@ fn a_failed_preparation_leaves_no_file() {
 }
 
 #[test]
-fn a_disk_too_small_for_the_first_segment_is_named() {
+fn a_disk_too_small_for_the_first_segment_is_reported_as_full() {
     let disk = MemoryDisk::new(2);
     disk.set_capacity(Some(SEGMENT / 2));
     let mut kept = Kept::default();
@@ -193,7 +193,7 @@ fn a_disk_too_small_for_the_first_segment_is_named() {
 }
 
 #[test]
-fn more_pending_than_allowed_is_no_room() {
+fn there_is_no_room_above_the_limit_on_pending_bytes() {
     let disk = MemoryDisk::new(3);
     let options = Options {
         pending_bytes_max: 5000,
@@ -212,7 +212,7 @@ fn more_pending_than_allowed_is_no_room() {
 }
 
 #[test]
-fn a_checkpoint_waits_for_committed_and_never_goes_back() {
+fn an_uncommitted_or_older_checkpoint_is_refused() {
     let disk = MemoryDisk::new(4);
     let (journal, _) = open_with(&disk, small()).unwrap();
     append(&journal, 1, b"one");
@@ -233,7 +233,7 @@ fn a_checkpoint_waits_for_committed_and_never_goes_back() {
 }
 
 #[test]
-fn a_running_journal_waits_for_space_with_what_was_appended() {
+fn a_running_journal_keeps_pending_records_until_there_is_space() {
     let options = Options {
         full_retry: Duration::from_millis(1),
         ..small()
@@ -241,7 +241,7 @@ fn a_running_journal_waits_for_space_with_what_was_appended() {
     let (disk, journal) = full_disk(options);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| journal.run(|_| {}));
-        // Far more than the reserve holds: nobody asked whether there is room.
+        // Append far more than the reserve holds, without checking for room.
         let mut last = 0;
         for _ in 0..400 {
             last = journal
@@ -251,7 +251,10 @@ fn a_running_journal_waits_for_space_with_what_was_appended() {
         eventually("the reserve to be used up", || {
             journal.pending_bytes() > 0 && journal.space() == Space::Full
         });
-        assert!(journal.committed(SHARD) < last, "it cannot all be written");
+        assert!(
+            journal.committed(SHARD) < last,
+            "the records do not all fit"
+        );
         disk.set_capacity(None);
         eventually("the rest to be written", || {
             journal.committed(SHARD) == last
@@ -288,15 +291,15 @@ fn with_log_reserve() -> Options {
     }
 }
 
-/// Fills the disk with messages that are all needed; returns their indexes.
+/// Fills the disk with live messages, and returns their indexes.
 fn fill_with_messages(journal: &Journal<MemoryDisk>) -> Vec<u64> {
     fill(journal, || journal.has_room(1000));
     assert_eq!(journal.space(), Space::Full);
     (1..=journal.committed(SHARD)).collect()
 }
 
-/// What sets nothing free, such as a delivery that comes back, one sector each, with a
-/// checkpoint now and then.
+/// Appends records that free no space, such as redeliveries, at one sector each and with regular
+/// checkpoints.
 fn go_on(journal: &Journal<MemoryDisk>, needed: &[u64], records: u64) {
     for number in 0..records {
         journal.append_lazy(SHARD, Class::Message, |bytes| bytes.extend(b"delivered"));
@@ -305,20 +308,20 @@ fn go_on(journal: &Journal<MemoryDisk>, needed: &[u64], records: u64) {
             checkpoint(journal, 1, b"state", needed).unwrap();
             journal.step().unwrap();
         }
-        assert!(!journal.has_room(1), "nothing was set free");
+        assert!(!journal.has_room(1), "no space was freed");
     }
 }
 
 #[test]
-fn what_sets_nothing_free_goes_on_for_ever_on_a_full_disk() {
+fn records_that_free_no_space_can_be_written_indefinitely_on_a_full_disk() {
     let (disk, journal) = full_disk(with_log_reserve());
     let needed = fill_with_messages(&journal);
     let used = disk.used();
-    // The reserve several times over.
+    // Write several times the size of the reserve.
     go_on(&journal, &needed, 5 * SEGMENT / 512);
-    // No segment more than there were, but for what describes them.
+    // Only sidecars have been added, no segments.
     assert!(disk.used() < used + 8192, "{} {used}", disk.used());
-    // And still it drains.
+    // The disk can still be drained.
     checkpoint(&journal, 1, b"state", &[]).unwrap();
     journal.step().unwrap();
     journal.step().unwrap();
@@ -327,7 +330,7 @@ fn what_sets_nothing_free_goes_on_for_ever_on_a_full_disk() {
 }
 
 #[test]
-fn the_short_segment_outlives_a_crash_on_a_full_disk() {
+fn the_short_segment_survives_a_crash_on_a_full_disk() {
     // Up to 50 batches come between two checkpoints.
     let options = Options {
         log_reserve_bytes: 32 << 10,
@@ -362,7 +365,10 @@ fn the_short_segment_outlives_a_crash_on_a_full_disk() {
         assert!(again.read(first).is_ok());
         journal = Some(again);
     }
-    assert!(cut_short > 0, "it was never in use when the power went");
+    assert!(
+        cut_short > 0,
+        "the short segment was never active at a power failure"
+    );
     let journal = journal.unwrap();
     checkpoint(&journal, 1, b"state", &[]).unwrap();
     journal.step().unwrap();
@@ -371,13 +377,14 @@ fn the_short_segment_outlives_a_crash_on_a_full_disk() {
 }
 
 #[test]
-fn checkpoints_go_on_though_others_take_all_space_that_comes_free() {
+fn checkpoints_continue_while_other_processes_take_all_freed_space() {
     let (disk, journal) = full_disk(with_log_reserve());
     let needed = fill_with_messages(&journal);
     for round in 0..8 {
         journal.append_lazy(SHARD, Class::Message, |bytes| bytes.extend(b"delivered"));
         journal.step().unwrap();
-        // The second is of a shard in which nothing has happened, the third nothing durable.
+        // The second checkpoint is identical to the first. The third differs only in state that is
+        // not journaled.
         for state in [round, round, u8::MAX] {
             checkpoint(&journal, 1, &[state; 5000], &needed).unwrap();
             disk.set_capacity(Some(disk.used()));
@@ -390,14 +397,14 @@ fn checkpoints_go_on_though_others_take_all_space_that_comes_free() {
 }
 
 #[test]
-fn evacuation_takes_no_free_space_while_checkpoints_have_no_reserve() {
+fn reclamation_takes_no_free_space_while_checkpoints_have_no_reserve() {
     let (disk, journal) = full_disk(Options {
         evacuate_age_segments: 0,
         ..with_log_reserve()
     });
     append(&journal, 2, b"other");
     fill_with_messages(&journal);
-    // Each takes one of the two.
+    // Each checkpoint uses one of the two reserves.
     checkpoint(&journal, 2, b"state", &[]).unwrap();
     checkpoint(&journal, 1, b"state", &[1, 50]).unwrap();
     disk.set_capacity(Some(disk.used() + (16 << 10)));
@@ -407,7 +414,7 @@ fn evacuation_takes_no_free_space_while_checkpoints_have_no_reserve() {
     assert!(journal.evacuate_step().unwrap().is_some());
 }
 
-/// A full disk whose reserves were made for so many shards.
+/// Returns a full disk whose reserves were created for this number of shards.
 fn full_disk_of_shards(shards: u32) -> (MemoryDisk, Journal<MemoryDisk>) {
     let disk = MemoryDisk::new(1);
     let (journal, _) = open_with(&disk, with_log_reserve()).unwrap();
@@ -420,14 +427,14 @@ fn full_disk_of_shards(shards: u32) -> (MemoryDisk, Journal<MemoryDisk>) {
     (disk, journal)
 }
 
-/// A record, and a checkpoint behind it that says the round.
+/// Appends a record, then installs a checkpoint whose payload holds the round number.
 fn change(journal: &Journal<MemoryDisk>, shard: u32, round: u8) -> bool {
     append(journal, shard, b"more");
     journal.step().is_ok() && checkpoint(journal, shard, &[round; 3000], &[]).is_ok()
 }
 
 #[test]
-fn more_shards_than_reserves_have_their_checkpoints() {
+fn checkpoints_succeed_with_more_shards_than_reserves() {
     let (disk, journal) = full_disk_of_shards(8);
     for round in 0..10 {
         for shard in 0..8 {
@@ -442,7 +449,7 @@ fn more_shards_than_reserves_have_their_checkpoints() {
 }
 
 #[test]
-fn no_power_failure_costs_a_checkpoint_in_a_reserve_or_the_room_for_the_next() {
+fn a_power_failure_loses_neither_a_checkpoint_in_a_reserve_nor_the_space_for_the_next() {
     for operations in 0.. {
         let (disk, journal) = full_disk_of_shards(5);
         disk.power_off_after(operations);
@@ -476,10 +483,10 @@ fn no_power_failure_costs_a_checkpoint_in_a_reserve_or_the_room_for_the_next() {
 }
 
 #[test]
-fn two_checkpoints_renew_a_reserve_that_is_overdrawn() {
+fn two_checkpoints_renew_an_exhausted_reserve() {
     let (_disk, journal) = full_disk(with_log_reserve());
     let needed = fill_with_messages(&journal);
-    // Reserves that cannot follow the state are no reason to do without that of the log.
+    // The log reserve must be renewed even if the checkpoint reserves cannot grow enough.
     journal.expect_checkpoint_bytes(1 << 20);
     for _ in 0..3 {
         assert!(fill(&journal, || !journal.is_overdrawn()) >= SEGMENT / 2048);
@@ -493,7 +500,7 @@ fn two_checkpoints_renew_a_reserve_that_is_overdrawn() {
 }
 
 #[test]
-fn the_state_grows_as_far_as_its_reserve_can() {
+fn checkpoint_growth_is_admitted_only_if_the_reserve_can_grow() {
     let (disk, journal) = full_disk(with_log_reserve());
     journal.expect_checkpoint_bytes(2 << 10);
     assert!(journal.admit_checkpoint_bytes(20 << 10));
@@ -510,7 +517,7 @@ fn the_state_grows_as_far_as_its_reserve_can() {
 }
 
 #[test]
-fn a_start_gives_no_reserve_away_wherever_the_process_was_killed() {
+fn a_start_keeps_the_reserves_after_a_kill_at_any_operation() {
     let (full, journal) = full_disk(with_log_reserve());
     let needed = fill_with_messages(&journal);
     go_on(&journal, &needed, 15);
@@ -525,7 +532,7 @@ fn a_start_gives_no_reserve_away_wherever_the_process_was_killed() {
         }
         drop(journal);
         disk.kill();
-        // Somebody takes all that comes free.
+        // Another process takes all space that is freed.
         disk.set_capacity(Some(0));
         let (journal, _) = open_with(&disk, with_log_reserve()).unwrap();
         go_on(&journal, &needed, 20);
@@ -533,7 +540,7 @@ fn a_start_gives_no_reserve_away_wherever_the_process_was_killed() {
 }
 
 #[test]
-fn a_journal_that_is_to_stop_waits_for_space_only_so_long() {
+fn a_stopping_journal_limits_its_wait_for_space() {
     let (_disk, journal) = full_disk(Options {
         full_retry: Duration::from_millis(1),
         ..small()
@@ -554,7 +561,7 @@ fn a_record_longer_than_a_segment_gets_its_space_before_it_is_appended() {
     disk.set_capacity(None);
     assert!(journal.make_room_for_record(SHARD, 3 * SEGMENT));
     disk.set_capacity(Some(disk.used()));
-    // The record before it starts a new segment, and must not take the long one.
+    // The preceding record starts a new segment, and must not take the oversized one.
     for payload in [&vec![7; 40_000], &vec![7; 40_000], &long[..]] {
         append(&journal, 1, payload);
     }
@@ -562,7 +569,7 @@ fn a_record_longer_than_a_segment_gets_its_space_before_it_is_appended() {
 }
 
 #[test]
-fn long_segments_that_no_record_takes_do_not_pile_up() {
+fn unused_oversized_segments_are_removed() {
     let (disk, journal) = full_disk(small());
     disk.set_capacity(None);
     let before = disk.used();

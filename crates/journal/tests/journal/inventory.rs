@@ -1,7 +1,7 @@
-//! The inventory: crashes never make it name a file that is rightly gone, and never leave out one
-//! that is needed.
+//! The inventory: after any crash it lists every required file, and no file that was deliberately
+//! removed.
 #![expect(deprecated, reason = "keeps the released read methods tested")]
-#![expect(clippy::unwrap_used, reason = "a test may")]
+#![expect(clippy::unwrap_used, reason = "acceptable in tests")]
 
 use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Disk as _, Journal, OpenError, Options, repair, repair_with, verify};
@@ -62,7 +62,7 @@ fn churn(journal: &Journal<MemoryDisk>) -> Option<()> {
 }
 
 #[test]
-fn the_power_may_go_at_any_operation_and_a_file_lost_afterwards_is_named() {
+fn a_file_lost_after_a_power_failure_at_any_operation_is_reported() {
     for is_old in [false, true] {
         let whole = backlog();
         if is_old {
@@ -78,7 +78,7 @@ fn the_power_may_go_at_any_operation_and_a_file_lost_afterwards_is_named() {
                 .is_some();
             let mut random = Random(operations);
             if operations % 3 == 0 {
-                // Killed first, and the power goes during the next start.
+                // Kill the process first, then fail the power during the next start.
                 disk.kill();
                 disk.power_off_after(random.below(10));
                 drop(open_with(&disk, options()));
@@ -108,7 +108,7 @@ fn the_power_may_go_at_any_operation_and_a_file_lost_afterwards_is_named() {
 }
 
 #[test]
-fn it_follows_the_files_on_a_disk_without_a_free_byte() {
+fn the_inventory_is_updated_on_a_completely_full_disk() {
     let disk = backlog();
     disk.set_capacity(Some(0));
     let (journal, _) = open_with(&disk, options()).unwrap();
@@ -129,7 +129,7 @@ fn it_follows_the_files_on_a_disk_without_a_free_byte() {
 }
 
 #[test]
-fn a_full_directory_of_0_1_0_starts_and_gets_it_once_there_is_space() {
+fn a_full_directory_of_0_1_0_starts_and_gets_an_inventory_once_there_is_space() {
     let disk = backlog();
     as_written_by_0_1_0(&disk);
     disk.set_capacity(Some(0));
@@ -144,7 +144,7 @@ fn a_full_directory_of_0_1_0_starts_and_gets_it_once_there_is_space() {
 }
 
 #[test]
-fn either_file_of_it_is_enough() {
+fn either_copy_of_the_inventory_is_enough() {
     for name in INVENTORIES {
         let disk = backlog();
         disk.set_bytes(name, b"damaged");
@@ -160,7 +160,7 @@ fn either_file_of_it_is_enough() {
 }
 
 #[test]
-fn a_directory_of_0_1_0_whose_catalog_is_gone_is_refused_by_its_reserves() {
+fn a_missing_catalog_in_a_directory_of_0_1_0_is_inferred_from_the_reserves() {
     let disk = MemoryDisk::new(1);
     let (journal, _) = open_with(&disk, options()).unwrap();
     append(&journal, 0, b"guest is deleted");
@@ -184,7 +184,7 @@ fn a_directory_of_0_1_0_whose_catalog_is_gone_is_refused_by_its_reserves() {
 }
 
 #[test]
-fn an_interrupted_repair_never_lets_a_start_pass_before_the_records_are_saved() {
+fn an_interrupted_repair_prevents_a_start_until_the_records_are_salvaged() {
     let whole = backlog();
     let (journal, _) = open_with(&whole, options()).unwrap();
     churn(&journal).unwrap();

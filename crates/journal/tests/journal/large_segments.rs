@@ -1,4 +1,5 @@
-//! Segments of several MiB in real files: what is written to them, and what a start reads.
+//! Segments of several MiB in real files: the bytes written to them, and the bytes that a start
+//! reads.
 #![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(clippy::unwrap_used, reason = "a test helper may panic")]
 
@@ -110,14 +111,14 @@ fn a_start_skips_what_checkpoints_cover() {
         write_and_checkpoint(&journal);
         write(&journal, &[later]);
         drop(journal);
-        // A start that reads this record reports it.
+        // If the start read this damaged record, it would report it.
         directory.damage(100_000, b"damage");
         let (journal, kept) = directory.open();
         assert_eq!(kept.quarantined, []);
         let expected: Vec<_> = (1001..=1000 + later).map(payload).collect();
         assert!(kept.payloads(1) == expected);
 
-        // References of old and new records are counted apart.
+        // References of old and new records are counted separately.
         write(&journal, &[5]);
         assert_eq!(journal.need(SHARD, 1, 1000 + later, 1), 1000 + later);
         journal.batch().release_run(SHARD, 1001 + later, 5);
@@ -150,7 +151,7 @@ fn a_repair_removes_the_resume_point() {
 }
 
 #[test]
-fn a_deferred_record_is_committed_once_somebody_waits_for_it() {
+fn a_deferred_record_is_committed_once_it_is_awaited() {
     let directory = Directory::new("deferred");
     let (journal, _) = directory.open();
     let is_due = || journal.wait_pending(Duration::ZERO);
@@ -200,7 +201,7 @@ fn a_long_batch_ends_on_a_page_and_a_backlog_is_split() {
 }
 
 #[test]
-fn the_damaged_header_of_a_long_batch_costs_no_record() {
+fn the_damaged_header_of_a_long_batch_loses_no_record() {
     let directory = Directory::new("header");
     write(&directory.open().0, &[1, 17, 1]);
     directory.damage(batch_offsets(&directory)[1], b"damage");

@@ -1,10 +1,10 @@
-//! One life of a journal with rolls, checkpoints and recycling, ended after each of its
-//! operations in turn, with what was not synced kept, forgotten or mixed.
+//! Interrupts a workload of segment switches, checkpoints and recycling after each disk operation
+//! in turn, with unsynced data kept, lost or partly kept.
 #![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(
     clippy::cast_possible_truncation,
     clippy::indexing_slicing,
-    reason = "a test may"
+    reason = "acceptable in tests"
 )]
 
 use menzil_journal::Options;
@@ -28,7 +28,8 @@ fn payload(index: u64) -> Vec<u8> {
     vec![index as u8; 500 + index as usize * 13 % 700]
 }
 
-/// How far a life came: what was committed and which checkpoints may be current.
+/// The progress of the workload: the last committed record, and the checkpoints that may be
+/// current.
 #[derive(Debug, Default)]
 struct Came {
     committed: u64,
@@ -51,7 +52,7 @@ fn live(disk: &MemoryDisk) -> Came {
         }
         if index % 6 == 0 {
             came.attempted = index;
-            // The newest record and one long before it are still referred to.
+            // The newest record and an older one stay live.
             let live = [index - 5, index];
             let state = payload(index);
             if checkpoint(&journal, 1, &state, &live).is_err() {
@@ -95,18 +96,18 @@ fn check(disk: &MemoryDisk, came: &Came, what: &str) {
         journal.report()
     );
     assert!(kept.quarantined.is_empty(), "{what}");
-    // And it goes on.
+    // The journal still accepts records.
     append(&journal, 1, b"next");
     journal.step().unwrap_or_else(|e| panic!("{what}: {e}"));
 }
 
 #[test]
-fn every_operation_may_be_the_last() {
+fn committed_records_survive_a_power_failure_at_any_operation() {
     end_after_each_operation(|_| ());
 }
 
 #[test]
-fn every_operation_may_be_the_last_where_batches_end_with_a_sector() {
+fn committed_records_survive_a_power_failure_with_sector_padding() {
     end_after_each_operation(MemoryDisk::pad_to_sectors);
 }
 
@@ -141,7 +142,7 @@ fn end_after_each_operation(set_up: impl Fn(&MemoryDisk)) {
     assert!(operations > 150, "{operations}");
 }
 
-/// A disk that is full of what is needed, with its reserve and a short segment.
+/// Options for a disk that is full of live records, with a reserve and a short segment.
 fn full_options() -> Options {
     Options {
         segment_bytes: 16 << 10,
@@ -151,7 +152,8 @@ fn full_options() -> Options {
     }
 }
 
-/// Goes on with what sets nothing free, until the power goes. How far it was committed.
+/// Appends records that free no space, until the power fails. Returns the committed index, and
+/// whether all records were written.
 fn live_on_a_full_disk(disk: &MemoryDisk, needed: u64, records: u64) -> (u64, bool) {
     let needed: Vec<u64> = (1..=needed).collect();
     let Ok((journal, _)) = open_with(disk, full_options()) else {
@@ -169,7 +171,7 @@ fn live_on_a_full_disk(disk: &MemoryDisk, needed: u64, records: u64) -> (u64, bo
 }
 
 #[test]
-fn every_operation_on_a_full_disk_may_be_the_last() {
+fn committed_records_survive_a_power_failure_on_a_full_disk() {
     let full = MemoryDisk::new(1);
     full.pad_to_sectors();
     let (journal, _) = open_with(&full, full_options()).unwrap();
@@ -180,7 +182,7 @@ fn every_operation_on_a_full_disk_may_be_the_last() {
         journal.step().unwrap();
     }
     let needed = journal.committed(SHARD);
-    // The most of the reserve.
+    // Use most of the reserve.
     for _ in 0..24 {
         append(&journal, 1, b"delivered");
         journal.step().unwrap();
@@ -222,9 +224,9 @@ fn every_operation_on_a_full_disk_may_be_the_last() {
 }
 
 #[test]
-fn a_sidecar_of_a_segment_that_is_written_again_is_not_believed() {
-    // The thread that prepares may describe a sealed segment before the first batch of the next
-    // is written. If that never comes, the segment is the last again, and grows.
+fn the_stale_sidecar_of_a_reopened_segment_is_not_used() {
+    // The preparer may write a sealed segment's sidecar before the next segment gets its first
+    // batch. If a crash comes first, the sealed segment is the last one again, and grows.
     let options = Options {
         segment_bytes: 8192,
         ..options()
@@ -259,7 +261,7 @@ fn a_sidecar_of_a_segment_that_is_written_again_is_not_believed() {
         let (journal, kept) = open_with(&disk, options.clone()).unwrap();
         assert!(kept.payloads(1).len() as u64 >= committed, "{operations}");
         assert_eq!(kept.payloads(1)[..3], [payload(1), payload(2), payload(3)]);
-        // Below a checkpoint only the sidecar tells where the records are.
+        // Below a checkpoint, records are located only through the sidecar.
         checkpoint(&journal, 1, b"state", &[1, 2, 3]).unwrap();
         drop(journal);
         let (journal, _) = open_with(&disk, options.clone()).unwrap();
@@ -274,7 +276,7 @@ fn a_sidecar_of_a_segment_that_is_written_again_is_not_believed() {
 }
 
 #[test]
-fn what_a_killed_process_left_unsynced_is_made_durable_before_it_counts() {
+fn recovery_syncs_the_unsynced_records_of_a_killed_process() {
     let disk = MemoryDisk::new(2);
     let (journal, _) = open_with(&disk, options()).unwrap();
     append(&journal, 1, b"synced");

@@ -1,9 +1,9 @@
-//! What a few records hold back: they move to cold files, and nothing of them is lost on the way.
+//! Space reclamation: the few live records of a segment move to a cold file without loss.
 #![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(
     clippy::unwrap_used,
     clippy::cast_possible_truncation,
-    reason = "a test may"
+    reason = "acceptable in tests"
 )]
 
 use menzil_journal::testing::MemoryDisk;
@@ -14,7 +14,7 @@ use crate::common::{self, Kept, SEGMENT, append, checkpoint, small};
 
 const SHARD: ShardId = ShardId(1);
 const RECORDS: u64 = 1000;
-/// In the first four segments.
+/// The live records, which are in the first four segments.
 const LIVE: [u64; 5] = [3, 90, 200, 310, 420];
 
 fn options() -> Options {
@@ -29,7 +29,7 @@ fn payload(index: u64) -> Vec<u8> {
     vec![index as u8; 500 + index as usize % 300]
 }
 
-/// Opens the folder; of what is in it the live records are needed.
+/// Opens the journal, and restores the references of the live records.
 fn open(disk: &MemoryDisk) -> Journal<MemoryDisk> {
     let journal = Journal::open(disk.clone(), options(), &mut Kept::default()).unwrap();
     let committed = journal.committed(SHARD);
@@ -59,7 +59,7 @@ fn files(disk: &MemoryDisk, kind: &str) -> Vec<String> {
     names.filter(|name| disk.bytes(name).is_some()).collect()
 }
 
-/// A folder whose live records are in a cold file, their segments set free.
+/// Returns a journal whose live records are in a cold file, and whose old segments are freed.
 fn evacuated() -> (MemoryDisk, Journal<MemoryDisk>) {
     let disk = MemoryDisk::new(1);
     let journal = open(&disk);
@@ -81,7 +81,7 @@ fn evacuated() -> (MemoryDisk, Journal<MemoryDisk>) {
 }
 
 #[test]
-fn the_records_are_read_from_the_cold_file_until_it_dies_too() {
+fn moved_records_are_read_from_the_cold_file_until_it_is_freed() {
     let (disk, journal) = evacuated();
     for index in LIVE {
         assert_eq!(read(&journal, index).unwrap(), payload(index));
@@ -108,7 +108,7 @@ fn the_records_are_read_from_the_cold_file_until_it_dies_too() {
 }
 
 #[test]
-fn a_cold_file_without_its_directory_is_read() {
+fn a_cold_file_with_a_damaged_sidecar_is_scanned() {
     let (disk, journal) = evacuated();
     drop(journal);
     let sidecar = files(&disk, "cold")[0].replace("cold", "directory");
@@ -121,11 +121,15 @@ fn a_cold_file_without_its_directory_is_read() {
     }
     journal.prepare().unwrap();
     bytes[40] ^= 1;
-    assert_eq!(disk.bytes(&sidecar).unwrap(), bytes, "it is as it was");
+    assert_eq!(
+        disk.bytes(&sidecar).unwrap(),
+        bytes,
+        "the sidecar is rebuilt identically"
+    );
 }
 
 #[test]
-fn a_damaged_cold_record_is_named_and_costs_only_itself() {
+fn a_damaged_cold_record_is_reported_and_affects_no_other_record() {
     let (disk, journal) = evacuated();
     drop(journal);
     let name = files(&disk, "cold")[0].clone();
@@ -151,7 +155,7 @@ fn a_damaged_cold_record_is_named_and_costs_only_itself() {
 }
 
 #[test]
-fn the_power_may_go_at_any_operation_of_an_evacuation() {
+fn reclamation_survives_a_power_failure_at_any_operation() {
     let disk = MemoryDisk::new(2);
     let journal = open(&disk);
     fill(&journal);
@@ -179,7 +183,7 @@ fn the_power_may_go_at_any_operation_of_an_evacuation() {
                     "{operations}"
                 );
             }
-            // It goes on where it was, and nothing is left over.
+            // Reclamation resumes, and leaves no extra files.
             while journal.evacuate_step().unwrap().is_some() {}
             checkpoint(&journal, 1, b"state", &LIVE).unwrap();
             checkpoint(&journal, 1, b"state", &LIVE).unwrap();
@@ -192,7 +196,7 @@ fn the_power_may_go_at_any_operation_of_an_evacuation() {
 }
 
 #[test]
-fn on_a_full_disk_the_reserve_has_the_space_for_it() {
+fn reclamation_uses_its_reserve_on_a_full_disk() {
     let disk = MemoryDisk::new(3);
     let journal = open(&disk);
     fill(&journal);
@@ -214,7 +218,7 @@ fn on_a_full_disk_the_reserve_has_the_space_for_it() {
     assert!(journal.has_room(1000));
     assert!(
         disk.bytes("evacuation-reserve").is_some(),
-        "it is there again"
+        "the reserve is recreated"
     );
     for index in LIVE {
         assert_eq!(read(&journal, index).unwrap(), payload(index));
@@ -222,7 +226,7 @@ fn on_a_full_disk_the_reserve_has_the_space_for_it() {
 }
 
 #[test]
-fn the_debt_is_what_is_dead_beyond_what_is_tolerated() {
+fn the_debt_is_the_dead_space_above_the_allowance() {
     let disk = MemoryDisk::new(4);
     let journal = open(&disk);
     fill(&journal);
@@ -236,7 +240,7 @@ fn the_debt_is_what_is_dead_beyond_what_is_tolerated() {
 }
 
 #[test]
-fn many_small_cold_files_become_one() {
+fn many_small_cold_files_are_merged() {
     let disk = MemoryDisk::new(5);
     let journal = open(&disk);
     let mut live = Vec::new();
@@ -260,9 +264,9 @@ fn many_small_cold_files_become_one() {
     }
 }
 
-/// The journal is run by its threads while records come, go, and are evacuated and read.
+/// The journal's threads run while records are appended, released, moved and read.
 #[test]
-fn readers_and_checkpoints_beside_the_evacuating_thread_find_everything() {
+fn live_records_stay_readable_during_concurrent_reclamation_and_checkpoints() {
     let disk = MemoryDisk::new(6);
     let options = Options {
         evacuate_every: std::time::Duration::from_millis(1),

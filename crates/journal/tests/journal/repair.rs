@@ -1,11 +1,11 @@
-//! Random lives with damage and repairs: what was sound before a repair is read after it, and
-//! what is committed after it is read after the next ones.
+//! Random workloads with damage and repairs. Records that were intact before a repair, or committed
+//! after it, must stay readable.
 #![expect(deprecated, reason = "keeps the released read methods tested")]
 #![expect(
     clippy::unwrap_used,
     clippy::cast_possible_truncation,
     clippy::wildcard_enum_match_arm,
-    reason = "a test may"
+    reason = "acceptable in tests"
 )]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,16 +16,16 @@ use menzil_model::{Class, Position, ShardId};
 
 use crate::common::{self, Kept, Random, append_class, small};
 
-/// By shard and index.
+/// The shard and index of a record.
 type Name = (u32, u64);
 
-/// A record where it lies.
+/// A record and its location on disk.
 struct Stored {
     file: String,
     position: Position,
     offset: u64,
     payload: Vec<u8>,
-    /// Where the batch begins that it is in.
+    /// The offset of the record's batch.
     batch: u64,
 }
 
@@ -80,7 +80,7 @@ fn sound(disk: &MemoryDisk) -> BTreeMap<Name, Vec<u8>> {
         .collect()
 }
 
-/// Who appends and what it still needs.
+/// A random workload and its live records.
 struct Life {
     disk: MemoryDisk,
     random: Random,
@@ -105,7 +105,7 @@ impl Life {
         }
     }
 
-    /// Opens the folder and looks whether all that is needed is there.
+    /// Opens the journal, and checks that all live records are present.
     fn open(&self) -> Journal<MemoryDisk> {
         let options = Options {
             evacuation_reserve_bytes: 16 << 10,
@@ -129,7 +129,7 @@ impl Life {
         journal
     }
 
-    /// All of a shard at once, those that are not there among them.
+    /// Reads all indexes of a shard in one call, including those without a record.
     fn read_together(&self, journal: &Journal<MemoryDisk>, shard: u32) {
         let all: Vec<u64> = (1..=journal.committed(ShardId(shard))).collect();
         let read = journal.read_many(ShardId(shard), &all);
@@ -167,7 +167,7 @@ impl Life {
         self.needed.insert((shard, position.index), payload);
     }
 
-    /// Some of what is needed is so no more.
+    /// Releases a random subset of the live records.
     fn release(&mut self, journal: &Journal<MemoryDisk>) {
         let keep = 1 + self.random.below(5);
         let mut batch = journal.batch();
@@ -202,8 +202,8 @@ impl Life {
         }
     }
 
-    /// Damages some records, each in another batch so that what is missing can be named; none in
-    /// the very last batch, which a crash may have torn.
+    /// Damages random records, each in a different batch so that it can be identified. The last
+    /// batch is spared, because damage there looks like a torn write.
     fn damage(&mut self) {
         let records = stored(&self.disk);
         let Some(last) = last_batch(&self.disk) else {
@@ -212,7 +212,7 @@ impl Life {
         let mut batches = BTreeSet::from([last]);
         for _ in 0..self.random.below(6) {
             let at = self.random.below(records.len() as u64) as usize;
-            // Often in the newest segment, which grows again.
+            // Often choose the newest segment, which will grow again.
             let recent = self.random.below(2) == 0;
             let record = if recent {
                 records.iter().rev().nth(at % 40)
@@ -235,7 +235,7 @@ impl Life {
         }
     }
 
-    /// Damages and mends the folder; what was not hit is still needed.
+    /// Damages and repairs the directory. The undamaged records stay live.
     fn repair(&mut self) {
         let before = sound(&self.disk);
         self.damage();
@@ -259,7 +259,7 @@ impl Life {
 }
 
 #[test]
-fn whatever_was_sound_is_found_after_any_number_of_repairs() {
+fn intact_records_survive_any_number_of_repairs() {
     let mut holes = 0;
     for seed in 0..40 {
         let mut life = Life::new(seed);
@@ -268,7 +268,7 @@ fn whatever_was_sound_is_found_after_any_number_of_repairs() {
             life.live(&journal);
             drop(journal);
             life.disk.kill();
-            // A start marks the end of the log, so that damage in it is none of a torn tail.
+            // A start writes an end marker, so that damage is not mistaken for a torn tail.
             drop(life.open());
             let before = life.needed.len();
             life.repair();
@@ -280,7 +280,7 @@ fn whatever_was_sound_is_found_after_any_number_of_repairs() {
 }
 
 #[test]
-fn a_log_whose_later_segments_are_all_gone_is_refused_until_a_repair_ends_it() {
+fn a_log_without_its_last_segments_is_refused_until_it_is_repaired() {
     let disk = MemoryDisk::new(1);
     let (journal, _) = common::open(&disk).unwrap();
     for _ in 0..20 {

@@ -1,6 +1,6 @@
-//! The plain life of a journal: append, commit, read, close, open.
+//! The basic life cycle of a journal: append, commit, read, close and reopen.
 #![expect(deprecated, reason = "keeps the released read methods tested")]
-#![expect(clippy::cast_possible_truncation, reason = "a test may")]
+#![expect(clippy::cast_possible_truncation, reason = "acceptable in tests")]
 
 use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Dumped, Journal, OpenError, ReadError, StorageError, dump, verify};
@@ -9,7 +9,7 @@ use menzil_model::{Class, Position, ShardId};
 use crate::common::{self, SEGMENT, append, append_class, open, small};
 
 #[test]
-fn records_come_back_once_and_in_order_and_indexes_go_on() {
+fn records_are_replayed_once_and_in_order_and_indexes_continue() {
     let disk = MemoryDisk::new(1);
     let (journal, kept) = open(&disk).unwrap();
     assert_eq!(kept, common::Kept::default());
@@ -121,7 +121,7 @@ fn a_record_is_read_while_pending_and_not_before_it_exists() {
 }
 
 #[test]
-fn a_second_journal_on_the_folder_is_refused() {
+fn a_second_journal_on_the_same_directory_is_refused() {
     let disk = MemoryDisk::new(5);
     let (journal, _) = open(&disk).unwrap();
     let refused = open(&disk).map(|_| ()).unwrap_err();
@@ -151,7 +151,7 @@ fn a_newer_format_is_refused_without_touching_anything() {
 }
 
 #[test]
-fn lazy_records_ride_with_the_next_commit() {
+fn lazy_records_are_written_with_the_next_commit() {
     let disk = MemoryDisk::new(7);
     let (journal, _) = open(&disk).unwrap();
     let lazy = |text: &[u8]| {
@@ -168,7 +168,7 @@ fn lazy_records_ride_with_the_next_commit() {
 }
 
 #[test]
-fn a_failed_sync_ends_the_journal_for_ever() {
+fn a_failed_sync_fails_the_journal_permanently() {
     let disk = MemoryDisk::new(8);
     let (journal, _) = open(&disk).unwrap();
     append(&journal, 1, b"kept");
@@ -188,13 +188,13 @@ fn a_failed_sync_ends_the_journal_for_ever() {
     assert_eq!(journal.committed(ShardId(1)), 1);
     assert!(!journal.has_room(1));
     drop(journal);
-    // Everything that was not synced is forgotten by this crash.
+    // This crash discards all unsynced data.
     disk.crash(&mut |bound| u64::from(bound == 2));
     assert_eq!(open(&disk).unwrap().1.payloads(1), [b"kept"]);
 }
 
 #[test]
-fn a_failed_write_ends_the_journal_for_ever() {
+fn a_failed_write_fails_the_journal_permanently() {
     let disk = MemoryDisk::new(9);
     let (journal, _) = open(&disk).unwrap();
     append(&journal, 1, b"lost");
@@ -228,7 +228,7 @@ fn a_batch_takes_several_appends_of_several_shards_and_classes() {
 }
 
 #[test]
-fn a_dump_tells_everything_in_order() {
+fn a_dump_lists_everything_in_log_order() {
     let disk = MemoryDisk::new(11);
     let (journal, _) = open(&disk).unwrap();
     append_class(&journal, 1, Class::Topology, b"queue");
@@ -268,7 +268,7 @@ fn a_dump_tells_everything_in_order() {
 }
 
 #[test]
-fn an_encoder_that_takes_bytes_away_ends_the_journal() {
+fn an_encoder_that_removes_bytes_fails_the_journal() {
     let disk = MemoryDisk::new(13);
     let (journal, _) = open(&disk).unwrap();
     append(&journal, 1, b"of another");
@@ -281,7 +281,7 @@ fn an_encoder_that_takes_bytes_away_ends_the_journal() {
 }
 
 #[test]
-fn a_payload_over_the_bound_is_a_bug_of_the_caller_and_leaves_nothing_behind() {
+fn a_payload_over_the_limit_panics_and_leaves_no_partial_record() {
     let disk = MemoryDisk::new(12);
     let options = menzil_journal::Options {
         record_bytes_max: 10,

@@ -1,6 +1,6 @@
-//! The writer thread on a folder of the operating system, with many threads appending.
+//! The writer thread on a real directory, with many threads appending.
 #![expect(deprecated, reason = "keeps the released read methods tested")]
-#![expect(clippy::cast_possible_truncation, reason = "a test may")]
+#![expect(clippy::cast_possible_truncation, reason = "acceptable in tests")]
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +12,7 @@ use menzil_model::{Class, ShardId};
 
 use crate::common::{self, Kept, eventually};
 
-/// A folder that goes when the test ends.
+/// A temporary directory that is removed on drop.
 struct Folder(PathBuf);
 
 impl Folder {
@@ -42,7 +42,7 @@ fn options() -> Options {
 }
 
 #[test]
-fn what_threads_append_is_committed_and_replayed_in_order() {
+fn concurrent_appends_are_committed_and_replayed_in_order() {
     let folder = folder();
     let per_thread = 3000_u64;
     let mut kept = Kept::default();
@@ -115,7 +115,7 @@ fn what_threads_append_is_committed_and_replayed_in_order() {
 }
 
 #[test]
-fn a_lazy_record_alone_is_committed_by_and_by_and_an_eager_one_wakes_the_writer() {
+fn a_lazy_record_is_committed_eventually_and_an_awaited_one_wakes_the_writer() {
     let folder = folder();
     let journal = Journal::open(
         OsDisk::new(folder.path()).unwrap(),
@@ -142,7 +142,7 @@ fn a_lazy_record_alone_is_committed_by_and_by_and_an_eager_one_wakes_the_writer(
 }
 
 #[test]
-fn lazy_records_gather_until_somebody_waits_there_are_many_or_the_journal_is_closed() {
+fn lazy_records_wait_for_an_awaited_record_the_byte_limit_or_a_close() {
     let folder = folder();
     let options = Options {
         lazy_delay: Duration::from_hours(1),
@@ -166,11 +166,9 @@ fn lazy_records_gather_until_somebody_waits_there_are_many_or_the_journal_is_clo
         }
         assert_eq!(journal.committed(ShardId(1)), 0);
         journal.append(ShardId(2), Class::Message, 0, |bytes| bytes.push(1));
-        eventually("what somebody waits for", || {
-            journal.committed(ShardId(2)) == 1
-        });
-        // The marks of one batch are moved one after another.
-        eventually("what it takes along", || {
+        eventually("the awaited record", || journal.committed(ShardId(2)) == 1);
+        // The committed indexes of a batch's shards advance one after another.
+        eventually("the lazy records of the same batch", || {
             journal.committed(ShardId(1)) == 9 && journal.counters().batches > before
         });
         assert_eq!(journal.counters().batches, before + 1);
@@ -178,7 +176,9 @@ fn lazy_records_gather_until_somebody_waits_there_are_many_or_the_journal_is_clo
         for _ in 0..20 {
             last = lazy(1000);
         }
-        eventually("many bytes", || journal.committed(ShardId(1)) >= last - 4);
+        eventually("the commit at the lazy byte limit", || {
+            journal.committed(ShardId(1)) >= last - 4
+        });
         let last = lazy(100);
         journal.close();
         writer.join().unwrap().unwrap();
@@ -187,7 +187,7 @@ fn lazy_records_gather_until_somebody_waits_there_are_many_or_the_journal_is_clo
 }
 
 #[test]
-fn a_second_journal_on_a_folder_is_refused_and_checkpoints_recycle_real_files() {
+fn a_real_directory_is_locked_and_checkpoints_recycle_its_files() {
     let folder = folder();
     let journal = Journal::open(
         OsDisk::new(folder.path()).unwrap(),
