@@ -20,10 +20,10 @@ use menzil_model::ShardId;
 
 use crate::disk::{Disk, DiskFile, is_full, read_all};
 use crate::error::StorageError;
-use crate::folder::{Name, write_whole};
-use crate::journal::{Journal, locked, reading, writing};
+use crate::folder::{FileName, write_atomic};
+use crate::journal::{Journal, locked, read_lock, write_lock};
 use crate::layout::{put, u32_at, u64_at};
-use crate::preparer::folder;
+use crate::preparer::directory_error;
 use crate::space::Space;
 
 /// The reason why a checkpoint was not installed. The previous checkpoint stays current.
@@ -104,7 +104,7 @@ impl<D: Disk> Journal<D> {
         let index = self.appended(shard);
         self.count_committed_releases();
         let unneeded = if self.needs_known.load(Ordering::Acquire) {
-            reading(&self.directory).unneeded(shard, index)
+            read_lock(&self.locations).unneeded(shard, index)
         } else {
             Vec::new()
         };
@@ -146,7 +146,7 @@ impl<D: Disk> Journal<D> {
         if is_new {
             self.write_checkpoint(shard, index, payload)?;
         }
-        let [first, copy] = Name::checkpoint_files(shard, index);
+        let [first, copy] = FileName::checkpoint_files(shard, index);
         let has_copy = !is_new && matches!(read(&self.disk, copy), Ok(Some(_)))
             || self
                 .write_second_copy(copy, payload)
@@ -156,24 +156,24 @@ impl<D: Disk> Journal<D> {
             names.insert(first);
             names.extend(has_copy.then_some(copy));
         })
-        .map_err(|error| self.fail(folder("installing a checkpoint", error)))
+        .map_err(|error| self.fail(directory_error("installing a checkpoint", error)))
         .map_err(CheckpointError::Storage)?;
         checkpoints.insert(shard, index);
         drop(checkpoints);
         let bytes = payload.iter().map(|part| part.len() as u64).sum();
         self.counts.checkpoint(bytes);
-        self.reserve_later();
-        self.evacuate_soon();
-        let mut directory = writing(&self.directory);
-        directory.set_free(shard, &unneeded);
+        self.schedule_reserve_check();
+        self.wake_reclamation();
+        let mut locations = write_lock(&self.locations);
+        locations.set_free(shard, &unneeded);
         if self.space() == Space::Full {
-            directory.break_pins();
+            locations.revoke_pins();
         }
-        let dead = directory.take_dead();
-        drop(directory);
+        let dead = locations.take_dead();
+        drop(locations);
         self.remove_older(shard, index)
             .and_then(|()| self.recycle(dead))
-            .map_err(|error| self.fail(folder("recycling segments", error)))
+            .map_err(|error| self.fail(directory_error("recycling segments", error)))
             .map_err(CheckpointError::Storage)
     }
 
@@ -182,7 +182,7 @@ impl<D: Disk> Journal<D> {
         if !self.needs_known.load(Ordering::Acquire) {
             return 0;
         }
-        reading(&self.directory).unneeded_bytes(|shard| self.committed(shard))
+        read_lock(&self.locations).unneeded_bytes(|shard| self.committed(shard))
     }
 
     /// Applies the pending releases of records that are already on disk, so that a freeze sees
@@ -205,7 +205,7 @@ impl<D: Disk> Journal<D> {
     /// payload is accepted: checkpoints at one index differ only in state that is not journaled,
     /// which a crash may lose anyway.
     fn is_written(&self, shard: ShardId, index: u64, payload: &[&[u8]]) -> bool {
-        let Ok(Some(written)) = read(&self.disk, Name::Checkpoint(shard, index)) else {
+        let Ok(Some(written)) = read(&self.disk, FileName::Checkpoint(shard, index)) else {
             return false;
         };
         let mut parts = payload.iter();
@@ -222,13 +222,13 @@ impl<D: Disk> Journal<D> {
         index: u64,
         payload: &[&[u8]],
     ) -> Result<(), CheckpointError> {
-        let name = Name::Checkpoint(shard, index).to_string();
+        let name = FileName::Checkpoint(shard, index).to_string();
         let header = encode_header(shard, index, payload);
         let parts: Vec<&[u8]> = [&header[..]]
             .into_iter()
             .chain(payload.iter().copied())
             .collect();
-        let written = match write_whole(&self.disk, &name, &parts) {
+        let written = match write_atomic(&self.disk, &name, &parts) {
             Err(error) if is_full(&error) => self.write_in_reserve(&name, &parts),
             written => written,
         };
@@ -243,9 +243,9 @@ impl<D: Disk> Journal<D> {
 
     /// Writes one file of a checkpoint whose other file is intact. False if that would take space
     /// that the next checkpoints need; a later checkpoint tries again.
-    pub(crate) fn write_second_copy(&self, name: Name, payload: &[&[u8]]) -> io::Result<bool> {
+    pub(crate) fn write_second_copy(&self, name: FileName, payload: &[&[u8]]) -> io::Result<bool> {
         let bytes: u64 = payload.iter().map(|part| part.len() as u64).sum();
-        let wanted = bytes + self.checkpoint_kept.load(Ordering::Relaxed);
+        let wanted = bytes + self.checkpoint_reserved.load(Ordering::Relaxed);
         let is_short =
             self.space() == Space::Full && self.free_bytes().is_none_or(|free| free < wanted);
         if is_short {
@@ -259,7 +259,7 @@ impl<D: Disk> Journal<D> {
 
     pub(crate) fn remove_older(&self, shard: ShardId, index: u64) -> io::Result<()> {
         for name in self.disk.list()? {
-            if is_older(Name::parse(&name), shard, index) {
+            if is_older(FileName::parse(&name), shard, index) {
                 self.retire_checkpoint(&name)?;
             }
         }
@@ -268,7 +268,7 @@ impl<D: Disk> Journal<D> {
 }
 
 /// Whether the file belongs to an earlier checkpoint of the shard.
-fn is_older(name: Name, shard: ShardId, index: u64) -> bool {
+fn is_older(name: FileName, shard: ShardId, index: u64) -> bool {
     name.checkpoint()
         .is_some_and(|(of, at)| of == shard && at < index)
 }
@@ -286,10 +286,10 @@ fn payload_bytes(header: &[u8]) -> Option<u64> {
     let mut blank = [0; HEADER];
     put(&mut blank, 0, header);
     put(&mut blank, HEADER_CRC, &[0; 4]);
-    let is_sound = header.get(..4)? == MAGIC
+    let is_valid = header.get(..4)? == MAGIC
         && u32_at(header, 4)? == VERSION
         && u32_at(header, HEADER_CRC)? == crate::layout::checksum(&blank);
-    u64_at(header, 24).filter(|_| is_sound)
+    u64_at(header, 24).filter(|_| is_valid)
 }
 
 /// The payload of a checkpoint file, `None` if it is damaged or of another shard or record.
@@ -308,17 +308,17 @@ pub(crate) fn unchecked_payload(bytes: &[u8]) -> &[u8] {
 }
 
 /// Reads either file of a checkpoint; `None` if it is damaged.
-pub(crate) fn read<D: Disk>(disk: &D, name: Name) -> io::Result<Option<Vec<u8>>> {
+pub(crate) fn read<D: Disk>(disk: &D, name: FileName) -> io::Result<Option<Vec<u8>>> {
     let (shard, index) = name.checkpoint().ok_or(io::ErrorKind::InvalidInput)?;
     let bytes = read_all(&disk.open(&name.to_string())?)?;
     Ok(decode(&bytes, shard, index).map(<[u8]>::to_vec))
 }
 
 /// Writes either file of a checkpoint, in free space.
-pub(crate) fn write<D: Disk>(disk: &D, name: Name, payload: &[&[u8]]) -> io::Result<()> {
+pub(crate) fn write<D: Disk>(disk: &D, name: FileName, payload: &[&[u8]]) -> io::Result<()> {
     let (shard, index) = name.checkpoint().ok_or(io::ErrorKind::InvalidInput)?;
     let header = encode_header(shard, index, payload);
-    write_whole(disk, &name.to_string(), &[&[&header[..]], payload].concat())
+    write_atomic(disk, &name.to_string(), &[&[&header[..]], payload].concat())
 }
 
 fn encode_header(shard: ShardId, index: u64, payload: &[&[u8]]) -> [u8; HEADER] {

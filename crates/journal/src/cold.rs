@@ -21,7 +21,7 @@ use crate::contents::Contents;
 use crate::damage::{Damage, DamageKind};
 use crate::disk::{Disk, DiskFile, is_full};
 use crate::error::OpenError;
-use crate::folder::{EVACUATION_RESERVE, Name, quarantine, temporary, write_whole};
+use crate::folder::{FileName, RECLAMATION_RESERVE, quarantine_name, temporary, write_atomic};
 use crate::layout::{put, range, sectors, to_u32, to_usize};
 use crate::reader::Record;
 use crate::record;
@@ -29,7 +29,7 @@ use crate::report::{Quarantined, Report};
 use crate::scan::Event;
 use crate::segment::{self, Segment, SegmentHeader};
 use crate::sidecar;
-use crate::survey::{Survey, Surveyed};
+use crate::survey::{Listing, SegmentFile};
 use crate::walk::Visitor;
 
 /// A cold file that is being written.
@@ -104,9 +104,9 @@ impl<F: DiskFile> ColdFile<F> {
 
 /// Starts the cold file `id`, in the reclamation reserve if `reserved`, otherwise in free space.
 pub(crate) fn begin<D: Disk>(disk: &D, id: u64, reserved: bool) -> io::Result<ColdFile<D::File>> {
-    let temporary = temporary(&Name::Cold(id).to_string());
+    let temporary = temporary(&FileName::Cold(id).to_string());
     let file = if reserved {
-        disk.rename(EVACUATION_RESERVE, &temporary)?;
+        disk.rename(RECLAMATION_RESERVE, &temporary)?;
         disk.open(&temporary)?
     } else {
         disk.create(&temporary)?
@@ -153,13 +153,13 @@ pub(crate) fn finish<D: Disk>(
     cold.segment.file.sync_data()?;
     cold.segment.length = cold.segment.file.len()?;
     let Segment { id, salt, .. } = cold.segment;
-    let directory = sidecar::encode(id, salt, &cold.contents);
-    match write_whole(disk, &Name::Directory(id).to_string(), &[&directory]) {
+    let encoded = sidecar::encode(id, salt, &cold.contents);
+    match write_atomic(disk, &FileName::Sidecar(id).to_string(), &[&encoded]) {
         // The sidecar is optional: without it, recovery scans the file.
         Err(error) if is_full(&error) => {}
         written => written?,
     }
-    let name = Name::Cold(id).to_string();
+    let name = FileName::Cold(id).to_string();
     disk.rename(&temporary(&name), &name)?;
     disk.sync_folder()?;
     Ok((cold.segment.clone(), std::mem::take(&mut cold.contents)))
@@ -167,25 +167,25 @@ pub(crate) fn finish<D: Disk>(
 
 /// Removes an unfinished cold file. If that fails, the next open removes it.
 pub(crate) fn abandon<D: Disk>(disk: &D, cold: &ColdFile<D::File>) {
-    let name = Name::Cold(cold.segment.id);
+    let name = FileName::Cold(cold.segment.id);
     drop(disk.remove(&temporary(&name.to_string())));
-    let sidecar = Name::Directory(cold.segment.id);
+    let sidecar = FileName::Sidecar(cold.segment.id);
     drop(disk.remove(&sidecar.to_string()));
 }
 
 /// Copies the intact records of a damaged cold file to a new one, and quarantines the old file.
 /// Returns one line for each action.
-pub(crate) fn mend<D: Disk>(
+pub(crate) fn repair<D: Disk>(
     disk: &D,
-    surveyed: &Surveyed<D::File>,
+    segment_file: &SegmentFile<D::File>,
     id: u64,
 ) -> io::Result<Vec<String>> {
-    let old = Name::Cold(surveyed.segment.id).to_string();
-    let bytes = surveyed.read()?;
+    let old = FileName::Cold(segment_file.segment.id).to_string();
+    let bytes = segment_file.read()?;
     let mut cold = begin(disk, id, false)?;
     let (mut damaged, mut done, mut last) = (false, Ok(()), None);
-    surveyed
-        .source(&bytes)
+    segment_file
+        .scanner(&bytes)
         .scan(false, &mut |event| match event {
             Event::Record(found) if done.is_ok() && last < Some(found.position()) => {
                 let record = range(&bytes, found.offset, found.offset + found.header.size());
@@ -196,7 +196,11 @@ pub(crate) fn mend<D: Disk>(
             Event::Batch(_) | Event::Record(_) => {}
             Event::Payload(..) | Event::Missing(_) | Event::Harmless(_) => damaged = true,
         });
-    if !damaged && !surveyed.headless && !is_lost(surveyed) && !is_cut_off(surveyed) {
+    if !damaged
+        && !segment_file.has_damaged_header
+        && !is_unreadable(segment_file)
+        && !is_truncated(segment_file)
+    {
         abandon(disk, &cold);
         return Ok(Vec::new());
     }
@@ -205,13 +209,13 @@ pub(crate) fn mend<D: Disk>(
         abandon(disk, &cold);
     }
     let (_, contents) = finished?;
-    let aside = quarantine(disk, &old)?;
-    disk.rename(&old, &aside)?;
+    let target = quarantine_name(disk, &old)?;
+    disk.rename(&old, &target)?;
     disk.sync_folder()?;
     let kept = contents.records();
     Ok(vec![format!(
-        "{old} quarantined as {aside}; {kept} intact records were copied to {}",
-        Name::Cold(id)
+        "{old} quarantined as {target}; {kept} intact records were copied to {}",
+        FileName::Cold(id)
     )])
 }
 
@@ -224,37 +228,38 @@ pub(crate) struct FoundCold<F> {
 }
 
 /// Whether the contents of the file are completely unknown.
-pub(crate) fn is_lost<F>(surveyed: &Surveyed<F>) -> bool {
-    let is_empty = !surveyed.headless && surveyed.segment.length == segment::HEADER_BYTES;
-    surveyed.contents.is_none() && surveyed.number == 0 && !is_empty
+pub(crate) fn is_unreadable<F>(segment_file: &SegmentFile<F>) -> bool {
+    let is_empty =
+        !segment_file.has_damaged_header && segment_file.segment.length == segment::HEADER_BYTES;
+    segment_file.contents.is_none() && segment_file.number == 0 && !is_empty
 }
 
 /// Whether the file is shorter than when it was written.
-pub(crate) fn is_cut_off<F>(surveyed: &Surveyed<F>) -> bool {
-    let length = surveyed.segment.length;
-    let known = surveyed.contents.as_ref();
+pub(crate) fn is_truncated<F>(segment_file: &SegmentFile<F>) -> bool {
+    let length = segment_file.segment.length;
+    let known = segment_file.contents.as_ref();
     length < known.map_or_else(|| sectors(length), |known| known.end)
 }
 
 /// Returns all cold files with their contents. A file is scanned only if its sidecar is damaged or
 /// missing; damage found by the scan is reported.
 pub(crate) fn read_all<F: DiskFile>(
-    survey: &Survey<F>,
+    listing: &Listing<F>,
     visitor: &mut dyn Visitor,
     report: &mut Report,
 ) -> Result<Vec<FoundCold<F>>, OpenError> {
     let mut found = Vec::new();
-    for surveyed in &survey.cold {
-        if is_lost(surveyed) {
+    for segment_file in &listing.cold {
+        if is_unreadable(segment_file) {
             continue;
         }
-        let is_rebuilt = surveyed.contents.is_none();
-        let contents = match &surveyed.contents {
+        let is_rebuilt = segment_file.contents.is_none();
+        let contents = match &segment_file.contents {
             Some(contents) => contents.clone(),
-            None => rebuild(surveyed, visitor, report)?,
+            None => rebuild(segment_file, visitor, report)?,
         };
         found.push(FoundCold {
-            segment: surveyed.segment.clone(),
+            segment: segment_file.segment.clone(),
             contents,
             is_rebuilt,
         });
@@ -264,22 +269,24 @@ pub(crate) fn read_all<F: DiskFile>(
 
 /// Rebuilds the contents of a cold file by scanning it.
 pub(crate) fn rebuild<F: DiskFile>(
-    surveyed: &Surveyed<F>,
+    segment_file: &SegmentFile<F>,
     visitor: &mut dyn Visitor,
     report: &mut Report,
 ) -> Result<Contents, OpenError> {
-    let name = Name::Cold(surveyed.segment.id);
-    let bytes = surveyed.read().map_err(OpenError::io(name.to_string()))?;
-    if surveyed.headless {
+    let name = FileName::Cold(segment_file.segment.id);
+    let bytes = segment_file
+        .read()
+        .map_err(OpenError::io(name.to_string()))?;
+    if segment_file.has_damaged_header {
         report.harmless.push(Damage {
-            segment: surveyed.segment.id,
+            segment: segment_file.segment.id,
             offset: 0,
             length: segment::HEADER_BYTES,
             kind: DamageKind::SegmentHeader,
         });
     }
     let mut contents = Contents::default();
-    let scan = surveyed.source(&bytes).scan(false, &mut |event| {
+    let scan = segment_file.scanner(&bytes).scan(false, &mut |event| {
         let found = match event {
             Event::Record(found) => found,
             Event::Payload(found, damage) => {

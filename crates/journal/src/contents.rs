@@ -2,7 +2,7 @@
 //! counts.
 //!
 //! Invariant: the index points of a run ascend in index, offset and rank. Every record either has
-//! an index point or starts less than [`REACH_MAX`] bytes after the previous one.
+//! an index point or starts less than [`POINT_DISTANCE_MAX`] bytes after the previous one.
 //!
 //! ```text
 //! run:   first ── 64 records ── point ── 64 records ── point …    (offset, index, rank, bytes)
@@ -37,10 +37,10 @@ pub(crate) struct Run {
     /// The last index, which may have no record.
     pub(crate) last: u64,
     pub(crate) records: u32,
-    pub(crate) marks: Vec<Mark>,
+    pub(crate) points: Vec<IndexPoint>,
     /// Only in a cold file: each record's index minus the previous record's, or 0 at an index
     /// point.
-    pub(crate) gaps: Vec<u8>,
+    pub(crate) deltas: Vec<u8>,
     pub(crate) references: References,
     /// The approximate size of the live records, once the run is sealed. It is maintained
     /// incrementally, because recounting is slow.
@@ -51,7 +51,7 @@ pub(crate) struct Run {
 
 /// An entry of the sparse index: a record whose offset is known without scanning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct IndexPoint {
     pub(crate) index: u64,
     pub(crate) offset: u32,
     pub(crate) rank: u32,
@@ -67,7 +67,7 @@ impl Contents {
     }
 
     /// Adds `count` indexes that have no record.
-    pub(crate) fn push_gone(&mut self, position: Position, count: u64) {
+    pub(crate) fn push_dropped(&mut self, position: Position, count: u64) {
         let run = self.runs.entry(position.shard).or_default();
         if run.is_empty() {
             run.first = position.index;
@@ -85,8 +85,8 @@ impl Contents {
 
     /// Returns the total size of all records.
     pub(crate) fn record_bytes(&self) -> u64 {
-        let marks = self.runs.values().flat_map(|run| &run.marks);
-        marks.map(|mark| u64::from(mark.bytes)).sum()
+        let points = self.runs.values().flat_map(|run| &run.points);
+        points.map(|point| u64::from(point.bytes)).sum()
     }
 
     /// Returns the approximate size of the live records. Records between two index points are
@@ -105,7 +105,7 @@ impl Run {
     /// Whether this run of a segment has indexes whose records a repair dropped.
     pub(crate) fn has_holes(&self) -> bool {
         let indexes = self.last.saturating_sub(self.first).saturating_add(1);
-        self.gaps.is_empty() && !self.is_empty() && u64::from(self.records) != indexes
+        self.deltas.is_empty() && !self.is_empty() && u64::from(self.records) != indexes
     }
 
     /// Adds the next record of the log.
@@ -115,11 +115,11 @@ impl Run {
             self.first = index;
         }
         let size = u32::try_from(size).unwrap_or(u32::MAX);
-        match self.marks.last_mut() {
-            Some(mark) if mark.leads_to(index, self.records, offset, size) => {
-                mark.bytes = mark.bytes.saturating_add(size);
+        match self.points.last_mut() {
+            Some(point) if point.can_cover_consecutive(index, self.records, offset, size) => {
+                point.bytes = point.bytes.saturating_add(size);
             }
-            _ => self.marks.push(Mark {
+            _ => self.points.push(IndexPoint {
                 index,
                 offset,
                 rank: self.records,
@@ -137,20 +137,20 @@ impl Run {
             self.first = index;
         }
         let size = u32::try_from(size).unwrap_or(u32::MAX);
-        let gap = u8::try_from(index.saturating_sub(self.last)).ok();
-        match (self.marks.last_mut(), gap) {
-            (Some(mark), Some(gap)) if mark.takes(self.records, offset, size) => {
-                mark.bytes = mark.bytes.saturating_add(size);
-                self.gaps.push(gap);
+        let delta = u8::try_from(index.saturating_sub(self.last)).ok();
+        match (self.points.last_mut(), delta) {
+            (Some(point), Some(delta)) if point.can_cover(self.records, offset, size) => {
+                point.bytes = point.bytes.saturating_add(size);
+                self.deltas.push(delta);
             }
             _ => {
-                self.marks.push(Mark {
+                self.points.push(IndexPoint {
                     index,
                     offset,
                     rank: self.records,
                     bytes: size,
                 });
-                self.gaps.push(0);
+                self.deltas.push(0);
             }
         }
         self.last = index;
@@ -164,18 +164,23 @@ impl Run {
             self.first = batch.first;
         }
         let mut end = self.last + 1;
-        for mark in &batch.marks {
-            let rank = self.records + mark.rank;
-            match self.marks.last_mut() {
+        for point in &batch.points {
+            let rank = self.records + point.rank;
+            match self.points.last_mut() {
                 Some(last)
-                    if mark.index == end
-                        && last.leads_to(mark.index, rank, mark.offset, mark.bytes) =>
+                    if point.index == end
+                        && last.can_cover_consecutive(
+                            point.index,
+                            rank,
+                            point.offset,
+                            point.bytes,
+                        ) =>
                 {
-                    last.bytes = last.bytes.saturating_add(mark.bytes);
+                    last.bytes = last.bytes.saturating_add(point.bytes);
                 }
-                _ => self.marks.push(Mark { rank, ..*mark }),
+                _ => self.points.push(IndexPoint { rank, ..*point }),
             }
-            end = mark.index + u64::from(batch.records_at(mark));
+            end = point.index + u64::from(batch.records_at(point));
         }
         self.last = batch.last;
         self.records += batch.records;
@@ -184,13 +189,13 @@ impl Run {
 
     pub(crate) fn clear(&mut self) {
         let Self {
-            mut marks,
+            mut points,
             mut references,
             ..
         } = std::mem::take(self);
-        marks.clear();
+        points.clear();
         references.clear();
-        self.marks = marks;
+        self.points = points;
         self.references = references;
     }
 
@@ -203,27 +208,27 @@ impl Run {
     /// Marks the run as complete, and releases unused memory.
     pub(crate) fn seal(&mut self) {
         self.sealed_live_bytes = Some(self.count_live_bytes());
-        self.marks.shrink_to_fit();
-        self.gaps.shrink_to_fit();
+        self.points.shrink_to_fit();
+        self.deltas.shrink_to_fit();
         self.references.seal();
     }
 
     /// Returns the record's rank, which is its ordinal within the run, or `None` if it is absent.
     pub(crate) fn rank(&self, index: u64) -> Option<u32> {
-        let at = self.mark_before(index)?;
-        let mark = self.marks.get(at)?;
+        let at = self.point_before(index)?;
+        let point = self.points.get(at)?;
         let end = self.end_rank(at);
-        if self.gaps.is_empty() {
-            let rank = u64::from(mark.rank) + (index - mark.index);
+        if self.deltas.is_empty() {
+            let rank = u64::from(point.rank) + (index - point.index);
             return u32::try_from(rank).ok().filter(|rank| *rank < end);
         }
-        let gaps = self.gaps.get(mark.rank as usize + 1..end as usize)?;
-        let (mut rank, mut at) = (mark.rank, mark.index);
-        for gap in gaps {
+        let deltas = self.deltas.get(point.rank as usize + 1..end as usize)?;
+        let (mut rank, mut at) = (point.rank, point.index);
+        for delta in deltas {
             if at >= index {
                 break;
             }
-            at += u64::from(*gap);
+            at += u64::from(*delta);
             rank += 1;
         }
         (at == index).then_some(rank)
@@ -231,34 +236,34 @@ impl Run {
 
     /// Returns the byte range of the file that contains the record, and the last index up to which
     /// the following records are in that range too.
-    pub(crate) fn stretch(&self, index: u64, end: u64) -> Option<(Range<u64>, u64)> {
+    pub(crate) fn extent(&self, index: u64, end: u64) -> Option<(Range<u64>, u64)> {
         let rank = self.rank(index)?;
-        let at = self.mark_before(index)?;
-        let next = self.marks.get(at + 1);
+        let at = self.point_before(index)?;
+        let next = self.points.get(at + 1);
         let end = next.map_or(end, |next| u64::from(next.offset));
-        let last = if self.gaps.is_empty() {
+        let last = if self.deltas.is_empty() {
             index + u64::from(self.end_rank(at) - rank - 1)
         } else {
             index
         };
-        Some((u64::from(self.marks.get(at)?.offset)..end, last))
+        Some((u64::from(self.points.get(at)?.offset)..end, last))
     }
 
     /// Iterates over the index and rank of each record from `first` to `last`.
     pub(crate) fn ranks(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u32)> + '_ {
-        let from = self.mark_before(first).unwrap_or(0);
-        let marks = self.marks.get(from..).unwrap_or_default();
-        let groups = (from..).zip(marks);
-        let groups = groups.take_while(move |(_, mark)| mark.index <= last);
+        let from = self.point_before(first).unwrap_or(0);
+        let points = self.points.get(from..).unwrap_or_default();
+        let groups = (from..).zip(points);
+        let groups = groups.take_while(move |(_, point)| point.index <= last);
         groups
-            .flat_map(move |(at, mark)| {
-                let mut index = mark.index;
-                (mark.rank..self.end_rank(at)).map(move |rank| {
-                    if rank > mark.rank {
+            .flat_map(move |(at, point)| {
+                let mut index = point.index;
+                (point.rank..self.end_rank(at)).map(move |rank| {
+                    if rank > point.rank {
                         index += self
-                            .gaps
+                            .deltas
                             .get(rank as usize)
-                            .map_or(1, |gap| u64::from(*gap));
+                            .map_or(1, |delta| u64::from(*delta));
                     }
                     (index, rank)
                 })
@@ -275,13 +280,13 @@ impl Run {
         missed: &mut dyn FnMut(u64, u32),
     ) {
         let mut gone = 0;
-        self.visit(first, last, |references, index, rank, weight| {
+        self.visit(first, last, |references, index, rank, average_bytes| {
             let taken = rank.map_or(0, |rank| references.take(rank, count));
             if taken < count {
                 missed(index, count - taken);
             }
             if taken > 0 && rank.is_some_and(|rank| references.of(rank) == 0) {
-                gone += weight;
+                gone += average_bytes;
             }
         });
         if let Some(bytes) = &mut self.sealed_live_bytes {
@@ -310,9 +315,9 @@ impl Run {
     pub(crate) fn take(&mut self, index: u64, rank: u32, count: u32) -> u32 {
         let taken = self.references.take(rank, count);
         if taken > 0 && self.references.of(rank) == 0 {
-            let weight = self.weight(self.mark_before(index).unwrap_or(0));
+            let average_bytes = self.average_bytes(self.point_before(index).unwrap_or(0));
             if let Some(bytes) = &mut self.sealed_live_bytes {
-                *bytes = bytes.saturating_sub(weight);
+                *bytes = bytes.saturating_sub(average_bytes);
             }
         }
         taken
@@ -321,9 +326,9 @@ impl Run {
     /// Adds references to a record of this run.
     pub(crate) fn add(&mut self, index: u64, rank: u32, count: u32) {
         if self.references.of(rank) == 0 {
-            let weight = self.weight(self.mark_before(index).unwrap_or(0));
+            let average_bytes = self.average_bytes(self.point_before(index).unwrap_or(0));
             if let Some(bytes) = &mut self.sealed_live_bytes {
-                *bytes += weight;
+                *bytes += average_bytes;
             }
         }
         self.references.add(rank, count, self.records);
@@ -331,7 +336,7 @@ impl Run {
 
     /// Adds references to the records from `first` to `last` in a segment. Returns the number of
     /// records found, and calls `missed` for the other indexes.
-    pub(crate) fn need_of_log(
+    pub(crate) fn add_log_references(
         &mut self,
         first: u64,
         last: u64,
@@ -339,12 +344,12 @@ impl Run {
         missed: &mut dyn FnMut(u64),
     ) -> u64 {
         let (mut needed, mut more, records) = (0, 0, self.records);
-        self.visit(first, last, |references, index, rank, weight| {
+        self.visit(first, last, |references, index, rank, average_bytes| {
             let Some(rank) = rank else {
                 return missed(index);
             };
             if references.of(rank) == 0 {
-                more += weight;
+                more += average_bytes;
             }
             references.add(rank, count, records);
             needed += 1;
@@ -355,9 +360,9 @@ impl Run {
         needed
     }
 
-    /// As [`need_of_log`](Self::need_of_log), for a cold file, which may hold few records of a wide
+    /// As [`add_log_references`](Self::add_log_references), for a cold file, which may hold few records of a wide
     /// range.
-    pub(crate) fn need_of_cold(
+    pub(crate) fn add_cold_references(
         &mut self,
         first: u64,
         last: u64,
@@ -388,19 +393,19 @@ impl Run {
                 index += 1;
                 continue;
             };
-            let at = self.mark_before(index).unwrap_or(0);
+            let at = self.point_before(index).unwrap_or(0);
             // In a segment, ranks are consecutive like indexes, up to the next index point.
-            let end = if self.gaps.is_empty() {
+            let end = if self.deltas.is_empty() {
                 self.end_rank(at)
             } else {
                 rank + 1
             };
-            let weight = self.weight(at);
+            let average_bytes = self.average_bytes(at);
             for rank in rank..end {
                 if index > last {
                     break;
                 }
-                each(&mut self.references, index, Some(rank), weight);
+                each(&mut self.references, index, Some(rank), average_bytes);
                 index += 1;
             }
         }
@@ -416,73 +421,75 @@ impl Run {
         if self.references.live() == 0 {
             return 0;
         }
-        let groups = self.marks.iter().enumerate();
-        let live = |(at, mark): (usize, &Mark)| {
-            let ranks = mark.rank..self.end_rank(at);
-            self.weight(at) * self.references.live_in(ranks)
+        let groups = self.points.iter().enumerate();
+        let live = |(at, point): (usize, &IndexPoint)| {
+            let ranks = point.rank..self.end_rank(at);
+            self.average_bytes(at) * self.references.live_in(ranks)
         };
         groups.map(live).sum()
     }
 
     /// Returns the average size of the records that an index point covers.
-    fn weight(&self, mark: usize) -> u64 {
-        let Some(first) = self.marks.get(mark) else {
+    fn average_bytes(&self, point: usize) -> u64 {
+        let Some(first) = self.points.get(point) else {
             return 0;
         };
-        u64::from(first.bytes) / u64::from(self.end_rank(mark) - first.rank).max(1)
+        u64::from(first.bytes) / u64::from(self.end_rank(point) - first.rank).max(1)
     }
 
-    fn mark_before(&self, index: u64) -> Option<usize> {
+    fn point_before(&self, index: u64) -> Option<usize> {
         if index > self.last {
             return None;
         }
-        self.marks
-            .partition_point(|mark| mark.index <= index)
+        self.points
+            .partition_point(|point| point.index <= index)
             .checked_sub(1)
     }
 
-    fn end_rank(&self, mark: usize) -> u32 {
-        self.marks
-            .get(mark + 1)
+    fn end_rank(&self, point: usize) -> u32 {
+        self.points
+            .get(point + 1)
             .map_or(self.records, |next| next.rank)
     }
 
-    fn records_at(&self, mark: &Mark) -> u32 {
-        let next = self.marks.partition_point(|other| other.rank <= mark.rank);
-        let end = self.marks.get(next).map_or(self.records, |next| next.rank);
-        end - mark.rank
+    fn records_at(&self, point: &IndexPoint) -> u32 {
+        let next = self
+            .points
+            .partition_point(|other| other.rank <= point.rank);
+        let end = self.points.get(next).map_or(self.records, |next| next.rank);
+        end - point.rank
     }
 }
 
-impl Mark {
+impl IndexPoint {
     /// Whether this index point can cover a record of a segment: it is near enough, and no index in
     /// between is missing.
     #[inline]
-    fn leads_to(&self, index: u64, rank: u32, offset: u32, bytes: u32) -> bool {
-        self.index + u64::from(rank - self.rank) == index && self.takes(rank, offset, bytes)
+    fn can_cover_consecutive(&self, index: u64, rank: u32, offset: u32, bytes: u32) -> bool {
+        self.index + u64::from(rank - self.rank) == index && self.can_cover(rank, offset, bytes)
     }
 
     /// Whether a record is near and small enough for this index point to cover it.
     #[inline]
-    fn takes(&self, rank: u32, offset: u32, bytes: u32) -> bool {
+    fn can_cover(&self, rank: u32, offset: u32, bytes: u32) -> bool {
         let records = rank - self.rank;
-        let is_large = bytes >= OWN_MARK_BYTES || records == 1 && self.bytes >= OWN_MARK_BYTES;
-        records < MARK_EVERY && offset - self.offset < REACH && !is_large
+        let is_large = bytes >= OWN_POINT_BYTES || records == 1 && self.bytes >= OWN_POINT_BYTES;
+        records < POINT_RECORDS_MAX && offset - self.offset < BATCH_DISTANCE_MAX && !is_large
     }
 }
 
 /// The maximum number of records that one index point covers.
-const MARK_EVERY: u32 = 64;
+const POINT_RECORDS_MAX: u32 = 64;
 /// The maximum distance of a record from its index point within one batch. A batch may also share
 /// the last index point of the previous batch.
-const REACH: u32 = 16 << 10;
+const BATCH_DISTANCE_MAX: u32 = 16 << 10;
 /// The maximum distance of any record from its index point.
-pub(crate) const REACH_MAX: u64 = 2 * REACH as u64;
+pub(crate) const POINT_DISTANCE_MAX: u64 = 2 * BATCH_DISTANCE_MAX as u64;
 /// A record of at least this size gets its own index point, so that its size is counted exactly.
-const OWN_MARK_BYTES: u32 = 4 << 10;
+const OWN_POINT_BYTES: u32 = 4 << 10;
 
 /// Returns the maximum number of index points that a run in a file of this size can have.
-pub(crate) fn marks_max(file_bytes: u64) -> u32 {
+pub(crate) fn points_max(file_bytes: u64) -> u32 {
     to_u32(usize::try_from(file_bytes / crate::record::HEADER_BYTES).unwrap_or(usize::MAX))
 }
 
@@ -505,7 +512,7 @@ mod tests {
         for index in 0..700 {
             let rank = all.iter().position(|other| *other == index);
             assert_eq!(run.rank(index).map(|rank| rank as usize), rank, "{index}");
-            assert_eq!(run.stretch(index, end).is_some(), rank.is_some());
+            assert_eq!(run.extent(index, end).is_some(), rank.is_some());
         }
         let ranks: Vec<u64> = run.ranks(190, 312).map(|(index, _)| index).collect();
         let expected: Vec<u64> = (190..200).chain(300..310).chain(311..313).collect();
@@ -521,13 +528,13 @@ mod tests {
         let shard = ShardId(1);
         let position = |index| Position { shard, index };
         let mut contents = Contents::default();
-        contents.push_gone(position(5), 2);
+        contents.push_dropped(position(5), 2);
         let offset = |index: u64| u32::try_from(512 + index * 64).unwrap();
         let there = [7, 8, 12, 13, 20];
         for (index, gone) in [(7, 0), (8, 3), (12, 0), (13, 6), (20, 4)] {
             contents.push(position(index), offset(index), 64);
             if gone > 0 {
-                contents.push_gone(position(index + 1), gone);
+                contents.push_dropped(position(index + 1), gone);
             }
         }
         let mut run = contents.runs.remove(&shard).unwrap();
@@ -544,7 +551,7 @@ mod tests {
         assert_eq!(ranks, all);
         assert!(run.has_holes());
         let mut missed = Vec::new();
-        let needed = run.need_of_log(5, 26, 2, &mut |index| missed.push(index));
+        let needed = run.add_log_references(5, 26, 2, &mut |index| missed.push(index));
         assert_eq!((needed, run.references.live()), (7, 7));
         assert_eq!(
             missed,
@@ -565,7 +572,7 @@ mod tests {
             }
             parts.extend(&part);
         }
-        assert!(parts.marks.len() < 10, "{} marks", parts.marks.len());
+        assert!(parts.points.len() < 10, "{} marks", parts.points.len());
         for index in 1..=280 {
             assert_eq!(parts.rank(index), whole.rank(index));
         }

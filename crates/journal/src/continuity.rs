@@ -6,7 +6,7 @@
 use menzil_model::{Class, Map, Position, ShardId};
 
 use crate::damage::Damage;
-use crate::scan::{Found, Hint, Missing, assumed_class};
+use crate::scan::{Hint, Missing, ScannedRecord, assumed_class};
 
 /// Tracks record indexes in log order.
 #[derive(Debug, Default)]
@@ -21,7 +21,7 @@ pub(crate) struct Continuity {
 
 /// A range of lost records whose positions have been identified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Lost {
+pub(crate) struct LostRecords {
     pub(crate) first: Position,
     pub(crate) count: u64,
     pub(crate) class: Class,
@@ -30,7 +30,7 @@ pub(crate) struct Lost {
 
 /// A break in the record sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Broken {
+pub(crate) enum Discontinuity {
     /// Records are missing and no damage explains it.
     Gap {
         shard: ShardId,
@@ -40,7 +40,7 @@ pub(crate) enum Broken {
     /// A record comes after one with a higher index.
     Order { position: Position, last: u64 },
     /// Records are lost and cannot be identified.
-    Nameless {
+    Unidentified {
         damage: Damage,
         classes_topology: bool,
     },
@@ -70,12 +70,15 @@ impl Continuity {
     }
 
     /// Checks the next record of the log. Returns the records lost between it and its predecessor.
-    pub(crate) fn record(&mut self, found: &Found) -> Result<Option<Lost>, Broken> {
+    pub(crate) fn record(
+        &mut self,
+        found: &ScannedRecord,
+    ) -> Result<Option<LostRecords>, Discontinuity> {
         let position = found.position();
         let covered = self.covered(position.shard);
         let seen = self.last.get(&position.shard).copied();
         if let Some(last) = seen.filter(|last| position.index <= *last) {
-            return Err(Broken::Order { position, last });
+            return Err(Discontinuity::Order { position, last });
         }
         let end = position.index.saturating_add(found.span).saturating_sub(1);
         self.last.insert(position.shard, end);
@@ -92,7 +95,7 @@ impl Continuity {
                 ..position
             };
             if let Some((class, damage)) = self.explain(first, count) {
-                return Ok(Some(Lost {
+                return Ok(Some(LostRecords {
                     first,
                     count,
                     class,
@@ -104,7 +107,7 @@ impl Continuity {
         let mut uncounted = self.uncounted.iter().rev();
         let since = uncounted.find(|(_, last)| last.get(&position.shard).copied() == seen);
         if let Some((damage, _)) = since.filter(|_| base > 0) {
-            return Ok(Some(Lost {
+            return Ok(Some(LostRecords {
                 first: Position {
                     index: base + 1,
                     ..position
@@ -114,7 +117,7 @@ impl Continuity {
                 damage: *damage,
             }));
         }
-        Err(Broken::Gap {
+        Err(Discontinuity::Gap {
             shard: position.shard,
             first: base + 1,
             found: position.index,
@@ -122,15 +125,15 @@ impl Continuity {
     }
 
     /// Ends the log. Records lost at its end must be identified from their damaged headers.
-    pub(crate) fn finish(&mut self) -> Result<Vec<Lost>, Broken> {
+    pub(crate) fn finish(&mut self) -> Result<Vec<LostRecords>, Discontinuity> {
         let mut lost = Vec::new();
         for missing in std::mem::take(&mut self.missing) {
             let Some(count) = missing.count else {
-                return Err(nameless(&missing));
+                return Err(unidentified(&missing));
             };
             let shards = self.guess(&missing, count);
             if shards.iter().map(|(_, count)| count).sum::<u64>() != count {
-                return Err(nameless(&missing));
+                return Err(unidentified(&missing));
             }
             for (shard, count) in shards {
                 let first = self.last(shard) + 1;
@@ -140,7 +143,7 @@ impl Continuity {
                     index: first,
                 };
                 let class = assumed_class(&missing);
-                lost.push(Lost {
+                lost.push(LostRecords {
                     first,
                     count,
                     class,
@@ -187,7 +190,7 @@ impl Continuity {
         }
         let mut explained: Option<(Class, Damage)> = None;
         let mut rest = count;
-        for bound in [own, not_of_others, any] {
+        for bound in [identified_in_range, not_identified_elsewhere, unrestricted] {
             for missing in &mut self.missing {
                 let most = bound(missing, first, count);
                 if most == 0 || rest == 0 {
@@ -233,21 +236,21 @@ impl Continuity {
 }
 
 /// Returns how many of the `count` records from `first` on are identified by the damaged headers.
-fn own(missing: &Missing, first: Position, count: u64) -> u64 {
+fn identified_in_range(missing: &Missing, first: Position, count: u64) -> u64 {
     let hints = missing.hints.iter();
-    let named = hints.filter(|hint| hint.mended && is_in(hint, first, count));
+    let named = hints.filter(|hint| hint.is_corrected && is_in(hint, first, count));
     named.count() as u64
 }
 
 /// Returns how many records the damage may have destroyed, excluding those identified as outside
 /// the range.
-fn not_of_others(missing: &Missing, first: Position, count: u64) -> u64 {
+fn not_identified_elsewhere(missing: &Missing, first: Position, count: u64) -> u64 {
     let hints = missing.hints.iter();
-    let others = hints.filter(|hint| hint.mended && !is_in(hint, first, count));
-    any(missing, first, count).saturating_sub(others.count() as u64)
+    let others = hints.filter(|hint| hint.is_corrected && !is_in(hint, first, count));
+    unrestricted(missing, first, count).saturating_sub(others.count() as u64)
 }
 
-fn any(missing: &Missing, _: Position, count: u64) -> u64 {
+fn unrestricted(missing: &Missing, _: Position, count: u64) -> u64 {
     missing.count.unwrap_or(count)
 }
 
@@ -261,7 +264,7 @@ fn is_in(hint: &Hint, first: Position, count: u64) -> bool {
 fn guess_shard(hint: &Hint, known: &Map<ShardId, u64>) -> Option<ShardId> {
     let Position { shard, index } = hint.header.position;
     let last = known.get(&shard).copied();
-    if hint.mended || last.is_some_and(|last| last + 1 == index) {
+    if hint.is_corrected || last.is_some_and(|last| last + 1 == index) {
         return (last.unwrap_or(0) + 1 == index).then_some(shard);
     }
     let by_index = known
@@ -275,8 +278,8 @@ fn guess_shard(hint: &Hint, known: &Map<ShardId, u64>) -> Option<ShardId> {
     }
 }
 
-fn nameless(missing: &Missing) -> Broken {
-    Broken::Nameless {
+fn unidentified(missing: &Missing) -> Discontinuity {
+    Discontinuity::Unidentified {
         damage: missing.damage,
         classes_topology: missing.classes.contains(Class::Topology),
     }

@@ -59,7 +59,7 @@ pub const BATCH_RECORDS_BOUNDS: [u64; 7] = [1, 4, 16, 64, 256, 1024, 4096];
 pub const COMMIT_BOUNDS_US: [u64; 7] = [100, 300, 1000, 3000, 10_000, 100_000, 1_000_000];
 
 #[derive(Debug, Default)]
-pub(crate) struct Counts {
+pub(crate) struct AtomicCounters {
     syncs: AtomicU64,
     batches: AtomicU64,
     records: AtomicU64,
@@ -83,7 +83,7 @@ pub(crate) struct Counts {
     released_unknown: AtomicU64,
 }
 
-impl Counts {
+impl AtomicCounters {
     pub(crate) fn batch(&self, records: u64, bytes: u64, took: Duration) {
         let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         add(&self.syncs, 1);
@@ -115,13 +115,13 @@ impl Counts {
     }
 
     /// Counts a cold file written by space reclamation.
-    pub(crate) fn evacuated(&self, records: u64, bytes: u64) {
+    pub(crate) fn reclaimed(&self, records: u64, bytes: u64) {
         add(&self.cold_files, 1);
         add(&self.records_evacuated, records);
         add(&self.evacuation_bytes, bytes);
     }
 
-    pub(crate) fn segments_evacuated(&self, files: u64) {
+    pub(crate) fn files_reclaimed(&self, files: u64) {
         add(&self.segments_evacuated, files);
     }
 
@@ -167,8 +167,8 @@ fn add(count: &AtomicU64, more: u64) {
 }
 
 fn count_in(counts: &[AtomicU64; 8], bounds: &[u64; 7], value: u64) {
-    let place = bounds.partition_point(|bound| *bound < value);
-    if let Some(count) = counts.get(place) {
+    let bucket = bounds.partition_point(|bound| *bound < value);
+    if let Some(count) = counts.get(bucket) {
         add(count, 1);
     }
 }

@@ -42,41 +42,46 @@ pub(crate) fn reopen(_file: &File) -> Option<File> {
 /// The regions of a file that were read with direct I/O. A second read of a region suggests several
 /// readers, so it goes through the page cache for the benefit of the next one.
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
-    parts: Mutex<Vec<bool>>,
+pub(crate) struct ReadHistory {
+    regions: Mutex<Vec<bool>>,
 }
 
-impl Seen {
+impl ReadHistory {
     fn has(&self, offset: u64) -> bool {
-        let parts = self.parts();
-        parts.get(to_usize(offset / PART)).is_some_and(|seen| *seen)
+        let regions = self.regions();
+        regions
+            .get(to_usize(offset / REGION_BYTES))
+            .is_some_and(|was_read| *was_read)
     }
 
     fn add(&self, start: u64, end: u64) {
-        let (first, after) = (to_usize(start.div_ceil(PART)), to_usize(end / PART));
-        let mut parts = self.parts();
-        if parts.len() < after {
-            parts.resize(after, false);
+        let (first, after) = (
+            to_usize(start.div_ceil(REGION_BYTES)),
+            to_usize(end / REGION_BYTES),
+        );
+        let mut regions = self.regions();
+        if regions.len() < after {
+            regions.resize(after, false);
         }
-        for part in parts.get_mut(first..after).unwrap_or_default() {
-            *part = true;
+        for region in regions.get_mut(first..after).unwrap_or_default() {
+            *region = true;
         }
     }
 
-    fn parts(&self) -> MutexGuard<'_, Vec<bool>> {
-        self.parts.lock().unwrap_or_else(PoisonError::into_inner)
+    fn regions(&self) -> MutexGuard<'_, Vec<bool>> {
+        self.regions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A zeroed, page-aligned buffer.
 #[derive(Debug)]
-pub(crate) struct Aligned {
+pub(crate) struct AlignedBuffer {
     bytes: Vec<u8>,
     start: usize,
     length: usize,
 }
 
-impl Aligned {
+impl AlignedBuffer {
     pub(crate) fn new(length: usize) -> Self {
         let bytes = vec![0; length + to_usize(PAGE)];
         let start = bytes.as_ptr().align_offset(to_usize(PAGE));
@@ -113,13 +118,13 @@ pub(crate) struct Source<'a> {
     pub(crate) version: Version,
     /// Bytes before this offset change only together with the version.
     pub(crate) stable: u64,
-    pub(crate) seen: &'a Seen,
+    pub(crate) history: &'a ReadHistory,
 }
 
 /// A cache of the most recently read blocks, for sequential readers.
 #[derive(Debug, Default)]
-pub(crate) struct Blocks {
-    kept: Mutex<Vec<Block>>,
+pub(crate) struct BlockCache {
+    cached: Mutex<Vec<Block>>,
 }
 
 #[derive(Debug)]
@@ -127,10 +132,10 @@ struct Block {
     version: Version,
     start: u64,
     length: usize,
-    memory: Aligned,
+    memory: AlignedBuffer,
 }
 
-impl Blocks {
+impl BlockCache {
     /// Fills `bytes` from `offset` on. Returns false if the caller should read through the page
     /// cache instead.
     pub(crate) fn read(
@@ -144,28 +149,32 @@ impl Blocks {
         while !rest.is_empty() {
             let mut block = self.take(version, offset);
             if !block.has(version, offset) {
-                if source.seen.has(offset + rest.len() as u64 / 2) {
-                    self.kept().insert(0, block);
+                if source.history.has(offset + rest.len() as u64 / 2) {
+                    self.cached().insert(0, block);
                     return Ok(false);
                 }
                 // A read that starts at the end of a block is probably sequential, so load a full
                 // block.
-                let goes_on = block.ends(version, offset);
+                let is_sequential = block.ends(version, offset);
                 let start = offset - offset % PAGE;
                 let wanted = to_usize(offset - start).saturating_add(rest.len());
-                block.load(source, start, if goes_on { BLOCK_BYTES } else { wanted })?;
+                block.load(
+                    source,
+                    start,
+                    if is_sequential { BLOCK_BYTES } else { wanted },
+                )?;
             }
-            let there = block.rest_from(offset);
-            let count = there.len().min(rest.len());
+            let available = block.rest_from(offset);
+            let count = available.len().min(rest.len());
             if count == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             let (target, after) = rest.split_at_mut(count);
-            target.copy_from_slice(there.get(..count).unwrap_or_default());
+            target.copy_from_slice(available.get(..count).unwrap_or_default());
             rest = after;
             offset += count as u64;
-            block.settle(source.stable);
-            self.kept().push(block);
+            block.discard_unstable(source.stable);
+            self.cached().push(block);
         }
         Ok(true)
     }
@@ -173,55 +182,55 @@ impl Blocks {
     /// Loads the next block if a sequential reader at `offset` is near the end of a cached one.
     pub(crate) fn read_ahead(&self, source: Source<'_>, offset: u64) {
         let version = source.version;
-        let kept = self.kept();
-        let current = kept.iter().find(|block| block.reaches(version, offset));
+        let cached = self.cached();
+        let current = cached.iter().find(|block| block.reaches(version, offset));
         let Some(next) = current.map(Block::end) else {
             return;
         };
-        let is_there = kept.iter().any(|block| block.has(version, next));
+        let is_cached = cached.iter().any(|block| block.has(version, next));
         let is_soon = next - offset <= BLOCK_BYTES as u64 / 2;
-        if is_there || !is_soon || !next.is_multiple_of(PAGE) || next >= source.stable {
+        if is_cached || !is_soon || !next.is_multiple_of(PAGE) || next >= source.stable {
             return;
         }
-        drop(kept);
-        if source.seen.has(next + PART) {
+        drop(cached);
+        if source.history.has(next + REGION_BYTES) {
             return;
         }
         let mut block = self.oldest(version);
         if block.load(source, next, BLOCK_BYTES).is_ok() {
-            block.settle(source.stable);
-            self.kept().push(block);
+            block.discard_unstable(source.stable);
+            self.cached().push(block);
         }
     }
 
     /// Takes the block that contains `offset` out of the cache. Failing that, takes a block to
     /// reuse: one that ends at `offset`, or the oldest.
     fn take(&self, version: Version, offset: u64) -> Block {
-        let mut kept = self.kept();
-        let has = kept.iter().position(|block| block.has(version, offset));
-        let ends = || kept.iter().position(|block| block.ends(version, offset));
+        let mut cached = self.cached();
+        let has = cached.iter().position(|block| block.has(version, offset));
+        let ends = || cached.iter().position(|block| block.ends(version, offset));
         if let Some(at) = has.or_else(ends) {
-            return kept.remove(at);
+            return cached.remove(at);
         }
-        drop(kept);
+        drop(cached);
         self.oldest(version)
     }
 
     fn oldest(&self, version: Version) -> Block {
-        let mut kept = self.kept();
-        if kept.len() >= BLOCKS_MAX {
-            return kept.remove(0);
+        let mut cached = self.cached();
+        if cached.len() >= BLOCKS_MAX {
+            return cached.remove(0);
         }
         Block {
             version,
             start: 0,
             length: 0,
-            memory: Aligned::new(BLOCK_BYTES),
+            memory: AlignedBuffer::new(BLOCK_BYTES),
         }
     }
 
-    fn kept(&self) -> MutexGuard<'_, Vec<Block>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cached(&self) -> MutexGuard<'_, Vec<Block>> {
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -243,7 +252,7 @@ impl Block {
     }
 
     /// Discards the bytes from `stable` on, which may have changed since they were read.
-    fn settle(&mut self, stable: u64) {
+    fn discard_unstable(&mut self, stable: u64) {
         let length = to_usize(stable.saturating_sub(self.start));
         self.length = self.length.min(length);
     }
@@ -266,7 +275,7 @@ impl Block {
                 done => break done?,
             }
         };
-        source.seen.add(start, self.end().min(source.stable));
+        source.history.add(start, self.end().min(source.stable));
         Ok(())
     }
 }
@@ -274,7 +283,7 @@ impl Block {
 /// A read costs about 80 µs of CPU time regardless of its length (ADR 0007).
 const BLOCK_BYTES: usize = 1 << 20;
 const BLOCKS_MAX: usize = 4;
-const PART: u64 = 16 << 10;
+const REGION_BYTES: u64 = 16 << 10;
 
 #[cfg(test)]
 #[expect(clippy::cast_possible_truncation, reason = "acceptable in tests")]
@@ -285,9 +294,9 @@ mod tests {
     use crate::os_disk::OsDisk;
 
     /// A pseudo-random number generator.
-    struct Numbers(u64);
+    struct Random(u64);
 
-    impl Numbers {
+    impl Random {
         fn below(&mut self, bound: u64) -> u64 {
             self.0 = self
                 .0
@@ -298,67 +307,67 @@ mod tests {
     }
 
     /// Runs random writes and reads on files in a directory, and compares them with vectors.
-    fn behaves_like_vectors(folder: &std::path::Path) {
-        drop(std::fs::remove_dir_all(folder));
-        let disk = OsDisk::new(folder).unwrap();
+    fn behaves_like_vectors(directory: &std::path::Path) {
+        drop(std::fs::remove_dir_all(directory));
+        let disk = OsDisk::new(directory).unwrap();
         let length = 3 << 20;
         let files = ["one", "two"].map(|name| disk.create(name).unwrap());
-        let mut twins = [vec![0; length], vec![0; length]];
+        let mut models = [vec![0; length], vec![0; length]];
         for file in &files {
             file.zero_fill(length as u64).unwrap();
         }
-        let mut numbers = Numbers(7);
-        let mut reads_on = 0;
+        let mut random = Random(7);
+        let mut next_offset = 0;
         for _ in 0..600 {
-            let which = usize::from(numbers.below(4) == 0);
-            let (file, twin) = (&files[which], &mut twins[which]);
-            let bits = numbers.below(12);
-            let sectors = 1 + numbers.below(1 << bits);
+            let which = usize::from(random.below(4) == 0);
+            let (file, model) = (&files[which], &mut models[which]);
+            let bits = random.below(12);
+            let sectors = 1 + random.below(1 << bits);
             let room = (length as u64 / 512) - sectors;
             let (at, count) = (
-                numbers.below(room + 1) as usize * 512,
+                random.below(room + 1) as usize * 512,
                 sectors as usize * 512,
             );
-            match numbers.below(8) {
+            match random.below(8) {
                 0 => {
-                    let bytes: Vec<u8> = (0..count).map(|n| (n as u64 + numbers.0) as u8).collect();
-                    let (head, tail) = bytes.split_at(numbers.below(count as u64) as usize);
+                    let bytes: Vec<u8> = (0..count).map(|n| (n as u64 + random.0) as u8).collect();
+                    let (head, tail) = bytes.split_at(random.below(count as u64) as usize);
                     let slices = [IoSlice::new(head), IoSlice::new(tail)];
                     file.write_sectors_at(&slices, at as u64).unwrap();
                     file.sync_data().unwrap();
-                    twin[at..at + count].copy_from_slice(&bytes);
+                    model[at..at + count].copy_from_slice(&bytes);
                 }
                 1 => {
-                    let bytes = vec![numbers.0 as u8; count.min(700)];
+                    let bytes = vec![random.0 as u8; count.min(700)];
                     file.write_at(&bytes, at as u64 + 3).unwrap();
                     file.sync_data().unwrap();
                     let end = (at + 3 + bytes.len()).min(length);
-                    twin[at + 3..end].copy_from_slice(&bytes[..end - at - 3]);
+                    model[at + 3..end].copy_from_slice(&bytes[..end - at - 3]);
                 }
-                2 => file.read_ahead(reads_on),
+                2 => file.read_ahead(next_offset),
                 // Continue from the end of the previous read.
-                3..=5 if (reads_on as usize) < length => {
-                    let rest = length - reads_on as usize;
+                3..=5 if (next_offset as usize) < length => {
+                    let rest = length - next_offset as usize;
                     let mut bytes = vec![9; rest.min(count + 40_000)];
-                    file.read_at(&mut bytes, reads_on).unwrap();
-                    let at = reads_on as usize;
-                    assert!(bytes == twin[at..at + bytes.len()], "at {at}");
-                    reads_on += bytes.len() as u64;
+                    file.read_at(&mut bytes, next_offset).unwrap();
+                    let at = next_offset as usize;
+                    assert!(bytes == model[at..at + bytes.len()], "at {at}");
+                    next_offset += bytes.len() as u64;
                 }
                 _ => {
                     let mut bytes = vec![9; count];
                     file.read_at(&mut bytes, at as u64).unwrap();
-                    assert!(bytes == twin[at..at + count], "at {at}");
-                    reads_on = (at + count) as u64;
+                    assert!(bytes == model[at..at + count], "at {at}");
+                    next_offset = (at + count) as u64;
                 }
             }
         }
-        for (file, twin) in files.iter().zip(&twins) {
+        for (file, model) in files.iter().zip(&models) {
             let longer = file.len().unwrap();
             assert!(longer >= length as u64);
             let mut bytes = vec![1; length];
             file.read_at(&mut bytes, 0).unwrap();
-            assert!(bytes == *twin);
+            assert!(bytes == *model);
             let mut beyond = vec![1; 20_000];
             let read = file.read_at(&mut beyond, longer - 10_000);
             assert_eq!(
@@ -366,7 +375,7 @@ mod tests {
                 Err(std::io::ErrorKind::UnexpectedEof)
             );
         }
-        drop(std::fs::remove_dir_all(folder));
+        drop(std::fs::remove_dir_all(directory));
     }
 
     #[test]

@@ -15,14 +15,14 @@ use menzil_model::{Map, Position, ShardId};
 
 use crate::backup::Pins;
 use crate::contents::{Contents, Run};
-use crate::releases::{Release, Way};
+use crate::releases::{Direction, Release};
 use crate::segment::Segment;
 
 /// The locations and reference counts of all readable records.
 #[derive(Debug)]
-pub(crate) struct Directory<F> {
-    files: BTreeMap<u64, Entry<F>>,
-    shards: Map<ShardId, Places>,
+pub(crate) struct LocationIndex<F> {
+    files: BTreeMap<u64, FileEntry<F>>,
+    shards: Map<ShardId, ShardFiles>,
     pub(crate) pins: Pins,
     /// For each shard, the first index that [`Journal::keep_log`](crate::Journal::keep_log)
     /// protects.
@@ -31,7 +31,7 @@ pub(crate) struct Directory<F> {
 
 /// The files that have records of a shard.
 #[derive(Debug, Default)]
-struct Places {
+struct ShardFiles {
     /// Segments of the log, by their first index.
     log: BTreeMap<u64, u64>,
     /// Cold files, the newest first.
@@ -40,7 +40,7 @@ struct Places {
 
 /// The role of a file of records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum FileKind {
     /// The segment that is being written.
     Open,
     /// A segment to which no more batches are written.
@@ -51,10 +51,10 @@ pub(crate) enum Kind {
 
 /// One file in the location index.
 #[derive(Debug)]
-pub(crate) struct Entry<F> {
+pub(crate) struct FileEntry<F> {
     pub(crate) segment: Segment<F>,
     pub(crate) contents: Contents,
-    pub(crate) kind: Kind,
+    pub(crate) kind: FileKind,
     /// References are still being moved to this file, so it must not be freed even if it has none.
     filling: bool,
 }
@@ -82,16 +82,16 @@ pub struct SegmentUse {
 
 /// The location of a record.
 #[derive(Debug)]
-pub(crate) struct Place<F> {
+pub(crate) struct Location<F> {
     pub(crate) segment: Segment<F>,
     /// The byte range from this record, or one shortly before it, to a later record or the end of
     /// the data.
-    pub(crate) stretch: Range<u64>,
+    pub(crate) extent: Range<u64>,
     /// All indexes from the record's up to this one have records that start in the range.
     pub(crate) last: u64,
 }
 
-impl<F> Default for Directory<F> {
+impl<F> Default for LocationIndex<F> {
     fn default() -> Self {
         Self {
             files: BTreeMap::new(),
@@ -102,9 +102,9 @@ impl<F> Default for Directory<F> {
     }
 }
 
-impl<F> Directory<F> {
+impl<F> LocationIndex<F> {
     /// Adds a file and its contents.
-    pub(crate) fn add(&mut self, segment: Segment<F>, contents: Contents, kind: Kind) {
+    pub(crate) fn add(&mut self, segment: Segment<F>, contents: Contents, kind: FileKind) {
         let id = segment.id;
         for (shard, run) in &contents.runs {
             self.shards
@@ -112,13 +112,13 @@ impl<F> Directory<F> {
                 .or_default()
                 .add(id, run.first, kind);
         }
-        let mut entry = Entry {
+        let mut entry = FileEntry {
             segment,
             contents,
             kind,
             filling: false,
         };
-        if kind != Kind::Open {
+        if kind != FileKind::Open {
             entry.contents.runs.values_mut().for_each(Run::seal);
         }
         self.files.insert(id, entry);
@@ -133,14 +133,14 @@ impl<F> Directory<F> {
         previous: u64,
         end: u64,
     ) {
-        let entry = self.files.entry(segment.id).or_insert_with(|| Entry {
+        let entry = self.files.entry(segment.id).or_insert_with(|| FileEntry {
             segment: segment.clone(),
             contents: Contents {
                 first_number: number,
                 previous,
                 ..Contents::default()
             },
-            kind: Kind::Open,
+            kind: FileKind::Open,
             filling: false,
         });
         entry.contents.end = end;
@@ -148,8 +148,8 @@ impl<F> Directory<F> {
         for (shard, batch) in runs {
             let run = entry.contents.runs.entry(shard).or_default();
             if run.is_empty() {
-                let places = self.shards.entry(shard).or_default();
-                places.add(segment.id, batch.first, Kind::Open);
+                let shard_files = self.shards.entry(shard).or_default();
+                shard_files.add(segment.id, batch.first, FileKind::Open);
             }
             run.extend(batch);
         }
@@ -157,31 +157,33 @@ impl<F> Directory<F> {
 
     pub(crate) fn seal(&mut self, segment: u64) {
         if let Some(entry) = self.files.get_mut(&segment) {
-            entry.kind = Kind::Sealed;
+            entry.kind = FileKind::Sealed;
             entry.contents.runs.values_mut().for_each(Run::seal);
         }
     }
 
-    pub(crate) fn entry(&self, file: u64) -> Option<&Entry<F>> {
+    pub(crate) fn entry(&self, file: u64) -> Option<&FileEntry<F>> {
         self.files.get(&file)
     }
 
     /// The segment that is being written, unless it has no batch yet.
-    pub(crate) fn open_entry(&self) -> Option<&Entry<F>> {
-        self.files.values().rfind(|entry| entry.kind == Kind::Open)
+    pub(crate) fn open_entry(&self) -> Option<&FileEntry<F>> {
+        self.files
+            .values()
+            .rfind(|entry| entry.kind == FileKind::Open)
     }
 
-    pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry<F>> {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &FileEntry<F>> {
         self.files.values()
     }
 
     /// Returns the location of a record. Space reclamation may have left two identical copies;
     /// either may be returned.
-    pub(crate) fn find(&self, position: Position) -> Option<Place<F>> {
-        let places = self.shards.get(&position.shard)?;
-        places
+    pub(crate) fn find(&self, position: Position) -> Option<Location<F>> {
+        let shard_files = self.shards.get(&position.shard)?;
+        shard_files
             .candidates(position.index)
-            .find_map(|file| self.files.get(&file)?.place(position))
+            .find_map(|file| self.files.get(&file)?.location(position))
     }
 
     /// Applies reference changes in order. Returns the number of references that could not be
@@ -192,9 +194,9 @@ impl<F> Directory<F> {
         for release in releases {
             self.release_in_log(release, &mut missed);
             for (index, count) in missed.drain(..) {
-                unknown += u64::from(match release.way {
-                    Way::Down => self.release_cold(release.shard, index, count),
-                    Way::Up => self.retain_cold(release.shard, index, count),
+                unknown += u64::from(match release.direction {
+                    Direction::Down => self.release_cold(release.shard, index, count),
+                    Direction::Up => self.retain_cold(release.shard, index, count),
                 });
             }
         }
@@ -202,14 +204,20 @@ impl<F> Directory<F> {
     }
 
     /// Adds references to consecutive records. Returns the number of records found.
-    pub(crate) fn need(&mut self, shard: ShardId, first: u64, last: u64, count: u32) -> u64 {
-        let Some(places) = self.shards.get(&shard) else {
+    pub(crate) fn add_references(
+        &mut self,
+        shard: ShardId,
+        first: u64,
+        last: u64,
+        count: u32,
+    ) -> u64 {
+        let Some(shard_files) = self.shards.get(&shard) else {
             return 0;
         };
         let mut needed = 0;
         let mut elsewhere = Vec::new();
         let mut next = first;
-        for file in places.between(first, last) {
+        for file in shard_files.between(first, last) {
             let entry = self.files.get_mut(&file);
             let run = entry.and_then(|entry| entry.contents.runs.get_mut(&shard));
             // The live records of a freed run have moved to cold files.
@@ -221,47 +229,48 @@ impl<F> Directory<F> {
             }
             let (from, to) = (first.max(run.first), last.min(run.last));
             // A record that a repair dropped from the log may still have a copy in a cold file.
-            needed += run.need_of_log(from, to, count, &mut |hole| elsewhere.push((hole, hole)));
+            needed +=
+                run.add_log_references(from, to, count, &mut |hole| elsewhere.push((hole, hole)));
             next = next.max(run.last.saturating_add(1));
         }
         if next <= last {
             elsewhere.push((next, last));
         }
-        let cold = places.cold.clone();
+        let cold = shard_files.cold.clone();
         for (first, last) in elsewhere {
-            needed += self.need_cold(shard, &cold, first, last, count);
+            needed += self.add_references_in_cold_files(shard, &cold, first, last, count);
         }
         needed
     }
 
     /// Moves the references of each duplicated record to the newest cold file that has it.
     /// Duplicates remain if the journal stopped before the source file was freed.
-    pub(crate) fn settle_copies(&mut self) {
+    pub(crate) fn resolve_duplicates(&mut self) {
         let cold: Vec<u64> = self
             .files
             .values()
-            .filter(|entry| entry.kind == Kind::Cold)
+            .filter(|entry| entry.kind == FileKind::Cold)
             .map(|entry| entry.segment.id)
             .collect();
         for file in cold.into_iter().rev() {
-            self.take_over(file);
+            self.move_references_to(file);
         }
     }
 
     /// Moves the references of all records in a cold file to that file, unless a newer one holds
     /// them.
-    pub(crate) fn take_over(&mut self, file: u64) {
+    pub(crate) fn move_references_to(&mut self, file: u64) {
         let Some(entry) = self.files.get(&file) else {
             return;
         };
         let mut moved = Vec::new();
         for (shard, run) in &entry.contents.runs {
-            let Some(places) = self.shards.get(shard) else {
+            let Some(shard_files) = self.shards.get(shard) else {
                 continue;
             };
             for (index, rank) in run.ranks(0, u64::MAX) {
                 let is_newer = |other: u64| other > file && self.is_cold(other);
-                let others = places.candidates(index);
+                let others = shard_files.candidates(index);
                 let others = others.filter(|other| *other != file && !is_newer(*other));
                 for other in others {
                     let run = self.files.get(&other);
@@ -292,7 +301,7 @@ impl<F> Directory<F> {
     }
 
     /// Moves the references of a record from one file to another.
-    pub(crate) fn forward(&mut self, shard: ShardId, index: u64, source: u64, target: u64) {
+    pub(crate) fn move_references(&mut self, shard: ShardId, index: u64, source: u64, target: u64) {
         let Some(run) = self.run_mut(source, shard) else {
             return;
         };
@@ -310,7 +319,7 @@ impl<F> Directory<F> {
 
     /// Returns the files in which the shard has no live records and no records after `index`.
     pub(crate) fn unneeded(&self, shard: ShardId, index: u64) -> Vec<u64> {
-        let unneeded = |entry: &&Entry<F>| {
+        let unneeded = |entry: &&FileEntry<F>| {
             let run = entry.contents.runs.get(&shard);
             entry.is_complete()
                 && run.is_some_and(|run| !run.free && self.is_unneeded(shard, run, index))
@@ -339,7 +348,7 @@ impl<F> Directory<F> {
 
     /// Returns the total size of the files that checkpoints at these indexes would free.
     pub(crate) fn unneeded_bytes(&self, index: impl Fn(ShardId) -> u64) -> u64 {
-        let is_unneeded = |entry: &&Entry<F>| {
+        let is_unneeded = |entry: &&FileEntry<F>| {
             let gone = |(shard, run): (&ShardId, &Run)| {
                 run.free || self.is_unneeded(*shard, run, index(*shard))
             };
@@ -350,15 +359,15 @@ impl<F> Directory<F> {
     }
 
     /// Aborts the backups that pin a file which could otherwise be freed.
-    pub(crate) fn break_pins(&mut self) {
+    pub(crate) fn revoke_pins(&mut self) {
         for entry in self.files.values().filter(|entry| entry.is_free()) {
-            self.pins.break_for(entry);
+            self.pins.revoke_for(entry);
         }
     }
 
     /// Removes and returns the files that every shard has freed and no backup pins.
-    pub(crate) fn take_dead(&mut self) -> Vec<Entry<F>> {
-        let is_dead = |entry: &&Entry<F>| entry.is_free() && !self.pins.hold(entry);
+    pub(crate) fn take_dead(&mut self) -> Vec<FileEntry<F>> {
+        let is_dead = |entry: &&FileEntry<F>| entry.is_free() && !self.pins.is_pinned(entry);
         let dead = self.files.values().filter(is_dead);
         let dead: Vec<u64> = dead.map(|entry| entry.segment.id).collect();
         dead.into_iter().filter_map(|id| self.remove(id)).collect()
@@ -366,7 +375,7 @@ impl<F> Directory<F> {
 
     /// Returns the usage of each file.
     pub(crate) fn uses(&self) -> Vec<SegmentUse> {
-        self.files.values().map(Entry::usage).collect()
+        self.files.values().map(FileEntry::usage).collect()
     }
 
     /// Returns the memory use of the index in bytes.
@@ -376,20 +385,20 @@ impl<F> Directory<F> {
             .values()
             .flat_map(|entry| entry.contents.runs.values());
         runs.map(|run| {
-            let marks = run.marks.capacity() * size_of::<crate::contents::Mark>();
-            (marks + run.gaps.capacity()) as u64 + run.references.memory()
+            let points = run.points.capacity() * size_of::<crate::contents::IndexPoint>();
+            (points + run.deltas.capacity()) as u64 + run.references.memory()
         })
         .sum()
     }
 
-    fn remove(&mut self, file: u64) -> Option<Entry<F>> {
+    fn remove(&mut self, file: u64) -> Option<FileEntry<F>> {
         let entry = self.files.remove(&file)?;
         for (shard, run) in &entry.contents.runs {
-            if let Some(places) = self.shards.get_mut(shard) {
-                if entry.kind == Kind::Cold {
-                    places.cold.retain(|cold| *cold != file);
+            if let Some(shard_files) = self.shards.get_mut(shard) {
+                if entry.kind == FileKind::Cold {
+                    shard_files.cold.retain(|cold| *cold != file);
                 } else {
-                    places.log.remove(&run.first);
+                    shard_files.log.remove(&run.first);
                 }
             }
         }
@@ -398,7 +407,7 @@ impl<F> Directory<F> {
 
     fn is_cold(&self, file: u64) -> bool {
         let entry = self.files.get(&file);
-        entry.is_some_and(|entry| entry.kind == Kind::Cold)
+        entry.is_some_and(|entry| entry.kind == FileKind::Cold)
     }
 
     fn run_mut(&mut self, file: u64, shard: ShardId) -> Option<&mut Run> {
@@ -410,16 +419,16 @@ impl<F> Directory<F> {
             shard,
             first,
             count,
-            way,
+            direction,
             ..
         } = *release;
         let last = release.last();
-        let Some(places) = self.shards.get(&shard) else {
+        let Some(shard_files) = self.shards.get(&shard) else {
             missed.extend((first..=last).map(|index| (index, count)));
             return;
         };
         let mut next = first;
-        for file in places.between(first, last) {
+        for file in shard_files.between(first, last) {
             let entry = self.files.get_mut(&file);
             let Some(run) = entry.and_then(|entry| entry.contents.runs.get_mut(&shard)) else {
                 continue;
@@ -428,9 +437,9 @@ impl<F> Directory<F> {
             next = next.max(run.first);
             let end = last.min(run.last);
             let mut missed = |index, count| missed.push((index, count));
-            match way {
-                Way::Down => run.release(next, end, count, &mut missed),
-                Way::Up => run.retain(next, end, count, &mut missed),
+            match direction {
+                Direction::Down => run.release(next, end, count, &mut missed),
+                Direction::Up => run.retain(next, end, count, &mut missed),
             }
             next = next.max(end.saturating_add(1));
         }
@@ -439,10 +448,10 @@ impl<F> Directory<F> {
 
     fn release_cold(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
         let mut left = count;
-        let Some(places) = self.shards.get(&shard) else {
+        let Some(shard_files) = self.shards.get(&shard) else {
             return left;
         };
-        for file in &places.cold {
+        for file in &shard_files.cold {
             let entry = self.files.get_mut(file);
             let Some(run) = entry.and_then(|entry| entry.contents.runs.get_mut(&shard)) else {
                 continue;
@@ -458,10 +467,10 @@ impl<F> Directory<F> {
 
     /// Adds references to a live record in a cold file. Returns the number that could not be added.
     fn retain_cold(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
-        let Some(places) = self.shards.get(&shard) else {
+        let Some(shard_files) = self.shards.get(&shard) else {
             return count;
         };
-        for file in &places.cold {
+        for file in &shard_files.cold {
             let entry = self.files.get_mut(file);
             let Some(run) = entry.and_then(|entry| entry.contents.runs.get_mut(&shard)) else {
                 continue;
@@ -476,8 +485,8 @@ impl<F> Directory<F> {
         count
     }
 
-    /// As [`need`](Self::need), for cold files. A duplicated record is counted in the newest file.
-    fn need_cold(
+    /// As [`add_references`](Self::add_references), for cold files. A duplicated record is counted in the newest file.
+    fn add_references_in_cold_files(
         &mut self,
         shard: ShardId,
         cold: &[u64],
@@ -498,7 +507,7 @@ impl<F> Directory<F> {
                         run.is_some_and(|run| run.rank(index).is_some())
                     })
                 };
-                needed += run.need_of_cold(first, last, count, &is_newer);
+                needed += run.add_cold_references(first, last, count, &is_newer);
             }
             self.files.insert(*file, entry);
         }
@@ -506,9 +515,9 @@ impl<F> Directory<F> {
     }
 }
 
-impl Places {
-    fn add(&mut self, file: u64, first: u64, kind: Kind) {
-        if kind == Kind::Cold {
+impl ShardFiles {
+    fn add(&mut self, file: u64, first: u64, kind: FileKind) {
+        if kind == FileKind::Cold {
             let at = self.cold.partition_point(|other| *other > file);
             self.cold.insert(at, file);
         } else {
@@ -535,13 +544,13 @@ impl Places {
     }
 }
 
-impl<F> Entry<F> {
-    fn place(&self, position: Position) -> Option<Place<F>> {
+impl<F> FileEntry<F> {
+    fn location(&self, position: Position) -> Option<Location<F>> {
         let run = self.contents.runs.get(&position.shard)?;
-        let (stretch, last) = run.stretch(position.index, self.contents.end)?;
-        Some(Place {
+        let (extent, last) = run.extent(position.index, self.contents.end)?;
+        Some(Location {
             segment: self.segment.clone(),
-            stretch,
+            extent,
             last,
         })
     }
@@ -549,7 +558,7 @@ impl<F> Entry<F> {
     /// Whether the file gains no more records or references from other files, so that its dead
     /// records stay dead.
     fn is_complete(&self) -> bool {
-        self.kind != Kind::Open && !self.filling
+        self.kind != FileKind::Open && !self.filling
     }
 
     fn is_free(&self) -> bool {
@@ -564,8 +573,8 @@ impl<F> Entry<F> {
             records: self.contents.records(),
             live_records: self.contents.live(),
             live_bytes: self.contents.live_bytes(),
-            sealed: self.kind != Kind::Open,
-            cold: self.kind == Kind::Cold,
+            sealed: self.kind != FileKind::Open,
+            cold: self.kind == FileKind::Cold,
         }
     }
 }

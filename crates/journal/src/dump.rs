@@ -8,8 +8,8 @@ use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::layout::range;
 use crate::record;
-use crate::scan::{Event, Found};
-use crate::survey::{enter_known, survey};
+use crate::scan::{Event, ScannedRecord};
+use crate::survey::{list_files, lock_existing_journal};
 
 /// One item found in the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,72 +79,72 @@ pub enum Dumped<'a> {
     },
 }
 
-/// Locks the directory and calls `tell` for each item in it, in log order.
-pub fn dump<D: Disk>(disk: &D, tell: &mut dyn FnMut(&Dumped<'_>)) -> Result<(), OpenError> {
-    let _lock = enter_known(disk)?;
-    dump_unlocked(disk, tell)
+/// Locks the directory and calls `emit` for each item in it, in log order.
+pub fn dump<D: Disk>(disk: &D, emit: &mut dyn FnMut(&Dumped<'_>)) -> Result<(), OpenError> {
+    let _lock = lock_existing_journal(disk)?;
+    dump_unlocked(disk, emit)
 }
 
 /// As [`dump`], without the lock, for a read-only directory such as a backup.
 pub fn dump_unlocked<D: Disk>(
     disk: &D,
-    tell: &mut dyn FnMut(&Dumped<'_>),
+    emit: &mut dyn FnMut(&Dumped<'_>),
 ) -> Result<(), OpenError> {
-    let survey = survey(disk)?;
-    for (shard, index, payload) in &survey.checkpoints.newest {
-        tell(&Dumped::Checkpoint {
+    let listing = list_files(disk)?;
+    for (shard, index, payload) in &listing.checkpoints.newest {
+        emit(&Dumped::Checkpoint {
             shard: *shard,
             index: *index,
             payload,
         });
     }
-    let mut used = survey.used.iter().peekable();
-    while let Some(surveyed) = used.next() {
-        let segment = surveyed.segment.id;
-        tell(&Dumped::Segment {
+    let mut used = listing.used.iter().peekable();
+    while let Some(segment_file) = used.next() {
+        let segment = segment_file.segment.id;
+        emit(&Dumped::Segment {
             segment,
-            length: surveyed.segment.length,
+            length: segment_file.segment.length,
         });
-        let bytes = surveyed
+        let bytes = segment_file
             .read()
             .map_err(OpenError::io(format!("reading segment {segment}")))?;
         let is_last = used.peek().is_none();
-        let scan = surveyed.source(&bytes).scan(is_last, &mut |event| {
-            tell_event(event, &bytes, tell);
+        let scan = segment_file.scanner(&bytes).scan(is_last, &mut |event| {
+            emit_event(event, &bytes, emit);
         });
         if scan.torn_bytes > 0 {
-            tell(&Dumped::Torn {
+            emit(&Dumped::Torn {
                 offset: scan.end,
                 bytes: scan.torn_bytes,
             });
         }
     }
-    for surveyed in &survey.cold {
-        let file = surveyed.segment.id;
-        tell(&Dumped::Cold {
+    for segment_file in &listing.cold {
+        let file = segment_file.segment.id;
+        emit(&Dumped::Cold {
             file,
-            length: surveyed.segment.length,
+            length: segment_file.segment.length,
         });
-        let bytes = surveyed
+        let bytes = segment_file
             .read()
             .map_err(OpenError::io(format!("reading cold file {file}")))?;
-        surveyed.source(&bytes).scan(false, &mut |event| {
-            tell_event(event, &bytes, tell);
+        segment_file.scanner(&bytes).scan(false, &mut |event| {
+            emit_event(event, &bytes, emit);
         });
     }
     Ok(())
 }
 
-fn tell_event(event: &Event, bytes: &[u8], tell: &mut dyn FnMut(&Dumped<'_>)) {
+fn emit_event(event: &Event, bytes: &[u8], emit: &mut dyn FnMut(&Dumped<'_>)) {
     match event {
-        Event::Batch(header) => tell(&Dumped::Batch {
+        Event::Batch(header) => emit(&Dumped::Batch {
             number: header.number,
             offset: header.offset,
             length: u64::from(header.length),
             records: u64::from(header.count),
         }),
         Event::Record(found) if found.is_filler() => {}
-        Event::Record(found) => tell(&Dumped::Record {
+        Event::Record(found) => emit(&Dumped::Record {
             position: found.position(),
             class: found.header.class,
             offset: found.offset,
@@ -152,25 +152,25 @@ fn tell_event(event: &Event, bytes: &[u8], tell: &mut dyn FnMut(&Dumped<'_>)) {
             payload: payload(found, bytes),
         }),
         Event::Payload(found, damage) => {
-            tell(&Dumped::Damaged {
+            emit(&Dumped::Damaged {
                 position: Some(found.position()),
                 damage: *damage,
             });
         }
         Event::Missing(missing) => {
-            tell(&Dumped::Damaged {
+            emit(&Dumped::Damaged {
                 position: None,
                 damage: missing.damage,
             });
         }
-        Event::Harmless(damage) => tell(&Dumped::Damaged {
+        Event::Harmless(damage) => emit(&Dumped::Damaged {
             position: None,
             damage: *damage,
         }),
     }
 }
 
-fn payload<'a>(found: &Found, bytes: &'a [u8]) -> &'a [u8] {
+fn payload<'a>(found: &ScannedRecord, bytes: &'a [u8]) -> &'a [u8] {
     let record = range(bytes, found.offset, found.offset + found.header.size());
     record
         .and_then(|record| record::payload(record, &found.header))

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use menzil_model::{Position, ShardId};
 
-use crate::folder::Name;
+use crate::folder::FileName;
 
 /// A permanent failure of the journal: nothing more will be committed, and the node stops.
 #[derive(Clone, Debug)]
@@ -172,7 +172,7 @@ impl OpenError {
     pub(crate) fn what(&self) -> String {
         let text = self.to_string();
         let advised = |advice: &&str| text.ends_with(*advice);
-        let advice = [REPAIR, SALVAGE, BRING_BACK].into_iter().find(advised);
+        let advice = [REPAIR, SALVAGE, RESTORE_FILES].into_iter().find(advised);
         advice
             .and_then(|advice| text.strip_suffix(advice))
             .map_or(text.as_str(), |what| what.trim_end_matches("; "))
@@ -195,7 +195,7 @@ impl fmt::Display for OpenError {
                 offset,
                 what,
             } => {
-                write!(f, "{}: topology record ", Name::Segment(*segment))?;
+                write!(f, "{}: topology record ", FileName::Segment(*segment))?;
                 match position {
                     Some(position) => write!(f, "{position}")?,
                     None => f.write_str("(position unknown)")?,
@@ -213,14 +213,14 @@ impl fmt::Display for OpenError {
                     let more = problems.len() - FILES_NAMED_MAX;
                     write!(f, "`menzil journal verify DIR` lists {more} more; ")?;
                 }
-                f.write_str(BRING_BACK)
+                f.write_str(RESTORE_FILES)
             }
             Self::Corrupt {
                 segment,
                 offset,
                 what,
             } => {
-                let name = Name::Segment(*segment);
+                let name = FileName::Segment(*segment);
                 write!(f, "{name} is corrupt at byte {offset}: {what}; {REPAIR}")
             }
             Self::Incomplete {
@@ -234,14 +234,14 @@ impl fmt::Display for OpenError {
                     "records {first} to {last} of shard {shard} are missing: "
                 )?;
                 write!(f, "checkpoint-{shard}-* or ")?;
-                let next = Name::Segment(*segment);
-                write!(f, "a segment before {next} is missing; {BRING_BACK}")
+                let next = FileName::Segment(*segment);
+                write!(f, "a segment before {next} is missing; {RESTORE_FILES}")
             }
             Self::EndMissing { segment } => write!(
                 f,
                 "the journal continued after segment {segment}, and the segment after {} is \
-                 missing; {BRING_BACK}",
-                Name::Segment(*segment)
+                 missing; {RESTORE_FILES}",
+                FileName::Segment(*segment)
             ),
             Self::CorruptCheckpoint { shard, name, .. } => write!(
                 f,
@@ -328,7 +328,7 @@ impl fmt::Display for ReadError {
 impl std::error::Error for ReadError {}
 
 const REPAIR: &str = "run `menzil journal repair DIR` to quarantine it and report lost data";
-const BRING_BACK: &str =
+const RESTORE_FILES: &str =
     "put the files back, or run `menzil journal repair DIR` to continue without them";
 const SALVAGE: &str = "restore a backup, or run `menzil journal repair DIR` to keep the other \
      virtual hosts and export the messages that can still be read";

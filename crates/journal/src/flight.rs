@@ -10,7 +10,7 @@ use menzil_model::{Map, ShardId};
 use crate::batch::{self, BatchHeader, Classes};
 use crate::contents::Run;
 use crate::layout::{PAGE, to_u32, to_usize};
-use crate::pending::Backlog;
+use crate::pending::RecordBuffer;
 use crate::record;
 
 /// The position of the first record in the buffer that is not in a batch yet.
@@ -32,7 +32,7 @@ pub(crate) struct Target {
 
 /// The records of one batch.
 #[derive(Debug, Default)]
-pub(crate) struct Cut {
+pub(crate) struct BatchBuilder {
     /// Chunk, start and end of consecutive records.
     slices: Vec<(usize, usize, usize)>,
     /// The records of each shard. The first `used` runs are in use; the rest are kept for their
@@ -46,10 +46,10 @@ pub(crate) struct Cut {
     pub(crate) length: u64,
     classes: Classes,
     /// The size of the first record that did not fit, or 0 if all did.
-    pub(crate) left_out: u64,
+    pub(crate) overflow_bytes: u64,
 }
 
-impl Cut {
+impl BatchBuilder {
     /// Returns an empty batch, which serves to prove that the previous batch was synced.
     pub(crate) fn empty() -> Self {
         Self {
@@ -59,7 +59,7 @@ impl Cut {
     }
 
     /// Fills the batch with as many records as fit, starting at the cursor.
-    pub(crate) fn take(&mut self, backlog: &mut Backlog, cursor: &mut Cursor, target: Target) {
+    pub(crate) fn take(&mut self, buffer: &mut RecordBuffer, cursor: &mut Cursor, target: Target) {
         self.slices.clear();
         self.records = 0;
         self.used = 0;
@@ -68,14 +68,14 @@ impl Cut {
         self.runs.truncate(RUNS_KEPT);
         self.length = batch::HEADER_BYTES;
         self.classes = Classes::default();
-        self.left_out = 0;
-        while let Some(chunk) = backlog.chunk_mut(cursor.chunk) {
+        self.overflow_bytes = 0;
+        while let Some(chunk) = buffer.chunk_mut(cursor.chunk) {
             let start = cursor.at;
             self.take_chunk(chunk, cursor, target);
             if cursor.at > start {
                 self.slices.push((cursor.chunk, start, cursor.at));
             }
-            if self.left_out > 0 {
+            if self.overflow_bytes > 0 {
                 return;
             }
             *cursor = Cursor {
@@ -90,15 +90,15 @@ impl Cut {
             && let Some(header) = record::RecordHeader::decode_unchecked(rest)
         {
             if self.length + header.size() > target.room || self.length >= BATCH_BYTES_MAX {
-                self.left_out = header.size();
+                self.overflow_bytes = header.size();
                 return;
             }
             let offset = target.offset + self.length;
             let sealed = record::seal(rest, offset, target.salt);
             debug_assert!(sealed.is_some(), "a pending record is whole");
             let references = sealed.unwrap_or(0);
-            let place = self.run(header.position.shard);
-            if let Some((_, run)) = self.runs.get_mut(place) {
+            let slot = self.run(header.position.shard);
+            if let Some((_, run)) = self.runs.get_mut(slot) {
                 let offset = to_u32(to_usize(offset));
                 run.push(header.position.index, offset, header.size(), references);
             }
@@ -162,13 +162,13 @@ impl Cut {
     pub(crate) fn io_slices<'a>(
         &self,
         header: &'a [u8],
-        backlog: &'a Backlog,
+        buffer: &'a RecordBuffer,
         mut zeros: u64,
     ) -> Vec<IoSlice<'a>> {
         let mut slices = Vec::with_capacity(self.slices.len() + 2);
         slices.push(IoSlice::new(header));
         for (chunk, start, end) in &self.slices {
-            let bytes = backlog
+            let bytes = buffer
                 .chunk(*chunk)
                 .and_then(|chunk| chunk.get(*start..*end));
             slices.push(IoSlice::new(bytes.unwrap_or_default()));

@@ -1,6 +1,6 @@
 //! File names in the data directory, and atomic writes of small files.
 //!
-//! Invariant: after a power failure, a file written by `write_whole` is either complete or absent.
+//! Invariant: after a power failure, a file written by `write_atomic` is either complete or absent.
 
 use std::io;
 
@@ -11,10 +11,10 @@ use crate::disk::{Disk, DiskFile};
 
 /// The parsed name of a file in the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Name {
+pub(crate) enum FileName {
     Segment(u64),
     Cold(u64),
-    Directory(u64),
+    Sidecar(u64),
     Spare(u64),
     Checkpoint(ShardId, u64),
     CheckpointCopy(ShardId, u64),
@@ -23,7 +23,7 @@ pub(crate) enum Name {
     Other,
 }
 
-impl Name {
+impl FileName {
     pub(crate) fn parse(name: &str) -> Self {
         if let Some(finished) = name.strip_suffix(TEMPORARY) {
             let is_ours = !finished.ends_with(TEMPORARY) && is_own_name(finished);
@@ -37,7 +37,7 @@ impl Name {
         let parsed = match name.split_once('-') {
             Some(("segment", rest)) => number(rest).map(Self::Segment),
             Some(("cold", rest)) => number(rest).map(Self::Cold),
-            Some(("directory", rest)) => number(rest).map(Self::Directory),
+            Some(("directory", rest)) => number(rest).map(Self::Sidecar),
             Some(("spare", rest)) => number(rest).map(Self::Spare),
             Some(("checkpoint", rest)) => rest.split_once('-').and_then(|(shard, index)| {
                 let shard = ShardId(shard.parse().ok()?);
@@ -70,12 +70,12 @@ impl Name {
     }
 }
 
-impl std::fmt::Display for Name {
+impl std::fmt::Display for FileName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Segment(id) => write!(f, "segment-{id:010}"),
             Self::Cold(id) => write!(f, "cold-{id:010}"),
-            Self::Directory(id) => write!(f, "directory-{id:010}"),
+            Self::Sidecar(id) => write!(f, "directory-{id:010}"),
             Self::Spare(id) => write!(f, "spare-{id:010}"),
             Self::Checkpoint(shard, index) => write!(f, "checkpoint-{shard}-{index}"),
             Self::CheckpointCopy(shard, index) => write!(f, "checkpoint-{shard}-{index}{COPY}"),
@@ -87,8 +87,8 @@ impl std::fmt::Display for Name {
 
 /// Whether this is the name of a journal file, including temporary and quarantined ones.
 pub fn is_own_name(name: &str) -> bool {
-    let kept = [LOCK, FORMAT, RESUME, EVACUATION_RESERVE, LOG_RESERVE];
-    Name::parse(name) != Name::Other
+    let kept = [LOCK, FORMAT, RESUME, RECLAMATION_RESERVE, LOG_RESERVE];
+    FileName::parse(name) != FileName::Other
         || kept.contains(&name)
         || CHECKPOINT_RESERVES.contains(&name)
         || INVENTORIES.contains(&name)
@@ -99,7 +99,8 @@ pub fn is_own_name(name: &str) -> bool {
 /// name of a journal file with or without a number after it.
 fn is_quarantined(rest: &str) -> bool {
     let is_number = |text: &str| text.parse::<u64>().is_ok();
-    let is_file = |text: &str| !matches!(Name::parse(text), Name::Other | Name::Temporary);
+    let is_file =
+        |text: &str| !matches!(FileName::parse(text), FileName::Other | FileName::Temporary);
     is_file(rest)
         || rest
             .rsplit_once('-')
@@ -107,7 +108,7 @@ fn is_quarantined(rest: &str) -> bool {
 }
 
 /// Returns an unused name under which to quarantine a file. A directory may be repaired many times.
-pub(crate) fn quarantine<D: Disk>(disk: &D, name: &str) -> io::Result<String> {
+pub(crate) fn quarantine_name<D: Disk>(disk: &D, name: &str) -> io::Result<String> {
     let names = disk.list()?;
     let plain = format!("{QUARANTINE}{name}");
     let numbered = (2_u64..).map(|number| format!("{plain}-{number}"));
@@ -117,11 +118,11 @@ pub(crate) fn quarantine<D: Disk>(disk: &D, name: &str) -> io::Result<String> {
 
 /// Writes a file atomically: writes and syncs a temporary file, renames it, and syncs the
 /// directory.
-pub(crate) fn write_whole<D: Disk>(disk: &D, name: &str, parts: &[&[u8]]) -> io::Result<()> {
+pub(crate) fn write_atomic<D: Disk>(disk: &D, name: &str, parts: &[&[u8]]) -> io::Result<()> {
     let temporary = temporary(name);
     let written = (|| {
         let file = disk.create(&temporary)?;
-        fill(&file, parts)?;
+        write_and_sync(&file, parts)?;
         disk.rename(&temporary, name)?;
         disk.sync_folder()
     })();
@@ -133,7 +134,7 @@ pub(crate) fn write_whole<D: Disk>(disk: &D, name: &str, parts: &[&[u8]]) -> io:
 }
 
 /// Writes the parts one after the other and syncs the file.
-pub(crate) fn fill(file: &impl DiskFile, parts: &[&[u8]]) -> io::Result<()> {
+pub(crate) fn write_and_sync(file: &impl DiskFile, parts: &[&[u8]]) -> io::Result<()> {
     let mut offset = 0;
     for part in parts {
         file.write_at(part, offset)?;
@@ -153,7 +154,7 @@ pub(crate) const RESUME: &str = "resume";
 /// The two files of the inventory.
 pub(crate) const INVENTORIES: [&str; 2] = ["inventory", "inventory.copy"];
 /// The file that reserves space for one step of space reclamation on a full disk.
-pub(crate) const EVACUATION_RESERVE: &str = "evacuation-reserve";
+pub(crate) const RECLAMATION_RESERVE: &str = "evacuation-reserve";
 /// The file that reserves space for a short segment on a full disk. The log continues there while a
 /// checkpoint frees the previous segment.
 pub(crate) const LOG_RESERVE: &str = "log-reserve";
@@ -175,9 +176,9 @@ mod tests {
 
     #[test]
     fn only_journal_file_names_are_recognized() {
-        let numbered = Name::Cold(7).to_string();
+        let numbered = FileName::Cold(7).to_string();
         let unfinished = temporary(FORMAT);
-        let kept = [LOCK, FORMAT, RESUME, EVACUATION_RESERVE, LOG_RESERVE];
+        let kept = [LOCK, FORMAT, RESUME, RECLAMATION_RESERVE, LOG_RESERVE];
         let ours = kept.into_iter().chain([&*numbered, &*unfinished]);
         for name in ours.chain(CHECKPOINT_RESERVES) {
             assert!(is_own_name(name), "{name}");
@@ -199,19 +200,22 @@ mod tests {
     #[test]
     fn only_canonical_names_are_parsed() {
         for name in [
-            Name::Segment(7),
-            Name::Cold(7),
-            Name::Directory(7),
-            Name::Spare(0),
-            Name::Checkpoint(ShardId(3), 1042),
-            Name::CheckpointCopy(ShardId(3), 1042),
+            FileName::Segment(7),
+            FileName::Cold(7),
+            FileName::Sidecar(7),
+            FileName::Spare(0),
+            FileName::Checkpoint(ShardId(3), 1042),
+            FileName::CheckpointCopy(ShardId(3), 1042),
         ] {
-            assert_eq!(Name::parse(&name.to_string()), name);
+            assert_eq!(FileName::parse(&name.to_string()), name);
         }
-        assert_eq!(Name::parse("segment-7"), Name::Other);
-        assert_eq!(Name::parse("segment-0000000007.tmp"), Name::Temporary);
+        assert_eq!(FileName::parse("segment-7"), FileName::Other);
+        assert_eq!(
+            FileName::parse("segment-0000000007.tmp"),
+            FileName::Temporary
+        );
         for reserve in CHECKPOINT_RESERVES {
-            assert_eq!(Name::parse(reserve), Name::Other);
+            assert_eq!(FileName::parse(reserve), FileName::Other);
         }
     }
 }

@@ -8,19 +8,19 @@ use menzil_model::{Class, Position, ShardId};
 
 use crate::cold;
 use crate::damage::Damage;
-use crate::directory::{Directory, Kind, SegmentUse};
+use crate::directory::{FileKind, LocationIndex, SegmentUse};
 use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
-use crate::folder::Name;
+use crate::folder::FileName;
 use crate::recovery::Replay;
 use crate::scan::Event;
-use crate::survey::{Survey, enter_known, survey};
+use crate::survey::{Listing, list_files, lock_existing_journal};
 use crate::walk::{Visitor, Walk};
 
 /// The usage statistics of a data directory.
 #[derive(Debug)]
 pub struct Inspection<D: Disk> {
-    directory: Directory<D::File>,
+    locations: LocationIndex<D::File>,
     /// Records and bytes of each class that are in the log, headers included.
     pub classes: BTreeMap<Class, (u64, u64)>,
     /// The index and size of each shard's newest intact checkpoint.
@@ -37,10 +37,10 @@ pub struct Inspection<D: Disk> {
 impl<D: Disk> Inspection<D> {
     /// Locks the directory, reads all of it and replays it.
     pub fn new(disk: &D, replay: &mut dyn Replay) -> Result<Self, OpenError> {
-        let lock = enter_known(disk)?;
-        let survey = survey(disk)?;
+        let lock = lock_existing_journal(disk)?;
+        let listing = list_files(disk)?;
         let mut checkpoints = BTreeMap::new();
-        for (shard, index, payload) in &survey.checkpoints.newest {
+        for (shard, index, payload) in &listing.checkpoints.newest {
             checkpoints.insert(*shard, (*index, payload.len() as u64));
             let replayed = replay.checkpoint(*shard, *index, payload);
             replayed.map_err(|message| OpenError::Replay {
@@ -48,22 +48,22 @@ impl<D: Disk> Inspection<D> {
                 message,
             })?;
         }
-        let mut walk = Walk::new(&survey, true);
+        let mut walk = Walk::new(&listing, true);
         let mut counting = Counting {
             replay,
             classes: BTreeMap::new(),
         };
-        walk.run(&survey, &mut counting)?;
-        let cold = cold::read_all(&survey, &mut counting, &mut walk.report)?;
+        walk.run(&listing, &mut counting)?;
+        let cold = cold::read_all(&listing, &mut counting, &mut walk.report)?;
         let classes = counting.classes;
         let folder_bytes = folder_bytes(disk)?;
-        let (prepared, spares) = (survey.unused.len() as u64, survey.spares.len() as u64);
-        let mut directory = log(survey, walk);
+        let (prepared, spares) = (listing.unused.len() as u64, listing.spares.len() as u64);
+        let mut locations = location_index(listing, walk);
         for file in cold {
-            directory.add(file.segment, file.contents, Kind::Cold);
+            locations.add(file.segment, file.contents, FileKind::Cold);
         }
         Ok(Self {
-            directory,
+            locations,
             classes,
             checkpoints,
             prepared,
@@ -77,13 +77,14 @@ impl<D: Disk> Inspection<D> {
     /// found.
     pub fn need(&mut self, shard: ShardId, first: u64, count: u64, references: u32) -> u64 {
         let last = first.saturating_add(count.saturating_sub(1));
-        self.directory.need(shard, first, last, references)
+        self.locations
+            .add_references(shard, first, last, references)
     }
 
     /// Returns the usage of each file. Call it after all references have been added.
     pub fn files(&mut self) -> Vec<SegmentUse> {
-        self.directory.settle_copies();
-        self.directory.uses()
+        self.locations.resolve_duplicates();
+        self.locations.uses()
     }
 }
 
@@ -111,17 +112,17 @@ impl Visitor for Counting<'_> {
     }
 }
 
-fn log<F>(survey: Survey<F>, walk: Walk) -> Directory<F> {
-    let mut directory = Directory::default();
-    let mut used = survey.used.into_iter().zip(walk.contents).peekable();
-    while let Some((surveyed, contents)) = used.next() {
+fn location_index<F>(listing: Listing<F>, walk: Walk) -> LocationIndex<F> {
+    let mut locations = LocationIndex::default();
+    let mut used = listing.used.into_iter().zip(walk.contents).peekable();
+    while let Some((segment_file, contents)) = used.next() {
         let kind = match used.peek() {
-            Some(_) => Kind::Sealed,
-            None => Kind::Open,
+            Some(_) => FileKind::Sealed,
+            None => FileKind::Open,
         };
-        directory.add(surveyed.segment, contents, kind);
+        locations.add(segment_file.segment, contents, kind);
     }
-    directory
+    locations
 }
 
 fn folder_bytes<D: Disk>(disk: &D) -> Result<u64, OpenError> {
@@ -129,6 +130,6 @@ fn folder_bytes<D: Disk>(disk: &D) -> Result<u64, OpenError> {
     let names = names.map_err(OpenError::io("listing the data directory"))?;
     // An entry that cannot be opened is not a journal file.
     let length = |name: &String| disk.open(name).and_then(|file| file.len()).unwrap_or(0);
-    let ours = |name: &&String| !matches!(Name::parse(name), Name::Temporary);
+    let ours = |name: &&String| !matches!(FileName::parse(name), FileName::Temporary);
     Ok(names.iter().filter(ours).map(length).sum())
 }

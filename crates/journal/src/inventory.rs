@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use crate::disk::{Disk, DiskFile, is_full, read_all};
-use crate::folder::{FORMAT, INVENTORIES, Name, write_whole};
+use crate::folder::{FORMAT, FileName, INVENTORIES, write_atomic};
 use crate::journal::{Journal, locked};
 use crate::layout::{PAGE, SECTOR, checksum, put, to_u32, to_usize, u32_at, u64_at};
 use crate::survey::{FORMAT_VERSION, format_text};
@@ -29,7 +29,7 @@ use crate::survey::{FORMAT_VERSION, format_text};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Inventory {
     /// `None` if neither file can be read.
-    listed: Option<BTreeSet<Name>>,
+    listed: Option<BTreeSet<FileName>>,
     generation: u64,
     files: [State; 2],
     /// Whether the format file says that the directory has an inventory.
@@ -85,7 +85,7 @@ impl Inventory {
     }
 
     /// The files that the directory must have, if that is known.
-    pub(crate) fn listed(&self) -> Option<&BTreeSet<Name>> {
+    pub(crate) fn listed(&self) -> Option<&BTreeSet<FileName>> {
         self.listed.as_ref()
     }
 
@@ -107,7 +107,7 @@ impl Inventory {
     }
 
     /// Writes the first list after [`read`](Self::read).
-    pub(crate) fn start<D: Disk>(&mut self, disk: &D, names: BTreeSet<Name>) -> io::Result<()> {
+    pub(crate) fn start<D: Disk>(&mut self, disk: &D, names: BTreeSet<FileName>) -> io::Result<()> {
         // A killed process may have left one file unsynced, and a crash would then tear both.
         for (name, state) in INVENTORIES.into_iter().zip(self.files) {
             if matches!(state, State::Intact(_)) {
@@ -119,7 +119,7 @@ impl Inventory {
 
     /// Writes both files, starting with the one in the worse state. If there is no space to create
     /// a file, the next update tries again.
-    fn store<D: Disk>(&mut self, disk: &D, names: BTreeSet<Name>) -> io::Result<()> {
+    fn store<D: Disk>(&mut self, disk: &D, names: BTreeSet<FileName>) -> io::Result<()> {
         self.generation += 1;
         let bytes = encode(self.generation, &names);
         self.listed = Some(names);
@@ -131,7 +131,7 @@ impl Inventory {
                 overwrite(&disk.open(name)?, &bytes)?;
             } else {
                 let headroom = vec![0; to_usize(capacity(&bytes)) - bytes.len()];
-                match write_whole(disk, name, &[&bytes, &headroom]) {
+                match write_atomic(disk, name, &[&bytes, &headroom]) {
                     Err(error) if is_full(&error) => continue,
                     created => created?,
                 }
@@ -154,7 +154,7 @@ impl<D: Disk> Journal<D> {
     /// disk.
     pub(crate) fn update_inventory(
         &self,
-        change: impl FnOnce(&mut BTreeSet<Name>),
+        change: impl FnOnce(&mut BTreeSet<FileName>),
     ) -> io::Result<()> {
         let mut inventory = locked(&self.inventory);
         let mut names = inventory.listed.clone().unwrap_or_default();
@@ -168,7 +168,7 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Lists a new file.
-    pub(crate) fn add_to_inventory(&self, name: Name) -> io::Result<()> {
+    pub(crate) fn add_to_inventory(&self, name: FileName) -> io::Result<()> {
         self.update_inventory(|names| {
             names.insert(name);
         })
@@ -193,7 +193,7 @@ fn capacity(bytes: &[u8]) -> u64 {
     (bytes.len() as u64).next_multiple_of(PAGE) + PAGE
 }
 
-fn encode(generation: u64, names: &BTreeSet<Name>) -> Vec<u8> {
+fn encode(generation: u64, names: &BTreeSet<FileName>) -> Vec<u8> {
     let lines: Vec<String> = names.iter().map(|name| format!("{name}\n")).collect();
     let list = lines.concat().into_bytes();
     let (length, crc) = (to_u32(list.len()), checksum(&list));
@@ -210,7 +210,7 @@ fn encode(generation: u64, names: &BTreeSet<Name>) -> Vec<u8> {
     bytes
 }
 
-fn decode(bytes: &[u8]) -> Result<(u64, BTreeSet<Name>), State> {
+fn decode(bytes: &[u8]) -> Result<(u64, BTreeSet<FileName>), State> {
     let header = || {
         list_part(bytes)?;
         Some((u64_at(bytes, 0)?, u32_at(bytes, 8)?, u32_at(bytes, 12)?))
@@ -230,7 +230,7 @@ fn decode(bytes: &[u8]) -> Result<(u64, BTreeSet<Name>), State> {
         return Err(State::Torn);
     }
     let names = String::from_utf8_lossy(&list);
-    Ok((generation, names.lines().map(Name::parse).collect()))
+    Ok((generation, names.lines().map(FileName::parse).collect()))
 }
 
 /// Returns the part of the list that a sector holds, if the sector's checksum is valid.
@@ -249,8 +249,8 @@ const CRC: usize = 508;
 mod tests {
     use super::*;
 
-    fn segments(ids: std::ops::Range<u64>) -> BTreeSet<Name> {
-        ids.map(Name::Segment).collect()
+    fn segments(ids: std::ops::Range<u64>) -> BTreeSet<FileName> {
+        ids.map(FileName::Segment).collect()
     }
 
     #[test]

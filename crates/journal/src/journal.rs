@@ -8,17 +8,17 @@ use std::sync::{RwLockReadGuard, RwLockWriteGuard};
 
 use menzil_model::{Class, Map, Position, ShardId};
 
-use crate::counters::{Counters, Counts};
-use crate::directory::{Directory, SegmentUse};
+use crate::counters::{AtomicCounters, Counters};
+use crate::directory::{LocationIndex, SegmentUse};
 use crate::disk::Disk;
 use crate::error::StorageError;
-use crate::evacuation::Evacuation;
+use crate::evacuation::Reclamation;
 use crate::inventory::Inventory;
-use crate::marks::{AllMarks, Marks};
+use crate::marks::{Marks, ShardMarks};
 use crate::options::Options;
-use crate::pending::{Backlog, Kind, Pending};
+use crate::pending::{Pending, RecordBuffer, RecordSpec};
 use crate::preparer::Preparer;
-use crate::releases::{Release, Way};
+use crate::releases::{Direction, Release};
 use crate::report::OpenReport;
 use crate::space::{Room, Space};
 use crate::writer::Writer;
@@ -30,11 +30,11 @@ pub struct Journal<D: Disk> {
     pub(crate) options: Options,
     pub(crate) pending: Mutex<Pending>,
     pub(crate) wake: Condvar,
-    pub(crate) flight: RwLock<Backlog>,
+    pub(crate) in_flight: RwLock<RecordBuffer>,
     pub(crate) writer: Mutex<Writer<D::File>>,
-    pub(crate) directory: RwLock<Directory<D::File>>,
+    pub(crate) locations: RwLock<LocationIndex<D::File>>,
     pub(crate) preparer: Preparer<D::File>,
-    pub(crate) evacuation: Evacuation,
+    pub(crate) reclamation: Reclamation,
     /// Called when room for publishers may have become available.
     pub(crate) room_hook: OnceLock<RoomHook>,
     /// The reclamation debt: dead bytes above the allowance.
@@ -45,21 +45,21 @@ pub struct Journal<D: Disk> {
     pub(crate) inventory: Mutex<Inventory>,
     /// Whether the caller has restored the reference counts after opening.
     pub(crate) needs_known: AtomicBool,
-    pub(crate) marks: AllMarks,
+    pub(crate) marks: ShardMarks,
     pub(crate) room: Room,
-    pub(crate) counts: Counts,
+    pub(crate) counts: AtomicCounters,
     pub(crate) offsets: crate::sparse::Offsets,
     /// The size of the next checkpoints for which space is reserved, or 0 if the caller has given
     /// no estimate.
     pub(crate) checkpoint_bytes: AtomicU64,
     /// The number of records committed at the time of the latest estimate.
-    pub(crate) checkpoint_told_at: AtomicU64,
+    pub(crate) records_at_estimate: AtomicU64,
     /// The caller's latest estimate of the size of the next checkpoints.
-    pub(crate) checkpoint_told: AtomicU64,
+    pub(crate) checkpoint_estimate: AtomicU64,
     /// The checkpoint growth admitted since the latest estimate, in bytes.
     pub(crate) checkpoint_added: AtomicU64,
     /// The size of the smallest checkpoint reserve when all were last complete.
-    pub(crate) checkpoint_kept: AtomicU64,
+    pub(crate) checkpoint_reserved: AtomicU64,
     /// The observed checkpoint growth per record, in bytes.
     pub(crate) checkpoint_record_bytes: AtomicU64,
     /// Bytes written when the last saved resume point was taken.
@@ -115,10 +115,10 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Asks the writer to commit all pending records, including lazy ones, without delay.
-    pub fn hurry(&self) {
+    pub fn request_commit(&self) {
         let mut pending = locked(&self.pending);
-        pending.pressed |= !pending.backlog.is_empty();
-        if pending.pressed && pending.wake() {
+        pending.commit_requested |= !pending.buffer.is_empty();
+        if pending.commit_requested && pending.wake() {
             drop(pending);
             self.wake.notify_all();
         }
@@ -131,13 +131,13 @@ impl<D: Disk> Journal<D> {
             return 0;
         }
         let last = first.saturating_add(count - 1);
-        writing(&self.directory).need(shard, first, last, references)
+        write_lock(&self.locations).add_references(shard, first, last, references)
     }
 
     /// Declares that all references have been restored with [`need`](Self::need). Until then, no
     /// file is freed or reclaimed.
     pub fn needs_known(&self) {
-        writing(&self.directory).settle_copies();
+        write_lock(&self.locations).resolve_duplicates();
         self.needs_known.store(true, Ordering::Release);
     }
 
@@ -191,8 +191,8 @@ impl<D: Disk> Journal<D> {
     /// checkpoint must wait for all earlier appends. The caller should pause appends for two rounds
     /// of checkpoints, each followed by [`renew_reserve`](Self::renew_reserve). The first round
     /// frees the reserve segment, and the second the short segment.
-    pub fn is_overdrawn(&self) -> bool {
-        self.room.is_overdrawn()
+    pub fn is_reserve_exhausted(&self) -> bool {
+        self.room.is_reserve_exhausted()
     }
 
     /// Bytes appended and not yet committed.
@@ -208,7 +208,7 @@ impl<D: Disk> Journal<D> {
         drop(self.room_hook.set(RoomHook(Box::new(hook))));
     }
 
-    pub(crate) fn tell_room(&self) {
+    pub(crate) fn notify_room(&self) {
         if let Some(RoomHook(hook)) = self.room_hook.get() {
             hook();
         }
@@ -232,12 +232,12 @@ impl<D: Disk> Journal<D> {
 
     /// Returns the usage of each segment and cold file.
     pub fn segments(&self) -> Vec<SegmentUse> {
-        reading(&self.directory).uses()
+        read_lock(&self.locations).uses()
     }
 
     /// Returns the memory that the index of record locations and reference counts uses, in bytes.
     pub fn directory_bytes(&self) -> u64 {
-        reading(&self.directory).memory()
+        read_lock(&self.locations).memory()
     }
 
     /// Returns a snapshot of the journal's counters.
@@ -280,7 +280,7 @@ impl std::fmt::Debug for RoomHook {
 pub struct Batch<'a> {
     pending: Option<MutexGuard<'a, Pending>>,
     wake: &'a Condvar,
-    marks: &'a AllMarks,
+    marks: &'a ShardMarks,
     room: &'a Room,
     payload_max: u64,
     bytes: u64,
@@ -336,7 +336,7 @@ impl Batch<'_> {
     /// Marks a pending record as awaited, so that it is committed without delay.
     pub fn wait_for(&mut self, position: Position) {
         if let Some(pending) = self.pending.as_mut()
-            && pending.backlog.has(position)
+            && pending.buffer.has(position)
         {
             pending.awaited = (pending.awaited + std::mem::take(&mut self.deferred)).max(1);
             self.is_awaited = true;
@@ -346,23 +346,23 @@ impl Batch<'_> {
     /// Removes `count` references from a record. Append the record that causes the release earlier
     /// or in this batch, so that the released record is freed only after the cause is durable.
     pub fn release(&mut self, shard: ShardId, index: u64, count: u32) {
-        self.tell(Release {
+        self.push_release(Release {
             shard,
             first: index,
             records: 1,
             count,
-            way: Way::Down,
+            direction: Direction::Down,
         });
     }
 
     /// As [`release`](Self::release), for one reference to each of `records` consecutive records.
     pub fn release_run(&mut self, shard: ShardId, first: u64, records: u64) {
-        self.tell(Release {
+        self.push_release(Release {
             shard,
             first,
             records,
             count: 1,
-            way: Way::Down,
+            direction: Direction::Down,
         });
     }
 
@@ -370,18 +370,18 @@ impl Batch<'_> {
     /// references. This is the inverse of [`release_run`](Self::release_run). It is not stored:
     /// after a restart, only the counts passed to [`Journal::need`] apply.
     pub fn retain_run(&mut self, shard: ShardId, first: u64, records: u64) {
-        self.tell(Release {
+        self.push_release(Release {
             shard,
             first,
             records,
             count: 1,
-            way: Way::Up,
+            direction: Direction::Up,
         });
     }
 
-    fn tell(&mut self, told: Release) {
+    fn push_release(&mut self, release: Release) {
         if let Some(pending) = self.pending.as_mut() {
-            pending.releases.push(told);
+            pending.releases.push(release);
         }
     }
 
@@ -395,13 +395,13 @@ impl Batch<'_> {
         let Some(pending) = self.pending.as_mut() else {
             return Position { shard, index: 0 };
         };
-        let kind = Kind {
+        let spec = RecordSpec {
             shard,
             class,
             references,
             payload_max: self.payload_max,
         };
-        let (position, bytes) = pending.append(self.marks, kind, encode);
+        let (position, bytes) = pending.append(self.marks, spec, encode);
         self.bytes += bytes;
         position
     }
@@ -417,7 +417,7 @@ impl Drop for Batch<'_> {
         } else if pending.releases.len() < RELEASES_MAX {
             return;
         } else {
-            pending.pressed = true;
+            pending.commit_requested = true;
         }
         let wake = pending.wake();
         drop(pending);
@@ -436,10 +436,10 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-pub(crate) fn reading<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
+pub(crate) fn read_lock<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
     lock.read().unwrap_or_else(PoisonError::into_inner)
 }
 
-pub(crate) fn writing<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
+pub(crate) fn write_lock<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
     lock.write().unwrap_or_else(PoisonError::into_inner)
 }

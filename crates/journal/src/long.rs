@@ -8,16 +8,16 @@ use std::io;
 use menzil_model::ShardId;
 
 use crate::disk::{Disk, is_full};
-use crate::folder::Name;
+use crate::folder::FileName;
 use crate::journal::{Journal, locked};
 use crate::layout::PAGE;
-use crate::preparer::folder;
+use crate::preparer::directory_error;
 use crate::segment::{self, Segment};
 use crate::{batch, record};
 
 /// A segment prepared for an oversized record that has not been written yet.
 #[derive(Debug)]
-pub(crate) struct Long<F> {
+pub(crate) struct OversizedSegment<F> {
     segment: Segment<F>,
     shard: ShardId,
     /// The last index of the shard before the record.
@@ -34,19 +34,19 @@ impl<D: Disk> Journal<D> {
             return true;
         }
         let _busy = locked(&self.preparer.busy);
-        let made = self.remove_unused_long().and_then(|()| {
+        let made = self.remove_unused_oversized().and_then(|()| {
             let length = length_for(bytes);
             while self.free_bytes().is_some_and(|free| free < length) {
                 if !self.drop_spare() {
                     return Err(io::ErrorKind::StorageFull.into());
                 }
             }
-            self.make(length)
+            self.make_segment(length)
         });
         match made {
             Ok(segment) => {
                 let after = self.appended(shard);
-                locked(&self.preparer.long).push(Long {
+                locked(&self.preparer.oversized).push(OversizedSegment {
                     segment,
                     shard,
                     after,
@@ -55,7 +55,7 @@ impl<D: Disk> Journal<D> {
             }
             Err(error) => {
                 if !is_full(&error) {
-                    self.fail(folder("preparing a segment", error));
+                    self.fail(directory_error("preparing a segment", error));
                 }
                 false
             }
@@ -69,26 +69,31 @@ impl<D: Disk> Journal<D> {
 
     /// Takes the shortest oversized segment of at least `length`, leaving longer ones for longer
     /// records.
-    pub(crate) fn take_long(&self, length: u64) -> Option<Segment<D::File>> {
+    pub(crate) fn take_oversized(&self, length: u64) -> Option<Segment<D::File>> {
         if length <= self.options.segment_bytes {
             return None;
         }
-        let mut waiting = locked(&self.preparer.long);
-        let lengths = waiting.iter().map(|long| long.segment.length).zip(0..);
+        let mut waiting = locked(&self.preparer.oversized);
+        let lengths = waiting
+            .iter()
+            .map(|oversized| oversized.segment.length)
+            .zip(0..);
         let (_, at) = lengths.filter(|(own, _)| length <= *own).min()?;
         Some(waiting.swap_remove(at).segment)
     }
 
     /// Removes the oversized segments whose records fitted into a regular segment after all: the
     /// shard has committed a later record, and no oversized record is pending.
-    pub(crate) fn remove_unused_long(&self) -> io::Result<()> {
-        let mut waiting = locked(&self.preparer.long);
-        let is_due = |long: &mut Long<D::File>| {
-            long.after < self.committed(long.shard)
+    pub(crate) fn remove_unused_oversized(&self) -> io::Result<()> {
+        let mut waiting = locked(&self.preparer.oversized);
+        let is_due = |oversized: &mut OversizedSegment<D::File>| {
+            oversized.after < self.committed(oversized.shard)
                 && !self.is_longer_than_segment(self.room.unwritten())
         };
         let unused = waiting.extract_if(.., is_due);
-        let unused: Vec<Name> = unused.map(|long| Name::Segment(long.segment.id)).collect();
+        let unused: Vec<FileName> = unused
+            .map(|oversized| FileName::Segment(oversized.segment.id))
+            .collect();
         drop(waiting);
         for name in unused {
             self.update_inventory(|names| {

@@ -38,11 +38,11 @@ impl Marks {
 
 /// The marks of all shards.
 #[derive(Debug, Default)]
-pub(crate) struct AllMarks {
+pub(crate) struct ShardMarks {
     shards: RwLock<Map<ShardId, Arc<Marks>>>,
 }
 
-impl AllMarks {
+impl ShardMarks {
     /// Returns the shard's marks, creating them if necessary.
     pub(crate) fn of(&self, shard: ShardId) -> Arc<Marks> {
         if let Some(marks) = self.find(shard) {

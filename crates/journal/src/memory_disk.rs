@@ -149,7 +149,7 @@ impl Disk for MemoryDisk {
 
     fn create(&self, name: &str) -> io::Result<MemoryFile> {
         let mut state = self.state();
-        state.operate()?;
+        state.count_operation()?;
         if state
             .capacity
             .is_some_and(|capacity| state.used() >= capacity)
@@ -184,7 +184,7 @@ impl Disk for MemoryDisk {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.state();
-        state.operate()?;
+        state.count_operation()?;
         state.names.get(name).ok_or(io::ErrorKind::NotFound)?;
         state.change(Change::Remove(name.to_owned()));
         Ok(())
@@ -192,7 +192,7 @@ impl Disk for MemoryDisk {
 
     fn rename(&self, source: &str, target: &str) -> io::Result<()> {
         let mut state = self.state();
-        state.operate()?;
+        state.count_operation()?;
         let inode = *state.names.get(source).ok_or(io::ErrorKind::NotFound)?;
         state.change(Change::Rename(source.to_owned(), target.to_owned(), inode));
         Ok(())
@@ -200,7 +200,7 @@ impl Disk for MemoryDisk {
 
     fn sync_folder(&self) -> io::Result<()> {
         let mut state = self.state();
-        state.operate()?;
+        state.count_operation()?;
         state.changes.clear();
         state.durable = state.names.clone();
         Ok(())
@@ -252,8 +252,8 @@ impl DiskFile for MemoryFile {
     fn write_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         let mut state = self.state()?;
         // A write that is interrupted by a power failure may partly reach the disk.
-        let powered = state.operate();
-        let counted = spend(&mut state.writes_left, "planned write failure");
+        let powered = state.count_operation();
+        let counted = count_down(&mut state.writes_left, "planned write failure");
         let mut offset = offset;
         for slice in slices {
             state.grow(self.inode, offset + slice.len() as u64)?;
@@ -283,8 +283,8 @@ impl DiskFile for MemoryFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.state()?;
-        state.operate()?;
-        spend(&mut state.syncs_left, "planned sync failure")?;
+        state.count_operation()?;
+        count_down(&mut state.syncs_left, "planned sync failure")?;
         state.syncs += 1;
         state.inode(self.inode)?.sync();
         Ok(())
@@ -298,14 +298,14 @@ impl DiskFile for MemoryFile {
 
     fn truncate(&self, length: u64) -> io::Result<()> {
         let mut state = self.state()?;
-        state.operate()?;
+        state.count_operation()?;
         state.inode(self.inode)?.current.truncate(to_usize(length));
         Ok(())
     }
 
     fn zero_fill(&self, length: u64) -> io::Result<()> {
         let mut state = self.state()?;
-        state.operate()?;
+        state.count_operation()?;
         let grown = state.grow(self.inode, length);
         let inode = state.inode(self.inode)?;
         let zeros = vec![0; inode.current.len().min(to_usize(length))];
@@ -356,11 +356,11 @@ impl State {
         self.syncs_left = None;
         self.writes_left = None;
         self.operations_left = None;
-        self.sweep();
+        self.remove_unlinked();
     }
 
     /// Removes the inodes that have no name. Their handles are already invalid.
-    fn sweep(&mut self) {
+    fn remove_unlinked(&mut self) {
         let mut known: BTreeSet<u64> = self.names.values().copied().collect();
         known.extend(self.durable.values());
         self.inodes.retain(|inode, _| known.contains(inode));
@@ -373,8 +373,8 @@ impl State {
         }
     }
 
-    fn operate(&mut self) -> io::Result<()> {
-        spend(&mut self.operations_left, "the power is off")
+    fn count_operation(&mut self) -> io::Result<()> {
+        count_down(&mut self.operations_left, "the power is off")
     }
 
     fn new_inode(&mut self) -> u64 {
@@ -422,7 +422,7 @@ impl State {
 }
 
 /// Counts down to a scheduled failure, and fails at zero.
-fn spend(left: &mut Option<u64>, failure: &'static str) -> io::Result<()> {
+fn count_down(left: &mut Option<u64>, failure: &'static str) -> io::Result<()> {
     match left {
         None => Ok(()),
         Some(0) => Err(io::Error::other(failure)),

@@ -11,38 +11,41 @@ use crate::cold;
 use crate::contents::Contents;
 use crate::disk::DiskFile;
 use crate::error::OpenError;
-use crate::folder::{CHECKPOINT_RESERVES, Name};
+use crate::folder::{CHECKPOINT_RESERVES, FileName};
 use crate::recovery::Replay;
-use crate::strays::{has_flipped_header, misfit};
-use crate::survey::Survey;
+use crate::strays::{file_problem, has_minor_header_damage};
+use crate::survey::Listing;
 use crate::walk::Walk;
 
 /// One line for each file that prevents a start.
-pub(crate) fn required<F: DiskFile>(survey: &Survey<F>) -> Result<Vec<String>, OpenError> {
+pub(crate) fn required<F: DiskFile>(listing: &Listing<F>) -> Result<Vec<String>, OpenError> {
     let mut lines = Vec::new();
-    if survey.inventory.is_lost() {
-        let problems = survey.inventory.problems().join(" and ");
+    if listing.inventory.is_lost() {
+        let problems = listing.inventory.problems().join(" and ");
         lines.push(format!(
             "{problems}, so it is not known whether other files are missing"
         ));
     }
-    let absent = absent(survey);
-    lines.extend(absent.iter().map(|name| describe(survey, *name)));
-    for surveyed in survey.used.iter().chain(&survey.unused) {
-        let name = Name::Segment(surveyed.segment.id).to_string();
+    let absent = absent(listing);
+    lines.extend(absent.iter().map(|name| describe(listing, *name)));
+    for segment_file in listing.used.iter().chain(&listing.unused) {
+        let name = FileName::Segment(segment_file.segment.id).to_string();
         let check = || {
-            let what = misfit(surveyed, surveyed.number > 0)?;
-            let is_harmless = has_flipped_header(surveyed)?;
+            let what = file_problem(segment_file, segment_file.number > 0)?;
+            let is_harmless = has_minor_header_damage(segment_file)?;
             Ok(what.filter(|_| !is_harmless))
         };
         let what = check().map_err(OpenError::io(name.as_str()))?;
         lines.extend(what.map(|what| format!("{name} {what}")));
     }
-    for surveyed in &survey.cold {
-        let (name, length) = (Name::Cold(surveyed.segment.id), surveyed.segment.length);
-        if cold::is_lost(surveyed) {
+    for segment_file in &listing.cold {
+        let (name, length) = (
+            FileName::Cold(segment_file.segment.id),
+            segment_file.segment.length,
+        );
+        if cold::is_unreadable(segment_file) {
             lines.push(format!("{name} cannot be read: its contents are unknown"));
-        } else if cold::is_cut_off(surveyed) {
+        } else if cold::is_truncated(segment_file) {
             lines.push(format!("{name} is truncated to {length} bytes"));
         }
     }
@@ -50,15 +53,15 @@ pub(crate) fn required<F: DiskFile>(survey: &Survey<F>) -> Result<Vec<String>, O
 }
 
 /// One line for each file that is missing or damaged while its second copy is intact.
-pub(crate) fn replaceable<F>(survey: &Survey<F>) -> Vec<String> {
+pub(crate) fn replaceable<F>(listing: &Listing<F>) -> Vec<String> {
     let mut lines = Vec::new();
-    if !survey.inventory.is_lost() {
-        lines = survey.inventory.problems();
+    if !listing.inventory.is_lost() {
+        lines = listing.inventory.problems();
     }
-    for name in &survey.checkpoints.lacking {
-        if survey.has(*name) {
+    for name in &listing.checkpoints.bad_copies {
+        if listing.has(*name) {
             lines.push(format!("{name} is damaged"));
-        } else if survey.is_listed(*name) {
+        } else if listing.is_listed(*name) {
             lines.push(format!("{name} is missing"));
         }
     }
@@ -66,11 +69,11 @@ pub(crate) fn replaceable<F>(survey: &Survey<F>) -> Vec<String> {
 }
 
 /// Returns warnings about problems that do not prevent a start.
-pub(crate) fn warnings<F>(survey: &Survey<F>, walk: &Walk) -> Vec<String> {
+pub(crate) fn warnings<F>(listing: &Listing<F>, walk: &Walk) -> Vec<String> {
     let line = |problem| format!("{problem}; the other copy was used");
-    let mut lines: Vec<String> = replaceable(survey).into_iter().map(line).collect();
+    let mut lines: Vec<String> = replaceable(listing).into_iter().map(line).collect();
     let has_catalog = walk.last_indexes().contains_key(&ShardId::CATALOG);
-    if survey.inventory.listed().is_none() && !has_catalog && !walk.has_whole_log() {
+    if listing.inventory.listed().is_none() && !has_catalog && !walk.has_whole_log() {
         lines.push(
             "the data directory has no inventory and no checkpoint-0-*; if users or \
              permissions were ever changed on this node, that file is lost and guest is enabled \
@@ -83,37 +86,37 @@ pub(crate) fn warnings<F>(survey: &Survey<F>, walk: &Walk) -> Vec<String> {
 
 /// Replaces an error about a gap in the log with one that names the missing file, if its sidecar
 /// still exists.
-pub(crate) fn name_file<F>(survey: &Survey<F>, error: OpenError) -> OpenError {
+pub(crate) fn identify_missing_file<F>(listing: &Listing<F>, error: OpenError) -> OpenError {
     if let OpenError::Incomplete { shard, first, .. } = error
-        && let Some(name) = survey.orphan_with(shard, first)
+        && let Some(name) = listing.orphan_with(shard, first)
     {
-        let problems = vec![describe(survey, name)];
+        let problems = vec![describe(listing, name)];
         return OpenError::Files { problems };
     }
     error
 }
 
 /// The listed files that are not there and that no other file replaces.
-pub(crate) fn absent<F>(survey: &Survey<F>) -> Vec<Name> {
-    let current = survey.checkpoints.indexes();
-    let is_replaced = |name: &Name| {
+pub(crate) fn absent<F>(listing: &Listing<F>) -> Vec<FileName> {
+    let current = listing.checkpoints.indexes();
+    let is_replaced = |name: &FileName| {
         name.checkpoint().is_some_and(|(shard, index)| {
             current.get(&shard).is_some_and(|newest| index <= *newest)
                 // The log walk determines whether the log can replace a damaged checkpoint.
-                || survey.checkpoints.damaged.contains(&(shard, index))
+                || listing.checkpoints.damaged.contains(&(shard, index))
         })
     };
-    let listed = survey.inventory.listed().into_iter().flatten();
-    let absent = listed.filter(|name| !survey.has(**name) && !is_replaced(name));
+    let listed = listing.inventory.listed().into_iter().flatten();
+    let absent = listed.filter(|name| !listing.has(**name) && !is_replaced(name));
     absent.copied().collect()
 }
 
 /// Says that the file is missing, and what it held if that is known.
-pub(crate) fn describe<F>(survey: &Survey<F>, name: Name) -> String {
+pub(crate) fn describe<F>(listing: &Listing<F>, name: FileName) -> String {
     if let Some((shard, _)) = name.checkpoint() {
         return format!("{name} is missing ({})", state_of(shard));
     }
-    let Some(contents) = survey.orphans.get(&name) else {
+    let Some(contents) = listing.orphans.get(&name) else {
         return format!("{name} is missing");
     };
     let runs = contents.runs.iter();
@@ -125,15 +128,15 @@ pub(crate) fn describe<F>(survey: &Survey<F>, name: Name) -> String {
 
 /// As [`required`], for a directory without an inventory, after all of it was replayed.
 pub(crate) fn inferred<F>(
-    survey: &Survey<F>,
+    listing: &Listing<F>,
     walk: &Walk,
     cold: &[&Contents],
     replay: &dyn Replay,
 ) -> Vec<String> {
-    if survey.inventory.listed().is_some() {
+    if listing.inventory.listed().is_some() {
         return Vec::new();
     }
-    let mut shards = vanished_shards(walk, cold);
+    let mut shards = shards_without_checkpoint(walk, cold);
     if !walk.has_whole_log() {
         for shard in replay.missing_shards() {
             shards.entry(shard).or_default();
@@ -142,18 +145,18 @@ pub(crate) fn inferred<F>(
     let line = |shard: &ShardId| format!("checkpoint-{shard}-* is missing ({})", state_of(*shard));
     let mut lines: Vec<String> = shards.keys().map(line).collect();
     if lines.is_empty() {
-        lines.extend(uncounted_shard(survey, walk).map(|shard| {
+        lines.extend(inferred_missing_catalog(listing, walk).map(|shard| {
             let line = line(&shard);
             format!("{line}, or else the checkpoint of a second virtual host")
         }));
     }
-    lines.extend(absent_records(survey, walk, cold, replay));
+    lines.extend(absent_records(listing, walk, cold, replay));
     lines
 }
 
 /// The shards with records in cold files beyond their checkpoint and their log, with the last
 /// such record. A record only moves to a cold file once a checkpoint covers it.
-pub(crate) fn vanished_shards(walk: &Walk, cold: &[&Contents]) -> BTreeMap<ShardId, u64> {
+pub(crate) fn shards_without_checkpoint(walk: &Walk, cold: &[&Contents]) -> BTreeMap<ShardId, u64> {
     let known = walk.last_indexes();
     let mut shards: BTreeMap<ShardId, u64> = BTreeMap::new();
     for (shard, run) in cold.iter().flat_map(|contents| &contents.runs) {
@@ -167,18 +170,18 @@ pub(crate) fn vanished_shards(walk: &Walk, cold: &[&Contents]) -> BTreeMap<Shard
 
 /// The third checkpoint reserve is only created once there are two shards. If one shard is left,
 /// the other is taken to be the catalog, whose loss would enable `guest` again.
-pub(crate) fn uncounted_shard<F>(survey: &Survey<F>, walk: &Walk) -> Option<ShardId> {
+pub(crate) fn inferred_missing_catalog<F>(listing: &Listing<F>, walk: &Walk) -> Option<ShardId> {
     let [.., third] = CHECKPOINT_RESERVES;
     let mut shards = walk.last_indexes();
     shards.retain(|_, last| *last > 0);
-    let is_short = shards.len() == 1 && survey.names.contains(third) && !walk.has_whole_log();
+    let is_short = shards.len() == 1 && listing.names.contains(third) && !walk.has_whole_log();
     (is_short && !shards.contains_key(&ShardId::CATALOG)).then_some(ShardId::CATALOG)
 }
 
 /// One line for each file that had needed records which no other file has. Records that a repair
 /// dropped from a segment do not count.
 fn absent_records<F>(
-    survey: &Survey<F>,
+    listing: &Listing<F>,
     walk: &Walk,
     cold: &[&Contents],
     replay: &dyn Replay,
@@ -201,7 +204,7 @@ fn absent_records<F>(
             if index <= end || cold.iter().any(has) {
                 continue;
             }
-            if let Some(name) = survey.orphan_with(shard, index) {
+            if let Some(name) = listing.orphan_with(shard, index) {
                 named.insert(name);
             } else {
                 // Report only the first missing record of each gap between segments.
@@ -212,7 +215,7 @@ fn absent_records<F>(
     let unnamed = unnamed.into_iter().map(|((shard, _), index)| {
         format!("a segment-* or cold-* file is missing (queues need record {shard}:{index})")
     });
-    let named = named.into_iter().map(|name| describe(survey, name));
+    let named = named.into_iter().map(|name| describe(listing, name));
     named.chain(unnamed).collect()
 }
 

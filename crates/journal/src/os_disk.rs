@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use rustix::fs::{FlockOperation, flock};
 
-use crate::direct::{self, Aligned, Blocks, Seen, Source, Version};
+use crate::direct::{self, AlignedBuffer, BlockCache, ReadHistory, Source, Version};
 use crate::disk::{Disk, DiskFile};
 use crate::layout::{PAGE, SECTOR, to_usize};
 
@@ -22,7 +22,7 @@ use crate::layout::{PAGE, SECTOR, to_usize};
 #[derive(Debug)]
 pub struct OsDisk {
     path: PathBuf,
-    folder: File,
+    directory: File,
     is_writable: bool,
     shared: Arc<Shared>,
 }
@@ -31,9 +31,9 @@ pub struct OsDisk {
 #[derive(Debug, Default)]
 struct Shared {
     files: AtomicU64,
-    blocks: Blocks,
+    blocks: BlockCache,
     /// The aligned buffer in which batches are assembled for direct writes.
-    stage: Mutex<Option<Aligned>>,
+    stage: Mutex<Option<AlignedBuffer>>,
 }
 
 impl OsDisk {
@@ -46,7 +46,7 @@ impl OsDisk {
                 fs::create_dir_all(parent)?;
             }
             // Another process may have created the directory meanwhile.
-            if let Err(error) = DirBuilder::new().mode(OWNER_FOLDER).create(&path)
+            if let Err(error) = DirBuilder::new().mode(OWNER_DIRECTORY).create(&path)
                 && !path.is_dir()
             {
                 return Err(error);
@@ -65,7 +65,7 @@ impl OsDisk {
     pub fn to_read(path: impl AsRef<Path>) -> io::Result<Self> {
         Ok(Self {
             path: path.as_ref().to_path_buf(),
-            folder: File::open(path)?,
+            directory: File::open(path)?,
             is_writable: false,
             shared: Arc::default(),
         })
@@ -78,7 +78,7 @@ impl OsDisk {
             changes: AtomicU64::new(0),
             end: AtomicU64::new(u64::MAX),
             direct: OnceLock::new(),
-            seen: Seen::default(),
+            history: ReadHistory::default(),
             shared: Arc::clone(&self.shared),
         }
     }
@@ -134,7 +134,7 @@ impl Disk for OsDisk {
     }
 
     fn sync_folder(&self) -> io::Result<()> {
-        self.folder.sync_all()
+        self.directory.sync_all()
     }
 
     fn lock(&self, name: &str) -> io::Result<File> {
@@ -172,7 +172,7 @@ pub struct OsFile {
     end: AtomicU64,
     /// The handle for direct I/O, opened on first use.
     direct: OnceLock<Option<File>>,
-    seen: Seen,
+    history: ReadHistory,
     shared: Arc<Shared>,
 }
 
@@ -194,20 +194,20 @@ impl OsFile {
                 changes,
             },
             stable: self.end.load(Ordering::SeqCst),
-            seen: &self.seen,
+            history: &self.history,
         })
     }
 
-    fn changing<T>(&self, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    fn track_overwrite<T>(&self, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         self.changes.fetch_add(1, Ordering::SeqCst);
         let done = write();
         self.changes.fetch_add(1, Ordering::SeqCst);
         done
     }
 
-    /// Runs a write to the log. Unlike [`changing`](Self::changing), an append keeps cached blocks
+    /// Runs a write to the log. Unlike [`track_overwrite`](Self::track_overwrite), an append keeps cached blocks
     /// valid.
-    fn growing(
+    fn track_append(
         &self,
         offset: u64,
         length: u64,
@@ -216,7 +216,7 @@ impl OsFile {
         if offset < self.end.load(Ordering::SeqCst) {
             // This write may change cached bytes. The first write also takes this branch, and sets
             // `end`.
-            self.changing(|| {
+            self.track_overwrite(|| {
                 self.end.store(offset, Ordering::SeqCst);
                 write()
             })?;
@@ -239,7 +239,7 @@ impl OsFile {
             .stage
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let stage = stage.get_or_insert_with(|| Aligned::new(STAGE_BYTES));
+        let stage = stage.get_or_insert_with(|| AlignedBuffer::new(STAGE_BYTES));
         // Each write ends on a page: ending inside a new block makes the file system zero the rest.
         let (mut filled, mut piece) = (0, STAGE_BYTES - to_usize(offset % PAGE));
         for slice in slices {
@@ -300,17 +300,17 @@ impl OsFile {
 
 impl DiskFile for OsFile {
     fn write_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
-        self.changing(|| self.write_cached(slices, offset))
+        self.track_overwrite(|| self.write_cached(slices, offset))
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.changing(|| self.file.write_all_at(bytes, offset))
+        self.track_overwrite(|| self.file.write_all_at(bytes, offset))
     }
 
     fn write_sectors_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         let length: u64 = slices.iter().map(|slice| slice.len() as u64).sum();
         let are_sectors = (offset | length).is_multiple_of(SECTOR);
-        self.growing(offset, length, || match self.direct() {
+        self.track_append(offset, length, || match self.direct() {
             Some(direct) if are_sectors => match self.write_staged(direct, slices, offset) {
                 // The direct write was rejected and wrote nothing, so fall back to buffered I/O.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
@@ -377,7 +377,7 @@ impl DiskFile for OsFile {
     fn forget(&self, _offset: u64) {}
 
     fn truncate(&self, length: u64) -> io::Result<()> {
-        self.changing(|| self.file.set_len(length))
+        self.track_overwrite(|| self.file.set_len(length))
     }
 
     #[cfg(target_os = "linux")]
@@ -386,7 +386,7 @@ impl DiskFile for OsFile {
         use rustix::io::{Errno, retry_on_intr};
 
         let allocate = || fallocate(&self.file, FallocateFlags::empty(), 0, length);
-        match self.changing(|| Ok(retry_on_intr(allocate)))? {
+        match self.track_overwrite(|| Ok(retry_on_intr(allocate)))? {
             Ok(()) => Ok(0),
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
                 self.zero_fill(length).map(|()| length)
@@ -411,10 +411,10 @@ impl DiskFile for OsFile {
     }
 
     fn zero_fill(&self, length: u64) -> io::Result<()> {
-        let zeros = Aligned::new(to_usize(length.min(ZEROS_BYTES)));
+        let zeros = AlignedBuffer::new(to_usize(length.min(ZEROS_BYTES)));
         let direct = self.direct().filter(|_| length.is_multiple_of(SECTOR));
         let file = direct.unwrap_or(&self.file);
-        self.changing(|| {
+        self.track_overwrite(|| {
             let mut offset = 0;
             while offset < length {
                 let part = to_usize((length - offset).min(ZEROS_BYTES));
@@ -432,5 +432,5 @@ const ZEROS_BYTES: u64 = 1 << 20;
 const STAGE_BYTES: usize = 512 << 10;
 /// Shorter reads go through the page cache.
 const DIRECT_READ_BYTES: usize = 8 << 10;
-const OWNER_FOLDER: u32 = 0o700;
+const OWNER_DIRECTORY: u32 = 0o700;
 const OWNER_FILE: u32 = 0o600;

@@ -13,16 +13,16 @@ use std::sync::Arc;
 use menzil_model::{Class, Map, Position, ShardId};
 
 use crate::layout::{put, to_u32, to_usize};
-use crate::marks::{AllMarks, Marks};
+use crate::marks::{Marks, ShardMarks};
 use crate::record::{self, HEADER, RecordHeader};
 use crate::releases::Releases;
 
 /// The state protected by the append mutex.
 #[derive(Debug, Default)]
 pub(crate) struct Pending {
-    pub(crate) backlog: Backlog,
-    shards: Vec<Next>,
-    places: Map<ShardId, usize>,
+    pub(crate) buffer: RecordBuffer,
+    shards: Vec<ShardCounter>,
+    slots: Map<ShardId, usize>,
     /// The slot of the most recently used shard, which the next append probably uses too.
     recent: usize,
     /// Reference changes to apply with the next commit.
@@ -30,14 +30,14 @@ pub(crate) struct Pending {
     /// The number of buffered records that a caller waits for.
     pub(crate) awaited: u64,
     /// Whether to commit at once, even if no record is awaited.
-    pub(crate) pressed: bool,
-    pub(crate) waiting: Waiting,
+    pub(crate) commit_requested: bool,
+    pub(crate) waiting: WriterWait,
     pub(crate) closed: bool,
 }
 
 /// The condition that the writer thread is waiting for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Waiting {
+pub(crate) enum WriterWait {
     /// The writer is not waiting.
     #[default]
     No,
@@ -47,11 +47,11 @@ pub(crate) enum Waiting {
     /// for the lazy delay to end.
     Lazy { bytes: u64 },
     /// The writer delays a group commit briefly, until `awaited` records are awaited.
-    Company { awaited: u64 },
+    GroupCommit { awaited: u64 },
 }
 
 #[derive(Debug)]
-struct Next {
+struct ShardCounter {
     shard: ShardId,
     index: u64,
     marks: Arc<Marks>,
@@ -59,7 +59,7 @@ struct Next {
 
 /// The properties of a record to append.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Kind {
+pub(crate) struct RecordSpec {
     pub(crate) shard: ShardId,
     pub(crate) class: Class,
     /// The initial reference count.
@@ -72,18 +72,18 @@ impl Pending {
     /// Encodes a record in place. Returns its position and its size on disk.
     pub(crate) fn append(
         &mut self,
-        all: &AllMarks,
-        kind: Kind,
+        all: &ShardMarks,
+        spec: RecordSpec,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> (Position, u64) {
-        let place = self.place(all, kind.shard);
-        let index = self.shards.get(place).map_or(0, |next| next.index);
+        let slot = self.slot(all, spec.shard);
+        let index = self.shards.get(slot).map_or(0, |next| next.index);
         let position = Position {
-            shard: kind.shard,
+            shard: spec.shard,
             index,
         };
-        let bytes = self.backlog.push(position, kind, encode);
-        if let Some(next) = self.shards.get_mut(place) {
+        let bytes = self.buffer.push(position, spec, encode);
+        if let Some(next) = self.shards.get_mut(slot) {
             next.index += 1;
             next.marks.append(index);
         }
@@ -92,33 +92,33 @@ impl Pending {
 
     /// Whether a commit should start without delay.
     pub(crate) fn is_eager(&self) -> bool {
-        self.awaited > 0 || self.pressed
+        self.awaited > 0 || self.commit_requested
     }
 
     /// Whether the waiting writer must be woken for what was just appended.
     pub(crate) fn wake(&mut self) -> bool {
         let wake = match self.waiting {
-            Waiting::No => false,
-            Waiting::Idle => true,
-            Waiting::Lazy { bytes } => self.is_eager() || self.backlog.bytes >= bytes,
-            Waiting::Company { awaited } => self.awaited >= awaited || self.pressed,
+            WriterWait::No => false,
+            WriterWait::Idle => true,
+            WriterWait::Lazy { bytes } => self.is_eager() || self.buffer.bytes >= bytes,
+            WriterWait::GroupCommit { awaited } => self.awaited >= awaited || self.commit_requested,
         };
         if wake {
-            self.waiting = Waiting::No;
+            self.waiting = WriterWait::No;
         }
         wake
     }
 
-    fn place(&mut self, all: &AllMarks, shard: ShardId) -> usize {
+    fn slot(&mut self, all: &ShardMarks, shard: ShardId) -> usize {
         let recent = self.shards.get(self.recent);
         if recent.is_some_and(|next| next.shard == shard) {
             return self.recent;
         }
         let shards = &mut self.shards;
-        self.recent = *self.places.entry(shard).or_insert_with(|| {
+        self.recent = *self.slots.entry(shard).or_insert_with(|| {
             let marks = all.of(shard);
             let index = marks.appended() + 1;
-            shards.push(Next {
+            shards.push(ShardCounter {
                 shard,
                 index,
                 marks,
@@ -131,7 +131,7 @@ impl Pending {
 
 /// Encoded records, in the order in which they were appended.
 #[derive(Debug, Default)]
-pub(crate) struct Backlog {
+pub(crate) struct RecordBuffer {
     chunks: Vec<Vec<u8>>,
     /// The number of chunks in use. Later chunks are empty and kept for reuse.
     used: usize,
@@ -152,10 +152,10 @@ struct Run {
     first: u64,
     records: u64,
     /// A sparse index: the number, chunk and offset of some of the records.
-    places: Vec<(u32, u32, u32)>,
+    points: Vec<(u32, u32, u32)>,
 }
 
-impl Backlog {
+impl RecordBuffer {
     pub(crate) fn is_empty(&self) -> bool {
         self.bytes == 0
     }
@@ -194,9 +194,9 @@ impl Backlog {
         let number = position.index.checked_sub(run.first)?;
         (number < run.records).then_some(())?;
         let after = run
-            .places
+            .points
             .partition_point(|(at, ..)| u64::from(*at) <= number);
-        let (_, chunk, offset) = *run.places.get(after.checked_sub(1)?)?;
+        let (_, chunk, offset) = *run.points.get(after.checked_sub(1)?)?;
         let mut rest = self.chunk(chunk as usize)?.get(offset as usize..)?;
         loop {
             let header = RecordHeader::decode_unchecked(rest)?;
@@ -223,7 +223,12 @@ impl Backlog {
         self.bytes = 0;
     }
 
-    fn push(&mut self, position: Position, kind: Kind, encode: impl FnOnce(&mut Vec<u8>)) -> u64 {
+    fn push(
+        &mut self,
+        position: Position,
+        spec: RecordSpec,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> u64 {
         let number = self.open_chunk();
         let Some(chunk) = self.chunks.get_mut(number) else {
             return 0;
@@ -231,13 +236,13 @@ impl Backlog {
         let start = chunk.len();
         let mut header = RecordHeader {
             position,
-            class: kind.class,
+            class: spec.class,
             flags: 0,
             term: 0,
             length: 0,
             payload_crc: 0,
         };
-        chunk.extend_from_slice(&header.encode(kind.references));
+        chunk.extend_from_slice(&header.encode(spec.references));
         encode(chunk);
         if chunk.len() < start + HEADER {
             self.broken = true;
@@ -245,7 +250,7 @@ impl Backlog {
         }
         let length = chunk.len() - start - HEADER;
         assert!(
-            length as u64 <= kind.payload_max,
+            length as u64 <= spec.payload_max,
             "a payload of {length} bytes is over its bound"
         );
         header.length = to_u32(length);
@@ -253,13 +258,13 @@ impl Backlog {
         let padding = start + to_usize(header.size()) - chunk.len();
         chunk.extend_from_slice(PADDING.get(..padding).unwrap_or_default());
         self.tail = chunk.len();
-        self.note(position, number, start);
+        self.index_record(position, number, start);
         self.bytes += header.size();
         header.size()
     }
 
     /// Adds the record to the sparse index, unless a record shortly before it is indexed.
-    fn note(&mut self, position: Position, chunk: usize, offset: usize) {
+    fn index_record(&mut self, position: Position, chunk: usize, offset: usize) {
         let recent = self.runs.get(self.recent);
         if recent.is_none_or(|run| run.shard != position.shard) {
             let runs = &mut self.runs;
@@ -268,7 +273,7 @@ impl Backlog {
                     shard: position.shard,
                     first: position.index,
                     records: 0,
-                    places: Vec::new(),
+                    points: Vec::new(),
                 });
                 runs.len() - 1
             });
@@ -277,13 +282,13 @@ impl Backlog {
             return;
         };
         let chunk = to_u32(chunk);
-        let last = run.places.last();
+        let last = run.points.last();
         let is_near = |(number, of, _): &(u32, u32, u32)| {
-            *of == chunk && run.records - u64::from(*number) < NOTE_EVERY
+            *of == chunk && run.records - u64::from(*number) < INDEX_INTERVAL
         };
         if !last.is_some_and(is_near) {
             let number = u32::try_from(run.records).unwrap_or(u32::MAX);
-            run.places.push((number, chunk, to_u32(offset)));
+            run.points.push((number, chunk, to_u32(offset)));
         }
         run.records += 1;
     }
@@ -311,14 +316,14 @@ impl Backlog {
 const PADDING: [u8; 8] = [0; 8];
 const CHUNK_BYTES: usize = 256 << 10;
 const CHUNKS_KEPT: usize = 32;
-const NOTE_EVERY: u64 = 32;
+const INDEX_INTERVAL: u64 = 32;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn kind(shard: u32) -> Kind {
-        Kind {
+    fn spec(shard: u32) -> RecordSpec {
+        RecordSpec {
             shard: ShardId(shard),
             class: Class::Message,
             references: 0,
@@ -326,38 +331,38 @@ mod tests {
         }
     }
 
-    fn append(pending: &mut Pending, marks: &AllMarks, shard: u32, payload: &[u8]) -> Position {
+    fn append(pending: &mut Pending, marks: &ShardMarks, shard: u32, payload: &[u8]) -> Position {
         let encode = |bytes: &mut Vec<u8>| bytes.extend_from_slice(payload);
-        pending.append(marks, kind(shard), encode).0
+        pending.append(marks, spec(shard), encode).0
     }
 
     #[test]
     fn records_are_found_by_position_over_many_chunks() {
-        let (mut pending, marks) = (Pending::default(), AllMarks::default());
+        let (mut pending, marks) = (Pending::default(), ShardMarks::default());
         let positions: Vec<_> = (0..100_u32)
             .map(|n| {
                 let payload = vec![u8::try_from(n).unwrap(); 9000];
                 append(&mut pending, &marks, n % 3, &payload)
             })
             .collect();
-        assert!(pending.backlog.used > 1);
+        assert!(pending.buffer.used > 1);
         for (n, position) in positions.iter().enumerate() {
             let expected = vec![u8::try_from(n).unwrap(); 9000];
-            assert_eq!(pending.backlog.find(*position), Some(expected.as_slice()));
+            assert_eq!(pending.buffer.find(*position), Some(expected.as_slice()));
         }
         let beyond = Position {
             shard: ShardId(0),
             index: 35,
         };
-        assert_eq!(pending.backlog.find(beyond), None);
+        assert_eq!(pending.buffer.find(beyond), None);
     }
 
     #[test]
     fn a_panicking_encoder_leaves_no_partial_record() {
-        let (mut pending, marks) = (Pending::default(), AllMarks::default());
+        let (mut pending, marks) = (Pending::default(), ShardMarks::default());
         append(&mut pending, &marks, 1, b"before");
         let panicked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            pending.append(&marks, kind(1), |bytes| {
+            pending.append(&marks, spec(1), |bytes| {
                 bytes.extend_from_slice(b"half");
                 panic!("planned");
             })
@@ -365,40 +370,40 @@ mod tests {
         assert!(panicked.is_err());
         let after = append(&mut pending, &marks, 1, b"after");
         assert_eq!(after.index, 2);
-        assert_eq!(pending.backlog.find(after), Some(&b"after"[..]));
+        assert_eq!(pending.buffer.find(after), Some(&b"after"[..]));
     }
 
     #[test]
     fn the_writer_is_woken_only_when_its_condition_is_met() {
-        let (mut pending, marks) = (Pending::default(), AllMarks::default());
+        let (mut pending, marks) = (Pending::default(), ShardMarks::default());
         append(&mut pending, &marks, 1, b"settled");
         assert!(!pending.wake(), "the writer is not waiting");
-        pending.waiting = Waiting::Idle;
+        pending.waiting = WriterWait::Idle;
         assert!(pending.wake());
-        let bytes = pending.backlog.bytes() + 1;
-        pending.waiting = Waiting::Lazy { bytes };
+        let bytes = pending.buffer.bytes() + 1;
+        pending.waiting = WriterWait::Lazy { bytes };
         assert!(!pending.wake());
         append(&mut pending, &marks, 1, b"settled");
         assert!(pending.wake(), "the byte limit is reached");
-        pending.waiting = Waiting::Lazy { bytes: 1 << 20 };
+        pending.waiting = WriterWait::Lazy { bytes: 1 << 20 };
         pending.awaited = 1;
         assert!(pending.wake(), "a record is awaited");
-        pending.waiting = Waiting::Company { awaited: 3 };
+        pending.waiting = WriterWait::GroupCommit { awaited: 3 };
         pending.awaited = 2;
         assert!(!pending.wake());
         pending.awaited = 3;
         assert!(pending.wake());
-        assert_eq!(pending.waiting, Waiting::No);
+        assert_eq!(pending.waiting, WriterWait::No);
     }
 
     #[test]
     fn clearing_removes_records_and_indexes_continue() {
-        let (mut pending, marks) = (Pending::default(), AllMarks::default());
+        let (mut pending, marks) = (Pending::default(), ShardMarks::default());
         let first = append(&mut pending, &marks, 1, b"one");
-        pending.backlog.clear();
-        assert_eq!(pending.backlog.find(first), None);
+        pending.buffer.clear();
+        assert_eq!(pending.buffer.find(first), None);
         let second = append(&mut pending, &marks, 1, b"two");
         assert_eq!(second.index, 2);
-        assert_eq!(pending.backlog.find(second), Some(&b"two"[..]));
+        assert_eq!(pending.buffer.find(second), Some(&b"two"[..]));
     }
 }

@@ -16,13 +16,13 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
-use crate::directory::{Entry, Kind};
+use crate::directory::{FileEntry, FileKind};
 use crate::disk::{Disk, DiskFile, is_full};
 use crate::error::StorageError;
-use crate::folder::{LOG_RESERVE, Name, temporary, write_whole};
-use crate::journal::{Journal, locked, reading};
+use crate::folder::{FileName, LOG_RESERVE, temporary, write_atomic};
+use crate::journal::{Journal, locked, read_lock};
 use crate::layout::PAGE;
-use crate::long::Long;
+use crate::long::OversizedSegment;
 use crate::reserve;
 use crate::segment::{HEADER_BYTES, Segment, SegmentHeader};
 use crate::sidecar;
@@ -37,7 +37,7 @@ pub(crate) struct Preparer<F> {
     /// Locked while a segment or a reserve is being created.
     pub(crate) busy: Mutex<()>,
     /// Segments that wait for records longer than a regular segment.
-    pub(crate) long: Mutex<Vec<Long<F>>>,
+    pub(crate) oversized: Mutex<Vec<OversizedSegment<F>>>,
     /// Whether the preparer thread is running.
     pub(crate) background: AtomicBool,
     /// The number of times that the writer may still retry on a full disk.
@@ -79,7 +79,7 @@ impl<F> Preparer<F> {
             state: Mutex::new(state),
             wake: Condvar::new(),
             busy: Mutex::new(()),
-            long: Mutex::new(Vec::new()),
+            oversized: Mutex::new(Vec::new()),
             background: AtomicBool::new(false),
             waits_left: AtomicI64::new(i64::MAX),
         }
@@ -96,30 +96,30 @@ impl<D: Disk> Journal<D> {
     pub(crate) fn prepare_up_to(&self, count: usize) -> Result<Space, StorageError> {
         let _busy = locked(&self.preparer.busy);
         self.check()?;
-        self.describe_sealed();
+        self.write_sidecars();
         if locked(&self.preparer.state).reserve_due {
             // The log reserve is small, so it goes before the segments. A failure is handled below.
-            drop(reserve::keep_log_reserve(self));
+            drop(reserve::ensure_log_reserve(self));
         }
         while locked(&self.preparer.state).ready.len() < count {
             // First reserve the checkpoint space that the new segment's records will need, because
             // a small disk may fill before the caller's next estimate. The reserve segment is
             // exempt: it holds no messages.
             let is_reserve = self.room.is_short() && !self.has_prepared();
-            if !is_reserve && self.keep_grown_reserve() == Space::Full {
+            if !is_reserve && self.grow_reserves() == Space::Full {
                 self.room.set_space(Space::Full);
                 return Ok(Space::Full);
             }
-            match self.make(self.options.segment_bytes) {
+            match self.make_segment(self.options.segment_bytes) {
                 Ok(segment) => {
                     let mut state = locked(&self.preparer.state);
                     state.ready.push_back(segment);
                     self.refresh_room(&state);
                     drop(state);
-                    self.tell_room();
+                    self.notify_room();
                     if self.room.is_short() {
                         // Wake the writer, so that it leaves the short segment for this one.
-                        locked(&self.pending).pressed = true;
+                        locked(&self.pending).commit_requested = true;
                         self.wake.notify_all();
                     }
                 }
@@ -127,21 +127,21 @@ impl<D: Disk> Journal<D> {
                     self.room.set_space(Space::Full);
                     return Ok(Space::Full);
                 }
-                Err(error) => return Err(self.fail(folder("preparing a segment", error))),
+                Err(error) => return Err(self.fail(directory_error("preparing a segment", error))),
             }
         }
         if locked(&self.preparer.state).reserve_due {
-            if self.keep_grown_reserve() == Space::Full {
+            if self.grow_reserves() == Space::Full {
                 self.room.set_space(Space::Full);
                 return Ok(Space::Full);
             }
             let keep = || {
-                reserve::keep_log_reserve(self)?;
-                reserve::keep_evacuation_reserve(self)
+                reserve::ensure_log_reserve(self)?;
+                reserve::ensure_reclamation_reserve(self)
             };
             while let Err(error) = keep() {
                 if !is_full(&error) {
-                    return Err(self.fail(folder("reserving disk space", error)));
+                    return Err(self.fail(directory_error("reserving disk space", error)));
                 }
                 if self.drop_spare() {
                     continue;
@@ -162,7 +162,7 @@ impl<D: Disk> Journal<D> {
     /// Returns the number of segments that the preparer thread should have ready. The last one is
     /// deferred until half of the active segment is used: by then a dead segment may be available,
     /// whose blocks are cheaper to write.
-    fn prepared_due(&self) -> usize {
+    fn prepared_target(&self) -> usize {
         let count = self.options.prepared_segments;
         if self.room.active() > self.options.segment_bytes / 2 {
             count.saturating_sub(1).max(1)
@@ -173,7 +173,7 @@ impl<D: Disk> Journal<D> {
 
     /// Records the space left in the active segment, and wakes the preparer if it has just fallen
     /// to half. `before` is the previous value.
-    pub(crate) fn has_left(&self, active: &Active<D::File>, before: u64) {
+    pub(crate) fn update_active_room(&self, active: &Active<D::File>, before: u64) {
         let left = active.left();
         self.room.set_active(left, active.is_short(&self.options));
         let half = self.options.segment_bytes / 2;
@@ -190,7 +190,7 @@ impl<D: Disk> Journal<D> {
             return false;
         };
         // If the removal fails, the next open finds the file again.
-        drop(self.disk.remove(&Name::Spare(id).to_string()));
+        drop(self.disk.remove(&FileName::Spare(id).to_string()));
         true
     }
 
@@ -204,23 +204,23 @@ impl<D: Disk> Journal<D> {
         };
         let busy = locked(&self.preparer.busy);
         // If there is no space to create a smaller reserve, the existing one stays.
-        drop(reserve::keep_reserve(self, true));
+        drop(reserve::ensure_checkpoint_reserves(self, true));
         drop(busy);
-        self.remove_unused_long()
-            .map_err(|error| self.fail(folder("removing a segment", error)))?;
+        self.remove_unused_oversized()
+            .map_err(|error| self.fail(directory_error("removing a segment", error)))?;
         let mut removed = false;
         while locked(&self.preparer.state).spares.len() > used {
             removed |= self.drop_spare();
         }
         if removed {
             let synced = self.disk.sync_folder();
-            synced.map_err(|error| self.fail(folder("removing spare segments", error)))?;
+            synced.map_err(|error| self.fail(directory_error("removing spare segments", error)))?;
         }
         Ok(())
     }
 
     /// Allocates an unused file number.
-    pub(crate) fn next_file(&self) -> u64 {
+    pub(crate) fn next_file_id(&self) -> u64 {
         let mut state = locked(&self.preparer.state);
         state.next_id += 1;
         state.next_id - 1
@@ -266,24 +266,24 @@ impl<D: Disk> Journal<D> {
         let whole = length
             .max(self.options.segment_bytes)
             .next_multiple_of(4096);
-        let made = self.make(whole).or_else(|error| {
+        let made = self.make_segment(whole).or_else(|error| {
             if !is_full(&error) {
                 return Err(error);
             }
             self.room.set_space(Space::Full);
-            self.make_short(length)?.ok_or(error)
+            self.make_short_segment(length)?.ok_or(error)
         });
         made.map_err(|error| {
             if is_full(&error) {
                 StorageError::Full
             } else {
-                folder("preparing a segment", error)
+                directory_error("preparing a segment", error)
             }
         })
     }
 
     /// Returns a segment that was taken but not written to the front of the queue.
-    pub(crate) fn give_back(&self, segment: Segment<D::File>) {
+    pub(crate) fn return_unused(&self, segment: Segment<D::File>) {
         let mut state = locked(&self.preparer.state);
         state.ready.push_front(segment);
         self.refresh_room(&state);
@@ -317,8 +317,8 @@ impl<D: Disk> Journal<D> {
 
     /// Grows the checkpoint reserves as needed. Without room for a checkpoint, a full disk could
     /// never be drained.
-    fn keep_grown_reserve(&self) -> Space {
-        match reserve::keep_reserve(self, false) {
+    fn grow_reserves(&self) -> Space {
+        match reserve::ensure_checkpoint_reserves(self, false) {
             Err(error) if is_full(&error) && self.expected_checkpoint_bytes() > 0 => Space::Full,
             _ => Space::Ample,
         }
@@ -330,12 +330,12 @@ impl<D: Disk> Journal<D> {
     /// routed to many queues adds more.
     pub fn expect_checkpoint_bytes(&self, bytes: u64) {
         let records = self.counts.read().records;
-        let told_at = self.checkpoint_told_at.swap(records, Ordering::Relaxed);
-        let told = self.checkpoint_told.swap(bytes, Ordering::Relaxed);
+        let records_at_estimate = self.records_at_estimate.swap(records, Ordering::Relaxed);
+        let estimate = self.checkpoint_estimate.swap(bytes, Ordering::Relaxed);
         self.checkpoint_added.store(0, Ordering::Relaxed);
-        let since = records.saturating_sub(told_at);
-        if since >= LEARNT_FROM_RECORDS {
-            let each = bytes.saturating_sub(told).div_ceil(since);
+        let since = records.saturating_sub(records_at_estimate);
+        if since >= SAMPLE_RECORDS_MIN {
+            let each = bytes.saturating_sub(estimate).div_ceil(since);
             let known = self.checkpoint_record_bytes.load(Ordering::Relaxed);
             // Draining queues can hide the growth, so the learned value decays only slowly.
             let kept = known - known / 64;
@@ -344,70 +344,71 @@ impl<D: Disk> Journal<D> {
         }
         let before = self.checkpoint_bytes.load(Ordering::Relaxed);
         // Ignore a decrease that is small, either in proportion or compared with a segment.
-        let little = (self.options.segment_bytes / 16).min(1 << 20);
-        if bytes <= before && before <= bytes.saturating_mul(4).max(little) {
+        let negligible = (self.options.segment_bytes / 16).min(1 << 20);
+        if bytes <= before && before <= bytes.saturating_mul(4).max(negligible) {
             return;
         }
         self.checkpoint_bytes.store(bytes.max(1), Ordering::Relaxed);
-        self.reserve_later();
+        self.schedule_reserve_check();
     }
 
     /// Returns the expected size of the next checkpoints once all prepared segments are filled, or
     /// 0 if the caller has given no estimate.
     pub(crate) fn expected_checkpoint_bytes(&self) -> u64 {
-        let told = self.checkpoint_bytes.load(Ordering::Relaxed);
-        if told == 0 {
+        let estimate = self.checkpoint_bytes.load(Ordering::Relaxed);
+        if estimate == 0 {
             return 0;
         }
         let counters = self.counts.read();
-        let told_at = self.checkpoint_told_at.load(Ordering::Relaxed);
-        let record_bytes = (counters.bytes / counters.records.max(1)).max(RECORD_BYTES_LIKELY);
-        let records = counters.records.saturating_sub(told_at) + self.room.free() / record_bytes;
+        let records_at_estimate = self.records_at_estimate.load(Ordering::Relaxed);
+        let record_bytes = (counters.bytes / counters.records.max(1)).max(AVERAGE_RECORD_BYTES_MIN);
+        let records =
+            counters.records.saturating_sub(records_at_estimate) + self.room.free() / record_bytes;
         let each = self.checkpoint_record_bytes.load(Ordering::Relaxed);
-        let known = told + self.checkpoint_added.load(Ordering::Relaxed);
-        known.saturating_add(records.saturating_mul(each.max(CHECKPOINT_RECORD_BYTES_LEAST)))
+        let known = estimate + self.checkpoint_added.load(Ordering::Relaxed);
+        known.saturating_add(records.saturating_mul(each.max(CHECKPOINT_RECORD_BYTES_MIN)))
     }
 
     /// Asks the preparer to check the reserve files, because one was used or must grow.
-    pub(crate) fn reserve_later(&self) {
+    pub(crate) fn schedule_reserve_check(&self) {
         locked(&self.preparer.state).reserve_due = true;
         self.preparer.wake.notify_one();
     }
 
     /// Asks the preparer to write the sidecar of a segment.
-    pub(crate) fn describe_later(&self, segment: u64) {
+    pub(crate) fn schedule_sidecar(&self, segment: u64) {
         locked(&self.preparer.state).sealed.push(segment);
         self.preparer.wake.notify_one();
     }
 
     /// Removes or recycles files that have been taken out of the location index.
-    pub(crate) fn recycle(&self, dead: Vec<Entry<D::File>>) -> io::Result<()> {
+    pub(crate) fn recycle(&self, dead: Vec<FileEntry<D::File>>) -> io::Result<()> {
         if dead.is_empty() {
             return Ok(());
         }
         self.update_inventory(|names| {
             for entry in &dead {
-                names.remove(&name_of(entry.segment.id, entry.kind));
+                names.remove(&file_name(entry.segment.id, entry.kind));
             }
         })?;
         let mut spares = Vec::new();
         let kept = locked(&self.preparer.state).spares.len();
-        for Entry { segment, kind, .. } in dead {
+        for FileEntry { segment, kind, .. } in dead {
             let Segment { id, length, .. } = segment;
-            let name = name_of(id, kind).to_string();
+            let name = file_name(id, kind).to_string();
             let room = kept + spares.len() < self.options.spare_segments_max;
-            if room && length == self.options.segment_bytes && kind != Kind::Cold {
-                self.disk.rename(&name, &Name::Spare(id).to_string())?;
+            if room && length == self.options.segment_bytes && kind != FileKind::Cold {
+                self.disk.rename(&name, &FileName::Spare(id).to_string())?;
                 spares.push(id);
-            } else if length == self.options.log_reserve_bytes && kind != Kind::Cold {
+            } else if length == self.options.log_reserve_bytes && kind != FileKind::Cold {
                 // Rename the file: if it were removed, another process could take the space first.
                 self.disk.rename(&name, LOG_RESERVE)?;
-                self.reserve_later();
+                self.schedule_reserve_check();
             } else {
                 self.disk.remove(&name)?;
             }
             // Ignore a failure: the next open removes sidecars that have no segment.
-            drop(self.disk.remove(&Name::Directory(id).to_string()));
+            drop(self.disk.remove(&FileName::Sidecar(id).to_string()));
             locked(&self.preparer.state)
                 .sealed
                 .retain(|sealed| *sealed != id);
@@ -424,13 +425,13 @@ impl<D: Disk> Journal<D> {
     /// Runs the preparer thread until it is stopped or the journal fails.
     pub(crate) fn prepare_until_stopped(&self) {
         loop {
-            let Ok(space) = self.prepare_up_to(self.prepared_due()) else {
+            let Ok(space) = self.prepare_up_to(self.prepared_target()) else {
                 return;
             };
             let state = locked(&self.preparer.state);
             let idle = |state: &mut State<D::File>| {
                 !state.stop
-                    && state.ready.len() >= self.prepared_due()
+                    && state.ready.len() >= self.prepared_target()
                     && state.sealed.is_empty()
                     && !state.reserve_due
             };
@@ -463,8 +464,8 @@ impl<D: Disk> Journal<D> {
 
     fn pop_prepared(&self, length: u64) -> Option<Segment<D::File>> {
         let mut state = locked(&self.preparer.state);
-        let segment = if let Some(long) = self.take_long(length) {
-            long
+        let segment = if let Some(oversized) = self.take_oversized(length) {
+            oversized
         } else {
             let fits = |segment: &Segment<D::File>| segment.length >= length;
             let at = state.ready.iter().position(fits)?;
@@ -494,15 +495,15 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Writes the outstanding sidecars. If a write fails, the next open rebuilds that sidecar.
-    fn describe_sealed(&self) {
+    fn write_sidecars(&self) {
         for id in std::mem::take(&mut locked(&self.preparer.state).sealed) {
-            let encoded = reading(&self.directory)
+            let encoded = read_lock(&self.locations)
                 .entry(id)
                 .map(|entry| sidecar::encode(id, entry.segment.salt, &entry.contents));
             if let Some(bytes) = encoded {
-                drop(write_whole(
+                drop(write_atomic(
                     &self.disk,
-                    &Name::Directory(id).to_string(),
+                    &FileName::Sidecar(id).to_string(),
                     &[&bytes],
                 ));
             }
@@ -510,7 +511,7 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Creates a segment of this length, from a spare file or in free space.
-    pub(crate) fn make(&self, length: u64) -> io::Result<Segment<D::File>> {
+    pub(crate) fn make_segment(&self, length: u64) -> io::Result<Segment<D::File>> {
         let (id, spare) = {
             let mut state = locked(&self.preparer.state);
             state.next_id += 1;
@@ -529,7 +530,7 @@ impl<D: Disk> Journal<D> {
             cold: false,
         };
         let made = match spare {
-            Some(spare) => self.reuse(&Name::Spare(spare).to_string(), header),
+            Some(spare) => self.reuse(&FileName::Spare(spare).to_string(), header),
             None => self.create(header),
         };
         if let (Err(_), Some(spare)) = (&made, spare) {
@@ -547,7 +548,7 @@ impl<D: Disk> Journal<D> {
 
     /// Turns the log reserve into a short segment. Returns `None` if the reserve is missing or too
     /// small.
-    fn make_short(&self, length: u64) -> io::Result<Option<Segment<D::File>>> {
+    fn make_short_segment(&self, length: u64) -> io::Result<Option<Segment<D::File>>> {
         let kept = match self.disk.open(LOG_RESERVE).and_then(|file| file.len()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             kept => kept?,
@@ -556,16 +557,16 @@ impl<D: Disk> Journal<D> {
             return Ok(None);
         }
         let header = SegmentHeader {
-            id: self.next_file(),
+            id: self.next_file_id(),
             salt: self.disk.entropy(),
             length: kept,
             fresh: false,
             cold: false,
         };
         let file = Arc::new(self.reuse(LOG_RESERVE, header)?);
-        self.room.set_lacks_short(true);
+        self.room.set_short_reserve_missing(true);
         self.counts.prepared();
-        self.reserve_later();
+        self.schedule_reserve_check();
         Ok(Some(Segment {
             id: header.id,
             salt: header.salt,
@@ -575,10 +576,10 @@ impl<D: Disk> Journal<D> {
     }
 
     fn create(&self, header: SegmentHeader) -> io::Result<D::File> {
-        let temporary = temporary(&Name::Segment(header.id).to_string());
+        let temporary = temporary(&FileName::Segment(header.id).to_string());
         let created = self.disk.create(&temporary).and_then(|file| {
             self.counts.zeroed(file.allocate(header.length)?);
-            self.name(file, &temporary, header)
+            self.install(file, &temporary, header)
         });
         if created.is_err() {
             // Free the space again. If that fails, the next open removes the file.
@@ -589,10 +590,10 @@ impl<D: Disk> Journal<D> {
 
     fn reuse(&self, spare: &str, header: SegmentHeader) -> io::Result<D::File> {
         let file = self.disk.open(spare)?;
-        self.name(file, spare, header)
+        self.install(file, spare, header)
     }
 
-    fn name(&self, file: D::File, source: &str, header: SegmentHeader) -> io::Result<D::File> {
+    fn install(&self, file: D::File, source: &str, header: SegmentHeader) -> io::Result<D::File> {
         // A second copy of the header tells recovery that a reused file has no batches, without a
         // scan.
         let copies = if header.fresh { 1 } else { 2 };
@@ -601,31 +602,31 @@ impl<D: Disk> Journal<D> {
         // The first batch shares its page with the header.
         file.forget(PAGE);
         self.disk
-            .rename(source, &Name::Segment(header.id).to_string())?;
+            .rename(source, &FileName::Segment(header.id).to_string())?;
         self.disk.sync_folder()?;
-        self.add_to_inventory(Name::Segment(header.id))?;
+        self.add_to_inventory(FileName::Segment(header.id))?;
         Ok(file)
     }
 }
 
 /// Returns the name of a segment or cold file.
-pub(crate) fn name_of(id: u64, kind: Kind) -> Name {
+pub(crate) fn file_name(id: u64, kind: FileKind) -> FileName {
     match kind {
-        Kind::Open | Kind::Sealed => Name::Segment(id),
-        Kind::Cold => Name::Cold(id),
+        FileKind::Open | FileKind::Sealed => FileName::Segment(id),
+        FileKind::Cold => FileName::Cold(id),
     }
 }
 
 /// The minimum checkpoint growth assumed per record. Similar queue entries take one or two bytes
 /// each in a packed page.
-const CHECKPOINT_RECORD_BYTES_LEAST: u64 = 4;
+const CHECKPOINT_RECORD_BYTES_MIN: u64 = 4;
 /// The minimum sample for learning the growth per record. Fewer records may all be in pages that
 /// are not packed yet.
-const LEARNT_FROM_RECORDS: u64 = 16 << 10;
+const SAMPLE_RECORDS_MIN: u64 = 16 << 10;
 /// The minimum average record size assumed. Few records are shorter.
-const RECORD_BYTES_LIKELY: u64 = 128;
+const AVERAGE_RECORD_BYTES_MIN: u64 = 128;
 
-pub(crate) fn folder(what: &'static str, error: io::Error) -> StorageError {
+pub(crate) fn directory_error(what: &'static str, error: io::Error) -> StorageError {
     StorageError::Folder {
         what,
         error: Arc::new(error),

@@ -10,11 +10,11 @@ use std::ops::Range;
 use menzil_model::{Position, RecordIndex, ShardId};
 
 use crate::batch;
-use crate::contents::REACH_MAX;
-use crate::directory::Place;
+use crate::contents::POINT_DISTANCE_MAX;
+use crate::directory::Location;
 use crate::disk::{Disk, DiskFile};
 use crate::error::ReadError;
-use crate::journal::{Journal, locked, reading};
+use crate::journal::{Journal, locked, read_lock};
 use crate::layout::{PAGE, SECTOR, checksum, to_usize};
 use crate::record::{self, DROPPED, RecordHeader};
 use crate::segment::Segment;
@@ -27,7 +27,8 @@ type Read = Result<Record, ReadError>;
 
 /// A callback that is called once for each requested record, in any order, with the record's offset
 /// in the request.
-pub(crate) type Each<'a> = dyn FnMut(usize, Result<(RecordHeader, &[u8]), ReadError>) + 'a;
+pub(crate) type RecordCallback<'a> =
+    dyn FnMut(usize, Result<(RecordHeader, &[u8]), ReadError>) + 'a;
 
 impl<D: Disk> Journal<D> {
     /// The payload of a record, whether it is pending, being written or on disk.
@@ -47,7 +48,7 @@ impl<D: Disk> Journal<D> {
         records: impl IntoIterator<Item = RecordIndex>,
     ) -> Vec<Result<Vec<u8>, ReadError>> {
         let indexes: Vec<u64> = records.into_iter().map(|record| record.0).collect();
-        let mut read: Vec<_> = gone(shard, &indexes).collect();
+        let mut read: Vec<_> = gone_errors(shard, &indexes).collect();
         self.visit(shard, &indexes, &mut |at, payload| {
             if let Some(read) = read.get_mut(at) {
                 *read = payload.map(<[u8]>::to_vec);
@@ -72,9 +73,9 @@ impl<D: Disk> Journal<D> {
     /// Prefetches the data that follows a record, on the calling thread.
     #[doc(hidden)]
     pub fn prefetch_after(&self, shard: ShardId, RecordIndex(index): RecordIndex) {
-        let place = reading(&self.directory).find(Position { shard, index });
-        if let Some(place) = place {
-            place.segment.file.read_ahead(place.stretch.end);
+        let location = read_lock(&self.locations).find(Position { shard, index });
+        if let Some(location) = location {
+            location.segment.file.read_ahead(location.extent.end);
         }
     }
 
@@ -142,7 +143,7 @@ impl<D: Disk> Journal<D> {
 
     /// Reads committed records with their headers.
     pub(crate) fn read_records(&self, shard: ShardId, indexes: &[u64]) -> Vec<Read> {
-        let mut read: Vec<Read> = gone(shard, indexes).collect();
+        let mut read: Vec<Read> = gone_errors(shard, indexes).collect();
         self.visit_records(shard, indexes, &mut |at, record| {
             if let Some(read) = read.get_mut(at) {
                 *read = record.map(|(header, payload)| (header, payload.to_vec()));
@@ -151,12 +152,13 @@ impl<D: Disk> Journal<D> {
         read
     }
 
-    fn visit_records(&self, shard: ShardId, indexes: &[u64], each: &mut Each<'_>) {
-        let mut wanted: Vec<(usize, u64)> = if indexes.len() >= DENSE_LEAST && is_dense(indexes) {
-            (0..).zip(indexes.iter().copied()).collect()
-        } else {
-            self.read_sparse(shard, indexes, each)
-        };
+    fn visit_records(&self, shard: ShardId, indexes: &[u64], each: &mut RecordCallback<'_>) {
+        let mut wanted: Vec<(usize, u64)> =
+            if indexes.len() >= DENSE_RECORDS_MIN && is_dense(indexes) {
+                (0..).zip(indexes.iter().copied()).collect()
+            } else {
+                self.read_sparse(shard, indexes, each)
+            };
         let mut buffer = Vec::new();
         for attempt in 1..=ATTEMPTS_MAX {
             let mut corrupt = Vec::new();
@@ -174,12 +176,12 @@ impl<D: Disk> Journal<D> {
                 else {
                     continue;
                 };
-                let directory = reading(&self.directory);
-                let is_there = directory.entry(segment).is_some();
+                let locations = read_lock(&self.locations);
+                let is_there = locations.entry(segment).is_some();
                 // Retry if the file was freed during the read: the record may have moved.
                 let again = !is_there && attempt < ATTEMPTS_MAX;
-                let again = again && directory.find(position).is_some();
-                drop(directory);
+                let again = again && locations.find(position).is_some();
+                drop(locations);
                 if again {
                     wanted.push((at, position.index));
                 } else if is_there {
@@ -198,10 +200,14 @@ impl<D: Disk> Journal<D> {
     /// order.
     fn read_uncommitted(&self, position: Position) -> Option<Vec<u8>> {
         let pending = locked(&self.pending)
-            .backlog
+            .buffer
             .find(position)
             .map(<[u8]>::to_vec);
-        pending.or_else(|| reading(&self.flight).find(position).map(<[u8]>::to_vec))
+        pending.or_else(|| {
+            read_lock(&self.in_flight)
+                .find(position)
+                .map(<[u8]>::to_vec)
+        })
     }
 
     fn read_from_disk(
@@ -209,26 +215,26 @@ impl<D: Disk> Journal<D> {
         shard: ShardId,
         wanted: &[(usize, u64)],
         buffer: &mut Vec<u8>,
-        each: &mut Each<'_>,
+        each: &mut RecordCallback<'_>,
     ) {
-        let mut group: Option<Group<D::File>> = None;
+        let mut group: Option<ReadGroup<D::File>> = None;
         for (target, index) in wanted {
             let (target, index) = (*target, *index);
             let position = Position { shard, index };
             if let Some(group) = &mut group
-                && index <= group.known_until
+                && index <= group.last_index_in_range
             {
                 group.wanted.push((target, position));
                 continue;
             }
-            let Some(place) = reading(&self.directory).find(position) else {
+            let Some(location) = read_lock(&self.locations).find(position) else {
                 each(target, Err(ReadError::Gone(position)));
                 continue;
             };
             match &mut group {
-                Some(group) if group.takes(&place) => group.add(&place, target, position),
+                Some(group) if group.can_add(&location) => group.add(&location, target, position),
                 _ => {
-                    let next = Group::new(place, target, position);
+                    let next = ReadGroup::new(location, target, position);
                     if let Some(full) = group.replace(next) {
                         self.read_group(&full, buffer, each);
                     }
@@ -240,80 +246,85 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    fn read_group(&self, group: &Group<D::File>, buffer: &mut Vec<u8>, each: &mut Each<'_>) {
+    fn read_group(
+        &self,
+        group: &ReadGroup<D::File>,
+        buffer: &mut Vec<u8>,
+        each: &mut RecordCallback<'_>,
+    ) {
         group.read(buffer, each);
         self.counts.read_group(
             group.wanted.len() as u64,
-            group.stretch.end - group.stretch.start,
+            group.extent.end - group.extent.start,
         );
     }
 }
 
 /// Returns a `Gone` error for each index, as the initial result of a read.
-fn gone<T>(shard: ShardId, indexes: &[u64]) -> impl Iterator<Item = Result<T, ReadError>> {
-    let gone = move |index: &u64| {
+fn gone_errors<T>(shard: ShardId, indexes: &[u64]) -> impl Iterator<Item = Result<T, ReadError>> {
+    let gone_errors = move |index: &u64| {
         let index = *index;
         Err(ReadError::Gone(Position { shard, index }))
     };
-    indexes.iter().map(gone)
+    indexes.iter().map(gone_errors)
 }
 
 /// Records that are fetched with one read.
-struct Group<F> {
+struct ReadGroup<F> {
     segment: Segment<F>,
-    stretch: Range<u64>,
+    extent: Range<u64>,
     /// The records after the last requested one, up to this index, are also in the range.
-    known_until: u64,
+    last_index_in_range: u64,
     wanted: Vec<(usize, Position)>,
 }
 
-impl<F: DiskFile> Group<F> {
-    fn new(place: Place<F>, target: usize, position: Position) -> Self {
+impl<F: DiskFile> ReadGroup<F> {
+    fn new(location: Location<F>, target: usize, position: Position) -> Self {
         Self {
-            known_until: known_until(&place),
-            stretch: bounded(&place.stretch),
-            segment: place.segment,
+            last_index_in_range: last_index_in_range(&location),
+            extent: bounded(&location.extent),
+            segment: location.segment,
             wanted: vec![(target, position)],
         }
     }
 
-    fn takes(&self, place: &Place<F>) -> bool {
-        let Range { start, end } = bounded(&place.stretch);
-        self.segment.id == place.segment.id
-            && start >= self.stretch.start
-            && start <= self.stretch.end + PAGE
-            && end - self.stretch.start <= GROUP_BYTES_MAX
+    fn can_add(&self, location: &Location<F>) -> bool {
+        let Range { start, end } = bounded(&location.extent);
+        self.segment.id == location.segment.id
+            && start >= self.extent.start
+            && start <= self.extent.end + PAGE
+            && end - self.extent.start <= GROUP_BYTES_MAX
     }
 
-    fn add(&mut self, place: &Place<F>, target: usize, position: Position) {
-        self.stretch.end = self.stretch.end.max(bounded(&place.stretch).end);
-        self.known_until = known_until(place);
+    fn add(&mut self, location: &Location<F>, target: usize, position: Position) {
+        self.extent.end = self.extent.end.max(bounded(&location.extent).end);
+        self.last_index_in_range = last_index_in_range(location);
         self.wanted.push((target, position));
     }
 
-    fn read(&self, buffer: &mut Vec<u8>, each: &mut Each<'_>) {
-        buffer.resize(to_usize(self.stretch.end - self.stretch.start), 0);
-        if let Err(error) = self.segment.file.read_at(buffer, self.stretch.start) {
+    fn read(&self, buffer: &mut Vec<u8>, each: &mut RecordCallback<'_>) {
+        buffer.resize(to_usize(self.extent.end - self.extent.start), 0);
+        if let Err(error) = self.segment.file.read_at(buffer, self.extent.start) {
             for (target, _) in &self.wanted {
-                each(*target, Err(ReadError::Io(copy(&error))));
+                each(*target, Err(ReadError::Io(clone_error(&error))));
             }
             return;
         }
-        let walk = Walk {
+        let cursor = RecordCursor {
             bytes: buffer,
-            start: self.stretch.start,
+            start: self.extent.start,
             salt: self.segment.salt,
         };
         let mut at = 0;
         for (target, position) in &self.wanted {
             // Damage in an earlier record can make the fast search fail, so search again with
             // checksums.
-            let found = walk.find(*position, at, false);
-            let found = found.or_else(|| walk.find(*position, 0, true));
+            let found = cursor.find(*position, at, false);
+            let found = found.or_else(|| cursor.find(*position, 0, true));
             let Some((offset, header)) = found else {
                 each(
                     *target,
-                    Err(self.corrupt(*position, self.stretch.start, 0, 0)),
+                    Err(self.corrupt(*position, self.extent.start, 0, 0)),
                 );
                 continue;
             };
@@ -334,7 +345,7 @@ impl<F: DiskFile> Group<F> {
         header: RecordHeader,
         position: Position,
     ) -> Result<Cow<'a, [u8]>, ReadError> {
-        let offset = self.stretch.start + at;
+        let offset = self.extent.start + at;
         if header.flags & DROPPED != 0 {
             return Err(ReadError::Gone(position));
         }
@@ -367,13 +378,13 @@ impl<F: DiskFile> Group<F> {
 }
 
 /// A cursor over the records in a part of a file that has been read into memory.
-pub(crate) struct Walk<'a> {
+pub(crate) struct RecordCursor<'a> {
     pub(crate) bytes: &'a [u8],
     pub(crate) start: u64,
     pub(crate) salt: u64,
 }
 
-impl Walk<'_> {
+impl RecordCursor<'_> {
     /// Returns the offset and unverified header of the next record from `at` on.
     pub(crate) fn next(&self, mut at: u64) -> Option<(u64, RecordHeader)> {
         loop {
@@ -385,20 +396,25 @@ impl Walk<'_> {
         }
     }
 
-    /// Finds a record from `at` on, and returns its offset and header. If `careful`, only lengths
+    /// Finds a record from `at` on, and returns its offset and header. If `verify_headers`, only lengths
     /// from headers with a valid checksum are followed.
-    fn find(&self, position: Position, at: u64, careful: bool) -> Option<(u64, RecordHeader)> {
+    fn find(
+        &self,
+        position: Position,
+        at: u64,
+        verify_headers: bool,
+    ) -> Option<(u64, RecordHeader)> {
         let mut at = at;
         loop {
             let rest = self.bytes.get(to_usize(at)..)?;
             let offset = self.start + at;
-            let header = if careful {
+            let header = if verify_headers {
                 RecordHeader::check(rest, offset, self.salt)
             } else {
                 RecordHeader::peek(rest)
             };
             let Some(header) = header else {
-                at = self.after_gap(at, careful)?;
+                at = self.after_gap(at, verify_headers)?;
                 continue;
             };
             let is_it = header.position.shard == position.shard
@@ -418,9 +434,9 @@ impl Walk<'_> {
     }
 
     /// Returns the offset at which to look for the next record: after a batch's padding and the
-    /// next batch header or, if `careful`, at the next aligned offset.
-    fn after_gap(&self, at: u64, careful: bool) -> Option<u64> {
-        if careful {
+    /// next batch header or, if `verify_headers`, at the next aligned offset.
+    fn after_gap(&self, at: u64, verify_headers: bool) -> Option<u64> {
+        if verify_headers {
             return (at < self.bytes.len() as u64).then_some(at + 8);
         }
         [SECTOR, PAGE].into_iter().find_map(|unit| {
@@ -437,30 +453,30 @@ fn span(record: &[u8], header: &RecordHeader) -> u64 {
 }
 
 /// Limits a long range to the part in which the record can start.
-pub(crate) fn bounded(stretch: &Range<u64>) -> Range<u64> {
-    let Range { start, end } = *stretch;
+pub(crate) fn bounded(extent: &Range<u64>) -> Range<u64> {
+    let Range { start, end } = *extent;
     if end - start <= GROUP_BYTES_MAX {
         return start..end;
     }
-    start..(start + REACH_MAX + record::HEADER_BYTES).min(end)
+    start..(start + POINT_DISTANCE_MAX + record::HEADER_BYTES).min(end)
 }
 
 /// Returns the last index known to start in the range to be read, or 0 if the range was shortened.
-fn known_until<F>(place: &Place<F>) -> u64 {
-    if bounded(&place.stretch) == place.stretch {
-        place.last
+fn last_index_in_range<F>(location: &Location<F>) -> u64 {
+    if bounded(&location.extent) == location.extent {
+        location.last
     } else {
         0
     }
 }
 
-fn copy(error: &std::io::Error) -> std::io::Error {
+fn clone_error(error: &std::io::Error) -> std::io::Error {
     std::io::Error::new(error.kind(), error.to_string())
 }
 
 /// The minimum number of records for a dense read. With fewer, the unwanted records at both ends of
 /// the range would outweigh the requested ones.
-const DENSE_LEAST: usize = 128;
+const DENSE_RECORDS_MIN: usize = 128;
 const GROUP_BYTES_MAX: u64 = 256 << 10;
 /// The maximum number of attempts when files are freed between the lookup and the read.
 const ATTEMPTS_MAX: usize = 8;

@@ -104,15 +104,15 @@ impl RecordHeader {
 
 /// Reconstructs a header with one damaged byte by trying every value. Use the result only to
 /// identify a lost record: with so many attempts, a wrong header occasionally passes the checksum.
-pub(crate) fn mend(record: &[u8], offset: u64, salt: u64) -> Option<RecordHeader> {
+pub(crate) fn correct_header(record: &[u8], offset: u64, salt: u64) -> Option<RecordHeader> {
     let mut header = [0; HEADER];
     header.copy_from_slice(record.get(..HEADER)?);
     for at in 0..HEADER {
         let damaged = *header.get(at)?;
         for byte in 0..=u8::MAX {
             put(&mut header, at, &[byte]);
-            if let Some(mended) = RecordHeader::check(&header, offset, salt) {
-                return Some(mended);
+            if let Some(corrected) = RecordHeader::check(&header, offset, salt) {
+                return Some(corrected);
             }
         }
         put(&mut header, at, &[damaged]);
@@ -210,9 +210,9 @@ mod tests {
         for at in 0..HEADER {
             let mut damaged = bytes.clone();
             damaged[at] = !damaged[at];
-            assert_eq!(mend(&damaged, 512, 7), Some(header), "byte {at}");
+            assert_eq!(correct_header(&damaged, 512, 7), Some(header), "byte {at}");
         }
-        assert_eq!(mend(&[0; HEADER], 512, 7), None);
+        assert_eq!(correct_header(&[0; HEADER], 512, 7), None);
     }
 
     #[test]

@@ -17,24 +17,24 @@ use std::sync::{Condvar, Mutex, OnceLock, RwLock};
 
 use menzil_model::{Class, Position, ShardId};
 
-use crate::counters::Counts;
+use crate::counters::AtomicCounters;
 use crate::damage::Damage;
-use crate::directory::{Directory, Kind};
+use crate::directory::{FileKind, LocationIndex};
 use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
-use crate::evacuation::Evacuation;
-use crate::flight::Cut;
-use crate::folder::{LOG_RESERVE, Name, quarantine};
+use crate::evacuation::Reclamation;
+use crate::flight::BatchBuilder;
+use crate::folder::{FileName, LOG_RESERVE, quarantine_name};
 use crate::journal::{Journal, locked};
 use crate::layout::to_usize;
-use crate::marks::AllMarks;
+use crate::marks::ShardMarks;
 use crate::options::Options;
-use crate::pending::{Backlog, Pending};
+use crate::pending::{Pending, RecordBuffer};
 use crate::preparer::Preparer;
 use crate::report::{OpenReport, TornTail};
 use crate::segment::{self, Segment};
 use crate::space::{Room, Space};
-use crate::survey::{Checkpoints, Survey, Surveyed, enter, hold, survey};
+use crate::survey::{Checkpoints, Listing, SegmentFile, ensure_locked, list_files, lock_or_create};
 use crate::verify::unused_with_damaged_header;
 use crate::walk::{Visitor, Walk};
 use crate::writer::{Active, Writer};
@@ -73,90 +73,92 @@ impl<D: Disk> Journal<D> {
     /// Opens the data directory, creates any missing files, and replays its contents.
     pub fn open(disk: D, options: Options, replay: &mut dyn Replay) -> Result<Self, OpenError> {
         let options = options.checked();
-        let lock = enter(&disk)?;
+        let lock = lock_or_create(&disk)?;
         // A killed process may have left unsynced names. Sync them before any change that depends
         // on them, such as removing the files that they replace.
         disk.sync_folder()
             .map_err(OpenError::io("syncing the data directory"))?;
-        let mut survey = survey(&disk)?;
-        let mut walk = Walk::new(&survey, false);
-        walk.refuse_files(missing::required(&survey)?)?;
-        walk.replay_checkpoints(&survey, replay)?;
+        let mut listing = list_files(&disk)?;
+        let mut walk = Walk::new(&listing, false);
+        walk.refuse_files(missing::required(&listing)?)?;
+        walk.replay_checkpoints(&listing, replay)?;
         let mut visitor = replay;
-        let walked = walk.run(&survey, &mut visitor);
-        walked.map_err(|error| missing::name_file(&survey, error))?;
-        walk.check_last(&survey)?;
-        let cold = cold::read_all(&survey, &mut visitor, &mut walk.report)?;
+        let walked = walk.run(&listing, &mut visitor);
+        walked.map_err(|error| missing::identify_missing_file(&listing, error))?;
+        walk.check_last(&listing)?;
+        let cold = cold::read_all(&listing, &mut visitor, &mut walk.report)?;
         let contents: Vec<_> = cold.iter().map(|file| &file.contents).collect();
-        walk.refuse_files(missing::inferred(&survey, &walk, &contents, visitor))?;
+        walk.refuse_files(missing::inferred(&listing, &walk, &contents, visitor))?;
 
-        let lock = hold(&disk, lock)?;
-        let last = survey.used.last();
-        if let Some(surveyed) = last {
-            let name = Name::Segment(surveyed.segment.id).to_string();
-            settle_tail(surveyed, walk.report.torn).map_err(OpenError::io(name))?;
+        let lock = ensure_locked(&disk, lock)?;
+        let last = listing.used.last();
+        if let Some(segment_file) = last {
+            let name = FileName::Segment(segment_file.segment.id).to_string();
+            truncate_torn_tail(segment_file, walk.report.torn).map_err(OpenError::io(name))?;
         }
-        let mut report = open_report(&survey, &walk);
-        let warnings = missing::warnings(&survey, &walk);
-        for name in &survey.temporaries {
+        let mut report = open_report(&listing, &walk);
+        let warnings = missing::warnings(&listing, &walk);
+        for name in &listing.temporaries {
             disk.remove(name).map_err(OpenError::io(name))?;
         }
-        let required = survey.required(|unused| is_ready(unused, &options));
-        let mut inventory = std::mem::take(&mut survey.inventory);
+        let required = listing.required(|unused| is_ready(unused, &options));
+        let mut inventory = std::mem::take(&mut listing.inventory);
         inventory
             .start(&disk, required)
             .map_err(OpenError::io("writing the inventory"))?;
-        let (ready, spares) = clean_up(&disk, &survey, &options, &mut report)
+        let (ready, spares) = clean_up(&disk, &listing, &options, &mut report)
             .map_err(OpenError::io("cleaning up the data directory"))?;
 
-        let marks = AllMarks::default();
+        let marks = ShardMarks::default();
         for (shard, index) in walk.last_indexes() {
             marks.recovered(shard, index);
         }
         let active = last
             .zip(walk.contents.last())
-            .map(|(surveyed, contents)| Active::new(surveyed.segment.clone(), contents.end));
+            .map(|(segment_file, contents)| {
+                Active::new(segment_file.segment.clone(), contents.end)
+            });
         let writer = Writer {
-            previous: last_with_batches(&survey, &walk),
+            previous: last_with_batches(&listing, &walk),
             active,
             number: walk.last_number + 1,
-            cut: Cut::default(),
+            builder: BatchBuilder::default(),
             typical_bytes: crate::layout::SECTOR,
-            taken: None,
+            progress: None,
         };
-        let next_id = survey.next_id;
-        let found = std::mem::take(&mut survey.checkpoints);
-        let (mut directory, mut sealed) = directory(survey, walk);
+        let next_id = listing.next_id;
+        let found = std::mem::take(&mut listing.checkpoints);
+        let (mut locations, mut sealed) = location_index(listing, walk);
         for file in cold {
             if file.is_rebuilt {
                 sealed.push(file.segment.id);
             }
-            directory.add(file.segment, file.contents, Kind::Cold);
+            locations.add(file.segment, file.contents, FileKind::Cold);
         }
         let journal = Self {
             disk,
             options,
             pending: Mutex::new(Pending::default()),
             wake: Condvar::new(),
-            flight: RwLock::new(Backlog::default()),
+            in_flight: RwLock::new(RecordBuffer::default()),
             writer: Mutex::new(writer),
-            directory: RwLock::new(directory),
+            locations: RwLock::new(locations),
             preparer: Preparer::new(ready, spares, sealed, next_id),
             checkpoints: Mutex::new(found.indexes()),
             inventory: Mutex::new(inventory),
             needs_known: AtomicBool::new(false),
             marks,
             room: Room::default(),
-            counts: Counts::default(),
+            counts: AtomicCounters::default(),
             offsets: crate::sparse::Offsets::default(),
             checkpoint_bytes: AtomicU64::new(0),
-            evacuation: Evacuation::default(),
+            reclamation: Reclamation::default(),
             room_hook: OnceLock::new(),
             debt: AtomicU64::new(0),
-            checkpoint_told_at: AtomicU64::new(0),
-            checkpoint_told: AtomicU64::new(0),
+            records_at_estimate: AtomicU64::new(0),
+            checkpoint_estimate: AtomicU64::new(0),
             checkpoint_added: AtomicU64::new(0),
-            checkpoint_kept: AtomicU64::new(0),
+            checkpoint_reserved: AtomicU64::new(0),
             checkpoint_record_bytes: AtomicU64::new(0),
             resumed_at: AtomicU64::new(0),
             failure: OnceLock::new(),
@@ -164,7 +166,7 @@ impl<D: Disk> Journal<D> {
             warnings,
             _lock: lock,
         };
-        journal.get_ready(&found.older)?;
+        journal.prepare_for_writing(&found.older)?;
         journal.complete_checkpoints(&found)?;
         Ok(journal)
     }
@@ -173,9 +175,9 @@ impl<D: Disk> Journal<D> {
     fn complete_checkpoints(&self, found: &Checkpoints) -> Result<(), OpenError> {
         let mut written = Vec::new();
         for (shard, index, payload) in &found.newest {
-            for name in Name::checkpoint_files(*shard, *index) {
+            for name in FileName::checkpoint_files(*shard, *index) {
                 let write = || self.write_second_copy(name, &[payload]);
-                if found.lacking.contains(&name)
+                if found.bad_copies.contains(&name)
                     && write().map_err(OpenError::io(name.to_string()))?
                 {
                     written.push(name);
@@ -188,7 +190,7 @@ impl<D: Disk> Journal<D> {
 
     /// Ensures an active segment and the reserves, and writes an end marker after the recovered
     /// data, so that later damage to that data is not mistaken for a torn tail.
-    fn get_ready(&self, older_checkpoints: &[Name]) -> Result<(), OpenError> {
+    fn prepare_for_writing(&self, older_checkpoints: &[FileName]) -> Result<(), OpenError> {
         for name in older_checkpoints {
             self.retire_checkpoint(&name.to_string())
                 .and_then(|()| self.disk.sync_folder())
@@ -205,7 +207,7 @@ impl<D: Disk> Journal<D> {
             }
         }
         let space = self.prepare_up_to(1)?;
-        self.mark(&mut writer)?;
+        self.write_end_marker(&mut writer)?;
         self.room.set_space(space);
         debug_assert!(matches!(space, Space::Ample | Space::Full));
         Ok(())
@@ -213,7 +215,10 @@ impl<D: Disk> Journal<D> {
 }
 
 /// Zeroes a torn tail, and syncs the last segment.
-fn settle_tail<F: DiskFile>(last: &Surveyed<F>, torn: Option<TornTail>) -> io::Result<()> {
+fn truncate_torn_tail<F: DiskFile>(
+    last: &SegmentFile<F>,
+    torn: Option<TornTail>,
+) -> io::Result<()> {
     let file = &last.segment.file;
     if let Some(torn) = torn {
         let length = torn
@@ -224,10 +229,10 @@ fn settle_tail<F: DiskFile>(last: &Surveyed<F>, torn: Option<TornTail>) -> io::R
     file.sync_data()
 }
 
-fn open_report<F: DiskFile>(survey: &Survey<F>, walk: &Walk) -> OpenReport {
+fn open_report<F: DiskFile>(listing: &Listing<F>, walk: &Walk) -> OpenReport {
     let found = walk.report.clone();
     let mut harmless = found.harmless;
-    harmless.extend(unused_with_damaged_header(survey));
+    harmless.extend(unused_with_damaged_header(listing));
     OpenReport {
         segments: found.segments,
         segments_read: walk.segments_read,
@@ -245,42 +250,42 @@ fn open_report<F: DiskFile>(survey: &Survey<F>, walk: &Walk) -> OpenReport {
 type Ready<F> = (VecDeque<Segment<F>>, Vec<u64>);
 
 /// Whether an unused segment can be kept as a prepared segment.
-fn is_ready<F>(unused: &Surveyed<F>, options: &Options) -> bool {
-    !unused.headless && unused.segment.length == options.segment_bytes
+fn is_ready<F>(unused: &SegmentFile<F>, options: &Options) -> bool {
+    !unused.has_damaged_header && unused.segment.length == options.segment_bytes
 }
 
 /// Removes obsolete files. Returns the usable prepared segments and spares.
 fn clean_up<D: Disk>(
     disk: &D,
-    survey: &Survey<D::File>,
+    listing: &Listing<D::File>,
     options: &Options,
     report: &mut OpenReport,
 ) -> io::Result<Ready<D::File>> {
-    for name in survey.damaged_checkpoint_files() {
+    for name in listing.damaged_checkpoint_files() {
         let name = name.to_string();
-        disk.rename(&name, &quarantine(disk, &name)?)?;
+        disk.rename(&name, &quarantine_name(disk, &name)?)?;
     }
     // The last segment will be written again, so its sidecar would become stale.
-    let sealed = survey
+    let sealed = listing
         .used
         .split_last()
         .map_or(&[][..], |(_, sealed)| sealed);
-    for id in &survey.sidecars {
-        let described = |surveyed: &Surveyed<D::File>| surveyed.segment.id == *id;
-        if !sealed.iter().any(described) && !survey.cold.iter().any(described) {
-            disk.remove(&Name::Directory(*id).to_string())?;
+    for id in &listing.sidecars {
+        let described = |segment_file: &SegmentFile<D::File>| segment_file.segment.id == *id;
+        if !sealed.iter().any(described) && !listing.cold.iter().any(described) {
+            disk.remove(&FileName::Sidecar(*id).to_string())?;
         }
     }
-    // A sidecar of the last segment must not outlive the unused ones: see `Survey::false_end`.
+    // A sidecar of the last segment must not outlive the unused ones: see `Listing::segment_without_successor`.
     disk.sync_folder()?;
     let mut ready = VecDeque::new();
-    for surveyed in &survey.unused {
-        let Segment { id, length, .. } = surveyed.segment;
-        let name = Name::Segment(id).to_string();
-        if surveyed.headless {
-            disk.rename(&name, &quarantine(disk, &name)?)?;
-        } else if is_ready(surveyed, options) {
-            ready.push_back(surveyed.segment.clone());
+    for segment_file in &listing.unused {
+        let Segment { id, length, .. } = segment_file.segment;
+        let name = FileName::Segment(id).to_string();
+        if segment_file.has_damaged_header {
+            disk.rename(&name, &quarantine_name(disk, &name)?)?;
+        } else if is_ready(segment_file, options) {
+            ready.push_back(segment_file.segment.clone());
         } else if length == options.log_reserve_bytes {
             disk.rename(&name, LOG_RESERVE)?;
         } else {
@@ -288,8 +293,8 @@ fn clean_up<D: Disk>(
         }
     }
     let mut spares = Vec::new();
-    for id in &survey.spares {
-        let name = Name::Spare(*id).to_string();
+    for id in &listing.spares {
+        let name = FileName::Spare(*id).to_string();
         let length = disk.open(&name)?.len()?;
         if length == options.segment_bytes && spares.len() < options.spare_segments_max {
             spares.push(*id);
@@ -305,29 +310,33 @@ fn clean_up<D: Disk>(
 }
 
 /// Returns the segment of the last batch, or 0 if none. A torn first batch leaves a segment empty.
-fn last_with_batches<F>(survey: &Survey<F>, walk: &Walk) -> u64 {
-    let used = survey.used.iter().zip(&walk.contents).rev();
+fn last_with_batches<F>(listing: &Listing<F>, walk: &Walk) -> u64 {
+    let used = listing.used.iter().zip(&walk.contents).rev();
     let mut with_batches = used.filter(|(_, contents)| contents.end > segment::HEADER_BYTES);
     with_batches
         .next()
-        .map_or(0, |(surveyed, _)| surveyed.segment.id)
+        .map_or(0, |(segment_file, _)| segment_file.segment.id)
 }
 
 /// Builds the location index of the used segments, and lists those that still need a sidecar.
-fn directory<F>(survey: Survey<F>, walk: Walk) -> (Directory<F>, Vec<u64>) {
-    let mut directory = Directory::default();
+fn location_index<F>(listing: Listing<F>, walk: Walk) -> (LocationIndex<F>, Vec<u64>) {
+    let mut locations = LocationIndex::default();
     let mut sealed = Vec::new();
-    let mut used = survey.used.into_iter().zip(walk.contents).peekable();
-    while let Some((surveyed, contents)) = used.next() {
+    let mut used = listing.used.into_iter().zip(walk.contents).peekable();
+    while let Some((segment_file, contents)) = used.next() {
         let last = used.peek().is_none();
         if contents.end <= segment::HEADER_BYTES {
             continue;
         }
-        if !last && surveyed.contents.is_none() {
-            sealed.push(surveyed.segment.id);
+        if !last && segment_file.contents.is_none() {
+            sealed.push(segment_file.segment.id);
         }
-        let kind = if last { Kind::Open } else { Kind::Sealed };
-        directory.add(surveyed.segment, contents, kind);
+        let kind = if last {
+            FileKind::Open
+        } else {
+            FileKind::Sealed
+        };
+        locations.add(segment_file.segment, contents, kind);
     }
-    (directory, sealed)
+    (locations, sealed)
 }

@@ -8,7 +8,7 @@ use menzil_model::ShardId;
 
 /// The direction of a reference count change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum Direction {
     /// References are removed.
     Down,
     /// References are added to a record that already has some.
@@ -22,7 +22,7 @@ pub(crate) struct Release {
     pub(crate) first: u64,
     pub(crate) records: u64,
     pub(crate) count: u32,
-    pub(crate) way: Way,
+    pub(crate) direction: Direction,
 }
 
 impl Release {
@@ -54,18 +54,18 @@ pub(crate) struct Releases {
 }
 
 impl Releases {
-    pub(crate) fn push(&mut self, told: Release) {
+    pub(crate) fn push(&mut self, change: Release) {
         let Release {
             first,
             records,
             count,
             ..
-        } = told;
+        } = change;
         if count == 0 || records == 0 {
             return;
         }
         if let Some(last) = self.runs.last_mut()
-            && (last.shard, last.way) == (told.shard, told.way)
+            && (last.shard, last.direction) == (change.shard, change.direction)
         {
             if last.count == count && last.first + last.records == first {
                 last.records += records;
@@ -76,7 +76,7 @@ impl Releases {
                 return;
             }
         }
-        self.runs.push(told);
+        self.runs.push(change);
     }
 
     /// Restores changes that could not be applied yet.
@@ -106,18 +106,18 @@ mod tests {
     #[test]
     fn adjacent_releases_are_merged() {
         let mut releases = Releases::default();
-        let one = |shard, first, count, way| Release {
+        let one = |shard, first, count, direction| Release {
             shard: ShardId(shard),
             first,
             records: 1,
             count,
-            way,
+            direction,
         };
         for (index, count) in [(5, 1), (6, 1), (6, 1), (7, 2), (7, 1), (9, 1), (9, 0)] {
-            releases.push(one(1, index, count, Way::Down));
+            releases.push(one(1, index, count, Direction::Down));
         }
-        releases.push(one(2, 10, 1, Way::Down));
-        releases.push(one(2, 11, 1, Way::Up));
+        releases.push(one(2, 10, 1, Direction::Down));
+        releases.push(one(2, 11, 1, Direction::Up));
         let runs: Vec<_> = releases
             .take()
             .iter()
@@ -142,7 +142,7 @@ mod tests {
             first: 5,
             records: 4,
             count: 2,
-            way: Way::Up,
+            direction: Direction::Up,
         };
         for committed in 0..12 {
             let (before, after) = run.split(committed);

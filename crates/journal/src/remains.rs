@@ -4,17 +4,20 @@
 
 use crate::damage::{Damage, DamageKind};
 use crate::disk::{Disk, DiskFile};
-use crate::folder::Name;
+use crate::folder::FileName;
 use crate::layout::to_usize;
 use crate::record::{self, RecordHeader};
 
 /// Returns the bytes of a damaged payload, or `None` if the damage is not limited to the payload.
 /// At least one of the bytes is wrong.
-pub fn remains<D: Disk>(disk: &D, damage: &Damage) -> Option<Vec<u8>> {
+pub fn damaged_payload<D: Disk>(disk: &D, damage: &Damage) -> Option<Vec<u8>> {
     let DamageKind::Payload { expected, .. } = damage.kind else {
         return None;
     };
-    let names = [Name::Segment(damage.segment), Name::Cold(damage.segment)];
+    let names = [
+        FileName::Segment(damage.segment),
+        FileName::Cold(damage.segment),
+    ];
     names.iter().find_map(|name| {
         let file = disk.open(&name.to_string()).ok()?;
         let end = damage.offset.checked_add(damage.length)?;

@@ -15,19 +15,19 @@ use std::io;
 use menzil_model::{Class, Map, Position, ShardId};
 
 use crate::batch::{self, BatchHeader, Classes};
-use crate::continuity::Lost;
+use crate::continuity::LostRecords;
 use crate::damage::{Damage, DamageKind};
 use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
-use crate::folder::{Name, write_whole};
+use crate::folder::{FileName, write_atomic};
 use crate::layout::{SECTOR, range, sectors, to_u32, to_usize};
 use crate::record::{self, DROPPED, FILLER, RecordHeader};
 use crate::report::Report;
-use crate::salvage::{Salvage, give_up};
-use crate::scan::{Event, Found, Missing, Scan};
+use crate::salvage::{Salvage, accept_losses};
+use crate::scan::{Event, Missing, Scan, ScannedRecord};
 use crate::segment::{self, SegmentHeader};
-use crate::strays::{made_length, rename_back};
-use crate::survey::{Surveyed, enter_known, hold, survey};
+use crate::strays::{original_length, restore_names};
+use crate::survey::{SegmentFile, ensure_locked, list_files, lock_existing_journal};
 use crate::walk::{Visitor, Walk};
 use crate::{cold, missing};
 
@@ -44,49 +44,54 @@ pub fn repair_with<D: Disk>(disk: &D, salvage: &mut Salvage<'_>) -> Result<Repor
 }
 
 fn repair_all<D: Disk>(disk: &D, salvage: Option<&mut Salvage<'_>>) -> Result<Report, OpenError> {
-    let _lock = hold(disk, enter_known(disk)?)?;
+    let _lock = ensure_locked(disk, lock_existing_journal(disk)?)?;
     crate::resume::remove(disk).map_err(OpenError::io(crate::folder::RESUME))?;
-    let renamed = rename_back(disk)?;
-    let survey = survey(disk)?;
-    let mut walk = Walk::new(&survey, true);
+    let renamed = restore_names(disk)?;
+    let listing = list_files(disk)?;
+    let mut walk = Walk::new(&listing, true);
     let mut plan = Plan::default();
-    walk.refuse_files(missing::required(&survey)?)?;
-    walk.run(&survey, &mut plan)?;
-    walk.check_last(&survey)?;
+    walk.refuse_files(missing::required(&listing)?)?;
+    walk.run(&listing, &mut plan)?;
+    walk.check_last(&listing)?;
     let last = walk.last_number;
     let mut report = walk.into_report();
     report.actions = renamed;
-    let numbers: Vec<u64> = survey.used.iter().skip(1).map(|next| next.number).collect();
-    for (at, surveyed) in survey.used.iter().enumerate() {
-        let before_next = numbers.get(at).map_or(last, |next| next.saturating_sub(1));
-        let id = surveyed.segment.id;
-        let done = mend(disk, surveyed, &plan, before_next)
-            .map_err(OpenError::io(Name::Segment(id).to_string()))?;
+    let numbers: Vec<u64> = listing
+        .used
+        .iter()
+        .skip(1)
+        .map(|next| next.number)
+        .collect();
+    for (at, segment_file) in listing.used.iter().enumerate() {
+        let last_batch_number = numbers.get(at).map_or(last, |next| next.saturating_sub(1));
+        let id = segment_file.segment.id;
+        let done = repair_segment(disk, segment_file, &plan, last_batch_number)
+            .map_err(OpenError::io(FileName::Segment(id).to_string()))?;
         report.actions.extend(done.actions);
-        report.unmended.extend(done.unmended);
+        report.unmended.extend(done.unrepaired);
     }
-    for (surveyed, id) in survey.cold.iter().zip(survey.next_id..) {
-        let name = Name::Cold(surveyed.segment.id).to_string();
-        let actions = cold::mend(disk, surveyed, id).map_err(OpenError::io(name))?;
+    for (segment_file, id) in listing.cold.iter().zip(listing.next_id..) {
+        let name = FileName::Cold(segment_file.segment.id).to_string();
+        let actions = cold::repair(disk, segment_file, id).map_err(OpenError::io(name))?;
         report.actions.extend(actions);
     }
-    report.actions.extend(name_lost(&plan));
-    give_up(disk, &missing::absent(&survey), salvage, &mut report)?;
+    report.actions.extend(describe_lost(&plan));
+    accept_losses(disk, &missing::absent(&listing), salvage, &mut report)?;
     Ok(report)
 }
 
 /// The damage that the log walk found.
 #[derive(Debug, Default)]
 struct Plan {
-    segments: Map<u64, Wounds>,
-    lost: Vec<Lost>,
+    segments: Map<u64, SegmentDamage>,
+    lost: Vec<LostRecords>,
 }
 
 /// The damage of one segment.
 #[derive(Debug, Default)]
-struct Wounds {
+struct SegmentDamage {
     /// Records with a damaged payload.
-    payloads: Vec<(Found, Damage)>,
+    payloads: Vec<(ScannedRecord, Damage)>,
     missing: Vec<Missing>,
     /// Damaged headers that caused no loss of records.
     batches: Vec<Damage>,
@@ -103,7 +108,7 @@ impl Visitor for Plan {
 
     fn quarantined(&mut self, _: Position, _: Class, _: &Damage) {}
 
-    fn lost(&mut self, lost: &Lost) {
+    fn lost(&mut self, lost: &LostRecords) {
         self.lost.push(*lost);
     }
 
@@ -116,20 +121,20 @@ impl Visitor for Plan {
     }
 
     fn found(&mut self, segment: u64, event: &Event) {
-        let wounds = self.segments.entry(segment).or_default();
+        let findings = self.segments.entry(segment).or_default();
         match event {
             Event::Batch(header) => {
-                wounds.starts.insert(header.offset, *header);
+                findings.starts.insert(header.offset, *header);
             }
             Event::Record(found) => {
-                wounds.records.insert(found.offset, found.header);
+                findings.records.insert(found.offset, found.header);
             }
             Event::Payload(found, damage) => {
-                wounds.records.insert(found.offset, found.header);
-                wounds.payloads.push((*found, *damage));
+                findings.records.insert(found.offset, found.header);
+                findings.payloads.push((*found, *damage));
             }
-            Event::Missing(missing) => wounds.missing.push(missing.clone()),
-            Event::Harmless(damage) => wounds.batches.push(*damage),
+            Event::Missing(missing) => findings.missing.push(missing.clone()),
+            Event::Harmless(damage) => findings.batches.push(*damage),
         }
     }
 
@@ -139,8 +144,8 @@ impl Visitor for Plan {
 }
 
 /// Returns one line for each range of lost records.
-fn name_lost(plan: &Plan) -> Vec<String> {
-    let line = |lost: &Lost| {
+fn describe_lost(plan: &Plan) -> Vec<String> {
+    let line = |lost: &LostRecords| {
         let last = lost.first.index + lost.count - 1;
         format!("dropped {:?} records {} to {last}", lost.class, lost.first)
     };
@@ -149,74 +154,74 @@ fn name_lost(plan: &Plan) -> Vec<String> {
 
 /// The actions taken on a segment, and the damage that could not be repaired.
 #[derive(Default)]
-struct Done {
+struct Outcome {
     actions: Vec<String>,
-    unmended: Vec<String>,
+    unrepaired: Vec<String>,
 }
 
 /// Overwrites the damage in one segment, so that the segment is readable.
-fn mend<D: Disk>(
+fn repair_segment<D: Disk>(
     disk: &D,
-    surveyed: &Surveyed<D::File>,
+    segment_file: &SegmentFile<D::File>,
     plan: &Plan,
-    before_next: u64,
-) -> io::Result<Done> {
-    let Done {
+    last_batch_number: u64,
+) -> io::Result<Outcome> {
+    let Outcome {
         mut actions,
-        mut unmended,
-    } = Done::default();
-    let Some(wounds) = plan.segments.get(&surveyed.segment.id) else {
-        return Ok(Done::default());
+        mut unrepaired,
+    } = Outcome::default();
+    let Some(findings) = plan.segments.get(&segment_file.segment.id) else {
+        return Ok(Outcome::default());
     };
-    let mut bytes = surveyed.read()?;
-    let known = surveyed.contents.as_ref().map_or(0, |known| known.end);
-    let made = made_length(surveyed)?
+    let mut bytes = segment_file.read()?;
+    let known = segment_file.contents.as_ref().map_or(0, |known| known.end);
+    let full_length = original_length(segment_file)?
         .unwrap_or(0)
         .max(known)
-        .max(surveyed.segment.length);
-    let is_cut_off = surveyed.segment.length < made;
-    if is_cut_off {
+        .max(segment_file.segment.length);
+    let is_truncated = segment_file.segment.length < full_length;
+    if is_truncated {
         // Treat the truncated part as damage. Restoring the length gives room for placeholders.
-        bytes.resize(to_usize(made), 0);
+        bytes.resize(to_usize(full_length), 0);
     }
-    let mut mended = Mended {
-        surveyed,
+    let mut patch = SegmentPatch {
+        segment_file,
         bytes: bytes.clone(),
-        wounds,
+        findings,
     };
-    for (found, damage) in &wounds.payloads {
-        mended.drop_record(found);
+    for (found, damage) in &findings.payloads {
+        patch.drop_record(found);
         actions.push(format!(
             "dropped {:?} record {}: {damage}",
             found.header.class,
             found.position()
         ));
     }
-    for missing in &wounds.missing {
-        let same = |lost: &&Lost| same_place(&lost.damage, &missing.damage);
-        let lost: Vec<&Lost> = plan.lost.iter().filter(same).collect();
-        if mended.fill(missing, &lost, before_next).is_none() {
-            unmended.push(format!(
+    for missing in &findings.missing {
+        let same = |lost: &&LostRecords| same_location(&lost.damage, &missing.damage);
+        let lost: Vec<&LostRecords> = plan.lost.iter().filter(same).collect();
+        if patch.fill(missing, &lost, last_batch_number).is_none() {
+            unrepaired.push(format!(
                 "no space in the segment to record the loss: {}",
                 missing.damage
             ));
         }
     }
-    for damage in &wounds.batches {
+    for damage in &findings.batches {
         match damage.kind {
             DamageKind::BatchHeader => {
-                mended.head_batch(damage.offset, before_next);
+                patch.restore_batch_header(damage.offset, last_batch_number);
                 Some(())
             }
-            DamageKind::RecordHeader => mended.fill_region(damage.offset, damage.length, &[]),
+            DamageKind::RecordHeader => patch.fill_region(damage.offset, damage.length, &[]),
             DamageKind::Payload { .. } | DamageKind::SegmentHeader | DamageKind::MissingBatches => {
                 None
             }
         };
     }
-    if surveyed.headless {
-        let length = surveyed.segment.length;
-        let (id, salt) = (surveyed.segment.id, surveyed.segment.salt);
+    if segment_file.has_damaged_header {
+        let length = segment_file.segment.length;
+        let (id, salt) = (segment_file.segment.id, segment_file.segment.salt);
         let header = SegmentHeader {
             id,
             salt,
@@ -224,41 +229,44 @@ fn mend<D: Disk>(
             fresh: false,
             cold: false,
         };
-        mended.write(0, &header.encode());
+        patch.write(0, &header.encode());
     }
-    let new = mended.bytes;
-    if is_cut_off && let Some(last) = made.checked_sub(1) {
-        surveyed.segment.file.write_at(&[0], last)?;
-        surveyed.segment.file.sync_data()?;
-        let (id, left) = (surveyed.segment.id, surveyed.segment.length);
+    let new = patch.bytes;
+    if is_truncated && let Some(last) = full_length.checked_sub(1) {
+        segment_file.segment.file.write_at(&[0], last)?;
+        segment_file.segment.file.sync_data()?;
+        let (id, left) = (segment_file.segment.id, segment_file.segment.length);
         actions.push(format!(
-            "bytes {left} to {made} of segment {id} were filled with zeros"
+            "bytes {left} to {full_length} of segment {id} were filled with zeros"
         ));
     }
     if new != bytes {
-        if surveyed.contents.is_some() && unmended.is_empty() {
+        if segment_file.contents.is_some() && unrepaired.is_empty() {
             // The sidecar still lists the dropped records. Without it, the next start scans the
             // segment.
-            disk.remove(&Name::Directory(surveyed.segment.id).to_string())?;
+            disk.remove(&FileName::Sidecar(segment_file.segment.id).to_string())?;
             disk.sync_folder()?;
         }
-        actions.extend(replace(disk, surveyed, &bytes, &new)?);
+        actions.extend(replace(disk, segment_file, &bytes, &new)?);
     }
-    Ok(Done { actions, unmended })
+    Ok(Outcome {
+        actions,
+        unrepaired,
+    })
 }
 
-fn same_place(one: &Damage, other: &Damage) -> bool {
+fn same_location(one: &Damage, other: &Damage) -> bool {
     (one.segment, one.offset) == (other.segment, other.offset)
 }
 
 /// Copies every changed sector to a quarantine file, then overwrites it.
 fn replace<D: Disk>(
     disk: &D,
-    surveyed: &Surveyed<D::File>,
+    segment_file: &SegmentFile<D::File>,
     old: &[u8],
     new: &[u8],
 ) -> io::Result<Vec<String>> {
-    let id = surveyed.segment.id;
+    let id = segment_file.segment.id;
     let mut actions = Vec::new();
     let mut changed: Vec<(u64, u64)> = Vec::new();
     let sector = to_usize(SECTOR);
@@ -272,76 +280,81 @@ fn replace<D: Disk>(
     }
     for (start, end) in &changed {
         let name = format!("quarantine-{id:010}-{start}");
-        write_whole(disk, &name, &[range(old, *start, *end).unwrap_or_default()])?;
+        write_atomic(disk, &name, &[range(old, *start, *end).unwrap_or_default()])?;
         actions.push(format!(
             "bytes {start} to {end} of segment {id} copied to {name}"
         ));
     }
     for (start, end) in &changed {
-        surveyed
+        segment_file
             .segment
             .file
             .write_at(range(new, *start, *end).unwrap_or_default(), *start)?;
     }
-    surveyed.segment.file.sync_data()?;
+    segment_file.segment.file.sync_data()?;
     Ok(actions)
 }
 
 /// An in-memory copy of a segment that is being repaired.
-struct Mended<'a, F> {
-    surveyed: &'a Surveyed<F>,
+struct SegmentPatch<'a, F> {
+    segment_file: &'a SegmentFile<F>,
     bytes: Vec<u8>,
-    wounds: &'a Wounds,
+    findings: &'a SegmentDamage,
 }
 
-impl<F> Mended<'_, F> {
+impl<F> SegmentPatch<'_, F> {
     fn write(&mut self, offset: u64, bytes: &[u8]) {
         crate::layout::put(&mut self.bytes, to_usize(offset), bytes);
     }
 
     /// Replaces a record with a placeholder of the same position and length.
-    fn drop_record(&mut self, found: &Found) {
+    fn drop_record(&mut self, found: &ScannedRecord) {
         let size = found.header.size();
-        let run = Run {
+        let run = LostRange {
             first: found.position(),
             count: 1,
             class: found.header.class,
         };
-        self.note(found.offset, size, Some(run));
+        self.write_placeholder(found.offset, size, Some(run));
     }
 
     /// Writes placeholders for the lost ranges over the damaged regions. Returns `None` if they do
     /// not fit.
-    fn fill(&mut self, missing: &Missing, lost: &[&Lost], before_next: u64) -> Option<()> {
-        let runs: Vec<Run> = lost.iter().map(|lost| Run::of(lost)).collect();
+    fn fill(
+        &mut self,
+        missing: &Missing,
+        lost: &[&LostRecords],
+        last_batch_number: u64,
+    ) -> Option<()> {
+        let runs: Vec<LostRange> = lost.iter().map(|lost| LostRange::of(lost)).collect();
         match missing.damage.kind {
             DamageKind::MissingBatches => {
                 let (start, length) = *missing.regions.first()?;
                 let length = length.max((self.bytes.len() as u64).saturating_sub(start));
-                let needed = batch::HEADER_BYTES + RUN_BYTES * runs.len() as u64;
+                let needed = batch::HEADER_BYTES + PLACEHOLDER_BYTES * runs.len() as u64;
                 (sectors(needed) <= length).then_some(())?;
                 let room = sectors(needed) - batch::HEADER_BYTES;
                 self.fill_region(start + batch::HEADER_BYTES, room, &runs)?;
-                self.head(start, start + sectors(needed), before_next);
+                self.write_batch_header(start, start + sectors(needed), last_batch_number);
                 Some(())
             }
             DamageKind::BatchHeader
             | DamageKind::RecordHeader
             | DamageKind::Payload { .. }
             | DamageKind::SegmentHeader => {
-                let mut regions: Vec<(u64, u64, Vec<Run>)> = missing
+                let mut regions: Vec<(u64, u64, Vec<LostRange>)> = missing
                     .regions
                     .iter()
                     .map(|(offset, length)| (*offset, *length, Vec::new()))
                     .collect();
                 for run in runs {
-                    self.place(run, &mut regions)?;
+                    self.assign_region(run, &mut regions)?;
                 }
                 for (offset, length, runs) in regions {
                     self.fill_region(offset, length, &runs)?;
                 }
                 if missing.count.is_none() {
-                    self.head_batch(missing.batch, before_next);
+                    self.restore_batch_header(missing.batch, last_batch_number);
                 }
                 Some(())
             }
@@ -349,10 +362,14 @@ impl<F> Mended<'_, F> {
     }
 
     /// Assigns a lost range to a damaged region that keeps the shard's records in index order.
-    fn place(&self, run: Run, regions: &mut [(u64, u64, Vec<Run>)]) -> Option<()> {
+    fn assign_region(
+        &self,
+        run: LostRange,
+        regions: &mut [(u64, u64, Vec<LostRange>)],
+    ) -> Option<()> {
         let of_shard = |header: &RecordHeader| header.position.shard == run.first.shard;
         let records = self
-            .wounds
+            .findings
             .records
             .iter()
             .filter(|(_, header)| of_shard(header));
@@ -365,7 +382,7 @@ impl<F> Mended<'_, F> {
             }
         }
         let (.., runs) = regions.iter_mut().rev().find(|(offset, length, runs)| {
-            let needed = runs.iter().map(Run::bytes).sum::<u64>() + run.bytes();
+            let needed = runs.iter().map(LostRange::bytes).sum::<u64>() + run.bytes();
             *offset >= after && *offset < before && needed <= *length
         })?;
         runs.push(run);
@@ -373,7 +390,7 @@ impl<F> Mended<'_, F> {
     }
 
     /// Fills a region with placeholders for the lost ranges, and the rest with a filler record.
-    fn fill_region(&mut self, offset: u64, length: u64, runs: &[Run]) -> Option<()> {
+    fn fill_region(&mut self, offset: u64, length: u64, runs: &[LostRange]) -> Option<()> {
         let end = offset + length;
         let mut offset = offset;
         for (at, run) in runs.iter().enumerate() {
@@ -384,32 +401,34 @@ impl<F> Mended<'_, F> {
                 run.bytes()
             };
             (size >= run.bytes()).then_some(())?;
-            self.note(offset, size, Some(*run));
+            self.write_placeholder(offset, size, Some(*run));
             offset += size;
         }
         if offset < end {
             (end - offset >= record::HEADER_BYTES).then_some(())?;
-            self.note(offset, end - offset, None);
+            self.write_placeholder(offset, end - offset, None);
         }
         Some(())
     }
 
     /// Writes a placeholder of `size` bytes for a lost range, or a filler record if there is none.
-    fn note(&mut self, offset: u64, size: u64, run: Option<Run>) {
-        let bytes = encode_note(run, size, offset, self.surveyed.segment.salt);
+    fn write_placeholder(&mut self, offset: u64, size: u64, run: Option<LostRange>) {
+        let bytes = encode_placeholder(run, size, offset, self.segment_file.segment.salt);
         self.write(offset, &bytes);
     }
 
     /// Rewrites the damaged header of a batch whose records are already valid.
-    fn head_batch(&mut self, start: u64, before_next: u64) {
-        match self.wounds.starts.range(start + 1..).next() {
-            Some((next, header)) => self.head(start, *next, header.number.saturating_sub(1)),
-            None => self.head(start, self.wounds.end, before_next),
+    fn restore_batch_header(&mut self, start: u64, last_batch_number: u64) {
+        match self.findings.starts.range(start + 1..).next() {
+            Some((next, header)) => {
+                self.write_batch_header(start, *next, header.number.saturating_sub(1));
+            }
+            None => self.write_batch_header(start, self.findings.end, last_batch_number),
         }
     }
 
-    fn head(&mut self, start: u64, end: u64, number: u64) {
-        let (salt, segment) = (self.surveyed.segment.salt, self.surveyed.segment.id);
+    fn write_batch_header(&mut self, start: u64, end: u64, number: u64) {
+        let (salt, segment) = (self.segment_file.segment.salt, self.segment_file.segment.id);
         let (mut count, mut classes) = (0, Classes::default());
         let mut offset = start + batch::HEADER_BYTES;
         while let Some(header) = RecordHeader::decode(&self.bytes, offset, end, salt) {
@@ -442,18 +461,23 @@ impl<F> Mended<'_, F> {
 
 /// Encodes a sealed placeholder of `size` bytes for a lost range, or a filler record if there is
 /// none.
-pub(crate) fn encode_note(run: Option<Run>, size: u64, offset: u64, salt: u64) -> Vec<u8> {
+pub(crate) fn encode_placeholder(
+    run: Option<LostRange>,
+    size: u64,
+    offset: u64,
+    salt: u64,
+) -> Vec<u8> {
     let length = size.saturating_sub(record::HEADER_BYTES);
-    let nothing = Run {
-        first: NOWHERE,
+    let filler = LostRange {
+        first: NO_POSITION,
         count: 1,
         class: Class::Message,
     };
-    let Run {
+    let LostRange {
         first: position,
         count,
         class,
-    } = run.unwrap_or(nothing);
+    } = run.unwrap_or(filler);
     let header = RecordHeader {
         position,
         class,
@@ -477,14 +501,14 @@ pub(crate) fn encode_note(run: Option<Run>, size: u64, offset: u64, salt: u64) -
 
 /// Consecutive records of a shard that are lost.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Run {
+pub(crate) struct LostRange {
     pub(crate) first: Position,
     pub(crate) count: u64,
     pub(crate) class: Class,
 }
 
-impl Run {
-    fn of(lost: &Lost) -> Self {
+impl LostRange {
+    fn of(lost: &LostRecords) -> Self {
         Self {
             first: lost.first,
             count: lost.count,
@@ -497,13 +521,13 @@ impl Run {
         if self.count == 1 {
             record::HEADER_BYTES
         } else {
-            RUN_BYTES
+            PLACEHOLDER_BYTES
         }
     }
 }
 
-const RUN_BYTES: u64 = record::HEADER_BYTES + 8;
-const NOWHERE: Position = Position {
+const PLACEHOLDER_BYTES: u64 = record::HEADER_BYTES + 8;
+const NO_POSITION: Position = Position {
     shard: ShardId(u32::MAX),
     index: 0,
 };

@@ -10,15 +10,15 @@ use menzil_model::{Class, Position, ShardId};
 
 use crate::checkpoint::{self, Freeze};
 use crate::cold;
-use crate::directory::Kind;
+use crate::directory::FileKind;
 use crate::disk::Disk;
 use crate::error::StorageError;
-use crate::folder::Name;
-use crate::journal::{Journal, locked, reading, writing};
+use crate::folder::FileName;
+use crate::journal::{Journal, locked, read_lock, write_lock};
 use crate::layout::{checksum, to_u32};
-use crate::preparer::folder;
+use crate::preparer::directory_error;
 use crate::record::RecordHeader;
-use crate::releases::{Release, Way};
+use crate::releases::{Direction, Release};
 
 /// The disk space of a shard's records, in bytes.
 #[doc(hidden)]
@@ -34,7 +34,7 @@ impl<D: Disk> Journal<D> {
     /// Returns the disk space of a shard's records. Takes time proportional to their number.
     #[doc(hidden)]
     pub fn shard_bytes(&self, shard: ShardId) -> ShardBytes {
-        let (held, needed) = reading(&self.directory).bytes_of(shard);
+        let (held, needed) = read_lock(&self.locations).bytes_of(shard);
         ShardBytes { held, needed }
     }
 
@@ -46,17 +46,21 @@ impl<D: Disk> Journal<D> {
             first,
             records,
             count: u32::try_from(change.unsigned_abs()).unwrap_or(u32::MAX),
-            way: if change < 0 { Way::Down } else { Way::Up },
+            direction: if change < 0 {
+                Direction::Down
+            } else {
+                Direction::Up
+            },
         }]);
     }
 
     /// Replaces all references of a shard with those that `count` adds through [`Journal::need`].
     /// Space reclamation is suspended meanwhile, and the caller must not freeze the shard.
     pub fn recount<T>(&self, shard: ShardId, count: impl FnOnce() -> T) -> T {
-        let _evacuation = self.evacuation.suspend();
-        writing(&self.directory).clear_references(shard);
+        let _evacuation = self.reclamation.suspend();
+        write_lock(&self.locations).clear_references(shard);
         let counted = count();
-        writing(&self.directory).settle_copies_of(shard);
+        write_lock(&self.locations).resolve_duplicates_of(shard);
         counted
     }
 
@@ -64,7 +68,7 @@ impl<D: Disk> Journal<D> {
     /// every count.
     pub fn references(&self, shard: ShardId) -> Vec<(u64, u32)> {
         let mut counts = Vec::new();
-        for entry in reading(&self.directory).entries() {
+        for entry in read_lock(&self.locations).entries() {
             if let Some(run) = entry.contents.runs.get(&shard) {
                 let all = run.ranks(0, u64::MAX);
                 let all = all.map(|(index, rank)| (index, run.references.of(rank)));
@@ -78,7 +82,7 @@ impl<D: Disk> Journal<D> {
     /// Keeps the shard's records from index `first` on in the log, even if checkpoints cover them.
     /// With 0, none of its records is moved or freed; `u64::MAX` removes the protection.
     pub fn keep_log(&self, shard: ShardId, first: u64) {
-        writing(&self.directory).keep_log(shard, first);
+        write_lock(&self.locations).keep_log(shard, first);
     }
 
     /// As [`Journal::freeze`], for the state after an earlier record. The references must be those
@@ -87,7 +91,7 @@ impl<D: Disk> Journal<D> {
         Freeze {
             shard,
             index,
-            unneeded: reading(&self.directory).unneeded(shard, index),
+            unneeded: read_lock(&self.locations).unneeded(shard, index),
         }
     }
 
@@ -102,9 +106,10 @@ impl<D: Disk> Journal<D> {
         let Some(index) = checkpoints.get(&shard).copied() else {
             return Ok(None);
         };
-        let mut files = Name::checkpoint_files(shard, index).into_iter();
+        let mut files = FileName::checkpoint_files(shard, index).into_iter();
         let payload = files.find_map(|name| checkpoint::read(&self.disk, name).ok()?);
-        let damaged = || io::Error::other(format!("{} is damaged", Name::Checkpoint(shard, index)));
+        let damaged =
+            || io::Error::other(format!("{} is damaged", FileName::Checkpoint(shard, index)));
         Ok(Some((index, payload.ok_or_else(damaged)?)))
     }
 
@@ -118,7 +123,7 @@ impl<D: Disk> Journal<D> {
     /// Stores records that the shard's checkpoint refers to in a new cold file, without references.
     /// Their indexes ascend.
     pub fn import(&self, shard: ShardId, records: Vec<(u64, Vec<u8>)>) -> io::Result<()> {
-        let mut file = cold::begin(&self.disk, self.next_file(), false)?;
+        let mut file = cold::begin(&self.disk, self.next_file_id(), false)?;
         let pushed = records.into_iter().try_for_each(|(index, payload)| {
             let header = RecordHeader {
                 position: Position { shard, index },
@@ -132,12 +137,12 @@ impl<D: Disk> Journal<D> {
         });
         let finished = pushed.and_then(|()| cold::finish(&self.disk, &mut file));
         let (segment, contents) = finished.inspect_err(|_| cold::abandon(&self.disk, &file))?;
-        if let Err(error) = self.add_to_inventory(Name::Cold(segment.id)) {
+        if let Err(error) = self.add_to_inventory(FileName::Cold(segment.id)) {
             return Err(io::Error::other(
-                self.fail(folder("importing records", error)),
+                self.fail(directory_error("importing records", error)),
             ));
         }
-        writing(&self.directory).add(segment, contents, Kind::Cold);
+        write_lock(&self.locations).add(segment, contents, FileKind::Cold);
         Ok(())
     }
 
@@ -145,14 +150,14 @@ impl<D: Disk> Journal<D> {
     /// records of it. Returns whether the shard is gone. Do not install checkpoints meanwhile.
     pub fn remove_shard(&self, shard: ShardId) -> Result<bool, StorageError> {
         let mut checkpoints = locked(&self.checkpoints);
-        if self.committed(shard) < self.appended(shard) || reading(&self.directory).has(shard) {
+        if self.committed(shard) < self.appended(shard) || read_lock(&self.locations).has(shard) {
             return Ok(false);
         }
         if let Some(index) = checkpoints.remove(&shard) {
-            let files = Name::checkpoint_files(shard, index);
+            let files = FileName::checkpoint_files(shard, index);
             self.update_inventory(|names| names.retain(|name| !files.contains(name)))
                 .and_then(|()| self.remove_older(shard, u64::MAX))
-                .map_err(|error| self.fail(folder("removing a checkpoint", error)))?;
+                .map_err(|error| self.fail(directory_error("removing a checkpoint", error)))?;
         }
         Ok(true)
     }

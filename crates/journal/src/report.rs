@@ -154,11 +154,11 @@ impl Report {
     pub(crate) fn count_cold(&mut self, contents: &Contents) {
         self.cold_files += 1;
         self.cold_records += contents.records();
-        self.hold(contents);
+        self.add_held(contents);
     }
 
     /// Adds the indexes of a file's records to `held`.
-    pub(crate) fn hold(&mut self, contents: &Contents) {
+    pub(crate) fn add_held(&mut self, contents: &Contents) {
         for (shard, run) in &contents.runs {
             let held = self.held.entry(*shard).or_default();
             for (index, _) in run.ranks(0, u64::MAX) {

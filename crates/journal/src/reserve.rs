@@ -14,33 +14,34 @@ use std::sync::atomic::Ordering;
 use crate::checkpoint;
 use crate::disk::{Disk, DiskFile, is_full};
 use crate::folder::{
-    CHECKPOINT_RESERVES, EVACUATION_RESERVE, LOG_RESERVE, Name, fill, temporary, write_whole,
+    CHECKPOINT_RESERVES, FileName, LOG_RESERVE, RECLAMATION_RESERVE, temporary, write_and_sync,
+    write_atomic,
 };
 use crate::journal::{Journal, locked};
 use crate::layout::PAGE;
 use crate::space::Space;
 
-/// With at least this much free space, and `PLENTY_TIMES` times the checkpoints' size, growth is
+/// With at least this much free space, and `AMPLE_FACTOR` times the checkpoints' size, growth is
 /// admitted before the reserves have grown. A disk is unlikely to lose that much meanwhile.
-const PLENTY_BYTES: u64 = 1 << 30;
-const PLENTY_TIMES: u64 = 8;
+const AMPLE_BYTES: u64 = 1 << 30;
+const AMPLE_FACTOR: u64 = 8;
 
 impl<D: Disk> Journal<D> {
     /// Admits growth of the next checkpoints by `bytes`, if there will be space for it. If this
     /// returns false, [`grow_checkpoint_reserve`](Self::grow_checkpoint_reserve) may create the
     /// space.
     pub fn admit_checkpoint_bytes(&self, bytes: u64) -> bool {
-        let all = self.checkpoint_told.load(Ordering::Relaxed)
+        let all = self.checkpoint_estimate.load(Ordering::Relaxed)
             + self.checkpoint_added.load(Ordering::Relaxed)
             + bytes;
-        let is_kept = all <= self.checkpoint_kept.load(Ordering::Relaxed);
-        let is_plenty = |free| PLENTY_BYTES <= free && all <= free / PLENTY_TIMES;
-        if !is_kept && !self.free_bytes().is_some_and(is_plenty) {
+        let is_reserved = all <= self.checkpoint_reserved.load(Ordering::Relaxed);
+        let is_ample = |free| AMPLE_BYTES <= free && all <= free / AMPLE_FACTOR;
+        if !is_reserved && !self.free_bytes().is_some_and(is_ample) {
             return false;
         }
         self.checkpoint_added.fetch_add(bytes, Ordering::Relaxed);
-        if !is_kept {
-            self.reserve_later();
+        if !is_reserved {
+            self.schedule_reserve_check();
         }
         true
     }
@@ -53,18 +54,18 @@ impl<D: Disk> Journal<D> {
         }
         let _busy = locked(&self.preparer.busy);
         self.checkpoint_added.fetch_add(bytes, Ordering::Relaxed);
-        let is_kept = keep_reserve(self, false).is_ok();
-        if !is_kept {
+        let is_reserved = ensure_checkpoint_reserves(self, false).is_ok();
+        if !is_reserved {
             self.room.set_space(Space::Full);
-            self.reserve_later();
+            self.schedule_reserve_check();
         }
-        is_kept
+        is_reserved
     }
 
     /// Whether there is space for a checkpoint of this size, and for the one after it.
     pub fn holds_checkpoint(&self, bytes: u64) -> bool {
         let longest = self.checkpoint_reserves().pop().unwrap_or_default().0;
-        bytes <= longest.max(self.checkpoint_kept.load(Ordering::Relaxed))
+        bytes <= longest.max(self.checkpoint_reserved.load(Ordering::Relaxed))
             || self.free_bytes().is_none_or(|free| bytes <= free / 2)
     }
 
@@ -77,7 +78,7 @@ impl<D: Disk> Journal<D> {
         let reserves = self.checkpoint_reserves();
         let fits = |(length, _): &&(u64, &str)| bytes <= length.next_multiple_of(PAGE);
         for (_, reserve) in reserves.iter().filter(fits) {
-            let written = fill(&self.disk.open(reserve)?, parts);
+            let written = write_and_sync(&self.disk.open(reserve)?, parts);
             if !lacks_space(&written) {
                 written?;
                 self.disk.rename(reserve, name)?;
@@ -85,12 +86,12 @@ impl<D: Disk> Journal<D> {
             }
         }
         self.shorten_checkpoints(bytes)?;
-        let mut written = write_whole(&self.disk, name, parts);
+        let mut written = write_atomic(&self.disk, name, parts);
         for (_, reserve) in reserves.iter().rev().filter(|(length, _)| *length > 0) {
             if lacks_space(&written) {
                 self.disk.remove(reserve)?;
                 self.disk.sync_folder()?;
-                written = write_whole(&self.disk, name, parts);
+                written = write_atomic(&self.disk, name, parts);
             }
         }
         written
@@ -101,7 +102,7 @@ impl<D: Disk> Journal<D> {
     fn shorten_checkpoints(&self, bytes: u64) -> io::Result<()> {
         let mut missing = bytes.next_multiple_of(PAGE);
         for name in self.disk.list()? {
-            if missing == 0 || !matches!(Name::parse(&name), Name::Checkpoint(..)) {
+            if missing == 0 || !matches!(FileName::parse(&name), FileName::Checkpoint(..)) {
                 continue;
             }
             let file = self.disk.open(&name)?;
@@ -161,25 +162,28 @@ impl<D: Disk> Journal<D> {
 }
 
 /// Ensures that the reserve for the short segment exists.
-pub(crate) fn keep_log_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
+pub(crate) fn ensure_log_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
     let wanted = journal.options.log_reserve_bytes;
-    let kept = set_aside(journal, LOG_RESERVE, wanted..=wanted, wanted);
-    journal.room.set_lacks_short(kept.is_err());
+    let kept = ensure_reserve_file(journal, LOG_RESERVE, wanted..=wanted, wanted);
+    journal.room.set_short_reserve_missing(kept.is_err());
     kept
 }
 
 /// Ensures that the reserve for one step of space reclamation exists.
-pub(crate) fn keep_evacuation_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
+pub(crate) fn ensure_reclamation_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
     let wanted = journal.options.evacuation_reserve_bytes;
     let made = wanted.next_multiple_of(PAGE);
-    set_aside(journal, EVACUATION_RESERVE, wanted..=u64::MAX, made)
+    ensure_reserve_file(journal, RECLAMATION_RESERVE, wanted..=u64::MAX, made)
 }
 
 /// Ensures that each checkpoint reserve has at least the configured size and the expected
 /// checkpoint size or, without an estimate, twice the size of the largest checkpoint. If `trim`,
 /// also shrinks reserves that are much larger. Sizes are whole pages, so that zeros can be written
 /// with direct I/O.
-pub(crate) fn keep_reserve<D: Disk>(journal: &Journal<D>, trim: bool) -> io::Result<()> {
+pub(crate) fn ensure_checkpoint_reserves<D: Disk>(
+    journal: &Journal<D>,
+    trim: bool,
+) -> io::Result<()> {
     if journal.options.checkpoint_reserve_bytes == 0 {
         return Ok(());
     }
@@ -187,7 +191,7 @@ pub(crate) fn keep_reserve<D: Disk>(journal: &Journal<D>, trim: bool) -> io::Res
     let expected = journal.expected_checkpoint_bytes();
     wanted = wanted.max(expected);
     for name in journal.disk.list()? {
-        if expected == 0 && matches!(Name::parse(&name), Name::Checkpoint(..)) {
+        if expected == 0 && matches!(FileName::parse(&name), FileName::Checkpoint(..)) {
             wanted = wanted.max(journal.disk.open(&name)?.len()?.saturating_mul(2));
         }
     }
@@ -196,16 +200,18 @@ pub(crate) fn keep_reserve<D: Disk>(journal: &Journal<D>, trim: bool) -> io::Res
     let made = (made.checked_next_multiple_of(PAGE)).unwrap_or(made);
     let most = if trim { made } else { u64::MAX };
     for (_, reserve) in journal.checkpoint_reserves() {
-        set_aside(journal, reserve, wanted..=most, made)?;
+        ensure_reserve_file(journal, reserve, wanted..=most, made)?;
     }
     if let Some((length, _)) = journal.checkpoint_reserves().first() {
-        journal.checkpoint_kept.store(*length, Ordering::Relaxed);
+        journal
+            .checkpoint_reserved
+            .store(*length, Ordering::Relaxed);
     }
     Ok(())
 }
 
 /// Ensures that the named file has a length in `enough`, by creating it with `bytes` if necessary.
-fn set_aside<D: Disk>(
+fn ensure_reserve_file<D: Disk>(
     journal: &Journal<D>,
     name: &str,
     enough: RangeInclusive<u64>,

@@ -11,13 +11,13 @@ use crate::contents::Contents;
 use crate::disk::{Disk, DiskFile, read_all};
 use crate::error::StorageError;
 use crate::folder::RESUME;
-use crate::journal::{Journal, reading};
+use crate::journal::{Journal, read_lock};
 use crate::sidecar;
 use crate::space::Space;
-use crate::survey::Surveyed;
+use crate::survey::SegmentFile;
 
 /// Below this size, reading the log is faster than writing the resume file.
-const SKIPPED_BYTES_LEAST: u64 = 1 << 20;
+const SKIPPED_BYTES_MIN: u64 = 1 << 20;
 
 /// The committed end of the log at one moment.
 #[derive(Debug)]
@@ -34,13 +34,13 @@ impl<D: Disk> Journal<D> {
     /// a start too little reading.
     pub fn resume_point(&self) -> Option<ResumePoint> {
         let bytes = self.counts.read().bytes;
-        if bytes < self.resumed_at.load(Ordering::Relaxed) + SKIPPED_BYTES_LEAST {
+        if bytes < self.resumed_at.load(Ordering::Relaxed) + SKIPPED_BYTES_MIN {
             return None;
         }
-        let directory = reading(&self.directory);
-        let entry = directory.open_entry()?;
+        let locations = read_lock(&self.locations);
+        let entry = locations.open_entry()?;
         let (segment, end) = (entry.segment.id, entry.contents.end);
-        (end >= SKIPPED_BYTES_LEAST).then(|| ResumePoint {
+        (end >= SKIPPED_BYTES_MIN).then(|| ResumePoint {
             segment,
             end,
             sidecar: sidecar::encode(segment, entry.segment.salt, &entry.contents),
@@ -60,7 +60,8 @@ impl<D: Disk> Journal<D> {
             let active = writer.active.as_ref();
             if active.is_some_and(|one| (one.segment.id, one.offset) == (point.segment, point.end))
             {
-                self.mark(&mut writer).map_err(|error| self.fail(error))?;
+                self.write_end_marker(&mut writer)
+                    .map_err(|error| self.fail(error))?;
             }
         }
         self.resumed_at.store(point.bytes, Ordering::Relaxed);
@@ -78,7 +79,10 @@ pub(crate) fn read<D: Disk>(disk: &D) -> Vec<u8> {
 }
 
 /// Returns the segment's contents up to the resume point, if the point is valid for this segment.
-pub(crate) fn decode<F: DiskFile>(bytes: &[u8], of: &Surveyed<F>) -> io::Result<Option<Contents>> {
+pub(crate) fn decode<F: DiskFile>(
+    bytes: &[u8],
+    of: &SegmentFile<F>,
+) -> io::Result<Option<Contents>> {
     let segment = &of.segment;
     let Some(mut contents) = sidecar::decode(bytes, segment.id, segment.salt, segment.length)
     else {

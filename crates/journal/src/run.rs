@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::journal::{Journal, locked};
-use crate::pending::Waiting;
+use crate::pending::WriterWait;
 use crate::writer::Commit;
 
 /// Why a wait ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Woken {
+enum WakeReason {
     Work,
     Closed,
     TimedOut,
@@ -24,21 +24,21 @@ enum Woken {
 
 /// The target size and the deadline of the next group commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Company {
+struct GroupCommit {
     awaited: u64,
     until: Instant,
 }
 
-impl Company {
+impl GroupCommit {
     /// Predicts the next group commit. Publishers that were just confirmed are likely to send as
     /// much again. Waiting lets them share a sync with the records that arrived meanwhile, instead
     /// of the two sets alternating. The wait is at most half the duration of the last commit.
     fn expected(commit: &Commit, waiting: u64, took: Duration, now: Instant) -> Option<Self> {
         let awaited = commit.awaited + waiting;
-        let is_worth_it = awaited >= COMPANY_LEAST && commit.bytes <= COMPANY_BYTES_MAX;
+        let is_worth_it = awaited >= GROUP_RECORDS_MIN && commit.bytes <= GROUP_BYTES_MAX;
         is_worth_it.then(|| Self {
-            awaited: awaited - awaited / COMPANY_SLACK,
-            until: now + (took / 2).min(COMPANY_PATIENCE),
+            awaited: awaited - awaited / GROUP_SLACK_DIVISOR,
+            until: now + (took / 2).min(GROUP_DELAY_MAX),
         })
     }
 
@@ -54,21 +54,21 @@ impl<D: Disk> Journal<D> {
     pub fn run(&self, mut on_commit: impl FnMut(&Commit)) -> Result<(), StorageError> {
         self.check()?;
         self.start_preparing();
-        self.start_evacuating();
+        self.start_reclamation();
         thread::scope(|scope| {
-            let _stop = Stop(self);
+            let _stop = StopGuard(self);
             scope.spawn(|| self.prepare_until_stopped());
-            scope.spawn(|| self.evacuate_until_stopped());
-            let (mut company, mut has_more) = (None, false);
-            while has_more || self.wait_until(None, company) != Woken::Closed {
+            scope.spawn(|| self.reclaim_until_stopped());
+            let (mut group, mut has_more) = (None, false);
+            while has_more || self.wait_until(None, group) != WakeReason::Closed {
                 let start = Instant::now();
                 let (commit, is_partial) = self.step_batch()?;
                 let took = start.elapsed();
-                (company, has_more) = (None, is_partial);
+                (group, has_more) = (None, is_partial);
                 if commit.records > 0 {
                     on_commit(&commit);
                     let waiting = locked(&self.pending).awaited;
-                    company = Company::expected(&commit, waiting, took, Instant::now());
+                    group = GroupCommit::expected(&commit, waiting, took, Instant::now());
                 }
             }
             if let Some(commit) = self.step()? {
@@ -81,45 +81,45 @@ impl<D: Disk> Journal<D> {
     /// Waits up to `timeout` for records to commit. Lazy records count once their delay has passed.
     /// Also returns when the journal is closed or has failed.
     pub fn wait_pending(&self, timeout: Duration) -> bool {
-        self.wait_until(Instant::now().checked_add(timeout), None) == Woken::Work
+        self.wait_until(Instant::now().checked_add(timeout), None) == WakeReason::Work
     }
 
-    fn wait_until(&self, deadline: Option<Instant>, company: Option<Company>) -> Woken {
+    fn wait_until(&self, deadline: Option<Instant>, group: Option<GroupCommit>) -> WakeReason {
         let mut pending = locked(&self.pending);
         let mut lazy_until: Option<Instant> = None;
         loop {
-            if pending.pressed || self.failure.get().is_some() {
-                return Woken::Work;
+            if pending.commit_requested || self.failure.get().is_some() {
+                return WakeReason::Work;
             }
             let now = Instant::now();
             let is_awaited = pending.awaited > 0;
-            let company = company.filter(|company| {
-                is_awaited && !pending.closed && !company.is_due(pending.awaited, now)
+            let group = group.filter(|group| {
+                is_awaited && !pending.closed && !group.is_due(pending.awaited, now)
             });
-            if is_awaited && company.is_none() {
-                return Woken::Work;
+            if is_awaited && group.is_none() {
+                return WakeReason::Work;
             }
             if pending.closed {
-                return Woken::Closed;
+                return WakeReason::Closed;
             }
-            if !pending.backlog.is_empty() {
+            if !pending.buffer.is_empty() {
                 let until = *lazy_until.get_or_insert_with(|| now + self.options.lazy_delay);
-                if until <= now || pending.backlog.bytes() >= self.options.lazy_bytes_max {
-                    return Woken::Work;
+                if until <= now || pending.buffer.bytes() >= self.options.lazy_bytes_max {
+                    return WakeReason::Work;
                 }
             }
             if deadline.is_some_and(|deadline| deadline <= now) {
-                return Woken::TimedOut;
+                return WakeReason::TimedOut;
             }
-            pending.waiting = match (company, lazy_until) {
-                (Some(Company { awaited, .. }), _) => Waiting::Company { awaited },
-                (None, Some(_)) => Waiting::Lazy {
+            pending.waiting = match (group, lazy_until) {
+                (Some(GroupCommit { awaited, .. }), _) => WriterWait::GroupCommit { awaited },
+                (None, Some(_)) => WriterWait::Lazy {
                     bytes: self.options.lazy_bytes_max,
                 },
-                (None, None) => Waiting::Idle,
+                (None, None) => WriterWait::Idle,
             };
-            let company_until = company.map(|company| company.until);
-            let untils = [company_until, lazy_until, deadline];
+            let group_deadline = group.map(|group| group.until);
+            let untils = [group_deadline, lazy_until, deadline];
             pending = match untils.into_iter().flatten().min() {
                 None => self
                     .wake
@@ -130,27 +130,27 @@ impl<D: Disk> Journal<D> {
                     wait.map_or_else(|error| error.into_inner().0, |(pending, _)| pending)
                 }
             };
-            pending.waiting = Waiting::No;
+            pending.waiting = WriterWait::No;
         }
     }
 }
 
 /// The minimum number of awaited records for delaying a commit. With fewer, the saving is small and
 /// the added latency is noticeable.
-const COMPANY_LEAST: u64 = 64;
+const GROUP_RECORDS_MIN: u64 = 64;
 /// The target size is the expected number of records, less one in this many.
-const COMPANY_SLACK: u64 = 8;
+const GROUP_SLACK_DIVISOR: u64 = 8;
 /// No delay follows a batch larger than this, where the sync is a small part of the cost.
-const COMPANY_BYTES_MAX: u64 = 1 << 20;
-const COMPANY_PATIENCE: Duration = Duration::from_millis(1);
+const GROUP_BYTES_MAX: u64 = 1 << 20;
+const GROUP_DELAY_MAX: Duration = Duration::from_millis(1);
 
 /// Stops the background threads however the writer exits, so that the thread scope can end.
-struct Stop<'a, D: Disk>(&'a Journal<D>);
+struct StopGuard<'a, D: Disk>(&'a Journal<D>);
 
-impl<D: Disk> Drop for Stop<'_, D> {
+impl<D: Disk> Drop for StopGuard<'_, D> {
     fn drop(&mut self) {
         self.0.stop_preparing();
-        self.0.stop_evacuating();
+        self.0.stop_reclamation();
     }
 }
 
@@ -170,8 +170,8 @@ mod tests {
     fn a_commit_is_delayed_only_for_many_small_awaited_records() {
         let (took, now) = (Duration::from_micros(200), Instant::now());
         let expected = |awaited, waiting, bytes| {
-            let company = Company::expected(&commit(awaited, bytes), waiting, took, now);
-            company.map(|company| company.awaited)
+            let group = GroupCommit::expected(&commit(awaited, bytes), waiting, took, now);
+            group.map(|group| group.awaited)
         };
         assert_eq!(expected(1, 0, 512), None);
         assert_eq!(expected(1, 62, 512), None);
@@ -183,15 +183,15 @@ mod tests {
     fn the_delay_is_at_most_half_the_duration_of_the_last_commit() {
         let now = Instant::now();
         let until = |took| {
-            let company = Company::expected(&commit(100, 512), 0, took, now);
-            company.map(|company| company.until - now)
+            let group = GroupCommit::expected(&commit(100, 512), 0, took, now);
+            group.map(|group| group.until - now)
         };
         let short = Duration::from_micros(150);
         assert_eq!(until(2 * short), Some(short));
-        assert_eq!(until(Duration::from_secs(1)), Some(COMPANY_PATIENCE));
-        let company = Company::expected(&commit(100, 512), 0, 2 * short, now).unwrap();
-        assert!(!company.is_due(1, now));
-        assert!(company.is_due(88, now));
-        assert!(company.is_due(1, now + short));
+        assert_eq!(until(Duration::from_secs(1)), Some(GROUP_DELAY_MAX));
+        let group = GroupCommit::expected(&commit(100, 512), 0, 2 * short, now).unwrap();
+        assert!(!group.is_due(1, now));
+        assert!(group.is_due(88, now));
+        assert!(group.is_due(1, now + short));
     }
 }

@@ -13,15 +13,15 @@ use crate::batch::{self, BatchHeader, Classes};
 use crate::contents::Contents;
 use crate::disk::{Disk, DiskFile, read_all};
 use crate::error::OpenError;
-use crate::folder::{Name, quarantine, write_whole};
+use crate::folder::{FileName, quarantine_name, write_atomic};
 use crate::layout::{sectors, to_u32, to_usize};
 use crate::recovery::Replay;
-use crate::repair::{Run, encode_note};
+use crate::repair::{LostRange, encode_placeholder};
 use crate::report::Report;
 use crate::scan::Event;
 use crate::segment::{self, SegmentHeader};
-use crate::survey::{Survey, survey};
-use crate::verify::Nobody;
+use crate::survey::{Listing, list_files};
+use crate::verify::NoReplay;
 use crate::walk::{Gap, Walk};
 use crate::{checkpoint, cold, missing, record, strays};
 
@@ -48,15 +48,15 @@ pub type Salvage<'a> = dyn FnMut(&LostShard<'_>) -> io::Result<Vec<u8>> + 'a;
 
 /// Accepts the loss of the `absent` files and everything that depends on them. Without `salvage`, a
 /// directory with a lost shard is left unchanged.
-pub(crate) fn give_up<D: Disk>(
+pub(crate) fn accept_losses<D: Disk>(
     disk: &D,
-    absent: &[Name],
+    absent: &[FileName],
     salvage: Option<&mut Salvage<'_>>,
     report: &mut Report,
 ) -> Result<(), OpenError> {
-    let found = survey(disk)?;
+    let found = list_files(disk)?;
     let mut walk = Walk::new(&found, true);
-    let mut visitor: &mut dyn Replay = &mut Nobody;
+    let mut visitor: &mut dyn Replay = &mut NoReplay;
     walk.run(&found, &mut visitor)?;
     let cold = cold::read_all(&found, &mut visitor, &mut Report::default())?;
     let cold: Vec<&Contents> = cold.iter().map(|file| &file.contents).collect();
@@ -78,16 +78,16 @@ pub(crate) fn give_up<D: Disk>(
         }
         Some(_) | None => format!("accepted as lost: {}", missing::describe(&found, *name)),
     }));
-    actions.extend(strays::set_aside_unreadable(disk, &found)?);
+    actions.extend(strays::quarantine_unreadable(disk, &found)?);
     let gaps = walk
         .gaps
         .iter()
         .filter(|gap| !lost.contains_key(&gap.shard));
-    let bridged = bridge(disk, &found, &walk, gaps);
-    actions.extend(bridged.map_err(OpenError::io("replacing a missing segment"))?);
-    actions.extend(strays::accept_end(disk)?);
+    let filled = fill_gaps(disk, &found, &walk, gaps);
+    actions.extend(filled.map_err(OpenError::io("replacing a missing segment"))?);
+    actions.extend(strays::accept_missing_end(disk)?);
     if !found.names.contains(MANIFEST) {
-        let restored = restore_checkpoints(disk, &survey(disk)?);
+        let restored = restore_checkpoints(disk, &list_files(disk)?);
         actions.extend(restored.map_err(OpenError::io("restoring checkpoints"))?);
         actions.extend(write_inventory(disk)?);
     }
@@ -97,7 +97,7 @@ pub(crate) fn give_up<D: Disk>(
 /// Rewrites the inventory from the existing files, unless it is intact and already lists exactly
 /// those.
 pub(crate) fn write_inventory<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
-    let mut found = survey(disk)?;
+    let mut found = list_files(disk)?;
     let names = found.required(|_| true);
     let is_damaged = found.inventory.listed().is_none() || !found.inventory.problems().is_empty();
     if !is_damaged && found.inventory.listed() == Some(&names) {
@@ -109,10 +109,10 @@ pub(crate) fn write_inventory<D: Disk>(disk: &D) -> Result<Option<String>, OpenE
 }
 
 /// The lost shards, each with its last known index.
-fn lost_shards<F>(survey: &Survey<F>, walk: &Walk, cold: &[&Contents]) -> BTreeMap<ShardId, u64> {
+fn lost_shards<F>(listing: &Listing<F>, walk: &Walk, cold: &[&Contents]) -> BTreeMap<ShardId, u64> {
     let known = walk.last_indexes();
     let last = |shard: ShardId| known.get(&shard).copied().unwrap_or(0);
-    let has_checkpoint = |shard| survey.checkpoints.indexes().contains_key(&shard);
+    let has_checkpoint = |shard| listing.checkpoints.indexes().contains_key(&shard);
     let has_start = |shard| {
         let mut runs = walk
             .contents
@@ -121,17 +121,17 @@ fn lost_shards<F>(survey: &Survey<F>, walk: &Walk, cold: &[&Contents]) -> BTreeM
         has_checkpoint(shard) || runs.any(|run| run.rank(1).is_some())
     };
     let has_gap = |shard| walk.gaps.iter().any(|gap| gap.shard == shard);
-    let absent = missing::absent(survey);
+    let absent = missing::absent(listing);
     let unusable = absent.iter().filter_map(|name| name.checkpoint());
     let mut found: Vec<(ShardId, u64)> = unusable
-        .chain(survey.checkpoints.damaged.iter().copied())
+        .chain(listing.checkpoints.damaged.iter().copied())
         .filter(|(shard, index)| last(*shard) < *index || has_gap(*shard) || !has_start(*shard))
         .collect();
     let without_start = walk.gaps.iter().filter(|gap| gap.first == 1);
     found.extend(without_start.map(|gap| (gap.shard, gap.last)));
-    found.extend(missing::vanished_shards(walk, cold));
-    if found.is_empty() && survey.inventory.listed().is_none() {
-        found.extend(missing::uncounted_shard(survey, walk).map(|shard| (shard, 1)));
+    found.extend(missing::shards_without_checkpoint(walk, cold));
+    if found.is_empty() && listing.inventory.listed().is_none() {
+        found.extend(missing::inferred_missing_catalog(listing, walk).map(|shard| (shard, 1)));
     }
     let mut lost = BTreeMap::new();
     for (shard, index) in found {
@@ -144,32 +144,36 @@ fn lost_shards<F>(survey: &Survey<F>, walk: &Walk, cold: &[&Contents]) -> BTreeM
 /// Passes the readable records of a lost shard to `salvage`, and writes the new checkpoint.
 fn replace_state<D: Disk>(
     disk: &D,
-    survey: &Survey<D::File>,
+    listing: &Listing<D::File>,
     (shard, index): (ShardId, u64),
     salvage: &mut Salvage<'_>,
 ) -> io::Result<Vec<String>> {
-    let mut places = BTreeMap::new();
-    for surveyed in survey.used.iter().chain(&survey.cold) {
-        let bytes = surveyed.read()?;
-        surveyed.source(&bytes).scan(false, &mut |event| {
+    let mut locations = BTreeMap::new();
+    for segment_file in listing.used.iter().chain(&listing.cold) {
+        let bytes = segment_file.read()?;
+        segment_file.scanner(&bytes).scan(false, &mut |event| {
             if let Event::Record(found) = event
                 && found.position().shard == shard
                 && !found.is_dropped()
             {
-                let place = (&surveyed.segment.file, found.offset, found.header.length);
-                places.insert(found.position().index, place);
+                let location = (
+                    &segment_file.segment.file,
+                    found.offset,
+                    found.header.length,
+                );
+                locations.insert(found.position().index, location);
             }
         });
     }
     let read = |index: u64| {
-        let (file, offset, length) = places.get(&index).ok_or(io::ErrorKind::NotFound)?;
+        let (file, offset, length) = locations.get(&index).ok_or(io::ErrorKind::NotFound)?;
         let mut payload = vec![0; *length as usize];
         file.read_at(&mut payload, offset + record::HEADER_BYTES)?;
         Ok(payload)
     };
     let mut actions = Vec::new();
     let mut damaged = Vec::new();
-    for name in survey.damaged_checkpoint_files() {
+    for name in listing.damaged_checkpoint_files() {
         if name.checkpoint().is_none_or(|(of, _)| of != shard) {
             continue;
         }
@@ -177,8 +181,8 @@ fn replace_state<D: Disk>(
         let bytes = disk.open(&name).and_then(|file| read_all(&file));
         let bytes = bytes.unwrap_or_default();
         // A copy, not a rename: until it is replaced, the file keeps a server from starting.
-        let target = quarantine(disk, &name)?;
-        write_whole(disk, &target, &[&bytes])?;
+        let target = quarantine_name(disk, &name)?;
+        write_atomic(disk, &target, &[&bytes])?;
         actions.push(format!("{name} is damaged and was copied to {target}"));
         if bytes.len() > damaged.len() {
             damaged = bytes;
@@ -188,36 +192,36 @@ fn replace_state<D: Disk>(
         shard,
         index,
         damaged_checkpoint: checkpoint::unchecked_payload(&damaged),
-        records: &places.keys().copied().collect::<Vec<_>>(),
+        records: &locations.keys().copied().collect::<Vec<_>>(),
         read: &read,
     })?;
-    for name in Name::checkpoint_files(shard, index) {
+    for name in FileName::checkpoint_files(shard, index) {
         checkpoint::write(disk, name, &[&payload])?;
     }
-    let name = Name::Checkpoint(shard, index);
+    let name = FileName::Checkpoint(shard, index);
     actions.push(format!("{name} replaces the lost state of shard {shard}"));
     Ok(actions)
 }
 
 /// Writes placeholders for the records of each gap, in a new segment that takes the position of the
 /// missing ones in the log.
-fn bridge<'a, D: Disk>(
+fn fill_gaps<'a, D: Disk>(
     disk: &D,
-    survey: &Survey<D::File>,
+    listing: &Listing<D::File>,
     walk: &Walk,
     gaps: impl Iterator<Item = &'a Gap>,
 ) -> io::Result<Vec<String>> {
     // For each segment, the last unused batch number before it.
     let mut unused = BTreeMap::new();
     let (mut free, mut before) = (None, 0);
-    for (surveyed, contents) in survey.used.iter().zip(&walk.contents) {
-        if before + 1 < surveyed.number {
-            free = Some(surveyed.number - 1);
+    for (segment_file, contents) in listing.used.iter().zip(&walk.contents) {
+        if before + 1 < segment_file.number {
+            free = Some(segment_file.number - 1);
         }
         before = contents.last_number;
-        unused.extend(free.map(|number| (surveyed.segment.id, number)));
+        unused.extend(free.map(|number| (segment_file.segment.id, number)));
     }
-    let mut bridges: BTreeMap<u64, Vec<&Gap>> = BTreeMap::new();
+    let mut gap_segments: BTreeMap<u64, Vec<&Gap>> = BTreeMap::new();
     for gap in gaps {
         // The placeholder must come after the earlier records of its shard.
         let has_earlier = |file: &&Contents| {
@@ -228,14 +232,14 @@ fn bridge<'a, D: Disk>(
         if let Some(number) = unused.get(&gap.segment)
             && earlier.is_none_or(|file| file.last_number < *number)
         {
-            bridges.entry(*number).or_default().push(gap);
+            gap_segments.entry(*number).or_default().push(gap);
         }
     }
     let mut actions = Vec::new();
-    let first_id = survey.next_id;
-    for ((number, gaps), id) in bridges.into_iter().zip(first_id..) {
-        let bytes = encode_bridge(id, disk.entropy(), number, &gaps);
-        write_whole(disk, &Name::Segment(id).to_string(), &[&bytes])?;
+    let first_id = listing.next_id;
+    for ((number, gaps), id) in gap_segments.into_iter().zip(first_id..) {
+        let bytes = encode_gap_segment(id, disk.entropy(), number, &gaps);
+        write_atomic(disk, &FileName::Segment(id).to_string(), &[&bytes])?;
         actions.extend(gaps.iter().map(|gap| {
             let Gap {
                 shard, first, last, ..
@@ -247,11 +251,11 @@ fn bridge<'a, D: Disk>(
 }
 
 /// Encodes a segment of one batch, with a placeholder for each gap.
-fn encode_bridge(id: u64, salt: u64, number: u64, gaps: &[&Gap]) -> Vec<u8> {
+fn encode_gap_segment(id: u64, salt: u64, number: u64, gaps: &[&Gap]) -> Vec<u8> {
     let start = segment::HEADER_BYTES + batch::HEADER_BYTES;
     let mut records = Vec::new();
     for gap in gaps {
-        let run = Run {
+        let run = LostRange {
             first: Position {
                 shard: gap.shard,
                 index: gap.first,
@@ -260,7 +264,7 @@ fn encode_bridge(id: u64, salt: u64, number: u64, gaps: &[&Gap]) -> Vec<u8> {
             class: Class::Topology,
         };
         let offset = start + records.len() as u64;
-        records.extend(encode_note(Some(run), run.bytes(), offset, salt));
+        records.extend(encode_placeholder(Some(run), run.bytes(), offset, salt));
     }
     let batch = BatchHeader {
         classes: Classes::ALL,
@@ -287,19 +291,19 @@ fn encode_bridge(id: u64, salt: u64, number: u64, gaps: &[&Gap]) -> Vec<u8> {
 }
 
 /// Rewrites checkpoint files from their intact copies, and quarantines those that the log replaces.
-fn restore_checkpoints<D: Disk>(disk: &D, survey: &Survey<D::File>) -> io::Result<Vec<String>> {
+fn restore_checkpoints<D: Disk>(disk: &D, listing: &Listing<D::File>) -> io::Result<Vec<String>> {
     let mut actions = Vec::new();
-    let lacking: BTreeSet<&Name> = survey.checkpoints.lacking.iter().collect();
-    for (shard, index, payload) in &survey.checkpoints.newest {
-        for name in Name::checkpoint_files(*shard, *index) {
-            if lacking.contains(&name) && (survey.has(name) || survey.is_listed(name)) {
+    let bad_copies: BTreeSet<&FileName> = listing.checkpoints.bad_copies.iter().collect();
+    for (shard, index, payload) in &listing.checkpoints.newest {
+        for name in FileName::checkpoint_files(*shard, *index) {
+            if bad_copies.contains(&name) && (listing.has(name) || listing.is_listed(name)) {
                 checkpoint::write(disk, name, &[payload])?;
                 actions.push(format!("{name} was restored from its second copy"));
             }
         }
     }
-    for name in survey.damaged_checkpoint_files() {
-        let (name, target) = (name.to_string(), quarantine(disk, &name.to_string())?);
+    for name in listing.damaged_checkpoint_files() {
+        let (name, target) = (name.to_string(), quarantine_name(disk, &name.to_string())?);
         disk.rename(&name, &target)?;
         disk.sync_folder()?;
         actions.push(format!(

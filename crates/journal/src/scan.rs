@@ -51,9 +51,9 @@ impl Scan {
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
     Batch(BatchHeader),
-    Record(Found),
+    Record(ScannedRecord),
     /// A record with a valid header and a damaged payload.
-    Payload(Found, Damage),
+    Payload(ScannedRecord, Damage),
     /// Records that were written but cannot be read.
     Missing(Missing),
     /// Damage that affects no record.
@@ -74,14 +74,14 @@ impl Event {
 
 /// A record that was found.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Found {
+pub(crate) struct ScannedRecord {
     pub(crate) header: RecordHeader,
     pub(crate) offset: u64,
     /// The number of indexes that the record covers.
     pub(crate) span: u64,
 }
 
-impl Found {
+impl ScannedRecord {
     pub(crate) fn position(&self) -> Position {
         self.header.position
     }
@@ -118,12 +118,12 @@ pub(crate) struct Missing {
 pub(crate) struct Hint {
     pub(crate) header: RecordHeader,
     /// Whether a single damaged byte was found and corrected using the checksum.
-    pub(crate) mended: bool,
+    pub(crate) is_corrected: bool,
 }
 
 /// The bytes of a segment, with the information needed to scan them.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Source<'a> {
+pub(crate) struct Scanner<'a> {
     pub(crate) bytes: &'a [u8],
     pub(crate) segment: u64,
     pub(crate) salt: u64,
@@ -133,11 +133,11 @@ pub(crate) struct Source<'a> {
     pub(crate) known_end: Option<(u64, u64)>,
 }
 
-impl Source<'_> {
+impl Scanner<'_> {
     /// Scans the whole segment, and reports events batch by batch because there are too many
     /// records to collect. In the `last` segment, the final batch may be torn.
-    pub(crate) fn scan(&self, last: bool, tell: &mut dyn FnMut(&Event)) -> Scan {
-        self.scan_from(Scan::new(), last, tell)
+    pub(crate) fn scan(&self, last: bool, emit: &mut dyn FnMut(&Event)) -> Scan {
+        self.scan_from(Scan::new(), last, emit)
     }
 
     /// As [`scan`](Self::scan), but continues after the batches that `scan` already covers.
@@ -145,32 +145,32 @@ impl Source<'_> {
         &self,
         mut scan: Scan,
         last: bool,
-        tell: &mut dyn FnMut(&Event),
+        emit: &mut dyn FnMut(&Event),
     ) -> Scan {
         loop {
             let start = scan.end;
             if let Some(header) = self.batch(start) {
                 let end = start + u64::from(header.length);
-                let (events, sound) = self.records(
+                let (events, is_intact) = self.records(
                     start + batch::HEADER_BYTES,
                     end,
                     header.classes,
                     Some(header.count),
                 );
-                if !sound && last && self.next_batch(header.next()).is_none() {
+                if !is_intact && last && self.next_batch(header.next()).is_none() {
                     scan.torn_bytes = u64::from(header.length);
                     return scan;
                 }
                 scan.add(header);
-                tell(&Event::Batch(header));
-                events.iter().for_each(&mut *tell);
+                emit(&Event::Batch(header));
+                events.iter().for_each(&mut *emit);
             } else if let Some(next) = self.next_batch(start + SECTOR) {
-                self.region(start, next).iter().for_each(&mut *tell);
+                self.region(start, next).iter().for_each(&mut *emit);
                 scan.end = next;
             } else if let Some((end, number)) =
                 self.known_end.filter(|(end, _)| !last && *end > start)
             {
-                self.region(start, end).iter().for_each(&mut *tell);
+                self.region(start, end).iter().for_each(&mut *emit);
                 scan.batches += 1;
                 scan.last_number = number;
                 scan.end = end;
@@ -227,11 +227,11 @@ impl Source<'_> {
         let mut events = Vec::new();
         let mut damages: Vec<(usize, Damage)> = Vec::new();
         let mut hints = Vec::new();
-        let (mut found, mut sound, mut offset) = (0, true, start);
+        let (mut found, mut is_intact, mut offset) = (0, true, start);
         while offset < end {
             if let Some(header) = RecordHeader::decode(self.bytes, offset, end, self.salt) {
                 let event = self.record(header, offset);
-                sound &= matches!(event, Event::Record(_));
+                is_intact &= matches!(event, Event::Record(_));
                 events.push(event);
                 found += 1;
                 offset += header.size();
@@ -249,11 +249,11 @@ impl Source<'_> {
             if hints.len() < HINTS_MAX {
                 hints.extend(self.hint(rest, offset));
             }
-            sound = false;
+            is_intact = false;
             offset = next;
         }
         let missing = count.map(|count| u64::from(count).saturating_sub(found));
-        sound &= missing.is_none_or(|missing| missing == 0);
+        is_intact &= missing.is_none_or(|missing| missing == 0);
         // Report all missing records of a batch at its first damaged offset. Later records of the
         // same shards show which indexes are missing.
         if let Some((at, damage)) = damages.first().copied().filter(|_| missing != Some(0)) {
@@ -278,13 +278,13 @@ impl Source<'_> {
                 events.insert(at, Event::Harmless(damage));
             }
         }
-        (events, sound)
+        (events, is_intact)
     }
 
     fn record(&self, header: RecordHeader, offset: u64) -> Event {
         let bytes = range(self.bytes, offset, offset + header.size()).unwrap_or_default();
         let payload = record::payload(bytes, &header).unwrap_or_default();
-        let found = Found {
+        let found = ScannedRecord {
             header,
             offset,
             span: record::span(&header, payload),
@@ -298,19 +298,19 @@ impl Source<'_> {
             actual,
         };
         let damage = self.damage(offset, header.size(), kind);
-        Event::Payload(Found { span: 1, ..found }, damage)
+        Event::Payload(ScannedRecord { span: 1, ..found }, damage)
     }
 
     fn hint(&self, record: &[u8], offset: u64) -> Option<Hint> {
-        if let Some(header) = record::mend(record, offset, self.salt) {
+        if let Some(header) = record::correct_header(record, offset, self.salt) {
             return Some(Hint {
                 header,
-                mended: true,
+                is_corrected: true,
             });
         }
         RecordHeader::decode_unchecked(record).map(|header| Hint {
             header,
-            mended: false,
+            is_corrected: false,
         })
     }
 
@@ -366,7 +366,7 @@ impl Source<'_> {
 /// Returns the class of a missing record if known, and otherwise the most critical one possible.
 pub(crate) fn assumed_class(missing: &Missing) -> Class {
     match missing.hints.as_slice() {
-        [hint] if hint.mended && missing.count == Some(1) => hint.header.class,
+        [hint] if hint.is_corrected && missing.count == Some(1) => hint.header.class,
         hints => missing
             .classes
             .assume(hints.first().map(|hint| hint.header.class)),
@@ -384,7 +384,7 @@ mod tests {
 
     #[test]
     fn beyond_a_truncation_only_a_gap_shorter_than_a_record_is_padding() {
-        let source = Source {
+        let source = Scanner {
             bytes: &[0; 100],
             segment: 1,
             salt: 1,

@@ -80,11 +80,11 @@ impl SegmentHeader {
     /// Decodes the header of segment `id`. Returns `None` if it is damaged or belongs to another
     /// segment.
     pub(crate) fn decode(bytes: &[u8], id: u64) -> Option<Self> {
-        let sound = bytes.get(..4)? == MAGIC
+        let is_intact = bytes.get(..4)? == MAGIC
             && u32_at(bytes, CRC)? == checksum(bytes.get(..CRC)?)
             && u16_at(bytes, 4)? == VERSION
             && u64_at(bytes, 8)? == id;
-        sound.then_some(())?;
+        is_intact.then_some(())?;
         Some(Self {
             id,
             salt: u64_at(bytes, 16)?,

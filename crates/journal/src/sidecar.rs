@@ -13,8 +13,8 @@
 
 use menzil_model::ShardId;
 
-use crate::contents::{Contents, Mark, Run, marks_max};
-use crate::folder::Name;
+use crate::contents::{Contents, IndexPoint, Run, points_max};
+use crate::folder::FileName;
 use crate::layout::{checksum, range, to_u32, u32_at, u64_at};
 
 pub(crate) fn encode(segment: u64, salt: u64, contents: &Contents) -> Vec<u8> {
@@ -33,20 +33,20 @@ pub(crate) fn encode(segment: u64, salt: u64, contents: &Contents) -> Vec<u8> {
         bytes.extend_from_slice(&field.to_le_bytes());
     }
     for (shard, run) in &contents.runs {
-        let (marks, gaps) = (to_u32(run.marks.len()), to_u32(run.gaps.len()));
-        for field in [shard.0, marks, run.records, gaps] {
+        let (points, deltas) = (to_u32(run.points.len()), to_u32(run.deltas.len()));
+        for field in [shard.0, points, run.records, deltas] {
             bytes.extend_from_slice(&field.to_le_bytes());
         }
         for field in [run.first, run.last] {
             bytes.extend_from_slice(&field.to_le_bytes());
         }
-        for mark in &run.marks {
-            bytes.extend_from_slice(&mark.index.to_le_bytes());
-            for field in [mark.offset, mark.rank, mark.bytes] {
+        for point in &run.points {
+            bytes.extend_from_slice(&point.index.to_le_bytes());
+            for field in [point.offset, point.rank, point.bytes] {
                 bytes.extend_from_slice(&field.to_le_bytes());
             }
         }
-        bytes.extend_from_slice(&run.gaps);
+        bytes.extend_from_slice(&run.deltas);
     }
     bytes.extend_from_slice(&checksum(&bytes).to_le_bytes());
     bytes
@@ -60,11 +60,11 @@ pub(crate) fn decode(
     segment_bytes: u64,
 ) -> Option<Contents> {
     let body = bytes.len().checked_sub(4)?;
-    let sound = u32_at(bytes, body)? == checksum(bytes.get(..body)?)
+    let is_intact = u32_at(bytes, body)? == checksum(bytes.get(..body)?)
         && bytes.get(..4)? == MAGIC
         && u64_at(bytes, 8)? == segment
         && u64_at(bytes, 16)? == salt;
-    sound.then_some(())?;
+    is_intact.then_some(())?;
     let mut contents = Contents {
         end: u64_at(bytes, 24)?,
         first_number: u64_at(bytes, 32)?,
@@ -74,7 +74,7 @@ pub(crate) fn decode(
     };
     let mut at = 64;
     for _ in 0..u64_at(bytes, 56)? {
-        let (shard, run, end) = decode_run(bytes, at, marks_max(segment_bytes))?;
+        let (shard, run, end) = decode_run(bytes, at, points_max(segment_bytes))?;
         contents.runs.insert(shard, run);
         at = end;
     }
@@ -83,10 +83,14 @@ pub(crate) fn decode(
 }
 
 /// The name and the contents of a file of which only the sidecar is left.
-pub(crate) fn decode_orphan(bytes: &[u8], id: u64) -> Option<(Name, Contents)> {
+pub(crate) fn decode_orphan(bytes: &[u8], id: u64) -> Option<(FileName, Contents)> {
     let contents = decode(bytes, id, u64_at(bytes, 16)?, u32::MAX.into())?;
-    let is_cold = contents.runs.values().any(|run| !run.gaps.is_empty());
-    let name = if is_cold { Name::Cold } else { Name::Segment };
+    let is_cold = contents.runs.values().any(|run| !run.deltas.is_empty());
+    let name = if is_cold {
+        FileName::Cold
+    } else {
+        FileName::Segment
+    };
     Some((name(id), contents))
 }
 
@@ -98,14 +102,14 @@ fn version(contents: &Contents) -> u32 {
     }
 }
 
-fn decode_run(bytes: &[u8], at: u64, marks_max: u32) -> Option<(ShardId, Run, u64)> {
+fn decode_run(bytes: &[u8], at: u64, points_max: u32) -> Option<(ShardId, Run, u64)> {
     let head = range(bytes, at, at + RUN_BYTES)?;
-    let (marks, gaps) = (u32_at(head, 4)?, u32_at(head, 12)?);
-    (marks <= marks_max && gaps <= marks_max).then_some(())?;
-    let end = at + RUN_BYTES + u64::from(marks) * MARK_BYTES as u64;
-    let marks = range(bytes, at + RUN_BYTES, end)?.chunks_exact(MARK_BYTES);
-    let mark = |field: &[u8]| {
-        Some(Mark {
+    let (points, deltas) = (u32_at(head, 4)?, u32_at(head, 12)?);
+    (points <= points_max && deltas <= points_max).then_some(())?;
+    let end = at + RUN_BYTES + u64::from(points) * POINT_BYTES as u64;
+    let points = range(bytes, at + RUN_BYTES, end)?.chunks_exact(POINT_BYTES);
+    let point = |field: &[u8]| {
+        Some(IndexPoint {
             index: u64_at(field, 0)?,
             offset: u32_at(field, 8)?,
             rank: u32_at(field, 12)?,
@@ -116,15 +120,15 @@ fn decode_run(bytes: &[u8], at: u64, marks_max: u32) -> Option<(ShardId, Run, u6
         first: u64_at(head, 16)?,
         last: u64_at(head, 24)?,
         records: u32_at(head, 8)?,
-        marks: marks.map(mark).collect::<Option<_>>()?,
-        gaps: range(bytes, end, end + u64::from(gaps))?.to_vec(),
+        points: points.map(point).collect::<Option<_>>()?,
+        deltas: range(bytes, end, end + u64::from(deltas))?.to_vec(),
         ..Run::default()
     };
-    Some((ShardId(u32_at(head, 0)?), run, end + u64::from(gaps)))
+    Some((ShardId(u32_at(head, 0)?), run, end + u64::from(deltas)))
 }
 
 const RUN_BYTES: u64 = 32;
-const MARK_BYTES: usize = 20;
+const POINT_BYTES: usize = 20;
 const MAGIC: [u8; 4] = *b"mDir";
 const VERSION: u32 = 2;
 const VERSION_WITH_HOLES: u32 = 3;
@@ -176,7 +180,7 @@ mod tests {
             index,
         };
         contents.push(position(1), 512, 64);
-        contents.push_gone(position(2), 1);
+        contents.push_dropped(position(2), 1);
         contents.push(position(3), 640, 64);
         let mut bytes = encode(4, 77, &contents);
         assert!(decode(&bytes, 4, 77, 1 << 16).is_some());

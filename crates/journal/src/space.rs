@@ -39,7 +39,7 @@ pub(crate) struct Room {
     promised: AtomicU64,
     full: AtomicBool,
     short: AtomicBool,
-    lacks_short: AtomicBool,
+    short_reserve_missing: AtomicBool,
 }
 
 impl Room {
@@ -70,14 +70,16 @@ impl Room {
 
     /// Records whether the reserve for the short segment is missing, because it is in use or could
     /// not be allocated.
-    pub(crate) fn set_lacks_short(&self, lacks: bool) {
-        self.lacks_short.store(lacks, Ordering::Release);
+    pub(crate) fn set_short_reserve_missing(&self, is_missing: bool) {
+        self.short_reserve_missing
+            .store(is_missing, Ordering::Release);
     }
 
     /// Whether the reserve of a full disk is exhausted.
-    pub(crate) fn is_overdrawn(&self) -> bool {
+    pub(crate) fn is_reserve_exhausted(&self) -> bool {
         self.space() == Space::Full
-            && (self.lacks_short.load(Ordering::Acquire) || self.unwritten() > self.free())
+            && (self.short_reserve_missing.load(Ordering::Acquire)
+                || self.unwritten() > self.free())
     }
 
     /// Bytes left in the active segment.
@@ -114,8 +116,8 @@ impl Room {
         if self.reserve.load(Ordering::Acquire) == 0 {
             return false;
         }
-        let need = need(bytes);
-        if need > segment_bytes - SECTOR {
+        let space_needed = space_needed(bytes);
+        if space_needed > segment_bytes - SECTOR {
             // The record will get its own segment, whose space is only allocated then.
             return self.space() == Space::Ample;
         }
@@ -127,16 +129,16 @@ impl Room {
         } else {
             0
         };
-        self.unwritten() + promised + need <= left
+        self.unwritten() + promised + space_needed <= left
     }
 
     /// Whether records of this total size, none longer than a segment, fit outside the reserve.
     pub(crate) fn fits(&self, bytes: u64) -> bool {
         // Add a quarter for the space wasted at the end of each segment when a record does not fit.
-        let need = need(bytes.saturating_add(bytes / 4));
+        let space_needed = space_needed(bytes.saturating_add(bytes / 4));
         let left = self.active.load(Ordering::Acquire) + self.prepared.load(Ordering::Acquire);
         self.reserve.load(Ordering::Acquire) > 0
-            && self.unwritten() + self.promised() + need <= left
+            && self.unwritten() + self.promised() + space_needed <= left
     }
 
     /// Reserves the room that [`fits`](Self::fits) requires for `bytes`, so that later callers
@@ -160,7 +162,7 @@ impl Room {
 
     /// As [`has_room`](Self::has_room), the reserve included.
     pub(crate) fn has_reserve(&self, bytes: u64) -> bool {
-        self.unwritten() + need(bytes) <= self.free()
+        self.unwritten() + space_needed(bytes) <= self.free()
     }
 }
 
@@ -179,7 +181,7 @@ impl Drop for Reservation<'_> {
 }
 
 /// Returns the maximum disk space of a payload that is alone in its batch.
-fn need(bytes: u64) -> u64 {
+fn space_needed(bytes: u64) -> u64 {
     align(
         bytes
             .saturating_add(record::HEADER_BYTES + batch::HEADER_BYTES + SECTOR)

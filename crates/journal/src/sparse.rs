@@ -13,14 +13,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use menzil_model::{Map, Position, ShardId};
 
 use crate::disk::{Disk, DiskFile};
-use crate::journal::{Journal, locked, reading};
+use crate::journal::{Journal, locked, read_lock};
 use crate::layout::{checksum, range, to_usize};
-use crate::reader::{Each, Walk, bounded};
+use crate::reader::{RecordCallback, RecordCursor, bounded};
 use crate::record::{self, DROPPED, RecordHeader};
 use crate::segment::Segment;
 
 /// The maximum number of extents with cached offsets: about 20 MiB, for 3 to 4 million records.
-const STRETCHES_MAX: usize = 1 << 16;
+const EXTENTS_MAX: usize = 1 << 16;
 
 /// The maximum size of one read of adjacent records.
 const READ_BYTES_MAX: u64 = 256 << 10;
@@ -49,7 +49,7 @@ struct Layout {
 }
 
 /// The extent that contains a record: the byte range from one index point to the next.
-struct Stretch<F> {
+struct Extent<F> {
     segment: Segment<F>,
     bytes: Range<u64>,
     /// The ordinal of the record among the shard's records in the extent.
@@ -60,10 +60,10 @@ struct Stretch<F> {
 }
 
 /// A request for one record.
-struct Wanted<F> {
+struct Request<F> {
     target: usize,
     position: Position,
-    stretch: Stretch<F>,
+    extent: Extent<F>,
 }
 
 /// Whether ascending indexes are so close that reading all between them wastes little.
@@ -81,58 +81,58 @@ impl<D: Disk> Journal<D> {
         &self,
         shard: ShardId,
         indexes: &[u64],
-        each: &mut Each<'_>,
+        each: &mut RecordCallback<'_>,
     ) -> Vec<(usize, u64)> {
         let (mut wanted, mut left) = (Vec::with_capacity(indexes.len()), Vec::new());
         for (target, &index) in indexes.iter().enumerate() {
             let position = Position { shard, index };
-            match self.stretch_of(position) {
-                Some(stretch) => wanted.push(Wanted {
+            match self.extent_of(position) {
+                Some(extent) => wanted.push(Request {
                     target,
                     position,
-                    stretch,
+                    extent,
                 }),
                 None => left.push((target, index)),
             }
         }
         let mut buffer = Vec::new();
         let missed = self.read_guessed(wanted, &mut buffer, each);
-        for some in missed.chunk_by(|one, next| one.stretch.key() == next.stretch.key()) {
-            self.read_stretch(some, &mut buffer, each, &mut left);
+        for some in missed.chunk_by(|one, next| one.extent.key() == next.extent.key()) {
+            self.read_extent(some, &mut buffer, each, &mut left);
         }
         left.sort_unstable();
         left
     }
 
-    fn stretch_of(&self, position: Position) -> Option<Stretch<D::File>> {
-        let directory = reading(&self.directory);
-        let place = directory.find(position)?;
-        let contents = &directory.entry(place.segment.id)?.contents;
+    fn extent_of(&self, position: Position) -> Option<Extent<D::File>> {
+        let locations = read_lock(&self.locations);
+        let location = locations.find(position)?;
+        let contents = &locations.entry(location.segment.id)?.contents;
         let run = contents.runs.get(&position.shard)?;
         let after = run
-            .marks
-            .partition_point(|mark| mark.index <= position.index);
-        let mark = run.marks.get(after.checked_sub(1)?)?;
-        let end = run.marks.get(after).map_or(run.records, |next| next.rank);
-        Some(Stretch {
-            segment: place.segment,
-            bytes: bounded(&place.stretch),
-            nth: run.rank(position.index)? - mark.rank,
-            records: end - mark.rank,
-            record_bytes: mark.bytes,
+            .points
+            .partition_point(|point| point.index <= position.index);
+        let point = run.points.get(after.checked_sub(1)?)?;
+        let end = run.points.get(after).map_or(run.records, |next| next.rank);
+        Some(Extent {
+            segment: location.segment,
+            bytes: bounded(&location.extent),
+            nth: run.rank(position.index)? - point.rank,
+            records: end - point.rank,
+            record_bytes: point.bytes,
         })
     }
 
     /// Reads the records whose offsets are known or can be calculated. Returns the others, in order.
     fn read_guessed(
         &self,
-        wanted: Vec<Wanted<D::File>>,
+        wanted: Vec<Request<D::File>>,
         buffer: &mut Vec<u8>,
-        each: &mut Each<'_>,
-    ) -> Vec<Wanted<D::File>> {
+        each: &mut RecordCallback<'_>,
+    ) -> Vec<Request<D::File>> {
         let (mut guessed, mut missed) = (Vec::with_capacity(wanted.len()), Vec::new());
         for one in wanted {
-            match (self.offsets.take(&one.stretch)).or_else(|| one.stretch.calculate()) {
+            match (self.offsets.take(&one.extent)).or_else(|| one.extent.calculate()) {
                 Some(bytes) => guessed.push((one, bytes)),
                 None => missed.push(one),
             }
@@ -140,10 +140,10 @@ impl<D: Disk> Journal<D> {
         let mut guessed = guessed.into_iter().peekable();
         let mut group = Vec::new();
         while let Some((first, bytes)) = guessed.next() {
-            let (segment, mut all) = (first.stretch.segment.clone(), bytes.clone());
+            let (segment, mut all) = (first.extent.segment.clone(), bytes.clone());
             group.push((first, bytes));
             while let Some((next, bytes)) = guessed.next_if(|(next, bytes)| {
-                let is_adjacent = next.stretch.segment.id == segment.id && bytes.start == all.end;
+                let is_adjacent = next.extent.segment.id == segment.id && bytes.start == all.end;
                 is_adjacent && bytes.end - all.start <= READ_BYTES_MAX
             }) {
                 all.end = bytes.end;
@@ -169,30 +169,30 @@ impl<D: Disk> Journal<D> {
     fn forget_freed(&self, segment: u64) {
         if self.offsets.newest.fetch_max(segment, Ordering::Relaxed) < segment {
             let mut all = locked(&self.offsets.layouts);
-            let directory = reading(&self.directory);
-            all.retain(|(segment, _), _| directory.entry(*segment).is_some());
+            let locations = read_lock(&self.locations);
+            all.retain(|(segment, _), _| locations.entry(*segment).is_some());
         }
     }
 
     /// Reads a whole extent for the requested records, and caches the offsets of the others.
-    fn read_stretch(
+    fn read_extent(
         &self,
-        wanted: &[Wanted<D::File>],
+        wanted: &[Request<D::File>],
         buffer: &mut Vec<u8>,
-        each: &mut Each<'_>,
+        each: &mut RecordCallback<'_>,
         left: &mut Vec<(usize, u64)>,
     ) {
-        let Some(Wanted {
-            stretch, position, ..
+        let Some(Request {
+            extent, position, ..
         }) = wanted.first()
         else {
             return;
         };
-        let start = stretch.bytes.start;
-        let records = stretch.scan(position.shard, buffer);
+        let start = extent.bytes.start;
+        let records = extent.scan(position.shard, buffer);
         let before = left.len();
         for one in wanted {
-            let bytes = bytes_of(&records, &one.stretch);
+            let bytes = bytes_of(&records, &one.extent);
             if !bytes.is_some_and(|bytes| one.deliver(buffer, start, bytes.start, each)) {
                 left.push((one.target, one.position.index));
             }
@@ -201,10 +201,10 @@ impl<D: Disk> Journal<D> {
         self.counts.read_group(found as u64, buffer.len() as u64);
         let reads_left = records.len().saturating_sub(wanted.len());
         if reads_left > 0 {
-            self.forget_freed(stretch.segment.id);
+            self.forget_freed(extent.segment.id);
             let records = records.into();
             self.offsets.insert(
-                stretch.key(),
+                extent.key(),
                 Layout {
                     records,
                     reads_left,
@@ -214,12 +214,18 @@ impl<D: Disk> Journal<D> {
     }
 }
 
-impl<F> Wanted<F> {
+impl<F> Request<F> {
     /// Passes the record to `each` if it is valid at `offset`. `bytes` holds the file from `start`
     /// on.
-    fn deliver(&self, bytes: &[u8], start: u64, offset: u64, each: &mut Each<'_>) -> bool {
+    fn deliver(
+        &self,
+        bytes: &[u8],
+        start: u64,
+        offset: u64,
+        each: &mut RecordCallback<'_>,
+    ) -> bool {
         let rest = range(bytes, offset - start, bytes.len() as u64).unwrap_or_default();
-        let header = RecordHeader::check(rest, offset, self.stretch.segment.salt);
+        let header = RecordHeader::check(rest, offset, self.extent.segment.salt);
         let header = header.filter(|one| one.position == self.position && one.flags & DROPPED == 0);
         let record = header.and_then(|header| Some((header, record::payload(rest, &header)?)));
         let record = record.filter(|(header, payload)| checksum(payload) == header.payload_crc);
@@ -227,7 +233,7 @@ impl<F> Wanted<F> {
     }
 }
 
-impl<F: DiskFile> Stretch<F> {
+impl<F: DiskFile> Extent<F> {
     fn key(&self) -> (u64, u64) {
         (self.segment.id, self.bytes.start)
     }
@@ -248,14 +254,14 @@ impl<F: DiskFile> Stretch<F> {
         let (start, mut at) = (self.bytes.start, 0);
         buffer.clear();
         while records.len() < self.records as usize {
-            let walk = Walk {
+            let cursor = RecordCursor {
                 bytes: buffer,
                 start,
                 salt: self.segment.salt,
             };
             let is_whole =
                 |(at, header): &(u64, RecordHeader)| at + header.size() <= buffer.len() as u64;
-            let Some((offset, header)) = walk.next(at).filter(is_whole) else {
+            let Some((offset, header)) = cursor.next(at).filter(is_whole) else {
                 if self.read_piece(buffer) {
                     continue;
                 }
@@ -282,21 +288,21 @@ impl<F: DiskFile> Stretch<F> {
     }
 }
 
-fn bytes_of<F>(records: &[(u16, u16)], stretch: &Stretch<F>) -> Option<Range<u64>> {
-    let (start, size) = *records.get(stretch.nth as usize)?;
-    let start = stretch.bytes.start + u64::from(start) * UNIT_BYTES;
+fn bytes_of<F>(records: &[(u16, u16)], extent: &Extent<F>) -> Option<Range<u64>> {
+    let (start, size) = *records.get(extent.nth as usize)?;
+    let start = extent.bytes.start + u64::from(start) * UNIT_BYTES;
     Some(start..start + u64::from(size) * UNIT_BYTES)
 }
 
 impl Offsets {
     /// Returns a record's cached byte range, and counts one read of its extent.
-    fn take<F: DiskFile>(&self, stretch: &Stretch<F>) -> Option<Range<u64>> {
+    fn take<F: DiskFile>(&self, extent: &Extent<F>) -> Option<Range<u64>> {
         let mut all = locked(&self.layouts);
-        let layout = all.get_mut(&stretch.key())?;
-        let bytes = bytes_of(&layout.records, stretch)?;
+        let layout = all.get_mut(&extent.key())?;
+        let bytes = bytes_of(&layout.records, extent)?;
         layout.reads_left -= 1;
         if layout.reads_left == 0 {
-            all.remove(&stretch.key());
+            all.remove(&extent.key());
             if all.is_empty() {
                 *all = Map::default();
             }
@@ -307,7 +313,7 @@ impl Offsets {
     /// Caches a layout. If the cache is full, an arbitrary eighth is evicted.
     fn insert(&self, key: (u64, u64), layout: Layout) {
         let mut all = locked(&self.layouts);
-        if all.len() >= STRETCHES_MAX {
+        if all.len() >= EXTENTS_MAX {
             let mut keeps = (0..8).cycle().map(|nth| nth > 0);
             all.retain(|_, _| keeps.next().unwrap_or_default());
         }

@@ -8,19 +8,19 @@ use std::io;
 
 use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
-use crate::folder::{Name, quarantine};
+use crate::folder::{FileName, quarantine_name};
 use crate::layout::{to_usize, u64_at};
 use crate::segment::{self, SegmentHeader};
-use crate::survey::{Survey, Surveyed, survey};
+use crate::survey::{Listing, SegmentFile, list_files};
 
 /// Describes a problem with the file as a whole, if there is one. The log walk, not this function,
 /// reports the damaged header of a used segment.
-pub(crate) fn misfit<F: DiskFile>(
-    surveyed: &Surveyed<F>,
+pub(crate) fn file_problem<F: DiskFile>(
+    segment_file: &SegmentFile<F>,
     used: bool,
 ) -> io::Result<Option<String>> {
-    let segment = &surveyed.segment;
-    let head = read_head(surveyed)?;
+    let segment = &segment_file.segment;
+    let head = read_head(segment_file)?;
     if let Some(header) = SegmentHeader::decode(&head, segment.id) {
         let (length, made) = (segment.length, header.length);
         return Ok((length < made).then(|| format!("is truncated to {length} of {made} bytes")));
@@ -29,7 +29,7 @@ pub(crate) fn misfit<F: DiskFile>(
         return Ok(None);
     }
     Ok(Some(match id_of(&head) {
-        Some(id) => format!("was originally named {}", Name::Segment(id)),
+        Some(id) => format!("was originally named {}", FileName::Segment(id)),
         None => format!(
             "cannot be read ({} bytes): its contents are unknown",
             segment.length
@@ -39,25 +39,29 @@ pub(crate) fn misfit<F: DiskFile>(
 
 /// Whether the header is damaged in a few bytes only. An unused segment then has lost nothing,
 /// whereas one that was overwritten may have held the end of the log.
-pub(crate) fn has_flipped_header<F: DiskFile>(surveyed: &Surveyed<F>) -> io::Result<bool> {
-    let (head, segment) = (read_head(surveyed)?, &surveyed.segment);
+pub(crate) fn has_minor_header_damage<F: DiskFile>(
+    segment_file: &SegmentFile<F>,
+) -> io::Result<bool> {
+    let (head, segment) = (read_head(segment_file)?, &segment_file.segment);
     Ok(id_of(&head).is_none() && SegmentHeader::resembles(&head, segment.id, segment.length))
 }
 
 /// Returns the segment number stored in the header, if the header is intact.
-pub(crate) fn original_id<F: DiskFile>(surveyed: &Surveyed<F>) -> io::Result<Option<u64>> {
-    read_head(surveyed).map(|head| id_of(&head))
+pub(crate) fn original_id<F: DiskFile>(segment_file: &SegmentFile<F>) -> io::Result<Option<u64>> {
+    read_head(segment_file).map(|head| id_of(&head))
 }
 
 /// Returns the length stored in the header, if the header is intact and matches the file name.
-pub(crate) fn made_length<F: DiskFile>(surveyed: &Surveyed<F>) -> io::Result<Option<u64>> {
-    let head = read_head(surveyed)?;
-    let header = SegmentHeader::decode(&head, surveyed.segment.id);
+pub(crate) fn original_length<F: DiskFile>(
+    segment_file: &SegmentFile<F>,
+) -> io::Result<Option<u64>> {
+    let head = read_head(segment_file)?;
+    let header = SegmentHeader::decode(&head, segment_file.segment.id);
     Ok(header.map(|header| header.length))
 }
 
-fn read_head<F: DiskFile>(surveyed: &Surveyed<F>) -> io::Result<Vec<u8>> {
-    let segment = &surveyed.segment;
+fn read_head<F: DiskFile>(segment_file: &SegmentFile<F>) -> io::Result<Vec<u8>> {
+    let segment = &segment_file.segment;
     let mut head = vec![0; to_usize(segment.length.min(segment::HEADER_BYTES))];
     segment.file.read_at(&mut head, 0)?;
     Ok(head)
@@ -70,75 +74,78 @@ fn id_of(head: &[u8]) -> Option<u64> {
 /// Renames segment files to the names stored in their headers, unless another file rightly has that
 /// name. Two files may have been swapped, so the renames go through intermediate names that a start
 /// ignores.
-pub(crate) fn rename_back<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError> {
-    let survey = survey(disk)?;
-    let mut made_as: BTreeMap<u64, u64> = BTreeMap::new();
-    for surveyed in &survey.unused {
-        let (id, name) = (surveyed.segment.id, Name::Segment(surveyed.segment.id));
-        let original = original_id(surveyed).map_err(OpenError::io(name.to_string()))?;
+pub(crate) fn restore_names<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError> {
+    let listing = list_files(disk)?;
+    let mut renames: BTreeMap<u64, u64> = BTreeMap::new();
+    for segment_file in &listing.unused {
+        let (id, name) = (
+            segment_file.segment.id,
+            FileName::Segment(segment_file.segment.id),
+        );
+        let original = original_id(segment_file).map_err(OpenError::io(name.to_string()))?;
         if let Some(original) = original.filter(|original| *original != id) {
-            made_as.insert(original, id);
+            renames.insert(original, id);
         }
     }
-    let files = survey.used.iter().chain(&survey.unused);
-    let ids: Vec<u64> = files.map(|surveyed| surveyed.segment.id).collect();
+    let files = listing.used.iter().chain(&listing.unused);
+    let ids: Vec<u64> = files.map(|segment_file| segment_file.segment.id).collect();
     // Cancel each rename whose target is held by a file that stays. That may block further renames.
-    while let Some(original) = made_as.keys().copied().find(|original| {
-        let leaves = made_as.values().any(|id| id == original);
+    while let Some(original) = renames.keys().copied().find(|original| {
+        let leaves = renames.values().any(|id| id == original);
         ids.contains(original) && !leaves
     }) {
-        made_as.remove(&original);
+        renames.remove(&original);
     }
-    let aside = |name: &str| format!("{name}-by-its-header");
+    let intermediate = |name: &str| format!("{name}-by-its-header");
     let renamed = || -> io::Result<()> {
-        for (original, id) in &made_as {
-            let name = Name::Segment(*original).to_string();
-            disk.rename(&Name::Segment(*id).to_string(), &aside(&name))?;
+        for (original, id) in &renames {
+            let name = FileName::Segment(*original).to_string();
+            disk.rename(&FileName::Segment(*id).to_string(), &intermediate(&name))?;
         }
-        for original in made_as.keys() {
-            let name = Name::Segment(*original).to_string();
-            disk.rename(&aside(&name), &name)?;
+        for original in renames.keys() {
+            let name = FileName::Segment(*original).to_string();
+            disk.rename(&intermediate(&name), &name)?;
         }
         disk.sync_folder()
     };
-    if !made_as.is_empty() {
+    if !renames.is_empty() {
         renamed().map_err(OpenError::io("restoring segment names"))?;
     }
     let line = |(original, id): (&u64, &u64)| {
-        let (name, original) = (Name::Segment(*id), Name::Segment(*original));
+        let (name, original) = (FileName::Segment(*id), FileName::Segment(*original));
         format!("{name} was renamed to its original name, {original}")
     };
-    Ok(made_as.iter().map(line).collect())
+    Ok(renames.iter().map(line).collect())
 }
 
 /// Quarantines the segment files that are completely unreadable.
-pub(crate) fn set_aside_unreadable<D: Disk>(
+pub(crate) fn quarantine_unreadable<D: Disk>(
     disk: &D,
-    survey: &Survey<D::File>,
+    listing: &Listing<D::File>,
 ) -> Result<Vec<String>, OpenError> {
     let mut actions = Vec::new();
-    for surveyed in &survey.unused {
-        let name = Name::Segment(surveyed.segment.id).to_string();
-        let set_aside = || -> io::Result<Option<String>> {
-            let Some(what) = misfit(surveyed, false)? else {
+    for segment_file in &listing.unused {
+        let name = FileName::Segment(segment_file.segment.id).to_string();
+        let move_file = || -> io::Result<Option<String>> {
+            let Some(what) = file_problem(segment_file, false)? else {
                 return Ok(None);
             };
-            let target = quarantine(disk, &name)?;
+            let target = quarantine_name(disk, &name)?;
             disk.rename(&name, &target)?;
             disk.sync_folder()?;
             Ok(Some(format!("{name} quarantined as {target}: it {what}")))
         };
-        actions.extend(set_aside().map_err(OpenError::io(name.as_str()))?);
+        actions.extend(move_file().map_err(OpenError::io(name.as_str()))?);
     }
     Ok(actions)
 }
 
 /// Accepts the loss of all segments after the last existing one, so that the log continues there.
-pub(crate) fn accept_end<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
-    let Some(id) = survey(disk)?.false_end() else {
+pub(crate) fn accept_missing_end<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
+    let Some(id) = list_files(disk)?.segment_without_successor() else {
         return Ok(None);
     };
-    let (name, sidecar) = (Name::Segment(id), Name::Directory(id).to_string());
+    let (name, sidecar) = (FileName::Segment(id), FileName::Sidecar(id).to_string());
     let removed = disk.remove(&sidecar).and_then(|()| disk.sync_folder());
     removed.map_err(OpenError::io(sidecar))?;
     Ok(Some(format!(

@@ -8,19 +8,19 @@ use std::sync::mpsc;
 use std::thread;
 
 use crate::batch::{self, BatchHeader};
-use crate::direct::Aligned;
+use crate::direct::AlignedBuffer;
 use crate::disk::DiskFile;
 use crate::layout::{PAGE, SECTOR, checksum, to_usize};
 use crate::record::{self, RecordHeader};
-use crate::scan::{Event, Found, Scan};
-use crate::survey::Surveyed;
+use crate::scan::{Event, Scan, ScannedRecord};
+use crate::survey::SegmentFile;
 
 /// Bytes read at once, unless a batch is longer.
 const WINDOW_BYTES: u64 = 2 << 20;
 
 /// A part of a segment in memory.
 struct Window {
-    memory: Aligned,
+    memory: AlignedBuffer,
     start: u64,
     end: u64,
     /// The verified batches in it.
@@ -30,7 +30,7 @@ struct Window {
 impl Window {
     fn new() -> Self {
         Self {
-            memory: Aligned::new(0),
+            memory: AlignedBuffer::new(0),
             start: 0,
             end: 0,
             batches: Vec::new(),
@@ -38,13 +38,13 @@ impl Window {
     }
 
     /// Reads at least the bytes from `start` to `end`, or up to the end of the segment.
-    fn read<F: DiskFile>(&mut self, from: &Surveyed<F>, start: u64, end: u64) -> io::Result<()> {
+    fn read<F: DiskFile>(&mut self, from: &SegmentFile<F>, start: u64, end: u64) -> io::Result<()> {
         self.start = start - start % PAGE;
         self.end = end.next_multiple_of(PAGE).min(from.segment.length);
         self.batches.clear();
         let length = to_usize(self.end.saturating_sub(self.start));
         if self.memory.bytes().len() < length {
-            self.memory = Aligned::new(length + to_usize(PAGE));
+            self.memory = AlignedBuffer::new(length + to_usize(PAGE));
         }
         let bytes = self.memory.bytes_mut().get_mut(..length);
         (from.segment.file).read_sectors_at(bytes.unwrap_or_default(), self.start)
@@ -56,7 +56,7 @@ impl Window {
         self.memory.bytes().get(range).unwrap_or_default()
     }
 
-    fn batch<F>(&self, of: &Surveyed<F>, offset: u64) -> Option<BatchHeader> {
+    fn batch<F>(&self, of: &SegmentFile<F>, offset: u64) -> Option<BatchHeader> {
         BatchHeader::decode_at(
             self.from(offset),
             offset,
@@ -81,40 +81,40 @@ impl Window {
         offset == batch.end() && count == batch.count
     }
 
-    fn tell(&self, scan: &mut Scan, tell: &mut impl FnMut(&Event, &[u8])) {
+    fn emit(&self, scan: &mut Scan, emit: &mut impl FnMut(&Event, &[u8])) {
         for batch in &self.batches {
             scan.add(*batch);
-            tell(&Event::Batch(*batch), &[]);
+            emit(&Event::Batch(*batch), &[]);
             let mut offset = batch.offset + batch::HEADER_BYTES;
             while offset < batch.end()
                 && let Some(header) = RecordHeader::decode_unchecked(self.from(offset))
             {
                 let payload = record::payload(self.from(offset), &header).unwrap_or_default();
                 let span = record::span(&header, payload);
-                let found = Found {
+                let found = ScannedRecord {
                     header,
                     offset,
                     span,
                 };
-                tell(&Event::Record(found), payload);
+                emit(&Event::Record(found), payload);
                 offset += header.size();
             }
         }
     }
 }
 
-impl<F: DiskFile> Surveyed<F> {
+impl<F: DiskFile> SegmentFile<F> {
     /// Continues `scan` over the intact batches, and passes each record on with its payload.
     /// Returns whether the log of this segment ends there, with no trace of a later write.
     pub(crate) fn stream(
         &self,
         scan: &mut Scan,
-        mut tell: impl FnMut(&Event, &[u8]),
+        mut emit: impl FnMut(&Event, &[u8]),
     ) -> io::Result<bool> {
         let (start, written) = (scan.end, self.segment.file.written_end());
         if written.min(self.segment.length) <= start + 2 * WINDOW_BYTES {
             return self.verify(start, written, |window| {
-                window.tell(scan, &mut tell);
+                window.emit(scan, &mut emit);
                 window
             });
         }
@@ -130,7 +130,7 @@ impl<F: DiskFile> Surveyed<F> {
                 })
             });
             for window in to_replay {
-                window.tell(scan, &mut tell);
+                window.emit(scan, &mut emit);
                 drop(replayed.send(window));
             }
             let joined = reader.join();

@@ -15,27 +15,27 @@ use crate::checkpoint;
 use crate::contents::Contents;
 use crate::disk::{Disk, DiskFile, read_all};
 use crate::error::OpenError;
-use crate::folder::{FORMAT, LOCK, Name, is_own_name, write_whole};
+use crate::folder::{FORMAT, FileName, LOCK, is_own_name, write_atomic};
 use crate::inventory::Inventory;
 use crate::layout::{SECTOR, range, sectors, to_usize};
-use crate::scan::Source;
+use crate::scan::Scanner;
 use crate::segment::{self, Segment, SegmentHeader};
 use crate::sidecar;
 
 /// The files of a data directory.
 #[derive(Debug)]
-pub(crate) struct Survey<F> {
+pub(crate) struct Listing<F> {
     /// All file names in the directory.
     pub(crate) names: BTreeSet<String>,
     pub(crate) inventory: Inventory,
     /// The contents of missing segments and cold files whose sidecars still exist.
-    pub(crate) orphans: BTreeMap<Name, Contents>,
+    pub(crate) orphans: BTreeMap<FileName, Contents>,
     /// Segments with batches, in log order.
-    pub(crate) used: Vec<Surveyed<F>>,
+    pub(crate) used: Vec<SegmentFile<F>>,
     /// Segments without batches, by number.
-    pub(crate) unused: Vec<Surveyed<F>>,
+    pub(crate) unused: Vec<SegmentFile<F>>,
     /// Cold files, by number.
-    pub(crate) cold: Vec<Surveyed<F>>,
+    pub(crate) cold: Vec<SegmentFile<F>>,
     pub(crate) spares: Vec<u64>,
     pub(crate) sidecars: Vec<u64>,
     /// The content of the resume file.
@@ -48,11 +48,11 @@ pub(crate) struct Survey<F> {
 
 /// An open segment or cold file, with the information from its header and sidecar.
 #[derive(Debug)]
-pub(crate) struct Surveyed<F> {
+pub(crate) struct SegmentFile<F> {
     pub(crate) segment: Segment<F>,
     pub(crate) fresh: bool,
     /// Whether the header is damaged. The salt then comes from a batch header.
-    pub(crate) headless: bool,
+    pub(crate) has_damaged_header: bool,
     pub(crate) first: Option<BatchHeader>,
     /// Number of the first batch.
     pub(crate) number: u64,
@@ -66,47 +66,50 @@ pub(crate) struct Checkpoints {
     /// The newest intact checkpoint of each shard, with its payload, ordered by shard.
     pub(crate) newest: Vec<(ShardId, u64, Vec<u8>)>,
     /// Damaged or absent files of the `newest` checkpoints. The other copy of each is intact.
-    pub(crate) lacking: Vec<Name>,
+    pub(crate) bad_copies: Vec<FileName>,
     /// The files of checkpoints that a newer intact one replaces.
-    pub(crate) older: Vec<Name>,
+    pub(crate) older: Vec<FileName>,
     /// Checkpoints with no intact file that are newer than their shard's newest intact one.
     pub(crate) damaged: Vec<(ShardId, u64)>,
 }
 
-impl<F> Survey<F> {
-    pub(crate) fn has(&self, name: Name) -> bool {
+impl<F> Listing<F> {
+    pub(crate) fn has(&self, name: FileName) -> bool {
         self.names.contains(&name.to_string())
     }
 
-    pub(crate) fn is_listed(&self, name: Name) -> bool {
+    pub(crate) fn is_listed(&self, name: FileName) -> bool {
         let listed = self.inventory.listed();
         listed.is_some_and(|listed| listed.contains(&name))
     }
 
     /// Returns the files to list in the inventory. `is_kept` selects the unused segments.
-    pub(crate) fn required(&self, is_kept: impl Fn(&Surveyed<F>) -> bool) -> BTreeSet<Name> {
-        let unused = self.unused.iter().filter(|surveyed| is_kept(surveyed));
+    pub(crate) fn required(&self, is_kept: impl Fn(&SegmentFile<F>) -> bool) -> BTreeSet<FileName> {
+        let unused = self
+            .unused
+            .iter()
+            .filter(|segment_file| is_kept(segment_file));
         let segments = self.used.iter().chain(unused);
-        let cold = self.cold.iter().map(|file| Name::Cold(file.segment.id));
+        let cold = self.cold.iter().map(|file| FileName::Cold(file.segment.id));
         let checkpoints = self.checkpoints.newest.iter();
         checkpoints
-            .flat_map(|(shard, index, _)| Name::checkpoint_files(*shard, *index))
-            .filter(|name| !self.checkpoints.lacking.contains(name))
-            .chain(segments.map(|file| Name::Segment(file.segment.id)))
+            .flat_map(|(shard, index, _)| FileName::checkpoint_files(*shard, *index))
+            .filter(|name| !self.checkpoints.bad_copies.contains(name))
+            .chain(segments.map(|file| FileName::Segment(file.segment.id)))
             .chain(cold)
             .collect()
     }
 
     /// Returns the existing files of checkpoints that have no intact copy.
-    pub(crate) fn damaged_checkpoint_files(&self) -> impl Iterator<Item = Name> {
+    pub(crate) fn damaged_checkpoint_files(&self) -> impl Iterator<Item = FileName> {
         let damaged = self.checkpoints.damaged.iter();
         damaged
-            .flat_map(|(shard, index)| Name::checkpoint_files(*shard, *index))
+            .flat_map(|(shard, index)| FileName::checkpoint_files(*shard, *index))
             .filter(|name| self.has(*name))
     }
 
     /// The absent file that had this record, if its sidecar is left.
-    pub(crate) fn orphan_with(&self, shard: ShardId, index: u64) -> Option<Name> {
+    pub(crate) fn orphan_with(&self, shard: ShardId, index: u64) -> Option<FileName> {
         self.orphans.iter().rev().find_map(|(name, contents)| {
             contents.runs.get(&shard)?.rank(index)?;
             Some(*name)
@@ -115,9 +118,9 @@ impl<F> Survey<F> {
 
     /// Returns the last segment if its successor is missing. A segment gets its sidecar only once
     /// the log has moved to another segment, which must then exist, even if it is empty.
-    pub(crate) fn false_end(&self) -> Option<u64> {
+    pub(crate) fn segment_without_successor(&self) -> Option<u64> {
         let last = self.used.last()?;
-        let is_gone = |id| !self.has(Name::Segment(id)) && !self.has(Name::Cold(id));
+        let is_gone = |id| !self.has(FileName::Segment(id)) && !self.has(FileName::Cold(id));
         let is_next_gone = self.unused.first().is_none_or(|unused| {
             // Without an inventory, a skipped file number is the only sign.
             self.inventory.listed().is_none()
@@ -136,7 +139,7 @@ impl Checkpoints {
     }
 }
 
-impl<F: DiskFile> Surveyed<F> {
+impl<F: DiskFile> SegmentFile<F> {
     pub(crate) fn read(&self) -> io::Result<Vec<u8>> {
         read_all(&*self.segment.file)
     }
@@ -148,11 +151,11 @@ impl<F: DiskFile> Surveyed<F> {
         self.segment.file.read_at(bytes, 0)
     }
 
-    pub(crate) fn source<'a>(&self, bytes: &'a [u8]) -> Source<'a> {
+    pub(crate) fn scanner<'a>(&self, bytes: &'a [u8]) -> Scanner<'a> {
         let Segment {
             id: segment, salt, ..
         } = self.segment;
-        Source {
+        Scanner {
             bytes,
             segment,
             salt,
@@ -167,7 +170,7 @@ impl<F: DiskFile> Surveyed<F> {
 
 /// Checks the format of an existing journal directory, and takes its lock. A directory without a
 /// lock file has no running server, and the file is not created.
-pub(crate) fn enter_known<D: Disk>(disk: &D) -> Result<Option<D::Lock>, OpenError> {
+pub(crate) fn lock_existing_journal<D: Disk>(disk: &D) -> Result<Option<D::Lock>, OpenError> {
     if check_format(disk)?.is_none() {
         return Err(OpenError::Format {
             what: "there is no format file".to_owned(),
@@ -176,22 +179,25 @@ pub(crate) fn enter_known<D: Disk>(disk: &D) -> Result<Option<D::Lock>, OpenErro
     disk.lock_existing(LOCK).map_err(lock_error)
 }
 
-/// As [`enter_known`], but initializes an empty directory as a journal.
-pub(crate) fn enter<D: Disk>(disk: &D) -> Result<Option<D::Lock>, OpenError> {
+/// As [`lock_existing_journal`], but initializes an empty directory as a journal.
+pub(crate) fn lock_or_create<D: Disk>(disk: &D) -> Result<Option<D::Lock>, OpenError> {
     if check_format(disk)?.is_some() {
-        return enter_known(disk);
+        return lock_existing_journal(disk);
     }
     let lock = disk.lock(LOCK).map_err(lock_error)?;
     if check_format(disk)?.is_none() {
         let text = format_text(FORMAT_WITHOUT_INVENTORY);
-        write_whole(disk, FORMAT, &[text.as_bytes()])
+        write_atomic(disk, FORMAT, &[text.as_bytes()])
             .map_err(OpenError::io("writing the format file"))?;
     }
     Ok(Some(lock))
 }
 
 /// Ensures that the lock is held before the first change, creating the lock file if there was none.
-pub(crate) fn hold<D: Disk>(disk: &D, lock: Option<D::Lock>) -> Result<D::Lock, OpenError> {
+pub(crate) fn ensure_locked<D: Disk>(
+    disk: &D,
+    lock: Option<D::Lock>,
+) -> Result<D::Lock, OpenError> {
     match lock {
         Some(lock) => Ok(lock),
         // Another process created it meanwhile, so what was read may be out of date.
@@ -220,7 +226,7 @@ pub(crate) fn check_format<D: Disk>(disk: &D) -> Result<Option<u64>, OpenError> 
         .map_err(OpenError::io("listing the data directory"))?;
     if !names.iter().any(|name| name == FORMAT) {
         // Only these are created before the format file.
-        let is_early = |name: &str| name == LOCK || Name::parse(name) == Name::Temporary;
+        let is_early = |name: &str| name == LOCK || FileName::parse(name) == FileName::Temporary;
         let ours = names.iter().filter(|name| is_own_name(name));
         return match ours.filter(|name| !is_early(name)).min() {
             Some(name) => Err(OpenError::Format {
@@ -253,13 +259,13 @@ pub(crate) fn check_format<D: Disk>(disk: &D) -> Result<Option<u64>, OpenError> 
 }
 
 /// Lists all files, and reads their headers, sidecars and checkpoints.
-pub(crate) fn survey<D: Disk>(disk: &D) -> Result<Survey<D::File>, OpenError> {
+pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<Listing<D::File>, OpenError> {
     let mut names = disk
         .list()
         .map_err(OpenError::io("listing the data directory"))?;
     names.sort();
     let has_inventory = check_format(disk)? == Some(FORMAT_VERSION);
-    let mut survey = Survey {
+    let mut listing = Listing {
         names: names.iter().cloned().collect(),
         inventory: Inventory::read(disk, has_inventory).map_err(OpenError::io("inventory"))?,
         orphans: BTreeMap::new(),
@@ -275,84 +281,93 @@ pub(crate) fn survey<D: Disk>(disk: &D) -> Result<Survey<D::File>, OpenError> {
     };
     let mut checkpoints = BTreeSet::new();
     for name in names {
-        let parsed = Name::parse(&name);
+        let parsed = FileName::parse(&name);
         match parsed {
-            Name::Segment(id) => {
-                let surveyed = survey_segment(disk, parsed, id).map_err(OpenError::io(name))?;
-                let batches = surveyed.number > 0;
+            FileName::Segment(id) => {
+                let segment_file =
+                    open_segment_file(disk, parsed, id).map_err(OpenError::io(name))?;
+                let batches = segment_file.number > 0;
                 if batches {
-                    &mut survey.used
+                    &mut listing.used
                 } else {
-                    &mut survey.unused
+                    &mut listing.unused
                 }
-                .push(surveyed);
+                .push(segment_file);
             }
-            Name::Cold(id) => {
-                let surveyed = survey_segment(disk, parsed, id).map_err(OpenError::io(name))?;
-                survey.cold.push(surveyed);
+            FileName::Cold(id) => {
+                let segment_file =
+                    open_segment_file(disk, parsed, id).map_err(OpenError::io(name))?;
+                listing.cold.push(segment_file);
             }
-            Name::Spare(id) => survey.spares.push(id),
-            Name::Directory(id) => survey.sidecars.push(id),
-            Name::Checkpoint(shard, index) | Name::CheckpointCopy(shard, index) => {
+            FileName::Spare(id) => listing.spares.push(id),
+            FileName::Sidecar(id) => listing.sidecars.push(id),
+            FileName::Checkpoint(shard, index) | FileName::CheckpointCopy(shard, index) => {
                 checkpoints.insert((shard, std::cmp::Reverse(index)));
             }
-            Name::Temporary => survey.temporaries.push(name),
-            Name::Other => {}
+            FileName::Temporary => listing.temporaries.push(name),
+            FileName::Other => {}
         }
-        if let Name::Segment(id) | Name::Cold(id) | Name::Spare(id) | Name::Directory(id) = parsed {
-            survey.next_id = survey.next_id.max(id.saturating_add(1));
+        if let FileName::Segment(id)
+        | FileName::Cold(id)
+        | FileName::Spare(id)
+        | FileName::Sidecar(id) = parsed
+        {
+            listing.next_id = listing.next_id.max(id.saturating_add(1));
         }
     }
-    survey.used.sort_by_key(|surveyed| surveyed.number);
+    listing.used.sort_by_key(|segment_file| segment_file.number);
     for (shard, std::cmp::Reverse(index)) in checkpoints {
-        survey_checkpoint(disk, &mut survey, shard, index)?;
+        load_checkpoint(disk, &mut listing, shard, index)?;
     }
-    for id in &survey.sidecars {
-        if !survey.has(Name::Segment(*id)) && !survey.has(Name::Cold(*id)) {
-            let file = disk.open(&Name::Directory(*id).to_string());
+    for id in &listing.sidecars {
+        if !listing.has(FileName::Segment(*id)) && !listing.has(FileName::Cold(*id)) {
+            let file = disk.open(&FileName::Sidecar(*id).to_string());
             let bytes = file.and_then(|file| read_all(&file)).unwrap_or_default();
-            survey.orphans.extend(sidecar::decode_orphan(&bytes, *id));
+            listing.orphans.extend(sidecar::decode_orphan(&bytes, *id));
         }
     }
     // The number of a missing file is not given to another one.
-    for name in survey.inventory.listed().into_iter().flatten() {
-        if let Name::Segment(id) | Name::Cold(id) = name {
-            survey.next_id = survey.next_id.max(id.saturating_add(1));
+    for name in listing.inventory.listed().into_iter().flatten() {
+        if let FileName::Segment(id) | FileName::Cold(id) = name {
+            listing.next_id = listing.next_id.max(id.saturating_add(1));
         }
     }
-    Ok(survey)
+    Ok(listing)
 }
 
 /// Reads both files of a checkpoint. The checkpoints of a shard come newest first.
-fn survey_checkpoint<D: Disk>(
+fn load_checkpoint<D: Disk>(
     disk: &D,
-    survey: &mut Survey<D::File>,
+    listing: &mut Listing<D::File>,
     shard: ShardId,
     index: u64,
 ) -> Result<(), OpenError> {
-    let files = Name::checkpoint_files(shard, index);
-    let newest = survey.checkpoints.newest.last();
+    let files = FileName::checkpoint_files(shard, index);
+    let newest = listing.checkpoints.newest.last();
     if newest.is_some_and(|(newest, ..)| *newest == shard) {
-        let present: Vec<Name> = files.into_iter().filter(|name| survey.has(*name)).collect();
-        survey.checkpoints.older.extend(present);
+        let present: Vec<FileName> = files
+            .into_iter()
+            .filter(|name| listing.has(*name))
+            .collect();
+        listing.checkpoints.older.extend(present);
         return Ok(());
     }
-    let (mut payload, mut lacking, mut refused) = (None, Vec::new(), None);
+    let (mut payload, mut bad_copies, mut refused) = (None, Vec::new(), None);
     for name in files {
         match checkpoint::read(disk, name) {
             Ok(Some(intact)) => payload = payload.or(Some(intact)),
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 refused = Some(OpenError::io(name.to_string())(error));
-                lacking.push(name);
+                bad_copies.push(name);
             }
-            Ok(None) | Err(_) => lacking.push(name),
+            Ok(None) | Err(_) => bad_copies.push(name),
         }
     }
-    let checkpoints = &mut survey.checkpoints;
+    let checkpoints = &mut listing.checkpoints;
     match (payload, refused) {
         (Some(payload), _) => {
             checkpoints.newest.push((shard, index, payload));
-            checkpoints.lacking.extend(lacking);
+            checkpoints.bad_copies.extend(bad_copies);
         }
         (None, Some(error)) => return Err(error),
         (None, None) => checkpoints.damaged.push((shard, index)),
@@ -360,12 +375,16 @@ fn survey_checkpoint<D: Disk>(
     Ok(())
 }
 
-fn survey_segment<D: Disk>(disk: &D, name: Name, id: u64) -> io::Result<Surveyed<D::File>> {
+fn open_segment_file<D: Disk>(
+    disk: &D,
+    name: FileName,
+    id: u64,
+) -> io::Result<SegmentFile<D::File>> {
     let file = Arc::new(disk.open(&name.to_string())?);
     let length = file.len()?;
     let mut head = vec![0; to_usize(length.min(segment::HEADER_BYTES + SECTOR))];
     file.read_at(&mut head, 0)?;
-    let is_cold = matches!(name, Name::Cold(_));
+    let is_cold = matches!(name, FileName::Cold(_));
     let header = SegmentHeader::decode(&head, id).filter(|header| header.cold == is_cold);
     // If the segment header is damaged, the first valid batch header supplies the salt.
     let salt = header.map(|header| header.salt);
@@ -377,7 +396,7 @@ fn survey_segment<D: Disk>(disk: &D, name: Name, id: u64) -> io::Result<Surveyed
     }
     let salt = salt.or_else(|| first.map(|first| first.salt)).unwrap_or(0);
     let contents = disk
-        .open(&Name::Directory(id).to_string())
+        .open(&FileName::Sidecar(id).to_string())
         .and_then(|file| read_all(&file))
         .ok()
         // Do not limit a cold file's sidecar by the file length: only the sidecar reveals a
@@ -387,7 +406,7 @@ fn survey_segment<D: Disk>(disk: &D, name: Name, id: u64) -> io::Result<Surveyed
             sidecar::decode(&bytes, id, salt, length)
         });
     let number = contents.as_ref().map(|contents| contents.first_number);
-    Ok(Surveyed {
+    Ok(SegmentFile {
         segment: Segment {
             id,
             salt,
@@ -395,7 +414,7 @@ fn survey_segment<D: Disk>(disk: &D, name: Name, id: u64) -> io::Result<Surveyed
             file,
         },
         fresh: header.is_some_and(|header| header.fresh),
-        headless: header.is_none(),
+        has_damaged_header: header.is_none(),
         first: first.filter(|first| first.offset == segment::HEADER_BYTES),
         number: number
             .or_else(|| first.map(|first| first.number))

@@ -7,17 +7,17 @@ use menzil_model::{Class, Position, ShardId};
 
 use crate::batch::Classes;
 use crate::contents::Contents;
-use crate::continuity::{Broken, Continuity, Lost};
+use crate::continuity::{Continuity, Discontinuity, LostRecords};
 use crate::damage::{Damage, DamageKind};
 use crate::disk::DiskFile;
 use crate::error::OpenError;
-use crate::folder::Name;
+use crate::folder::FileName;
 use crate::layout::{to_u32, to_usize};
 use crate::recovery::Replay;
 use crate::report::{Quarantined, Report, TornTail};
-use crate::scan::{Event, Found, Missing, Scan};
+use crate::scan::{Event, Missing, Scan, ScannedRecord};
 use crate::segment;
-use crate::survey::{Survey, Surveyed};
+use crate::survey::{Listing, SegmentFile};
 
 /// Receives the findings of a log walk.
 pub(crate) trait Visitor {
@@ -32,7 +32,7 @@ pub(crate) trait Visitor {
     /// Batches are missing at the end of a segment.
     fn end_missing(&mut self, _missing: &Missing) {}
     /// Receives a range of records that damage has destroyed.
-    fn lost(&mut self, _lost: &Lost) {}
+    fn lost(&mut self, _lost: &LostRecords) {}
 }
 
 /// Records that no file has and no damage explains.
@@ -67,8 +67,8 @@ pub(crate) struct Walk {
 }
 
 impl Walk {
-    pub(crate) fn new<F>(survey: &Survey<F>, lenient: bool) -> Self {
-        let checkpoints = &survey.checkpoints;
+    pub(crate) fn new<F>(listing: &Listing<F>, lenient: bool) -> Self {
+        let checkpoints = &listing.checkpoints;
         let mut report = Report {
             checkpoints: checkpoints
                 .newest
@@ -77,7 +77,7 @@ impl Walk {
                 .collect(),
             ..Report::default()
         };
-        let damaged = survey.damaged_checkpoint_files();
+        let damaged = listing.damaged_checkpoint_files();
         report.checkpoints_damaged = damaged.map(|name| name.to_string()).collect();
         Self {
             continuity: Continuity::new(checkpoints.indexes()),
@@ -98,13 +98,13 @@ impl Walk {
     /// Walks over all used segments.
     pub(crate) fn run<F: DiskFile>(
         &mut self,
-        survey: &Survey<F>,
+        listing: &Listing<F>,
         visitor: &mut dyn Visitor,
     ) -> Result<(), OpenError> {
-        let mut used = survey.used.iter().peekable();
-        while let Some(surveyed) = used.next() {
+        let mut used = listing.used.iter().peekable();
+        while let Some(segment_file) = used.next() {
             let next = used.peek().copied();
-            let known = surveyed
+            let known = segment_file
                 .contents
                 .as_ref()
                 .filter(|contents| next.is_some() && !self.lenient && self.is_covered(contents));
@@ -112,20 +112,22 @@ impl Walk {
                 self.skip(contents);
                 self.contents.push(contents.clone());
             } else {
-                self.read(surveyed, next, &survey.resume, visitor)?;
+                self.read(segment_file, next, &listing.resume, visitor)?;
             }
             self.report.segments += 1;
         }
         match self.continuity.finish() {
-            Ok(lost) => lost.iter().try_for_each(|lost| self.lose(lost, visitor))?,
-            Err(broken) => self.broken(broken, Place::default())?,
+            Ok(lost) => lost
+                .iter()
+                .try_for_each(|lost| self.report_lost(lost, visitor))?,
+            Err(discontinuity) => self.discontinuity(discontinuity, Location::default())?,
         }
         self.check_damaged_checkpoints()
     }
 
     /// Refuses a log whose end is known to be missing, which no gap between records shows.
-    pub(crate) fn check_last<F>(&mut self, survey: &Survey<F>) -> Result<(), OpenError> {
-        match survey.false_end() {
+    pub(crate) fn check_last<F>(&mut self, listing: &Listing<F>) -> Result<(), OpenError> {
+        match listing.segment_without_successor() {
             Some(segment) => self.refuse(OpenError::EndMissing { segment }),
             None => Ok(()),
         }
@@ -134,7 +136,7 @@ impl Walk {
     /// Returns the report, completed with the indexes that each shard has.
     pub(crate) fn into_report(mut self) -> Report {
         for contents in &self.contents {
-            self.report.hold(contents);
+            self.report.add_held(contents);
         }
         self.report
     }
@@ -168,14 +170,14 @@ impl Walk {
 
     fn read<F: DiskFile>(
         &mut self,
-        surveyed: &Surveyed<F>,
-        next: Option<&Surveyed<F>>,
+        segment_file: &SegmentFile<F>,
+        next: Option<&SegmentFile<F>>,
         resume: &[u8],
         visitor: &mut dyn Visitor,
     ) -> Result<(), OpenError> {
-        let id = surveyed.segment.id;
-        let failed = || OpenError::io(Name::Segment(id).to_string());
-        let mut contents = crate::resume::decode(resume, surveyed)
+        let id = segment_file.segment.id;
+        let failed = || OpenError::io(FileName::Segment(id).to_string());
+        let mut contents = crate::resume::decode(resume, segment_file)
             .map_err(failed())?
             .filter(|contents| !self.lenient && self.is_covered(contents))
             .unwrap_or_default();
@@ -183,11 +185,11 @@ impl Walk {
         if contents.end > 0 {
             self.skip(&contents);
             (scan.batches, scan.end) = (1, contents.end);
-            (scan.first, scan.last_number) = (surveyed.first, contents.last_number);
+            (scan.first, scan.last_number) = (segment_file.first, contents.last_number);
         }
         let mut bytes = std::mem::take(&mut self.buffer);
         let (is_lenient, mut outcome) = (self.lenient, Ok(()));
-        let mut tell = |event: &Event, payload: &[u8]| {
+        let mut emit = |event: &Event, payload: &[u8]| {
             visitor.found(id, event);
             if outcome.is_ok()
                 && let Err(error) = self.event(event, id, payload, &mut contents, visitor)
@@ -195,15 +197,19 @@ impl Walk {
                 outcome = Err(error);
             }
         };
-        if is_lenient || !surveyed.stream(&mut scan, &mut tell).map_err(failed())? {
-            surveyed.read_into(&mut bytes).map_err(failed())?;
-            let mut tell = |event: &Event| tell(event, event.payload(&bytes));
-            scan = (surveyed.source(&bytes)).scan_from(scan, next.is_none(), &mut tell);
+        if is_lenient
+            || !segment_file
+                .stream(&mut scan, &mut emit)
+                .map_err(failed())?
+        {
+            segment_file.read_into(&mut bytes).map_err(failed())?;
+            let mut emit = |event: &Event| emit(event, event.payload(&bytes));
+            scan = (segment_file.scanner(&bytes)).scan_from(scan, next.is_none(), &mut emit);
         }
         outcome?;
         self.segments_read += 1;
         self.report.batches += scan.batches;
-        if surveyed.headless {
+        if segment_file.has_damaged_header {
             let length = segment::HEADER_BYTES;
             let kind = DamageKind::SegmentHeader;
             self.report.harmless.push(Damage {
@@ -213,7 +219,7 @@ impl Walk {
                 kind,
             });
         }
-        let first = scan.first.or(surveyed.first);
+        let first = scan.first.or(segment_file.first);
         contents.end = scan.end;
         contents.first_number = first.map_or(0, |first| first.number);
         contents.last_number = scan.last_number;
@@ -222,7 +228,7 @@ impl Walk {
             self.last_number = scan.last_number;
         }
         match next {
-            Some(next) => self.check_end(id, &scan, next, surveyed.segment.length, visitor),
+            Some(next) => self.check_end(id, &scan, next, segment_file.segment.length, visitor),
             None if scan.torn_bytes > 0 => {
                 let torn = TornTail {
                     segment: id,
@@ -262,10 +268,10 @@ impl Walk {
             }
             Event::Record(found) if found.is_filler() => Ok(()),
             Event::Record(found) => {
-                self.follow(found, segment, visitor)?;
+                self.check_sequence(found, segment, visitor)?;
                 if found.is_dropped() {
                     self.report.dropped += found.span;
-                    contents.push_gone(found.position(), found.span);
+                    contents.push_dropped(found.position(), found.span);
                     return Ok(());
                 }
                 let offset = to_u32(to_usize(found.offset));
@@ -273,7 +279,7 @@ impl Walk {
                 self.replay(found, segment, payload, visitor)
             }
             Event::Payload(found, damage) => {
-                self.follow(found, segment, visitor)?;
+                self.check_sequence(found, segment, visitor)?;
                 let offset = to_u32(to_usize(found.offset));
                 contents.push(found.position(), offset, found.header.size());
                 self.quarantine(found.position(), found.header.class, *damage, visitor)
@@ -283,7 +289,7 @@ impl Walk {
 
     fn replay(
         &mut self,
-        found: &Found,
+        found: &ScannedRecord,
         segment: u64,
         payload: &[u8],
         visitor: &mut dyn Visitor,
@@ -300,24 +306,24 @@ impl Walk {
             Ok(()) => Ok(()),
             Err(message) => self.refuse(OpenError::Replay {
                 position: Some(position),
-                message: format!("{message} ({})", Name::Segment(segment)),
+                message: format!("{message} ({})", FileName::Segment(segment)),
             }),
         }
     }
 
     /// Checks that the record is the next of its shard, and reports any records lost before it.
-    fn follow(
+    fn check_sequence(
         &mut self,
-        found: &Found,
+        found: &ScannedRecord,
         segment: u64,
         visitor: &mut dyn Visitor,
     ) -> Result<(), OpenError> {
         match self.continuity.record(found) {
             Ok(None) => Ok(()),
-            Ok(Some(lost)) => self.lose(&lost, visitor),
-            Err(broken) => self.broken(
-                broken,
-                Place {
+            Ok(Some(lost)) => self.report_lost(&lost, visitor),
+            Err(discontinuity) => self.discontinuity(
+                discontinuity,
+                Location {
                     segment,
                     offset: found.offset,
                 },
@@ -325,7 +331,11 @@ impl Walk {
         }
     }
 
-    fn lose(&mut self, lost: &Lost, visitor: &mut dyn Visitor) -> Result<(), OpenError> {
+    fn report_lost(
+        &mut self,
+        lost: &LostRecords,
+        visitor: &mut dyn Visitor,
+    ) -> Result<(), OpenError> {
         visitor.lost(lost);
         for index in lost.first.index..lost.first.index.saturating_add(lost.count) {
             let position = Position {
@@ -370,7 +380,7 @@ impl Walk {
         &mut self,
         id: u64,
         scan: &Scan,
-        next: &Surveyed<F>,
+        next: &SegmentFile<F>,
         length: u64,
         visitor: &mut dyn Visitor,
     ) {
@@ -409,10 +419,14 @@ impl Walk {
         Ok(())
     }
 
-    fn broken(&mut self, broken: Broken, place: Place) -> Result<(), OpenError> {
-        let Place { segment, offset } = place;
-        let error = match broken {
-            Broken::Gap {
+    fn discontinuity(
+        &mut self,
+        discontinuity: Discontinuity,
+        location: Location,
+    ) -> Result<(), OpenError> {
+        let Location { segment, offset } = location;
+        let error = match discontinuity {
+            Discontinuity::Gap {
                 shard,
                 first,
                 found,
@@ -436,7 +450,7 @@ impl Walk {
                     }
                 }
             }
-            Broken::Order { position, last } => {
+            Discontinuity::Order { position, last } => {
                 let what = format!("record {position} comes after record {last} of its shard");
                 OpenError::Corrupt {
                     segment,
@@ -444,7 +458,7 @@ impl Walk {
                     what,
                 }
             }
-            Broken::Nameless {
+            Discontinuity::Unidentified {
                 damage,
                 classes_topology: true,
             } => OpenError::CorruptTopology {
@@ -453,7 +467,7 @@ impl Walk {
                 offset: damage.offset,
                 what: damage.to_string(),
             },
-            Broken::Nameless {
+            Discontinuity::Unidentified {
                 damage,
                 classes_topology: false,
             } => OpenError::Corrupt {
@@ -468,14 +482,14 @@ impl Walk {
     /// Passes the newest intact checkpoints to `replay`.
     pub(crate) fn replay_checkpoints<F>(
         &mut self,
-        survey: &Survey<F>,
+        listing: &Listing<F>,
         replay: &mut dyn Replay,
     ) -> Result<(), OpenError> {
-        for (shard, index, payload) in &survey.checkpoints.newest {
+        for (shard, index, payload) in &listing.checkpoints.newest {
             if let Err(message) = replay.checkpoint(*shard, *index, payload) {
                 self.refuse(OpenError::Replay {
                     position: None,
-                    message: format!("{message} ({})", Name::Checkpoint(*shard, *index)),
+                    message: format!("{message} ({})", FileName::Checkpoint(*shard, *index)),
                 })?;
             }
         }
@@ -509,7 +523,7 @@ impl Walk {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Place {
+struct Location {
     segment: u64,
     offset: u64,
 }
@@ -518,6 +532,6 @@ fn corrupt_checkpoint(shard: ShardId, index: u64) -> OpenError {
     OpenError::CorruptCheckpoint {
         shard,
         index,
-        name: Name::Checkpoint(shard, index).to_string(),
+        name: FileName::Checkpoint(shard, index).to_string(),
     }
 }

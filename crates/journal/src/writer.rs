@@ -20,8 +20,8 @@ use menzil_model::ShardId;
 use crate::batch;
 use crate::disk::{Disk, DiskFile};
 use crate::error::StorageError;
-use crate::flight::{Cursor, Cut, Target};
-use crate::journal::{Journal, locked, reading, writing};
+use crate::flight::{BatchBuilder, Cursor, Target};
+use crate::journal::{Journal, locked, read_lock, write_lock};
 use crate::layout::{PAGE, SECTOR, sectors};
 use crate::options::Options;
 use crate::releases::Release;
@@ -48,11 +48,11 @@ pub(crate) struct Writer<F> {
     pub(crate) number: u64,
     /// The segment of the previous batch, or 0 if none.
     pub(crate) previous: u64,
-    pub(crate) cut: Cut,
+    pub(crate) builder: BatchBuilder,
     /// A moving average of the length of batches.
     pub(crate) typical_bytes: u64,
     /// `Some` while part of the in-flight buffer is unwritten.
-    pub(crate) taken: Option<Taken>,
+    pub(crate) progress: Option<FlushProgress>,
 }
 
 /// The segment that takes the next batch.
@@ -118,7 +118,7 @@ impl<F> Active<F> {
 
 /// The progress of writing the in-flight buffer.
 #[derive(Debug)]
-pub(crate) struct Taken {
+pub(crate) struct FlushProgress {
     /// The number of records that a caller waits for.
     awaited: u64,
     /// The reference changes to apply once all of the records are committed.
@@ -146,7 +146,7 @@ impl<D: Disk> Journal<D> {
         self.check()?;
         let mut commit = Commit::default();
         (self.commit_batch(&mut writer, &mut commit)).map_err(|error| self.fail(error))?;
-        Ok((commit, writer.taken.is_some()))
+        Ok((commit, writer.progress.is_some()))
     }
 
     /// Commits the pending records, writes an end marker and closes the journal. Later appends are
@@ -157,13 +157,17 @@ impl<D: Disk> Journal<D> {
         self.check()?;
         locked(&self.pending).closed = true;
         self.commit(&mut writer).map_err(|error| self.fail(error))?;
-        self.mark(&mut writer).map_err(|error| self.fail(error))?;
+        self.write_end_marker(&mut writer)
+            .map_err(|error| self.fail(error))?;
         self.fail(StorageError::Closed);
         Ok(())
     }
 
     /// Writes an empty batch as an end marker, if the log has a batch and the segment has room.
-    pub(crate) fn mark(&self, writer: &mut Writer<D::File>) -> Result<(), StorageError> {
+    pub(crate) fn write_end_marker(
+        &self,
+        writer: &mut Writer<D::File>,
+    ) -> Result<(), StorageError> {
         let Some(active) = &writer.active else {
             return Ok(());
         };
@@ -171,12 +175,12 @@ impl<D: Disk> Journal<D> {
         if writer.previous == 0 || target.room < SECTOR {
             return Ok(());
         }
-        writer.cut = Cut::empty();
+        writer.builder = BatchBuilder::empty();
         self.write_batch(writer, target).map(drop)
     }
 
     /// Restores the reserve from the space that checkpoints have freed, without waiting for the
-    /// journal's threads. See [`is_overdrawn`](Self::is_overdrawn).
+    /// journal's threads. See [`is_reserve_exhausted`](Self::is_reserve_exhausted).
     pub fn renew_reserve(&self) -> Result<(), StorageError> {
         self.prepare()?;
         let left = self.leave_short(&mut locked(&self.writer));
@@ -193,11 +197,11 @@ impl<D: Disk> Journal<D> {
 
     fn commit(&self, writer: &mut Writer<D::File>) -> Result<Option<Commit>, StorageError> {
         let mut commit = Commit::default();
-        while writer.taken.is_some() {
+        while writer.progress.is_some() {
             self.commit_batch(writer, &mut commit)?;
         }
         self.commit_batch(writer, &mut commit)?;
-        while writer.taken.is_some() {
+        while writer.progress.is_some() {
             self.commit_batch(writer, &mut commit)?;
         }
         Ok((commit.records > 0).then_some(commit))
@@ -209,13 +213,13 @@ impl<D: Disk> Journal<D> {
         writer: &mut Writer<D::File>,
         commit: &mut Commit,
     ) -> Result<(), StorageError> {
-        let taken = if writer.taken.is_some() {
-            writer.taken.take()
+        let progress = if writer.progress.is_some() {
+            writer.progress.take()
         } else {
             self.leave_short(writer)?;
             self.take_pending()?
         };
-        let Some(mut taken) = taken else {
+        let Some(mut progress) = progress else {
             return Ok(());
         };
         let mut target = match &writer.active {
@@ -223,56 +227,60 @@ impl<D: Disk> Journal<D> {
             None => self.roll(writer, 0)?,
         };
         loop {
-            (writer.cut).take(&mut writing(&self.flight), &mut taken.cursor, target);
-            if writer.cut.records > 0 {
+            (writer.builder).take(
+                &mut write_lock(&self.in_flight),
+                &mut progress.cursor,
+                target,
+            );
+            if writer.builder.records > 0 {
                 break;
             }
-            target = self.roll(writer, writer.cut.left_out)?;
+            target = self.roll(writer, writer.builder.overflow_bytes)?;
         }
         commit.bytes += self.write_batch(writer, target)?;
-        self.publish(&writer.cut, commit);
-        if writer.cut.left_out > 0 {
-            writer.taken = Some(taken);
+        self.publish(&writer.builder, commit);
+        if writer.builder.overflow_bytes > 0 {
+            writer.progress = Some(progress);
             return Ok(());
         }
-        commit.awaited += taken.awaited;
-        let mut flight = writing(&self.flight);
-        self.room.written(flight.bytes());
-        flight.clear();
-        drop(flight);
-        self.count_releases(&taken.releases);
+        commit.awaited += progress.awaited;
+        let mut in_flight = write_lock(&self.in_flight);
+        self.room.written(in_flight.bytes());
+        in_flight.clear();
+        drop(in_flight);
+        self.count_releases(&progress.releases);
         Ok(())
     }
 
     /// Applies reference changes. Their records must be in the location index.
     pub(crate) fn count_releases(&self, releases: &[Release]) {
         if !releases.is_empty() {
-            let unknown = writing(&self.directory).release(releases);
+            let unknown = write_lock(&self.locations).release(releases);
             self.counts.released_unknown(unknown);
         }
     }
 
     /// Moves the pending records to the in-flight buffer. If there are none, applies the pending
     /// releases at once.
-    fn take_pending(&self) -> Result<Option<Taken>, StorageError> {
-        let mut flight = writing(&self.flight);
+    fn take_pending(&self) -> Result<Option<FlushProgress>, StorageError> {
+        let mut in_flight = write_lock(&self.in_flight);
         let mut pending = locked(&self.pending);
-        if pending.backlog.is_broken() {
+        if pending.buffer.is_broken() {
             return Err(StorageError::Encoder);
         }
-        pending.pressed = false;
-        let taken = Taken {
+        pending.commit_requested = false;
+        let progress = FlushProgress {
             awaited: std::mem::take(&mut pending.awaited),
             releases: pending.releases.take(),
             cursor: Cursor::default(),
         };
-        if pending.backlog.is_empty() {
-            drop((pending, flight));
-            self.count_releases(&taken.releases);
+        if pending.buffer.is_empty() {
+            drop((pending, in_flight));
+            self.count_releases(&progress.releases);
             return Ok(None);
         }
-        std::mem::swap(&mut pending.backlog, &mut *flight);
-        Ok(Some(taken))
+        std::mem::swap(&mut pending.buffer, &mut *in_flight);
+        Ok(Some(progress))
     }
 
     /// Returns the length of the batch with its padding.
@@ -285,7 +293,7 @@ impl<D: Disk> Journal<D> {
             active: Some(active),
             number,
             previous,
-            cut,
+            builder,
             typical_bytes,
             ..
         } = writer
@@ -298,12 +306,12 @@ impl<D: Disk> Journal<D> {
             ..
         } = active.segment;
         let seconds = (self.options.clock)();
-        let header = cut.header(target, *number, *previous, seconds);
+        let header = builder.header(target, *number, *previous, seconds);
         let (end, next, header) = (header.end(), header.next(), header.encode());
-        let flight = reading(&self.flight);
-        *typical_bytes = (*typical_bytes * 7 + sectors(cut.length)) / 8;
+        let in_flight = read_lock(&self.in_flight);
+        *typical_bytes = (*typical_bytes * 7 + sectors(builder.length)) / 8;
         let write_end = active.write_end(next, *typical_bytes);
-        let slices = cut.io_slices(&header, &flight, write_end.saturating_sub(end));
+        let slices = builder.io_slices(&header, &in_flight, write_end.saturating_sub(end));
         let start = Instant::now();
         file.write_sectors_at(&slices, target.offset)
             .map_err(|error| StorageError::Write {
@@ -312,7 +320,7 @@ impl<D: Disk> Journal<D> {
                 error: Arc::new(error),
             })?;
         drop(slices);
-        drop(flight);
+        drop(in_flight);
         let error = |error| StorageError::Sync {
             segment,
             error: Arc::new(error),
@@ -324,18 +332,18 @@ impl<D: Disk> Journal<D> {
         }
         let before = active.left();
         active.offset = next;
-        writing(&self.directory).commit(
+        write_lock(&self.locations).commit(
             &active.segment,
-            cut.runs(),
+            builder.runs(),
             *number,
             *previous,
             active.offset,
         );
         *number += 1;
         *previous = segment;
-        self.has_left(active, before);
+        self.update_active_room(active, before);
         self.counts.batch(
-            u64::from(cut.records),
+            u64::from(builder.records),
             next - target.offset,
             start.elapsed(),
         );
@@ -343,9 +351,9 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Advances the committed marks over the records of a batch whose sync returned.
-    fn publish(&self, cut: &Cut, commit: &mut Commit) {
-        commit.records += u64::from(cut.records);
-        for (shard, run) in cut.runs() {
+    fn publish(&self, builder: &BatchBuilder, commit: &mut Commit) {
+        commit.records += u64::from(builder.records);
+        for (shard, run) in builder.runs() {
             self.marks.of(shard).commit(run.last);
             commit.shards.insert(shard, run.last);
         }
@@ -365,10 +373,10 @@ impl<D: Disk> Journal<D> {
             .set_active(active.left(), active.is_short(&self.options));
         match writer.active.replace(active) {
             Some(old) if old.offset > segment::HEADER_BYTES => {
-                writing(&self.directory).seal(old.segment.id);
-                self.describe_later(old.segment.id);
+                write_lock(&self.locations).seal(old.segment.id);
+                self.schedule_sidecar(old.segment.id);
             }
-            Some(unused) => self.give_back(unused.segment),
+            Some(unused) => self.return_unused(unused.segment),
             None => {}
         }
         Ok(target)

@@ -6,7 +6,7 @@ use std::io;
 
 use super::BackupError;
 use crate::disk::{Disk, read_all};
-use crate::folder::write_whole;
+use crate::folder::write_atomic;
 
 /// The name of the manifest file. A directory that contains it is a backup or an unfinished
 /// restore, and cannot be opened as a data directory.
@@ -26,7 +26,7 @@ impl Manifest {
         let counts = |name: &String| name != "lost+found" && !name.starts_with('.');
         match disk.list()?.into_iter().find(counts) {
             Some(name) => Err(BackupError::NotEmpty(name)),
-            None => Ok(write_whole(disk, MANIFEST, &[b"unfinished\n"])?),
+            None => Ok(write_atomic(disk, MANIFEST, &[b"unfinished\n"])?),
         }
     }
 
@@ -35,7 +35,7 @@ impl Manifest {
             "menzil backup 1\nfiles {}\nbatch {}\n",
             self.files, self.batch
         );
-        write_whole(disk, MANIFEST, &[text.as_bytes()])
+        write_atomic(disk, MANIFEST, &[text.as_bytes()])
     }
 
     pub(super) fn read<D: Disk>(disk: &D) -> Result<Self, BackupError> {

@@ -13,21 +13,21 @@
 use std::io::Read;
 
 use super::BackupError;
-use crate::folder::{FORMAT, Name};
+use crate::folder::{FORMAT, FileName};
 use crate::layout::{to_u32, to_usize, u32_at, u64_at};
 
 pub(super) const DATA_BYTES_MAX: u64 = 1 << 20;
 pub(super) const FINISHED: u64 = 1;
 
 #[derive(Debug, Default)]
-pub(super) struct Piece {
+pub(super) struct Chunk {
     pub(super) name: String,
     pub(super) length: u64,
     pub(super) offset: u64,
     pub(super) data: Vec<u8>,
 }
 
-impl Piece {
+impl Chunk {
     pub(super) fn encode(&self) -> Vec<u8> {
         [
             MAGIC,
@@ -66,8 +66,8 @@ impl Piece {
 
 fn is_content(name: &str) -> bool {
     matches!(
-        Name::parse(name),
-        Name::Segment(_) | Name::Cold(_) | Name::Checkpoint(..)
+        FileName::parse(name),
+        FileName::Segment(_) | FileName::Cold(_) | FileName::Checkpoint(..)
     )
 }
 
@@ -86,14 +86,14 @@ mod tests {
             (FORMAT, DATA_BYTES_MAX + 1),
         ] {
             let (name, data) = (name.to_owned(), vec![0; to_usize(bytes)]);
-            let sent = Piece {
+            let sent = Chunk {
                 name,
                 data,
-                ..Piece::default()
+                ..Chunk::default()
             }
             .encode();
             assert!(matches!(
-                Piece::read(&mut &sent[..]),
+                Chunk::read(&mut &sent[..]),
                 Err(BackupError::Malformed)
             ));
         }

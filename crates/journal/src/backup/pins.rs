@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::directory::{Entry, Kind};
+use crate::directory::{FileEntry, FileKind};
 
 #[derive(Debug, Default)]
 pub(crate) struct Pins {
@@ -31,15 +31,15 @@ impl Pins {
         self.floors.remove(&pin);
     }
 
-    pub(crate) fn hold<F>(&self, entry: &Entry<F>) -> bool {
-        self.floors.values().any(|floor| holds(*floor, entry))
+    pub(crate) fn is_pinned<F>(&self, entry: &FileEntry<F>) -> bool {
+        self.floors.values().any(|floor| covers(*floor, entry))
     }
 
-    pub(crate) fn break_for<F>(&mut self, entry: &Entry<F>) {
-        self.floors.retain(|_, floor| !holds(*floor, entry));
+    pub(crate) fn revoke_for<F>(&mut self, entry: &FileEntry<F>) {
+        self.floors.retain(|_, floor| !covers(*floor, entry));
     }
 }
 
-pub(super) fn holds<F>(floor: u64, entry: &Entry<F>) -> bool {
-    entry.kind != Kind::Cold && entry.contents.first_number >= floor
+pub(super) fn covers<F>(floor: u64, entry: &FileEntry<F>) -> bool {
+    entry.kind != FileKind::Cold && entry.contents.first_number >= floor
 }

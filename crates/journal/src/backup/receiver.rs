@@ -7,7 +7,7 @@ use std::io::{self, Read};
 
 use super::BackupError;
 use super::manifest::Manifest;
-use super::piece::{FINISHED, Piece};
+use super::piece::{Chunk, FINISHED};
 use crate::disk::{Disk, DiskFile};
 use crate::folder::FORMAT;
 
@@ -37,13 +37,13 @@ impl<'a, D: Disk> Receiver<'a, D> {
     pub fn round(&mut self, source: &mut dyn Read) -> Result<u64, BackupError> {
         let mut bytes = 0;
         let batch = loop {
-            let piece = Piece::read(source)?;
-            if piece.name.is_empty() {
-                self.is_finished = piece.length == FINISHED;
-                break piece.offset;
+            let chunk = Chunk::read(source)?;
+            if chunk.name.is_empty() {
+                self.is_finished = chunk.length == FINISHED;
+                break chunk.offset;
             }
-            bytes += piece.data.len() as u64;
-            self.write(&piece)?;
+            bytes += chunk.data.len() as u64;
+            self.write(&chunk)?;
         };
         if bytes > 0 {
             self.sync()?;
@@ -62,16 +62,16 @@ impl<'a, D: Disk> Receiver<'a, D> {
         self.is_finished
     }
 
-    fn write(&mut self, piece: &Piece) -> Result<(), BackupError> {
-        if piece.offset == 0 {
+    fn write(&mut self, chunk: &Chunk) -> Result<(), BackupError> {
+        if chunk.offset == 0 {
             self.sync()?;
-            let file = create_sparse(self.disk, &piece.name, piece.length)?;
-            self.files += usize::from(piece.name != FORMAT);
-            self.current = Some((piece.name.clone(), file));
+            let file = create_sparse(self.disk, &chunk.name, chunk.length)?;
+            self.files += usize::from(chunk.name != FORMAT);
+            self.current = Some((chunk.name.clone(), file));
         }
         match &self.current {
-            Some((name, file)) if *name == piece.name => {
-                Ok(file.write_at(&piece.data, piece.offset)?)
+            Some((name, file)) if *name == chunk.name => {
+                Ok(file.write_at(&chunk.data, chunk.offset)?)
             }
             _ => Err(BackupError::Malformed),
         }

@@ -12,10 +12,10 @@ use super::span::{Until, search};
 use crate::batch::BatchHeader;
 use crate::checkpoint;
 use crate::disk::{Disk, read_all};
-use crate::folder::{FORMAT, Name, fill};
+use crate::folder::{FORMAT, FileName, write_and_sync};
 use crate::layout::{put, to_usize};
 use crate::salvage::write_inventory;
-use crate::survey::Surveyed;
+use crate::survey::SegmentFile;
 
 /// Restores the backup into the empty directory `target`. Returns the time of the last restored
 /// batch in seconds since 1970, if known.
@@ -31,26 +31,27 @@ pub fn restore_with<D: Disk>(
     until: Until,
     complete: &mut dyn FnMut() -> io::Result<()>,
 ) -> Result<Option<u32>, BackupError> {
-    let (survey, search) = search(backup, until)?;
+    let (listing, search) = search(backup, until)?;
     let cut = search.cut()?;
     Manifest::begin(target)?;
-    let copy = |name: &str| fill(&target.create(name)?, &[&read_all(&backup.open(name)?)?]);
+    let copy =
+        |name: &str| write_and_sync(&target.create(name)?, &[&read_all(&backup.open(name)?)?]);
     copy(FORMAT)?;
-    for (shard, index, payload) in &survey.checkpoints.newest {
-        for name in Name::checkpoint_files(*shard, *index) {
+    for (shard, index, payload) in &listing.checkpoints.newest {
+        for name in FileName::checkpoint_files(*shard, *index) {
             checkpoint::write(target, name, &[payload])?;
         }
     }
-    for cold in &survey.cold {
-        copy(&Name::Cold(cold.segment.id).to_string())?;
+    for cold in &listing.cold {
+        copy(&FileName::Cold(cold.segment.id).to_string())?;
     }
     if let Some(cut) = &cut {
-        for surveyed in &survey.used {
-            if surveyed.segment.id == cut.segment {
-                copy_last(surveyed, cut, target)?;
+        for segment_file in &listing.used {
+            if segment_file.segment.id == cut.segment {
+                copy_last(segment_file, cut, target)?;
                 break;
             }
-            copy(&Name::Segment(surveyed.segment.id).to_string())?;
+            copy(&FileName::Segment(segment_file.segment.id).to_string())?;
         }
     }
     complete()?;
@@ -64,17 +65,17 @@ pub fn restore_with<D: Disk>(
 /// Copies the last segment up to the restore point. The log continues in this segment, so the rest
 /// is filled with zeros: a commit must never have to allocate space.
 fn copy_last<D: Disk>(
-    surveyed: &Surveyed<D::File>,
+    segment_file: &SegmentFile<D::File>,
     cut: &BatchHeader,
     target: &D,
 ) -> io::Result<()> {
-    let mut bytes = surveyed.read()?;
+    let mut bytes = segment_file.read()?;
     let length = bytes.len();
     bytes.truncate(to_usize(cut.offset + u64::from(cut.length)));
     bytes.resize(length, 0);
     put(&mut bytes, to_usize(cut.offset), &cut.encode());
-    fill(
-        &target.create(&Name::Segment(cut.segment).to_string())?,
+    write_and_sync(
+        &target.create(&FileName::Segment(cut.segment).to_string())?,
         &[&bytes],
     )
 }

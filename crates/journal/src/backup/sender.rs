@@ -7,15 +7,15 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::piece::{DATA_BYTES_MAX, FINISHED, Piece};
+use super::piece::{Chunk, DATA_BYTES_MAX, FINISHED};
 use super::{BackupError, pins};
 use crate::checkpoint;
-use crate::directory::{Entry, Kind};
+use crate::directory::{FileEntry, FileKind};
 use crate::disk::{Disk, DiskFile};
-use crate::folder::{FORMAT, Name};
-use crate::journal::{Journal, locked, reading, writing};
+use crate::folder::{FORMAT, FileName};
+use crate::journal::{Journal, locked, read_lock, write_lock};
 use crate::layout::to_usize;
-use crate::preparer::name_of;
+use crate::preparer::file_name;
 use crate::survey::{FORMAT_WITHOUT_INVENTORY, format_text};
 
 /// A backup in progress. Until it is dropped, the segments that it has not read are kept, unless
@@ -23,7 +23,7 @@ use crate::survey::{FORMAT_WITHOUT_INVENTORY, format_text};
 pub struct Sender<'a, D: Disk> {
     journal: &'a Journal<D>,
     pin: u64,
-    stretches: VecDeque<Stretch<D::File>>,
+    extents: VecDeque<Extent<D::File>>,
     has_sent_format: bool,
     is_in_round: bool,
     /// The end of the current or most recent round.
@@ -42,7 +42,7 @@ pub enum Next {
 
 /// A byte range of a file that is still to be sent.
 #[derive(Debug)]
-struct Stretch<F> {
+struct Extent<F> {
     name: String,
     file: Arc<F>,
     length: u64,
@@ -64,19 +64,19 @@ impl<D: Disk> Journal<D> {
     pub fn backup(&self) -> Result<Sender<'_, D>, BackupError> {
         // The lock blocks new checkpoints, so no file that the current ones need is removed.
         let checkpoints = locked(&self.checkpoints);
-        let mut stretches = VecDeque::new();
+        let mut extents = VecDeque::new();
         for (shard, index) in checkpoints.iter() {
-            let files = Name::checkpoint_files(*shard, *index);
+            let files = FileName::checkpoint_files(*shard, *index);
             let is_intact =
-                |name: &Name| matches!(checkpoint::read(&self.disk, *name), Ok(Some(_)));
-            let name = Name::Checkpoint(*shard, *index);
+                |name: &FileName| matches!(checkpoint::read(&self.disk, *name), Ok(Some(_)));
+            let name = FileName::Checkpoint(*shard, *index);
             let source = files.into_iter().find(is_intact).unwrap_or(name);
             let (name, file) = (
                 name.to_string(),
                 Arc::new(self.disk.open(&source.to_string())?),
             );
             let length = file.len()?;
-            stretches.push_back(Stretch {
+            extents.push_back(Extent {
                 name,
                 file,
                 length,
@@ -84,13 +84,15 @@ impl<D: Disk> Journal<D> {
                 floor: 0,
             });
         }
-        let mut directory = writing(&self.directory);
-        let cold = directory.entries().filter(|entry| entry.kind == Kind::Cold);
-        stretches.extend(cold.map(|entry| Stretch::of(entry, 0, 0)));
+        let mut locations = write_lock(&self.locations);
+        let cold = locations
+            .entries()
+            .filter(|entry| entry.kind == FileKind::Cold);
+        extents.extend(cold.map(|entry| Extent::of(entry, 0, 0)));
         Ok(Sender {
             journal: self,
-            pin: directory.pins.add(),
-            stretches,
+            pin: locations.pins.add(),
+            extents,
             has_sent_format: false,
             is_in_round: false,
             end: End::default(),
@@ -108,7 +110,7 @@ impl<D: Disk> Sender<'_, D> {
             self.advance(0)?;
             // A backup has a manifest in place of an inventory.
             let data = format_text(FORMAT_WITHOUT_INVENTORY).into_bytes();
-            let format = Piece {
+            let format = Chunk {
                 name: FORMAT.to_owned(),
                 length: data.len() as u64,
                 offset: 0,
@@ -116,40 +118,40 @@ impl<D: Disk> Sender<'_, D> {
             };
             return Ok(Next::Part(format.encode()));
         }
-        let Some(mut stretch) = self.stretches.pop_front() else {
+        let Some(mut extent) = self.extents.pop_front() else {
             self.is_in_round = false;
             self.advance(self.end.floor)?;
-            let last = Piece {
+            let last = Chunk {
                 offset: self.end.batch,
-                ..Piece::default()
+                ..Chunk::default()
             };
             return Ok(Next::Last(last.encode()));
         };
-        let piece = stretch.take()?;
+        let chunk = extent.take()?;
         // Checked after the read: if the pin is still valid, the segment was not reused meanwhile.
-        self.advance(stretch.floor)?;
-        if !stretch.range.is_empty() {
-            self.stretches.push_front(stretch);
+        self.advance(extent.floor)?;
+        if !extent.range.is_empty() {
+            self.extents.push_front(extent);
         }
-        Ok(Next::Part(piece.encode()))
+        Ok(Next::Part(chunk.encode()))
     }
 
     /// Returns an empty round that tells the receiver that the backup has ended. Call it after a
     /// [`Next::Last`].
     pub fn finish(self) -> Vec<u8> {
-        let last = Piece {
+        let last = Chunk {
             length: FINISHED,
             offset: self.end.batch,
-            ..Piece::default()
+            ..Chunk::default()
         };
         last.encode()
     }
 
     fn begin_round(&mut self) {
         self.is_in_round = true;
-        let directory = reading(&self.journal.directory);
-        let is_due = |entry: &&Entry<D::File>| pins::holds(self.end.floor, entry);
-        let mut segments: Vec<_> = directory.entries().filter(is_due).collect();
+        let locations = read_lock(&self.journal.locations);
+        let is_due = |entry: &&FileEntry<D::File>| pins::covers(self.end.floor, entry);
+        let mut segments: Vec<_> = locations.entries().filter(is_due).collect();
         segments.sort_by_key(|entry| entry.contents.first_number);
         for entry in segments {
             let (floor, offset) = (entry.contents.first_number, entry.contents.end);
@@ -159,7 +161,7 @@ impl<D: Disk> Sender<'_, D> {
                 0
             };
             if start < offset {
-                self.stretches.push_back(Stretch::of(entry, start, floor));
+                self.extents.push_back(Extent::of(entry, start, floor));
             }
             self.end = End {
                 floor,
@@ -170,23 +172,23 @@ impl<D: Disk> Sender<'_, D> {
     }
 
     fn advance(&self, floor: u64) -> Result<(), BackupError> {
-        let stands = writing(&self.journal.directory)
+        let is_valid = write_lock(&self.journal.locations)
             .pins
             .advance(self.pin, floor);
-        stands.then_some(()).ok_or(BackupError::Overtaken)
+        is_valid.then_some(()).ok_or(BackupError::Overtaken)
     }
 }
 
 impl<D: Disk> Drop for Sender<'_, D> {
     fn drop(&mut self) {
-        writing(&self.journal.directory).pins.remove(self.pin);
+        write_lock(&self.journal.locations).pins.remove(self.pin);
     }
 }
 
-impl<F: DiskFile> Stretch<F> {
-    fn of(entry: &Entry<F>, start: u64, floor: u64) -> Self {
+impl<F: DiskFile> Extent<F> {
+    fn of(entry: &FileEntry<F>, start: u64, floor: u64) -> Self {
         Self {
-            name: name_of(entry.segment.id, entry.kind).to_string(),
+            name: file_name(entry.segment.id, entry.kind).to_string(),
             file: Arc::clone(&entry.segment.file),
             length: entry.segment.length,
             range: start..entry.contents.end,
@@ -194,12 +196,12 @@ impl<F: DiskFile> Stretch<F> {
         }
     }
 
-    fn take(&mut self) -> std::io::Result<Piece> {
+    fn take(&mut self) -> std::io::Result<Chunk> {
         let offset = self.range.start;
         self.range.start = self.range.end.min(offset + DATA_BYTES_MAX);
         let mut data = vec![0; to_usize(self.range.start - offset)];
         self.file.read_at(&mut data, offset)?;
-        Ok(Piece {
+        Ok(Chunk {
             name: self.name.clone(),
             length: self.length,
             offset,

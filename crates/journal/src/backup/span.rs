@@ -13,8 +13,8 @@ use super::manifest::Manifest;
 use crate::batch::{self, BatchHeader};
 use crate::disk::Disk;
 use crate::layout::{to_u32, to_usize};
-use crate::scan::{Event, Found};
-use crate::survey::{Survey, check_format, survey};
+use crate::scan::{Event, ScannedRecord};
+use crate::survey::{Listing, check_format, list_files};
 
 /// The point up to which a backup is restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,11 +45,11 @@ pub fn span<D: Disk>(backup: &D) -> Result<Span, BackupError> {
 
 /// The search for a restore point. Each point is represented by the header that its batch would
 /// have if the log ended there.
-pub(super) struct Search {
+pub(super) struct RestorePointSearch {
     until: Until,
     checkpoints: Map<ShardId, u64>,
     /// The point after the last record seen.
-    here: Option<BatchHeader>,
+    current: Option<BatchHeader>,
     /// The point after the last batch seen.
     last: Option<BatchHeader>,
     /// The point after the last record at which the log may end.
@@ -63,31 +63,31 @@ pub(super) struct Search {
 pub(super) fn search<D: Disk>(
     backup: &D,
     until: Until,
-) -> Result<(Survey<D::File>, Search), BackupError> {
+) -> Result<(Listing<D::File>, RestorePointSearch), BackupError> {
     let manifest = Manifest::read(backup)?;
     check_format(backup)?;
-    let survey = survey(backup)?;
-    let mut search = Search {
+    let listing = list_files(backup)?;
+    let mut search = RestorePointSearch {
         until,
-        checkpoints: survey.checkpoints.indexes(),
-        here: None,
+        checkpoints: listing.checkpoints.indexes(),
+        current: None,
         last: None,
         latest: None,
         found: None,
         seconds: 0,
         span: Span::default(),
     };
-    let mut files = survey.checkpoints.newest.len() + survey.cold.len();
+    let mut files = listing.checkpoints.newest.len() + listing.cold.len();
     let (mut bytes, mut is_past_end) = (Vec::new(), false);
-    for surveyed in survey
+    for segment_file in listing
         .used
         .iter()
-        .filter(|surveyed| surveyed.number <= manifest.batch)
+        .filter(|segment_file| segment_file.number <= manifest.batch)
     {
         files += 1;
-        surveyed.read_into(&mut bytes)?;
-        surveyed
-            .source(&bytes)
+        segment_file.read_into(&mut bytes)?;
+        segment_file
+            .scanner(&bytes)
             .scan(false, &mut |event| match event {
                 _ if is_past_end => {}
                 Event::Batch(header) if header.number > manifest.batch => is_past_end = true,
@@ -100,10 +100,10 @@ pub(super) fn search<D: Disk>(
     if manifest != (Manifest { files, batch }) {
         return Err(BackupError::Incomplete);
     }
-    Ok((survey, search))
+    Ok((listing, search))
 }
 
-impl Search {
+impl RestorePointSearch {
     /// Returns the point at which the restored log ends, or `None` if the log is empty.
     pub(super) fn cut(self) -> Result<Option<BatchHeader>, BackupError> {
         match (self.until, self.found) {
@@ -118,7 +118,7 @@ impl Search {
             .last
             .is_none_or(|last| last.number + 1 != header.number)
         {
-            self.begin_anew();
+            self.discard_earlier_points();
         } else if self.seconds > 0 && header.seconds > self.seconds {
             let between = self.seconds + 1..=header.seconds;
             if matches!(self.until, Until::Time(time) if between.contains(&time)) {
@@ -130,24 +130,24 @@ impl Search {
         self.seconds = self.seconds.max(header.seconds);
         self.last = Some(*header);
         let length = to_u32(to_usize(batch::HEADER_BYTES));
-        self.here = Some(BatchHeader {
+        self.current = Some(BatchHeader {
             length,
             count: 0,
             ..*header
         });
     }
 
-    fn record(&mut self, found: &Found) {
-        let (Some(here), Some(last)) = (&mut self.here, self.last) else {
+    fn record(&mut self, found: &ScannedRecord) {
+        let (Some(current), Some(last)) = (&mut self.current, self.last) else {
             return;
         };
-        let length = (found.offset + found.header.size()).saturating_sub(here.offset);
+        let length = (found.offset + found.header.size()).saturating_sub(current.offset);
         if length > u64::from(last.length) {
             // The record belongs to a batch whose header is damaged.
             return;
         }
-        here.length = to_u32(to_usize(length));
-        here.count += 1;
+        current.length = to_u32(to_usize(length));
+        current.count += 1;
         if found.is_filler() {
             return;
         }
@@ -157,20 +157,20 @@ impl Search {
             .get(&shard)
             .is_some_and(|covered| index <= *covered)
         {
-            self.begin_anew();
+            self.discard_earlier_points();
         }
         if self.until == Until::Position(found.position()) {
-            self.found = self.here;
+            self.found = self.current;
         } else if self.until == Until::Before(found.position()) {
             self.found = self.latest;
         }
-        self.latest = self.here;
+        self.latest = self.current;
         let indexes = self.span.indexes.entry(shard).or_insert(index..=index);
         *indexes = *indexes.start()..=index;
     }
 
     /// Discards all restore points before the current one.
-    fn begin_anew(&mut self) {
+    fn discard_earlier_points(&mut self) {
         self.latest = None;
         self.found = None;
         self.span = Span::default();

@@ -2,10 +2,10 @@
 
 use menzil_model::ShardId;
 
-use super::Directory;
+use super::LocationIndex;
 use crate::contents::Run;
 
-impl<F> Directory<F> {
+impl<F> LocationIndex<F> {
     pub(crate) fn keep_log(&mut self, shard: ShardId, first: u64) {
         if first == u64::MAX {
             self.kept_from.remove(&shard);
@@ -21,8 +21,9 @@ impl<F> Directory<F> {
 
     /// Whether any file has records of the shard.
     pub(crate) fn has(&self, shard: ShardId) -> bool {
-        let places = self.shards.get(&shard);
-        places.is_some_and(|places| !places.log.is_empty() || !places.cold.is_empty())
+        let shard_files = self.shards.get(&shard);
+        shard_files
+            .is_some_and(|shard_files| !shard_files.log.is_empty() || !shard_files.cold.is_empty())
     }
 
     /// Returns the size of the shard's records in complete files, and the size of its live records.
@@ -30,8 +31,8 @@ impl<F> Directory<F> {
         let (mut held, mut needed) = (0, 0);
         for entry in self.files.values() {
             if let Some(run) = entry.contents.runs.get(&shard) {
-                let marks = run.marks.iter().filter(|_| entry.is_complete());
-                held += marks.map(|mark| u64::from(mark.bytes)).sum::<u64>();
+                let points = run.points.iter().filter(|_| entry.is_complete());
+                held += points.map(|point| u64::from(point.bytes)).sum::<u64>();
                 needed += run.live_bytes();
             }
         }
@@ -45,11 +46,14 @@ impl<F> Directory<F> {
         }
     }
 
-    /// As [`Directory::settle_copies`], for the cold files of one shard.
-    pub(crate) fn settle_copies_of(&mut self, shard: ShardId) {
-        let places = self.shards.get(&shard);
-        for file in places.map(|places| places.cold.clone()).unwrap_or_default() {
-            self.take_over(file);
+    /// As [`LocationIndex::resolve_duplicates`], for the cold files of one shard.
+    pub(crate) fn resolve_duplicates_of(&mut self, shard: ShardId) {
+        let shard_files = self.shards.get(&shard);
+        for file in shard_files
+            .map(|shard_files| shard_files.cold.clone())
+            .unwrap_or_default()
+        {
+            self.move_references_to(file);
         }
     }
 }

@@ -10,14 +10,14 @@ use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Disk, Journal, Options, Space, verify};
 use menzil_model::{Position, ShardId};
 
-use crate::common::{Random, SEGMENT, append, open_with, small};
+use crate::common::{Random, SEGMENT, append, open_with, small_options};
 
 thread_local!(static SECONDS: Cell<u32> = const { Cell::new(1) });
 
 fn options() -> Options {
     Options {
         clock: || SECONDS.get(),
-        ..small()
+        ..small_options()
     }
 }
 
@@ -52,7 +52,7 @@ impl<'a> Load<'a> {
             match self.random.below(4) {
                 0 => self.checkpoint(1),
                 1 => self.checkpoint(2),
-                _ => drop(self.journal.evacuate_step().unwrap()),
+                _ => drop(self.journal.reclaim_step().unwrap()),
             }
         }
     }
@@ -172,9 +172,9 @@ fn an_unfinished_or_incomplete_backup_is_refused() {
         .round(&mut &load.round(&mut journal.backup().unwrap())[..])
         .unwrap();
     for name in backup.list().unwrap() {
-        let lacking = backup.fork();
-        lacking.remove(&name).unwrap();
-        assert!(span(&lacking).is_err(), "{name}");
+        let incomplete = backup.fork();
+        incomplete.remove(&name).unwrap();
+        assert!(span(&incomplete).is_err(), "{name}");
     }
 }
 

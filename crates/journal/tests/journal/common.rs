@@ -9,13 +9,13 @@ use menzil_model::{Class, Position, ShardId};
 
 /// Everything that a recovery replayed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Kept {
+pub(crate) struct Replayed {
     pub(crate) checkpoints: BTreeMap<ShardId, (u64, Vec<u8>)>,
     pub(crate) records: BTreeMap<ShardId, Vec<(u64, Class, Vec<u8>)>>,
     pub(crate) quarantined: Vec<(Position, Class)>,
 }
 
-impl Kept {
+impl Replayed {
     pub(crate) fn payloads(&self, shard: u32) -> Vec<Vec<u8>> {
         let records = self
             .records
@@ -26,7 +26,7 @@ impl Kept {
     }
 }
 
-impl Replay for Kept {
+impl Replay for Replayed {
     fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> Result<(), String> {
         let before = self.checkpoints.insert(shard, (index, payload.to_vec()));
         assert!(before.is_none(), "two checkpoints of one shard");
@@ -52,7 +52,7 @@ impl Replay for Kept {
 
 pub(crate) const SEGMENT: u64 = 64 << 10;
 
-pub(crate) fn small() -> Options {
+pub(crate) fn small_options() -> Options {
     Options {
         segment_bytes: SEGMENT,
         checkpoint_reserve_bytes: 4096,
@@ -60,21 +60,21 @@ pub(crate) fn small() -> Options {
     }
 }
 
-pub(crate) fn open(disk: &MemoryDisk) -> Result<(Journal<MemoryDisk>, Kept), OpenError> {
-    open_with(disk, small())
+pub(crate) fn open(disk: &MemoryDisk) -> Result<(Journal<MemoryDisk>, Replayed), OpenError> {
+    open_with(disk, small_options())
 }
 
 pub(crate) fn open_with(
     disk: &MemoryDisk,
     options: Options,
-) -> Result<(Journal<MemoryDisk>, Kept), OpenError> {
-    let mut kept = Kept::default();
-    let journal = Journal::open(disk.clone(), options, &mut kept)?;
+) -> Result<(Journal<MemoryDisk>, Replayed), OpenError> {
+    let mut replayed = Replayed::default();
+    let journal = Journal::open(disk.clone(), options, &mut replayed)?;
     for shard in (0..10).map(ShardId) {
         journal.need(shard, 1, journal.committed(shard), 1);
     }
     journal.needs_known();
-    Ok((journal, kept))
+    Ok((journal, replayed))
 }
 
 /// Releases all records of the shard except those in `live`.

@@ -14,11 +14,11 @@ use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Freeze, Journal, Options, ReadError};
 use menzil_model::{Class, Position, ShardId};
 
-use crate::common::{self, Kept, Random};
+use crate::common::{self, Random, Replayed};
 
 /// The reference model of one shard.
 #[derive(Clone, Debug, Default)]
-struct Twin {
+struct ShardModel {
     records: Vec<(Class, Vec<u8>)>,
     /// The reference count of each record.
     references: Vec<u32>,
@@ -33,8 +33,8 @@ struct Twin {
     releases: Vec<(u64, u64, i64)>,
 }
 
-impl Twin {
-    fn needs(&self, index: u64) -> u32 {
+impl ShardModel {
+    fn references_of(&self, index: u64) -> u32 {
         let place = index as usize - 1;
         self.references.get(place).copied().unwrap_or(0)
     }
@@ -45,10 +45,10 @@ struct World {
     disk: MemoryDisk,
     options: Options,
     journal: Option<Journal<MemoryDisk>>,
-    twins: BTreeMap<u32, Twin>,
+    models: BTreeMap<u32, ShardModel>,
     checkpoints: u64,
     crashes: u64,
-    evacuated: u64,
+    reclaimed: u64,
 }
 
 impl World {
@@ -66,17 +66,19 @@ impl World {
             ..Options::default()
         };
         let disk = MemoryDisk::new(seed);
-        let twins = (1..=3).map(|shard| (shard, Twin::default())).collect();
+        let models = (1..=3)
+            .map(|shard| (shard, ShardModel::default()))
+            .collect();
         let journal = None;
         Self {
             random,
             disk,
             options,
             journal,
-            twins,
+            models,
             checkpoints: 0,
             crashes: 0,
-            evacuated: 0,
+            reclaimed: 0,
         }
     }
 
@@ -108,7 +110,7 @@ impl World {
                     self.freeze();
                     true
                 }
-                23 => self.evacuate(),
+                23 => self.reclaim(),
                 _ => self
                     .journal
                     .as_ref()
@@ -146,28 +148,28 @@ impl World {
             let position = self
                 .journal()
                 .append(ShardId(shard), class, references, encode);
-            let twin = self.twins.get_mut(&shard).unwrap();
-            twin.records.push((class, payload));
-            twin.references.push(references);
-            assert_eq!(position.index, twin.records.len() as u64);
+            let model = self.models.get_mut(&shard).unwrap();
+            model.records.push((class, payload));
+            model.references.push(references);
+            assert_eq!(position.index, model.records.len() as u64);
         }
     }
 
     fn step(&mut self) -> bool {
         let result = self.journal().step();
-        for (shard, twin) in &mut self.twins {
+        for (shard, model) in &mut self.models {
             let committed = self.journal.as_ref().unwrap().committed(ShardId(*shard));
             assert!(
-                committed as usize >= twin.committed,
+                committed as usize >= model.committed,
                 "the committed index never decreases"
             );
-            twin.committed = committed as usize;
+            model.committed = committed as usize;
         }
         if result.is_ok() {
             assert!(
-                self.twins
+                self.models
                     .values()
-                    .all(|twin| twin.committed == twin.records.len())
+                    .all(|model| model.committed == model.records.len())
             );
         }
         if result.is_ok() {
@@ -176,13 +178,13 @@ impl World {
         result.is_ok()
     }
 
-    fn evacuate(&mut self) -> bool {
-        let evacuated = self.journal().evacuate_step();
-        if let Ok(Some(evacuated)) = &evacuated {
-            assert!(evacuated.records > 0);
-            self.evacuated += evacuated.records;
+    fn reclaim(&mut self) -> bool {
+        let reclaimed = self.journal().reclaim_step();
+        if let Ok(Some(reclaimed)) = &reclaimed {
+            assert!(reclaimed.records > 0);
+            self.reclaimed += reclaimed.records;
         }
-        evacuated.is_ok()
+        reclaimed.is_ok()
     }
 
     /// Appends a record as the cause, then releases and retains random references.
@@ -190,33 +192,33 @@ impl World {
         let shard = 1 + self.random.below(3) as u32;
         let few = self.random.below(8) > 0;
         let share = if few { 10 } else { 90 };
-        let twin = self.twins.get_mut(&shard).unwrap();
+        let model = self.models.get_mut(&shard).unwrap();
         let journal = self.journal.as_ref().unwrap();
         let mut batch = journal.batch();
         let cause = batch.append_lazy(ShardId(shard), Class::Message, |bytes| bytes.push(1));
-        twin.records.push((Class::Message, vec![1]));
-        twin.references.push(0);
-        for (index, references) in (1..).zip(&mut twin.references) {
+        model.records.push((Class::Message, vec![1]));
+        model.references.push(0);
+        for (index, references) in (1..).zip(&mut model.references) {
             if *references > 0 && self.random.below(100) < 5 {
                 *references += 1;
                 batch.retain_run(ShardId(shard), index, 1);
-                twin.releases.push((cause.index, index, -1));
+                model.releases.push((cause.index, index, -1));
             }
             if *references > 0 && self.random.below(100) < share {
                 let count = 1 + self.random.below(u64::from(*references)) as u32;
                 *references -= count;
                 batch.release(ShardId(shard), index, count);
-                twin.releases.push((cause.index, index, count.into()));
+                model.releases.push((cause.index, index, count.into()));
             }
         }
     }
 
     fn freeze(&mut self) {
         let journal = self.journal.as_ref().unwrap();
-        for (shard, twin) in &mut self.twins {
+        for (shard, model) in &mut self.models {
             if self.random.below(3) > 0 {
                 let freeze = journal.freeze(ShardId(*shard));
-                twin.frozen = Some((freeze, twin.references.clone()));
+                model.frozen = Some((freeze, model.references.clone()));
             }
         }
     }
@@ -226,38 +228,38 @@ impl World {
     }
 
     fn checkpoint(&mut self, shard: u32) -> bool {
-        let twin = self.twins.get_mut(&shard).unwrap();
-        let frozen = twin.frozen.take_if(|(freeze, _)| {
-            let older = twin.checkpoint.as_ref().map_or(0, |(at, _)| *at);
-            freeze.index() <= twin.committed as u64 && freeze.index() > older
+        let model = self.models.get_mut(&shard).unwrap();
+        let frozen = model.frozen.take_if(|(freeze, _)| {
+            let older = model.checkpoint.as_ref().map_or(0, |(at, _)| *at);
+            freeze.index() <= model.committed as u64 && freeze.index() > older
         });
         let Some((freeze, references)) = frozen else {
             return true;
         };
         let payload = vec![shard as u8; self.random.below(3000) as usize];
         let parts = [&payload[..payload.len() / 2], &payload[payload.len() / 2..]];
-        twin.attempted = Some((freeze.index(), references));
+        model.attempted = Some((freeze.index(), references));
         let installed = self.journal().install_checkpoint(freeze, &parts);
         if installed.is_ok() {
             self.checkpoints += 1;
-            let twin = self.twins.get_mut(&shard).unwrap();
-            twin.checkpoint = twin.attempted.take();
+            let model = self.models.get_mut(&shard).unwrap();
+            model.checkpoint = model.attempted.take();
         }
         installed.is_ok()
     }
 
     fn read(&mut self) {
         let shard = 1 + self.random.below(3) as u32;
-        let twin = &self.twins[&shard];
-        let first = 1 + self.random.below(twin.records.len() as u64 + 2);
+        let model = &self.models[&shard];
+        let first = 1 + self.random.below(model.records.len() as u64 + 2);
         let step = 1 + self.random.below(3);
         let indexes: Vec<u64> = (first..).step_by(step as usize).take(20).collect();
         let read = self.journal().read_many(ShardId(shard), &indexes);
         assert_eq!(read.len(), indexes.len());
-        let floor = twin.checkpoint.as_ref().map_or(0, |(at, _)| *at);
+        let floor = model.checkpoint.as_ref().map_or(0, |(at, _)| *at);
         for (index, read) in indexes.into_iter().zip(read) {
-            let live = index > floor || twin.needs(index) > 0;
-            match (read, twin.records.get(index as usize - 1)) {
+            let live = index > floor || model.references_of(index) > 0;
+            match (read, model.records.get(index as usize - 1)) {
                 (Ok(payload), Some((_, expected))) => {
                     assert!(payload == *expected, "{shard}:{index}");
                 }
@@ -276,9 +278,9 @@ impl World {
             0 => {
                 // A clean stop, unless the power is off already.
                 let finished = journal.finish().is_ok();
-                for (shard, twin) in &mut self.twins {
-                    twin.committed = journal.committed(ShardId(*shard)) as usize;
-                    assert!(!finished || twin.committed == twin.records.len());
+                for (shard, model) in &mut self.models {
+                    model.committed = journal.committed(ShardId(*shard)) as usize;
+                    assert!(!finished || model.committed == model.records.len());
                 }
                 drop(journal);
                 self.disk.kill();
@@ -315,64 +317,65 @@ impl World {
         for _ in 0..self.random.below(3) {
             let operations = self.random.below(12);
             self.disk.power_off_after(operations);
-            let mut kept = Kept::default();
+            let mut replayed = Replayed::default();
             drop(Journal::open(
                 self.disk.clone(),
                 self.options.clone(),
-                &mut kept,
+                &mut replayed,
             ));
             self.crash();
         }
-        let mut kept = Kept::default();
-        let journal = Journal::open(self.disk.clone(), self.options.clone(), &mut kept).unwrap();
-        assert!(kept.quarantined.is_empty());
+        let mut replayed = Replayed::default();
+        let journal =
+            Journal::open(self.disk.clone(), self.options.clone(), &mut replayed).unwrap();
+        assert!(replayed.quarantined.is_empty());
         assert!(journal.report().harmless.is_empty());
-        for (shard, twin) in &mut self.twins {
+        for (shard, model) in &mut self.models {
             let id = ShardId(*shard);
-            let found = kept.checkpoints.get(&id);
+            let found = replayed.checkpoints.get(&id);
             let at = found.map_or(0, |(at, _)| *at);
-            if let Some(attempted) = twin.attempted.take()
+            if let Some(attempted) = model.attempted.take()
                 && at == attempted.0
             {
-                twin.checkpoint = Some(attempted);
+                model.checkpoint = Some(attempted);
             }
-            twin.frozen = None;
-            assert_eq!(at, twin.checkpoint.as_ref().map_or(0, |(index, _)| *index));
+            model.frozen = None;
+            assert_eq!(at, model.checkpoint.as_ref().map_or(0, |(index, _)| *index));
             assert!(found.is_none_or(|(_, payload)| payload.iter().all(|b| *b == *shard as u8)));
-            let records = kept.records.get(&id).cloned().unwrap_or_default();
+            let records = replayed.records.get(&id).cloned().unwrap_or_default();
             let last = at as usize + records.len();
             assert!(
-                last >= twin.committed,
+                last >= model.committed,
                 "shard {shard}: {last} of {}",
-                twin.committed
+                model.committed
             );
             for (n, (index, class, payload)) in records.into_iter().enumerate() {
                 assert_eq!(index, at + n as u64 + 1);
                 assert!(
-                    (class, payload) == twin.records[index as usize - 1],
+                    (class, payload) == model.records[index as usize - 1],
                     "{shard}:{index}"
                 );
             }
-            twin.records.truncate(last);
-            twin.references.truncate(last);
+            model.records.truncate(last);
+            model.references.truncate(last);
             // Undo the reference changes whose causing records were lost.
-            let lost = twin
+            let lost = model
                 .releases
                 .iter()
                 .rev()
                 .filter(|(cause, ..)| *cause > last as u64);
             for (_, index, count) in lost {
-                if let Some(references) = twin.references.get_mut(*index as usize - 1) {
+                if let Some(references) = model.references.get_mut(*index as usize - 1) {
                     *references = references.checked_add_signed(*count as i32).unwrap();
                 }
             }
-            twin.releases.retain(|(cause, ..)| *cause <= last as u64);
-            twin.committed = last;
+            model.releases.retain(|(cause, ..)| *cause <= last as u64);
+            model.committed = last;
             assert_eq!(
                 (journal.committed(id), journal.appended(id)),
                 (last as u64, last as u64)
             );
-            for (index, references) in (1..).zip(&twin.references) {
+            for (index, references) in (1..).zip(&model.references) {
                 let found = journal.need(id, index, 1, *references);
                 assert_eq!(
                     found,
@@ -380,10 +383,12 @@ impl World {
                     "{shard}:{index} is needed"
                 );
             }
-            let needed = (1..).zip(&twin.references).filter(|(_, count)| **count > 0);
+            let needed = (1..)
+                .zip(&model.references)
+                .filter(|(_, count)| **count > 0);
             let needed: Vec<u64> = needed.map(|(index, _)| index).collect();
             for (index, read) in needed.iter().zip(journal.read_many(id, &needed)) {
-                let expected = &twin.records[*index as usize - 1].1;
+                let expected = &model.records[*index as usize - 1].1;
                 assert!(read.unwrap() == *expected, "{shard}:{index}");
             }
         }
@@ -401,8 +406,9 @@ impl World {
             .iter()
             .map(|s| s.live_records)
             .sum();
-        let of_twin = |twin: &Twin| twin.references.iter().filter(|count| **count > 0).count();
-        let expected: usize = self.twins.values().map(of_twin).sum();
+        let of_model =
+            |model: &ShardModel| model.references.iter().filter(|count| **count > 0).count();
+        let expected: usize = self.models.values().map(of_model).sum();
         assert_eq!(live, expected as u64);
         for file in self.journal().segments() {
             assert_eq!(file.live_bytes == 0, file.live_records == 0, "{file:?}");
@@ -419,14 +425,14 @@ fn random_crashes_never_lose_duplicate_or_resurrect_records() {
     let first = std::env::var("MENZIL_SEED")
         .ok()
         .and_then(|seed| seed.parse().ok());
-    let (mut checkpoints, mut crashes, mut recycled, mut evacuated) = (0, 0, 0, 0);
+    let (mut checkpoints, mut crashes, mut recycled, mut reclaimed) = (0, 0, 0, 0);
     for seed in first.map_or_else(|| 0..seeds.unwrap_or(150), |seed: u64| seed..seed + 1) {
         let outcome = std::panic::catch_unwind(|| {
             let mut world = World::new(seed);
             world.run(250);
             let recycled = world.journal().segments().iter().map(|s| s.segment).max();
             let recycled = recycled.unwrap_or(0);
-            (world.checkpoints, world.crashes, recycled, world.evacuated)
+            (world.checkpoints, world.crashes, recycled, world.reclaimed)
         });
         let Ok(outcome) = outcome else {
             panic!("seed {seed}; repeat with MENZIL_SEED={seed}");
@@ -434,11 +440,11 @@ fn random_crashes_never_lose_duplicate_or_resurrect_records() {
         checkpoints += outcome.0;
         crashes += outcome.1;
         recycled = recycled.max(outcome.2);
-        evacuated += outcome.3;
+        reclaimed += outcome.3;
     }
-    println!("{checkpoints} checkpoints, {crashes} crashes, {evacuated} records evacuated");
+    println!("{checkpoints} checkpoints, {crashes} crashes, {reclaimed} records moved");
     if first.is_none() {
-        assert!(checkpoints > 0 && crashes > 0 && recycled > 3 && evacuated > 1000);
+        assert!(checkpoints > 0 && crashes > 0 && recycled > 3 && reclaimed > 1000);
     }
 }
 
@@ -449,8 +455,8 @@ fn records_committed_after_repeated_torn_tails_survive() {
         let disk = MemoryDisk::new(seed);
         let mut expected: Vec<Vec<u8>> = Vec::new();
         for round in 0..25_u64 {
-            let (journal, kept) = common::open_with(&disk, common::small()).unwrap();
-            let found = kept.payloads(1);
+            let (journal, replayed) = common::open_with(&disk, common::small_options()).unwrap();
+            let found = replayed.payloads(1);
             assert!(found.len() >= expected.len());
             assert_eq!(
                 found[..expected.len()],

@@ -14,7 +14,7 @@ use menzil_journal::{DamageKind, Dumped, OpenError, Options, ReadError, dump, re
 use menzil_model::{Class, Position, ShardId};
 
 use crate::common::{
-    self, Kept, append, append_class, checkpoint, open, open_with, release_all_but,
+    self, Replayed, append, append_class, checkpoint, open, open_with, release_all_but,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,8 +72,8 @@ fn small_log() -> MemoryDisk {
     disk
 }
 
-fn as_map(kept: &Kept) -> BTreeMap<(u32, u64), (Class, Vec<u8>)> {
-    let records = kept.records.iter().flat_map(|(shard, records)| {
+fn as_map(replayed: &Replayed) -> BTreeMap<(u32, u64), (Class, Vec<u8>)> {
+    let records = replayed.records.iter().flat_map(|(shard, records)| {
         records
             .iter()
             .map(|(index, class, payload)| ((shard.0, *index), (*class, payload.clone())))
@@ -109,9 +109,9 @@ fn a_damaged_byte_loses_at_most_one_record_and_is_never_replayed() {
         damaged.set_bytes("segment-0000000001", &bytes);
         let before = verify(&damaged).unwrap();
         match open(&damaged) {
-            Ok((journal, kept)) => {
-                let lost: Vec<_> = kept.quarantined.clone();
-                let found = as_map(&kept);
+            Ok((journal, replayed)) => {
+                let lost: Vec<_> = replayed.quarantined.clone();
+                let found = as_map(&replayed);
                 for (name, record) in &found {
                     assert_eq!(Some(record), all.get(name), "byte {at}");
                 }
@@ -181,9 +181,9 @@ fn check_repair(damaged: &MemoryDisk, at: usize, all: &BTreeMap<(u32, u64), (Cla
     );
     let again = verify(damaged).unwrap();
     assert!(again.is_sound(), "byte {at}: {report}\n{again}");
-    let (journal, kept) = open(damaged).unwrap();
-    let found = as_map(&kept);
-    assert!(kept.quarantined.is_empty());
+    let (journal, replayed) = open(damaged).unwrap();
+    let found = as_map(&replayed);
+    assert!(replayed.quarantined.is_empty());
     assert_eq!(
         found.len() as u64 + again.dropped,
         all.len() as u64,
@@ -213,8 +213,8 @@ fn a_damaged_message_is_quarantined_by_repair_and_no_longer_reported() {
     let mut bytes = disk.bytes("segment-0000000001").unwrap();
     bytes[message.offset as usize + 32] ^= 1;
     disk.set_bytes("segment-0000000001", &bytes);
-    let (journal, kept) = open(&disk).unwrap();
-    assert_eq!(kept.quarantined, [(message.position, Class::Message)]);
+    let (journal, replayed) = open(&disk).unwrap();
+    assert_eq!(replayed.quarantined, [(message.position, Class::Message)]);
     let named = &journal.report().quarantined[0];
     assert_eq!(
         (named.damage.segment, named.damage.offset),
@@ -234,15 +234,15 @@ fn a_damaged_message_is_quarantined_by_repair_and_no_longer_reported() {
             .iter()
             .any(|line| line.contains("dropped Message record 1:3"))
     );
-    let aside = disk.bytes(&format!(
+    let quarantined = disk.bytes(&format!(
         "quarantine-0000000001-{}",
         message.offset / 512 * 512
     ));
     let inside = message.offset as usize % 512;
-    assert_eq!(aside.unwrap()[inside + 32], b'm' ^ 1);
-    let (journal, kept) = open(&disk).unwrap();
-    assert!(kept.quarantined.is_empty());
-    assert_eq!(as_map(&kept).len(), 8);
+    assert_eq!(quarantined.unwrap()[inside + 32], b'm' ^ 1);
+    let (journal, replayed) = open(&disk).unwrap();
+    assert!(replayed.quarantined.is_empty());
+    assert_eq!(as_map(&replayed).len(), 8);
     assert!(matches!(
         journal.read(message.position),
         Err(ReadError::Gone(_))
@@ -268,8 +268,8 @@ fn multiple_damage_is_reported_or_refused_and_repair_allows_a_start() {
             }
         }
         damaged.set_bytes("segment-0000000001", &bytes);
-        let check = |kept: &Kept| {
-            for (name, (class, payload)) in as_map(kept) {
+        let check = |replayed: &Replayed| {
+            for (name, (class, payload)) in as_map(replayed) {
                 let found = records
                     .iter()
                     .find(|r| (r.position.shard.0, r.position.index) == name);
@@ -282,12 +282,12 @@ fn multiple_damage_is_reported_or_refused_and_repair_allows_a_start() {
             }
         };
         match open(&damaged) {
-            Ok((_, kept)) => check(&kept),
+            Ok((_, replayed)) => check(&replayed),
             Err(OpenError::CorruptTopology { .. } | OpenError::Corrupt { .. }) => {
                 let report = repair(&damaged).unwrap();
                 assert!(!report.refusals.is_empty(), "round {round}");
-                if let Ok((_, kept)) = open(&damaged) {
-                    check(&kept);
+                if let Ok((_, replayed)) = open(&damaged) {
+                    check(&replayed);
                     repaired += 1;
                 }
             }
@@ -315,14 +315,14 @@ fn lost_records_are_identified_from_their_damaged_headers() {
     }
     disk.set_bytes("segment-0000000001", &bytes);
     let names: Vec<(Position, Class)> = hit.iter().map(|r| (r.position, r.class)).collect();
-    let (journal, mut kept) = open(&disk).unwrap();
-    kept.quarantined.sort_unstable();
-    assert_eq!(kept.quarantined, names);
+    let (journal, mut replayed) = open(&disk).unwrap();
+    replayed.quarantined.sort_unstable();
+    assert_eq!(replayed.quarantined, names);
     drop(journal);
     let report = repair(&disk).unwrap();
     assert!(report.unmended.is_empty(), "{report}");
-    let (_, kept) = open(&disk).unwrap();
-    assert_eq!(as_map(&kept).len(), 3);
+    let (_, replayed) = open(&disk).unwrap();
+    assert_eq!(as_map(&replayed).len(), 3);
 }
 
 #[test]
@@ -358,9 +358,9 @@ fn stale_records_of_a_recycled_segment_are_never_accepted() {
     let mut bytes = disk.bytes(&name).unwrap();
     bytes[at..at + 360].copy_from_slice(&stale[at..at + 360]);
     disk.set_bytes(&name, &bytes);
-    let (_, kept) = open(&disk).unwrap();
-    assert_eq!(kept.quarantined, [(record.position, Class::Message)]);
-    assert_eq!(as_map(&kept).len(), 699);
+    let (_, replayed) = open(&disk).unwrap();
+    assert_eq!(replayed.quarantined, [(record.position, Class::Message)]);
+    assert_eq!(as_map(&replayed).len(), 699);
 }
 
 #[test]
@@ -382,8 +382,8 @@ fn a_bad_last_batch_is_a_torn_tail_and_a_bad_one_before_it_is_not() {
         damaged
     };
     let torn = damage(&records[1]);
-    let (journal, kept) = open(&torn).unwrap();
-    assert_eq!(kept.payloads(1), [b"first"]);
+    let (journal, replayed) = open(&torn).unwrap();
+    assert_eq!(replayed.payloads(1), [b"first"]);
     let report = journal.report();
     assert_eq!(report.torn.unwrap().offset, records[1].offset - 64);
     let line = "torn tail: 104 unconfirmed bytes truncated from segment 1 at byte 1024";
@@ -421,9 +421,9 @@ fn a_damaged_sidecar_is_rebuilt_and_a_covered_segment_is_not_read() {
     journal.finish().unwrap();
     drop(journal);
     let check = |disk: &MemoryDisk, read: u64| {
-        let (journal, kept) = open(disk).unwrap();
-        assert_eq!(kept.payloads(1), [b"tail"]);
-        assert_eq!(kept.checkpoints[&ShardId(1)], (400, b"state".to_vec()));
+        let (journal, replayed) = open(disk).unwrap();
+        assert_eq!(replayed.payloads(1), [b"tail"]);
+        assert_eq!(replayed.checkpoints[&ShardId(1)], (400, b"state".to_vec()));
         assert_eq!(journal.report().segments_read, read);
         for index in live {
             let payload = journal
@@ -489,8 +489,8 @@ fn a_damaged_checkpoint_prevents_a_start_unless_the_log_can_replace_it() {
     // A crash before anything was recycled: the whole log is still there.
     whole.set_bytes("checkpoint-1-300", &checkpoint);
     damage(&whole);
-    let (journal, kept) = open(&whole).unwrap();
-    assert_eq!(kept.payloads(1).len(), 400);
+    let (journal, replayed) = open(&whole).unwrap();
+    assert_eq!(replayed.payloads(1).len(), 400);
     assert_eq!(journal.report().checkpoints_damaged, ["checkpoint-1-300"]);
     drop(journal);
     assert!(whole.bytes("quarantine-checkpoint-1-300").is_some());
@@ -500,7 +500,7 @@ fn a_damaged_checkpoint_prevents_a_start_unless_the_log_can_replace_it() {
 fn a_damaged_byte_in_a_log_of_several_segments_loses_at_most_one_record() {
     let options = Options {
         segment_bytes: 4096,
-        ..common::small()
+        ..common::small_options()
     };
     let disk = MemoryDisk::new(7);
     let (journal, _) = open_with(&disk, options.clone()).unwrap();
@@ -539,8 +539,8 @@ fn a_damaged_byte_in_a_log_of_several_segments_loses_at_most_one_record() {
             let mut bytes = whole.clone();
             bytes[at] ^= 1 << (at % 8);
             damaged.set_bytes(name, &bytes);
-            let (kept, dropped) = match open_with(&damaged, options.clone()) {
-                Ok((_, kept)) => (kept, 0),
+            let (replayed, dropped) = match open_with(&damaged, options.clone()) {
+                Ok((_, replayed)) => (replayed, 0),
                 Err(OpenError::CorruptTopology { .. }) => {
                     refused += 1;
                     repair(&damaged).unwrap();
@@ -553,16 +553,16 @@ fn a_damaged_byte_in_a_log_of_several_segments_loses_at_most_one_record() {
                 }
                 Err(other) => panic!("{name} byte {at}: {other}"),
             };
-            let found = as_map(&kept);
+            let found = as_map(&replayed);
             assert!(
                 found
                     .iter()
                     .all(|(name, record)| all.get(name) == Some(record))
             );
-            let lost = kept.quarantined.len() + dropped as usize;
+            let lost = replayed.quarantined.len() + dropped as usize;
             assert!(lost <= 1, "{name} byte {at}: {lost}");
             assert_eq!(found.len() + lost, all.len(), "{name} byte {at}");
-            quarantined += kept.quarantined.len();
+            quarantined += replayed.quarantined.len();
         }
     }
     assert!(refused > 0 && quarantined > 0);

@@ -12,7 +12,9 @@ use menzil_journal::{
 };
 use menzil_model::{Class, Position, ShardId};
 
-use crate::common::{self, Kept, SEGMENT, append, checkpoint, eventually, open_with, small};
+use crate::common::{
+    self, Replayed, SEGMENT, append, checkpoint, eventually, open_with, small_options,
+};
 
 const SHARD: ShardId = ShardId(1);
 
@@ -39,7 +41,7 @@ fn fill(journal: &Journal<MemoryDisk>, more: impl Fn() -> bool) -> u64 {
 
 #[test]
 fn publishes_stop_at_the_reserve_and_acknowledgements_can_use_all_of_it() {
-    let (disk, journal) = full_disk(small());
+    let (disk, journal) = full_disk(small_options());
     assert!(journal.has_room(1000));
     let published = fill(&journal, || journal.has_room(1000));
     assert_eq!(journal.space(), Space::Full);
@@ -63,17 +65,17 @@ fn publishes_stop_at_the_reserve_and_acknowledgements_can_use_all_of_it() {
     assert!(matches!(journal.failure(), Some(StorageError::Full)));
     let committed = journal.committed(SHARD);
     drop(journal);
-    let kept = disk.fork();
-    kept.set_capacity(None);
-    let (journal, kept) = open_with(&kept, small()).unwrap();
-    assert_eq!(kept.payloads(1).len() as u64, committed);
+    let copy = disk.fork();
+    copy.set_capacity(None);
+    let (journal, replayed) = open_with(&copy, small_options()).unwrap();
+    assert_eq!(replayed.payloads(1).len() as u64, committed);
     journal.prepare().unwrap();
     assert!(journal.has_room(1000));
 }
 
 #[test]
 fn freed_disk_space_is_used_without_a_restart() {
-    let (disk, journal) = full_disk(small());
+    let (disk, journal) = full_disk(small_options());
     fill(&journal, || journal.has_room(1000));
     assert_eq!(journal.prepare().unwrap(), Space::Full);
     let names = disk.used();
@@ -90,7 +92,7 @@ fn freed_disk_space_is_used_without_a_restart() {
 fn a_checkpoint_on_a_full_disk_uses_its_reserve_and_frees_segments() {
     let options = Options {
         checkpoint_reserve_bytes: 32 << 10,
-        ..small()
+        ..small_options()
     };
     let (disk, journal) = full_disk(options.clone());
     fill(&journal, || journal.has_room(1000));
@@ -102,8 +104,8 @@ fn a_checkpoint_on_a_full_disk_uses_its_reserve_and_frees_segments() {
     assert!(journal.has_room(1000));
     fill(&journal, || journal.has_room(1000));
     drop(journal);
-    let (_, kept) = open_with(&disk, options).unwrap();
-    assert_eq!(kept.checkpoints[&SHARD], (index, state));
+    let (_, replayed) = open_with(&disk, options).unwrap();
+    assert_eq!(replayed.checkpoints[&SHARD], (index, state));
 }
 
 #[test]
@@ -111,7 +113,7 @@ fn reserves_are_whole_pages() {
     let options = Options {
         checkpoint_reserve_bytes: 10_001,
         evacuation_reserve_bytes: 5_001,
-        ..small()
+        ..small_options()
     };
     let (disk, journal) = full_disk(options);
     let length = |name: &str| disk.open(name).unwrap().len().unwrap();
@@ -132,7 +134,7 @@ fn reserves_are_whole_pages() {
 fn a_checkpoint_that_frees_nothing_leaves_space_for_the_next() {
     let options = Options {
         checkpoint_reserve_bytes: 32 << 10,
-        ..small()
+        ..small_options()
     };
     let (_disk, journal) = full_disk(options);
     fill(&journal, || journal.has_room(1000));
@@ -153,7 +155,7 @@ fn a_checkpoint_that_frees_nothing_leaves_space_for_the_next() {
 fn a_checkpoint_without_space_leaves_the_stored_state_unchanged() {
     let options = Options {
         checkpoint_reserve_bytes: 0,
-        ..small()
+        ..small_options()
     };
     let (disk, journal) = full_disk(options.clone());
     append(&journal, 1, b"one");
@@ -164,13 +166,13 @@ fn a_checkpoint_without_space_leaves_the_stored_state_unchanged() {
     append(&journal, 1, b"two");
     journal.step().unwrap();
     drop(journal);
-    let (_, kept) = open_with(&disk, options).unwrap();
-    assert_eq!(kept.payloads(1), [b"one", b"two"]);
+    let (_, replayed) = open_with(&disk, options).unwrap();
+    assert_eq!(replayed.payloads(1), [b"one", b"two"]);
 }
 
 #[test]
 fn a_failed_preparation_leaves_no_file() {
-    let (disk, journal) = full_disk(small());
+    let (disk, journal) = full_disk(small_options());
     fill(&journal, || journal.has_room(1000));
     disk.set_capacity(Some(disk.used() + SEGMENT / 2));
     assert_eq!(journal.prepare().unwrap(), Space::Full);
@@ -185,8 +187,8 @@ fn a_failed_preparation_leaves_no_file() {
 fn a_disk_too_small_for_the_first_segment_is_reported_as_full() {
     let disk = MemoryDisk::new(2);
     disk.set_capacity(Some(SEGMENT / 2));
-    let mut kept = Kept::default();
-    let refused = Journal::open(disk, small(), &mut kept)
+    let mut replayed = Replayed::default();
+    let refused = Journal::open(disk, small_options(), &mut replayed)
         .map(|_| ())
         .unwrap_err();
     assert!(matches!(refused, OpenError::Full), "{refused}");
@@ -197,7 +199,7 @@ fn there_is_no_room_above_the_limit_on_pending_bytes() {
     let disk = MemoryDisk::new(3);
     let options = Options {
         pending_bytes_max: 5000,
-        ..small()
+        ..small_options()
     };
     let (journal, _) = open_with(&disk, options).unwrap();
     journal.prepare().unwrap();
@@ -214,7 +216,7 @@ fn there_is_no_room_above_the_limit_on_pending_bytes() {
 #[test]
 fn an_uncommitted_or_older_checkpoint_is_refused() {
     let disk = MemoryDisk::new(4);
-    let (journal, _) = open_with(&disk, small()).unwrap();
+    let (journal, _) = open_with(&disk, small_options()).unwrap();
     append(&journal, 1, b"one");
     let old = journal.freeze(SHARD);
     let early = journal.install_checkpoint(old.clone(), &[b"x"]);
@@ -236,7 +238,7 @@ fn an_uncommitted_or_older_checkpoint_is_refused() {
 fn a_running_journal_keeps_pending_records_until_there_is_space() {
     let options = Options {
         full_retry: Duration::from_millis(1),
-        ..small()
+        ..small_options()
     };
     let (disk, journal) = full_disk(options);
     std::thread::scope(|scope| {
@@ -268,7 +270,7 @@ fn a_running_journal_keeps_pending_records_until_there_is_space() {
 fn a_journal_that_waits_for_space_can_be_closed() {
     let options = Options {
         full_retry: Duration::from_millis(1),
-        ..small()
+        ..small_options()
     };
     let (_disk, journal) = full_disk(options);
     std::thread::scope(|scope| {
@@ -287,7 +289,7 @@ fn with_log_reserve() -> Options {
     Options {
         checkpoint_reserve_bytes: 32 << 10,
         log_reserve_bytes: 8 << 10,
-        ..small()
+        ..small_options()
     }
 }
 
@@ -300,7 +302,7 @@ fn fill_with_messages(journal: &Journal<MemoryDisk>) -> Vec<u64> {
 
 /// Appends records that free no space, such as redeliveries, at one sector each and with regular
 /// checkpoints.
-fn go_on(journal: &Journal<MemoryDisk>, needed: &[u64], records: u64) {
+fn append_without_freeing(journal: &Journal<MemoryDisk>, needed: &[u64], records: u64) {
     for number in 0..records {
         journal.append_lazy(SHARD, Class::Message, |bytes| bytes.extend(b"delivered"));
         journal.step().unwrap();
@@ -318,7 +320,7 @@ fn records_that_free_no_space_can_be_written_indefinitely_on_a_full_disk() {
     let needed = fill_with_messages(&journal);
     let used = disk.used();
     // Write several times the size of the reserve.
-    go_on(&journal, &needed, 5 * SEGMENT / 512);
+    append_without_freeing(&journal, &needed, 5 * SEGMENT / 512);
     // Only sidecars have been added, no segments.
     assert!(disk.used() < used + 8192, "{} {used}", disk.used());
     // The disk can still be drained.
@@ -339,10 +341,10 @@ fn the_short_segment_survives_a_crash_on_a_full_disk() {
     let (disk, journal) = full_disk(options.clone());
     let needed = fill_with_messages(&journal);
     let (mut committed, mut journal) = (journal.committed(SHARD), Some(journal));
-    let mut cut_short = 0;
+    let mut short_crashes = 0;
     for round in 0..30 {
         let opened = journal.take().unwrap();
-        go_on(&opened, &needed, 7 * (round % 4));
+        append_without_freeing(&opened, &needed, 7 * (round % 4));
         for _ in 0..round {
             opened.append_lazy(SHARD, Class::Message, |bytes| bytes.extend(b"delivered"));
             opened.step().unwrap();
@@ -353,7 +355,7 @@ fn the_short_segment_survives_a_crash_on_a_full_disk() {
         assert!(opened.committed(SHARD) >= committed);
         committed = opened.committed(SHARD);
         let is_short = |used: &SegmentUse| !used.sealed && used.length < SEGMENT;
-        cut_short += u64::from(opened.segments().iter().any(is_short));
+        short_crashes += u64::from(opened.segments().iter().any(is_short));
         drop(opened);
         disk.crash(&mut |bound| round % bound.max(1));
         let (again, _) = open_with(&disk, options.clone()).unwrap();
@@ -366,7 +368,7 @@ fn the_short_segment_survives_a_crash_on_a_full_disk() {
         journal = Some(again);
     }
     assert!(
-        cut_short > 0,
+        short_crashes > 0,
         "the short segment was never active at a power failure"
     );
     let journal = journal.unwrap();
@@ -392,8 +394,8 @@ fn checkpoints_continue_while_other_processes_take_all_freed_space() {
     }
     drop(journal);
     disk.crash(&mut |_| 0);
-    let (_, kept) = open_with(&disk, with_log_reserve()).unwrap();
-    assert_eq!(kept.checkpoints[&SHARD].1, [7; 5000]);
+    let (_, replayed) = open_with(&disk, with_log_reserve()).unwrap();
+    assert_eq!(replayed.checkpoints[&SHARD].1, [7; 5000]);
 }
 
 #[test]
@@ -408,10 +410,10 @@ fn reclamation_takes_no_free_space_while_checkpoints_have_no_reserve() {
     checkpoint(&journal, 2, b"state", &[]).unwrap();
     checkpoint(&journal, 1, b"state", &[1, 50]).unwrap();
     disk.set_capacity(Some(disk.used() + (16 << 10)));
-    assert_eq!(journal.evacuate_step().unwrap(), None);
+    assert_eq!(journal.reclaim_step().unwrap(), None);
     disk.set_capacity(None);
     journal.prepare().unwrap();
-    assert!(journal.evacuate_step().unwrap().is_some());
+    assert!(journal.reclaim_step().unwrap().is_some());
 }
 
 /// Returns a full disk whose reserves were created for this number of shards.
@@ -444,8 +446,8 @@ fn checkpoints_succeed_with_more_shards_than_reserves() {
     }
     drop(journal);
     disk.crash(&mut |_| 0);
-    let (_, kept) = open_with(&disk, with_log_reserve()).unwrap();
-    assert!((0..8).all(|shard| kept.checkpoints[&ShardId(shard)].1 == [9; 3000]));
+    let (_, replayed) = open_with(&disk, with_log_reserve()).unwrap();
+    assert!((0..8).all(|shard| replayed.checkpoints[&ShardId(shard)].1 == [9; 3000]));
 }
 
 #[test]
@@ -460,14 +462,14 @@ fn a_power_failure_loses_neither_a_checkpoint_in_a_reserve_nor_the_space_for_the
         drop(journal);
         let mut random = common::Random(operations);
         disk.crash(&mut |bound| random.next() % bound.max(1));
-        let (journal, kept) = open_with(&disk, with_log_reserve()).unwrap();
+        let (journal, replayed) = open_with(&disk, with_log_reserve()).unwrap();
         assert!(
             journal.report().checkpoints_damaged.is_empty(),
             "{operations}"
         );
         for (shard, round) in &made {
             assert!(
-                kept.checkpoints[&ShardId(*shard)].1[0] >= *round,
+                replayed.checkpoints[&ShardId(*shard)].1[0] >= *round,
                 "{operations}"
             );
         }
@@ -489,7 +491,7 @@ fn two_checkpoints_renew_an_exhausted_reserve() {
     // The log reserve must be renewed even if the checkpoint reserves cannot grow enough.
     journal.expect_checkpoint_bytes(1 << 20);
     for _ in 0..3 {
-        assert!(fill(&journal, || !journal.is_overdrawn()) >= SEGMENT / 2048);
+        assert!(fill(&journal, || !journal.is_reserve_exhausted()) >= SEGMENT / 2048);
         for _ in 0..2 {
             checkpoint(&journal, 1, b"state", &needed).unwrap();
             journal.trim_spares().unwrap();
@@ -520,7 +522,7 @@ fn checkpoint_growth_is_admitted_only_if_the_reserve_can_grow() {
 fn a_start_keeps_the_reserves_after_a_kill_at_any_operation() {
     let (full, journal) = full_disk(with_log_reserve());
     let needed = fill_with_messages(&journal);
-    go_on(&journal, &needed, 15);
+    append_without_freeing(&journal, &needed, 15);
     fill(&journal, || journal.has_reserve(1000));
     drop(journal);
     for operations in 0..150 {
@@ -535,7 +537,7 @@ fn a_start_keeps_the_reserves_after_a_kill_at_any_operation() {
         // Another process takes all space that is freed.
         disk.set_capacity(Some(0));
         let (journal, _) = open_with(&disk, with_log_reserve()).unwrap();
-        go_on(&journal, &needed, 20);
+        append_without_freeing(&journal, &needed, 20);
     }
 }
 
@@ -543,7 +545,7 @@ fn a_start_keeps_the_reserves_after_a_kill_at_any_operation() {
 fn a_stopping_journal_limits_its_wait_for_space() {
     let (_disk, journal) = full_disk(Options {
         full_retry: Duration::from_millis(1),
-        ..small()
+        ..small_options()
     });
     for _ in 0..400 {
         append(&journal, 1, &[7; 4096]);
@@ -554,7 +556,7 @@ fn a_stopping_journal_limits_its_wait_for_space() {
 
 #[test]
 fn a_record_longer_than_a_segment_gets_its_space_before_it_is_appended() {
-    let (disk, journal) = full_disk(small());
+    let (disk, journal) = full_disk(small_options());
     let long = vec![7; 3 * usize::try_from(SEGMENT).unwrap()];
     assert!(journal.make_room_for_record(SHARD, SEGMENT / 2));
     assert!(!journal.make_room_for_record(SHARD, 3 * SEGMENT));
@@ -570,7 +572,7 @@ fn a_record_longer_than_a_segment_gets_its_space_before_it_is_appended() {
 
 #[test]
 fn unused_oversized_segments_are_removed() {
-    let (disk, journal) = full_disk(small());
+    let (disk, journal) = full_disk(small_options());
     disk.set_capacity(None);
     let before = disk.used();
     for _ in 0..5 {
@@ -583,5 +585,5 @@ fn unused_oversized_segments_are_removed() {
     journal.trim_spares().unwrap();
     assert_eq!(disk.used(), before);
     drop(journal);
-    open_with(&disk, small()).unwrap();
+    open_with(&disk, small_options()).unwrap();
 }

@@ -7,14 +7,14 @@ use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Disk as _, Journal, OpenError, Options, repair, repair_with, verify};
 use menzil_model::{Position, ShardId};
 
-use crate::common::{Random, append, checkpoint, open_with, small};
+use crate::common::{Random, append, checkpoint, open_with, small_options};
 
 const INVENTORIES: [&str; 2] = ["inventory", "inventory.copy"];
 
 fn options() -> Options {
     Options {
         segment_bytes: 4096,
-        ..small()
+        ..small_options()
     }
 }
 
@@ -57,7 +57,7 @@ fn churn(journal: &Journal<MemoryDisk>) -> Option<()> {
     journal.step().ok()?;
     let live: Vec<u64> = (6..=41).collect();
     checkpoint(journal, 1, b"one", &live).ok()?;
-    journal.evacuate_step().ok()??;
+    journal.reclaim_step().ok()??;
     checkpoint(journal, 2, b"two", &[1]).ok()
 }
 
@@ -87,9 +87,9 @@ fn a_file_lost_after_a_power_failure_at_any_operation_is_reported() {
             let report = verify(&disk).unwrap();
             assert!(report.is_sound(), "{operations}: {report}");
             if disk.bytes("inventory").is_some() {
-                let lacking = disk.fork();
-                remove(&lacking, "checkpoint-2-");
-                let refused = open_with(&lacking, options()).map(drop).unwrap_err();
+                let incomplete = disk.fork();
+                remove(&incomplete, "checkpoint-2-");
+                let refused = open_with(&incomplete, options()).map(drop).unwrap_err();
                 assert!(refused.to_string().contains("checkpoint-2-1 is missing"));
             }
             let (journal, _) = open_with(&disk, options()).unwrap();
@@ -121,9 +121,9 @@ fn the_inventory_is_updated_on_a_completely_full_disk() {
     let newest = files(&disk, "segment-").pop().unwrap();
     assert!(!before.contains(&newest));
     for name in [newest.as_str(), "checkpoint-1-40"] {
-        let lacking = disk.fork();
-        remove(&lacking, name);
-        let refused = open_with(&lacking, options()).map(drop).unwrap_err();
+        let incomplete = disk.fork();
+        remove(&incomplete, name);
+        let refused = open_with(&incomplete, options()).map(drop).unwrap_err();
         assert!(refused.to_string().contains(name), "{refused}");
     }
 }
@@ -148,9 +148,9 @@ fn either_copy_of_the_inventory_is_enough() {
     for name in INVENTORIES {
         let disk = backlog();
         disk.set_bytes(name, b"damaged");
-        let lacking = disk.fork();
-        remove(&lacking, "checkpoint-2-");
-        let refused = open_with(&lacking, options()).map(drop);
+        let incomplete = disk.fork();
+        remove(&incomplete, "checkpoint-2-");
+        let refused = open_with(&incomplete, options()).map(drop);
         assert!(matches!(refused, Err(OpenError::Files { .. })));
         let (journal, _) = open_with(&disk, options()).unwrap();
         assert!(journal.warnings().concat().contains(name));
@@ -179,8 +179,8 @@ fn a_missing_catalog_in_a_directory_of_0_1_0_is_inferred_from_the_reserves() {
     let refused = open_with(&disk, options()).map(drop).unwrap_err();
     assert!(refused.to_string().contains("checkpoint-0-* is missing"));
     repair_with(&disk, &mut |_| Ok(b"empty".to_vec())).unwrap();
-    let (_, kept) = open_with(&disk, options()).unwrap();
-    assert_eq!(kept.checkpoints.get(&ShardId(0)).unwrap().1, b"empty");
+    let (_, replayed) = open_with(&disk, options()).unwrap();
+    assert_eq!(replayed.checkpoints.get(&ShardId(0)).unwrap().1, b"empty");
 }
 
 #[test]
@@ -216,9 +216,9 @@ fn an_interrupted_repair_prevents_a_start_until_the_records_are_salvaged() {
             run().unwrap();
         }
         assert_eq!(saved.len(), 36, "{operations}");
-        let (_, kept) = open_with(&disk, options()).unwrap();
-        assert_eq!(kept.checkpoints.get(&ShardId(1)).unwrap().1, b"empty");
-        assert_eq!(kept.payloads(3).len(), 3, "{operations}");
+        let (_, replayed) = open_with(&disk, options()).unwrap();
+        assert_eq!(replayed.checkpoints.get(&ShardId(1)).unwrap().1, b"empty");
+        assert_eq!(replayed.payloads(3).len(), 3, "{operations}");
         if is_done {
             break;
         }

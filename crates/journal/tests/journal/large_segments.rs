@@ -11,7 +11,7 @@ use std::time::Duration;
 use menzil_journal::{Journal, Options, OsDisk, repair, verify};
 use menzil_model::{Class, Position, ShardId};
 
-use crate::common::Kept;
+use crate::common::Replayed;
 
 const SHARD: ShardId = ShardId(1);
 const RECORD_BYTES: usize = 2000;
@@ -24,15 +24,15 @@ impl Directory {
         Self(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name))
     }
 
-    fn open(&self) -> (Journal<OsDisk>, Kept) {
+    fn open(&self) -> (Journal<OsDisk>, Replayed) {
         let options = Options {
             segment_bytes: 16 << 20,
             lazy_delay: Duration::from_hours(1),
             ..Options::default()
         };
-        let mut kept = Kept::default();
-        let journal = Journal::open(OsDisk::new(&self.0).unwrap(), options, &mut kept).unwrap();
-        (journal, kept)
+        let mut replayed = Replayed::default();
+        let journal = Journal::open(OsDisk::new(&self.0).unwrap(), options, &mut replayed).unwrap();
+        (journal, replayed)
     }
 
     fn damage(&self, offset: u64, bytes: &[u8]) {
@@ -86,9 +86,9 @@ fn batches_of_any_length_are_replayed_across_segments() {
     let directory = Directory::new("lengths");
     let batches = [1, 1, 700, 1, 3000, 2, 1031, 1032, 1, 4000, 1];
     write(&directory.open().0, &batches);
-    let (journal, kept) = directory.open();
+    let (journal, replayed) = directory.open();
     let expected: Vec<_> = (1..=batches.iter().sum()).map(payload).collect();
-    assert!(kept.payloads(1) == expected);
+    assert!(replayed.payloads(1) == expected);
     assert_eq!(journal.report().torn, None);
 }
 
@@ -98,7 +98,7 @@ fn a_long_run_of_zeros_is_not_taken_for_the_end_of_the_log() {
     write(&directory.open().0, &[500; 12]);
     directory.damage(1 << 20, &vec![0; 7 << 20]);
     let disk = OsDisk::new(&directory.0).unwrap();
-    let opened = Journal::open(disk, Options::default(), &mut Kept::default());
+    let opened = Journal::open(disk, Options::default(), &mut Replayed::default());
     let error = opened.err().unwrap().to_string();
     assert!(error.contains("segment"), "{error}");
 }
@@ -113,10 +113,10 @@ fn a_start_skips_what_checkpoints_cover() {
         drop(journal);
         // If the start read this damaged record, it would report it.
         directory.damage(100_000, b"damage");
-        let (journal, kept) = directory.open();
-        assert_eq!(kept.quarantined, []);
+        let (journal, replayed) = directory.open();
+        assert_eq!(replayed.quarantined, []);
         let expected: Vec<_> = (1001..=1000 + later).map(payload).collect();
-        assert!(kept.payloads(1) == expected);
+        assert!(replayed.payloads(1) == expected);
 
         // References of old and new records are counted separately.
         write(&journal, &[5]);
@@ -166,7 +166,7 @@ fn a_deferred_record_is_committed_once_it_is_awaited() {
     append();
     journal.batch().wait_for(first);
     assert!(!is_due(), "the first is committed already");
-    journal.hurry();
+    journal.request_commit();
     assert!(is_due());
 }
 

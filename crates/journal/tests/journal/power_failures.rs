@@ -20,7 +20,7 @@ fn options() -> Options {
         segment_bytes: 4096,
         prepared_segments: 1,
         spare_segments_max: 1,
-        ..common::small()
+        ..common::small_options()
     }
 }
 
@@ -31,49 +31,49 @@ fn payload(index: u64) -> Vec<u8> {
 /// The progress of the workload: the last committed record, and the checkpoints that may be
 /// current.
 #[derive(Debug, Default)]
-struct Came {
+struct Progress {
     committed: u64,
     checkpoint: u64,
     attempted: u64,
     done: bool,
 }
 
-fn live(disk: &MemoryDisk) -> Came {
-    let mut came = Came::default();
+fn run_workload(disk: &MemoryDisk) -> Progress {
+    let mut progress = Progress::default();
     let Ok((journal, _)) = open_with(disk, options()) else {
-        return came;
+        return progress;
     };
     for index in 1..=24 {
         append(&journal, 1, &payload(index));
         let stepped = journal.step();
-        came.committed = journal.committed(SHARD);
+        progress.committed = journal.committed(SHARD);
         if stepped.is_err() {
-            return came;
+            return progress;
         }
         if index % 6 == 0 {
-            came.attempted = index;
+            progress.attempted = index;
             // The newest record and an older one stay live.
             let live = [index - 5, index];
             let state = payload(index);
             if checkpoint(&journal, 1, &state, &live).is_err() {
-                return came;
+                return progress;
             }
-            came.checkpoint = index;
+            progress.checkpoint = index;
         }
     }
-    came.done = journal.finish().is_ok();
-    came
+    progress.done = journal.finish().is_ok();
+    progress
 }
 
-fn check(disk: &MemoryDisk, came: &Came, what: &str) {
-    let (journal, kept) = open_with(disk, options()).unwrap_or_else(|e| panic!("{what}: {e}"));
-    let at = kept.checkpoints.get(&SHARD).map_or(0, |(at, _)| *at);
+fn check(disk: &MemoryDisk, progress: &Progress, what: &str) {
+    let (journal, replayed) = open_with(disk, options()).unwrap_or_else(|e| panic!("{what}: {e}"));
+    let at = replayed.checkpoints.get(&SHARD).map_or(0, |(at, _)| *at);
     assert!(
-        at == came.checkpoint || at == came.attempted,
+        at == progress.checkpoint || at == progress.attempted,
         "{what}: checkpoint {at}"
     );
     if at > 0 {
-        assert_eq!(kept.checkpoints[&SHARD].1, payload(at), "{what}");
+        assert_eq!(replayed.checkpoints[&SHARD].1, payload(at), "{what}");
         for index in [at - 5, at] {
             let read = journal.read(Position {
                 shard: SHARD,
@@ -82,9 +82,9 @@ fn check(disk: &MemoryDisk, came: &Came, what: &str) {
             assert_eq!(read.ok(), Some(payload(index)), "{what}: record {index}");
         }
     }
-    let found = kept.payloads(1);
+    let found = replayed.payloads(1);
     assert!(
-        at + found.len() as u64 >= came.committed,
+        at + found.len() as u64 >= progress.committed,
         "{what}: committed records are missing"
     );
     for (n, found) in found.iter().enumerate() {
@@ -95,7 +95,7 @@ fn check(disk: &MemoryDisk, came: &Came, what: &str) {
         "{what}: {}",
         journal.report()
     );
-    assert!(kept.quarantined.is_empty(), "{what}");
+    assert!(replayed.quarantined.is_empty(), "{what}");
     // The journal still accepts records.
     append(&journal, 1, b"next");
     journal.step().unwrap_or_else(|e| panic!("{what}: {e}"));
@@ -119,8 +119,8 @@ fn end_after_each_operation(set_up: impl Fn(&MemoryDisk)) {
             let disk = MemoryDisk::new(operations);
             set_up(&disk);
             disk.power_off_after(operations);
-            let came = live(&disk);
-            done = came.done;
+            let progress = run_workload(&disk);
+            done = progress.done;
             let mut random = Random(operations * 10 + kind);
             disk.crash(&mut |bound| match kind {
                 0 => 0,
@@ -129,7 +129,7 @@ fn end_after_each_operation(set_up: impl Fn(&MemoryDisk)) {
             });
             check(
                 &disk,
-                &came,
+                &progress,
                 &format!("{operations} operations, kind {kind}"),
             );
         }
@@ -154,7 +154,7 @@ fn full_options() -> Options {
 
 /// Appends records that free no space, until the power fails. Returns the committed index, and
 /// whether all records were written.
-fn live_on_a_full_disk(disk: &MemoryDisk, needed: u64, records: u64) -> (u64, bool) {
+fn run_on_a_full_disk(disk: &MemoryDisk, needed: u64, records: u64) -> (u64, bool) {
     let needed: Vec<u64> = (1..=needed).collect();
     let Ok((journal, _)) = open_with(disk, full_options()) else {
         return (0, false);
@@ -193,7 +193,7 @@ fn committed_records_survive_a_power_failure_on_a_full_disk() {
         for kind in 0..4 {
             let disk = full.fork();
             disk.power_off_after(operations);
-            let (committed, done) = live_on_a_full_disk(&disk, needed, 18);
+            let (committed, done) = run_on_a_full_disk(&disk, needed, 18);
             is_done = done;
             let mut random = Random(operations * 10 + kind);
             disk.crash(&mut |bound| match kind {
@@ -214,8 +214,8 @@ fn committed_records_survive_a_power_failure_on_a_full_disk() {
                 assert_eq!(read.unwrap(), [7; 600], "{what}: record {index}");
             }
             drop(journal);
-            let (_, goes_on) = live_on_a_full_disk(&disk, needed, 12);
-            assert!(goes_on, "{what}: the disk cannot be drained");
+            let (_, continues) = run_on_a_full_disk(&disk, needed, 12);
+            assert!(continues, "{what}: the disk cannot be drained");
         }
         operations += 1;
         assert!(operations < 4000);
@@ -242,8 +242,8 @@ fn the_stale_sidecar_of_a_reopened_segment_is_not_used() {
     assert!(disk.bytes("directory-0000000001").is_some());
     drop(journal);
     disk.set_bytes("segment-0000000002", &untouched);
-    let (journal, kept) = open_with(&disk, options.clone()).unwrap();
-    assert_eq!(kept.payloads(1), [payload(1)]);
+    let (journal, replayed) = open_with(&disk, options.clone()).unwrap();
+    assert_eq!(replayed.payloads(1), [payload(1)]);
     append(&journal, 1, &payload(2));
     journal.step().unwrap();
     drop(journal);
@@ -258,9 +258,15 @@ fn the_stale_sidecar_of_a_reopened_segment_is_not_used() {
         let committed = journal.committed(SHARD);
         drop(journal);
         disk.crash(&mut |_| 0);
-        let (journal, kept) = open_with(&disk, options.clone()).unwrap();
-        assert!(kept.payloads(1).len() as u64 >= committed, "{operations}");
-        assert_eq!(kept.payloads(1)[..3], [payload(1), payload(2), payload(3)]);
+        let (journal, replayed) = open_with(&disk, options.clone()).unwrap();
+        assert!(
+            replayed.payloads(1).len() as u64 >= committed,
+            "{operations}"
+        );
+        assert_eq!(
+            replayed.payloads(1)[..3],
+            [payload(1), payload(2), payload(3)]
+        );
         // Below a checkpoint, records are located only through the sidecar.
         checkpoint(&journal, 1, b"state", &[1, 2, 3]).unwrap();
         drop(journal);
@@ -286,8 +292,8 @@ fn recovery_syncs_the_unsynced_records_of_a_killed_process() {
     assert!(journal.step().is_err());
     drop(journal);
     disk.kill();
-    let (journal, kept) = open_with(&disk, options()).unwrap();
-    assert_eq!(kept.payloads(1), [&b"synced"[..], b"written only"]);
+    let (journal, replayed) = open_with(&disk, options()).unwrap();
+    assert_eq!(replayed.payloads(1), [&b"synced"[..], b"written only"]);
     assert_eq!(journal.committed(SHARD), 2);
     drop(journal);
     disk.crash(&mut |bound| bound - 1);

@@ -10,7 +10,7 @@ use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Journal, Options, ReadError, Space, dump, repair, verify};
 use menzil_model::{Position, ShardId};
 
-use crate::common::{self, Kept, SEGMENT, append, checkpoint, small};
+use crate::common::{self, Replayed, SEGMENT, append, checkpoint, small_options};
 
 const SHARD: ShardId = ShardId(1);
 const RECORDS: u64 = 1000;
@@ -21,7 +21,7 @@ fn options() -> Options {
     Options {
         segment_bytes: SEGMENT,
         evacuation_reserve_bytes: 16 << 10,
-        ..small()
+        ..small_options()
     }
 }
 
@@ -31,7 +31,7 @@ fn payload(index: u64) -> Vec<u8> {
 
 /// Opens the journal, and restores the references of the live records.
 fn open(disk: &MemoryDisk) -> Journal<MemoryDisk> {
-    let journal = Journal::open(disk.clone(), options(), &mut Kept::default()).unwrap();
+    let journal = Journal::open(disk.clone(), options(), &mut Replayed::default()).unwrap();
     let committed = journal.committed(SHARD);
     for index in LIVE.into_iter().filter(|index| *index <= committed) {
         assert_eq!(journal.need(SHARD, index, 1, 1), 1, "record {index}");
@@ -60,14 +60,14 @@ fn files(disk: &MemoryDisk, kind: &str) -> Vec<String> {
 }
 
 /// Returns a journal whose live records are in a cold file, and whose old segments are freed.
-fn evacuated() -> (MemoryDisk, Journal<MemoryDisk>) {
+fn reclaimed() -> (MemoryDisk, Journal<MemoryDisk>) {
     let disk = MemoryDisk::new(1);
     let journal = open(&disk);
     fill(&journal);
     checkpoint(&journal, 1, b"state", &LIVE).unwrap();
     let before = files(&disk, "segment").len();
-    let evacuated = journal.evacuate_step().unwrap().unwrap();
-    assert_eq!((evacuated.records, evacuated.files), (5, 4));
+    let reclaimed = journal.reclaim_step().unwrap().unwrap();
+    assert_eq!((reclaimed.records, reclaimed.files), (5, 4));
     assert_eq!(
         files(&disk, "segment").len(),
         before,
@@ -76,13 +76,13 @@ fn evacuated() -> (MemoryDisk, Journal<MemoryDisk>) {
     checkpoint(&journal, 1, b"state", &LIVE).unwrap();
     assert!(files(&disk, "segment").len() <= before - 3);
     assert_eq!(files(&disk, "cold").len(), 1);
-    assert_eq!(journal.evacuate_step().unwrap(), None);
+    assert_eq!(journal.reclaim_step().unwrap(), None);
     (disk, journal)
 }
 
 #[test]
 fn moved_records_are_read_from_the_cold_file_until_it_is_freed() {
-    let (disk, journal) = evacuated();
+    let (disk, journal) = reclaimed();
     for index in LIVE {
         assert_eq!(read(&journal, index).unwrap(), payload(index));
     }
@@ -109,7 +109,7 @@ fn moved_records_are_read_from_the_cold_file_until_it_is_freed() {
 
 #[test]
 fn a_cold_file_with_a_damaged_sidecar_is_scanned() {
-    let (disk, journal) = evacuated();
+    let (disk, journal) = reclaimed();
     drop(journal);
     let sidecar = files(&disk, "cold")[0].replace("cold", "directory");
     let mut bytes = disk.bytes(&sidecar).unwrap();
@@ -130,7 +130,7 @@ fn a_cold_file_with_a_damaged_sidecar_is_scanned() {
 
 #[test]
 fn a_damaged_cold_record_is_reported_and_affects_no_other_record() {
-    let (disk, journal) = evacuated();
+    let (disk, journal) = reclaimed();
     drop(journal);
     let name = files(&disk, "cold")[0].clone();
     let mut bytes = disk.bytes(&name).unwrap();
@@ -169,7 +169,7 @@ fn reclamation_survives_a_power_failure_at_any_operation() {
             let journal = open(&disk);
             disk.power_off_after(operations);
             done =
-                journal.evacuate_step().is_ok() && checkpoint(&journal, 1, b"state", &LIVE).is_ok();
+                journal.reclaim_step().is_ok() && checkpoint(&journal, 1, b"state", &LIVE).is_ok();
             drop(journal);
             disk.crash(&mut |bound| if keep == 1 { bound - 1 } else { 0 });
             let journal = open(&disk);
@@ -184,7 +184,7 @@ fn reclamation_survives_a_power_failure_at_any_operation() {
                 );
             }
             // Reclamation resumes, and leaves no extra files.
-            while journal.evacuate_step().unwrap().is_some() {}
+            while journal.reclaim_step().unwrap().is_some() {}
             checkpoint(&journal, 1, b"state", &LIVE).unwrap();
             checkpoint(&journal, 1, b"state", &LIVE).unwrap();
             assert_eq!(files(&disk, "cold").len(), 1, "{operations}");
@@ -211,8 +211,8 @@ fn reclamation_uses_its_reserve_on_a_full_disk() {
     }
     assert_eq!(journal.space(), Space::Full);
     assert!(more > 10);
-    let evacuated = journal.evacuate_step().unwrap().unwrap();
-    assert_eq!(evacuated.records, 5);
+    let reclaimed = journal.reclaim_step().unwrap().unwrap();
+    assert_eq!(reclaimed.records, 5);
     checkpoint(&journal, 1, b"state", &LIVE).unwrap();
     assert_eq!(journal.prepare().unwrap(), Space::Ample);
     assert!(journal.has_room(1000));
@@ -230,13 +230,13 @@ fn the_debt_is_the_dead_space_above_the_allowance() {
     let disk = MemoryDisk::new(4);
     let journal = open(&disk);
     fill(&journal);
-    assert_eq!(journal.evacuation_debt_bytes(), 0);
+    assert_eq!(journal.reclamation_debt_bytes(), 0);
     checkpoint(&journal, 1, b"state", &LIVE).unwrap();
-    journal.evacuate_step().unwrap();
-    let debt = journal.evacuation_debt_bytes();
+    journal.reclaim_step().unwrap();
+    let debt = journal.reclamation_debt_bytes();
     assert!((SEGMENT..4 * SEGMENT).contains(&debt), "{debt}");
-    journal.evacuate_step().unwrap();
-    assert_eq!(journal.evacuation_debt_bytes(), 0);
+    journal.reclaim_step().unwrap();
+    assert_eq!(journal.reclamation_debt_bytes(), 0);
 }
 
 #[test]
@@ -251,7 +251,7 @@ fn many_small_cold_files_are_merged() {
         }
         live.push(1 + 200 * u64::from(round));
         checkpoint(&journal, 1, b"state", &live).unwrap();
-        while journal.evacuate_step().unwrap().is_some() {}
+        while journal.reclaim_step().unwrap().is_some() {}
     }
     checkpoint(&journal, 1, b"state", &live).unwrap();
     assert!(
@@ -273,11 +273,11 @@ fn live_records_stay_readable_during_concurrent_reclamation_and_checkpoints() {
         evacuate_age_segments: 1,
         ..options()
     };
-    let journal = Journal::open(disk, options, &mut Kept::default()).unwrap();
+    let journal = Journal::open(disk, options, &mut Replayed::default()).unwrap();
     journal.needs_known();
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| journal.run(|_| {}));
-        let mut kept = Vec::new();
+        let mut live = Vec::new();
         for round in 0..200_u64 {
             let mut batch = journal.batch();
             for n in 0..40 {
@@ -285,13 +285,13 @@ fn live_records_stay_readable_during_concurrent_reclamation_and_checkpoints() {
                 let encode = |bytes: &mut Vec<u8>| bytes.extend_from_slice(&payload(index));
                 batch.append(SHARD, menzil_model::Class::Message, 1, encode);
                 if index % 97 == 0 {
-                    kept.push(index);
+                    live.push(index);
                 } else {
                     batch.release(SHARD, index, 1);
                 }
             }
-            if round % 3 == 0 && kept.len() > 20 {
-                batch.release(SHARD, kept.remove(0), 1);
+            if round % 3 == 0 && live.len() > 20 {
+                batch.release(SHARD, live.remove(0), 1);
             }
             drop(batch);
             let freeze = journal.freeze(SHARD);
@@ -299,7 +299,7 @@ fn live_records_stay_readable_during_concurrent_reclamation_and_checkpoints() {
             if round % 5 == 0 {
                 journal.install_checkpoint(freeze, &[b"state"]).unwrap();
             }
-            for (index, read) in kept.iter().zip(journal.read_many(SHARD, &kept)) {
+            for (index, read) in live.iter().zip(journal.read_many(SHARD, &live)) {
                 assert_eq!(read.unwrap(), payload(*index));
             }
         }

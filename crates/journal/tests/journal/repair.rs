@@ -14,7 +14,7 @@ use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Disk as _, Dumped, Journal, Options, ReadError, dump, repair, verify};
 use menzil_model::{Class, Position, ShardId};
 
-use crate::common::{self, Kept, Random, append_class, small};
+use crate::common::{self, Random, Replayed, append_class, small_options};
 
 /// The shard and index of a record.
 type Name = (u32, u64);
@@ -71,7 +71,7 @@ fn last_batch(disk: &MemoryDisk) -> Option<(String, u64)> {
     last.map(|(_, file, offset)| (file, offset))
 }
 
-fn sound(disk: &MemoryDisk) -> BTreeMap<Name, Vec<u8>> {
+fn intact_records(disk: &MemoryDisk) -> BTreeMap<Name, Vec<u8>> {
     let name = |record: &Stored| (record.position.shard.0, record.position.index);
     let records = stored(disk);
     records
@@ -81,7 +81,7 @@ fn sound(disk: &MemoryDisk) -> BTreeMap<Name, Vec<u8>> {
 }
 
 /// A random workload and its live records.
-struct Life {
+struct Workload {
     disk: MemoryDisk,
     random: Random,
     needed: BTreeMap<Name, Vec<u8>>,
@@ -90,7 +90,7 @@ struct Life {
 
 const SHARDS: u64 = 3;
 
-impl Life {
+impl Workload {
     fn new(seed: u64) -> Self {
         let disk = MemoryDisk::new(seed);
         if seed.is_multiple_of(2) {
@@ -109,9 +109,9 @@ impl Life {
     fn open(&self) -> Journal<MemoryDisk> {
         let options = Options {
             evacuation_reserve_bytes: 16 << 10,
-            ..small()
+            ..small_options()
         };
-        let opened = Journal::open(self.disk.clone(), options, &mut Kept::default());
+        let opened = Journal::open(self.disk.clone(), options, &mut Replayed::default());
         let journal = opened.unwrap_or_else(|error| panic!("seed {}: {error}", self.seed));
         for (shard, index) in self.needed.keys() {
             let shard = ShardId(*shard);
@@ -173,15 +173,15 @@ impl Life {
         let mut batch = journal.batch();
         let random = &mut self.random;
         self.needed.retain(|(shard, index), _| {
-            let kept = random.below(6) < keep;
-            if !kept {
+            let stays = random.below(6) < keep;
+            if !stays {
                 batch.release(ShardId(*shard), *index, 1);
             }
-            kept
+            stays
         });
     }
 
-    fn live(&mut self, journal: &Journal<MemoryDisk>) {
+    fn run(&mut self, journal: &Journal<MemoryDisk>) {
         for _ in 0..self.random.below(60) {
             for _ in 0..=self.random.below(12) {
                 self.append(journal);
@@ -195,7 +195,7 @@ impl Life {
                 let freeze = journal.freeze(ShardId(shard));
                 journal.install_checkpoint(freeze, &[b"state"]).unwrap();
             }
-            while self.random.below(2) == 0 && journal.evacuate_step().unwrap().is_some() {}
+            while self.random.below(2) == 0 && journal.reclaim_step().unwrap().is_some() {}
         }
         if self.random.below(2) == 0 {
             journal.prepare().unwrap();
@@ -237,15 +237,15 @@ impl Life {
 
     /// Damages and repairs the directory. The undamaged records stay live.
     fn repair(&mut self) {
-        let before = sound(&self.disk);
+        let before = intact_records(&self.disk);
         self.damage();
-        let left = sound(&self.disk);
+        let left = intact_records(&self.disk);
         assert!(before.len() - left.len() <= 6, "seed {}", self.seed);
         let report = repair(&self.disk).unwrap();
         assert!(report.unmended.is_empty(), "seed {}: {report}", self.seed);
         let again = verify(&self.disk).unwrap();
         assert!(again.is_sound(), "seed {}: {report}\n{again}", self.seed);
-        let after = sound(&self.disk);
+        let after = intact_records(&self.disk);
         for (name, payload) in &left {
             assert_eq!(
                 after.get(name),
@@ -262,19 +262,19 @@ impl Life {
 fn intact_records_survive_any_number_of_repairs() {
     let mut holes = 0;
     for seed in 0..40 {
-        let mut life = Life::new(seed);
+        let mut workload = Workload::new(seed);
         for _ in 0..4 {
-            let journal = life.open();
-            life.live(&journal);
+            let journal = workload.open();
+            workload.run(&journal);
             drop(journal);
-            life.disk.kill();
+            workload.disk.kill();
             // A start writes an end marker, so that damage is not mistaken for a torn tail.
-            drop(life.open());
-            let before = life.needed.len();
-            life.repair();
-            holes += before - life.needed.len();
+            drop(workload.open());
+            let before = workload.needed.len();
+            workload.repair();
+            holes += before - workload.needed.len();
         }
-        drop(life.open());
+        drop(workload.open());
     }
     assert!(holes > 150, "{holes}");
 }
@@ -307,6 +307,6 @@ fn a_log_without_its_last_segments_is_refused_until_it_is_repaired() {
     assert_eq!(verify(&disk).unwrap().refusals.len(), 1);
     let actions = repair(&disk).unwrap().actions.concat();
     assert!(actions.contains("later records are lost"), "{actions}");
-    let (_, kept) = common::open(&disk).unwrap();
-    assert_eq!(kept.payloads(1).len(), 6);
+    let (_, replayed) = common::open(&disk).unwrap();
+    assert_eq!(replayed.payloads(1).len(), 6);
 }

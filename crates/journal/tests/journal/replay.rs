@@ -6,13 +6,13 @@ use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Dumped, Journal, OpenError, ReadError, StorageError, dump, verify};
 use menzil_model::{Class, Position, ShardId};
 
-use crate::common::{self, SEGMENT, append, append_class, open, small};
+use crate::common::{self, SEGMENT, append, append_class, open, small_options};
 
 #[test]
 fn records_are_replayed_once_and_in_order_and_indexes_continue() {
     let disk = MemoryDisk::new(1);
-    let (journal, kept) = open(&disk).unwrap();
-    assert_eq!(kept, common::Kept::default());
+    let (journal, replayed) = open(&disk).unwrap();
+    assert_eq!(replayed, common::Replayed::default());
     assert_eq!(append(&journal, 1, b"one").index, 1);
     assert_eq!(append(&journal, 2, b"uno").index, 1);
     assert_eq!(append(&journal, 1, b"two").index, 2);
@@ -27,9 +27,9 @@ fn records_are_replayed_once_and_in_order_and_indexes_continue() {
     assert_eq!(journal.step().unwrap(), None);
     drop(journal);
 
-    let (journal, kept) = open(&disk).unwrap();
-    assert_eq!(kept.payloads(1), [b"one", b"two"]);
-    assert_eq!(kept.payloads(2), [b"uno"]);
+    let (journal, replayed) = open(&disk).unwrap();
+    assert_eq!(replayed.payloads(1), [b"one", b"two"]);
+    assert_eq!(replayed.payloads(2), [b"uno"]);
     assert_eq!(append(&journal, 1, b"three").index, 3);
     assert_eq!(journal.committed(ShardId(1)), 2);
     journal.finish().unwrap();
@@ -65,8 +65,8 @@ fn many_segments_are_filled_and_read_back() {
         assert_eq!(&journal.read(position).unwrap(), payload);
     }
     drop(journal);
-    let (journal, kept) = open(&disk).unwrap();
-    assert_eq!(kept.payloads(1), payloads);
+    let (journal, replayed) = open(&disk).unwrap();
+    assert_eq!(replayed.payloads(1), payloads);
     for (n, payload) in payloads.iter().enumerate() {
         let position = Position {
             shard: ShardId(1),
@@ -97,9 +97,9 @@ fn a_record_longer_than_a_segment_gets_one_of_its_own() {
     };
     assert_eq!(journal.read(second).unwrap(), long);
     drop(journal);
-    let (journal, kept) = open(&disk).unwrap();
+    let (journal, replayed) = open(&disk).unwrap();
     assert_eq!(
-        kept.payloads(1),
+        replayed.payloads(1),
         [b"before".to_vec(), long.clone(), b"after".to_vec()]
     );
     assert_eq!(journal.read(second).unwrap(), long);
@@ -219,10 +219,10 @@ fn a_batch_takes_several_appends_of_several_shards_and_classes() {
     assert_eq!(journal.step().unwrap().unwrap().records, 11);
     assert_eq!(journal.counters().batches, 1);
     drop(journal);
-    let (_, kept) = open(&disk).unwrap();
-    assert_eq!(kept.payloads(0), [[0], [2], [4], [6], [8]]);
+    let (_, replayed) = open(&disk).unwrap();
+    assert_eq!(replayed.payloads(0), [[0], [2], [4], [6], [8]]);
     assert_eq!(
-        kept.records[&ShardId(1)].last().unwrap(),
+        replayed.records[&ShardId(1)].last().unwrap(),
         &(6, Class::Session, Vec::new())
     );
 }
@@ -236,21 +236,21 @@ fn a_dump_lists_everything_in_log_order() {
     append(&journal, 1, b"message");
     journal.finish().unwrap();
     drop(journal);
-    let mut told = Vec::new();
+    let mut lines = Vec::new();
     dump(&disk, &mut |dumped| match dumped {
-        Dumped::Batch { records, .. } => told.push(format!("batch of {records}")),
+        Dumped::Batch { records, .. } => lines.push(format!("batch of {records}")),
         Dumped::Record {
             position,
             class,
             payload,
             ..
         } => {
-            told.push(format!(
+            lines.push(format!(
                 "{position} {class:?} {}",
                 String::from_utf8_lossy(payload)
             ));
         }
-        Dumped::Segment { segment, .. } => told.push(format!("segment {segment}")),
+        Dumped::Segment { segment, .. } => lines.push(format!("segment {segment}")),
         other @ (Dumped::Checkpoint { .. } | Dumped::Damaged { .. } | Dumped::Torn { .. } | _) => {
             panic!("{other:?}")
         }
@@ -264,7 +264,7 @@ fn a_dump_lists_everything_in_log_order() {
         "1:2 Message message",
         "batch of 0",
     ];
-    assert_eq!(told, expected);
+    assert_eq!(lines, expected);
 }
 
 #[test]
@@ -285,10 +285,10 @@ fn a_payload_over_the_limit_panics_and_leaves_no_partial_record() {
     let disk = MemoryDisk::new(12);
     let options = menzil_journal::Options {
         record_bytes_max: 10,
-        ..small()
+        ..small_options()
     };
-    let mut kept = common::Kept::default();
-    let journal = Journal::open(disk, options, &mut kept).unwrap();
+    let mut replayed = common::Replayed::default();
+    let journal = Journal::open(disk, options, &mut replayed).unwrap();
     let long = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         append(&journal, 1, &[0; 11]);
     }));

@@ -10,28 +10,28 @@ use std::time::Duration;
 use menzil_journal::{Journal, OpenError, Options, OsDisk, StorageError, verify};
 use menzil_model::{Class, ShardId};
 
-use crate::common::{self, Kept, eventually};
+use crate::common::{self, Replayed, eventually};
 
 /// A temporary directory that is removed on drop.
-struct Folder(PathBuf);
+struct TempDirectory(PathBuf);
 
-impl Folder {
+impl TempDirectory {
     fn path(&self) -> &Path {
         &self.0
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempDirectory {
     fn drop(&mut self) {
         drop(std::fs::remove_dir_all(&self.0));
     }
 }
 
-fn folder() -> Folder {
+fn directory() -> TempDirectory {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let number = COUNT.fetch_add(1, Ordering::Relaxed);
     let name = format!("menzil-journal-{}-{number}", std::process::id());
-    Folder(std::env::temp_dir().join(name))
+    TempDirectory(std::env::temp_dir().join(name))
 }
 
 fn options() -> Options {
@@ -43,15 +43,20 @@ fn options() -> Options {
 
 #[test]
 fn concurrent_appends_are_committed_and_replayed_in_order() {
-    let folder = folder();
+    let directory = directory();
     let per_thread = 3000_u64;
-    let mut kept = Kept::default();
-    let journal = Journal::open(OsDisk::new(folder.path()).unwrap(), options(), &mut kept).unwrap();
-    let heard = AtomicU64::new(0);
+    let mut replayed = Replayed::default();
+    let journal = Journal::open(
+        OsDisk::new(directory.path()).unwrap(),
+        options(),
+        &mut replayed,
+    )
+    .unwrap();
+    let reported = AtomicU64::new(0);
     thread::scope(|scope| {
         let writer = scope.spawn(|| {
             journal.run(|commit| {
-                heard.fetch_add(commit.records, Ordering::Relaxed);
+                reported.fetch_add(commit.records, Ordering::Relaxed);
                 for (shard, index) in &commit.shards {
                     assert!(journal.committed(*shard) >= *index);
                 }
@@ -92,16 +97,16 @@ fn concurrent_appends_are_committed_and_replayed_in_order() {
         journal.close();
         writer.join().unwrap().unwrap();
     });
-    assert_eq!(heard.load(Ordering::Relaxed), 4 * per_thread);
+    assert_eq!(reported.load(Ordering::Relaxed), 4 * per_thread);
     assert!(matches!(journal.failure(), Some(StorageError::Closed)));
     assert!(journal.counters().syncs <= 4 * per_thread);
     drop(journal);
-    let disk = OsDisk::new(folder.path()).unwrap();
+    let disk = OsDisk::new(directory.path()).unwrap();
     assert!(verify(&disk).unwrap().is_sound());
-    let mut kept = Kept::default();
-    drop(Journal::open(disk, options(), &mut kept).unwrap());
+    let mut replayed = Replayed::default();
+    drop(Journal::open(disk, options(), &mut replayed).unwrap());
     for shard in 0..2 {
-        let payloads = kept.payloads(shard);
+        let payloads = replayed.payloads(shard);
         assert_eq!(payloads.len() as u64, 2 * per_thread);
         // The records of one thread keep their order.
         for thread in [shard, shard + 2] {
@@ -116,11 +121,11 @@ fn concurrent_appends_are_committed_and_replayed_in_order() {
 
 #[test]
 fn a_lazy_record_is_committed_eventually_and_an_awaited_one_wakes_the_writer() {
-    let folder = folder();
+    let directory = directory();
     let journal = Journal::open(
-        OsDisk::new(folder.path()).unwrap(),
+        OsDisk::new(directory.path()).unwrap(),
         options(),
-        &mut Kept::default(),
+        &mut Replayed::default(),
     )
     .unwrap();
     thread::scope(|scope| {
@@ -143,14 +148,14 @@ fn a_lazy_record_is_committed_eventually_and_an_awaited_one_wakes_the_writer() {
 
 #[test]
 fn lazy_records_wait_for_an_awaited_record_the_byte_limit_or_a_close() {
-    let folder = folder();
+    let directory = directory();
     let options = Options {
         lazy_delay: Duration::from_hours(1),
         lazy_bytes_max: 16 << 10,
         ..options()
     };
-    let disk = OsDisk::new(folder.path()).unwrap();
-    let journal = Journal::open(disk, options, &mut Kept::default()).unwrap();
+    let disk = OsDisk::new(directory.path()).unwrap();
+    let journal = Journal::open(disk, options, &mut Replayed::default()).unwrap();
     let lazy = |length: usize| {
         let encode = |bytes: &mut Vec<u8>| bytes.resize(bytes.len() + length, 1);
         journal
@@ -188,17 +193,17 @@ fn lazy_records_wait_for_an_awaited_record_the_byte_limit_or_a_close() {
 
 #[test]
 fn a_real_directory_is_locked_and_checkpoints_recycle_its_files() {
-    let folder = folder();
+    let directory = directory();
     let journal = Journal::open(
-        OsDisk::new(folder.path()).unwrap(),
+        OsDisk::new(directory.path()).unwrap(),
         options(),
-        &mut Kept::default(),
+        &mut Replayed::default(),
     )
     .unwrap();
     let second = Journal::open(
-        OsDisk::new(folder.path()).unwrap(),
+        OsDisk::new(directory.path()).unwrap(),
         options(),
-        &mut Kept::default(),
+        &mut Replayed::default(),
     );
     assert!(matches!(second.map(|_| ()), Err(OpenError::Locked)));
     journal.needs_known();
@@ -221,10 +226,15 @@ fn a_real_directory_is_locked_and_checkpoints_recycle_its_files() {
         .sum();
     assert_eq!(live, 1);
     drop(journal);
-    let mut kept = Kept::default();
-    let journal = Journal::open(OsDisk::new(folder.path()).unwrap(), options(), &mut kept).unwrap();
-    assert_eq!(kept.checkpoints[&ShardId(1)].0, 1800);
-    assert!(kept.records.is_empty());
+    let mut replayed = Replayed::default();
+    let journal = Journal::open(
+        OsDisk::new(directory.path()).unwrap(),
+        options(),
+        &mut replayed,
+    )
+    .unwrap();
+    assert_eq!(replayed.checkpoints[&ShardId(1)].0, 1800);
+    assert!(replayed.records.is_empty());
     let last = menzil_model::Position {
         shard: ShardId(1),
         index: 1800,
