@@ -11,7 +11,6 @@
 
 mod manifest;
 mod piece;
-mod pins;
 mod receiver;
 mod restore;
 mod sender;
@@ -19,12 +18,12 @@ mod span;
 
 use std::{fmt, io};
 
-pub use manifest::MANIFEST;
-pub(crate) use pins::Pins;
 pub use receiver::Receiver;
 pub use restore::{restore, restore_with};
 pub use sender::{Next, Sender};
 pub use span::{Span, Until, span};
+
+pub use crate::folder::MANIFEST;
 
 use crate::error::OpenError;
 

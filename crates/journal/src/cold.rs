@@ -18,19 +18,12 @@ use std::sync::Arc;
 
 use crate::batch::{self, BatchHeader, Classes};
 use crate::contents::Contents;
-use crate::damage::{Damage, DamageKind};
 use crate::disk::{Disk, DiskFile, is_full};
-use crate::error::OpenError;
-use crate::folder::{FileName, RECLAMATION_RESERVE, quarantine_name, temporary, write_atomic};
-use crate::layout::{put, range, sectors, to_u32, to_usize};
-use crate::reader::Record;
-use crate::record;
-use crate::report::{Quarantined, Report};
-use crate::scan::Event;
+use crate::folder::{FileName, RECLAMATION_RESERVE, temporary, write_atomic};
+use crate::layout::{put, sectors, to_u32, to_usize};
+use crate::record::{self, Record};
 use crate::segment::{self, Segment, SegmentHeader};
 use crate::sidecar;
-use crate::survey::{Listing, SegmentFile};
-use crate::walk::Visitor;
 
 /// A cold file that is being written.
 pub(crate) struct ColdFile<F> {
@@ -171,152 +164,6 @@ pub(crate) fn abandon<D: Disk>(disk: &D, cold: &ColdFile<D::File>) {
     drop(disk.remove(&temporary(&name.to_string())));
     let sidecar = FileName::Sidecar(cold.segment.id);
     drop(disk.remove(&sidecar.to_string()));
-}
-
-/// Copies the intact records of a damaged cold file to a new one, and quarantines the old file.
-/// Returns one line for each action.
-pub(crate) fn repair<D: Disk>(
-    disk: &D,
-    segment_file: &SegmentFile<D::File>,
-    id: u64,
-) -> io::Result<Vec<String>> {
-    let old = FileName::Cold(segment_file.segment.id).to_string();
-    let bytes = segment_file.read()?;
-    let mut cold = begin(disk, id, false)?;
-    let (mut damaged, mut done, mut last) = (false, Ok(()), None);
-    segment_file
-        .scanner(&bytes)
-        .scan(false, &mut |event| match event {
-            Event::Record(found) if done.is_ok() && last < Some(found.position()) => {
-                let record = range(&bytes, found.offset, found.offset + found.header.size());
-                let payload = record.and_then(|record| record::payload(record, &found.header));
-                done = cold.push(&(found.header, payload.unwrap_or_default().to_vec()));
-                last = Some(found.position());
-            }
-            Event::Batch(_) | Event::Record(_) => {}
-            Event::Payload(..) | Event::Missing(_) | Event::Harmless(_) => damaged = true,
-        });
-    if !damaged
-        && !segment_file.has_damaged_header
-        && !is_unreadable(segment_file)
-        && !is_truncated(segment_file)
-    {
-        abandon(disk, &cold);
-        return Ok(Vec::new());
-    }
-    let finished = done.and_then(|()| finish(disk, &mut cold));
-    if finished.is_err() {
-        abandon(disk, &cold);
-    }
-    let (_, contents) = finished?;
-    let target = quarantine_name(disk, &old)?;
-    disk.rename(&old, &target)?;
-    disk.sync_folder()?;
-    let kept = contents.records();
-    Ok(vec![format!(
-        "{old} quarantined as {target}; {kept} intact records were copied to {}",
-        FileName::Cold(id)
-    )])
-}
-
-/// A cold file as recovery finds it.
-pub(crate) struct FoundCold<F> {
-    pub(crate) segment: Segment<F>,
-    pub(crate) contents: Contents,
-    /// Whether the file was scanned, so that its sidecar must be rewritten.
-    pub(crate) is_rebuilt: bool,
-}
-
-/// Whether the contents of the file are completely unknown.
-pub(crate) fn is_unreadable<F>(segment_file: &SegmentFile<F>) -> bool {
-    let is_empty =
-        !segment_file.has_damaged_header && segment_file.segment.length == segment::HEADER_BYTES;
-    segment_file.contents.is_none() && segment_file.number == 0 && !is_empty
-}
-
-/// Whether the file is shorter than when it was written.
-pub(crate) fn is_truncated<F>(segment_file: &SegmentFile<F>) -> bool {
-    let length = segment_file.segment.length;
-    let known = segment_file.contents.as_ref();
-    length < known.map_or_else(|| sectors(length), |known| known.end)
-}
-
-/// Returns all cold files with their contents. A file is scanned only if its sidecar is damaged or
-/// missing; damage found by the scan is reported.
-pub(crate) fn read_all<F: DiskFile>(
-    listing: &Listing<F>,
-    visitor: &mut dyn Visitor,
-    report: &mut Report,
-) -> Result<Vec<FoundCold<F>>, OpenError> {
-    let mut found = Vec::new();
-    for segment_file in &listing.cold {
-        if is_unreadable(segment_file) {
-            continue;
-        }
-        let is_rebuilt = segment_file.contents.is_none();
-        let contents = match &segment_file.contents {
-            Some(contents) => contents.clone(),
-            None => rebuild(segment_file, visitor, report)?,
-        };
-        found.push(FoundCold {
-            segment: segment_file.segment.clone(),
-            contents,
-            is_rebuilt,
-        });
-    }
-    Ok(found)
-}
-
-/// Rebuilds the contents of a cold file by scanning it.
-pub(crate) fn rebuild<F: DiskFile>(
-    segment_file: &SegmentFile<F>,
-    visitor: &mut dyn Visitor,
-    report: &mut Report,
-) -> Result<Contents, OpenError> {
-    let name = FileName::Cold(segment_file.segment.id);
-    let bytes = segment_file
-        .read()
-        .map_err(OpenError::io(name.to_string()))?;
-    if segment_file.has_damaged_header {
-        report.harmless.push(Damage {
-            segment: segment_file.segment.id,
-            offset: 0,
-            length: segment::HEADER_BYTES,
-            kind: DamageKind::SegmentHeader,
-        });
-    }
-    let mut contents = Contents::default();
-    let scan = segment_file.scanner(&bytes).scan(false, &mut |event| {
-        let found = match event {
-            Event::Record(found) => found,
-            Event::Payload(found, damage) => {
-                let (position, class) = (found.position(), found.header.class);
-                report.quarantined.push(Quarantined {
-                    position,
-                    class,
-                    damage: *damage,
-                });
-                visitor.quarantined(position, class, damage);
-                found
-            }
-            // The lost records are identified later, when the state refers to them.
-            Event::Missing(missing) => {
-                let line = format!("{name} has lost records: {}", missing.damage);
-                return report.segments_damaged.push(line);
-            }
-            Event::Harmless(damage) => return report.harmless.push(*damage),
-            Event::Batch(_) => return,
-        };
-        let offset = to_u32(to_usize(found.offset));
-        let run = contents.runs.entry(found.position().shard).or_default();
-        if found.position().index > run.last {
-            run.push_cold(found.position().index, offset, found.header.size(), 0);
-        }
-    });
-    contents.end = scan.end;
-    contents.first_number = 1;
-    contents.last_number = scan.last_number;
-    Ok(contents)
 }
 
 const BATCH_BYTES: u64 = 1 << 20;

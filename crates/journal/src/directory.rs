@@ -13,8 +13,8 @@ use std::ops::Range;
 
 use menzil_model::{Map, Position, ShardId};
 
-use crate::backup::Pins;
 use crate::contents::{Contents, Run};
+use crate::pins::Pins;
 use crate::releases::{Direction, Release};
 use crate::segment::Segment;
 

@@ -6,7 +6,6 @@ use std::io;
 
 use menzil_model::ShardId;
 
-use crate::backup::MANIFEST;
 use crate::disk::{Disk, DiskFile};
 
 /// The parsed name of a file in the data directory.
@@ -151,6 +150,9 @@ pub(crate) fn temporary(name: &str) -> String {
 pub(crate) const LOCK: &str = "lock";
 pub(crate) const FORMAT: &str = "format";
 pub(crate) const RESUME: &str = "resume";
+/// The name of a backup's manifest. A directory that contains it is a backup or an unfinished
+/// restore, and cannot be opened as a data directory.
+pub const MANIFEST: &str = "backup-manifest";
 /// The two files of the inventory.
 pub(crate) const INVENTORIES: [&str; 2] = ["inventory", "inventory.copy"];
 /// The file that reserves space for one step of space reclamation on a full disk.

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 
 use menzil_model::{Class, Position, ShardId};
 
-use crate::cold;
+use crate::cold_scan;
 use crate::damage::Damage;
 use crate::directory::{FileKind, LocationIndex, SegmentUse};
 use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
 use crate::folder::FileName;
-use crate::recovery::Replay;
+use crate::replay::Replay;
 use crate::scan::Event;
 use crate::survey::{Listing, list_files, lock_existing_journal};
 use crate::walk::{Visitor, Walk};
@@ -54,7 +54,7 @@ impl<D: Disk> Inspection<D> {
             classes: BTreeMap::new(),
         };
         walk.run(&listing, &mut counting)?;
-        let cold = cold::read_all(&listing, &mut counting, &mut walk.report)?;
+        let cold = cold_scan::read_all(&listing, &mut counting, &mut walk.report)?;
         let classes = counting.classes;
         let folder_bytes = folder_bytes(disk)?;
         let (prepared, spares) = (listing.unused.len() as u64, listing.spares.len() as u64);

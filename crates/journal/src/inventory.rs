@@ -21,9 +21,8 @@ use std::io;
 
 use crate::disk::{Disk, DiskFile, is_full, read_all};
 use crate::folder::{FORMAT, FileName, INVENTORIES, write_atomic};
-use crate::journal::{Journal, locked};
 use crate::layout::{PAGE, SECTOR, checksum, put, to_u32, to_usize, u32_at, u64_at};
-use crate::survey::{FORMAT_VERSION, format_text};
+use crate::version::{FORMAT_VERSION, format_text};
 
 /// The list and the state of its two files.
 #[derive(Clone, Debug, Default)]
@@ -117,6 +116,21 @@ impl Inventory {
         self.store(disk, names)
     }
 
+    /// Applies `change` to the list, and stores the list unless both files already hold it.
+    pub(crate) fn update<D: Disk>(
+        &mut self,
+        disk: &D,
+        change: impl FnOnce(&mut BTreeSet<FileName>),
+    ) -> io::Result<()> {
+        let mut names = self.listed.clone().unwrap_or_default();
+        change(&mut names);
+        let is_stored = self.files == [State::Intact(self.generation); 2];
+        if is_stored && self.listed() == Some(&names) {
+            return Ok(());
+        }
+        self.store(disk, names)
+    }
+
     /// Writes both files, starting with the one in the worse state. If there is no space to create
     /// a file, the next update tries again.
     fn store<D: Disk>(&mut self, disk: &D, names: BTreeSet<FileName>) -> io::Result<()> {
@@ -146,32 +160,6 @@ impl Inventory {
             self.is_required = true;
         }
         Ok(())
-    }
-}
-
-impl<D: Disk> Journal<D> {
-    /// Updates the list durably. Any error must stop the journal, so none is reported as a full
-    /// disk.
-    pub(crate) fn update_inventory(
-        &self,
-        change: impl FnOnce(&mut BTreeSet<FileName>),
-    ) -> io::Result<()> {
-        let mut inventory = locked(&self.inventory);
-        let mut names = inventory.listed.clone().unwrap_or_default();
-        change(&mut names);
-        let is_stored = inventory.files == [State::Intact(inventory.generation); 2];
-        if is_stored && inventory.listed() == Some(&names) {
-            return Ok(());
-        }
-        let stored = inventory.store(&self.disk, names);
-        stored.map_err(|error| io::Error::other(format!("writing the inventory: {error}")))
-    }
-
-    /// Lists a new file.
-    pub(crate) fn add_to_inventory(&self, name: FileName) -> io::Result<()> {
-        self.update_inventory(|names| {
-            names.insert(name);
-        })
     }
 }
 

@@ -2,6 +2,8 @@
 //!
 //! Invariant: a failure of the journal is permanent.
 
+use std::collections::BTreeSet;
+use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::sync::{RwLockReadGuard, RwLockWriteGuard};
@@ -13,6 +15,7 @@ use crate::directory::{LocationIndex, SegmentUse};
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::evacuation::Reclamation;
+use crate::folder::FileName;
 use crate::inventory::Inventory;
 use crate::marks::{Marks, ShardMarks};
 use crate::options::Options;
@@ -248,6 +251,23 @@ impl<D: Disk> Journal<D> {
     /// Returns the error that stopped the journal, if any.
     pub fn failure(&self) -> Option<StorageError> {
         self.failure.get().cloned()
+    }
+
+    /// Updates the list durably. Any error must stop the journal, so none is reported as a full
+    /// disk.
+    pub(crate) fn update_inventory(
+        &self,
+        change: impl FnOnce(&mut BTreeSet<FileName>),
+    ) -> io::Result<()> {
+        let stored = locked(&self.inventory).update(&self.disk, change);
+        stored.map_err(|error| io::Error::other(format!("writing the inventory: {error}")))
+    }
+
+    /// Adds a new file to the inventory.
+    pub(crate) fn add_to_inventory(&self, name: FileName) -> io::Result<()> {
+        self.update_inventory(|names| {
+            names.insert(name);
+        })
     }
 
     pub(crate) fn check(&self) -> Result<(), StorageError> {

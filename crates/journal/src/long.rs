@@ -7,13 +7,14 @@ use std::io;
 
 use menzil_model::ShardId;
 
+use crate::batch;
 use crate::disk::{Disk, is_full};
 use crate::folder::FileName;
 use crate::journal::{Journal, locked};
 use crate::layout::PAGE;
 use crate::preparer::directory_error;
+use crate::record;
 use crate::segment::{self, Segment};
-use crate::{batch, record};
 
 /// A segment prepared for an oversized record that has not been written yet.
 #[derive(Debug)]

@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_model::{Map, ShardId};
 
-use crate::cold;
+use crate::cold_scan;
 use crate::contents::Contents;
 use crate::disk::DiskFile;
 use crate::error::OpenError;
 use crate::folder::{CHECKPOINT_RESERVES, FileName};
-use crate::recovery::Replay;
+use crate::replay::Replay;
 use crate::strays::{file_problem, has_minor_header_damage};
 use crate::survey::Listing;
 use crate::walk::Walk;
@@ -43,9 +43,9 @@ pub(crate) fn required<F: DiskFile>(listing: &Listing<F>) -> Result<Vec<String>,
             FileName::Cold(segment_file.segment.id),
             segment_file.segment.length,
         );
-        if cold::is_unreadable(segment_file) {
+        if cold_scan::is_unreadable(segment_file) {
             lines.push(format!("{name} cannot be read: its contents are unknown"));
-        } else if cold::is_truncated(segment_file) {
+        } else if cold_scan::is_truncated(segment_file) {
             lines.push(format!("{name} is truncated to {length} bytes"));
         }
     }

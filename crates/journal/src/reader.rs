@@ -16,12 +16,9 @@ use crate::disk::{Disk, DiskFile};
 use crate::error::ReadError;
 use crate::journal::{Journal, locked, read_lock};
 use crate::layout::{PAGE, SECTOR, checksum, to_usize};
-use crate::record::{self, DROPPED, RecordHeader};
+use crate::record::{self, DROPPED, Record, RecordHeader};
 use crate::segment::Segment;
 use crate::sparse::is_dense;
-
-/// A record that was read: its header and its payload.
-pub(crate) type Record = (RecordHeader, Vec<u8>);
 
 type Read = Result<Record, ReadError>;
 

@@ -29,6 +29,9 @@ pub(crate) const DROPPED: u8 = 1;
 /// The flag of a record that only fills a hole left by a repair. It has no position.
 pub(crate) const FILLER: u8 = 2;
 
+/// A record that was read: its header and its payload.
+pub(crate) type Record = (RecordHeader, Vec<u8>);
+
 /// The fields of a record header, without the header checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordHeader {

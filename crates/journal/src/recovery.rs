@@ -15,10 +15,8 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Condvar, Mutex, OnceLock, RwLock};
 
-use menzil_model::{Class, Position, ShardId};
-
+use crate::cold_scan;
 use crate::counters::AtomicCounters;
-use crate::damage::Damage;
 use crate::directory::{FileKind, LocationIndex};
 use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
@@ -28,46 +26,18 @@ use crate::folder::{FileName, LOG_RESERVE, quarantine_name};
 use crate::journal::{Journal, locked};
 use crate::layout::to_usize;
 use crate::marks::ShardMarks;
+use crate::missing;
 use crate::options::Options;
 use crate::pending::{Pending, RecordBuffer};
 use crate::preparer::Preparer;
+use crate::replay::Replay;
 use crate::report::{OpenReport, TornTail};
 use crate::segment::{self, Segment};
 use crate::space::{Room, Space};
+use crate::strays::unused_with_damaged_header;
 use crate::survey::{Checkpoints, Listing, SegmentFile, ensure_locked, list_files, lock_or_create};
-use crate::verify::unused_with_damaged_header;
-use crate::walk::{Visitor, Walk};
+use crate::walk::Walk;
 use crate::writer::{Active, Writer};
-use crate::{cold, missing};
-
-/// Receives the stored state during recovery: first all checkpoints, then the records after them.
-pub trait Replay {
-    /// Receives the state of a shard after its record `index`.
-    fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> Result<(), String>;
-    /// Receives the next record of a shard.
-    fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String>;
-    /// Reports a damaged or lost record. It may precede the checkpoint, which may still refer to
-    /// it.
-    fn quarantined(&mut self, position: Position, class: Class, what: &Damage);
-    /// After the replay of a directory without an inventory: calls `each` with the shard, the first
-    /// index and the length of each run of records that the state refers to.
-    fn needed_records(&self, _each: &mut dyn FnMut(ShardId, u64, u64)) {}
-    /// After the replay of a directory without an inventory: the shards that must have existed,
-    /// judging by the others.
-    fn missing_shards(&self) -> Vec<ShardId> {
-        Vec::new()
-    }
-}
-
-impl Visitor for &mut dyn Replay {
-    fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String> {
-        (**self).record(position, class, payload)
-    }
-
-    fn quarantined(&mut self, position: Position, class: Class, what: &Damage) {
-        (**self).quarantined(position, class, what);
-    }
-}
 
 impl<D: Disk> Journal<D> {
     /// Opens the data directory, creates any missing files, and replays its contents.
@@ -86,7 +56,7 @@ impl<D: Disk> Journal<D> {
         let walked = walk.run(&listing, &mut visitor);
         walked.map_err(|error| missing::identify_missing_file(&listing, error))?;
         walk.check_last(&listing)?;
-        let cold = cold::read_all(&listing, &mut visitor, &mut walk.report)?;
+        let cold = cold_scan::read_all(&listing, &mut visitor, &mut walk.report)?;
         let contents: Vec<_> = cold.iter().map(|file| &file.contents).collect();
         walk.refuse_files(missing::inferred(&listing, &walk, &contents, visitor))?;
 

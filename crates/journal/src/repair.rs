@@ -15,21 +15,23 @@ use std::io;
 use menzil_model::{Class, Map, Position, ShardId};
 
 use crate::batch::{self, BatchHeader, Classes};
+use crate::cold_repair::repair_cold_file;
 use crate::continuity::LostRecords;
 use crate::damage::{Damage, DamageKind};
 use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
 use crate::folder::{FileName, write_atomic};
 use crate::layout::{SECTOR, range, sectors, to_u32, to_usize};
+use crate::missing;
 use crate::record::{self, DROPPED, FILLER, RecordHeader};
 use crate::report::Report;
+use crate::resume_file;
 use crate::salvage::{Salvage, accept_losses};
 use crate::scan::{Event, Missing, Scan, ScannedRecord};
 use crate::segment::{self, SegmentHeader};
 use crate::strays::{original_length, restore_names};
 use crate::survey::{SegmentFile, ensure_locked, list_files, lock_existing_journal};
 use crate::walk::{Visitor, Walk};
-use crate::{cold, missing};
 
 /// Quarantines damaged data and reports the lost records. The report lists the findings and the
 /// actions taken; open the directory afterwards to see whether they were sufficient. A shard that
@@ -45,7 +47,7 @@ pub fn repair_with<D: Disk>(disk: &D, salvage: &mut Salvage<'_>) -> Result<Repor
 
 fn repair_all<D: Disk>(disk: &D, salvage: Option<&mut Salvage<'_>>) -> Result<Report, OpenError> {
     let _lock = ensure_locked(disk, lock_existing_journal(disk)?)?;
-    crate::resume::remove(disk).map_err(OpenError::io(crate::folder::RESUME))?;
+    resume_file::remove(disk).map_err(OpenError::io(crate::folder::RESUME))?;
     let renamed = restore_names(disk)?;
     let listing = list_files(disk)?;
     let mut walk = Walk::new(&listing, true);
@@ -72,7 +74,7 @@ fn repair_all<D: Disk>(disk: &D, salvage: Option<&mut Salvage<'_>>) -> Result<Re
     }
     for (segment_file, id) in listing.cold.iter().zip(listing.next_id..) {
         let name = FileName::Cold(segment_file.segment.id).to_string();
-        let actions = cold::repair(disk, segment_file, id).map_err(OpenError::io(name))?;
+        let actions = repair_cold_file(disk, segment_file, id).map_err(OpenError::io(name))?;
         report.actions.extend(actions);
     }
     report.actions.extend(describe_lost(&plan));

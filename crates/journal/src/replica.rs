@@ -8,7 +8,8 @@ use std::io;
 
 use menzil_model::{Class, Position, ShardId};
 
-use crate::checkpoint::{self, Freeze};
+use crate::checkpoint::Freeze;
+use crate::checkpoint_file;
 use crate::cold;
 use crate::directory::FileKind;
 use crate::disk::Disk;
@@ -107,7 +108,7 @@ impl<D: Disk> Journal<D> {
             return Ok(None);
         };
         let mut files = FileName::checkpoint_files(shard, index).into_iter();
-        let payload = files.find_map(|name| checkpoint::read(&self.disk, name).ok()?);
+        let payload = files.find_map(|name| checkpoint_file::read(&self.disk, name).ok()?);
         let damaged =
             || io::Error::other(format!("{} is damaged", FileName::Checkpoint(shard, index)));
         Ok(Some((index, payload.ok_or_else(damaged)?)))

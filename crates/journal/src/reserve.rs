@@ -11,7 +11,7 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 
-use crate::checkpoint;
+use crate::checkpoint_file;
 use crate::disk::{Disk, DiskFile, is_full};
 use crate::folder::{
     CHECKPOINT_RESERVES, FileName, LOG_RESERVE, RECLAMATION_RESERVE, temporary, write_and_sync,
@@ -107,7 +107,7 @@ impl<D: Disk> Journal<D> {
             }
             let file = self.disk.open(&name)?;
             let length = file.len()?;
-            let used = checkpoint::used_bytes(&file).unwrap_or(length);
+            let used = checkpoint_file::used_bytes(&file).unwrap_or(length);
             let cut = (length.saturating_sub(used) / PAGE * PAGE).min(missing);
             if cut > 0 {
                 file.truncate(length - cut)?;

@@ -8,22 +8,24 @@ use std::io;
 
 use menzil_model::{Class, Position, ShardId};
 
-use crate::backup::MANIFEST;
 use crate::batch::{self, BatchHeader, Classes};
+use crate::checkpoint_file;
+use crate::cold_scan;
 use crate::contents::Contents;
 use crate::disk::{Disk, DiskFile, read_all};
 use crate::error::OpenError;
-use crate::folder::{FileName, quarantine_name, write_atomic};
+use crate::folder::{FileName, MANIFEST, quarantine_name, write_atomic};
 use crate::layout::{sectors, to_u32, to_usize};
-use crate::recovery::Replay;
+use crate::missing;
+use crate::record;
 use crate::repair::{LostRange, encode_placeholder};
+use crate::replay::{NoReplay, Replay};
 use crate::report::Report;
 use crate::scan::Event;
 use crate::segment::{self, SegmentHeader};
+use crate::strays;
 use crate::survey::{Listing, list_files};
-use crate::verify::NoReplay;
 use crate::walk::{Gap, Walk};
-use crate::{checkpoint, cold, missing, record, strays};
 
 /// A shard whose state cannot be recovered: it has no intact checkpoint, and the log no longer
 /// has all of its records.
@@ -58,7 +60,7 @@ pub(crate) fn accept_losses<D: Disk>(
     let mut walk = Walk::new(&found, true);
     let mut visitor: &mut dyn Replay = &mut NoReplay;
     walk.run(&found, &mut visitor)?;
-    let cold = cold::read_all(&found, &mut visitor, &mut Report::default())?;
+    let cold = cold_scan::read_all(&found, &mut visitor, &mut Report::default())?;
     let cold: Vec<&Contents> = cold.iter().map(|file| &file.contents).collect();
     let lost = lost_shards(&found, &walk, &cold);
     let actions = &mut report.actions;
@@ -191,12 +193,12 @@ fn replace_state<D: Disk>(
     let payload = salvage(&LostShard {
         shard,
         index,
-        damaged_checkpoint: checkpoint::unchecked_payload(&damaged),
+        damaged_checkpoint: checkpoint_file::unchecked_payload(&damaged),
         records: &locations.keys().copied().collect::<Vec<_>>(),
         read: &read,
     })?;
     for name in FileName::checkpoint_files(shard, index) {
-        checkpoint::write(disk, name, &[&payload])?;
+        checkpoint_file::write(disk, name, &[&payload])?;
     }
     let name = FileName::Checkpoint(shard, index);
     actions.push(format!("{name} replaces the lost state of shard {shard}"));
@@ -297,7 +299,7 @@ fn restore_checkpoints<D: Disk>(disk: &D, listing: &Listing<D::File>) -> io::Res
     for (shard, index, payload) in &listing.checkpoints.newest {
         for name in FileName::checkpoint_files(*shard, *index) {
             if bad_copies.contains(&name) && (listing.has(name) || listing.is_listed(name)) {
-                checkpoint::write(disk, name, &[payload])?;
+                checkpoint_file::write(disk, name, &[payload])?;
                 actions.push(format!("{name} was restored from its second copy"));
             }
         }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use crate::damage::{Damage, DamageKind};
 use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
 use crate::folder::{FileName, quarantine_name};
@@ -151,4 +152,22 @@ pub(crate) fn accept_missing_end<D: Disk>(disk: &D) -> Result<Option<String>, Op
     Ok(Some(format!(
         "the journal now ends with {name}: later records are lost"
     )))
+}
+
+/// Segments that were never written to and whose header has a few wrong bytes.
+pub(crate) fn unused_with_damaged_header<F: DiskFile>(
+    listing: &Listing<F>,
+) -> impl Iterator<Item = Damage> {
+    let unused = listing
+        .unused
+        .iter()
+        .filter(|segment_file| segment_file.has_damaged_header);
+    let repairable =
+        unused.filter(|segment_file| has_minor_header_damage(segment_file).unwrap_or(false));
+    repairable.map(|segment_file| Damage {
+        segment: segment_file.segment.id,
+        offset: 0,
+        length: segment::HEADER_BYTES,
+        kind: DamageKind::SegmentHeader,
+    })
 }

@@ -11,16 +11,18 @@ use std::sync::Arc;
 use menzil_model::{Map, ShardId};
 
 use crate::batch::BatchHeader;
-use crate::checkpoint;
+use crate::checkpoint_file;
 use crate::contents::Contents;
 use crate::disk::{Disk, DiskFile, read_all};
 use crate::error::OpenError;
 use crate::folder::{FORMAT, FileName, LOCK, is_own_name, write_atomic};
 use crate::inventory::Inventory;
 use crate::layout::{SECTOR, range, sectors, to_usize};
+use crate::resume_file;
 use crate::scan::Scanner;
 use crate::segment::{self, Segment, SegmentHeader};
 use crate::sidecar;
+use crate::version::{FORMAT_NAME, FORMAT_VERSION, FORMAT_WITHOUT_INVENTORY, format_text};
 
 /// The files of a data directory.
 #[derive(Debug)]
@@ -214,11 +216,6 @@ fn lock_error(error: io::Error) -> OpenError {
     }
 }
 
-/// The content of the format file.
-pub(crate) fn format_text(version: u64) -> String {
-    format!("{FORMAT_NAME}{version}\n")
-}
-
 /// The format version of the directory, if it is a supported one; `None` if the directory is new.
 pub(crate) fn check_format<D: Disk>(disk: &D) -> Result<Option<u64>, OpenError> {
     let names = disk
@@ -274,7 +271,7 @@ pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<Listing<D::File>, OpenErro
         cold: Vec::new(),
         spares: Vec::new(),
         sidecars: Vec::new(),
-        resume: crate::resume::read(disk),
+        resume: resume_file::read(disk),
         temporaries: Vec::new(),
         checkpoints: Checkpoints::default(),
         next_id: 1,
@@ -354,7 +351,7 @@ fn load_checkpoint<D: Disk>(
     }
     let (mut payload, mut bad_copies, mut refused) = (None, Vec::new(), None);
     for name in files {
-        match checkpoint::read(disk, name) {
+        match checkpoint_file::read(disk, name) {
             Ok(Some(intact)) => payload = payload.or(Some(intact)),
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 refused = Some(OpenError::io(name.to_string())(error));
@@ -441,8 +438,3 @@ fn is_untouched(head: &[u8], header: Option<SegmentHeader>) -> bool {
         }
     })
 }
-
-const FORMAT_NAME: &str = "menzil journal ";
-pub(crate) const FORMAT_VERSION: u64 = 3;
-/// The format of 0.1.0 and of backups: the same files, without an inventory.
-pub(crate) const FORMAT_WITHOUT_INVENTORY: u64 = 2;

@@ -13,8 +13,9 @@ use crate::disk::DiskFile;
 use crate::error::OpenError;
 use crate::folder::FileName;
 use crate::layout::{to_u32, to_usize};
-use crate::recovery::Replay;
+use crate::replay::Replay;
 use crate::report::{Quarantined, Report, TornTail};
+use crate::resume_file;
 use crate::scan::{Event, Missing, Scan, ScannedRecord};
 use crate::segment;
 use crate::survey::{Listing, SegmentFile};
@@ -33,6 +34,16 @@ pub(crate) trait Visitor {
     fn end_missing(&mut self, _missing: &Missing) {}
     /// Receives a range of records that damage has destroyed.
     fn lost(&mut self, _lost: &LostRecords) {}
+}
+
+impl Visitor for &mut dyn Replay {
+    fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String> {
+        (**self).record(position, class, payload)
+    }
+
+    fn quarantined(&mut self, position: Position, class: Class, what: &Damage) {
+        (**self).quarantined(position, class, what);
+    }
 }
 
 /// Records that no file has and no damage explains.
@@ -177,7 +188,7 @@ impl Walk {
     ) -> Result<(), OpenError> {
         let id = segment_file.segment.id;
         let failed = || OpenError::io(FileName::Segment(id).to_string());
-        let mut contents = crate::resume::decode(resume, segment_file)
+        let mut contents = resume_file::decode(resume, segment_file)
             .map_err(failed())?
             .filter(|contents| !self.lenient && self.is_covered(contents))
             .unwrap_or_default();

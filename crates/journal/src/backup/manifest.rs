@@ -6,11 +6,7 @@ use std::io;
 
 use super::BackupError;
 use crate::disk::{Disk, read_all};
-use crate::folder::write_atomic;
-
-/// The name of the manifest file. A directory that contains it is a backup or an unfinished
-/// restore, and cannot be opened as a data directory.
-pub const MANIFEST: &str = "backup-manifest";
+use crate::folder::{MANIFEST, write_atomic};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Manifest {

@@ -7,12 +7,12 @@
 use std::io;
 
 use super::BackupError;
-use super::manifest::{MANIFEST, Manifest};
+use super::manifest::Manifest;
 use super::span::{Until, search};
 use crate::batch::BatchHeader;
-use crate::checkpoint;
+use crate::checkpoint_file;
 use crate::disk::{Disk, read_all};
-use crate::folder::{FORMAT, FileName, write_and_sync};
+use crate::folder::{FORMAT, FileName, MANIFEST, write_and_sync};
 use crate::layout::{put, to_usize};
 use crate::salvage::write_inventory;
 use crate::survey::SegmentFile;
@@ -39,7 +39,7 @@ pub fn restore_with<D: Disk>(
     copy(FORMAT)?;
     for (shard, index, payload) in &listing.checkpoints.newest {
         for name in FileName::checkpoint_files(*shard, *index) {
-            checkpoint::write(target, name, &[payload])?;
+            checkpoint_file::write(target, name, &[payload])?;
         }
     }
     for cold in &listing.cold {

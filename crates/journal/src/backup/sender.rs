@@ -7,16 +7,17 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::BackupError;
 use super::piece::{Chunk, DATA_BYTES_MAX, FINISHED};
-use super::{BackupError, pins};
-use crate::checkpoint;
+use crate::checkpoint_file;
 use crate::directory::{FileEntry, FileKind};
 use crate::disk::{Disk, DiskFile};
 use crate::folder::{FORMAT, FileName};
 use crate::journal::{Journal, locked, read_lock, write_lock};
 use crate::layout::to_usize;
+use crate::pins;
 use crate::preparer::file_name;
-use crate::survey::{FORMAT_WITHOUT_INVENTORY, format_text};
+use crate::version::{FORMAT_WITHOUT_INVENTORY, format_text};
 
 /// A backup in progress. Until it is dropped, the segments that it has not read are kept, unless
 /// the disk is full.
@@ -68,7 +69,7 @@ impl<D: Disk> Journal<D> {
         for (shard, index) in checkpoints.iter() {
             let files = FileName::checkpoint_files(*shard, *index);
             let is_intact =
-                |name: &FileName| matches!(checkpoint::read(&self.disk, *name), Ok(Some(_)));
+                |name: &FileName| matches!(checkpoint_file::read(&self.disk, *name), Ok(Some(_)));
             let name = FileName::Checkpoint(*shard, *index);
             let source = files.into_iter().find(is_intact).unwrap_or(name);
             let (name, file) = (

@@ -16,18 +16,18 @@ pub(crate) struct Pins {
 
 impl Pins {
     /// Adds a pin on all segments, and returns its id.
-    pub(super) fn add(&mut self) -> u64 {
+    pub(crate) fn add(&mut self) -> u64 {
         self.last_id += 1;
         self.floors.insert(self.last_id, 0);
         self.last_id
     }
 
     /// Moves a pin forward to `floor`. Returns false if the pin was revoked.
-    pub(super) fn advance(&mut self, pin: u64, floor: u64) -> bool {
+    pub(crate) fn advance(&mut self, pin: u64, floor: u64) -> bool {
         self.floors.get_mut(&pin).map(|own| *own = floor).is_some()
     }
 
-    pub(super) fn remove(&mut self, pin: u64) {
+    pub(crate) fn remove(&mut self, pin: u64) {
         self.floors.remove(&pin);
     }
 
@@ -40,6 +40,6 @@ impl Pins {
     }
 }
 
-pub(super) fn covers<F>(floor: u64, entry: &FileEntry<F>) -> bool {
+pub(crate) fn covers<F>(floor: u64, entry: &FileEntry<F>) -> bool {
     entry.kind != FileKind::Cold && entry.contents.first_number >= floor
 }

@@ -1,0 +1,11 @@
+//! The `format` file, which holds the format version of a data directory.
+
+/// The content of the format file.
+pub(crate) fn format_text(version: u64) -> String {
+    format!("{FORMAT_NAME}{version}\n")
+}
+
+pub(crate) const FORMAT_NAME: &str = "menzil journal ";
+pub(crate) const FORMAT_VERSION: u64 = 3;
+/// The format of 0.1.0 and of backups: the same files, without an inventory.
+pub(crate) const FORMAT_WITHOUT_INVENTORY: u64 = 2;
