@@ -9,8 +9,8 @@
 //! Journal::backup → Sender ── chunks ──► Receiver → backup directory ── restore ──► data directory
 //! ```
 
+mod chunk;
 mod manifest;
-mod piece;
 mod receiver;
 mod restore;
 mod sender;
@@ -23,7 +23,7 @@ pub use restore::{restore, restore_with};
 pub use sender::{Next, Sender};
 pub use span::{Span, Until, span};
 
-pub use crate::folder::MANIFEST;
+pub use crate::format::names::MANIFEST;
 
 use crate::error::OpenError;
 

@@ -16,14 +16,14 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::batch::{self, BatchHeader, Classes};
-use crate::contents::Contents;
 use crate::disk::{Disk, DiskFile, is_full};
-use crate::folder::{FileName, RECLAMATION_RESERVE, temporary, write_atomic};
+use crate::format::batch::{self, BatchHeader, Classes};
+use crate::format::names::{FileName, RECLAMATION_RESERVE, temporary, write_atomic};
+use crate::format::record::{self, Record};
+use crate::format::segment::{self, Segment, SegmentHeader};
+use crate::index::contents::Contents;
+use crate::index::sidecar;
 use crate::layout::{put, sectors, to_u32, to_usize};
-use crate::record::{self, Record};
-use crate::segment::{self, Segment, SegmentHeader};
-use crate::sidecar;
 
 /// A cold file that is being written.
 pub(crate) struct ColdFile<F> {

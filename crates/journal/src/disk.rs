@@ -4,6 +4,10 @@
 //! durable by the time `sync_data` returns, and names by the time `sync_folder` returns. The
 //! journal assumes that nothing is durable earlier.
 
+pub(crate) mod direct;
+pub(crate) mod memory;
+pub(crate) mod os;
+
 use std::io::{self, IoSlice};
 
 use crate::layout::PAGE;

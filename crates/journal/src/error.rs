@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use menzil_model::{Position, ShardId};
 
-use crate::folder::FileName;
+use crate::format::names::FileName;
 
 /// A permanent failure of the journal: nothing more will be committed, and the node stops.
 #[derive(Clone, Debug)]

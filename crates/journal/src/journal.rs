@@ -2,6 +2,19 @@
 //!
 //! Invariant: a failure of the journal is permanent.
 
+pub(crate) mod checkpoint;
+pub(crate) mod commit_loop;
+pub(crate) mod open;
+pub(crate) mod oversized;
+pub(crate) mod preparer;
+pub(crate) mod reader;
+pub(crate) mod reclamation;
+pub(crate) mod replica;
+pub(crate) mod reserve;
+pub(crate) mod resume;
+pub(crate) mod sparse;
+pub(crate) mod writer;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,21 +23,21 @@ use std::sync::{RwLockReadGuard, RwLockWriteGuard};
 
 use menzil_model::{Class, Map, Position, ShardId};
 
+use crate::append::marks::{Marks, ShardMarks};
+use crate::append::pending::{Pending, RecordBuffer, RecordSpec};
+use crate::append::space::{Room, Space};
 use crate::counters::{AtomicCounters, Counters};
-use crate::directory::{LocationIndex, SegmentUse};
 use crate::disk::Disk;
 use crate::error::StorageError;
-use crate::evacuation::Reclamation;
-use crate::folder::FileName;
-use crate::inventory::Inventory;
-use crate::marks::{Marks, ShardMarks};
+use crate::format::inventory::Inventory;
+use crate::format::names::FileName;
+use crate::index::releases::{Direction, Release};
+use crate::index::{LocationIndex, SegmentUse};
+use crate::journal::preparer::Preparer;
+use crate::journal::reclamation::Reclamation;
+use crate::journal::writer::Writer;
 use crate::options::Options;
-use crate::pending::{Pending, RecordBuffer, RecordSpec};
-use crate::preparer::Preparer;
-use crate::releases::{Direction, Release};
 use crate::report::OpenReport;
-use crate::space::{Room, Space};
-use crate::writer::Writer;
 
 /// The durable log of a node. Shared by reference between all threads.
 #[derive(Debug)]
@@ -51,7 +64,7 @@ pub struct Journal<D: Disk> {
     pub(crate) marks: ShardMarks,
     pub(crate) room: Room,
     pub(crate) counts: AtomicCounters,
-    pub(crate) offsets: crate::sparse::Offsets,
+    pub(crate) offsets: sparse::Offsets,
     /// The size of the next checkpoints for which space is reserved, or 0 if the caller has given
     /// no estimate.
     pub(crate) checkpoint_bytes: AtomicU64,

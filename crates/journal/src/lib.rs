@@ -17,6 +17,20 @@
 //! briefly exist twice. After a crash, its references are counted in the newest cold file that has
 //! it, so that the other copy can be freed.
 //!
+//! # Modules
+//! Each module imports only modules listed before it.
+//! - `layout`, `damage`, `options`, `counters`: byte helpers and plain data.
+//! - `disk`: the storage interface, with a real and an in-memory implementation.
+//! - `format`: file names and on-disk formats.
+//! - `index`: record locations and reference counts.
+//! - `error`, `report`: errors, and the findings of recovery.
+//! - `cold`: writing cold files.
+//! - `append`: pending records, batching and space accounting.
+//! - `recovery`: reading and checking the files of a directory.
+//! - `journal`: [`Journal`] and its operations, from opening and committing to reclaiming space.
+//! - `tools`: offline dump, inspection, verification and repair.
+//! - `backup`: online backup and restore.
+//!
 //! # Files
 //! ```text
 //! lock                          locked while a journal is open
@@ -36,98 +50,54 @@
 //! any of these + .tmp           an unfinished file, removed at the next open
 //! ```
 
+mod append;
 pub mod backup;
-mod batch;
-mod checkpoint;
-mod checkpoint_file;
 mod cold;
-mod cold_repair;
-mod cold_scan;
-mod contents;
-mod continuity;
 mod counters;
-mod counts;
 mod damage;
 mod deprecated;
-mod direct;
-mod directory;
 mod disk;
-mod dump;
 mod error;
-mod evacuation;
-mod flight;
-mod folder;
-mod inspect;
-mod inventory;
+mod format;
+mod index;
 mod journal;
 mod layout;
-mod long;
-mod marks;
-mod memory_disk;
-mod missing;
 mod options;
-mod os_disk;
-mod pending;
-mod pins;
-mod preparer;
-mod reader;
-mod record;
 mod recovery;
-mod releases;
-mod remains;
-mod repair;
-mod replay;
-mod replica;
 mod report;
-mod reserve;
-mod resume;
-mod resume_file;
-mod run;
-mod salvage;
-mod scan;
-mod segment;
-mod sidecar;
-mod space;
-mod sparse;
-mod strays;
-mod stream;
-mod survey;
-mod verify;
-mod version;
-mod walk;
-mod writer;
+mod tools;
 
-pub use checkpoint::{CheckpointError, Freeze};
+pub use append::marks::Marks;
+pub use append::space::{Reservation, Space};
 pub use counters::{BATCH_RECORDS_BOUNDS, COMMIT_BOUNDS_US, Counters};
 pub use damage::{Damage, DamageKind};
 #[expect(deprecated, reason = "keeps released names working")]
 pub use deprecated::{Evacuated, remains};
-pub use directory::SegmentUse;
+pub use disk::os::{OsDisk, OsFile};
 pub use disk::{Disk, DiskFile};
-pub use dump::{Dumped, dump, dump_unlocked};
 pub use error::{OpenError, ReadError, StorageError};
-pub use evacuation::Reclaimed;
-pub use folder::is_own_name;
-pub use inspect::Inspection;
-pub use journal::{Batch, Journal};
-pub use marks::Marks;
-pub use options::Options;
-pub use os_disk::{OsDisk, OsFile};
-pub use remains::damaged_payload;
-pub use repair::{repair, repair_with};
-pub use replay::Replay;
+pub use format::names::is_own_name;
+pub use index::SegmentUse;
+pub use journal::checkpoint::{CheckpointError, Freeze};
+pub use journal::reclamation::Reclaimed;
 #[doc(hidden)]
-pub use replica::ShardBytes;
+pub use journal::replica::ShardBytes;
+pub use journal::resume::ResumePoint;
+pub use journal::writer::Commit;
+pub use journal::{Batch, Journal};
+pub use options::Options;
+pub use recovery::replay::Replay;
 pub use report::{OpenReport, Quarantined, Report, TornTail};
-pub use resume::ResumePoint;
-pub use salvage::{LostShard, Salvage};
-pub use space::{Reservation, Space};
-pub use verify::{verify, verify_with};
-pub use writer::Commit;
+pub use tools::damaged_payload::damaged_payload;
+pub use tools::dump::{Dumped, dump, dump_unlocked};
+pub use tools::inspect::Inspection;
+pub use tools::repair::{repair, repair_with};
+pub use tools::salvage::{LostShard, Salvage};
+pub use tools::verify::{verify, verify_with};
 
 /// Test support: an in-memory disk that simulates crashes, torn writes, I/O errors and lack of
 /// space.
 pub mod testing {
-    pub use crate::checkpoint::freeze_at;
-    pub use crate::memory_disk::{MemoryDisk, MemoryFile, MemoryLock};
+    pub use crate::disk::memory::{MemoryDisk, MemoryFile, MemoryLock};
+    pub use crate::journal::checkpoint::freeze_at;
 }

@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 
 use menzil_model::{Class, Position, ShardId};
 
-use crate::contents::Contents;
 use crate::damage::Damage;
+use crate::index::contents::Contents;
 
 /// What [`Journal::open`](crate::Journal::open) found and did.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

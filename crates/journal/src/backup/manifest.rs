@@ -6,7 +6,7 @@ use std::io;
 
 use super::BackupError;
 use crate::disk::{Disk, read_all};
-use crate::folder::{MANIFEST, write_atomic};
+use crate::format::names::{MANIFEST, write_atomic};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Manifest {

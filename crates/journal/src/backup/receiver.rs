@@ -6,10 +6,10 @@
 use std::io::{self, Read};
 
 use super::BackupError;
+use super::chunk::{Chunk, FINISHED};
 use super::manifest::Manifest;
-use super::piece::{Chunk, FINISHED};
 use crate::disk::{Disk, DiskFile};
-use crate::folder::FORMAT;
+use crate::format::names::FORMAT;
 
 /// Writes the output of a [`Sender`](super::Sender) to a backup directory.
 #[derive(Debug)]

@@ -9,13 +9,13 @@ use std::io;
 use super::BackupError;
 use super::manifest::Manifest;
 use super::span::{Until, search};
-use crate::batch::BatchHeader;
-use crate::checkpoint_file;
 use crate::disk::{Disk, read_all};
-use crate::folder::{FORMAT, FileName, MANIFEST, write_and_sync};
+use crate::format::batch::BatchHeader;
+use crate::format::checkpoint_file;
+use crate::format::names::{FORMAT, FileName, MANIFEST, write_and_sync};
 use crate::layout::{put, to_usize};
-use crate::salvage::write_inventory;
-use crate::survey::SegmentFile;
+use crate::recovery::listing::SegmentFile;
+use crate::tools::salvage::write_inventory;
 
 /// Restores the backup into the empty directory `target`. Returns the time of the last restored
 /// batch in seconds since 1970, if known.

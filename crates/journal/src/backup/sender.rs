@@ -8,16 +8,16 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::BackupError;
-use super::piece::{Chunk, DATA_BYTES_MAX, FINISHED};
-use crate::checkpoint_file;
-use crate::directory::{FileEntry, FileKind};
+use super::chunk::{Chunk, DATA_BYTES_MAX, FINISHED};
 use crate::disk::{Disk, DiskFile};
-use crate::folder::{FORMAT, FileName};
+use crate::format::checkpoint_file;
+use crate::format::names::{FORMAT, FileName};
+use crate::format::version::{FORMAT_WITHOUT_INVENTORY, format_text};
+use crate::index::pins;
+use crate::index::{FileEntry, FileKind};
+use crate::journal::preparer::file_name;
 use crate::journal::{Journal, locked, read_lock, write_lock};
 use crate::layout::to_usize;
-use crate::pins;
-use crate::preparer::file_name;
-use crate::version::{FORMAT_WITHOUT_INVENTORY, format_text};
 
 /// A backup in progress. Until it is dropped, the segments that it has not read are kept, unless
 /// the disk is full.

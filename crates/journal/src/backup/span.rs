@@ -10,11 +10,11 @@ use menzil_model::{Map, Position, ShardId};
 
 use super::BackupError;
 use super::manifest::Manifest;
-use crate::batch::{self, BatchHeader};
 use crate::disk::Disk;
+use crate::format::batch::{self, BatchHeader};
 use crate::layout::{to_u32, to_usize};
-use crate::scan::{Event, ScannedRecord};
-use crate::survey::{Listing, check_format, list_files};
+use crate::recovery::listing::{Listing, check_format, list_files};
+use crate::recovery::scan::{Event, ScannedRecord};
 
 /// The point up to which a backup is restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,0 +1,7 @@
+//! The in-memory state of the append path: pending records, their split into batches, the appended
+//! and committed indexes, and the room left for more.
+
+pub(crate) mod batch_builder;
+pub(crate) mod marks;
+pub(crate) mod pending;
+pub(crate) mod space;

@@ -1,0 +1,193 @@
+//! Splits the in-flight records into batches, and computes their checksums for their final offsets.
+//!
+//! This module does no I/O. Invariant: a batch takes whole records in order, as many as fit in the
+//! segment and in [`BATCH_BYTES_MAX`], and every record in it has its checksums.
+
+use std::io::IoSlice;
+
+use menzil_model::{Map, ShardId};
+
+use crate::append::pending::RecordBuffer;
+use crate::format::batch::{self, BatchHeader, Classes};
+use crate::format::record;
+use crate::index::contents::Run;
+use crate::layout::{PAGE, to_u32, to_usize};
+
+/// The position of the first record in the buffer that is not in a batch yet.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Cursor {
+    chunk: usize,
+    at: usize,
+}
+
+/// The location at which the next batch will be written.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Target {
+    pub(crate) segment: u64,
+    pub(crate) salt: u64,
+    pub(crate) offset: u64,
+    /// Bytes from `offset` to the end of the segment.
+    pub(crate) room: u64,
+}
+
+/// The records of one batch.
+#[derive(Debug, Default)]
+pub(crate) struct BatchBuilder {
+    /// Chunk, start and end of consecutive records.
+    slices: Vec<(usize, usize, usize)>,
+    /// The records of each shard. The first `used` runs are in use; the rest are kept for their
+    /// allocations.
+    runs: Vec<(ShardId, Run)>,
+    used: usize,
+    shards: Map<ShardId, usize>,
+    /// The slot in `runs` of the most recent record's shard.
+    recent: usize,
+    pub(crate) records: u32,
+    pub(crate) length: u64,
+    classes: Classes,
+    /// The size of the first record that did not fit, or 0 if all did.
+    pub(crate) overflow_bytes: u64,
+}
+
+impl BatchBuilder {
+    /// Returns an empty batch, which serves to prove that the previous batch was synced.
+    pub(crate) fn empty() -> Self {
+        Self {
+            length: batch::HEADER_BYTES,
+            ..Self::default()
+        }
+    }
+
+    /// Fills the batch with as many records as fit, starting at the cursor.
+    pub(crate) fn take(&mut self, buffer: &mut RecordBuffer, cursor: &mut Cursor, target: Target) {
+        self.slices.clear();
+        self.records = 0;
+        self.used = 0;
+        self.recent = 0;
+        self.shards.clear();
+        self.runs.truncate(RUNS_KEPT);
+        self.length = batch::HEADER_BYTES;
+        self.classes = Classes::default();
+        self.overflow_bytes = 0;
+        while let Some(chunk) = buffer.chunk_mut(cursor.chunk) {
+            let start = cursor.at;
+            self.take_chunk(chunk, cursor, target);
+            if cursor.at > start {
+                self.slices.push((cursor.chunk, start, cursor.at));
+            }
+            if self.overflow_bytes > 0 {
+                return;
+            }
+            *cursor = Cursor {
+                chunk: cursor.chunk + 1,
+                at: 0,
+            };
+        }
+    }
+
+    fn take_chunk(&mut self, chunk: &mut [u8], cursor: &mut Cursor, target: Target) {
+        while let Some(rest) = chunk.get_mut(cursor.at..)
+            && let Some(header) = record::RecordHeader::decode_unchecked(rest)
+        {
+            if self.length + header.size() > target.room || self.length >= BATCH_BYTES_MAX {
+                self.overflow_bytes = header.size();
+                return;
+            }
+            let offset = target.offset + self.length;
+            let sealed = record::seal(rest, offset, target.salt);
+            debug_assert!(sealed.is_some(), "a pending record is whole");
+            let references = sealed.unwrap_or(0);
+            let slot = self.run(header.position.shard);
+            if let Some((_, run)) = self.runs.get_mut(slot) {
+                let offset = to_u32(to_usize(offset));
+                run.push(header.position.index, offset, header.size(), references);
+            }
+            self.records += 1;
+            self.classes.insert(header.class);
+            self.length += header.size();
+            cursor.at += to_usize(header.size());
+        }
+    }
+
+    /// The records of each shard.
+    pub(crate) fn runs(&self) -> impl Iterator<Item = (ShardId, &Run)> {
+        let used = self.runs.iter().take(self.used);
+        used.map(|(shard, run)| (*shard, run))
+    }
+
+    /// Returns the slot of the shard's run, adding one if necessary.
+    fn run(&mut self, shard: ShardId) -> usize {
+        let used = self.runs.get(..self.used);
+        let recent = used.and_then(|runs| runs.get(self.recent));
+        if recent.is_none_or(|(of, _)| *of != shard) {
+            self.recent = *self.shards.entry(shard).or_insert(self.used);
+        }
+        if self.recent == self.used {
+            self.used += 1;
+            match self.runs.get_mut(self.recent) {
+                Some((of, run)) => {
+                    *of = shard;
+                    run.clear();
+                }
+                None => self.runs.push((shard, Run::default())),
+            }
+        }
+        self.recent
+    }
+
+    pub(crate) fn header(
+        &self,
+        target: Target,
+        number: u64,
+        previous: u64,
+        seconds: u32,
+    ) -> BatchHeader {
+        BatchHeader {
+            classes: self.classes,
+            salt: target.salt,
+            segment: target.segment,
+            number,
+            previous,
+            length: to_u32(to_usize(self.length)),
+            count: self.records,
+            offset: target.offset,
+            seconds,
+            fills_page: self.length >= batch::LONG_BYTES
+                && (target.offset + self.length).next_multiple_of(PAGE)
+                    <= target.offset + target.room,
+        }
+    }
+
+    /// Returns the bytes of the batch, followed by `zeros` zero bytes.
+    pub(crate) fn io_slices<'a>(
+        &self,
+        header: &'a [u8],
+        buffer: &'a RecordBuffer,
+        mut zeros: u64,
+    ) -> Vec<IoSlice<'a>> {
+        let mut slices = Vec::with_capacity(self.slices.len() + 2);
+        slices.push(IoSlice::new(header));
+        for (chunk, start, end) in &self.slices {
+            let bytes = buffer
+                .chunk(*chunk)
+                .and_then(|chunk| chunk.get(*start..*end));
+            slices.push(IoSlice::new(bytes.unwrap_or_default()));
+        }
+        while zeros > 0 {
+            let count = zeros.min(PAGE);
+            slices.push(IoSlice::new(
+                ZEROS.get(..to_usize(count)).unwrap_or_default(),
+            ));
+            zeros -= count;
+        }
+        slices
+    }
+}
+
+/// A batch takes no more records from this length on, so that the first messages of a long backlog
+/// are confirmed while the rest is written.
+const BATCH_BYTES_MAX: u64 = 2 << 20;
+const ZEROS: [u8; 4096] = [0; 4096];
+const _: () = assert!(PAGE == 4096, "the zeros fill a page");
+/// The maximum number of runs whose allocations are kept between batches.
+const RUNS_KEPT: usize = 64;

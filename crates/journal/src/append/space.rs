@@ -1,0 +1,190 @@
+//! Tracks how many bytes can still be appended to the prepared segments.
+//!
+//! The counters are read without locks and may be a few records out of date, which the reserve
+//! absorbs. Invariant: while `has_room` returns true, appends fit without using the reserve, which
+//! is the last prepared segment.
+//!
+//! Once the reserve is used up, the log continues in a short segment, whose space is also reserved.
+//! A checkpoint then frees the reserve segment if it has no live records, and the log returns to
+//! it.
+//!
+//! ```text
+//! active: │ written │ left │   prepared: │ segment │ … │   last prepared: │ reserve │
+//!                    └─────── publishes ───────────────┘ └ acknowledgements only ──┘
+//! ```
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use crate::format::batch;
+use crate::format::record;
+use crate::layout::{SECTOR, align};
+
+/// Whether segments can be prepared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Space {
+    /// The last attempt to prepare a segment succeeded.
+    Ample,
+    /// There was no space for the next segment. The journal keeps retrying.
+    Full,
+}
+
+/// The free bytes in the active and prepared segments.
+#[derive(Debug, Default)]
+pub(crate) struct Room {
+    active: AtomicU64,
+    prepared: AtomicU64,
+    reserve: AtomicU64,
+    unwritten: AtomicU64,
+    /// Kept for the holders of a [`Reservation`].
+    promised: AtomicU64,
+    full: AtomicBool,
+    short: AtomicBool,
+    short_reserve_missing: AtomicBool,
+}
+
+impl Room {
+    pub(crate) fn space(&self) -> Space {
+        if self.full.load(Ordering::Acquire) {
+            Space::Full
+        } else {
+            Space::Ample
+        }
+    }
+
+    pub(crate) fn set_space(&self, space: Space) {
+        self.full.store(space == Space::Full, Ordering::Release);
+    }
+
+    /// Sets the bytes left in the active segment. A short segment counts as having none, so that it
+    /// gets no messages: a live message would prevent its reuse.
+    pub(crate) fn set_active(&self, bytes: u64, is_short: bool) {
+        self.short.store(is_short, Ordering::Release);
+        let bytes = if is_short { 0 } else { bytes };
+        self.active.store(bytes, Ordering::Release);
+    }
+
+    /// Whether the active segment is the short segment.
+    pub(crate) fn is_short(&self) -> bool {
+        self.short.load(Ordering::Acquire)
+    }
+
+    /// Records whether the reserve for the short segment is missing, because it is in use or could
+    /// not be allocated.
+    pub(crate) fn set_short_reserve_missing(&self, is_missing: bool) {
+        self.short_reserve_missing
+            .store(is_missing, Ordering::Release);
+    }
+
+    /// Whether the reserve of a full disk is exhausted.
+    pub(crate) fn is_reserve_exhausted(&self) -> bool {
+        self.space() == Space::Full
+            && (self.short_reserve_missing.load(Ordering::Acquire)
+                || self.unwritten() > self.free())
+    }
+
+    /// Bytes left in the active segment.
+    pub(crate) fn active(&self) -> u64 {
+        self.active.load(Ordering::Acquire)
+    }
+
+    /// Sets the lengths of the prepared segments, in order. The last one is the reserve.
+    pub(crate) fn set_prepared(&self, lengths: impl Iterator<Item = u64>) {
+        let (mut sum, mut last) = (0, 0);
+        for length in lengths {
+            sum += last;
+            last = length;
+        }
+        self.prepared.store(sum, Ordering::Release);
+        self.reserve.store(last, Ordering::Release);
+    }
+
+    pub(crate) fn appended(&self, bytes: u64) {
+        self.unwritten.fetch_add(bytes, Ordering::AcqRel);
+    }
+
+    pub(crate) fn written(&self, bytes: u64) {
+        self.unwritten.fetch_sub(bytes, Ordering::AcqRel);
+    }
+
+    pub(crate) fn unwritten(&self) -> u64 {
+        self.unwritten.load(Ordering::Acquire)
+    }
+
+    /// Whether payloads of this total size fit outside the reserve. If no segment is prepared, the
+    /// rest of the active segment is the reserve.
+    pub(crate) fn has_room(&self, bytes: u64, segment_bytes: u64) -> bool {
+        if self.reserve.load(Ordering::Acquire) == 0 {
+            return false;
+        }
+        let space_needed = space_needed(bytes);
+        if space_needed > segment_bytes - SECTOR {
+            // The record will get its own segment, whose space is only allocated then.
+            return self.space() == Space::Ample;
+        }
+        let left = self.active.load(Ordering::Acquire) + self.prepared.load(Ordering::Acquire);
+        // Reservations count only on a full disk. Otherwise their holders can prepare more
+        // segments.
+        let promised = if self.space() == Space::Full {
+            self.promised()
+        } else {
+            0
+        };
+        self.unwritten() + promised + space_needed <= left
+    }
+
+    /// Whether records of this total size, none longer than a segment, fit outside the reserve.
+    pub(crate) fn fits(&self, bytes: u64) -> bool {
+        // Add a quarter for the space wasted at the end of each segment when a record does not fit.
+        let space_needed = space_needed(bytes.saturating_add(bytes / 4));
+        let left = self.active.load(Ordering::Acquire) + self.prepared.load(Ordering::Acquire);
+        self.reserve.load(Ordering::Acquire) > 0
+            && self.unwritten() + self.promised() + space_needed <= left
+    }
+
+    /// Reserves the room that [`fits`](Self::fits) requires for `bytes`, so that later callers
+    /// cannot use it.
+    pub(crate) fn promise(&self, bytes: u64) -> Reservation<'_> {
+        let bytes = bytes.saturating_add(bytes / 4);
+        self.promised.fetch_add(bytes, Ordering::AcqRel);
+        Reservation { room: self, bytes }
+    }
+
+    fn promised(&self) -> u64 {
+        self.promised.load(Ordering::Acquire)
+    }
+
+    /// Returns the free bytes in the active and prepared segments, including the reserve.
+    pub(crate) fn free(&self) -> u64 {
+        self.active.load(Ordering::Acquire)
+            + self.prepared.load(Ordering::Acquire)
+            + self.reserve.load(Ordering::Acquire)
+    }
+
+    /// As [`has_room`](Self::has_room), the reserve included.
+    pub(crate) fn has_reserve(&self, bytes: u64) -> bool {
+        self.unwritten() + space_needed(bytes) <= self.free()
+    }
+}
+
+/// Room in the prepared segments that the holder may fill without further checks, until it is
+/// dropped.
+#[derive(Debug)]
+pub struct Reservation<'a> {
+    room: &'a Room,
+    bytes: u64,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.room.promised.fetch_sub(self.bytes, Ordering::AcqRel);
+    }
+}
+
+/// Returns the maximum disk space of a payload that is alone in its batch.
+fn space_needed(bytes: u64) -> u64 {
+    align(
+        bytes
+            .saturating_add(record::HEADER_BYTES + batch::HEADER_BYTES + SECTOR)
+            .min(1 << 40),
+    )
+}

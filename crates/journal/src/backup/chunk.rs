@@ -1,0 +1,101 @@
+//! The transfer format of a backup: chunks of files, one file after another.
+//!
+//! Chunks have no checksums, because the files have their own. Invariant: only journal file names
+//! are accepted, so no input can name a path outside the directory.
+//!
+//! ```text
+//! "mBk1" │ name bytes 4 │ data bytes 4 │ length of the file 8 │ offset 8 │ name │ data
+//! ```
+//!
+//! A chunk without a name ends a round: its offset field holds the number of the last complete
+//! batch. If its length field is [`FINISHED`], no more rounds follow.
+
+use std::io::Read;
+
+use super::BackupError;
+use crate::format::names::{FORMAT, FileName};
+use crate::layout::{to_u32, to_usize, u32_at, u64_at};
+
+pub(super) const DATA_BYTES_MAX: u64 = 1 << 20;
+pub(super) const FINISHED: u64 = 1;
+
+#[derive(Debug, Default)]
+pub(super) struct Chunk {
+    pub(super) name: String,
+    pub(super) length: u64,
+    pub(super) offset: u64,
+    pub(super) data: Vec<u8>,
+}
+
+impl Chunk {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        [
+            MAGIC,
+            &to_u32(self.name.len()).to_le_bytes(),
+            &to_u32(self.data.len()).to_le_bytes(),
+            &self.length.to_le_bytes(),
+            &self.offset.to_le_bytes(),
+            self.name.as_bytes(),
+            &self.data,
+        ]
+        .concat()
+    }
+
+    pub(super) fn read(source: &mut dyn Read) -> Result<Self, BackupError> {
+        let mut header = [0; 28];
+        source.read_exact(&mut header)?;
+        let mut part = |at, most| {
+            let bytes = u64::from(u32_at(&header, at).unwrap_or(u32::MAX));
+            if bytes > most || !header.starts_with(MAGIC) {
+                return Err(BackupError::Malformed);
+            }
+            let mut part = vec![0; to_usize(bytes)];
+            source.read_exact(&mut part)?;
+            Ok(part)
+        };
+        let name = String::from_utf8(part(4, NAME_BYTES_MAX)?).ok();
+        let name = name.filter(|name| name.is_empty() || name == FORMAT || is_content(name));
+        Ok(Self {
+            name: name.ok_or(BackupError::Malformed)?,
+            data: part(8, DATA_BYTES_MAX)?,
+            length: u64_at(&header, 12).unwrap_or_default(),
+            offset: u64_at(&header, 20).unwrap_or_default(),
+        })
+    }
+}
+
+fn is_content(name: &str) -> bool {
+    matches!(
+        FileName::parse(name),
+        FileName::Segment(_) | FileName::Cold(_) | FileName::Checkpoint(..)
+    )
+}
+
+const MAGIC: &[u8] = b"mBk1";
+const NAME_BYTES_MAX: u64 = 64;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn foreign_names_and_oversized_chunks_are_rejected() {
+        for (name, bytes) in [
+            ("../format", 1),
+            ("/x.tmp", 1),
+            (FORMAT, DATA_BYTES_MAX + 1),
+        ] {
+            let (name, data) = (name.to_owned(), vec![0; to_usize(bytes)]);
+            let sent = Chunk {
+                name,
+                data,
+                ..Chunk::default()
+            }
+            .encode();
+            assert!(matches!(
+                Chunk::read(&mut &sent[..]),
+                Err(BackupError::Malformed)
+            ));
+        }
+    }
+}

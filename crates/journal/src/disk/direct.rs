@@ -1,0 +1,396 @@
+//! Direct I/O, which keeps data that is written once and rarely read out of the page cache.
+//!
+//! Invariant: a cached block is never used after that part of its file has changed. If the file
+//! system, the memory alignment or the length rules out direct I/O, buffered I/O gives the same
+//! result.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use crate::layout::{PAGE, to_usize};
+
+/// Opens a second handle of the file for direct I/O. Returns `None` if that is not supported.
+#[cfg(target_os = "linux")]
+pub(crate) fn reopen(file: &File) -> Option<File> {
+    use std::os::fd::AsRawFd as _;
+    use std::os::unix::fs::OpenOptionsExt as _;
+
+    use rustix::fs::{AtFlags, OFlags, StatxFlags, statx};
+
+    let found = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok()?;
+    let (memory, offset) = (found.stx_dio_mem_align, found.stx_dio_offset_align);
+    // The alignments are zero if the kernel or the file system does not report support.
+    let can = memory > 0 && PAGE.is_multiple_of(u64::from(memory));
+    let can = can && offset > 0 && crate::layout::SECTOR.is_multiple_of(u64::from(offset));
+    can.then_some(())?;
+    File::options()
+        .read(true)
+        .write(true)
+        .custom_flags(OFlags::DIRECT.bits().cast_signed())
+        .open(format!("/proc/self/fd/{}", file.as_raw_fd()))
+        .ok()
+}
+
+/// Direct I/O is used only on Linux.
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn reopen(_file: &File) -> Option<File> {
+    None
+}
+
+/// The regions of a file that were read with direct I/O. A second read of a region suggests several
+/// readers, so it goes through the page cache for the benefit of the next one.
+#[derive(Debug, Default)]
+pub(crate) struct ReadHistory {
+    regions: Mutex<Vec<bool>>,
+}
+
+impl ReadHistory {
+    fn has(&self, offset: u64) -> bool {
+        let regions = self.regions();
+        regions
+            .get(to_usize(offset / REGION_BYTES))
+            .is_some_and(|was_read| *was_read)
+    }
+
+    fn add(&self, start: u64, end: u64) {
+        let (first, after) = (
+            to_usize(start.div_ceil(REGION_BYTES)),
+            to_usize(end / REGION_BYTES),
+        );
+        let mut regions = self.regions();
+        if regions.len() < after {
+            regions.resize(after, false);
+        }
+        for region in regions.get_mut(first..after).unwrap_or_default() {
+            *region = true;
+        }
+    }
+
+    fn regions(&self) -> MutexGuard<'_, Vec<bool>> {
+        self.regions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A zeroed, page-aligned buffer.
+#[derive(Debug)]
+pub(crate) struct AlignedBuffer {
+    bytes: Vec<u8>,
+    start: usize,
+    length: usize,
+}
+
+impl AlignedBuffer {
+    pub(crate) fn new(length: usize) -> Self {
+        let bytes = vec![0; length + to_usize(PAGE)];
+        let start = bytes.as_ptr().align_offset(to_usize(PAGE));
+        Self {
+            bytes,
+            start,
+            length,
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> &[u8] {
+        let bytes = self.bytes.get(self.start..self.start + self.length);
+        bytes.unwrap_or_default()
+    }
+
+    pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
+        let bytes = self.bytes.get_mut(self.start..self.start + self.length);
+        bytes.unwrap_or_default()
+    }
+}
+
+/// Identifies the file, and the version of its contents, from which a block was read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Version {
+    pub(crate) file: u64,
+    /// Incremented by every write that is not an append.
+    pub(crate) changes: u64,
+}
+
+/// The current state of a file, as needed for a direct read.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Source<'a> {
+    pub(crate) direct: &'a File,
+    pub(crate) version: Version,
+    /// Bytes before this offset change only together with the version.
+    pub(crate) stable: u64,
+    pub(crate) history: &'a ReadHistory,
+}
+
+/// A cache of the most recently read blocks, for sequential readers.
+#[derive(Debug, Default)]
+pub(crate) struct BlockCache {
+    cached: Mutex<Vec<Block>>,
+}
+
+#[derive(Debug)]
+struct Block {
+    version: Version,
+    start: u64,
+    length: usize,
+    memory: AlignedBuffer,
+}
+
+impl BlockCache {
+    /// Fills `bytes` from `offset` on. Returns false if the caller should read through the page
+    /// cache instead.
+    pub(crate) fn read(
+        &self,
+        source: Source<'_>,
+        bytes: &mut [u8],
+        offset: u64,
+    ) -> io::Result<bool> {
+        let version = source.version;
+        let (mut rest, mut offset) = (bytes, offset);
+        while !rest.is_empty() {
+            let mut block = self.take(version, offset);
+            if !block.has(version, offset) {
+                if source.history.has(offset + rest.len() as u64 / 2) {
+                    self.cached().insert(0, block);
+                    return Ok(false);
+                }
+                // A read that starts at the end of a block is probably sequential, so load a full
+                // block.
+                let is_sequential = block.ends(version, offset);
+                let start = offset - offset % PAGE;
+                let wanted = to_usize(offset - start).saturating_add(rest.len());
+                block.load(
+                    source,
+                    start,
+                    if is_sequential { BLOCK_BYTES } else { wanted },
+                )?;
+            }
+            let available = block.rest_from(offset);
+            let count = available.len().min(rest.len());
+            if count == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            let (target, after) = rest.split_at_mut(count);
+            target.copy_from_slice(available.get(..count).unwrap_or_default());
+            rest = after;
+            offset += count as u64;
+            block.discard_unstable(source.stable);
+            self.cached().push(block);
+        }
+        Ok(true)
+    }
+
+    /// Loads the next block if a sequential reader at `offset` is near the end of a cached one.
+    pub(crate) fn read_ahead(&self, source: Source<'_>, offset: u64) {
+        let version = source.version;
+        let cached = self.cached();
+        let current = cached.iter().find(|block| block.reaches(version, offset));
+        let Some(next) = current.map(Block::end) else {
+            return;
+        };
+        let is_cached = cached.iter().any(|block| block.has(version, next));
+        let is_soon = next - offset <= BLOCK_BYTES as u64 / 2;
+        if is_cached || !is_soon || !next.is_multiple_of(PAGE) || next >= source.stable {
+            return;
+        }
+        drop(cached);
+        if source.history.has(next + REGION_BYTES) {
+            return;
+        }
+        let mut block = self.oldest(version);
+        if block.load(source, next, BLOCK_BYTES).is_ok() {
+            block.discard_unstable(source.stable);
+            self.cached().push(block);
+        }
+    }
+
+    /// Takes the block that contains `offset` out of the cache. Failing that, takes a block to
+    /// reuse: one that ends at `offset`, or the oldest.
+    fn take(&self, version: Version, offset: u64) -> Block {
+        let mut cached = self.cached();
+        let has = cached.iter().position(|block| block.has(version, offset));
+        let ends = || cached.iter().position(|block| block.ends(version, offset));
+        if let Some(at) = has.or_else(ends) {
+            return cached.remove(at);
+        }
+        drop(cached);
+        self.oldest(version)
+    }
+
+    fn oldest(&self, version: Version) -> Block {
+        let mut cached = self.cached();
+        if cached.len() >= BLOCKS_MAX {
+            return cached.remove(0);
+        }
+        Block {
+            version,
+            start: 0,
+            length: 0,
+            memory: AlignedBuffer::new(BLOCK_BYTES),
+        }
+    }
+
+    fn cached(&self) -> MutexGuard<'_, Vec<Block>> {
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Block {
+    fn end(&self) -> u64 {
+        self.start + self.length as u64
+    }
+
+    fn has(&self, version: Version, offset: u64) -> bool {
+        self.version == version && (self.start..self.end()).contains(&offset)
+    }
+
+    fn ends(&self, version: Version, offset: u64) -> bool {
+        self.version == version && self.length > 0 && self.end() == offset
+    }
+
+    fn reaches(&self, version: Version, offset: u64) -> bool {
+        self.has(version, offset) || self.ends(version, offset)
+    }
+
+    /// Discards the bytes from `stable` on, which may have changed since they were read.
+    fn discard_unstable(&mut self, stable: u64) {
+        let length = to_usize(stable.saturating_sub(self.start));
+        self.length = self.length.min(length);
+    }
+
+    fn rest_from(&self, offset: u64) -> &[u8] {
+        let at = to_usize(offset.saturating_sub(self.start));
+        self.memory.bytes().get(at..self.length).unwrap_or_default()
+    }
+
+    fn load(&mut self, source: Source<'_>, start: u64, wanted: usize) -> io::Result<()> {
+        let wanted = wanted.next_multiple_of(to_usize(PAGE)).min(BLOCK_BYTES);
+        self.length = 0;
+        self.version = source.version;
+        self.start = start;
+        let memory = self.memory.bytes_mut().get_mut(..wanted);
+        let memory = memory.unwrap_or_default();
+        self.length = loop {
+            match source.direct.read_at(memory, start) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                done => break done?,
+            }
+        };
+        source.history.add(start, self.end().min(source.stable));
+        Ok(())
+    }
+}
+
+/// A read costs about 80 µs of CPU time regardless of its length (ADR 0007).
+const BLOCK_BYTES: usize = 1 << 20;
+const BLOCKS_MAX: usize = 4;
+const REGION_BYTES: u64 = 16 << 10;
+
+#[cfg(test)]
+#[expect(clippy::cast_possible_truncation, reason = "acceptable in tests")]
+mod tests {
+    use std::io::IoSlice;
+
+    use crate::disk::os::OsDisk;
+    use crate::disk::{Disk as _, DiskFile as _};
+
+    /// A pseudo-random number generator.
+    struct Random(u64);
+
+    impl Random {
+        fn below(&mut self, bound: u64) -> u64 {
+            self.0 = self
+                .0
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
+            (self.0 >> 33) % bound
+        }
+    }
+
+    /// Runs random writes and reads on files in a directory, and compares them with vectors.
+    fn behaves_like_vectors(directory: &std::path::Path) {
+        drop(std::fs::remove_dir_all(directory));
+        let disk = OsDisk::new(directory).unwrap();
+        let length = 3 << 20;
+        let files = ["one", "two"].map(|name| disk.create(name).unwrap());
+        let mut models = [vec![0; length], vec![0; length]];
+        for file in &files {
+            file.zero_fill(length as u64).unwrap();
+        }
+        let mut random = Random(7);
+        let mut next_offset = 0;
+        for _ in 0..600 {
+            let which = usize::from(random.below(4) == 0);
+            let (file, model) = (&files[which], &mut models[which]);
+            let bits = random.below(12);
+            let sectors = 1 + random.below(1 << bits);
+            let room = (length as u64 / 512) - sectors;
+            let (at, count) = (
+                random.below(room + 1) as usize * 512,
+                sectors as usize * 512,
+            );
+            match random.below(8) {
+                0 => {
+                    let bytes: Vec<u8> = (0..count).map(|n| (n as u64 + random.0) as u8).collect();
+                    let (head, tail) = bytes.split_at(random.below(count as u64) as usize);
+                    let slices = [IoSlice::new(head), IoSlice::new(tail)];
+                    file.write_sectors_at(&slices, at as u64).unwrap();
+                    file.sync_data().unwrap();
+                    model[at..at + count].copy_from_slice(&bytes);
+                }
+                1 => {
+                    let bytes = vec![random.0 as u8; count.min(700)];
+                    file.write_at(&bytes, at as u64 + 3).unwrap();
+                    file.sync_data().unwrap();
+                    let end = (at + 3 + bytes.len()).min(length);
+                    model[at + 3..end].copy_from_slice(&bytes[..end - at - 3]);
+                }
+                2 => file.read_ahead(next_offset),
+                // Continue from the end of the previous read.
+                3..=5 if (next_offset as usize) < length => {
+                    let rest = length - next_offset as usize;
+                    let mut bytes = vec![9; rest.min(count + 40_000)];
+                    file.read_at(&mut bytes, next_offset).unwrap();
+                    let at = next_offset as usize;
+                    assert!(bytes == model[at..at + bytes.len()], "at {at}");
+                    next_offset += bytes.len() as u64;
+                }
+                _ => {
+                    let mut bytes = vec![9; count];
+                    file.read_at(&mut bytes, at as u64).unwrap();
+                    assert!(bytes == model[at..at + count], "at {at}");
+                    next_offset = (at + count) as u64;
+                }
+            }
+        }
+        for (file, model) in files.iter().zip(&models) {
+            let longer = file.len().unwrap();
+            assert!(longer >= length as u64);
+            let mut bytes = vec![1; length];
+            file.read_at(&mut bytes, 0).unwrap();
+            assert!(bytes == *model);
+            let mut beyond = vec![1; 20_000];
+            let read = file.read_at(&mut beyond, longer - 10_000);
+            assert_eq!(
+                read.map_err(|error| error.kind()),
+                Err(std::io::ErrorKind::UnexpectedEof)
+            );
+        }
+        drop(std::fs::remove_dir_all(directory));
+    }
+
+    #[test]
+    fn direct_reads_return_the_written_bytes() {
+        // The build directory is on a real file system.
+        let name = format!("direct-{}", std::process::id());
+        behaves_like_vectors(
+            &std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
+                .join("../../target")
+                .join(&name),
+        );
+        behaves_like_vectors(&std::env::temp_dir().join(&name));
+        // A memory file system exercises the fallback to buffered I/O.
+        if std::path::Path::new("/dev/shm").is_dir() {
+            behaves_like_vectors(&std::path::Path::new("/dev/shm").join(&name));
+        }
+    }
+}

@@ -1,0 +1,436 @@
+//! The [`Disk`] implementation for a directory of the file system.
+//!
+//! It uses blocking system calls, not `io_uring`. Batches, zero fills and long reads use direct I/O
+//! where it is available (ADR 0007). Invariant: `sync_data` is the platform's real sync
+//! (`fdatasync` on Linux, the only tested platform).
+
+use std::fs::{self, DirBuilder, File};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, IoSlice};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+use rustix::fs::{FlockOperation, flock};
+
+use crate::disk::direct::{self, AlignedBuffer, BlockCache, ReadHistory, Source, Version};
+use crate::disk::{Disk, DiskFile};
+use crate::layout::{PAGE, SECTOR, to_usize};
+
+/// A directory of the file system, as a [`Disk`].
+#[derive(Debug)]
+pub struct OsDisk {
+    path: PathBuf,
+    directory: File,
+    is_writable: bool,
+    shared: Arc<Shared>,
+}
+
+/// The state shared by all files of a disk.
+#[derive(Debug, Default)]
+struct Shared {
+    files: AtomicU64,
+    blocks: BlockCache,
+    /// The aligned buffer in which batches are assembled for direct writes.
+    stage: Mutex<Option<AlignedBuffer>>,
+}
+
+impl OsDisk {
+    /// Opens the directory at `path`, creating it and its parents if necessary. A new directory and
+    /// its files are accessible only to their owner; parents get the default permissions.
+    pub fn new(path: impl AsRef<Path>) -> io::Result<Self> {
+        let path = path.as_ref().to_path_buf();
+        if !path.is_dir() {
+            if let Some(parent) = path.parent() {
+                fs::create_dir_all(parent)?;
+            }
+            // Another process may have created the directory meanwhile.
+            if let Err(error) = DirBuilder::new().mode(OWNER_DIRECTORY).create(&path)
+                && !path.is_dir()
+            {
+                return Err(error);
+            }
+            if let Some(parent) = path.canonicalize()?.parent() {
+                File::open(parent)?.sync_all()?;
+            }
+        }
+        Ok(Self {
+            is_writable: true,
+            ..Self::to_read(path)?
+        })
+    }
+
+    /// Opens the existing directory at `path`. Its files are opened read-only.
+    pub fn to_read(path: impl AsRef<Path>) -> io::Result<Self> {
+        Ok(Self {
+            path: path.as_ref().to_path_buf(),
+            directory: File::open(path)?,
+            is_writable: false,
+            shared: Arc::default(),
+        })
+    }
+
+    fn file(&self, file: File) -> OsFile {
+        OsFile {
+            file,
+            number: self.shared.files.fetch_add(1, Ordering::Relaxed),
+            changes: AtomicU64::new(0),
+            end: AtomicU64::new(u64::MAX),
+            direct: OnceLock::new(),
+            history: ReadHistory::default(),
+            shared: Arc::clone(&self.shared),
+        }
+    }
+
+    /// Returns the path of the directory.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl Disk for OsDisk {
+    type File = OsFile;
+    type Lock = File;
+
+    fn create(&self, name: &str) -> io::Result<OsFile> {
+        let path = self.path.join(name);
+        let mut options = File::options();
+        options.read(true).write(true).create(true).truncate(true);
+        options.mode(OWNER_FILE);
+        options.open(path).map(|file| self.file(file))
+    }
+
+    fn open(&self, name: &str) -> io::Result<OsFile> {
+        let path = self.path.join(name);
+        File::options()
+            .read(true)
+            .write(self.is_writable)
+            .open(path)
+            .map(|file| self.file(file))
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        let disk = rustix::fs::statvfs(&self.path).ok()?;
+        Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for entry in fs::read_dir(&self.path)? {
+            if let Ok(name) = entry?.file_name().into_string() {
+                names.push(name);
+            }
+        }
+        Ok(names)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        fs::remove_file(self.path.join(name))
+    }
+
+    fn rename(&self, source: &str, target: &str) -> io::Result<()> {
+        fs::rename(self.path.join(source), self.path.join(target))
+    }
+
+    fn sync_folder(&self) -> io::Result<()> {
+        self.directory.sync_all()
+    }
+
+    fn lock(&self, name: &str) -> io::Result<File> {
+        let path = self.path.join(name);
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(OWNER_FILE)
+            .open(path)?;
+        flock(&file, FlockOperation::NonBlockingLockExclusive)?;
+        Ok(file)
+    }
+
+    fn lock_existing(&self, name: &str) -> io::Result<Option<File>> {
+        let exists = self.path.join(name).try_exists()?;
+        exists.then(|| self.lock(name)).transpose()
+    }
+
+    fn entropy(&self) -> u64 {
+        RandomState::new().hash_one(std::process::id())
+    }
+}
+
+/// An open file of an [`OsDisk`].
+#[derive(Debug)]
+pub struct OsFile {
+    file: File,
+    /// A number that is unique among the disk's file handles.
+    number: u64,
+    /// Incremented before and after each write that is not an append.
+    changes: AtomicU64,
+    /// The offset at which the next append starts.
+    end: AtomicU64,
+    /// The handle for direct I/O, opened on first use.
+    direct: OnceLock<Option<File>>,
+    history: ReadHistory,
+    shared: Arc<Shared>,
+}
+
+impl OsFile {
+    fn direct(&self) -> Option<&File> {
+        let direct = self.direct.get_or_init(|| direct::reopen(&self.file));
+        direct.as_ref()
+    }
+
+    /// Returns the state that decides which blocks a read may cache, or `None` if the file has no
+    /// handle for direct I/O.
+    fn source(&self) -> Option<Source<'_>> {
+        let direct = self.direct.get()?.as_ref()?;
+        let changes = self.changes.load(Ordering::SeqCst);
+        Some(Source {
+            direct,
+            version: Version {
+                file: self.number,
+                changes,
+            },
+            stable: self.end.load(Ordering::SeqCst),
+            history: &self.history,
+        })
+    }
+
+    fn track_overwrite<T>(&self, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        self.changes.fetch_add(1, Ordering::SeqCst);
+        let done = write();
+        self.changes.fetch_add(1, Ordering::SeqCst);
+        done
+    }
+
+    /// Runs a write to the log. Unlike [`track_overwrite`](Self::track_overwrite), an append keeps cached blocks
+    /// valid.
+    fn track_append(
+        &self,
+        offset: u64,
+        length: u64,
+        write: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
+        if offset < self.end.load(Ordering::SeqCst) {
+            // This write may change cached bytes. The first write also takes this branch, and sets
+            // `end`.
+            self.track_overwrite(|| {
+                self.end.store(offset, Ordering::SeqCst);
+                write()
+            })?;
+        } else {
+            write()?;
+        }
+        self.end.store(offset + length, Ordering::SeqCst);
+        Ok(())
+    }
+
+    /// Copies the slices into the aligned buffer and writes them with direct I/O.
+    fn write_staged(
+        &self,
+        direct: &File,
+        slices: &[IoSlice<'_>],
+        mut offset: u64,
+    ) -> io::Result<()> {
+        let mut stage = self
+            .shared
+            .stage
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let stage = stage.get_or_insert_with(|| AlignedBuffer::new(STAGE_BYTES));
+        // Each write ends on a page: ending inside a new block makes the file system zero the rest.
+        let (mut filled, mut piece) = (0, STAGE_BYTES - to_usize(offset % PAGE));
+        for slice in slices {
+            let mut rest: &[u8] = slice;
+            while !rest.is_empty() {
+                let free = stage.bytes_mut().get_mut(filled..piece).unwrap_or_default();
+                let count = free.len().min(rest.len());
+                let (taken, after) = rest.split_at(count);
+                free.get_mut(..count)
+                    .unwrap_or_default()
+                    .copy_from_slice(taken);
+                rest = after;
+                filled += count;
+                if filled == piece {
+                    direct.write_all_at(stage.bytes().get(..piece).unwrap_or_default(), offset)?;
+                    offset += filled as u64;
+                    (filled, piece) = (0, STAGE_BYTES);
+                }
+            }
+        }
+        let rest = stage.bytes().get(..filled).unwrap_or_default();
+        direct.write_all_at(rest, offset)
+    }
+
+    fn write_cached(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
+        let mut offset = offset;
+        let mut slices: Vec<&[u8]> = slices.iter().map(|slice| &**slice).collect();
+        let mut rest = slices.as_mut_slice();
+        loop {
+            let empty = rest.iter().take_while(|slice| slice.is_empty()).count();
+            rest = rest.get_mut(empty..).unwrap_or_default();
+            if rest.is_empty() {
+                return Ok(());
+            }
+            let window: Vec<IoSlice<'_>> = rest
+                .iter()
+                .take(SLICES_MAX)
+                .map(|slice| IoSlice::new(slice))
+                .collect();
+            let mut written = match rustix::io::pwritev(&self.file, &window, offset) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(written) => written,
+                Err(rustix::io::Errno::INTR) => continue,
+                Err(error) => return Err(error.into()),
+            };
+            offset += written as u64;
+            for slice in rest.iter_mut() {
+                let taken = written.min(slice.len());
+                *slice = slice.get(taken..).unwrap_or_default();
+                written -= taken;
+                if written == 0 {
+                    break;
+                }
+            }
+        }
+    }
+}
+
+impl DiskFile for OsFile {
+    fn write_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
+        self.track_overwrite(|| self.write_cached(slices, offset))
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.track_overwrite(|| self.file.write_all_at(bytes, offset))
+    }
+
+    fn write_sectors_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
+        let length: u64 = slices.iter().map(|slice| slice.len() as u64).sum();
+        let are_sectors = (offset | length).is_multiple_of(SECTOR);
+        self.track_append(offset, length, || match self.direct() {
+            Some(direct) if are_sectors => match self.write_staged(direct, slices, offset) {
+                // The direct write was rejected and wrote nothing, so fall back to buffered I/O.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                    self.write_cached(slices, offset)
+                }
+                done => done,
+            },
+            _ => self.write_cached(slices, offset),
+        })
+    }
+
+    fn padding(&self) -> u64 {
+        if self.direct().is_some() {
+            SECTOR
+        } else {
+            PAGE
+        }
+    }
+
+    fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        // Use the page cache for short reads, and for files that were never accessed with direct
+        // I/O, which may be fully cached.
+        if bytes.len() >= DIRECT_READ_BYTES
+            && let Some(source) = self.source()
+            && self.shared.blocks.read(source, bytes, offset)?
+        {
+            return Ok(());
+        }
+        self.file.read_exact_at(bytes, offset)
+    }
+
+    fn read_sectors_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        match self
+            .direct()
+            .map(|direct| direct.read_exact_at(bytes, offset))
+        {
+            Some(Err(error)) if error.kind() != io::ErrorKind::InvalidInput => Err(error),
+            Some(Ok(())) => Ok(()),
+            None | Some(Err(_)) => self.file.read_exact_at(bytes, offset),
+        }
+    }
+
+    fn read_ahead(&self, offset: u64) {
+        if let Some(source) = self.source() {
+            self.shared.blocks.read_ahead(source, offset);
+        }
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.file.sync_data()
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.file.metadata()?.len())
+    }
+
+    #[cfg(target_os = "linux")]
+    fn forget(&self, offset: u64) {
+        // Only a hint: a failure affects performance, not correctness.
+        let _ = rustix::fs::fadvise(&self.file, offset, None, rustix::fs::Advice::DontNeed);
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn forget(&self, _offset: u64) {}
+
+    fn truncate(&self, length: u64) -> io::Result<()> {
+        self.track_overwrite(|| self.file.set_len(length))
+    }
+
+    #[cfg(target_os = "linux")]
+    fn allocate(&self, length: u64) -> io::Result<u64> {
+        use rustix::fs::{FallocateFlags, fallocate};
+        use rustix::io::{Errno, retry_on_intr};
+
+        let allocate = || fallocate(&self.file, FallocateFlags::empty(), 0, length);
+        match self.track_overwrite(|| Ok(retry_on_intr(allocate)))? {
+            Ok(()) => Ok(0),
+            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
+                self.zero_fill(length).map(|()| length)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    fn written_end(&self) -> u64 {
+        use rustix::fs::{SeekFrom, seek};
+
+        let mut end = 0;
+        loop {
+            let data = seek(&self.file, SeekFrom::Data(end));
+            match data.and_then(|data| seek(&self.file, SeekFrom::Hole(data))) {
+                Ok(hole) if hole > end => end = hole,
+                Err(rustix::io::Errno::NXIO) => return end,
+                Ok(_) | Err(_) => return u64::MAX,
+            }
+        }
+    }
+
+    fn zero_fill(&self, length: u64) -> io::Result<()> {
+        let zeros = AlignedBuffer::new(to_usize(length.min(ZEROS_BYTES)));
+        let direct = self.direct().filter(|_| length.is_multiple_of(SECTOR));
+        let file = direct.unwrap_or(&self.file);
+        self.track_overwrite(|| {
+            let mut offset = 0;
+            while offset < length {
+                let part = to_usize((length - offset).min(ZEROS_BYTES));
+                file.write_all_at(zeros.bytes().get(..part).unwrap_or_default(), offset)?;
+                offset += part as u64;
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Linux refuses more slices in one call.
+const SLICES_MAX: usize = 1024;
+const ZEROS_BYTES: u64 = 1 << 20;
+const STAGE_BYTES: usize = 512 << 10;
+/// Shorter reads go through the page cache.
+const DIRECT_READ_BYTES: usize = 8 << 10;
+const OWNER_DIRECTORY: u32 = 0o700;
+const OWNER_FILE: u32 = 0o600;

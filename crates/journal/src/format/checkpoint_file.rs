@@ -1,0 +1,107 @@
+//! The format of a checkpoint file: a header with checksums, and an opaque payload.
+//!
+//! ```text
+//!  0       4       8        12  16       24       32            40           44   48
+//! ┌───────┬───────┬────────┬───┬────────┬────────┬─────────────┬────────────┬────┬─────────
+//! │ magic │version│ shard  │ 0 │ index  │ length │ payload crc │ header crc │ 0  │ payload…
+//! └───────┴───────┴────────┴───┴────────┴────────┴─ 32..36 ────┴─ 36..40 ───┴────┴─────────
+//! ```
+
+use std::io;
+
+use menzil_model::ShardId;
+
+use crate::disk::{Disk, DiskFile, read_all};
+use crate::format::names::{FileName, write_atomic};
+use crate::layout::{put, u32_at, u64_at};
+
+/// Returns the number of bytes that a checkpoint uses in its file, or `None` if its header is
+/// damaged.
+pub(crate) fn used_bytes(file: &impl DiskFile) -> Option<u64> {
+    let mut header = [0; HEADER];
+    file.read_at(&mut header, 0).ok()?;
+    payload_bytes(&header)?.checked_add(HEADER as u64)
+}
+
+/// Returns the payload length from a header, if the header is valid.
+fn payload_bytes(header: &[u8]) -> Option<u64> {
+    let mut blank = [0; HEADER];
+    put(&mut blank, 0, header);
+    put(&mut blank, HEADER_CRC, &[0; 4]);
+    let is_valid = header.get(..4)? == MAGIC
+        && u32_at(header, 4)? == VERSION
+        && u32_at(header, HEADER_CRC)? == crate::layout::checksum(&blank);
+    u64_at(header, 24).filter(|_| is_valid)
+}
+
+/// The payload of a checkpoint file, `None` if it is damaged or of another shard or record.
+pub(crate) fn decode(bytes: &[u8], shard: ShardId, index: u64) -> Option<&[u8]> {
+    let header = bytes.get(..HEADER)?;
+    let length = usize::try_from(payload_bytes(header)?).ok()?;
+    (u32_at(header, 8)? == shard.0 && u64_at(header, 16)? == index).then_some(())?;
+    // A checkpoint that was written into a reserve file may be followed by unused bytes.
+    let payload = bytes.get(HEADER..HEADER.checked_add(length)?)?;
+    (crate::layout::checksum(payload) == u32_at(header, PAYLOAD_CRC)?).then_some(payload)
+}
+
+/// Returns the bytes after the header of a damaged checkpoint file.
+pub(crate) fn unchecked_payload(bytes: &[u8]) -> &[u8] {
+    bytes.get(HEADER..).unwrap_or_default()
+}
+
+/// Reads either file of a checkpoint; `None` if it is damaged.
+pub(crate) fn read<D: Disk>(disk: &D, name: FileName) -> io::Result<Option<Vec<u8>>> {
+    let (shard, index) = name.checkpoint().ok_or(io::ErrorKind::InvalidInput)?;
+    let bytes = read_all(&disk.open(&name.to_string())?)?;
+    Ok(decode(&bytes, shard, index).map(<[u8]>::to_vec))
+}
+
+/// Writes either file of a checkpoint, in free space.
+pub(crate) fn write<D: Disk>(disk: &D, name: FileName, payload: &[&[u8]]) -> io::Result<()> {
+    let (shard, index) = name.checkpoint().ok_or(io::ErrorKind::InvalidInput)?;
+    let header = encode_header(shard, index, payload);
+    write_atomic(disk, &name.to_string(), &[&[&header[..]], payload].concat())
+}
+
+pub(crate) fn encode_header(shard: ShardId, index: u64, payload: &[&[u8]]) -> [u8; HEADER] {
+    let length: u64 = payload.iter().map(|part| part.len() as u64).sum();
+    let mut crc = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
+    for part in payload {
+        crc.update(part);
+    }
+    let crc = u32::try_from(crc.finalize()).unwrap_or(u32::MAX);
+    let mut header = [0; HEADER];
+    put(&mut header, 0, &MAGIC);
+    put(&mut header, 4, &VERSION.to_le_bytes());
+    put(&mut header, 8, &shard.0.to_le_bytes());
+    put(&mut header, 16, &index.to_le_bytes());
+    put(&mut header, 24, &length.to_le_bytes());
+    put(&mut header, PAYLOAD_CRC, &crc.to_le_bytes());
+    let crc = crate::layout::checksum(&header);
+    put(&mut header, HEADER_CRC, &crc.to_le_bytes());
+    header
+}
+
+const HEADER: usize = 48;
+const PAYLOAD_CRC: usize = 32;
+const HEADER_CRC: usize = 36;
+const MAGIC: [u8; 4] = *b"mChk";
+const VERSION: u32 = 1;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_round_trips_and_every_flipped_byte_is_detected() {
+        let mut bytes = encode_header(ShardId(3), 9, &[b"ab", b"", b"cd"]).to_vec();
+        bytes.extend_from_slice(b"abcd");
+        assert_eq!(decode(&bytes, ShardId(3), 9), Some(&b"abcd"[..]));
+        assert_eq!(decode(&bytes, ShardId(3), 8), None);
+        for at in 0..bytes.len() {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 1;
+            assert_eq!(decode(&damaged, ShardId(3), 9), None, "byte {at}");
+        }
+    }
+}

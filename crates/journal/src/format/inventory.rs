@@ -1,0 +1,272 @@
+//! The inventory: the list of the files that a data directory must have.
+//!
+//! Invariant: a file is listed after it is durable and before anything depends on it, and it is
+//! taken off the list before it is removed. A listed file that is absent was therefore lost, never
+//! left out by a crash.
+//!
+//! The list is stored twice. The two files are overwritten in place, one after the other, so an
+//! update needs no free space and a crash can tear only one of them. Each sector has a checksum,
+//! which tells an interrupted update from damage.
+//!
+//! ```text
+//!  0            8             12          16                            508   512
+//! ┌────────────┬─────────────┬───────────┬─────────────────────────────┬─────┬───────────
+//! │ generation │ list length │ list crc  │ the next part of the list   │ crc │ sector…
+//! └────────────┴─────────────┴───────────┴─────────────────────────────┴─────┴───────────
+//! list := (file name "\n")*
+//! ```
+
+use std::collections::BTreeSet;
+use std::io;
+
+use crate::disk::{Disk, DiskFile, is_full, read_all};
+use crate::format::names::{FORMAT, FileName, INVENTORIES, write_atomic};
+use crate::format::version::{FORMAT_VERSION, format_text};
+use crate::layout::{PAGE, SECTOR, checksum, put, to_u32, to_usize, u32_at, u64_at};
+
+/// The list and the state of its two files.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Inventory {
+    /// `None` if neither file can be read.
+    listed: Option<BTreeSet<FileName>>,
+    generation: u64,
+    files: [State; 2],
+    /// Whether the format file says that the directory has an inventory.
+    is_required: bool,
+}
+
+/// The state of one of the two files, from worst to best.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum State {
+    #[default]
+    Absent,
+    Damaged,
+    /// A crash interrupted an update.
+    Torn,
+    /// The file holds the list of this generation.
+    Intact(u64),
+}
+
+impl Inventory {
+    /// Reads both files and takes the newer list.
+    pub(crate) fn read<D: Disk>(disk: &D, is_required: bool) -> io::Result<Self> {
+        let mut inventory = Self {
+            is_required,
+            ..Self::default()
+        };
+        let mut refused = None;
+        for (name, state) in INVENTORIES.into_iter().zip(&mut inventory.files) {
+            let decoded = match disk.open(name).and_then(|file| read_all(&file)) {
+                Ok(bytes) => decode(&bytes),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Err(State::Absent),
+                Err(error) => {
+                    if error.kind() == io::ErrorKind::PermissionDenied {
+                        refused = Some(error);
+                    }
+                    Err(State::Damaged)
+                }
+            };
+            *state = match decoded {
+                Ok((generation, names)) => {
+                    if generation >= inventory.generation {
+                        inventory.generation = generation;
+                        inventory.listed = Some(names);
+                    }
+                    State::Intact(generation)
+                }
+                Err(state) => state,
+            };
+        }
+        match refused {
+            Some(error) if inventory.listed.is_none() => Err(error),
+            Some(_) | None => Ok(inventory),
+        }
+    }
+
+    /// The files that the directory must have, if that is known.
+    pub(crate) fn listed(&self) -> Option<&BTreeSet<FileName>> {
+        self.listed.as_ref()
+    }
+
+    /// Whether the directory had an inventory that cannot be read any more.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.listed.is_none() && (self.is_required || self.files != [State::Absent; 2])
+    }
+
+    /// One line for each of the two files that is missing or damaged.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let problem = |(name, state): (&str, State)| match state {
+            State::Absent if self.is_required => Some(format!("{name} is missing")),
+            State::Damaged => Some(format!("{name} is damaged")),
+            State::Torn if self.listed.is_none() => Some(format!("{name} is damaged")),
+            State::Absent | State::Torn | State::Intact(_) => None,
+        };
+        let files = INVENTORIES.into_iter().zip(self.files);
+        files.filter_map(problem).collect()
+    }
+
+    /// Writes the first list after [`read`](Self::read).
+    pub(crate) fn start<D: Disk>(&mut self, disk: &D, names: BTreeSet<FileName>) -> io::Result<()> {
+        // A killed process may have left one file unsynced, and a crash would then tear both.
+        for (name, state) in INVENTORIES.into_iter().zip(self.files) {
+            if matches!(state, State::Intact(_)) {
+                disk.open(name)?.sync_data()?;
+            }
+        }
+        self.store(disk, names)
+    }
+
+    /// Applies `change` to the list, and stores the list unless both files already hold it.
+    pub(crate) fn update<D: Disk>(
+        &mut self,
+        disk: &D,
+        change: impl FnOnce(&mut BTreeSet<FileName>),
+    ) -> io::Result<()> {
+        let mut names = self.listed.clone().unwrap_or_default();
+        change(&mut names);
+        let is_stored = self.files == [State::Intact(self.generation); 2];
+        if is_stored && self.listed() == Some(&names) {
+            return Ok(());
+        }
+        self.store(disk, names)
+    }
+
+    /// Writes both files, starting with the one in the worse state. If there is no space to create
+    /// a file, the next update tries again.
+    fn store<D: Disk>(&mut self, disk: &D, names: BTreeSet<FileName>) -> io::Result<()> {
+        self.generation += 1;
+        let bytes = encode(self.generation, &names);
+        self.listed = Some(names);
+        let mut files: Vec<_> = INVENTORIES.into_iter().zip(&mut self.files).collect();
+        files.sort_by_key(|(_, state)| **state);
+        for (name, state) in files {
+            if *state > State::Damaged {
+                *state = State::Torn;
+                overwrite(&disk.open(name)?, &bytes)?;
+            } else {
+                let headroom = vec![0; to_usize(capacity(&bytes)) - bytes.len()];
+                match write_atomic(disk, name, &[&bytes, &headroom]) {
+                    Err(error) if is_full(&error) => continue,
+                    created => created?,
+                }
+            }
+            *state = State::Intact(self.generation);
+        }
+        if !self.is_required && self.files == [State::Intact(self.generation); 2] {
+            // One byte changes, so this is atomic and needs no space.
+            let format = disk.open(FORMAT)?;
+            format.write_at(format_text(FORMAT_VERSION).as_bytes(), 0)?;
+            format.sync_data()?;
+            self.is_required = true;
+        }
+        Ok(())
+    }
+}
+
+/// Overwrites a file, and extends it ahead of need while the disk has space.
+fn overwrite(file: &impl DiskFile, bytes: &[u8]) -> io::Result<()> {
+    let (length, wanted) = (file.len()?, capacity(bytes));
+    if length < wanted {
+        match file.write_at(&vec![0; to_usize(wanted - length)], length) {
+            Err(error) if is_full(&error) && bytes.len() as u64 <= length => {}
+            extended => extended?,
+        }
+    }
+    file.write_at(bytes, 0)?;
+    file.sync_data()
+}
+
+/// The length of a file for these bytes, with room for about 200 more names.
+fn capacity(bytes: &[u8]) -> u64 {
+    (bytes.len() as u64).next_multiple_of(PAGE) + PAGE
+}
+
+fn encode(generation: u64, names: &BTreeSet<FileName>) -> Vec<u8> {
+    let lines: Vec<String> = names.iter().map(|name| format!("{name}\n")).collect();
+    let list = lines.concat().into_bytes();
+    let (length, crc) = (to_u32(list.len()), checksum(&list));
+    let mut bytes = vec![0; sector_count(list.len()) * to_usize(SECTOR)];
+    let mut parts = list.chunks(CRC - LIST);
+    for sector in bytes.chunks_mut(to_usize(SECTOR)) {
+        put(sector, 0, &generation.to_le_bytes());
+        put(sector, 8, &length.to_le_bytes());
+        put(sector, 12, &crc.to_le_bytes());
+        put(sector, LIST, parts.next().unwrap_or_default());
+        let crc = checksum(sector.get(..CRC).unwrap_or_default());
+        put(sector, CRC, &crc.to_le_bytes());
+    }
+    bytes
+}
+
+fn decode(bytes: &[u8]) -> Result<(u64, BTreeSet<FileName>), State> {
+    let header = || {
+        list_part(bytes)?;
+        Some((u64_at(bytes, 0)?, u32_at(bytes, 8)?, u32_at(bytes, 12)?))
+    };
+    let (generation, length, crc) = header().ok_or(State::Damaged)?;
+    let mut list = Vec::new();
+    let mut sectors = bytes.chunks(to_usize(SECTOR));
+    for _ in 0..sector_count(length as usize) {
+        let sector = sectors.next().ok_or(State::Damaged)?;
+        if sector.iter().all(|byte| *byte == 0) {
+            return Err(State::Torn);
+        }
+        list.extend_from_slice(list_part(sector).ok_or(State::Damaged)?);
+    }
+    list.truncate(length as usize);
+    if checksum(&list) != crc {
+        return Err(State::Torn);
+    }
+    let names = String::from_utf8_lossy(&list);
+    Ok((generation, names.lines().map(FileName::parse).collect()))
+}
+
+/// Returns the part of the list that a sector holds, if the sector's checksum is valid.
+fn list_part(sector: &[u8]) -> Option<&[u8]> {
+    (u32_at(sector, CRC)? == checksum(sector.get(..CRC)?)).then_some(sector.get(LIST..CRC)?)
+}
+
+fn sector_count(list_bytes: usize) -> usize {
+    list_bytes.div_ceil(CRC - LIST).max(1)
+}
+
+const LIST: usize = 16;
+const CRC: usize = 508;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn segments(ids: std::ops::Range<u64>) -> BTreeSet<FileName> {
+        ids.map(FileName::Segment).collect()
+    }
+
+    #[test]
+    fn every_flipped_byte_is_damage() {
+        let bytes = encode(7, &segments(0..60));
+        assert_eq!(decode(&bytes), Ok((7, segments(0..60))));
+        assert_eq!(decode(&encode(1, &segments(0..0))), Ok((1, segments(0..0))));
+        for at in 0..bytes.len() {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 1;
+            assert_eq!(decode(&damaged), Err(State::Damaged), "byte {at}");
+        }
+    }
+
+    #[test]
+    fn an_interrupted_update_is_not_damage() {
+        let (mut old, new) = (encode(7, &segments(0..40)), encode(8, &segments(1..61)));
+        old.resize(new.len(), 0);
+        for written in 1..7 {
+            let sector = |at: usize| {
+                let source = if written >> at & 1 == 1 { &new } else { &old };
+                &source[at * 512..][..512]
+            };
+            let found = decode(&[sector(0), sector(1), sector(2)].concat());
+            assert!(
+                found == Err(State::Torn) || found == Ok((7, segments(0..40))),
+                "{written:03b}"
+            );
+        }
+    }
+}

@@ -1,0 +1,590 @@
+//! The location index: maps a record's position to a file and a byte range, and counts references.
+//!
+//! Invariant: a shard's runs in different segments do not overlap. A record that space reclamation
+//! has copied to several files has its references counted in only one of them.
+//!
+//! ```text
+//! shard → first index → segment, and its cold files
+//! file  → shard → run                                                   see contents.rs
+//! ```
+
+pub(crate) mod contents;
+pub(crate) mod pins;
+pub(crate) mod references;
+pub(crate) mod releases;
+mod replica;
+pub(crate) mod sidecar;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use menzil_model::{Map, Position, ShardId};
+
+use crate::format::segment::Segment;
+use crate::index::contents::{Contents, Run};
+use crate::index::pins::Pins;
+use crate::index::releases::{Direction, Release};
+
+/// The locations and reference counts of all readable records.
+#[derive(Debug)]
+pub(crate) struct LocationIndex<F> {
+    files: BTreeMap<u64, FileEntry<F>>,
+    shards: Map<ShardId, ShardFiles>,
+    pub(crate) pins: Pins,
+    /// For each shard, the first index that [`Journal::keep_log`](crate::Journal::keep_log)
+    /// protects.
+    kept_from: Map<ShardId, u64>,
+}
+
+/// The files that have records of a shard.
+#[derive(Debug, Default)]
+struct ShardFiles {
+    /// Segments of the log, by their first index.
+    log: BTreeMap<u64, u64>,
+    /// Cold files, the newest first.
+    cold: Vec<u64>,
+}
+
+/// The role of a file of records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FileKind {
+    /// The segment that is being written.
+    Open,
+    /// A segment to which no more batches are written.
+    Sealed,
+    /// A cold file: records copied out of other files.
+    Cold,
+}
+
+/// One file in the location index.
+#[derive(Debug)]
+pub(crate) struct FileEntry<F> {
+    pub(crate) segment: Segment<F>,
+    pub(crate) contents: Contents,
+    pub(crate) kind: FileKind,
+    /// References are still being moved to this file, so it must not be freed even if it has none.
+    filling: bool,
+}
+
+/// The usage of a segment or cold file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SegmentUse {
+    /// Number in the file's name.
+    pub segment: u64,
+    /// Length of the file.
+    pub length: u64,
+    /// Bytes occupied by batches.
+    pub used_bytes: u64,
+    /// The number of records in the file.
+    pub records: u64,
+    /// The number of records that have references.
+    pub live_records: u64,
+    /// The approximate size of the live records, including headers.
+    pub live_bytes: u64,
+    /// Whether the file is complete, so that no more batches are written to it.
+    pub sealed: bool,
+    /// Whether the file is a cold file.
+    pub cold: bool,
+}
+
+/// The location of a record.
+#[derive(Debug)]
+pub(crate) struct Location<F> {
+    pub(crate) segment: Segment<F>,
+    /// The byte range from this record, or one shortly before it, to a later record or the end of
+    /// the data.
+    pub(crate) extent: Range<u64>,
+    /// All indexes from the record's up to this one have records that start in the range.
+    pub(crate) last: u64,
+}
+
+impl<F> Default for LocationIndex<F> {
+    fn default() -> Self {
+        Self {
+            files: BTreeMap::new(),
+            shards: Map::default(),
+            pins: Pins::default(),
+            kept_from: Map::default(),
+        }
+    }
+}
+
+impl<F> LocationIndex<F> {
+    /// Adds a file and its contents.
+    pub(crate) fn add(&mut self, segment: Segment<F>, contents: Contents, kind: FileKind) {
+        let id = segment.id;
+        for (shard, run) in &contents.runs {
+            self.shards
+                .entry(*shard)
+                .or_default()
+                .add(id, run.first, kind);
+        }
+        let mut entry = FileEntry {
+            segment,
+            contents,
+            kind,
+            filling: false,
+        };
+        if kind != FileKind::Open {
+            entry.contents.runs.values_mut().for_each(Run::seal);
+        }
+        self.files.insert(id, entry);
+    }
+
+    /// Adds the records of a batch that was committed to a segment.
+    pub(crate) fn commit<'a>(
+        &mut self,
+        segment: &Segment<F>,
+        runs: impl Iterator<Item = (ShardId, &'a Run)>,
+        number: u64,
+        previous: u64,
+        end: u64,
+    ) {
+        let entry = self.files.entry(segment.id).or_insert_with(|| FileEntry {
+            segment: segment.clone(),
+            contents: Contents {
+                first_number: number,
+                previous,
+                ..Contents::default()
+            },
+            kind: FileKind::Open,
+            filling: false,
+        });
+        entry.contents.end = end;
+        entry.contents.last_number = number;
+        for (shard, batch) in runs {
+            let run = entry.contents.runs.entry(shard).or_default();
+            if run.is_empty() {
+                let shard_files = self.shards.entry(shard).or_default();
+                shard_files.add(segment.id, batch.first, FileKind::Open);
+            }
+            run.extend(batch);
+        }
+    }
+
+    pub(crate) fn seal(&mut self, segment: u64) {
+        if let Some(entry) = self.files.get_mut(&segment) {
+            entry.kind = FileKind::Sealed;
+            entry.contents.runs.values_mut().for_each(Run::seal);
+        }
+    }
+
+    pub(crate) fn entry(&self, file: u64) -> Option<&FileEntry<F>> {
+        self.files.get(&file)
+    }
+
+    /// The segment that is being written, unless it has no batch yet.
+    pub(crate) fn open_entry(&self) -> Option<&FileEntry<F>> {
+        self.files
+            .values()
+            .rfind(|entry| entry.kind == FileKind::Open)
+    }
+
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &FileEntry<F>> {
+        self.files.values()
+    }
+
+    /// Returns the location of a record. Space reclamation may have left two identical copies;
+    /// either may be returned.
+    pub(crate) fn find(&self, position: Position) -> Option<Location<F>> {
+        let shard_files = self.shards.get(&position.shard)?;
+        shard_files
+            .candidates(position.index)
+            .find_map(|file| self.files.get(&file)?.location(position))
+    }
+
+    /// Applies reference changes in order. Returns the number of references that could not be
+    /// applied, because the record is absent or has none.
+    pub(crate) fn release(&mut self, releases: &[Release]) -> u64 {
+        let mut unknown = 0;
+        let mut missed = Vec::new();
+        for release in releases {
+            self.release_in_log(release, &mut missed);
+            for (index, count) in missed.drain(..) {
+                unknown += u64::from(match release.direction {
+                    Direction::Down => self.release_cold(release.shard, index, count),
+                    Direction::Up => self.retain_cold(release.shard, index, count),
+                });
+            }
+        }
+        unknown
+    }
+
+    /// Adds references to consecutive records. Returns the number of records found.
+    pub(crate) fn add_references(
+        &mut self,
+        shard: ShardId,
+        first: u64,
+        last: u64,
+        count: u32,
+    ) -> u64 {
+        let Some(shard_files) = self.shards.get(&shard) else {
+            return 0;
+        };
+        let mut needed = 0;
+        let mut elsewhere = Vec::new();
+        let mut next = first;
+        for file in shard_files.between(first, last) {
+            let entry = self.files.get_mut(&file);
+            let run = entry.and_then(|entry| entry.contents.runs.get_mut(&shard));
+            // The live records of a freed run have moved to cold files.
+            let Some(run) = run.filter(|run| !run.free) else {
+                continue;
+            };
+            if next < run.first {
+                elsewhere.push((next, run.first - 1));
+            }
+            let (from, to) = (first.max(run.first), last.min(run.last));
+            // A record that a repair dropped from the log may still have a copy in a cold file.
+            needed +=
+                run.add_log_references(from, to, count, &mut |hole| elsewhere.push((hole, hole)));
+            next = next.max(run.last.saturating_add(1));
+        }
+        if next <= last {
+            elsewhere.push((next, last));
+        }
+        let cold = shard_files.cold.clone();
+        for (first, last) in elsewhere {
+            needed += self.add_references_in_cold_files(shard, &cold, first, last, count);
+        }
+        needed
+    }
+
+    /// Moves the references of each duplicated record to the newest cold file that has it.
+    /// Duplicates remain if the journal stopped before the source file was freed.
+    pub(crate) fn resolve_duplicates(&mut self) {
+        let cold: Vec<u64> = self
+            .files
+            .values()
+            .filter(|entry| entry.kind == FileKind::Cold)
+            .map(|entry| entry.segment.id)
+            .collect();
+        for file in cold.into_iter().rev() {
+            self.move_references_to(file);
+        }
+    }
+
+    /// Moves the references of all records in a cold file to that file, unless a newer one holds
+    /// them.
+    pub(crate) fn move_references_to(&mut self, file: u64) {
+        let Some(entry) = self.files.get(&file) else {
+            return;
+        };
+        let mut moved = Vec::new();
+        for (shard, run) in &entry.contents.runs {
+            let Some(shard_files) = self.shards.get(shard) else {
+                continue;
+            };
+            for (index, rank) in run.ranks(0, u64::MAX) {
+                let is_newer = |other: u64| other > file && self.is_cold(other);
+                let others = shard_files.candidates(index);
+                let others = others.filter(|other| *other != file && !is_newer(*other));
+                for other in others {
+                    let run = self.files.get(&other);
+                    let run = run.and_then(|entry| entry.contents.runs.get(shard));
+                    let found = run.and_then(|run| Some((run, run.rank(index)?)));
+                    if let Some((run, old)) = found.filter(|(run, old)| run.references.of(*old) > 0)
+                    {
+                        moved.push((*shard, index, rank, other, old, run.references.of(old)));
+                    }
+                }
+            }
+        }
+        for (shard, index, rank, other, old, count) in moved {
+            if let Some(run) = self.run_mut(other, shard) {
+                run.take(index, old, count);
+            }
+            if let Some(run) = self.run_mut(file, shard) {
+                run.add(index, rank, count);
+            }
+        }
+    }
+
+    /// Sets whether a cold file is still receiving references, which protects it from being freed.
+    pub(crate) fn set_filling(&mut self, file: u64, filling: bool) {
+        if let Some(entry) = self.files.get_mut(&file) {
+            entry.filling = filling;
+        }
+    }
+
+    /// Moves the references of a record from one file to another.
+    pub(crate) fn move_references(&mut self, shard: ShardId, index: u64, source: u64, target: u64) {
+        let Some(run) = self.run_mut(source, shard) else {
+            return;
+        };
+        let Some(rank) = run.rank(index) else { return };
+        let count = run.take(index, rank, u32::MAX);
+        if count == 0 {
+            return;
+        }
+        if let Some(run) = self.run_mut(target, shard)
+            && let Some(rank) = run.rank(index)
+        {
+            run.add(index, rank, count);
+        }
+    }
+
+    /// Returns the files in which the shard has no live records and no records after `index`.
+    pub(crate) fn unneeded(&self, shard: ShardId, index: u64) -> Vec<u64> {
+        let unneeded = |entry: &&FileEntry<F>| {
+            let run = entry.contents.runs.get(&shard);
+            entry.is_complete()
+                && run.is_some_and(|run| !run.free && self.is_unneeded(shard, run, index))
+        };
+        let files = self.files.values().filter(unneeded);
+        files.map(|entry| entry.segment.id).collect()
+    }
+
+    fn is_unneeded(&self, shard: ShardId, run: &Run, index: u64) -> bool {
+        run.references.live() == 0 && run.last <= index && !self.keeps(shard, run)
+    }
+
+    /// Records that the shard's checkpoint no longer needs these files.
+    pub(crate) fn set_free(&mut self, shard: ShardId, files: &[u64]) {
+        for file in files {
+            if let Some(run) = self.run_mut(*file, shard) {
+                debug_assert!(
+                    run.references.live() == 0,
+                    "a freed run has no live records"
+                );
+                run.references.seal();
+                run.free = true;
+            }
+        }
+    }
+
+    /// Returns the total size of the files that checkpoints at these indexes would free.
+    pub(crate) fn unneeded_bytes(&self, index: impl Fn(ShardId) -> u64) -> u64 {
+        let is_unneeded = |entry: &&FileEntry<F>| {
+            let gone = |(shard, run): (&ShardId, &Run)| {
+                run.free || self.is_unneeded(*shard, run, index(*shard))
+            };
+            entry.is_complete() && entry.contents.runs.iter().all(gone)
+        };
+        let unneeded = self.files.values().filter(is_unneeded);
+        unneeded.map(|entry| entry.segment.length).sum()
+    }
+
+    /// Aborts the backups that pin a file which could otherwise be freed.
+    pub(crate) fn revoke_pins(&mut self) {
+        for entry in self.files.values().filter(|entry| entry.is_free()) {
+            self.pins.revoke_for(entry);
+        }
+    }
+
+    /// Removes and returns the files that every shard has freed and no backup pins.
+    pub(crate) fn take_dead(&mut self) -> Vec<FileEntry<F>> {
+        let is_dead = |entry: &&FileEntry<F>| entry.is_free() && !self.pins.is_pinned(entry);
+        let dead = self.files.values().filter(is_dead);
+        let dead: Vec<u64> = dead.map(|entry| entry.segment.id).collect();
+        dead.into_iter().filter_map(|id| self.remove(id)).collect()
+    }
+
+    /// Returns the usage of each file.
+    pub(crate) fn uses(&self) -> Vec<SegmentUse> {
+        self.files.values().map(FileEntry::usage).collect()
+    }
+
+    /// Returns the memory use of the index in bytes.
+    pub(crate) fn memory(&self) -> u64 {
+        let runs = self
+            .files
+            .values()
+            .flat_map(|entry| entry.contents.runs.values());
+        runs.map(|run| {
+            let points = run.points.capacity() * size_of::<contents::IndexPoint>();
+            (points + run.deltas.capacity()) as u64 + run.references.memory()
+        })
+        .sum()
+    }
+
+    fn remove(&mut self, file: u64) -> Option<FileEntry<F>> {
+        let entry = self.files.remove(&file)?;
+        for (shard, run) in &entry.contents.runs {
+            if let Some(shard_files) = self.shards.get_mut(shard) {
+                if entry.kind == FileKind::Cold {
+                    shard_files.cold.retain(|cold| *cold != file);
+                } else {
+                    shard_files.log.remove(&run.first);
+                }
+            }
+        }
+        Some(entry)
+    }
+
+    fn is_cold(&self, file: u64) -> bool {
+        let entry = self.files.get(&file);
+        entry.is_some_and(|entry| entry.kind == FileKind::Cold)
+    }
+
+    fn run_mut(&mut self, file: u64, shard: ShardId) -> Option<&mut Run> {
+        self.files.get_mut(&file)?.contents.runs.get_mut(&shard)
+    }
+
+    fn release_in_log(&mut self, release: &Release, missed: &mut Vec<(u64, u32)>) {
+        let Release {
+            shard,
+            first,
+            count,
+            direction,
+            ..
+        } = *release;
+        let last = release.last();
+        let Some(shard_files) = self.shards.get(&shard) else {
+            missed.extend((first..=last).map(|index| (index, count)));
+            return;
+        };
+        let mut next = first;
+        for file in shard_files.between(first, last) {
+            let entry = self.files.get_mut(&file);
+            let Some(run) = entry.and_then(|entry| entry.contents.runs.get_mut(&shard)) else {
+                continue;
+            };
+            missed.extend((next..run.first).map(|index| (index, count)));
+            next = next.max(run.first);
+            let end = last.min(run.last);
+            let mut missed = |index, count| missed.push((index, count));
+            match direction {
+                Direction::Down => run.release(next, end, count, &mut missed),
+                Direction::Up => run.retain(next, end, count, &mut missed),
+            }
+            next = next.max(end.saturating_add(1));
+        }
+        missed.extend((next..=last).map(|index| (index, count)));
+    }
+
+    fn release_cold(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
+        let mut left = count;
+        let Some(shard_files) = self.shards.get(&shard) else {
+            return left;
+        };
+        for file in &shard_files.cold {
+            let entry = self.files.get_mut(file);
+            let Some(run) = entry.and_then(|entry| entry.contents.runs.get_mut(&shard)) else {
+                continue;
+            };
+            if left > 0
+                && let Some(rank) = run.rank(index)
+            {
+                left -= run.take(index, rank, left);
+            }
+        }
+        left
+    }
+
+    /// Adds references to a live record in a cold file. Returns the number that could not be added.
+    fn retain_cold(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
+        let Some(shard_files) = self.shards.get(&shard) else {
+            return count;
+        };
+        for file in &shard_files.cold {
+            let entry = self.files.get_mut(file);
+            let Some(run) = entry.and_then(|entry| entry.contents.runs.get_mut(&shard)) else {
+                continue;
+            };
+            if let Some(rank) = run.rank(index)
+                && run.references.of(rank) > 0
+            {
+                run.add(index, rank, count);
+                return 0;
+            }
+        }
+        count
+    }
+
+    /// As [`add_references`](Self::add_references), for cold files. A duplicated record is counted in the newest file.
+    fn add_references_in_cold_files(
+        &mut self,
+        shard: ShardId,
+        cold: &[u64],
+        first: u64,
+        last: u64,
+        count: u32,
+    ) -> u64 {
+        let mut needed = 0;
+        for (n, file) in cold.iter().enumerate() {
+            let Some(mut entry) = self.files.remove(file) else {
+                continue;
+            };
+            if let Some(run) = entry.contents.runs.get_mut(&shard) {
+                let is_newer = |index: u64| {
+                    cold.iter().take(n).any(|newer| {
+                        let run = self.files.get(newer);
+                        let run = run.and_then(|entry| entry.contents.runs.get(&shard));
+                        run.is_some_and(|run| run.rank(index).is_some())
+                    })
+                };
+                needed += run.add_cold_references(first, last, count, &is_newer);
+            }
+            self.files.insert(*file, entry);
+        }
+        needed
+    }
+}
+
+impl ShardFiles {
+    fn add(&mut self, file: u64, first: u64, kind: FileKind) {
+        if kind == FileKind::Cold {
+            let at = self.cold.partition_point(|other| *other > file);
+            self.cold.insert(at, file);
+        } else {
+            self.log.insert(first, file);
+        }
+    }
+
+    /// Returns the files that may contain the record.
+    fn candidates(&self, index: u64) -> impl Iterator<Item = u64> + '_ {
+        let in_log = self.log.range(..=index).next_back();
+        let in_log = in_log.map(|(_, file)| *file);
+        in_log.into_iter().chain(self.cold.iter().copied())
+    }
+
+    /// Returns the segments that may contain records from `first` to `last`, in log order.
+    fn between(&self, first: u64, last: u64) -> Vec<u64> {
+        let before = self.log.range(..first).next_back();
+        let within = self.log.range(first..=last);
+        before
+            .into_iter()
+            .chain(within)
+            .map(|(_, file)| *file)
+            .collect()
+    }
+}
+
+impl<F> FileEntry<F> {
+    fn location(&self, position: Position) -> Option<Location<F>> {
+        let run = self.contents.runs.get(&position.shard)?;
+        let (extent, last) = run.extent(position.index, self.contents.end)?;
+        Some(Location {
+            segment: self.segment.clone(),
+            extent,
+            last,
+        })
+    }
+
+    /// Whether the file gains no more records or references from other files, so that its dead
+    /// records stay dead.
+    fn is_complete(&self) -> bool {
+        self.kind != FileKind::Open && !self.filling
+    }
+
+    fn is_free(&self) -> bool {
+        self.is_complete() && self.contents.runs.values().all(|run| run.free)
+    }
+
+    pub(crate) fn usage(&self) -> SegmentUse {
+        SegmentUse {
+            segment: self.segment.id,
+            length: self.segment.length,
+            used_bytes: self.contents.end,
+            records: self.contents.records(),
+            live_records: self.contents.live(),
+            live_bytes: self.contents.live_bytes(),
+            sealed: self.kind != FileKind::Open,
+            cold: self.kind == FileKind::Cold,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,597 @@
+//! The sparse index of one segment or cold file: each shard's record locations and reference
+//! counts.
+//!
+//! Invariant: the index points of a run ascend in index, offset and rank. Every record either has
+//! an index point or starts less than [`POINT_DISTANCE_MAX`] bytes after the previous one.
+//!
+//! ```text
+//! run:   first ── 64 records ── point ── 64 records ── point …    (offset, index, rank, bytes)
+//! log:   indexes after a point are consecutive                     deltas: none
+//! cold:  indexes ascend, and each difference is stored             deltas: one byte each
+//! ```
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use menzil_model::{Position, ShardId};
+
+use crate::index::references::References;
+use crate::layout::to_u32;
+
+/// The index of one file. A sidecar file stores all of it except the reference counts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Contents {
+    /// The offset at which the last batch ends.
+    pub(crate) end: u64,
+    pub(crate) first_number: u64,
+    pub(crate) last_number: u64,
+    /// The segment that holds the batch before this file's first batch.
+    pub(crate) previous: u64,
+    pub(crate) runs: BTreeMap<ShardId, Run>,
+}
+
+/// The records of one shard in one file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Run {
+    pub(crate) first: u64,
+    /// The last index, which may have no record.
+    pub(crate) last: u64,
+    pub(crate) records: u32,
+    pub(crate) points: Vec<IndexPoint>,
+    /// Only in a cold file: each record's index minus the previous record's, or 0 at an index
+    /// point.
+    pub(crate) deltas: Vec<u8>,
+    pub(crate) references: References,
+    /// The approximate size of the live records, once the run is sealed. It is maintained
+    /// incrementally, because recounting is slow.
+    pub(crate) sealed_live_bytes: Option<u64>,
+    /// Whether a checkpoint was installed at whose freeze the run had no live records.
+    pub(crate) free: bool,
+}
+
+/// An entry of the sparse index: a record whose offset is known without scanning.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct IndexPoint {
+    pub(crate) index: u64,
+    pub(crate) offset: u32,
+    pub(crate) rank: u32,
+    /// The total size of this record and the following ones up to the next index point.
+    pub(crate) bytes: u32,
+}
+
+impl Contents {
+    /// Adds the next record of its shard.
+    pub(crate) fn push(&mut self, position: Position, offset: u32, size: u64) {
+        let run = self.runs.entry(position.shard).or_default();
+        run.push(position.index, offset, size, 0);
+    }
+
+    /// Adds `count` indexes that have no record.
+    pub(crate) fn push_dropped(&mut self, position: Position, count: u64) {
+        let run = self.runs.entry(position.shard).or_default();
+        if run.is_empty() {
+            run.first = position.index;
+        }
+        run.last = position.index.saturating_add(count).saturating_sub(1);
+    }
+
+    pub(crate) fn records(&self) -> u64 {
+        self.runs.values().map(|run| u64::from(run.records)).sum()
+    }
+
+    pub(crate) fn live(&self) -> u64 {
+        self.runs.values().map(|run| run.references.live()).sum()
+    }
+
+    /// Returns the total size of all records.
+    pub(crate) fn record_bytes(&self) -> u64 {
+        let points = self.runs.values().flat_map(|run| &run.points);
+        points.map(|point| u64::from(point.bytes)).sum()
+    }
+
+    /// Returns the approximate size of the live records. Records between two index points are
+    /// assumed to be of equal size.
+    pub(crate) fn live_bytes(&self) -> u64 {
+        self.runs.values().map(Run::live_bytes).sum()
+    }
+}
+
+impl Run {
+    /// Whether the run covers no index, not even a dropped one.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.last == 0
+    }
+
+    /// Whether this run of a segment has indexes whose records a repair dropped.
+    pub(crate) fn has_holes(&self) -> bool {
+        let indexes = self.last.saturating_sub(self.first).saturating_add(1);
+        self.deltas.is_empty() && !self.is_empty() && u64::from(self.records) != indexes
+    }
+
+    /// Adds the next record of the log.
+    #[inline]
+    pub(crate) fn push(&mut self, index: u64, offset: u32, size: u64, references: u32) {
+        if self.is_empty() {
+            self.first = index;
+        }
+        let size = u32::try_from(size).unwrap_or(u32::MAX);
+        match self.points.last_mut() {
+            Some(point) if point.can_cover_consecutive(index, self.records, offset, size) => {
+                point.bytes = point.bytes.saturating_add(size);
+            }
+            _ => self.points.push(IndexPoint {
+                index,
+                offset,
+                rank: self.records,
+                bytes: size,
+            }),
+        }
+        self.last = index;
+        self.records += 1;
+        self.references.push(references);
+    }
+
+    /// Adds a record to a cold file. Its index must be higher than the previous one.
+    pub(crate) fn push_cold(&mut self, index: u64, offset: u32, size: u64, references: u32) {
+        if self.is_empty() {
+            self.first = index;
+        }
+        let size = u32::try_from(size).unwrap_or(u32::MAX);
+        let delta = u8::try_from(index.saturating_sub(self.last)).ok();
+        match (self.points.last_mut(), delta) {
+            (Some(point), Some(delta)) if point.can_cover(self.records, offset, size) => {
+                point.bytes = point.bytes.saturating_add(size);
+                self.deltas.push(delta);
+            }
+            _ => {
+                self.points.push(IndexPoint {
+                    index,
+                    offset,
+                    rank: self.records,
+                    bytes: size,
+                });
+                self.deltas.push(0);
+            }
+        }
+        self.last = index;
+        self.records += 1;
+        self.references.push(references);
+    }
+
+    /// Appends the records of the next batch.
+    pub(crate) fn extend(&mut self, batch: &Self) {
+        if self.is_empty() {
+            self.first = batch.first;
+        }
+        let mut end = self.last + 1;
+        for point in &batch.points {
+            let rank = self.records + point.rank;
+            match self.points.last_mut() {
+                Some(last)
+                    if point.index == end
+                        && last.can_cover_consecutive(
+                            point.index,
+                            rank,
+                            point.offset,
+                            point.bytes,
+                        ) =>
+                {
+                    last.bytes = last.bytes.saturating_add(point.bytes);
+                }
+                _ => self.points.push(IndexPoint { rank, ..*point }),
+            }
+            end = point.index + u64::from(batch.records_at(point));
+        }
+        self.last = batch.last;
+        self.records += batch.records;
+        self.references.extend(&batch.references);
+    }
+
+    pub(crate) fn clear(&mut self) {
+        let Self {
+            mut points,
+            mut references,
+            ..
+        } = std::mem::take(self);
+        points.clear();
+        references.clear();
+        self.points = points;
+        self.references = references;
+    }
+
+    /// Sets all reference counts to zero.
+    pub(crate) fn clear_references(&mut self) {
+        self.references.zero();
+        self.sealed_live_bytes = self.sealed_live_bytes.map(|_| 0);
+    }
+
+    /// Marks the run as complete, and releases unused memory.
+    pub(crate) fn seal(&mut self) {
+        self.sealed_live_bytes = Some(self.count_live_bytes());
+        self.points.shrink_to_fit();
+        self.deltas.shrink_to_fit();
+        self.references.seal();
+    }
+
+    /// Returns the record's rank, which is its ordinal within the run, or `None` if it is absent.
+    pub(crate) fn rank(&self, index: u64) -> Option<u32> {
+        let at = self.point_before(index)?;
+        let point = self.points.get(at)?;
+        let end = self.end_rank(at);
+        if self.deltas.is_empty() {
+            let rank = u64::from(point.rank) + (index - point.index);
+            return u32::try_from(rank).ok().filter(|rank| *rank < end);
+        }
+        let deltas = self.deltas.get(point.rank as usize + 1..end as usize)?;
+        let (mut rank, mut at) = (point.rank, point.index);
+        for delta in deltas {
+            if at >= index {
+                break;
+            }
+            at += u64::from(*delta);
+            rank += 1;
+        }
+        (at == index).then_some(rank)
+    }
+
+    /// Returns the byte range of the file that contains the record, and the last index up to which
+    /// the following records are in that range too.
+    pub(crate) fn extent(&self, index: u64, end: u64) -> Option<(Range<u64>, u64)> {
+        let rank = self.rank(index)?;
+        let at = self.point_before(index)?;
+        let next = self.points.get(at + 1);
+        let end = next.map_or(end, |next| u64::from(next.offset));
+        let last = if self.deltas.is_empty() {
+            index + u64::from(self.end_rank(at) - rank - 1)
+        } else {
+            index
+        };
+        Some((u64::from(self.points.get(at)?.offset)..end, last))
+    }
+
+    /// Iterates over the index and rank of each record from `first` to `last`.
+    pub(crate) fn ranks(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u32)> + '_ {
+        let from = self.point_before(first).unwrap_or(0);
+        let points = self.points.get(from..).unwrap_or_default();
+        let groups = (from..).zip(points);
+        let groups = groups.take_while(move |(_, point)| point.index <= last);
+        groups
+            .flat_map(move |(at, point)| {
+                let mut index = point.index;
+                (point.rank..self.end_rank(at)).map(move |rank| {
+                    if rank > point.rank {
+                        index += self
+                            .deltas
+                            .get(rank as usize)
+                            .map_or(1, |delta| u64::from(*delta));
+                    }
+                    (index, rank)
+                })
+            })
+            .filter(move |(index, _)| (first..=last).contains(index))
+    }
+
+    /// Removes `count` references from each record, and calls `missed` with any shortfall.
+    pub(crate) fn release(
+        &mut self,
+        first: u64,
+        last: u64,
+        count: u32,
+        missed: &mut dyn FnMut(u64, u32),
+    ) {
+        let mut gone = 0;
+        self.visit(first, last, |references, index, rank, average_bytes| {
+            let taken = rank.map_or(0, |rank| references.take(rank, count));
+            if taken < count {
+                missed(index, count - taken);
+            }
+            if taken > 0 && rank.is_some_and(|rank| references.of(rank) == 0) {
+                gone += average_bytes;
+            }
+        });
+        if let Some(bytes) = &mut self.sealed_live_bytes {
+            *bytes = bytes.saturating_sub(gone);
+        }
+    }
+
+    /// Adds `count` references to each live record, and calls `missed` for the other indexes.
+    pub(crate) fn retain(
+        &mut self,
+        first: u64,
+        last: u64,
+        count: u32,
+        missed: &mut dyn FnMut(u64, u32),
+    ) {
+        let records = self.records;
+        self.visit(first, last, |references, index, rank, _| {
+            match rank.filter(|rank| references.of(*rank) > 0) {
+                Some(rank) => references.add(rank, count, records),
+                None => missed(index, count),
+            }
+        });
+    }
+
+    /// Removes up to `count` references from a record of this run. Returns the number removed.
+    pub(crate) fn take(&mut self, index: u64, rank: u32, count: u32) -> u32 {
+        let taken = self.references.take(rank, count);
+        if taken > 0 && self.references.of(rank) == 0 {
+            let average_bytes = self.average_bytes(self.point_before(index).unwrap_or(0));
+            if let Some(bytes) = &mut self.sealed_live_bytes {
+                *bytes = bytes.saturating_sub(average_bytes);
+            }
+        }
+        taken
+    }
+
+    /// Adds references to a record of this run.
+    pub(crate) fn add(&mut self, index: u64, rank: u32, count: u32) {
+        if self.references.of(rank) == 0 {
+            let average_bytes = self.average_bytes(self.point_before(index).unwrap_or(0));
+            if let Some(bytes) = &mut self.sealed_live_bytes {
+                *bytes += average_bytes;
+            }
+        }
+        self.references.add(rank, count, self.records);
+    }
+
+    /// Adds references to the records from `first` to `last` in a segment. Returns the number of
+    /// records found, and calls `missed` for the other indexes.
+    pub(crate) fn add_log_references(
+        &mut self,
+        first: u64,
+        last: u64,
+        count: u32,
+        missed: &mut dyn FnMut(u64),
+    ) -> u64 {
+        let (mut needed, mut more, records) = (0, 0, self.records);
+        self.visit(first, last, |references, index, rank, average_bytes| {
+            let Some(rank) = rank else {
+                return missed(index);
+            };
+            if references.of(rank) == 0 {
+                more += average_bytes;
+            }
+            references.add(rank, count, records);
+            needed += 1;
+        });
+        if let Some(bytes) = &mut self.sealed_live_bytes {
+            *bytes += more;
+        }
+        needed
+    }
+
+    /// As [`add_log_references`](Self::add_log_references), for a cold file, which may hold few records of a wide
+    /// range.
+    pub(crate) fn add_cold_references(
+        &mut self,
+        first: u64,
+        last: u64,
+        count: u32,
+        except: &dyn Fn(u64) -> bool,
+    ) -> u64 {
+        let mut needed = 0;
+        let ranks: Vec<(u64, u32)> = self.ranks(first, last).collect();
+        for (index, rank) in ranks.into_iter().filter(|(index, _)| !except(*index)) {
+            self.add(index, rank, count);
+            needed += 1;
+        }
+        needed
+    }
+
+    /// Calls `each` for every index from `first` to `last`, with the rank and approximate size of
+    /// its record, if there is one.
+    fn visit(
+        &mut self,
+        first: u64,
+        last: u64,
+        mut each: impl FnMut(&mut References, u64, Option<u32>, u64),
+    ) {
+        let mut index = first;
+        while index <= last {
+            let Some(rank) = self.rank(index) else {
+                each(&mut self.references, index, None, 0);
+                index += 1;
+                continue;
+            };
+            let at = self.point_before(index).unwrap_or(0);
+            // In a segment, ranks are consecutive like indexes, up to the next index point.
+            let end = if self.deltas.is_empty() {
+                self.end_rank(at)
+            } else {
+                rank + 1
+            };
+            let average_bytes = self.average_bytes(at);
+            for rank in rank..end {
+                if index > last {
+                    break;
+                }
+                each(&mut self.references, index, Some(rank), average_bytes);
+                index += 1;
+            }
+        }
+    }
+
+    /// About the bytes of the records that are needed.
+    pub(crate) fn live_bytes(&self) -> u64 {
+        self.sealed_live_bytes
+            .unwrap_or_else(|| self.count_live_bytes())
+    }
+
+    fn count_live_bytes(&self) -> u64 {
+        if self.references.live() == 0 {
+            return 0;
+        }
+        let groups = self.points.iter().enumerate();
+        let live = |(at, point): (usize, &IndexPoint)| {
+            let ranks = point.rank..self.end_rank(at);
+            self.average_bytes(at) * self.references.live_in(ranks)
+        };
+        groups.map(live).sum()
+    }
+
+    /// Returns the average size of the records that an index point covers.
+    fn average_bytes(&self, point: usize) -> u64 {
+        let Some(first) = self.points.get(point) else {
+            return 0;
+        };
+        u64::from(first.bytes) / u64::from(self.end_rank(point) - first.rank).max(1)
+    }
+
+    fn point_before(&self, index: u64) -> Option<usize> {
+        if index > self.last {
+            return None;
+        }
+        self.points
+            .partition_point(|point| point.index <= index)
+            .checked_sub(1)
+    }
+
+    fn end_rank(&self, point: usize) -> u32 {
+        self.points
+            .get(point + 1)
+            .map_or(self.records, |next| next.rank)
+    }
+
+    fn records_at(&self, point: &IndexPoint) -> u32 {
+        let next = self
+            .points
+            .partition_point(|other| other.rank <= point.rank);
+        let end = self.points.get(next).map_or(self.records, |next| next.rank);
+        end - point.rank
+    }
+}
+
+impl IndexPoint {
+    /// Whether this index point can cover a record of a segment: it is near enough, and no index in
+    /// between is missing.
+    #[inline]
+    fn can_cover_consecutive(&self, index: u64, rank: u32, offset: u32, bytes: u32) -> bool {
+        self.index + u64::from(rank - self.rank) == index && self.can_cover(rank, offset, bytes)
+    }
+
+    /// Whether a record is near and small enough for this index point to cover it.
+    #[inline]
+    fn can_cover(&self, rank: u32, offset: u32, bytes: u32) -> bool {
+        let records = rank - self.rank;
+        let is_large = bytes >= OWN_POINT_BYTES || records == 1 && self.bytes >= OWN_POINT_BYTES;
+        records < POINT_RECORDS_MAX && offset - self.offset < BATCH_DISTANCE_MAX && !is_large
+    }
+}
+
+/// The maximum number of records that one index point covers.
+const POINT_RECORDS_MAX: u32 = 64;
+/// The maximum distance of a record from its index point within one batch. A batch may also share
+/// the last index point of the previous batch.
+const BATCH_DISTANCE_MAX: u32 = 16 << 10;
+/// The maximum distance of any record from its index point.
+pub(crate) const POINT_DISTANCE_MAX: u64 = 2 * BATCH_DISTANCE_MAX as u64;
+/// A record of at least this size gets its own index point, so that its size is counted exactly.
+const OWN_POINT_BYTES: u32 = 4 << 10;
+
+/// Returns the maximum number of index points that a run in a file of this size can have.
+pub(crate) fn points_max(file_bytes: u64) -> u32 {
+    to_u32(usize::try_from(file_bytes / crate::format::record::HEADER_BYTES).unwrap_or(usize::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lookups_find_exactly_the_stored_records() {
+        let mut run = Run::default();
+        let mut offset = 512;
+        let indexes = (1..200).chain(300..310).chain(311..600);
+        for (n, index) in indexes.clone().enumerate() {
+            let size = if n % 50 == 0 { 9000 } else { 120 };
+            run.push(index, offset, size, u32::from(index % 3 == 0));
+            offset += u32::try_from(size).unwrap();
+        }
+        let end = u64::from(offset);
+        let all: Vec<u64> = indexes.collect();
+        for index in 0..700 {
+            let rank = all.iter().position(|other| *other == index);
+            assert_eq!(run.rank(index).map(|rank| rank as usize), rank, "{index}");
+            assert_eq!(run.extent(index, end).is_some(), rank.is_some());
+        }
+        let ranks: Vec<u64> = run.ranks(190, 312).map(|(index, _)| index).collect();
+        let expected: Vec<u64> = (190..200).chain(300..310).chain(311..313).collect();
+        assert_eq!(ranks, expected);
+        assert_eq!(
+            run.references.live(),
+            all.iter().filter(|i| *i % 3 == 0).count() as u64
+        );
+    }
+
+    #[test]
+    fn records_after_dropped_indexes_are_found_and_counted() {
+        let shard = ShardId(1);
+        let position = |index| Position { shard, index };
+        let mut contents = Contents::default();
+        contents.push_dropped(position(5), 2);
+        let offset = |index: u64| u32::try_from(512 + index * 64).unwrap();
+        let there = [7, 8, 12, 13, 20];
+        for (index, gone) in [(7, 0), (8, 3), (12, 0), (13, 6), (20, 4)] {
+            contents.push(position(index), offset(index), 64);
+            if gone > 0 {
+                contents.push_dropped(position(index + 1), gone);
+            }
+        }
+        let mut run = contents.runs.remove(&shard).unwrap();
+        let mut batch = Run::default();
+        batch.push(25, offset(25), 64, 0);
+        batch.push(26, offset(26), 64, 0);
+        run.extend(&batch);
+        let all: Vec<u64> = there.into_iter().chain([25, 26]).collect();
+        for index in 0..40 {
+            let rank = all.iter().position(|other| *other == index);
+            assert_eq!(run.rank(index).map(|rank| rank as usize), rank, "{index}");
+        }
+        let ranks: Vec<u64> = run.ranks(0, 40).map(|(index, _)| index).collect();
+        assert_eq!(ranks, all);
+        assert!(run.has_holes());
+        let mut missed = Vec::new();
+        let needed = run.add_log_references(5, 26, 2, &mut |index| missed.push(index));
+        assert_eq!((needed, run.references.live()), (7, 7));
+        assert_eq!(
+            missed,
+            [5, 6, 9, 10, 11, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24]
+        );
+    }
+
+    #[test]
+    fn consecutive_batches_share_index_points() {
+        let (mut whole, mut parts) = (Run::default(), Run::default());
+        for batch in 0..40_u64 {
+            let mut part = Run::default();
+            for n in 0..7 {
+                let index = 1 + batch * 7 + n;
+                let offset = u32::try_from(512 + index * 100).unwrap();
+                part.push(index, offset, 100, 1);
+                whole.push(index, offset, 100, 1);
+            }
+            parts.extend(&part);
+        }
+        assert!(parts.points.len() < 10, "{} marks", parts.points.len());
+        for index in 1..=280 {
+            assert_eq!(parts.rank(index), whole.rank(index));
+        }
+        assert_eq!(parts.live_bytes(), 28_000);
+        assert_eq!(parts.references, whole.references);
+    }
+
+    #[test]
+    fn a_cold_run_finds_nonconsecutive_indexes() {
+        let mut run = Run::default();
+        let indexes: Vec<u64> = (1..400_u64).map(|n| n * n).collect();
+        for (n, index) in (0..).zip(&indexes) {
+            run.push_cold(*index, 512 + n * 64, 64, 1);
+        }
+        for index in 0..2000 {
+            let rank = indexes.iter().position(|other| *other == index);
+            assert_eq!(run.rank(index).map(|rank| rank as usize), rank, "{index}");
+        }
+        let all: Vec<u64> = run.ranks(0, u64::MAX).map(|(index, _)| index).collect();
+        assert_eq!(all, indexes);
+    }
+}

@@ -1,0 +1,45 @@
+//! Pins that prevent the reuse of segments which a backup has not copied yet.
+//!
+//! A cold file needs no pin: it is only ever removed, never overwritten, so an open handle stays
+//! valid.
+
+use std::collections::BTreeMap;
+
+use crate::index::{FileEntry, FileKind};
+
+#[derive(Debug, Default)]
+pub(crate) struct Pins {
+    /// For each backup, the number of the first batch of the oldest segment that it needs.
+    floors: BTreeMap<u64, u64>,
+    last_id: u64,
+}
+
+impl Pins {
+    /// Adds a pin on all segments, and returns its id.
+    pub(crate) fn add(&mut self) -> u64 {
+        self.last_id += 1;
+        self.floors.insert(self.last_id, 0);
+        self.last_id
+    }
+
+    /// Moves a pin forward to `floor`. Returns false if the pin was revoked.
+    pub(crate) fn advance(&mut self, pin: u64, floor: u64) -> bool {
+        self.floors.get_mut(&pin).map(|own| *own = floor).is_some()
+    }
+
+    pub(crate) fn remove(&mut self, pin: u64) {
+        self.floors.remove(&pin);
+    }
+
+    pub(crate) fn is_pinned<F>(&self, entry: &FileEntry<F>) -> bool {
+        self.floors.values().any(|floor| covers(*floor, entry))
+    }
+
+    pub(crate) fn revoke_for<F>(&mut self, entry: &FileEntry<F>) {
+        self.floors.retain(|_, floor| !covers(*floor, entry));
+    }
+}
+
+pub(crate) fn covers<F>(floor: u64, entry: &FileEntry<F>) -> bool {
+    entry.kind != FileKind::Cold && entry.contents.first_number >= floor
+}

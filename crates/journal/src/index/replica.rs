@@ -1,0 +1,59 @@
+//! Operations on the location index for replicated shards.
+
+use menzil_model::ShardId;
+
+use super::LocationIndex;
+use crate::index::contents::Run;
+
+impl<F> LocationIndex<F> {
+    pub(crate) fn keep_log(&mut self, shard: ShardId, first: u64) {
+        if first == u64::MAX {
+            self.kept_from.remove(&shard);
+        } else {
+            self.kept_from.insert(shard, first);
+        }
+    }
+
+    /// Whether the run has records that `keep_log` protects.
+    pub(crate) fn keeps(&self, shard: ShardId, run: &Run) -> bool {
+        (self.kept_from.get(&shard)).is_some_and(|first| run.last >= *first)
+    }
+
+    /// Whether any file has records of the shard.
+    pub(crate) fn has(&self, shard: ShardId) -> bool {
+        let shard_files = self.shards.get(&shard);
+        shard_files
+            .is_some_and(|shard_files| !shard_files.log.is_empty() || !shard_files.cold.is_empty())
+    }
+
+    /// Returns the size of the shard's records in complete files, and the size of its live records.
+    pub(crate) fn bytes_of(&self, shard: ShardId) -> (u64, u64) {
+        let (mut held, mut needed) = (0, 0);
+        for entry in self.files.values() {
+            if let Some(run) = entry.contents.runs.get(&shard) {
+                let points = run.points.iter().filter(|_| entry.is_complete());
+                held += points.map(|point| u64::from(point.bytes)).sum::<u64>();
+                needed += run.live_bytes();
+            }
+        }
+        (held, needed)
+    }
+
+    pub(crate) fn clear_references(&mut self, shard: ShardId) {
+        let entries = self.files.values_mut();
+        for run in entries.filter_map(|entry| entry.contents.runs.get_mut(&shard)) {
+            run.clear_references();
+        }
+    }
+
+    /// As [`LocationIndex::resolve_duplicates`], for the cold files of one shard.
+    pub(crate) fn resolve_duplicates_of(&mut self, shard: ShardId) {
+        let shard_files = self.shards.get(&shard);
+        for file in shard_files
+            .map(|shard_files| shard_files.cold.clone())
+            .unwrap_or_default()
+        {
+            self.move_references_to(file);
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Sidecar files (`directory-N`), which store the index of a sealed segment or a cold file so that
+//! a start need not read that file.
+//!
+//! A missing or damaged sidecar is rebuilt by scanning. Invariant: a sidecar is accepted only if
+//! its salt matches the segment's. If a repair left holes in the segment, the sidecar must also
+//! have version 3, because version 2 locates the records after a hole incorrectly.
+//!
+//! ```text
+//! magic 4 │ version 4 │ segment 8 │ salt 8 │ end 8 │ first, last batch number 8+8 │ previous 8 │
+//! shards 8 │ for each: shard 4 │ points 4 │ records 4 │ deltas 4 │ first, last index 8+8 │
+//!            points × (index 8 │ offset 4 │ rank 4 │ bytes 4) │ deltas × 1 │ … │ crc 4
+//! ```
+
+use menzil_model::ShardId;
+
+use crate::format::names::FileName;
+use crate::index::contents::{Contents, IndexPoint, Run, points_max};
+use crate::layout::{checksum, range, to_u32, u32_at, u64_at};
+
+pub(crate) fn encode(segment: u64, salt: u64, contents: &Contents) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    bytes.extend_from_slice(&MAGIC);
+    bytes.extend_from_slice(&version(contents).to_le_bytes());
+    for field in [
+        segment,
+        salt,
+        contents.end,
+        contents.first_number,
+        contents.last_number,
+        contents.previous,
+        contents.runs.len() as u64,
+    ] {
+        bytes.extend_from_slice(&field.to_le_bytes());
+    }
+    for (shard, run) in &contents.runs {
+        let (points, deltas) = (to_u32(run.points.len()), to_u32(run.deltas.len()));
+        for field in [shard.0, points, run.records, deltas] {
+            bytes.extend_from_slice(&field.to_le_bytes());
+        }
+        for field in [run.first, run.last] {
+            bytes.extend_from_slice(&field.to_le_bytes());
+        }
+        for point in &run.points {
+            bytes.extend_from_slice(&point.index.to_le_bytes());
+            for field in [point.offset, point.rank, point.bytes] {
+                bytes.extend_from_slice(&field.to_le_bytes());
+            }
+        }
+        bytes.extend_from_slice(&run.deltas);
+    }
+    bytes.extend_from_slice(&checksum(&bytes).to_le_bytes());
+    bytes
+}
+
+/// Decodes a sidecar. Returns `None` if it is damaged or belongs to another segment or salt.
+pub(crate) fn decode(
+    bytes: &[u8],
+    segment: u64,
+    salt: u64,
+    segment_bytes: u64,
+) -> Option<Contents> {
+    let body = bytes.len().checked_sub(4)?;
+    let is_intact = u32_at(bytes, body)? == checksum(bytes.get(..body)?)
+        && bytes.get(..4)? == MAGIC
+        && u64_at(bytes, 8)? == segment
+        && u64_at(bytes, 16)? == salt;
+    is_intact.then_some(())?;
+    let mut contents = Contents {
+        end: u64_at(bytes, 24)?,
+        first_number: u64_at(bytes, 32)?,
+        last_number: u64_at(bytes, 40)?,
+        previous: u64_at(bytes, 48)?,
+        ..Contents::default()
+    };
+    let mut at = 64;
+    for _ in 0..u64_at(bytes, 56)? {
+        let (shard, run, end) = decode_run(bytes, at, points_max(segment_bytes))?;
+        contents.runs.insert(shard, run);
+        at = end;
+    }
+    let version = u32_at(bytes, 4)?;
+    (at == body as u64 && version == self::version(&contents)).then_some(contents)
+}
+
+/// The name and the contents of a file of which only the sidecar is left.
+pub(crate) fn decode_orphan(bytes: &[u8], id: u64) -> Option<(FileName, Contents)> {
+    let contents = decode(bytes, id, u64_at(bytes, 16)?, u32::MAX.into())?;
+    let is_cold = contents.runs.values().any(|run| !run.deltas.is_empty());
+    let name = if is_cold {
+        FileName::Cold
+    } else {
+        FileName::Segment
+    };
+    Some((name(id), contents))
+}
+
+fn version(contents: &Contents) -> u32 {
+    if contents.runs.values().any(Run::has_holes) {
+        VERSION_WITH_HOLES
+    } else {
+        VERSION
+    }
+}
+
+fn decode_run(bytes: &[u8], at: u64, points_max: u32) -> Option<(ShardId, Run, u64)> {
+    let head = range(bytes, at, at + RUN_BYTES)?;
+    let (points, deltas) = (u32_at(head, 4)?, u32_at(head, 12)?);
+    (points <= points_max && deltas <= points_max).then_some(())?;
+    let end = at + RUN_BYTES + u64::from(points) * POINT_BYTES as u64;
+    let points = range(bytes, at + RUN_BYTES, end)?.chunks_exact(POINT_BYTES);
+    let point = |field: &[u8]| {
+        Some(IndexPoint {
+            index: u64_at(field, 0)?,
+            offset: u32_at(field, 8)?,
+            rank: u32_at(field, 12)?,
+            bytes: u32_at(field, 16)?,
+        })
+    };
+    let run = Run {
+        first: u64_at(head, 16)?,
+        last: u64_at(head, 24)?,
+        records: u32_at(head, 8)?,
+        points: points.map(point).collect::<Option<_>>()?,
+        deltas: range(bytes, end, end + u64::from(deltas))?.to_vec(),
+        ..Run::default()
+    };
+    Some((ShardId(u32_at(head, 0)?), run, end + u64::from(deltas)))
+}
+
+const RUN_BYTES: u64 = 32;
+const POINT_BYTES: usize = 20;
+const MAGIC: [u8; 4] = *b"mDir";
+const VERSION: u32 = 2;
+const VERSION_WITH_HOLES: u32 = 3;
+
+#[cfg(test)]
+mod tests {
+    use menzil_model::Position;
+
+    use super::*;
+    use crate::index::references::References;
+
+    #[test]
+    fn a_sidecar_round_trips_and_every_flipped_byte_is_detected() {
+        let mut contents = Contents {
+            end: 4096,
+            first_number: 7,
+            last_number: 9,
+            previous: 3,
+            ..Contents::default()
+        };
+        for index in 1..5 {
+            let offset = 512 + u32::try_from(index).unwrap() * 64;
+            let shard = ShardId(2);
+            contents.push(Position { shard, index }, offset, 64);
+        }
+        let mut cold = Run::default();
+        cold.push_cold(70, 900, 64, 0);
+        cold.push_cold(90, 964, 64, 0);
+        contents.runs.insert(ShardId(9), cold);
+        contents
+            .runs
+            .values_mut()
+            .for_each(|run| run.references = References::default());
+        let bytes = encode(4, 77, &contents);
+        assert_eq!(decode(&bytes, 4, 77, 1 << 16).as_ref(), Some(&contents));
+        assert_eq!(decode(&bytes, 4, 78, 1 << 16), None);
+        for at in 0..bytes.len() {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 0x10;
+            assert_eq!(decode(&damaged, 4, 77, 1 << 16), None, "byte {at}");
+        }
+    }
+
+    #[test]
+    fn a_version_2_sidecar_with_holes_is_rejected() {
+        let mut contents = Contents::default();
+        let position = |index| Position {
+            shard: ShardId(2),
+            index,
+        };
+        contents.push(position(1), 512, 64);
+        contents.push_dropped(position(2), 1);
+        contents.push(position(3), 640, 64);
+        let mut bytes = encode(4, 77, &contents);
+        assert!(decode(&bytes, 4, 77, 1 << 16).is_some());
+        bytes[4..8].copy_from_slice(&VERSION.to_le_bytes());
+        let body = bytes.len() - 4;
+        let crc = checksum(&bytes[..body]);
+        bytes[body..].copy_from_slice(&crc.to_le_bytes());
+        assert_eq!(decode(&bytes, 4, 77, 1 << 16), None);
+    }
+}

@@ -1,0 +1,269 @@
+//! Checkpoints: the state of a shard after one of its records.
+//!
+//! The payload is opaque to the journal. Invariant: a checkpoint becomes current only after its
+//! record is committed and its file and name are durable. Only then is the previous checkpoint
+//! removed, and after that the segments that neither needs. Each checkpoint is written twice,
+//! except on a full disk.
+
+use std::fmt;
+use std::io;
+use std::sync::atomic::Ordering;
+
+use menzil_model::ShardId;
+
+use crate::append::space::Space;
+use crate::disk::{Disk, is_full};
+use crate::error::StorageError;
+use crate::format::checkpoint_file;
+use crate::format::names::{FileName, write_atomic};
+use crate::journal::preparer::directory_error;
+use crate::journal::{Journal, locked, read_lock, write_lock};
+
+/// The reason why a checkpoint was not installed. The previous checkpoint stays current.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum CheckpointError {
+    /// The last record that the checkpoint covers is not durable yet.
+    NotCommitted {
+        /// The index of the checkpoint.
+        index: u64,
+        /// The shard's last committed index.
+        committed: u64,
+    },
+    /// A newer checkpoint already exists.
+    Older {
+        /// The index of the newer checkpoint.
+        current: u64,
+    },
+    /// There is no space for the checkpoint, even in the reserve.
+    Full,
+    /// Writing the checkpoint failed.
+    Io(io::Error),
+    /// The journal has failed, before or during this call.
+    Storage(StorageError),
+}
+
+impl fmt::Display for CheckpointError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotCommitted { index, committed } => {
+                write!(
+                    f,
+                    "checkpoint at record {index} is ahead of the last commit ({committed})"
+                )
+            }
+            Self::Older { current } => write!(f, "a checkpoint at record {current} already exists"),
+            Self::Full => f.write_str("no space for a checkpoint"),
+            Self::Io(error) => error.fmt(f),
+            Self::Storage(error) => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for CheckpointError {}
+
+/// The point at which a checkpoint is taken: the shard's last record, and the files in which the
+/// shard has no live records.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "a freeze without its checkpoint sets nothing free"]
+pub struct Freeze {
+    pub(crate) shard: ShardId,
+    pub(crate) index: u64,
+    pub(crate) unneeded: Vec<u64>,
+}
+
+impl Freeze {
+    /// Returns the index of the last record that the checkpoint covers.
+    pub fn index(&self) -> u64 {
+        self.index
+    }
+
+    /// Whether installing the checkpoint would free a file.
+    pub fn frees_files(&self) -> bool {
+        !self.unneeded.is_empty()
+    }
+}
+
+/// Returns a freeze with a wrong index. The simulation uses it to plant a bug.
+pub fn freeze_at(freeze: Freeze, index: u64) -> Freeze {
+    Freeze { index, ..freeze }
+}
+
+impl<D: Disk> Journal<D> {
+    /// Marks the point for a checkpoint. Call it with the shard locked, after all of its appends
+    /// and releases, and pass the state of that moment to
+    /// [`install_checkpoint`](Self::install_checkpoint).
+    pub fn freeze(&self, shard: ShardId) -> Freeze {
+        let index = self.appended(shard);
+        self.count_committed_releases();
+        let unneeded = if self.needs_known.load(Ordering::Acquire) {
+            read_lock(&self.locations).unneeded(shard, index)
+        } else {
+            Vec::new()
+        };
+        Freeze {
+            shard,
+            index,
+            unneeded,
+        }
+    }
+
+    /// Stores `payload` as the shard's state at the freeze, and frees the files that had no live
+    /// records then. Neither this state nor a later one refers to a record in those files.
+    pub fn install_checkpoint(
+        &self,
+        freeze: Freeze,
+        payload: &[&[u8]],
+    ) -> Result<(), CheckpointError> {
+        let Freeze {
+            shard,
+            index,
+            unneeded,
+        } = freeze;
+        match self.check() {
+            Ok(()) | Err(StorageError::Closed) => {}
+            Err(error) => return Err(CheckpointError::Storage(error)),
+        }
+        let committed = self.committed(shard);
+        if committed < index {
+            return Err(CheckpointError::NotCommitted { index, committed });
+        }
+        let mut checkpoints = locked(&self.checkpoints);
+        let current = checkpoints.get(&shard).copied();
+        if let Some(current) = current.filter(|current| index < *current) {
+            return Err(CheckpointError::Older { current });
+        }
+        // On a full disk, rewriting a checkpoint would use up a reserve and free no file to replace
+        // it.
+        let is_new = current != Some(index) || !self.is_written(shard, index, payload);
+        if is_new {
+            self.write_checkpoint(shard, index, payload)?;
+        }
+        let [first, copy] = FileName::checkpoint_files(shard, index);
+        let has_copy = !is_new && matches!(checkpoint_file::read(&self.disk, copy), Ok(Some(_)))
+            || self
+                .write_second_copy(copy, payload)
+                .map_err(CheckpointError::Io)?;
+        self.update_inventory(|names| {
+            names.retain(|name| !is_older(*name, shard, index));
+            names.insert(first);
+            names.extend(has_copy.then_some(copy));
+        })
+        .map_err(|error| self.fail(directory_error("installing a checkpoint", error)))
+        .map_err(CheckpointError::Storage)?;
+        checkpoints.insert(shard, index);
+        drop(checkpoints);
+        let bytes = payload.iter().map(|part| part.len() as u64).sum();
+        self.counts.checkpoint(bytes);
+        self.schedule_reserve_check();
+        self.wake_reclamation();
+        let mut locations = write_lock(&self.locations);
+        locations.set_free(shard, &unneeded);
+        if self.space() == Space::Full {
+            locations.revoke_pins();
+        }
+        let dead = locations.take_dead();
+        drop(locations);
+        self.remove_older(shard, index)
+            .and_then(|()| self.recycle(dead))
+            .map_err(|error| self.fail(directory_error("recycling segments", error)))
+            .map_err(CheckpointError::Storage)
+    }
+
+    /// Returns the total size of the files that the next checkpoints would free.
+    pub fn unneeded_bytes(&self) -> u64 {
+        if !self.needs_known.load(Ordering::Acquire) {
+            return 0;
+        }
+        read_lock(&self.locations).unneeded_bytes(|shard| self.committed(shard))
+    }
+
+    /// Applies the pending releases of records that are already on disk, so that a freeze sees
+    /// them.
+    fn count_committed_releases(&self) {
+        let mut pending = locked(&self.pending);
+        let releases = pending.releases.take();
+        let (mut counted, mut later) = (Vec::new(), Vec::new());
+        for release in releases {
+            let (now, then) = release.split(self.committed(release.shard));
+            counted.extend(now);
+            later.extend(then);
+        }
+        pending.releases.put_back(later);
+        drop(pending);
+        self.count_releases(&counted);
+    }
+
+    /// Whether an intact checkpoint with this index and payload exists. When space is short, any
+    /// payload is accepted: checkpoints at one index differ only in state that is not journaled,
+    /// which a crash may lose anyway.
+    fn is_written(&self, shard: ShardId, index: u64, payload: &[&[u8]]) -> bool {
+        let Ok(Some(written)) =
+            checkpoint_file::read(&self.disk, FileName::Checkpoint(shard, index))
+        else {
+            return false;
+        };
+        let mut parts = payload.iter();
+        let rest = parts.try_fold(written.as_slice(), |rest, part| rest.strip_prefix(*part));
+        let lacks_space = |free| free < written.len() as u64 + self.options.segment_bytes;
+        rest.is_some_and(<[u8]>::is_empty)
+            || self.space() == Space::Full
+            || self.free_bytes().is_some_and(lacks_space)
+    }
+
+    fn write_checkpoint(
+        &self,
+        shard: ShardId,
+        index: u64,
+        payload: &[&[u8]],
+    ) -> Result<(), CheckpointError> {
+        let name = FileName::Checkpoint(shard, index).to_string();
+        let header = checkpoint_file::encode_header(shard, index, payload);
+        let parts: Vec<&[u8]> = [&header[..]]
+            .into_iter()
+            .chain(payload.iter().copied())
+            .collect();
+        let written = match write_atomic(&self.disk, &name, &parts) {
+            Err(error) if is_full(&error) => self.write_in_reserve(&name, &parts),
+            written => written,
+        };
+        written.map_err(|error| {
+            if is_full(&error) {
+                CheckpointError::Full
+            } else {
+                CheckpointError::Io(error)
+            }
+        })
+    }
+
+    /// Writes one file of a checkpoint whose other file is intact. False if that would take space
+    /// that the next checkpoints need; a later checkpoint tries again.
+    pub(crate) fn write_second_copy(&self, name: FileName, payload: &[&[u8]]) -> io::Result<bool> {
+        let bytes: u64 = payload.iter().map(|part| part.len() as u64).sum();
+        let wanted = bytes + self.checkpoint_reserved.load(Ordering::Relaxed);
+        let is_short =
+            self.space() == Space::Full && self.free_bytes().is_none_or(|free| free < wanted);
+        if is_short {
+            return Ok(false);
+        }
+        match checkpoint_file::write(&self.disk, name, payload) {
+            Err(error) if is_full(&error) => Ok(false),
+            written => written.map(|()| true),
+        }
+    }
+
+    pub(crate) fn remove_older(&self, shard: ShardId, index: u64) -> io::Result<()> {
+        for name in self.disk.list()? {
+            if is_older(FileName::parse(&name), shard, index) {
+                self.retire_checkpoint(&name)?;
+            }
+        }
+        self.disk.sync_folder()
+    }
+}
+
+/// Whether the file belongs to an earlier checkpoint of the shard.
+fn is_older(name: FileName, shard: ShardId, index: u64) -> bool {
+    name.checkpoint()
+        .is_some_and(|(of, at)| of == shard && at < index)
+}

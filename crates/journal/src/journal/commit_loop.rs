@@ -1,0 +1,197 @@
+//! The main loop of the writer thread, and the timing of group commits.
+//!
+//! With few awaited records, a commit starts at once, and a batch is whatever arrived during the
+//! previous sync. With many, the writer waits briefly so that they share one sync (ADR 0007).
+//! Invariant: this delay is at most half the duration of the previous commit.
+
+use std::sync::PoisonError;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::append::pending::WriterWait;
+use crate::disk::Disk;
+use crate::error::StorageError;
+use crate::journal::writer::Commit;
+use crate::journal::{Journal, locked};
+
+/// Why a wait ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WakeReason {
+    Work,
+    Closed,
+    TimedOut,
+}
+
+/// The target size and the deadline of the next group commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct GroupCommit {
+    awaited: u64,
+    until: Instant,
+}
+
+impl GroupCommit {
+    /// Predicts the next group commit. Publishers that were just confirmed are likely to send as
+    /// much again. Waiting lets them share a sync with the records that arrived meanwhile, instead
+    /// of the two sets alternating. The wait is at most half the duration of the last commit.
+    fn expected(commit: &Commit, waiting: u64, took: Duration, now: Instant) -> Option<Self> {
+        let awaited = commit.awaited + waiting;
+        let is_worth_it = awaited >= GROUP_RECORDS_MIN && commit.bytes <= GROUP_BYTES_MAX;
+        is_worth_it.then(|| Self {
+            awaited: awaited - awaited / GROUP_SLACK_DIVISOR,
+            until: now + (took / 2).min(GROUP_DELAY_MAX),
+        })
+    }
+
+    fn is_due(&self, awaited: u64, now: Instant) -> bool {
+        awaited >= self.awaited || self.until <= now
+    }
+}
+
+impl<D: Disk> Journal<D> {
+    /// Commits until the journal is closed or fails. Segment preparation and space reclamation run
+    /// on their own threads. `on_commit` is called on this thread after each commit and delays the
+    /// next one, so it must return quickly.
+    pub fn run(&self, mut on_commit: impl FnMut(&Commit)) -> Result<(), StorageError> {
+        self.check()?;
+        self.start_preparing();
+        self.start_reclamation();
+        thread::scope(|scope| {
+            let _stop = StopGuard(self);
+            scope.spawn(|| self.prepare_until_stopped());
+            scope.spawn(|| self.reclaim_until_stopped());
+            let (mut group, mut has_more) = (None, false);
+            while has_more || self.wait_until(None, group) != WakeReason::Closed {
+                let start = Instant::now();
+                let (commit, is_partial) = self.step_batch()?;
+                let took = start.elapsed();
+                (group, has_more) = (None, is_partial);
+                if commit.records > 0 {
+                    on_commit(&commit);
+                    let waiting = locked(&self.pending).awaited;
+                    group = GroupCommit::expected(&commit, waiting, took, Instant::now());
+                }
+            }
+            if let Some(commit) = self.step()? {
+                on_commit(&commit);
+            }
+            self.finish()
+        })
+    }
+
+    /// Waits up to `timeout` for records to commit. Lazy records count once their delay has passed.
+    /// Also returns when the journal is closed or has failed.
+    pub fn wait_pending(&self, timeout: Duration) -> bool {
+        self.wait_until(Instant::now().checked_add(timeout), None) == WakeReason::Work
+    }
+
+    fn wait_until(&self, deadline: Option<Instant>, group: Option<GroupCommit>) -> WakeReason {
+        let mut pending = locked(&self.pending);
+        let mut lazy_until: Option<Instant> = None;
+        loop {
+            if pending.commit_requested || self.failure.get().is_some() {
+                return WakeReason::Work;
+            }
+            let now = Instant::now();
+            let is_awaited = pending.awaited > 0;
+            let group = group.filter(|group| {
+                is_awaited && !pending.closed && !group.is_due(pending.awaited, now)
+            });
+            if is_awaited && group.is_none() {
+                return WakeReason::Work;
+            }
+            if pending.closed {
+                return WakeReason::Closed;
+            }
+            if !pending.buffer.is_empty() {
+                let until = *lazy_until.get_or_insert_with(|| now + self.options.lazy_delay);
+                if until <= now || pending.buffer.bytes() >= self.options.lazy_bytes_max {
+                    return WakeReason::Work;
+                }
+            }
+            if deadline.is_some_and(|deadline| deadline <= now) {
+                return WakeReason::TimedOut;
+            }
+            pending.waiting = match (group, lazy_until) {
+                (Some(GroupCommit { awaited, .. }), _) => WriterWait::GroupCommit { awaited },
+                (None, Some(_)) => WriterWait::Lazy {
+                    bytes: self.options.lazy_bytes_max,
+                },
+                (None, None) => WriterWait::Idle,
+            };
+            let group_deadline = group.map(|group| group.until);
+            let untils = [group_deadline, lazy_until, deadline];
+            pending = match untils.into_iter().flatten().min() {
+                None => self
+                    .wake
+                    .wait(pending)
+                    .unwrap_or_else(PoisonError::into_inner),
+                Some(until) => {
+                    let wait = self.wake.wait_timeout(pending, until - now);
+                    wait.map_or_else(|error| error.into_inner().0, |(pending, _)| pending)
+                }
+            };
+            pending.waiting = WriterWait::No;
+        }
+    }
+}
+
+/// The minimum number of awaited records for delaying a commit. With fewer, the saving is small and
+/// the added latency is noticeable.
+const GROUP_RECORDS_MIN: u64 = 64;
+/// The target size is the expected number of records, less one in this many.
+const GROUP_SLACK_DIVISOR: u64 = 8;
+/// No delay follows a batch larger than this, where the sync is a small part of the cost.
+const GROUP_BYTES_MAX: u64 = 1 << 20;
+const GROUP_DELAY_MAX: Duration = Duration::from_millis(1);
+
+/// Stops the background threads however the writer exits, so that the thread scope can end.
+struct StopGuard<'a, D: Disk>(&'a Journal<D>);
+
+impl<D: Disk> Drop for StopGuard<'_, D> {
+    fn drop(&mut self) {
+        self.0.stop_preparing();
+        self.0.stop_reclamation();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn commit(awaited: u64, bytes: u64) -> Commit {
+        Commit {
+            awaited,
+            bytes,
+            ..Commit::default()
+        }
+    }
+
+    #[test]
+    fn a_commit_is_delayed_only_for_many_small_awaited_records() {
+        let (took, now) = (Duration::from_micros(200), Instant::now());
+        let expected = |awaited, waiting, bytes| {
+            let group = GroupCommit::expected(&commit(awaited, bytes), waiting, took, now);
+            group.map(|group| group.awaited)
+        };
+        assert_eq!(expected(1, 0, 512), None);
+        assert_eq!(expected(1, 62, 512), None);
+        assert_eq!(expected(400, 400, 80 << 10), Some(700));
+        assert_eq!(expected(400, 400, 2 << 20), None);
+    }
+
+    #[test]
+    fn the_delay_is_at_most_half_the_duration_of_the_last_commit() {
+        let now = Instant::now();
+        let until = |took| {
+            let group = GroupCommit::expected(&commit(100, 512), 0, took, now);
+            group.map(|group| group.until - now)
+        };
+        let short = Duration::from_micros(150);
+        assert_eq!(until(2 * short), Some(short));
+        assert_eq!(until(Duration::from_secs(1)), Some(GROUP_DELAY_MAX));
+        let group = GroupCommit::expected(&commit(100, 512), 0, 2 * short, now).unwrap();
+        assert!(!group.is_due(1, now));
+        assert!(group.is_due(88, now));
+        assert!(group.is_due(1, now + short));
+    }
+}

@@ -1,0 +1,314 @@
+//! Opens a data directory: replays the checkpoints and the records after them, and truncates a torn
+//! tail.
+//!
+//! Corruption prevents the start and is reported; `repair` fixes it. Invariant: nothing in the
+//! directory changes until everything has been read and found consistent. Recovered data is synced
+//! before it counts as committed, because a killed process may not have synced it.
+//!
+//! ```text
+//! read:  format, lock → listing → required files → checkpoints → walk
+//! write: truncate the torn tail → inventory → clean up → prepare → end marker → second copies
+//! ```
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Condvar, Mutex, OnceLock, RwLock};
+
+use crate::append::batch_builder::BatchBuilder;
+use crate::append::marks::ShardMarks;
+use crate::append::pending::{Pending, RecordBuffer};
+use crate::append::space::{Room, Space};
+use crate::counters::AtomicCounters;
+use crate::disk::{Disk, DiskFile};
+use crate::error::OpenError;
+use crate::format::names::{FileName, LOG_RESERVE, quarantine_name};
+use crate::format::segment::{self, Segment};
+use crate::index::{FileKind, LocationIndex};
+use crate::journal::preparer::Preparer;
+use crate::journal::reclamation::Reclamation;
+use crate::journal::writer::{Active, Writer};
+use crate::journal::{Journal, locked};
+use crate::layout::to_usize;
+use crate::options::Options;
+use crate::recovery::cold_scan;
+use crate::recovery::listing::{
+    Checkpoints, Listing, SegmentFile, ensure_locked, list_files, lock_or_create,
+};
+use crate::recovery::missing;
+use crate::recovery::replay::Replay;
+use crate::recovery::segment_checks::unused_with_damaged_header;
+use crate::recovery::walk::Walk;
+use crate::report::{OpenReport, TornTail};
+
+impl<D: Disk> Journal<D> {
+    /// Opens the data directory, creates any missing files, and replays its contents.
+    pub fn open(disk: D, options: Options, replay: &mut dyn Replay) -> Result<Self, OpenError> {
+        let options = options.checked();
+        let lock = lock_or_create(&disk)?;
+        // A killed process may have left unsynced names. Sync them before any change that depends
+        // on them, such as removing the files that they replace.
+        disk.sync_folder()
+            .map_err(OpenError::io("syncing the data directory"))?;
+        let mut listing = list_files(&disk)?;
+        let mut walk = Walk::new(&listing, false);
+        walk.refuse_files(missing::required(&listing)?)?;
+        walk.replay_checkpoints(&listing, replay)?;
+        let mut visitor = replay;
+        let walked = walk.run(&listing, &mut visitor);
+        walked.map_err(|error| missing::identify_missing_file(&listing, error))?;
+        walk.check_last(&listing)?;
+        let cold = cold_scan::read_all(&listing, &mut visitor, &mut walk.report)?;
+        let contents: Vec<_> = cold.iter().map(|file| &file.contents).collect();
+        walk.refuse_files(missing::inferred(&listing, &walk, &contents, visitor))?;
+
+        let lock = ensure_locked(&disk, lock)?;
+        let last = listing.used.last();
+        if let Some(segment_file) = last {
+            let name = FileName::Segment(segment_file.segment.id).to_string();
+            truncate_torn_tail(segment_file, walk.report.torn).map_err(OpenError::io(name))?;
+        }
+        let mut report = open_report(&listing, &walk);
+        let warnings = missing::warnings(&listing, &walk);
+        for name in &listing.temporaries {
+            disk.remove(name).map_err(OpenError::io(name))?;
+        }
+        let required = listing.required(|unused| is_ready(unused, &options));
+        let mut inventory = std::mem::take(&mut listing.inventory);
+        inventory
+            .start(&disk, required)
+            .map_err(OpenError::io("writing the inventory"))?;
+        let (ready, spares) = clean_up(&disk, &listing, &options, &mut report)
+            .map_err(OpenError::io("cleaning up the data directory"))?;
+
+        let marks = ShardMarks::default();
+        for (shard, index) in walk.last_indexes() {
+            marks.recovered(shard, index);
+        }
+        let active = last
+            .zip(walk.contents.last())
+            .map(|(segment_file, contents)| {
+                Active::new(segment_file.segment.clone(), contents.end)
+            });
+        let writer = Writer {
+            previous: last_with_batches(&listing, &walk),
+            active,
+            number: walk.last_number + 1,
+            builder: BatchBuilder::default(),
+            typical_bytes: crate::layout::SECTOR,
+            progress: None,
+        };
+        let next_id = listing.next_id;
+        let found = std::mem::take(&mut listing.checkpoints);
+        let (mut locations, mut sealed) = location_index(listing, walk);
+        for file in cold {
+            if file.is_rebuilt {
+                sealed.push(file.segment.id);
+            }
+            locations.add(file.segment, file.contents, FileKind::Cold);
+        }
+        let journal = Self {
+            disk,
+            options,
+            pending: Mutex::new(Pending::default()),
+            wake: Condvar::new(),
+            in_flight: RwLock::new(RecordBuffer::default()),
+            writer: Mutex::new(writer),
+            locations: RwLock::new(locations),
+            preparer: Preparer::new(ready, spares, sealed, next_id),
+            checkpoints: Mutex::new(found.indexes()),
+            inventory: Mutex::new(inventory),
+            needs_known: AtomicBool::new(false),
+            marks,
+            room: Room::default(),
+            counts: AtomicCounters::default(),
+            offsets: crate::journal::sparse::Offsets::default(),
+            checkpoint_bytes: AtomicU64::new(0),
+            reclamation: Reclamation::default(),
+            room_hook: OnceLock::new(),
+            debt: AtomicU64::new(0),
+            records_at_estimate: AtomicU64::new(0),
+            checkpoint_estimate: AtomicU64::new(0),
+            checkpoint_added: AtomicU64::new(0),
+            checkpoint_reserved: AtomicU64::new(0),
+            checkpoint_record_bytes: AtomicU64::new(0),
+            resumed_at: AtomicU64::new(0),
+            failure: OnceLock::new(),
+            report,
+            warnings,
+            _lock: lock,
+        };
+        journal.prepare_for_writing(&found.older)?;
+        journal.complete_checkpoints(&found)?;
+        Ok(journal)
+    }
+
+    /// Writes the checkpoint files that are absent or damaged from their intact copies.
+    fn complete_checkpoints(&self, found: &Checkpoints) -> Result<(), OpenError> {
+        let mut written = Vec::new();
+        for (shard, index, payload) in &found.newest {
+            for name in FileName::checkpoint_files(*shard, *index) {
+                let write = || self.write_second_copy(name, &[payload]);
+                if found.bad_copies.contains(&name)
+                    && write().map_err(OpenError::io(name.to_string()))?
+                {
+                    written.push(name);
+                }
+            }
+        }
+        self.update_inventory(|names| names.extend(written))
+            .map_err(OpenError::io("restoring checkpoints"))
+    }
+
+    /// Ensures an active segment and the reserves, and writes an end marker after the recovered
+    /// data, so that later damage to that data is not mistaken for a torn tail.
+    fn prepare_for_writing(&self, older_checkpoints: &[FileName]) -> Result<(), OpenError> {
+        for name in older_checkpoints {
+            self.retire_checkpoint(&name.to_string())
+                .and_then(|()| self.disk.sync_folder())
+                .map_err(OpenError::io("cleaning up the data directory"))?;
+        }
+        let mut writer = locked(&self.writer);
+        self.refresh_prepared();
+        match &writer.active {
+            Some(active) => self
+                .room
+                .set_active(active.left(), active.is_short(&self.options)),
+            None => {
+                self.roll(&mut writer, 0)?;
+            }
+        }
+        let space = self.prepare_up_to(1)?;
+        self.write_end_marker(&mut writer)?;
+        self.room.set_space(space);
+        debug_assert!(matches!(space, Space::Ample | Space::Full));
+        Ok(())
+    }
+}
+
+/// Zeroes a torn tail, and syncs the last segment.
+fn truncate_torn_tail<F: DiskFile>(
+    last: &SegmentFile<F>,
+    torn: Option<TornTail>,
+) -> io::Result<()> {
+    let file = &last.segment.file;
+    if let Some(torn) = torn {
+        let length = torn
+            .bytes
+            .min(last.segment.length.saturating_sub(torn.offset));
+        file.write_at(&vec![0; to_usize(length)], torn.offset)?;
+    }
+    file.sync_data()
+}
+
+fn open_report<F: DiskFile>(listing: &Listing<F>, walk: &Walk) -> OpenReport {
+    let found = walk.report.clone();
+    let mut harmless = found.harmless;
+    harmless.extend(unused_with_damaged_header(listing));
+    OpenReport {
+        segments: found.segments,
+        segments_read: walk.segments_read,
+        checkpoints: found.checkpoints,
+        checkpoints_damaged: found.checkpoints_damaged,
+        records: walk.replayed,
+        bytes: walk.replayed_bytes,
+        last_seconds: walk.last_seconds,
+        torn: found.torn,
+        quarantined: found.quarantined,
+        harmless,
+    }
+}
+
+type Ready<F> = (VecDeque<Segment<F>>, Vec<u64>);
+
+/// Whether an unused segment can be kept as a prepared segment.
+fn is_ready<F>(unused: &SegmentFile<F>, options: &Options) -> bool {
+    !unused.has_damaged_header && unused.segment.length == options.segment_bytes
+}
+
+/// Removes obsolete files. Returns the usable prepared segments and spares.
+fn clean_up<D: Disk>(
+    disk: &D,
+    listing: &Listing<D::File>,
+    options: &Options,
+    report: &mut OpenReport,
+) -> io::Result<Ready<D::File>> {
+    for name in listing.damaged_checkpoint_files() {
+        let name = name.to_string();
+        disk.rename(&name, &quarantine_name(disk, &name)?)?;
+    }
+    // The last segment will be written again, so its sidecar would become stale.
+    let sealed = listing
+        .used
+        .split_last()
+        .map_or(&[][..], |(_, sealed)| sealed);
+    for id in &listing.sidecars {
+        let described = |segment_file: &SegmentFile<D::File>| segment_file.segment.id == *id;
+        if !sealed.iter().any(described) && !listing.cold.iter().any(described) {
+            disk.remove(&FileName::Sidecar(*id).to_string())?;
+        }
+    }
+    // A sidecar of the last segment must not outlive the unused ones: see `Listing::segment_without_successor`.
+    disk.sync_folder()?;
+    let mut ready = VecDeque::new();
+    for segment_file in &listing.unused {
+        let Segment { id, length, .. } = segment_file.segment;
+        let name = FileName::Segment(id).to_string();
+        if segment_file.has_damaged_header {
+            disk.rename(&name, &quarantine_name(disk, &name)?)?;
+        } else if is_ready(segment_file, options) {
+            ready.push_back(segment_file.segment.clone());
+        } else if length == options.log_reserve_bytes {
+            disk.rename(&name, LOG_RESERVE)?;
+        } else {
+            disk.remove(&name)?;
+        }
+    }
+    let mut spares = Vec::new();
+    for id in &listing.spares {
+        let name = FileName::Spare(*id).to_string();
+        let length = disk.open(&name)?.len()?;
+        if length == options.segment_bytes && spares.len() < options.spare_segments_max {
+            spares.push(*id);
+        } else {
+            disk.remove(&name)?;
+        }
+    }
+    disk.sync_folder()?;
+    report
+        .quarantined
+        .sort_by_key(|quarantined| quarantined.position);
+    Ok((ready, spares))
+}
+
+/// Returns the segment of the last batch, or 0 if none. A torn first batch leaves a segment empty.
+fn last_with_batches<F>(listing: &Listing<F>, walk: &Walk) -> u64 {
+    let used = listing.used.iter().zip(&walk.contents).rev();
+    let mut with_batches = used.filter(|(_, contents)| contents.end > segment::HEADER_BYTES);
+    with_batches
+        .next()
+        .map_or(0, |(segment_file, _)| segment_file.segment.id)
+}
+
+/// Builds the location index of the used segments, and lists those that still need a sidecar.
+fn location_index<F>(listing: Listing<F>, walk: Walk) -> (LocationIndex<F>, Vec<u64>) {
+    let mut locations = LocationIndex::default();
+    let mut sealed = Vec::new();
+    let mut used = listing.used.into_iter().zip(walk.contents).peekable();
+    while let Some((segment_file, contents)) = used.next() {
+        let last = used.peek().is_none();
+        if contents.end <= segment::HEADER_BYTES {
+            continue;
+        }
+        if !last && segment_file.contents.is_none() {
+            sealed.push(segment_file.segment.id);
+        }
+        let kind = if last {
+            FileKind::Open
+        } else {
+            FileKind::Sealed
+        };
+        locations.add(segment_file.segment, contents, kind);
+    }
+    (locations, sealed)
+}

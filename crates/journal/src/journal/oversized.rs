@@ -1,0 +1,113 @@
+//! Segments for single records that are longer than a regular segment, such as a large transaction.
+//!
+//! Invariant: the segment exists before its record is appended, and no shorter record starts it,
+//! so the writer never waits for its space.
+
+use std::io;
+
+use menzil_model::ShardId;
+
+use crate::disk::{Disk, is_full};
+use crate::format::batch;
+use crate::format::names::FileName;
+use crate::format::record;
+use crate::format::segment::{self, Segment};
+use crate::journal::preparer::directory_error;
+use crate::journal::{Journal, locked};
+use crate::layout::PAGE;
+
+/// A segment prepared for an oversized record that has not been written yet.
+#[derive(Debug)]
+pub(crate) struct OversizedSegment<F> {
+    segment: Segment<F>,
+    shard: ShardId,
+    /// The last index of the shard before the record.
+    after: u64,
+}
+
+impl<D: Disk> Journal<D> {
+    /// Ensures that the writer will not wait for space for the shard's next record, whose payload
+    /// has at most `bytes` bytes. A record longer than a segment gets its own segment, which is
+    /// prepared on the calling thread. Returns false if the disk has no room for it. The caller
+    /// must not hold a [`Batch`](crate::Batch).
+    pub fn make_room_for_record(&self, shard: ShardId, bytes: u64) -> bool {
+        if !self.is_longer_than_segment(bytes) {
+            return true;
+        }
+        let _busy = locked(&self.preparer.busy);
+        let made = self.remove_unused_oversized().and_then(|()| {
+            let length = length_for(bytes);
+            while self.free_bytes().is_some_and(|free| free < length) {
+                if !self.drop_spare() {
+                    return Err(io::ErrorKind::StorageFull.into());
+                }
+            }
+            self.make_segment(length)
+        });
+        match made {
+            Ok(segment) => {
+                let after = self.appended(shard);
+                locked(&self.preparer.oversized).push(OversizedSegment {
+                    segment,
+                    shard,
+                    after,
+                });
+                true
+            }
+            Err(error) => {
+                if !is_full(&error) {
+                    self.fail(directory_error("preparing a segment", error));
+                }
+                false
+            }
+        }
+    }
+
+    /// Whether a record with a payload of that many bytes needs a segment of its own.
+    pub fn is_longer_than_segment(&self, bytes: u64) -> bool {
+        length_for(bytes) > self.options.segment_bytes
+    }
+
+    /// Takes the shortest oversized segment of at least `length`, leaving longer ones for longer
+    /// records.
+    pub(crate) fn take_oversized(&self, length: u64) -> Option<Segment<D::File>> {
+        if length <= self.options.segment_bytes {
+            return None;
+        }
+        let mut waiting = locked(&self.preparer.oversized);
+        let lengths = waiting
+            .iter()
+            .map(|oversized| oversized.segment.length)
+            .zip(0..);
+        let (_, at) = lengths.filter(|(own, _)| length <= *own).min()?;
+        Some(waiting.swap_remove(at).segment)
+    }
+
+    /// Removes the oversized segments whose records fitted into a regular segment after all: the
+    /// shard has committed a later record, and no oversized record is pending.
+    pub(crate) fn remove_unused_oversized(&self) -> io::Result<()> {
+        let mut waiting = locked(&self.preparer.oversized);
+        let is_due = |oversized: &mut OversizedSegment<D::File>| {
+            oversized.after < self.committed(oversized.shard)
+                && !self.is_longer_than_segment(self.room.unwritten())
+        };
+        let unused = waiting.extract_if(.., is_due);
+        let unused: Vec<FileName> = unused
+            .map(|oversized| FileName::Segment(oversized.segment.id))
+            .collect();
+        drop(waiting);
+        for name in unused {
+            self.update_inventory(|names| {
+                names.remove(&name);
+            })?;
+            self.disk.remove(&name.to_string())?;
+        }
+        Ok(())
+    }
+}
+
+/// The length of a segment for one record with a payload of that many bytes.
+fn length_for(bytes: u64) -> u64 {
+    let headers = segment::HEADER_BYTES + batch::HEADER_BYTES + record::HEADER_BYTES;
+    (headers + bytes.min(1 << 40)).next_multiple_of(PAGE)
+}

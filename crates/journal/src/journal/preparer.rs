@@ -1,0 +1,634 @@
+//! Prepares segments before they are needed, by allocating new files or recycling dead ones.
+//!
+//! This runs alongside the commit path. Invariant: a segment is used only after its bytes and name
+//! are durable and the inventory lists it, so a commit never extends a file or syncs the directory.
+//!
+//! ```text
+//! (new)  x.tmp ── space, header, sync ──┐
+//!                                       ├─ rename, sync dir ────► segment-N ─► prepared ─► active
+//! spare-M ─────── header, sync ─────────┘                                                   │
+//!    ▲                                                                                   sealed
+//!    └───────────────── rename, sync dir ◄──────── dead ◄──── checkpoint ◄────────────────┘
+//! ```
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+
+use crate::append::space::{Reservation, Space};
+use crate::disk::{Disk, DiskFile, is_full};
+use crate::error::StorageError;
+use crate::format::names::{FileName, LOG_RESERVE, temporary, write_atomic};
+use crate::format::segment::{HEADER_BYTES, Segment, SegmentHeader};
+use crate::index::sidecar;
+use crate::index::{FileEntry, FileKind};
+use crate::journal::oversized::OversizedSegment;
+use crate::journal::reserve;
+use crate::journal::writer::Active;
+use crate::journal::{Journal, locked, read_lock};
+use crate::layout::PAGE;
+
+/// The prepared segments, and the preparer's outstanding work.
+#[derive(Debug)]
+pub(crate) struct Preparer<F> {
+    state: Mutex<State<F>>,
+    wake: Condvar,
+    /// Locked while a segment or a reserve is being created.
+    pub(crate) busy: Mutex<()>,
+    /// Segments that wait for records longer than a regular segment.
+    pub(crate) oversized: Mutex<Vec<OversizedSegment<F>>>,
+    /// Whether the preparer thread is running.
+    pub(crate) background: AtomicBool,
+    /// The number of times that the writer may still retry on a full disk.
+    waits_left: AtomicI64,
+}
+
+#[derive(Debug)]
+struct State<F> {
+    ready: VecDeque<Segment<F>>,
+    /// Numbers of spare files.
+    spares: Vec<u64>,
+    /// Segments taken into use since spares were last trimmed.
+    taken: usize,
+    /// Sealed segments that have no sidecar yet.
+    sealed: Vec<u64>,
+    next_id: u64,
+    /// Whether the reserve files need to be checked.
+    reserve_due: bool,
+    stop: bool,
+}
+
+impl<F> Preparer<F> {
+    pub(crate) fn new(
+        ready: VecDeque<Segment<F>>,
+        spares: Vec<u64>,
+        sealed: Vec<u64>,
+        next_id: u64,
+    ) -> Self {
+        let state = State {
+            ready,
+            spares,
+            taken: 0,
+            sealed,
+            next_id,
+            reserve_due: true,
+            stop: false,
+        };
+        Self {
+            state: Mutex::new(state),
+            wake: Condvar::new(),
+            busy: Mutex::new(()),
+            oversized: Mutex::new(Vec::new()),
+            background: AtomicBool::new(false),
+            waits_left: AtomicI64::new(i64::MAX),
+        }
+    }
+}
+
+impl<D: Disk> Journal<D> {
+    /// Prepares segments until the configured number is ready. Lack of space returns
+    /// [`Space::Full`]; any other error fails the journal.
+    pub fn prepare(&self) -> Result<Space, StorageError> {
+        self.prepare_up_to(self.options.prepared_segments)
+    }
+
+    pub(crate) fn prepare_up_to(&self, count: usize) -> Result<Space, StorageError> {
+        let _busy = locked(&self.preparer.busy);
+        self.check()?;
+        self.write_sidecars();
+        if locked(&self.preparer.state).reserve_due {
+            // The log reserve is small, so it goes before the segments. A failure is handled below.
+            drop(reserve::ensure_log_reserve(self));
+        }
+        while locked(&self.preparer.state).ready.len() < count {
+            // First reserve the checkpoint space that the new segment's records will need, because
+            // a small disk may fill before the caller's next estimate. The reserve segment is
+            // exempt: it holds no messages.
+            let is_reserve = self.room.is_short() && !self.has_prepared();
+            if !is_reserve && self.grow_reserves() == Space::Full {
+                self.room.set_space(Space::Full);
+                return Ok(Space::Full);
+            }
+            match self.make_segment(self.options.segment_bytes) {
+                Ok(segment) => {
+                    let mut state = locked(&self.preparer.state);
+                    state.ready.push_back(segment);
+                    self.refresh_room(&state);
+                    drop(state);
+                    self.notify_room();
+                    if self.room.is_short() {
+                        // Wake the writer, so that it leaves the short segment for this one.
+                        locked(&self.pending).commit_requested = true;
+                        self.wake.notify_all();
+                    }
+                }
+                Err(error) if is_full(&error) => {
+                    self.room.set_space(Space::Full);
+                    return Ok(Space::Full);
+                }
+                Err(error) => return Err(self.fail(directory_error("preparing a segment", error))),
+            }
+        }
+        if locked(&self.preparer.state).reserve_due {
+            if self.grow_reserves() == Space::Full {
+                self.room.set_space(Space::Full);
+                return Ok(Space::Full);
+            }
+            let keep = || {
+                reserve::ensure_log_reserve(self)?;
+                reserve::ensure_reclamation_reserve(self)
+            };
+            while let Err(error) = keep() {
+                if !is_full(&error) {
+                    return Err(self.fail(directory_error("reserving disk space", error)));
+                }
+                if self.drop_spare() {
+                    continue;
+                }
+                if self.expected_checkpoint_bytes() > 0 {
+                    locked(&self.preparer.state).reserve_due = true;
+                    self.room.set_space(Space::Full);
+                    return Ok(Space::Full);
+                }
+                break;
+            }
+            locked(&self.preparer.state).reserve_due = false;
+        }
+        self.room.set_space(Space::Ample);
+        Ok(Space::Ample)
+    }
+
+    /// Returns the number of segments that the preparer thread should have ready. The last one is
+    /// deferred until half of the active segment is used: by then a dead segment may be available,
+    /// whose blocks are cheaper to write.
+    fn prepared_target(&self) -> usize {
+        let count = self.options.prepared_segments;
+        if self.room.active() > self.options.segment_bytes / 2 {
+            count.saturating_sub(1).max(1)
+        } else {
+            count
+        }
+    }
+
+    /// Records the space left in the active segment, and wakes the preparer if it has just fallen
+    /// to half. `before` is the previous value.
+    pub(crate) fn update_active_room(&self, active: &Active<D::File>, before: u64) {
+        let left = active.left();
+        self.room.set_active(left, active.is_short(&self.options));
+        let half = self.options.segment_bytes / 2;
+        if left <= half && half < before {
+            // Take the lock, or a thread that is about to wait could miss the notification.
+            drop(locked(&self.preparer.state));
+            self.preparer.wake.notify_one();
+        }
+    }
+
+    /// Removes one spare file to free disk space. Returns false if there is none.
+    pub(crate) fn drop_spare(&self) -> bool {
+        let Some(id) = locked(&self.preparer.state).spares.pop() else {
+            return false;
+        };
+        // If the removal fails, the next open finds the file again.
+        drop(self.disk.remove(&FileName::Spare(id).to_string()));
+        true
+    }
+
+    /// Removes the spare files that exceed the number of segments taken into use since the last
+    /// call, so that their number follows the traffic. Also shrinks oversized checkpoint reserves.
+    pub fn trim_spares(&self) -> Result<(), StorageError> {
+        let used = {
+            let mut state = locked(&self.preparer.state);
+            // If no segment is prepared, keep one spare to become the reserve segment again.
+            std::mem::take(&mut state.taken).max(state.ready.is_empty().into())
+        };
+        let busy = locked(&self.preparer.busy);
+        // If there is no space to create a smaller reserve, the existing one stays.
+        drop(reserve::ensure_checkpoint_reserves(self, true));
+        drop(busy);
+        self.remove_unused_oversized()
+            .map_err(|error| self.fail(directory_error("removing a segment", error)))?;
+        let mut removed = false;
+        while locked(&self.preparer.state).spares.len() > used {
+            removed |= self.drop_spare();
+        }
+        if removed {
+            let synced = self.disk.sync_folder();
+            synced.map_err(|error| self.fail(directory_error("removing spare segments", error)))?;
+        }
+        Ok(())
+    }
+
+    /// Allocates an unused file number.
+    pub(crate) fn next_file_id(&self) -> u64 {
+        let mut state = locked(&self.preparer.state);
+        state.next_id += 1;
+        state.next_id - 1
+    }
+
+    /// Takes the next segment of at least `length`. Waits for one that is being prepared and, while
+    /// the journal's threads run, for disk space. Appends cannot be undone and are not acknowledged
+    /// until written, so waiting on a full disk loses nothing.
+    pub(crate) fn take_prepared(&self, length: u64) -> Result<Segment<D::File>, StorageError> {
+        loop {
+            match self.try_take_prepared(length) {
+                Err(StorageError::Full) if self.may_wait_for_space() => {
+                    self.check()?;
+                    std::thread::sleep(self.options.full_retry);
+                }
+                done => return done,
+            }
+        }
+    }
+
+    /// Limits the writer to `tries` more attempts to get space, after which it fails with
+    /// [`StorageError::Full`]. Call it before a shutdown.
+    pub fn limit_waiting(&self, tries: u32) {
+        self.preparer
+            .waits_left
+            .store(tries.into(), Ordering::Relaxed);
+    }
+
+    fn may_wait_for_space(&self) -> bool {
+        self.preparer.background.load(Ordering::Acquire)
+            && !locked(&self.pending).closed
+            && self.preparer.waits_left.fetch_sub(1, Ordering::Relaxed) > 0
+    }
+
+    fn try_take_prepared(&self, length: u64) -> Result<Segment<D::File>, StorageError> {
+        if let Some(segment) = self.pop_prepared(length) {
+            return Ok(segment);
+        }
+        let _busy = locked(&self.preparer.busy);
+        if let Some(segment) = self.pop_prepared(length) {
+            return Ok(segment);
+        }
+        let whole = length
+            .max(self.options.segment_bytes)
+            .next_multiple_of(4096);
+        let made = self.make_segment(whole).or_else(|error| {
+            if !is_full(&error) {
+                return Err(error);
+            }
+            self.room.set_space(Space::Full);
+            self.make_short_segment(length)?.ok_or(error)
+        });
+        made.map_err(|error| {
+            if is_full(&error) {
+                StorageError::Full
+            } else {
+                directory_error("preparing a segment", error)
+            }
+        })
+    }
+
+    /// Returns a segment that was taken but not written to the front of the queue.
+    pub(crate) fn return_unused(&self, segment: Segment<D::File>) {
+        let mut state = locked(&self.preparer.state);
+        state.ready.push_front(segment);
+        self.refresh_room(&state);
+    }
+
+    /// Prepares enough segments for payloads of this total size, on the calling thread. Returns
+    /// false if the disk has no room for them. The caller must not hold a [`Batch`](crate::Batch).
+    pub fn make_room(&self, bytes: u64) -> bool {
+        loop {
+            // The lock excludes the moment in which a segment counts as neither prepared nor
+            // active.
+            let state = locked(&self.preparer.state);
+            if self.room.fits(bytes) {
+                return true;
+            }
+            let ready = state.ready.len();
+            drop(state);
+            if !matches!(self.prepare_up_to(ready + 1), Ok(Space::Ample)) {
+                return false;
+            }
+        }
+    }
+
+    /// As [`make_room`](Self::make_room), and reserves the room for the caller. Returns `None` if
+    /// the disk has no room.
+    pub fn reserve_room(&self, bytes: u64) -> Option<Reservation<'_>> {
+        // Make the room before reserving it, so that a failed attempt takes no room from others.
+        let reservation = self.make_room(bytes).then(|| self.room.promise(bytes))?;
+        self.make_room(0).then_some(reservation)
+    }
+
+    /// Grows the checkpoint reserves as needed. Without room for a checkpoint, a full disk could
+    /// never be drained.
+    fn grow_reserves(&self) -> Space {
+        match reserve::ensure_checkpoint_reserves(self, false) {
+            Err(error) if is_full(&error) && self.expected_checkpoint_bytes() > 0 => Space::Full,
+            _ => Space::Ample,
+        }
+    }
+
+    /// Sets the estimated total size of the next checkpoints of all shards, so that they fit even
+    /// on a full disk. Between estimates the journal extrapolates from the number of appended
+    /// records. It learns the growth per record from successive estimates, because a record that is
+    /// routed to many queues adds more.
+    pub fn expect_checkpoint_bytes(&self, bytes: u64) {
+        let records = self.counts.read().records;
+        let records_at_estimate = self.records_at_estimate.swap(records, Ordering::Relaxed);
+        let estimate = self.checkpoint_estimate.swap(bytes, Ordering::Relaxed);
+        self.checkpoint_added.store(0, Ordering::Relaxed);
+        let since = records.saturating_sub(records_at_estimate);
+        if since >= SAMPLE_RECORDS_MIN {
+            let each = bytes.saturating_sub(estimate).div_ceil(since);
+            let known = self.checkpoint_record_bytes.load(Ordering::Relaxed);
+            // Draining queues can hide the growth, so the learned value decays only slowly.
+            let kept = known - known / 64;
+            self.checkpoint_record_bytes
+                .store(each.max(kept), Ordering::Relaxed);
+        }
+        let before = self.checkpoint_bytes.load(Ordering::Relaxed);
+        // Ignore a decrease that is small, either in proportion or compared with a segment.
+        let negligible = (self.options.segment_bytes / 16).min(1 << 20);
+        if bytes <= before && before <= bytes.saturating_mul(4).max(negligible) {
+            return;
+        }
+        self.checkpoint_bytes.store(bytes.max(1), Ordering::Relaxed);
+        self.schedule_reserve_check();
+    }
+
+    /// Returns the expected size of the next checkpoints once all prepared segments are filled, or
+    /// 0 if the caller has given no estimate.
+    pub(crate) fn expected_checkpoint_bytes(&self) -> u64 {
+        let estimate = self.checkpoint_bytes.load(Ordering::Relaxed);
+        if estimate == 0 {
+            return 0;
+        }
+        let counters = self.counts.read();
+        let records_at_estimate = self.records_at_estimate.load(Ordering::Relaxed);
+        let record_bytes = (counters.bytes / counters.records.max(1)).max(AVERAGE_RECORD_BYTES_MIN);
+        let records =
+            counters.records.saturating_sub(records_at_estimate) + self.room.free() / record_bytes;
+        let each = self.checkpoint_record_bytes.load(Ordering::Relaxed);
+        let known = estimate + self.checkpoint_added.load(Ordering::Relaxed);
+        known.saturating_add(records.saturating_mul(each.max(CHECKPOINT_RECORD_BYTES_MIN)))
+    }
+
+    /// Asks the preparer to check the reserve files, because one was used or must grow.
+    pub(crate) fn schedule_reserve_check(&self) {
+        locked(&self.preparer.state).reserve_due = true;
+        self.preparer.wake.notify_one();
+    }
+
+    /// Asks the preparer to write the sidecar of a segment.
+    pub(crate) fn schedule_sidecar(&self, segment: u64) {
+        locked(&self.preparer.state).sealed.push(segment);
+        self.preparer.wake.notify_one();
+    }
+
+    /// Removes or recycles files that have been taken out of the location index.
+    pub(crate) fn recycle(&self, dead: Vec<FileEntry<D::File>>) -> io::Result<()> {
+        if dead.is_empty() {
+            return Ok(());
+        }
+        self.update_inventory(|names| {
+            for entry in &dead {
+                names.remove(&file_name(entry.segment.id, entry.kind));
+            }
+        })?;
+        let mut spares = Vec::new();
+        let kept = locked(&self.preparer.state).spares.len();
+        for FileEntry { segment, kind, .. } in dead {
+            let Segment { id, length, .. } = segment;
+            let name = file_name(id, kind).to_string();
+            let room = kept + spares.len() < self.options.spare_segments_max;
+            if room && length == self.options.segment_bytes && kind != FileKind::Cold {
+                self.disk.rename(&name, &FileName::Spare(id).to_string())?;
+                spares.push(id);
+            } else if length == self.options.log_reserve_bytes && kind != FileKind::Cold {
+                // Rename the file: if it were removed, another process could take the space first.
+                self.disk.rename(&name, LOG_RESERVE)?;
+                self.schedule_reserve_check();
+            } else {
+                self.disk.remove(&name)?;
+            }
+            // Ignore a failure: the next open removes sidecars that have no segment.
+            drop(self.disk.remove(&FileName::Sidecar(id).to_string()));
+            locked(&self.preparer.state)
+                .sealed
+                .retain(|sealed| *sealed != id);
+            self.counts.recycled();
+        }
+        // Sync the renames before the files are reused. Otherwise a crash could restore a segment's
+        // old name with new contents.
+        self.disk.sync_folder()?;
+        locked(&self.preparer.state).spares.extend(spares);
+        self.preparer.wake.notify_one();
+        Ok(())
+    }
+
+    /// Runs the preparer thread until it is stopped or the journal fails.
+    pub(crate) fn prepare_until_stopped(&self) {
+        loop {
+            let Ok(space) = self.prepare_up_to(self.prepared_target()) else {
+                return;
+            };
+            let state = locked(&self.preparer.state);
+            let idle = |state: &mut State<D::File>| {
+                !state.stop
+                    && state.ready.len() >= self.prepared_target()
+                    && state.sealed.is_empty()
+                    && !state.reserve_due
+            };
+            let state = if space == Space::Full && !state.stop {
+                let wait = self
+                    .preparer
+                    .wake
+                    .wait_timeout(state, self.options.full_retry);
+                wait.map_or_else(|error| error.into_inner().0, |(state, _)| state)
+            } else {
+                let wait = self.preparer.wake.wait_while(state, idle);
+                wait.unwrap_or_else(PoisonError::into_inner)
+            };
+            if state.stop {
+                return;
+            }
+        }
+    }
+
+    pub(crate) fn start_preparing(&self) {
+        locked(&self.preparer.state).stop = false;
+        self.preparer.background.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn stop_preparing(&self) {
+        locked(&self.preparer.state).stop = true;
+        self.preparer.background.store(false, Ordering::Release);
+        self.preparer.wake.notify_all();
+    }
+
+    fn pop_prepared(&self, length: u64) -> Option<Segment<D::File>> {
+        let mut state = locked(&self.preparer.state);
+        let segment = if let Some(oversized) = self.take_oversized(length) {
+            oversized
+        } else {
+            let fits = |segment: &Segment<D::File>| segment.length >= length;
+            let at = state.ready.iter().position(fits)?;
+            state.ready.remove(at)?
+        };
+        state.taken += 1;
+        self.refresh_room(&state);
+        let left = segment.length.saturating_sub(HEADER_BYTES);
+        self.room
+            .set_active(left, segment.length < self.options.segment_bytes);
+        self.preparer.wake.notify_one();
+        Some(segment)
+    }
+
+    pub(crate) fn has_prepared(&self) -> bool {
+        !locked(&self.preparer.state).ready.is_empty()
+    }
+
+    /// Adds the prepared segments that recovery found to the available room.
+    pub(crate) fn refresh_prepared(&self) {
+        self.refresh_room(&locked(&self.preparer.state));
+    }
+
+    fn refresh_room(&self, state: &State<D::File>) {
+        self.room
+            .set_prepared(state.ready.iter().map(|segment| segment.length));
+    }
+
+    /// Writes the outstanding sidecars. If a write fails, the next open rebuilds that sidecar.
+    fn write_sidecars(&self) {
+        for id in std::mem::take(&mut locked(&self.preparer.state).sealed) {
+            let encoded = read_lock(&self.locations)
+                .entry(id)
+                .map(|entry| sidecar::encode(id, entry.segment.salt, &entry.contents));
+            if let Some(bytes) = encoded {
+                drop(write_atomic(
+                    &self.disk,
+                    &FileName::Sidecar(id).to_string(),
+                    &[&bytes],
+                ));
+            }
+        }
+    }
+
+    /// Creates a segment of this length, from a spare file or in free space.
+    pub(crate) fn make_segment(&self, length: u64) -> io::Result<Segment<D::File>> {
+        let (id, spare) = {
+            let mut state = locked(&self.preparer.state);
+            state.next_id += 1;
+            let spare = if length == self.options.segment_bytes {
+                state.spares.pop()
+            } else {
+                None
+            };
+            (state.next_id - 1, spare)
+        };
+        let header = SegmentHeader {
+            id,
+            salt: self.disk.entropy(),
+            length,
+            fresh: spare.is_none(),
+            cold: false,
+        };
+        let made = match spare {
+            Some(spare) => self.reuse(&FileName::Spare(spare).to_string(), header),
+            None => self.create(header),
+        };
+        if let (Err(_), Some(spare)) = (&made, spare) {
+            locked(&self.preparer.state).spares.push(spare);
+        }
+        let file = Arc::new(made?);
+        self.counts.prepared();
+        Ok(Segment {
+            id,
+            salt: header.salt,
+            length,
+            file,
+        })
+    }
+
+    /// Turns the log reserve into a short segment. Returns `None` if the reserve is missing or too
+    /// small.
+    fn make_short_segment(&self, length: u64) -> io::Result<Option<Segment<D::File>>> {
+        let kept = match self.disk.open(LOG_RESERVE).and_then(|file| file.len()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            kept => kept?,
+        };
+        if kept < length {
+            return Ok(None);
+        }
+        let header = SegmentHeader {
+            id: self.next_file_id(),
+            salt: self.disk.entropy(),
+            length: kept,
+            fresh: false,
+            cold: false,
+        };
+        let file = Arc::new(self.reuse(LOG_RESERVE, header)?);
+        self.room.set_short_reserve_missing(true);
+        self.counts.prepared();
+        self.schedule_reserve_check();
+        Ok(Some(Segment {
+            id: header.id,
+            salt: header.salt,
+            length: kept,
+            file,
+        }))
+    }
+
+    fn create(&self, header: SegmentHeader) -> io::Result<D::File> {
+        let temporary = temporary(&FileName::Segment(header.id).to_string());
+        let created = self.disk.create(&temporary).and_then(|file| {
+            self.counts.zeroed(file.allocate(header.length)?);
+            self.install(file, &temporary, header)
+        });
+        if created.is_err() {
+            // Free the space again. If that fails, the next open removes the file.
+            drop(self.disk.remove(&temporary));
+        }
+        created
+    }
+
+    fn reuse(&self, spare: &str, header: SegmentHeader) -> io::Result<D::File> {
+        let file = self.disk.open(spare)?;
+        self.install(file, spare, header)
+    }
+
+    fn install(&self, file: D::File, source: &str, header: SegmentHeader) -> io::Result<D::File> {
+        // A second copy of the header tells recovery that a reused file has no batches, without a
+        // scan.
+        let copies = if header.fresh { 1 } else { 2 };
+        file.write_at(&header.encode().repeat(copies), 0)?;
+        file.sync_data()?;
+        // The first batch shares its page with the header.
+        file.forget(PAGE);
+        self.disk
+            .rename(source, &FileName::Segment(header.id).to_string())?;
+        self.disk.sync_folder()?;
+        self.add_to_inventory(FileName::Segment(header.id))?;
+        Ok(file)
+    }
+}
+
+/// Returns the name of a segment or cold file.
+pub(crate) fn file_name(id: u64, kind: FileKind) -> FileName {
+    match kind {
+        FileKind::Open | FileKind::Sealed => FileName::Segment(id),
+        FileKind::Cold => FileName::Cold(id),
+    }
+}
+
+/// The minimum checkpoint growth assumed per record. Similar queue entries take one or two bytes
+/// each in a packed page.
+const CHECKPOINT_RECORD_BYTES_MIN: u64 = 4;
+/// The minimum sample for learning the growth per record. Fewer records may all be in pages that
+/// are not packed yet.
+const SAMPLE_RECORDS_MIN: u64 = 16 << 10;
+/// The minimum average record size assumed. Few records are shorter.
+const AVERAGE_RECORD_BYTES_MIN: u64 = 128;
+
+pub(crate) fn directory_error(what: &'static str, error: io::Error) -> StorageError {
+    StorageError::Folder {
+        what,
+        error: Arc::new(error),
+    }
+}

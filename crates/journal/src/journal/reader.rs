@@ -1,0 +1,479 @@
+//! Reads records by position, combining adjacent records into one read.
+//!
+//! Scattered records are tried in `sparse` first. Invariant: a returned record has the requested
+//! position and valid checksums. If a segment is recycled during a read, the salted checksum fails
+//! and the record is looked up again.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use menzil_model::{Position, RecordIndex, ShardId};
+
+use crate::disk::{Disk, DiskFile};
+use crate::error::ReadError;
+use crate::format::batch;
+use crate::format::record::{self, DROPPED, Record, RecordHeader};
+use crate::format::segment::Segment;
+use crate::index::Location;
+use crate::index::contents::POINT_DISTANCE_MAX;
+use crate::journal::sparse::is_dense;
+use crate::journal::{Journal, locked, read_lock};
+use crate::layout::{PAGE, SECTOR, checksum, to_usize};
+
+type Read = Result<Record, ReadError>;
+
+/// A callback that is called once for each requested record, in any order, with the record's offset
+/// in the request.
+pub(crate) type RecordCallback<'a> =
+    dyn FnMut(usize, Result<(RecordHeader, &[u8]), ReadError>) + 'a;
+
+impl<D: Disk> Journal<D> {
+    /// The payload of a record, whether it is pending, being written or on disk.
+    #[doc(hidden)]
+    pub fn payload(&self, shard: ShardId, record: RecordIndex) -> Result<Vec<u8>, ReadError> {
+        let (mut read, index) = (self.payloads(shard, [record]), record.0);
+        read.pop()
+            .unwrap_or(Err(ReadError::Gone(Position { shard, index })))
+    }
+
+    /// Returns the payloads of records, which must be in ascending order. Adjacent records are read
+    /// together.
+    #[doc(hidden)]
+    pub fn payloads(
+        &self,
+        shard: ShardId,
+        records: impl IntoIterator<Item = RecordIndex>,
+    ) -> Vec<Result<Vec<u8>, ReadError>> {
+        let indexes: Vec<u64> = records.into_iter().map(|record| record.0).collect();
+        let mut read: Vec<_> = gone_errors(shard, &indexes).collect();
+        self.visit(shard, &indexes, &mut |at, payload| {
+            if let Some(read) = read.get_mut(at) {
+                *read = payload.map(<[u8]>::to_vec);
+            }
+        });
+        read
+    }
+
+    /// As [`payloads`](Self::payloads), without copying: calls `each` once for every record, with
+    /// its offset in `records`. Failures may be reported last.
+    #[doc(hidden)]
+    pub fn visit_payloads(
+        &self,
+        shard: ShardId,
+        records: impl IntoIterator<Item = RecordIndex>,
+        each: &mut impl FnMut(usize, Result<&[u8], ReadError>),
+    ) {
+        let indexes: Vec<u64> = records.into_iter().map(|record| record.0).collect();
+        self.visit(shard, &indexes, each);
+    }
+
+    /// Prefetches the data that follows a record, on the calling thread.
+    #[doc(hidden)]
+    pub fn prefetch_after(&self, shard: ShardId, RecordIndex(index): RecordIndex) {
+        let location = read_lock(&self.locations).find(Position { shard, index });
+        if let Some(location) = location {
+            location.segment.file.read_ahead(location.extent.end);
+        }
+    }
+
+    /// The payload of a record.
+    #[deprecated(
+        note = "use `payload`: a plain index is easily that of a fact, which differs in a cluster"
+    )]
+    pub fn read(&self, position: Position) -> Result<Vec<u8>, ReadError> {
+        self.payload(position.shard, RecordIndex(position.index))
+    }
+
+    /// Returns the payloads of records, which must be in ascending order.
+    #[deprecated(
+        note = "use `payloads`: a plain index is easily that of a fact, which differs in a cluster"
+    )]
+    pub fn read_many(&self, shard: ShardId, indexes: &[u64]) -> Vec<Result<Vec<u8>, ReadError>> {
+        self.payloads(shard, indexes.iter().copied().map(RecordIndex))
+    }
+
+    /// Calls `each` once for every record, with its offset in `indexes`, which must be ascending.
+    #[deprecated(
+        note = "use `visit_payloads`: a plain index is easily that of a fact, which differs in a cluster"
+    )]
+    pub fn read_each(
+        &self,
+        shard: ShardId,
+        indexes: &[u64],
+        each: &mut impl FnMut(usize, Result<&[u8], ReadError>),
+    ) {
+        self.visit(shard, indexes, each);
+    }
+
+    /// Prefetches the data that follows a record.
+    #[deprecated(
+        note = "use `prefetch_after`: a plain index is easily that of a fact, which differs in a cluster"
+    )]
+    pub fn read_ahead(&self, shard: ShardId, index: u64) {
+        self.prefetch_after(shard, RecordIndex(index));
+    }
+
+    fn visit(
+        &self,
+        shard: ShardId,
+        indexes: &[u64],
+        each: &mut impl FnMut(usize, Result<&[u8], ReadError>),
+    ) {
+        let committed = self.committed(shard);
+        let on_disk = indexes.partition_point(|index| *index <= committed);
+        let (on_disk, rest) = indexes.split_at(on_disk);
+        self.visit_records(shard, on_disk, &mut |at, record| {
+            each(at, record.map(|(_, payload)| payload));
+        });
+        for (at, index) in (on_disk.len()..).zip(rest) {
+            let index = *index;
+            if let Some(payload) = self.read_uncommitted(Position { shard, index }) {
+                each(at, Ok(&payload));
+                continue;
+            }
+            // The record was committed meanwhile, or does not exist.
+            self.visit_records(shard, &[index], &mut |_, record| {
+                each(at, record.map(|(_, payload)| payload));
+            });
+        }
+    }
+
+    /// Reads committed records with their headers.
+    pub(crate) fn read_records(&self, shard: ShardId, indexes: &[u64]) -> Vec<Read> {
+        let mut read: Vec<Read> = gone_errors(shard, indexes).collect();
+        self.visit_records(shard, indexes, &mut |at, record| {
+            if let Some(read) = read.get_mut(at) {
+                *read = record.map(|(header, payload)| (header, payload.to_vec()));
+            }
+        });
+        read
+    }
+
+    fn visit_records(&self, shard: ShardId, indexes: &[u64], each: &mut RecordCallback<'_>) {
+        let mut wanted: Vec<(usize, u64)> =
+            if indexes.len() >= DENSE_RECORDS_MIN && is_dense(indexes) {
+                (0..).zip(indexes.iter().copied()).collect()
+            } else {
+                self.read_sparse(shard, indexes, each)
+            };
+        let mut buffer = Vec::new();
+        for attempt in 1..=ATTEMPTS_MAX {
+            let mut corrupt = Vec::new();
+            let mut sort =
+                |at: usize, record: Result<(RecordHeader, &[u8]), ReadError>| match record {
+                    Err(ReadError::Corrupt { .. }) => corrupt.extend(record.err().map(|e| (at, e))),
+                    Ok(_) | Err(ReadError::Gone(_) | ReadError::Io(_)) => each(at, record),
+                };
+            self.read_from_disk(shard, &wanted, &mut buffer, &mut sort);
+            wanted.clear();
+            for (at, error) in corrupt {
+                let ReadError::Corrupt {
+                    position, segment, ..
+                } = error
+                else {
+                    continue;
+                };
+                let locations = read_lock(&self.locations);
+                let is_there = locations.entry(segment).is_some();
+                // Retry if the file was freed during the read: the record may have moved.
+                let again = !is_there && attempt < ATTEMPTS_MAX;
+                let again = again && locations.find(position).is_some();
+                drop(locations);
+                if again {
+                    wanted.push((at, position.index));
+                } else if is_there {
+                    each(at, Err(error));
+                } else {
+                    each(at, Err(ReadError::Gone(position)));
+                }
+            }
+            if wanted.is_empty() {
+                break;
+            }
+        }
+    }
+
+    /// Records move from the pending buffer to the in-flight buffer to disk, so search in that
+    /// order.
+    fn read_uncommitted(&self, position: Position) -> Option<Vec<u8>> {
+        let pending = locked(&self.pending)
+            .buffer
+            .find(position)
+            .map(<[u8]>::to_vec);
+        pending.or_else(|| {
+            read_lock(&self.in_flight)
+                .find(position)
+                .map(<[u8]>::to_vec)
+        })
+    }
+
+    fn read_from_disk(
+        &self,
+        shard: ShardId,
+        wanted: &[(usize, u64)],
+        buffer: &mut Vec<u8>,
+        each: &mut RecordCallback<'_>,
+    ) {
+        let mut group: Option<ReadGroup<D::File>> = None;
+        for (target, index) in wanted {
+            let (target, index) = (*target, *index);
+            let position = Position { shard, index };
+            if let Some(group) = &mut group
+                && index <= group.last_index_in_range
+            {
+                group.wanted.push((target, position));
+                continue;
+            }
+            let Some(location) = read_lock(&self.locations).find(position) else {
+                each(target, Err(ReadError::Gone(position)));
+                continue;
+            };
+            match &mut group {
+                Some(group) if group.can_add(&location) => group.add(&location, target, position),
+                _ => {
+                    let next = ReadGroup::new(location, target, position);
+                    if let Some(full) = group.replace(next) {
+                        self.read_group(&full, buffer, each);
+                    }
+                }
+            }
+        }
+        if let Some(last) = group {
+            self.read_group(&last, buffer, each);
+        }
+    }
+
+    fn read_group(
+        &self,
+        group: &ReadGroup<D::File>,
+        buffer: &mut Vec<u8>,
+        each: &mut RecordCallback<'_>,
+    ) {
+        group.read(buffer, each);
+        self.counts.read_group(
+            group.wanted.len() as u64,
+            group.extent.end - group.extent.start,
+        );
+    }
+}
+
+/// Returns a `Gone` error for each index, as the initial result of a read.
+fn gone_errors<T>(shard: ShardId, indexes: &[u64]) -> impl Iterator<Item = Result<T, ReadError>> {
+    let gone_errors = move |index: &u64| {
+        let index = *index;
+        Err(ReadError::Gone(Position { shard, index }))
+    };
+    indexes.iter().map(gone_errors)
+}
+
+/// Records that are fetched with one read.
+struct ReadGroup<F> {
+    segment: Segment<F>,
+    extent: Range<u64>,
+    /// The records after the last requested one, up to this index, are also in the range.
+    last_index_in_range: u64,
+    wanted: Vec<(usize, Position)>,
+}
+
+impl<F: DiskFile> ReadGroup<F> {
+    fn new(location: Location<F>, target: usize, position: Position) -> Self {
+        Self {
+            last_index_in_range: last_index_in_range(&location),
+            extent: bounded(&location.extent),
+            segment: location.segment,
+            wanted: vec![(target, position)],
+        }
+    }
+
+    fn can_add(&self, location: &Location<F>) -> bool {
+        let Range { start, end } = bounded(&location.extent);
+        self.segment.id == location.segment.id
+            && start >= self.extent.start
+            && start <= self.extent.end + PAGE
+            && end - self.extent.start <= GROUP_BYTES_MAX
+    }
+
+    fn add(&mut self, location: &Location<F>, target: usize, position: Position) {
+        self.extent.end = self.extent.end.max(bounded(&location.extent).end);
+        self.last_index_in_range = last_index_in_range(location);
+        self.wanted.push((target, position));
+    }
+
+    fn read(&self, buffer: &mut Vec<u8>, each: &mut RecordCallback<'_>) {
+        buffer.resize(to_usize(self.extent.end - self.extent.start), 0);
+        if let Err(error) = self.segment.file.read_at(buffer, self.extent.start) {
+            for (target, _) in &self.wanted {
+                each(*target, Err(ReadError::Io(clone_error(&error))));
+            }
+            return;
+        }
+        let cursor = RecordCursor {
+            bytes: buffer,
+            start: self.extent.start,
+            salt: self.segment.salt,
+        };
+        let mut at = 0;
+        for (target, position) in &self.wanted {
+            // Damage in an earlier record can make the fast search fail, so search again with
+            // checksums.
+            let found = cursor.find(*position, at, false);
+            let found = found.or_else(|| cursor.find(*position, 0, true));
+            let Some((offset, header)) = found else {
+                each(
+                    *target,
+                    Err(self.corrupt(*position, self.extent.start, 0, 0)),
+                );
+                continue;
+            };
+            at = offset;
+            match self.payload(buffer, offset, header, *position) {
+                Ok(payload) => each(*target, Ok((header, &payload))),
+                Err(error) => each(*target, Err(error)),
+            }
+        }
+    }
+
+    /// Returns the verified payload of the record at `at`. Reads from the file if `bytes` ends
+    /// before the payload does.
+    fn payload<'a>(
+        &self,
+        bytes: &'a [u8],
+        at: u64,
+        header: RecordHeader,
+        position: Position,
+    ) -> Result<Cow<'a, [u8]>, ReadError> {
+        let offset = self.extent.start + at;
+        if header.flags & DROPPED != 0 {
+            return Err(ReadError::Gone(position));
+        }
+        let rest = bytes.get(to_usize(at)..).unwrap_or_default();
+        let payload = if let Some(payload) = record::payload(rest, &header) {
+            Cow::Borrowed(payload)
+        } else {
+            let mut payload = vec![0; to_usize(u64::from(header.length))];
+            let start = offset + record::HEADER_BYTES;
+            let read = self.segment.file.read_at(&mut payload, start);
+            read.map_err(ReadError::Io)?;
+            Cow::Owned(payload)
+        };
+        let actual = checksum(&payload);
+        if actual != header.payload_crc {
+            return Err(self.corrupt(position, offset, header.payload_crc, actual));
+        }
+        Ok(payload)
+    }
+
+    fn corrupt(&self, position: Position, offset: u64, expected: u32, actual: u32) -> ReadError {
+        ReadError::Corrupt {
+            position,
+            segment: self.segment.id,
+            offset,
+            expected,
+            actual,
+        }
+    }
+}
+
+/// A cursor over the records in a part of a file that has been read into memory.
+pub(crate) struct RecordCursor<'a> {
+    pub(crate) bytes: &'a [u8],
+    pub(crate) start: u64,
+    pub(crate) salt: u64,
+}
+
+impl RecordCursor<'_> {
+    /// Returns the offset and unverified header of the next record from `at` on.
+    pub(crate) fn next(&self, mut at: u64) -> Option<(u64, RecordHeader)> {
+        loop {
+            let rest = self.bytes.get(to_usize(at)..)?;
+            match RecordHeader::peek(rest.get(..record::HEADER)?) {
+                Some(header) => return Some((at, header)),
+                None => at = self.after_gap(at, false)?,
+            }
+        }
+    }
+
+    /// Finds a record from `at` on, and returns its offset and header. If `verify_headers`, only lengths
+    /// from headers with a valid checksum are followed.
+    fn find(
+        &self,
+        position: Position,
+        at: u64,
+        verify_headers: bool,
+    ) -> Option<(u64, RecordHeader)> {
+        let mut at = at;
+        loop {
+            let rest = self.bytes.get(to_usize(at)..)?;
+            let offset = self.start + at;
+            let header = if verify_headers {
+                RecordHeader::check(rest, offset, self.salt)
+            } else {
+                RecordHeader::peek(rest)
+            };
+            let Some(header) = header else {
+                at = self.after_gap(at, verify_headers)?;
+                continue;
+            };
+            let is_it = header.position.shard == position.shard
+                && (header.position.index == position.index
+                    || header.flags & DROPPED != 0
+                        && header.position.index < position.index
+                        && position.index - header.position.index < span(rest, &header));
+            if is_it {
+                let header = RecordHeader::check(rest, offset, self.salt)?;
+                return Some((at, header));
+            }
+            if header.position.shard == position.shard && header.position.index > position.index {
+                return None;
+            }
+            at += header.size();
+        }
+    }
+
+    /// Returns the offset at which to look for the next record: after a batch's padding and the
+    /// next batch header or, if `verify_headers`, at the next aligned offset.
+    fn after_gap(&self, at: u64, verify_headers: bool) -> Option<u64> {
+        if verify_headers {
+            return (at < self.bytes.len() as u64).then_some(at + 8);
+        }
+        [SECTOR, PAGE].into_iter().find_map(|unit| {
+            let next = (self.start + at).next_multiple_of(unit) - self.start;
+            let header = self.bytes.get(to_usize(next)..)?;
+            batch::is_magic(header).then_some(next + batch::HEADER_BYTES)
+        })
+    }
+}
+
+/// Returns the number of indexes that the record covers.
+fn span(record: &[u8], header: &RecordHeader) -> u64 {
+    record::span(header, record::payload(record, header).unwrap_or_default())
+}
+
+/// Limits a long range to the part in which the record can start.
+pub(crate) fn bounded(extent: &Range<u64>) -> Range<u64> {
+    let Range { start, end } = *extent;
+    if end - start <= GROUP_BYTES_MAX {
+        return start..end;
+    }
+    start..(start + POINT_DISTANCE_MAX + record::HEADER_BYTES).min(end)
+}
+
+/// Returns the last index known to start in the range to be read, or 0 if the range was shortened.
+fn last_index_in_range<F>(location: &Location<F>) -> u64 {
+    if bounded(&location.extent) == location.extent {
+        location.last
+    } else {
+        0
+    }
+}
+
+fn clone_error(error: &std::io::Error) -> std::io::Error {
+    std::io::Error::new(error.kind(), error.to_string())
+}
+
+/// The minimum number of records for a dense read. With fewer, the unwanted records at both ends of
+/// the range would outweigh the requested ones.
+const DENSE_RECORDS_MIN: usize = 128;
+const GROUP_BYTES_MAX: u64 = 256 << 10;
+/// The maximum number of attempts when files are freed between the lookup and the read.
+const ATTEMPTS_MAX: usize = 8;

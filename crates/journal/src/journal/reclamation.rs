@@ -1,0 +1,417 @@
+//! Space reclamation: copies the few live records of mostly dead files to a cold file.
+//!
+//! A later checkpoint frees the source files. Invariant: a file is reclaimed only if checkpoints
+//! cover all of its records. An unreadable record is not moved, and its file is kept.
+//!
+//! The *debt* is the amount by which the dead bytes in such files exceed the allowance: the size of
+//! all live records plus [`TOLERATED_SEGMENTS`] segments. Each step reduces it. While there is no
+//! debt, files that are being drained are skipped, because their records will soon be dead anyway.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::atomic::Ordering;
+use std::sync::{Condvar, Mutex, PoisonError};
+
+use menzil_model::{Map, ShardId};
+
+use crate::cold::{self, ColdFile};
+use crate::disk::{Disk, is_full};
+use crate::error::StorageError;
+use crate::format::names::FileName;
+use crate::index::{FileEntry, FileKind, LocationIndex};
+use crate::journal::preparer::directory_error;
+use crate::journal::{Journal, locked, read_lock, write_lock};
+use crate::options::Options;
+
+/// The state that space reclamation keeps between steps.
+#[derive(Debug, Default)]
+pub(crate) struct Reclamation {
+    /// Locked for the duration of a step.
+    state: Mutex<State>,
+    signal: Mutex<Signal>,
+    wake: Condvar,
+}
+
+impl Reclamation {
+    /// Waits for the current step. No other begins until the result is dropped.
+    pub(crate) fn suspend(&self) -> impl Sized {
+        locked(&self.state)
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Files that are skipped because they have an unreadable record.
+    unreadable: BTreeSet<u64>,
+    /// The number of live records in each file at the previous step.
+    needed: BTreeMap<u64, u64>,
+}
+
+impl State {
+    /// Returns the files that have fewer live records than at the previous step.
+    fn find_draining<F>(&mut self, locations: &LocationIndex<F>) -> BTreeSet<u64> {
+        let live = |entry: &FileEntry<F>| (entry.segment.id, entry.contents.live());
+        let now: BTreeMap<u64, u64> = locations.entries().map(live).collect();
+        let before = std::mem::replace(&mut self.needed, now);
+        let if_draining = |(file, live): (&u64, &u64)| {
+            let fewer = before.get(file).is_some_and(|before| live < before);
+            fewer.then_some(*file)
+        };
+        self.needed.iter().filter_map(if_draining).collect()
+    }
+}
+
+#[derive(Debug, Default)]
+struct Signal {
+    due: bool,
+    stop: bool,
+}
+
+/// The result of one step of space reclamation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Reclaimed {
+    /// The number of records moved.
+    pub records: u64,
+    /// The number of bytes written.
+    pub bytes: u64,
+    /// The number of files left without live records. The next checkpoints free them.
+    pub files: u64,
+}
+
+/// A file that is eligible for reclamation.
+#[derive(Clone, Copy, Debug)]
+struct Victim {
+    file: u64,
+    live_bytes: u64,
+    length: u64,
+}
+
+/// The files and records selected for one step.
+#[derive(Default)]
+struct Plan {
+    record_sets: Vec<RecordSet>,
+    victims: Vec<u64>,
+}
+
+/// The records of one shard in one file.
+struct RecordSet {
+    shard: ShardId,
+    file: u64,
+    indexes: Vec<u64>,
+}
+
+impl<D: Disk> Journal<D> {
+    /// Runs one step of space reclamation, starting with the files that have the smallest live
+    /// share. Returns `None` if no file qualifies or there is no space for the copy.
+    pub fn reclaim_step(&self) -> Result<Option<Reclaimed>, StorageError> {
+        if !self.needs_known.load(Ordering::Acquire) {
+            return Ok(None);
+        }
+        let mut state = locked(&self.reclamation.state);
+        self.check()?;
+        let draining = state.find_draining(&read_lock(&self.locations));
+        let plan = self.plan_step(&state, &draining, self.options.evacuate_bytes, false);
+        if plan.record_sets.is_empty() {
+            return Ok(None);
+        }
+        // The next checkpoint has priority for free space, because only a checkpoint frees files.
+        if !self.lacks_checkpoint_reserve() {
+            match self.reclaim(&mut state, &plan, false) {
+                Err(error) if is_full(&error) => {}
+                done => return self.outcome(done),
+            }
+        }
+        // Use the reserve only for files whose live records all fit in it.
+        let room = self.options.evacuation_reserve_bytes / 8 * 7;
+        let room = room.saturating_sub(ROOM_FOR_HEADERS);
+        let plan = self.plan_step(&state, &draining, room, true);
+        let done = if plan.record_sets.is_empty() {
+            Ok(Reclaimed::default())
+        } else {
+            self.reclaim(&mut state, &plan, true)
+        };
+        self.schedule_reserve_check();
+        match done {
+            Err(error) if is_full(&error) || error.kind() == io::ErrorKind::NotFound => {
+                // Clear a debt that cannot be reduced, so that publishers do not wait for it.
+                self.debt.store(0, Ordering::Relaxed);
+                self.notify_room();
+                Ok(None)
+            }
+            done => self.outcome(done),
+        }
+    }
+
+    /// Returns the backlog of space reclamation: the dead bytes above the allowance, as of the last
+    /// step. Only reclaimable bytes count, so publishers that are throttled on this value always
+    /// resume.
+    pub fn reclamation_debt_bytes(&self) -> u64 {
+        self.debt.load(Ordering::Relaxed)
+    }
+
+    /// Wakes the reclamation thread, because a checkpoint may have made files eligible.
+    pub(crate) fn wake_reclamation(&self) {
+        locked(&self.reclamation.signal).due = true;
+        self.reclamation.wake.notify_one();
+    }
+
+    /// Runs the reclamation thread until it is stopped or the journal fails.
+    pub(crate) fn reclaim_until_stopped(&self) {
+        loop {
+            match self.reclaim_step() {
+                Ok(Some(_)) => {}
+                Ok(None) => self.wait_for_reclamation(),
+                Err(_) => return,
+            }
+            if locked(&self.reclamation.signal).stop {
+                return;
+            }
+        }
+    }
+
+    pub(crate) fn start_reclamation(&self) {
+        locked(&self.reclamation.signal).stop = false;
+    }
+
+    pub(crate) fn stop_reclamation(&self) {
+        locked(&self.reclamation.signal).stop = true;
+        self.reclamation.wake.notify_all();
+    }
+
+    fn wait_for_reclamation(&self) {
+        let signal = locked(&self.reclamation.signal);
+        let idle = |signal: &mut Signal| !signal.stop && !signal.due;
+        let wait = self
+            .reclamation
+            .wake
+            .wait_timeout_while(signal, self.options.evacuate_every, idle)
+            .unwrap_or_else(PoisonError::into_inner);
+        let (mut signal, _) = wait;
+        signal.due = false;
+    }
+
+    fn outcome(&self, done: io::Result<Reclaimed>) -> Result<Option<Reclaimed>, StorageError> {
+        match done {
+            Ok(reclaimed) if reclaimed.records == 0 => Ok(None),
+            Ok(reclaimed) => Ok(Some(reclaimed)),
+            Err(error) => Err(self.fail(directory_error("reclaiming disk space", error))),
+        }
+    }
+
+    /// Updates the debt and selects up to `room` bytes of live records, from the files with the
+    /// smallest live share. If `whole`, only files that fit completely are selected.
+    fn plan_step(&self, state: &State, draining: &BTreeSet<u64>, room: u64, whole: bool) -> Plan {
+        let checkpoints = locked(&self.checkpoints).clone();
+        let locations = read_lock(&self.locations);
+        let mut victims = victims(&locations, &checkpoints, &self.options, &state.unreadable);
+        let dead = victims
+            .iter()
+            .map(|victim| victim.length - victim.live_bytes);
+        let tolerated = live_bytes(&locations) + TOLERATED_SEGMENTS * self.options.segment_bytes;
+        let debt = dead.sum::<u64>().saturating_sub(tolerated);
+        if self.debt.swap(debt, Ordering::Relaxed) > debt {
+            self.notify_room();
+        }
+        if debt == 0 {
+            victims.retain(|victim| !draining.contains(&victim.file));
+        }
+        victims.sort_by_key(|victim| victim.live_bytes * 1024 / victim.length.max(1));
+        let mut room = room;
+        let mut plan = Plan::default();
+        for victim in victims.iter().take(VICTIMS_MAX) {
+            if room == 0 {
+                break;
+            }
+            if whole && victim.live_bytes > room {
+                continue;
+            }
+            if let Some(entry) = locations.entry(victim.file) {
+                plan.victims.push(victim.file);
+                select_records(entry, &mut room, &mut plan.record_sets);
+            }
+        }
+        plan.record_sets
+            .sort_by_key(|set| (set.shard, set.indexes.first().copied()));
+        plan
+    }
+
+    /// Writes the cold file and moves the records' references to it.
+    fn reclaim(&self, state: &mut State, plan: &Plan, reserved: bool) -> io::Result<Reclaimed> {
+        let mut cold = cold::begin(&self.disk, self.next_file_id(), reserved)?;
+        let finished = self
+            .copy_records(state, &plan.record_sets, &mut cold)
+            .and_then(|moved| Ok((moved, cold::finish(&self.disk, &mut cold)?)));
+        let (moved, (segment, contents)) = match finished {
+            Ok((moved, _)) if moved.is_empty() => {
+                cold::abandon(&self.disk, &cold);
+                return Ok(Reclaimed::default());
+            }
+            Ok(finished) => finished,
+            Err(error) => {
+                cold::abandon(&self.disk, &cold);
+                return Err(error);
+            }
+        };
+        self.add_to_inventory(FileName::Cold(segment.id))?;
+        let (records, bytes) = (contents.records(), contents.end);
+        let mut locations = write_lock(&self.locations);
+        let file = segment.id;
+        locations.add(segment, contents, FileKind::Cold);
+        locations.set_filling(file, true);
+        drop(locations);
+        // Work in chunks, because commits wait for the lock.
+        for part in moved.chunks(MOVES_PER_LOCK) {
+            let mut locations = write_lock(&self.locations);
+            for (shard, index, source) in part {
+                locations.move_references(*shard, *index, *source, file);
+            }
+        }
+        write_lock(&self.locations).set_filling(file, false);
+        let locations = read_lock(&self.locations);
+        let is_done = |victim: &&u64| {
+            let entry = locations.entry(**victim);
+            entry.is_some_and(|entry| entry.contents.live() == 0)
+        };
+        let files = plan.victims.iter().filter(is_done).count() as u64;
+        drop(locations);
+        self.counts.reclaimed(records, bytes);
+        self.counts.files_reclaimed(files);
+        Ok(Reclaimed {
+            records,
+            bytes,
+            files,
+        })
+    }
+
+    /// Copies the records. Returns the shard, index and source file of each copied record.
+    fn copy_records(
+        &self,
+        state: &mut State,
+        record_sets: &[RecordSet],
+        cold: &mut ColdFile<D::File>,
+    ) -> io::Result<Vec<(ShardId, u64, u64)>> {
+        let mut moved = Vec::new();
+        for (shard, records) in in_order(record_sets) {
+            for part in records.chunks(RECORDS_PER_READ) {
+                let indexes: Vec<u64> = part.iter().map(|(index, _)| *index).collect();
+                for ((index, file), record) in part.iter().zip(self.read_records(shard, &indexes)) {
+                    let Ok(record) = record else {
+                        state.unreadable.insert(*file);
+                        continue;
+                    };
+                    cold.push(&record)?;
+                    moved.push((shard, *index, *file));
+                }
+            }
+        }
+        debug_assert_eq!(cold.records(), moved.len() as u64);
+        Ok(moved)
+    }
+}
+
+/// Groups the records by shard in ascending order, each with its source file.
+fn in_order(record_sets: &[RecordSet]) -> Vec<(ShardId, Vec<(u64, u64)>)> {
+    let mut shards: Vec<(ShardId, Vec<(u64, u64)>)> = Vec::new();
+    for set in record_sets {
+        if shards.last().is_none_or(|(shard, _)| *shard != set.shard) {
+            shards.push((set.shard, Vec::new()));
+        }
+        if let Some((_, records)) = shards.last_mut() {
+            records.extend(set.indexes.iter().map(|index| (*index, set.file)));
+        }
+    }
+    for (_, records) in &mut shards {
+        records.sort_unstable();
+        records.dedup_by_key(|(index, _)| *index);
+    }
+    shards
+}
+
+/// Selects the live records of a file, up to `room` bytes.
+fn select_records<F>(entry: &FileEntry<F>, room: &mut u64, record_sets: &mut Vec<RecordSet>) {
+    for (shard, run) in &entry.contents.runs {
+        let live = run.references.live();
+        if live == 0 || *room == 0 {
+            continue;
+        }
+        let bytes_each = (run.live_bytes() / live).max(1);
+        let most = usize::try_from((*room).div_ceil(bytes_each)).unwrap_or(usize::MAX);
+        let needed = run
+            .ranks(0, u64::MAX)
+            .filter(|(_, rank)| run.references.of(*rank) > 0);
+        let indexes: Vec<u64> = needed.map(|(index, _)| index).take(most).collect();
+        *room = room.saturating_sub(bytes_each * indexes.len() as u64);
+        record_sets.push(RecordSet {
+            shard: *shard,
+            file: entry.segment.id,
+            indexes,
+        });
+    }
+}
+
+fn live_bytes<F>(locations: &LocationIndex<F>) -> u64 {
+    let files = locations.entries();
+    files.map(|entry| entry.contents.live_bytes()).sum()
+}
+
+/// Returns the files to reclaim. They must be covered by checkpoints, and be either mostly dead and
+/// old enough, or one of many small cold files.
+fn victims<F>(
+    locations: &LocationIndex<F>,
+    checkpoints: &Map<ShardId, u64>,
+    options: &Options,
+    unreadable: &BTreeSet<u64>,
+) -> Vec<Victim> {
+    let covered = |entry: &&FileEntry<F>| {
+        let mut runs = entry.contents.runs.iter();
+        entry.kind != FileKind::Open
+            && !unreadable.contains(&entry.segment.id)
+            && entry.contents.live() > 0
+            && runs.all(|(shard, run)| {
+                let checkpoint = checkpoints.get(shard);
+                checkpoint.is_some_and(|index| run.last <= *index) && !locations.keeps(*shard, run)
+            })
+    };
+    let newest = locations.entries().map(|entry| entry.segment.id).max();
+    let old = newest
+        .unwrap_or(0)
+        .saturating_sub(options.evacuate_age_segments);
+    let is_small = |entry: &FileEntry<F>| {
+        entry.kind == FileKind::Cold && entry.segment.length < options.segment_bytes / 8
+    };
+    let small = locations
+        .entries()
+        .filter(|entry| is_small(entry) && entry.contents.live() > 0)
+        .count();
+    let victim = |entry: &FileEntry<F>| {
+        // Count only a cold file's records, so that its headers do not count as dead space.
+        let length = match entry.kind {
+            FileKind::Cold => entry.contents.record_bytes(),
+            FileKind::Open | FileKind::Sealed => entry.segment.length,
+        };
+        let length = length.max(1);
+        let live_bytes = entry.contents.live_bytes().min(length);
+        let is_dead = live_bytes * 100 < length * options.evacuate_below_percent
+            && (entry.kind == FileKind::Cold || entry.segment.id <= old);
+        let victim = Victim {
+            file: entry.segment.id,
+            live_bytes,
+            length,
+        };
+        (is_dead || small > SMALL_FILES_MAX && is_small(entry)).then_some(victim)
+    };
+    locations
+        .entries()
+        .filter(covered)
+        .filter_map(victim)
+        .collect()
+}
+
+/// The number of segments of dead space that do not count as debt.
+const TOLERATED_SEGMENTS: u64 = 2;
+const VICTIMS_MAX: usize = 64;
+const SMALL_FILES_MAX: usize = 8;
+const RECORDS_PER_READ: usize = 256;
+const MOVES_PER_LOCK: usize = 4096;
+/// Space for the file header, and for one batch header with padding.
+const ROOM_FOR_HEADERS: u64 = 2048;

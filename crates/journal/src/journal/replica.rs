@@ -1,0 +1,165 @@
+//! Journal operations for replicated shards: counting references after the commit, keeping the log
+//! beyond its checkpoint, and importing records from another node.
+//!
+//! Invariant: these operations change references only for records on disk, and take effect
+//! immediately.
+
+use std::io;
+
+use menzil_model::{Class, Position, ShardId};
+
+use crate::cold;
+use crate::disk::Disk;
+use crate::error::StorageError;
+use crate::format::checkpoint_file;
+use crate::format::names::FileName;
+use crate::format::record::RecordHeader;
+use crate::index::FileKind;
+use crate::index::releases::{Direction, Release};
+use crate::journal::checkpoint::Freeze;
+use crate::journal::preparer::directory_error;
+use crate::journal::{Journal, locked, read_lock, write_lock};
+use crate::layout::{checksum, to_u32};
+
+/// The disk space of a shard's records, in bytes.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ShardBytes {
+    /// The size of its records in files that are no longer written.
+    pub held: u64,
+    /// The approximate size of its records that have references.
+    pub needed: u64,
+}
+
+impl<D: Disk> Journal<D> {
+    /// Returns the disk space of a shard's records. Takes time proportional to their number.
+    #[doc(hidden)]
+    pub fn shard_bytes(&self, shard: ShardId) -> ShardBytes {
+        let (held, needed) = read_lock(&self.locations).bytes_of(shard);
+        ShardBytes { held, needed }
+    }
+
+    /// Adds references to consecutive live records, or removes references if `change` is negative.
+    /// Use [`Journal::need`] for a record that has none.
+    pub fn adjust(&self, shard: ShardId, first: u64, records: u64, change: i64) {
+        self.count_releases(&[Release {
+            shard,
+            first,
+            records,
+            count: u32::try_from(change.unsigned_abs()).unwrap_or(u32::MAX),
+            direction: if change < 0 {
+                Direction::Down
+            } else {
+                Direction::Up
+            },
+        }]);
+    }
+
+    /// Replaces all references of a shard with those that `count` adds through [`Journal::need`].
+    /// Space reclamation is suspended meanwhile, and the caller must not freeze the shard.
+    pub fn recount<T>(&self, shard: ShardId, count: impl FnOnce() -> T) -> T {
+        let _evacuation = self.reclamation.suspend();
+        write_lock(&self.locations).clear_references(shard);
+        let counted = count();
+        write_lock(&self.locations).resolve_duplicates_of(shard);
+        counted
+    }
+
+    /// The shard's records that have references, ascending, with their counts. For checks: it reads
+    /// every count.
+    pub fn references(&self, shard: ShardId) -> Vec<(u64, u32)> {
+        let mut counts = Vec::new();
+        for entry in read_lock(&self.locations).entries() {
+            if let Some(run) = entry.contents.runs.get(&shard) {
+                let all = run.ranks(0, u64::MAX);
+                let all = all.map(|(index, rank)| (index, run.references.of(rank)));
+                counts.extend(all.filter(|(_, count)| *count > 0));
+            }
+        }
+        counts.sort_unstable();
+        counts
+    }
+
+    /// Keeps the shard's records from index `first` on in the log, even if checkpoints cover them.
+    /// With 0, none of its records is moved or freed; `u64::MAX` removes the protection.
+    pub fn keep_log(&self, shard: ShardId, first: u64) {
+        write_lock(&self.locations).keep_log(shard, first);
+    }
+
+    /// As [`Journal::freeze`], for the state after an earlier record. The references must be those
+    /// of that state.
+    pub fn freeze_after(&self, shard: ShardId, index: u64) -> Freeze {
+        Freeze {
+            shard,
+            index,
+            unneeded: read_lock(&self.locations).unneeded(shard, index),
+        }
+    }
+
+    /// The index of the shard's current checkpoint.
+    pub fn checkpoint_index(&self, shard: ShardId) -> Option<u64> {
+        locked(&self.checkpoints).get(&shard).copied()
+    }
+
+    /// The index and payload of the shard's current checkpoint.
+    pub fn read_checkpoint(&self, shard: ShardId) -> io::Result<Option<(u64, Vec<u8>)>> {
+        let checkpoints = locked(&self.checkpoints);
+        let Some(index) = checkpoints.get(&shard).copied() else {
+            return Ok(None);
+        };
+        let mut files = FileName::checkpoint_files(shard, index).into_iter();
+        let payload = files.find_map(|name| checkpoint_file::read(&self.disk, name).ok()?);
+        let damaged =
+            || io::Error::other(format!("{} is damaged", FileName::Checkpoint(shard, index)));
+        Ok(Some((index, payload.ok_or_else(damaged)?)))
+    }
+
+    /// Makes the log of an unused shard begin after that index. Install a checkpoint there before
+    /// anything is appended or imported.
+    pub fn begin_after(&self, shard: ShardId, index: u64) {
+        debug_assert_eq!(self.appended(shard), 0, "the shard is unused");
+        self.marks.recovered(shard, index);
+    }
+
+    /// Stores records that the shard's checkpoint refers to in a new cold file, without references.
+    /// Their indexes ascend.
+    pub fn import(&self, shard: ShardId, records: Vec<(u64, Vec<u8>)>) -> io::Result<()> {
+        let mut file = cold::begin(&self.disk, self.next_file_id(), false)?;
+        let pushed = records.into_iter().try_for_each(|(index, payload)| {
+            let header = RecordHeader {
+                position: Position { shard, index },
+                class: Class::Message,
+                flags: 0,
+                term: 0,
+                length: to_u32(payload.len()),
+                payload_crc: checksum(&payload),
+            };
+            file.push(&(header, payload))
+        });
+        let finished = pushed.and_then(|()| cold::finish(&self.disk, &mut file));
+        let (segment, contents) = finished.inspect_err(|_| cold::abandon(&self.disk, &file))?;
+        if let Err(error) = self.add_to_inventory(FileName::Cold(segment.id)) {
+            return Err(io::Error::other(
+                self.fail(directory_error("importing records", error)),
+            ));
+        }
+        write_lock(&self.locations).add(segment, contents, FileKind::Cold);
+        Ok(())
+    }
+
+    /// Removes the checkpoint of a shard that will never be written again, unless a file still has
+    /// records of it. Returns whether the shard is gone. Do not install checkpoints meanwhile.
+    pub fn remove_shard(&self, shard: ShardId) -> Result<bool, StorageError> {
+        let mut checkpoints = locked(&self.checkpoints);
+        if self.committed(shard) < self.appended(shard) || read_lock(&self.locations).has(shard) {
+            return Ok(false);
+        }
+        if let Some(index) = checkpoints.remove(&shard) {
+            let files = FileName::checkpoint_files(shard, index);
+            self.update_inventory(|names| names.retain(|name| !files.contains(name)))
+                .and_then(|()| self.remove_older(shard, u64::MAX))
+                .map_err(|error| self.fail(directory_error("removing a checkpoint", error)))?;
+        }
+        Ok(true)
+    }
+}

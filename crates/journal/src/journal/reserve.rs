@@ -1,0 +1,233 @@
+//! Reserve files, which hold the space needed to drain a full disk (ADR 0003).
+//!
+//! The reserve segment is handled in `space`. Invariant: reserved space stays allocated to a file
+//! whenever possible, because another process may take any space that is freed.
+//!
+//! ```text
+//! checkpoint-reserve ── overwritten ──► checkpoint ── replaced ──► checkpoint-reserve
+//! ```
+
+use std::io;
+use std::ops::RangeInclusive;
+use std::sync::atomic::Ordering;
+
+use crate::append::space::Space;
+use crate::disk::{Disk, DiskFile, is_full};
+use crate::format::checkpoint_file;
+use crate::format::names::{
+    CHECKPOINT_RESERVES, FileName, LOG_RESERVE, RECLAMATION_RESERVE, temporary, write_and_sync,
+    write_atomic,
+};
+use crate::journal::{Journal, locked};
+use crate::layout::PAGE;
+
+/// With at least this much free space, and `AMPLE_FACTOR` times the checkpoints' size, growth is
+/// admitted before the reserves have grown. A disk is unlikely to lose that much meanwhile.
+const AMPLE_BYTES: u64 = 1 << 30;
+const AMPLE_FACTOR: u64 = 8;
+
+impl<D: Disk> Journal<D> {
+    /// Admits growth of the next checkpoints by `bytes`, if there will be space for it. If this
+    /// returns false, [`grow_checkpoint_reserve`](Self::grow_checkpoint_reserve) may create the
+    /// space.
+    pub fn admit_checkpoint_bytes(&self, bytes: u64) -> bool {
+        let all = self.checkpoint_estimate.load(Ordering::Relaxed)
+            + self.checkpoint_added.load(Ordering::Relaxed)
+            + bytes;
+        let is_reserved = all <= self.checkpoint_reserved.load(Ordering::Relaxed);
+        let is_ample = |free| AMPLE_BYTES <= free && all <= free / AMPLE_FACTOR;
+        if !is_reserved && !self.free_bytes().is_some_and(is_ample) {
+            return false;
+        }
+        self.checkpoint_added.fetch_add(bytes, Ordering::Relaxed);
+        if !is_reserved {
+            self.schedule_reserve_check();
+        }
+        true
+    }
+
+    /// Grows the checkpoint reserves by `bytes`, on the calling thread. Returns false if there is
+    /// no space. The caller must not hold a [`Batch`](crate::Batch).
+    pub fn grow_checkpoint_reserve(&self, bytes: u64) -> bool {
+        if self.space() == Space::Full {
+            return false;
+        }
+        let _busy = locked(&self.preparer.busy);
+        self.checkpoint_added.fetch_add(bytes, Ordering::Relaxed);
+        let is_reserved = ensure_checkpoint_reserves(self, false).is_ok();
+        if !is_reserved {
+            self.room.set_space(Space::Full);
+            self.schedule_reserve_check();
+        }
+        is_reserved
+    }
+
+    /// Whether there is space for a checkpoint of this size, and for the one after it.
+    pub fn holds_checkpoint(&self, bytes: u64) -> bool {
+        let longest = self.checkpoint_reserves().pop().unwrap_or_default().0;
+        bytes <= longest.max(self.checkpoint_reserved.load(Ordering::Relaxed))
+            || self.free_bytes().is_none_or(|free| bytes <= free / 2)
+    }
+
+    /// Writes a checkpoint using the reserves, when the disk has no free space.
+    pub(crate) fn write_in_reserve(&self, name: &str, parts: &[&[u8]]) -> io::Result<()> {
+        // Exclude the preparer, whose attempt to allocate a segment briefly takes all free space.
+        let _busy = locked(&self.preparer.busy);
+        let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
+        let lacks_space = |written: &io::Result<()>| written.as_ref().is_err_and(is_full);
+        let reserves = self.checkpoint_reserves();
+        let fits = |(length, _): &&(u64, &str)| bytes <= length.next_multiple_of(PAGE);
+        for (_, reserve) in reserves.iter().filter(fits) {
+            let written = write_and_sync(&self.disk.open(reserve)?, parts);
+            if !lacks_space(&written) {
+                written?;
+                self.disk.rename(reserve, name)?;
+                return self.disk.sync_folder();
+            }
+        }
+        self.shorten_checkpoints(bytes)?;
+        let mut written = write_atomic(&self.disk, name, parts);
+        for (_, reserve) in reserves.iter().rev().filter(|(length, _)| *length > 0) {
+            if lacks_space(&written) {
+                self.disk.remove(reserve)?;
+                self.disk.sync_folder()?;
+                written = write_atomic(&self.disk, name, parts);
+            }
+        }
+        written
+    }
+
+    /// Frees up to `bytes` by truncating the unused ends of checkpoints that were written into
+    /// reserves.
+    fn shorten_checkpoints(&self, bytes: u64) -> io::Result<()> {
+        let mut missing = bytes.next_multiple_of(PAGE);
+        for name in self.disk.list()? {
+            if missing == 0 || !matches!(FileName::parse(&name), FileName::Checkpoint(..)) {
+                continue;
+            }
+            let file = self.disk.open(&name)?;
+            let length = file.len()?;
+            let used = checkpoint_file::used_bytes(&file).unwrap_or(length);
+            let cut = (length.saturating_sub(used) / PAGE * PAGE).min(missing);
+            if cut > 0 {
+                file.truncate(length - cut)?;
+                file.sync_data()?;
+                missing -= cut;
+            }
+        }
+        Ok(())
+    }
+
+    /// Turns an obsolete checkpoint file into a reserve if one is missing or smaller, and otherwise
+    /// removes it.
+    pub(crate) fn retire_checkpoint(&self, name: &str) -> io::Result<()> {
+        let smaller = || {
+            let (length, reserve) = *self.checkpoint_reserves().first()?;
+            (length < self.length_of(name)).then_some(reserve)
+        };
+        // Check again under the lock, because the reserve may be growing. The first check avoids
+        // waiting for the preparer in the common case.
+        if smaller().is_some() {
+            let _busy = locked(&self.preparer.busy);
+            if let Some(reserve) = smaller() {
+                return self.disk.rename(name, reserve);
+            }
+        }
+        self.disk.remove(name)
+    }
+
+    /// Whether all checkpoint reserves have been used.
+    pub(crate) fn lacks_checkpoint_reserve(&self) -> bool {
+        let longest = self.checkpoint_reserves().pop();
+        longest.is_some_and(|(length, _)| length < self.options.checkpoint_reserve_bytes)
+    }
+
+    /// Returns the lengths and names of the required checkpoint reserves, shortest first.
+    fn checkpoint_reserves(&self) -> Vec<(u64, &'static str)> {
+        if self.options.checkpoint_reserve_bytes == 0 {
+            return Vec::new();
+        }
+        let names = CHECKPOINT_RESERVES.into_iter();
+        let names = names.take(self.marks.count().max(1) + 1);
+        let mut reserves: Vec<_> = names.map(|name| (self.length_of(name), name)).collect();
+        reserves.sort_unstable();
+        reserves
+    }
+
+    /// Returns the length of a file, or 0 if it does not exist.
+    fn length_of(&self, name: &str) -> u64 {
+        let length = self.disk.open(name).and_then(|file| file.len());
+        length.unwrap_or(0)
+    }
+}
+
+/// Ensures that the reserve for the short segment exists.
+pub(crate) fn ensure_log_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
+    let wanted = journal.options.log_reserve_bytes;
+    let kept = ensure_reserve_file(journal, LOG_RESERVE, wanted..=wanted, wanted);
+    journal.room.set_short_reserve_missing(kept.is_err());
+    kept
+}
+
+/// Ensures that the reserve for one step of space reclamation exists.
+pub(crate) fn ensure_reclamation_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
+    let wanted = journal.options.evacuation_reserve_bytes;
+    let made = wanted.next_multiple_of(PAGE);
+    ensure_reserve_file(journal, RECLAMATION_RESERVE, wanted..=u64::MAX, made)
+}
+
+/// Ensures that each checkpoint reserve has at least the configured size and the expected
+/// checkpoint size or, without an estimate, twice the size of the largest checkpoint. If `trim`,
+/// also shrinks reserves that are much larger. Sizes are whole pages, so that zeros can be written
+/// with direct I/O.
+pub(crate) fn ensure_checkpoint_reserves<D: Disk>(
+    journal: &Journal<D>,
+    trim: bool,
+) -> io::Result<()> {
+    if journal.options.checkpoint_reserve_bytes == 0 {
+        return Ok(());
+    }
+    let mut wanted = journal.options.checkpoint_reserve_bytes;
+    let expected = journal.expected_checkpoint_bytes();
+    wanted = wanted.max(expected);
+    for name in journal.disk.list()? {
+        if expected == 0 && matches!(FileName::parse(&name), FileName::Checkpoint(..)) {
+            wanted = wanted.max(journal.disk.open(&name)?.len()?.saturating_mul(2));
+        }
+    }
+    // Add headroom, so that a growing backlog does not recreate the reserves for each segment.
+    let made = wanted.saturating_add(expected / 2);
+    let made = (made.checked_next_multiple_of(PAGE)).unwrap_or(made);
+    let most = if trim { made } else { u64::MAX };
+    for (_, reserve) in journal.checkpoint_reserves() {
+        ensure_reserve_file(journal, reserve, wanted..=most, made)?;
+    }
+    if let Some((length, _)) = journal.checkpoint_reserves().first() {
+        journal
+            .checkpoint_reserved
+            .store(*length, Ordering::Relaxed);
+    }
+    Ok(())
+}
+
+/// Ensures that the named file has a length in `enough`, by creating it with `bytes` if necessary.
+fn ensure_reserve_file<D: Disk>(
+    journal: &Journal<D>,
+    name: &str,
+    enough: RangeInclusive<u64>,
+    bytes: u64,
+) -> io::Result<()> {
+    if enough.contains(&journal.length_of(name)) || bytes == 0 {
+        return Ok(());
+    }
+    let temporary = temporary(name);
+    let made = journal.disk.create(&temporary).and_then(|file| {
+        journal.counts.zeroed(file.allocate(bytes)?);
+        file.sync_data()?;
+        journal.disk.rename(&temporary, name)
+    });
+    if made.is_err() {
+        drop(journal.disk.remove(&temporary));
+    }
+    made
+}

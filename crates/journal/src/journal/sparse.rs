@@ -1,0 +1,322 @@
+//! Reads scattered records without reading the records between them.
+//!
+//! The location index gives the start of an extent of up to 64 records, not the offset of each
+//! record. If the records have equal sizes, the offset is calculated. Otherwise the extent is read
+//! once, and the offsets of its other records are cached. Invariant: an offset is only a guess
+//! until the record's checksums are verified. Any failure is passed to `reader`, which reports the
+//! reason.
+
+use std::ops::Range;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use menzil_model::{Map, Position, ShardId};
+
+use crate::disk::{Disk, DiskFile};
+use crate::format::record::{self, DROPPED, RecordHeader};
+use crate::format::segment::Segment;
+use crate::journal::reader::{RecordCallback, RecordCursor, bounded};
+use crate::journal::{Journal, locked, read_lock};
+use crate::layout::{checksum, range, to_usize};
+
+/// The maximum number of extents with cached offsets: about 20 MiB, for 3 to 4 million records.
+const EXTENTS_MAX: usize = 1 << 16;
+
+/// The maximum size of one read of adjacent records.
+const READ_BYTES_MAX: u64 = 256 << 10;
+
+/// An extent is read in pieces of this size. They go through the page cache, so later reads of its
+/// other records are served from there.
+const PIECE_BYTES: usize = 4 << 10;
+
+/// Records are aligned to this.
+const UNIT_BYTES: u64 = 8;
+
+/// A cache of the record offsets within extents, by segment and extent start.
+#[derive(Debug, Default)]
+pub(crate) struct Offsets {
+    layouts: Mutex<Map<(u64, u64), Layout>>,
+    /// The newest segment from which an extent was read.
+    newest: AtomicU64,
+}
+
+#[derive(Debug)]
+struct Layout {
+    /// The offset within the extent and the size of each of the shard's records, in `UNIT_BYTES`.
+    records: Box<[(u16, u16)]>,
+    /// The number of reads until the layout is evicted, when every record has probably been read.
+    reads_left: usize,
+}
+
+/// The extent that contains a record: the byte range from one index point to the next.
+struct Extent<F> {
+    segment: Segment<F>,
+    bytes: Range<u64>,
+    /// The ordinal of the record among the shard's records in the extent.
+    nth: u32,
+    records: u32,
+    /// The total size of the shard's records in the extent.
+    record_bytes: u32,
+}
+
+/// A request for one record.
+struct Request<F> {
+    target: usize,
+    position: Position,
+    extent: Extent<F>,
+}
+
+/// Whether ascending indexes are so close that reading all between them wastes little.
+pub(crate) fn is_dense(indexes: &[u64]) -> bool {
+    let (Some(first), Some(last)) = (indexes.first(), indexes.last()) else {
+        return true;
+    };
+    indexes.len() as u64 * 4 >= (last.saturating_sub(*first) + 1).saturating_mul(3)
+}
+
+impl<D: Disk> Journal<D> {
+    /// Reads as many of the records as it can. Returns the others, each with its offset in
+    /// `indexes`.
+    pub(crate) fn read_sparse(
+        &self,
+        shard: ShardId,
+        indexes: &[u64],
+        each: &mut RecordCallback<'_>,
+    ) -> Vec<(usize, u64)> {
+        let (mut wanted, mut left) = (Vec::with_capacity(indexes.len()), Vec::new());
+        for (target, &index) in indexes.iter().enumerate() {
+            let position = Position { shard, index };
+            match self.extent_of(position) {
+                Some(extent) => wanted.push(Request {
+                    target,
+                    position,
+                    extent,
+                }),
+                None => left.push((target, index)),
+            }
+        }
+        let mut buffer = Vec::new();
+        let missed = self.read_guessed(wanted, &mut buffer, each);
+        for some in missed.chunk_by(|one, next| one.extent.key() == next.extent.key()) {
+            self.read_extent(some, &mut buffer, each, &mut left);
+        }
+        left.sort_unstable();
+        left
+    }
+
+    fn extent_of(&self, position: Position) -> Option<Extent<D::File>> {
+        let locations = read_lock(&self.locations);
+        let location = locations.find(position)?;
+        let contents = &locations.entry(location.segment.id)?.contents;
+        let run = contents.runs.get(&position.shard)?;
+        let after = run
+            .points
+            .partition_point(|point| point.index <= position.index);
+        let point = run.points.get(after.checked_sub(1)?)?;
+        let end = run.points.get(after).map_or(run.records, |next| next.rank);
+        Some(Extent {
+            segment: location.segment,
+            bytes: bounded(&location.extent),
+            nth: run.rank(position.index)? - point.rank,
+            records: end - point.rank,
+            record_bytes: point.bytes,
+        })
+    }
+
+    /// Reads the records whose offsets are known or can be calculated. Returns the others, in order.
+    fn read_guessed(
+        &self,
+        wanted: Vec<Request<D::File>>,
+        buffer: &mut Vec<u8>,
+        each: &mut RecordCallback<'_>,
+    ) -> Vec<Request<D::File>> {
+        let (mut guessed, mut missed) = (Vec::with_capacity(wanted.len()), Vec::new());
+        for one in wanted {
+            match (self.offsets.take(&one.extent)).or_else(|| one.extent.calculate()) {
+                Some(bytes) => guessed.push((one, bytes)),
+                None => missed.push(one),
+            }
+        }
+        let mut guessed = guessed.into_iter().peekable();
+        let mut group = Vec::new();
+        while let Some((first, bytes)) = guessed.next() {
+            let (segment, mut all) = (first.extent.segment.clone(), bytes.clone());
+            group.push((first, bytes));
+            while let Some((next, bytes)) = guessed.next_if(|(next, bytes)| {
+                let is_adjacent = next.extent.segment.id == segment.id && bytes.start == all.end;
+                is_adjacent && bytes.end - all.start <= READ_BYTES_MAX
+            }) {
+                all.end = bytes.end;
+                group.push((next, bytes));
+            }
+            buffer.resize(to_usize(all.end - all.start), 0);
+            let is_read = segment.file.read_at(buffer, all.start).is_ok();
+            let mut found = 0;
+            for (one, bytes) in group.drain(..) {
+                if is_read && one.deliver(buffer, all.start, bytes.start, each) {
+                    found += 1;
+                } else {
+                    missed.push(one);
+                }
+            }
+            self.counts.read_group(found, all.end - all.start);
+        }
+        missed.sort_unstable_by_key(|one| one.target);
+        missed
+    }
+
+    /// Evicts the layouts of freed files. This runs once for each new segment that is read.
+    fn forget_freed(&self, segment: u64) {
+        if self.offsets.newest.fetch_max(segment, Ordering::Relaxed) < segment {
+            let mut all = locked(&self.offsets.layouts);
+            let locations = read_lock(&self.locations);
+            all.retain(|(segment, _), _| locations.entry(*segment).is_some());
+        }
+    }
+
+    /// Reads a whole extent for the requested records, and caches the offsets of the others.
+    fn read_extent(
+        &self,
+        wanted: &[Request<D::File>],
+        buffer: &mut Vec<u8>,
+        each: &mut RecordCallback<'_>,
+        left: &mut Vec<(usize, u64)>,
+    ) {
+        let Some(Request {
+            extent, position, ..
+        }) = wanted.first()
+        else {
+            return;
+        };
+        let start = extent.bytes.start;
+        let records = extent.scan(position.shard, buffer);
+        let before = left.len();
+        for one in wanted {
+            let bytes = bytes_of(&records, &one.extent);
+            if !bytes.is_some_and(|bytes| one.deliver(buffer, start, bytes.start, each)) {
+                left.push((one.target, one.position.index));
+            }
+        }
+        let found = wanted.len() - (left.len() - before);
+        self.counts.read_group(found as u64, buffer.len() as u64);
+        let reads_left = records.len().saturating_sub(wanted.len());
+        if reads_left > 0 {
+            self.forget_freed(extent.segment.id);
+            let records = records.into();
+            self.offsets.insert(
+                extent.key(),
+                Layout {
+                    records,
+                    reads_left,
+                },
+            );
+        }
+    }
+}
+
+impl<F> Request<F> {
+    /// Passes the record to `each` if it is valid at `offset`. `bytes` holds the file from `start`
+    /// on.
+    fn deliver(
+        &self,
+        bytes: &[u8],
+        start: u64,
+        offset: u64,
+        each: &mut RecordCallback<'_>,
+    ) -> bool {
+        let rest = range(bytes, offset - start, bytes.len() as u64).unwrap_or_default();
+        let header = RecordHeader::check(rest, offset, self.extent.segment.salt);
+        let header = header.filter(|one| one.position == self.position && one.flags & DROPPED == 0);
+        let record = header.and_then(|header| Some((header, record::payload(rest, &header)?)));
+        let record = record.filter(|(header, payload)| checksum(payload) == header.payload_crc);
+        record.map(|record| each(self.target, Ok(record))).is_some()
+    }
+}
+
+impl<F: DiskFile> Extent<F> {
+    fn key(&self) -> (u64, u64) {
+        (self.segment.id, self.bytes.start)
+    }
+
+    /// Calculates the record's byte range, assuming that the extent's records are contiguous and of
+    /// equal size.
+    fn calculate(&self) -> Option<Range<u64>> {
+        let size = u64::from(self.record_bytes.checked_div(self.records)?);
+        let is_even = self.record_bytes.is_multiple_of(self.records);
+        let start = self.bytes.start + u64::from(self.nth) * size;
+        (is_even && size.is_multiple_of(UNIT_BYTES)).then_some(start..start + size)
+    }
+
+    /// Reads the extent into `buffer` up to the shard's last record, and returns the records'
+    /// offsets and sizes.
+    fn scan(&self, shard: ShardId, buffer: &mut Vec<u8>) -> Vec<(u16, u16)> {
+        let mut records = Vec::with_capacity(self.records as usize);
+        let (start, mut at) = (self.bytes.start, 0);
+        buffer.clear();
+        while records.len() < self.records as usize {
+            let cursor = RecordCursor {
+                bytes: buffer,
+                start,
+                salt: self.segment.salt,
+            };
+            let is_whole =
+                |(at, header): &(u64, RecordHeader)| at + header.size() <= buffer.len() as u64;
+            let Some((offset, header)) = cursor.next(at).filter(is_whole) else {
+                if self.read_piece(buffer) {
+                    continue;
+                }
+                break;
+            };
+            at = offset + header.size();
+            if header.position.shard == shard && header.flags == 0 {
+                let units = |bytes: u64| u16::try_from(bytes / UNIT_BYTES).unwrap_or(u16::MAX);
+                records.push((units(offset), units(header.size())));
+            }
+        }
+        records
+    }
+
+    /// Appends the next piece of the extent to `buffer`. Returns false at the end, or if the read
+    /// fails.
+    fn read_piece(&self, buffer: &mut Vec<u8>) -> bool {
+        let have = buffer.len();
+        let length = to_usize(self.bytes.end - self.bytes.start).min(have + PIECE_BYTES);
+        buffer.resize(length, 0);
+        let piece = buffer.get_mut(have..).unwrap_or_default();
+        let offset = self.bytes.start + have as u64;
+        length > have && self.segment.file.read_at(piece, offset).is_ok()
+    }
+}
+
+fn bytes_of<F>(records: &[(u16, u16)], extent: &Extent<F>) -> Option<Range<u64>> {
+    let (start, size) = *records.get(extent.nth as usize)?;
+    let start = extent.bytes.start + u64::from(start) * UNIT_BYTES;
+    Some(start..start + u64::from(size) * UNIT_BYTES)
+}
+
+impl Offsets {
+    /// Returns a record's cached byte range, and counts one read of its extent.
+    fn take<F: DiskFile>(&self, extent: &Extent<F>) -> Option<Range<u64>> {
+        let mut all = locked(&self.layouts);
+        let layout = all.get_mut(&extent.key())?;
+        let bytes = bytes_of(&layout.records, extent)?;
+        layout.reads_left -= 1;
+        if layout.reads_left == 0 {
+            all.remove(&extent.key());
+            if all.is_empty() {
+                *all = Map::default();
+            }
+        }
+        Some(bytes)
+    }
+
+    /// Caches a layout. If the cache is full, an arbitrary eighth is evicted.
+    fn insert(&self, key: (u64, u64), layout: Layout) {
+        let mut all = locked(&self.layouts);
+        if all.len() >= EXTENTS_MAX {
+            let mut keeps = (0..8).cycle().map(|nth| nth > 0);
+            all.retain(|_, _| keeps.next().unwrap_or_default());
+        }
+        all.insert(key, layout);
+    }
+}

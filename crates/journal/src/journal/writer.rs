@@ -1,0 +1,384 @@
+//! Group commit: takes the pending records, writes and syncs them, and advances the committed
+//! indexes.
+//!
+//! Nothing is retried: the first failed write or sync fails the journal, because the state on disk
+//! is then unknown. Invariant: at most one batch is unsynced. The next batch is not written, in any
+//! segment, until the previous sync has returned.
+//!
+//! ```text
+//! lock order: writer → in_flight → pending; locations alone
+//! a record is always in pending, in_flight or locations, and moves only in that order
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use menzil_model::ShardId;
+
+use crate::append::batch_builder::{BatchBuilder, Cursor, Target};
+use crate::disk::{Disk, DiskFile};
+use crate::error::StorageError;
+use crate::format::batch;
+use crate::format::segment::{self, Segment};
+use crate::index::releases::Release;
+use crate::journal::{Journal, locked, read_lock, write_lock};
+use crate::layout::{PAGE, SECTOR, sectors};
+use crate::options::Options;
+
+/// The result of one group commit.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Commit {
+    /// The new `committed` of every shard that had records in it.
+    pub shards: BTreeMap<ShardId, u64>,
+    /// The number of records committed.
+    pub records: u64,
+    /// The number of these records that a caller waits for.
+    pub awaited: u64,
+    /// Bytes written, headers and padding included.
+    pub bytes: u64,
+}
+
+/// The writer's position in the log.
+#[derive(Debug)]
+pub(crate) struct Writer<F> {
+    pub(crate) active: Option<Active<F>>,
+    /// Number of the next batch.
+    pub(crate) number: u64,
+    /// The segment of the previous batch, or 0 if none.
+    pub(crate) previous: u64,
+    pub(crate) builder: BatchBuilder,
+    /// A moving average of the length of batches.
+    pub(crate) typical_bytes: u64,
+    /// `Some` while part of the in-flight buffer is unwritten.
+    pub(crate) progress: Option<FlushProgress>,
+}
+
+/// The segment that takes the next batch.
+#[derive(Debug)]
+pub(crate) struct Active<F> {
+    pub(crate) segment: Segment<F>,
+    pub(crate) offset: u64,
+    /// The offset from which the file is only allocated, and has never been written.
+    written_end: u64,
+}
+
+impl<F: DiskFile> Active<F> {
+    pub(crate) fn new(segment: Segment<F>, offset: u64) -> Self {
+        let written_end = segment.file.written_end();
+        Self {
+            segment,
+            offset,
+            written_end,
+        }
+    }
+
+    /// Returns the offset up to which to pad the write of a batch that ends at `end` with zeros.
+    ///
+    /// The first write to a block changes the file's metadata, which slows its sync. That matters
+    /// only for small batches, so only they write zeros ahead for the following batches.
+    fn write_end(&self, end: u64, typical_bytes: u64) -> u64 {
+        if end <= self.written_end {
+            return end.next_multiple_of(self.segment.file.padding().clamp(SECTOR, PAGE));
+        }
+        let ahead = if typical_bytes < batch::LONG_BYTES {
+            (typical_bytes * BATCHES_AHEAD).min(ZEROS_AHEAD_BYTES_MAX)
+        } else {
+            0
+        };
+        (end + ahead)
+            .next_multiple_of(PAGE)
+            .min(self.segment.length)
+    }
+}
+
+const BATCHES_AHEAD: u64 = 512;
+const ZEROS_AHEAD_BYTES_MAX: u64 = 256 << 10;
+
+impl<F> Active<F> {
+    fn target(&self) -> Target {
+        Target {
+            segment: self.segment.id,
+            salt: self.segment.salt,
+            offset: self.offset,
+            room: self.left(),
+        }
+    }
+
+    pub(crate) fn left(&self) -> u64 {
+        self.segment.length.saturating_sub(self.offset)
+    }
+
+    /// Whether this is the short segment, or one created with a smaller configured segment size.
+    pub(crate) fn is_short(&self, options: &Options) -> bool {
+        self.segment.length < options.segment_bytes
+    }
+}
+
+/// The progress of writing the in-flight buffer.
+#[derive(Debug)]
+pub(crate) struct FlushProgress {
+    /// The number of records that a caller waits for.
+    awaited: u64,
+    /// The reference changes to apply once all of the records are committed.
+    releases: Vec<Release>,
+    cursor: Cursor,
+}
+
+impl<D: Disk> Journal<D> {
+    /// Commits everything appended so far, including lazy records, on the calling thread. Returns
+    /// `None` if nothing was pending. Also prepares segments if the preparer thread is not running.
+    pub fn step(&self) -> Result<Option<Commit>, StorageError> {
+        let mut writer = locked(&self.writer);
+        self.check()?;
+        let commit = self.commit(&mut writer).map_err(|error| self.fail(error))?;
+        drop(writer);
+        if !self.preparer.background.load(Ordering::Acquire) {
+            self.prepare()?;
+        }
+        Ok(commit)
+    }
+
+    /// As [`step`](Self::step), but writes one batch. Also returns whether more is in flight.
+    pub(crate) fn step_batch(&self) -> Result<(Commit, bool), StorageError> {
+        let mut writer = locked(&self.writer);
+        self.check()?;
+        let mut commit = Commit::default();
+        (self.commit_batch(&mut writer, &mut commit)).map_err(|error| self.fail(error))?;
+        Ok((commit, writer.progress.is_some()))
+    }
+
+    /// Commits the pending records, writes an end marker and closes the journal. Later appends are
+    /// never committed. The marker distinguishes damage in the last batch from a write torn by a
+    /// crash.
+    pub fn finish(&self) -> Result<(), StorageError> {
+        let mut writer = locked(&self.writer);
+        self.check()?;
+        locked(&self.pending).closed = true;
+        self.commit(&mut writer).map_err(|error| self.fail(error))?;
+        self.write_end_marker(&mut writer)
+            .map_err(|error| self.fail(error))?;
+        self.fail(StorageError::Closed);
+        Ok(())
+    }
+
+    /// Writes an empty batch as an end marker, if the log has a batch and the segment has room.
+    pub(crate) fn write_end_marker(
+        &self,
+        writer: &mut Writer<D::File>,
+    ) -> Result<(), StorageError> {
+        let Some(active) = &writer.active else {
+            return Ok(());
+        };
+        let target = active.target();
+        if writer.previous == 0 || target.room < SECTOR {
+            return Ok(());
+        }
+        writer.builder = BatchBuilder::empty();
+        self.write_batch(writer, target).map(drop)
+    }
+
+    /// Restores the reserve from the space that checkpoints have freed, without waiting for the
+    /// journal's threads. See [`is_reserve_exhausted`](Self::is_reserve_exhausted).
+    pub fn renew_reserve(&self) -> Result<(), StorageError> {
+        self.prepare()?;
+        let left = self.leave_short(&mut locked(&self.writer));
+        left.map_err(|error| self.fail(error))
+    }
+
+    /// Leaves the short segment as soon as a regular one is prepared, so that it can be reused.
+    fn leave_short(&self, writer: &mut Writer<D::File>) -> Result<(), StorageError> {
+        if self.room.is_short() && self.has_prepared() {
+            self.roll(writer, 0)?;
+        }
+        Ok(())
+    }
+
+    fn commit(&self, writer: &mut Writer<D::File>) -> Result<Option<Commit>, StorageError> {
+        let mut commit = Commit::default();
+        while writer.progress.is_some() {
+            self.commit_batch(writer, &mut commit)?;
+        }
+        self.commit_batch(writer, &mut commit)?;
+        while writer.progress.is_some() {
+            self.commit_batch(writer, &mut commit)?;
+        }
+        Ok((commit.records > 0).then_some(commit))
+    }
+
+    /// Writes the next batch from the in-flight buffer, or else from the pending records.
+    fn commit_batch(
+        &self,
+        writer: &mut Writer<D::File>,
+        commit: &mut Commit,
+    ) -> Result<(), StorageError> {
+        let progress = if writer.progress.is_some() {
+            writer.progress.take()
+        } else {
+            self.leave_short(writer)?;
+            self.take_pending()?
+        };
+        let Some(mut progress) = progress else {
+            return Ok(());
+        };
+        let mut target = match &writer.active {
+            Some(active) => active.target(),
+            None => self.roll(writer, 0)?,
+        };
+        loop {
+            (writer.builder).take(
+                &mut write_lock(&self.in_flight),
+                &mut progress.cursor,
+                target,
+            );
+            if writer.builder.records > 0 {
+                break;
+            }
+            target = self.roll(writer, writer.builder.overflow_bytes)?;
+        }
+        commit.bytes += self.write_batch(writer, target)?;
+        self.publish(&writer.builder, commit);
+        if writer.builder.overflow_bytes > 0 {
+            writer.progress = Some(progress);
+            return Ok(());
+        }
+        commit.awaited += progress.awaited;
+        let mut in_flight = write_lock(&self.in_flight);
+        self.room.written(in_flight.bytes());
+        in_flight.clear();
+        drop(in_flight);
+        self.count_releases(&progress.releases);
+        Ok(())
+    }
+
+    /// Applies reference changes. Their records must be in the location index.
+    pub(crate) fn count_releases(&self, releases: &[Release]) {
+        if !releases.is_empty() {
+            let unknown = write_lock(&self.locations).release(releases);
+            self.counts.released_unknown(unknown);
+        }
+    }
+
+    /// Moves the pending records to the in-flight buffer. If there are none, applies the pending
+    /// releases at once.
+    fn take_pending(&self) -> Result<Option<FlushProgress>, StorageError> {
+        let mut in_flight = write_lock(&self.in_flight);
+        let mut pending = locked(&self.pending);
+        if pending.buffer.is_broken() {
+            return Err(StorageError::Encoder);
+        }
+        pending.commit_requested = false;
+        let progress = FlushProgress {
+            awaited: std::mem::take(&mut pending.awaited),
+            releases: pending.releases.take(),
+            cursor: Cursor::default(),
+        };
+        if pending.buffer.is_empty() {
+            drop((pending, in_flight));
+            self.count_releases(&progress.releases);
+            return Ok(None);
+        }
+        std::mem::swap(&mut pending.buffer, &mut *in_flight);
+        Ok(Some(progress))
+    }
+
+    /// Returns the length of the batch with its padding.
+    fn write_batch(
+        &self,
+        writer: &mut Writer<D::File>,
+        target: Target,
+    ) -> Result<u64, StorageError> {
+        let Writer {
+            active: Some(active),
+            number,
+            previous,
+            builder,
+            typical_bytes,
+            ..
+        } = writer
+        else {
+            return Err(StorageError::Full);
+        };
+        let Segment {
+            id: segment,
+            ref file,
+            ..
+        } = active.segment;
+        let seconds = (self.options.clock)();
+        let header = builder.header(target, *number, *previous, seconds);
+        let (end, next, header) = (header.end(), header.next(), header.encode());
+        let in_flight = read_lock(&self.in_flight);
+        *typical_bytes = (*typical_bytes * 7 + sectors(builder.length)) / 8;
+        let write_end = active.write_end(next, *typical_bytes);
+        let slices = builder.io_slices(&header, &in_flight, write_end.saturating_sub(end));
+        let start = Instant::now();
+        file.write_sectors_at(&slices, target.offset)
+            .map_err(|error| StorageError::Write {
+                segment,
+                offset: target.offset,
+                error: Arc::new(error),
+            })?;
+        drop(slices);
+        drop(in_flight);
+        let error = |error| StorageError::Sync {
+            segment,
+            error: Arc::new(error),
+        };
+        file.sync_data().map_err(error)?;
+        if write_end > active.written_end {
+            active.written_end = write_end;
+            self.counts.zeroed(write_end.saturating_sub(next));
+        }
+        let before = active.left();
+        active.offset = next;
+        write_lock(&self.locations).commit(
+            &active.segment,
+            builder.runs(),
+            *number,
+            *previous,
+            active.offset,
+        );
+        *number += 1;
+        *previous = segment;
+        self.update_active_room(active, before);
+        self.counts.batch(
+            u64::from(builder.records),
+            next - target.offset,
+            start.elapsed(),
+        );
+        Ok(next - target.offset)
+    }
+
+    /// Advances the committed marks over the records of a batch whose sync returned.
+    fn publish(&self, builder: &BatchBuilder, commit: &mut Commit) {
+        commit.records += u64::from(builder.records);
+        for (shard, run) in builder.runs() {
+            self.marks.of(shard).commit(run.last);
+            commit.shards.insert(shard, run.last);
+        }
+    }
+
+    /// Switches to the next segment, which has room for a record of `size` bytes.
+    pub(crate) fn roll(
+        &self,
+        writer: &mut Writer<D::File>,
+        size: u64,
+    ) -> Result<Target, StorageError> {
+        let length = segment::HEADER_BYTES + sectors(batch::HEADER_BYTES + size);
+        let next = self.take_prepared(length)?;
+        let active = Active::new(next, segment::HEADER_BYTES);
+        let target = active.target();
+        self.room
+            .set_active(active.left(), active.is_short(&self.options));
+        match writer.active.replace(active) {
+            Some(old) if old.offset > segment::HEADER_BYTES => {
+                write_lock(&self.locations).seal(old.segment.id);
+                self.schedule_sidecar(old.segment.id);
+            }
+            Some(unused) => self.return_unused(unused.segment),
+            None => {}
+        }
+        Ok(target)
+    }
+}

@@ -1,0 +1,113 @@
+//! Reads the contents of cold files at a start, from their sidecars or by scanning them.
+
+use crate::damage::{Damage, DamageKind};
+use crate::disk::DiskFile;
+use crate::error::OpenError;
+use crate::format::names::FileName;
+use crate::format::segment::{self, Segment};
+use crate::index::contents::Contents;
+use crate::layout::{sectors, to_u32, to_usize};
+use crate::recovery::listing::{Listing, SegmentFile};
+use crate::recovery::scan::Event;
+use crate::recovery::walk::Visitor;
+use crate::report::{Quarantined, Report};
+
+/// A cold file as recovery finds it.
+pub(crate) struct FoundCold<F> {
+    pub(crate) segment: Segment<F>,
+    pub(crate) contents: Contents,
+    /// Whether the file was scanned, so that its sidecar must be rewritten.
+    pub(crate) is_rebuilt: bool,
+}
+
+/// Whether the contents of the file are completely unknown.
+pub(crate) fn is_unreadable<F>(segment_file: &SegmentFile<F>) -> bool {
+    let is_empty =
+        !segment_file.has_damaged_header && segment_file.segment.length == segment::HEADER_BYTES;
+    segment_file.contents.is_none() && segment_file.number == 0 && !is_empty
+}
+
+/// Whether the file is shorter than when it was written.
+pub(crate) fn is_truncated<F>(segment_file: &SegmentFile<F>) -> bool {
+    let length = segment_file.segment.length;
+    let known = segment_file.contents.as_ref();
+    length < known.map_or_else(|| sectors(length), |known| known.end)
+}
+
+/// Returns all cold files with their contents. A file is scanned only if its sidecar is damaged or
+/// missing; damage found by the scan is reported.
+pub(crate) fn read_all<F: DiskFile>(
+    listing: &Listing<F>,
+    visitor: &mut dyn Visitor,
+    report: &mut Report,
+) -> Result<Vec<FoundCold<F>>, OpenError> {
+    let mut found = Vec::new();
+    for segment_file in &listing.cold {
+        if is_unreadable(segment_file) {
+            continue;
+        }
+        let is_rebuilt = segment_file.contents.is_none();
+        let contents = match &segment_file.contents {
+            Some(contents) => contents.clone(),
+            None => rebuild(segment_file, visitor, report)?,
+        };
+        found.push(FoundCold {
+            segment: segment_file.segment.clone(),
+            contents,
+            is_rebuilt,
+        });
+    }
+    Ok(found)
+}
+
+/// Rebuilds the contents of a cold file by scanning it.
+pub(crate) fn rebuild<F: DiskFile>(
+    segment_file: &SegmentFile<F>,
+    visitor: &mut dyn Visitor,
+    report: &mut Report,
+) -> Result<Contents, OpenError> {
+    let name = FileName::Cold(segment_file.segment.id);
+    let bytes = segment_file
+        .read()
+        .map_err(OpenError::io(name.to_string()))?;
+    if segment_file.has_damaged_header {
+        report.harmless.push(Damage {
+            segment: segment_file.segment.id,
+            offset: 0,
+            length: segment::HEADER_BYTES,
+            kind: DamageKind::SegmentHeader,
+        });
+    }
+    let mut contents = Contents::default();
+    let scan = segment_file.scanner(&bytes).scan(false, &mut |event| {
+        let found = match event {
+            Event::Record(found) => found,
+            Event::Payload(found, damage) => {
+                let (position, class) = (found.position(), found.header.class);
+                report.quarantined.push(Quarantined {
+                    position,
+                    class,
+                    damage: *damage,
+                });
+                visitor.quarantined(position, class, damage);
+                found
+            }
+            // The lost records are identified later, when the state refers to them.
+            Event::Missing(missing) => {
+                let line = format!("{name} has lost records: {}", missing.damage);
+                return report.segments_damaged.push(line);
+            }
+            Event::Harmless(damage) => return report.harmless.push(*damage),
+            Event::Batch(_) => return,
+        };
+        let offset = to_u32(to_usize(found.offset));
+        let run = contents.runs.entry(found.position().shard).or_default();
+        if found.position().index > run.last {
+            run.push_cold(found.position().index, offset, found.header.size(), 0);
+        }
+    });
+    contents.end = scan.end;
+    contents.first_number = 1;
+    contents.last_number = scan.last_number;
+    Ok(contents)
+}

@@ -1,0 +1,286 @@
+//! Checks that each shard's record indexes are consecutive, and identifies the missing records.
+//!
+//! This module does no I/O. Invariant: every index after a shard's checkpoint is replayed, is
+//! reported as lost, or prevents the start.
+
+use menzil_model::{Class, Map, Position, ShardId};
+
+use crate::damage::Damage;
+use crate::recovery::scan::{Hint, Missing, ScannedRecord, assumed_class};
+
+/// Tracks record indexes in log order.
+#[derive(Debug, Default)]
+pub(crate) struct Continuity {
+    checkpoints: Map<ShardId, u64>,
+    /// The last index seen of each shard.
+    last: Map<ShardId, u64>,
+    missing: Vec<Missing>,
+    /// Damage that destroyed an unknown number of records, with the value of `last` at that point.
+    uncounted: Vec<(Damage, Map<ShardId, u64>)>,
+}
+
+/// A range of lost records whose positions have been identified.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LostRecords {
+    pub(crate) first: Position,
+    pub(crate) count: u64,
+    pub(crate) class: Class,
+    pub(crate) damage: Damage,
+}
+
+/// A break in the record sequence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Discontinuity {
+    /// Records are missing and no damage explains it.
+    Gap {
+        shard: ShardId,
+        first: u64,
+        found: u64,
+    },
+    /// A record comes after one with a higher index.
+    Order { position: Position, last: u64 },
+    /// Records are lost and cannot be identified.
+    Unidentified {
+        damage: Damage,
+        classes_topology: bool,
+    },
+}
+
+impl Continuity {
+    pub(crate) fn new(checkpoints: Map<ShardId, u64>) -> Self {
+        Self {
+            checkpoints,
+            last: Map::default(),
+            missing: Vec::new(),
+            uncounted: Vec::new(),
+        }
+    }
+
+    /// Skips the shard's records up to `last`, which are in a segment that need not be read.
+    pub(crate) fn skip(&mut self, shard: ShardId, last: u64) {
+        let seen = self.last.entry(shard).or_default();
+        *seen = last.max(*seen);
+    }
+
+    pub(crate) fn missing(&mut self, missing: Missing) {
+        if missing.count.is_none() {
+            self.uncounted.push((missing.damage, self.last.clone()));
+        }
+        self.missing.push(missing);
+    }
+
+    /// Checks the next record of the log. Returns the records lost between it and its predecessor.
+    pub(crate) fn record(
+        &mut self,
+        found: &ScannedRecord,
+    ) -> Result<Option<LostRecords>, Discontinuity> {
+        let position = found.position();
+        let covered = self.covered(position.shard);
+        let seen = self.last.get(&position.shard).copied();
+        if let Some(last) = seen.filter(|last| position.index <= *last) {
+            return Err(Discontinuity::Order { position, last });
+        }
+        let end = position.index.saturating_add(found.span).saturating_sub(1);
+        self.last.insert(position.shard, end);
+        // Segments below the checkpoint may have been freed, so a gap there counts only if damage
+        // explains it.
+        let base = seen.unwrap_or(0).max(covered.min(position.index - 1));
+        for last in [seen.unwrap_or(base), base] {
+            let count = (position.index - 1).saturating_sub(last);
+            if count == 0 {
+                return Ok(None);
+            }
+            let first = Position {
+                index: last + 1,
+                ..position
+            };
+            if let Some((class, damage)) = self.explain(first, count) {
+                return Ok(Some(LostRecords {
+                    first,
+                    count,
+                    class,
+                    damage,
+                }));
+            }
+        }
+        // Such damage may have destroyed records of every shard, not only the first to show a gap.
+        let mut uncounted = self.uncounted.iter().rev();
+        let since = uncounted.find(|(_, last)| last.get(&position.shard).copied() == seen);
+        if let Some((damage, _)) = since.filter(|_| base > 0) {
+            return Ok(Some(LostRecords {
+                first: Position {
+                    index: base + 1,
+                    ..position
+                },
+                count: position.index - 1 - base,
+                class: Class::Topology,
+                damage: *damage,
+            }));
+        }
+        Err(Discontinuity::Gap {
+            shard: position.shard,
+            first: base + 1,
+            found: position.index,
+        })
+    }
+
+    /// Ends the log. Records lost at its end must be identified from their damaged headers.
+    pub(crate) fn finish(&mut self) -> Result<Vec<LostRecords>, Discontinuity> {
+        let mut lost = Vec::new();
+        for missing in std::mem::take(&mut self.missing) {
+            let Some(count) = missing.count else {
+                return Err(unidentified(&missing));
+            };
+            let shards = self.guess(&missing, count);
+            if shards.iter().map(|(_, count)| count).sum::<u64>() != count {
+                return Err(unidentified(&missing));
+            }
+            for (shard, count) in shards {
+                let first = self.last(shard) + 1;
+                self.last.insert(shard, first + count - 1);
+                let first = Position {
+                    shard,
+                    index: first,
+                };
+                let class = assumed_class(&missing);
+                lost.push(LostRecords {
+                    first,
+                    count,
+                    class,
+                    damage: missing.damage,
+                });
+            }
+        }
+        Ok(lost)
+    }
+
+    /// The last index of every shard, checkpoints included.
+    pub(crate) fn last_indexes(&self) -> Map<ShardId, u64> {
+        let mut last = self.last.clone();
+        for (shard, index) in &self.checkpoints {
+            let seen = last.entry(*shard).or_default();
+            *seen = (*seen).max(*index);
+        }
+        last
+    }
+
+    pub(crate) fn covered(&self, shard: ShardId) -> u64 {
+        self.checkpoints.get(&shard).copied().unwrap_or(0)
+    }
+
+    fn last(&self, shard: ShardId) -> u64 {
+        self.last
+            .get(&shard)
+            .copied()
+            .unwrap_or(0)
+            .max(self.covered(shard))
+    }
+
+    /// Attributes `count` missing records to damage: first to damaged headers that identify them,
+    /// then to the earliest damage that is not known to affect other records. If several damaged
+    /// places are involved, the topology class takes precedence.
+    fn explain(&mut self, first: Position, count: u64) -> Option<(Class, Damage)> {
+        // A damaged batch header gives no count, so it can explain any number of records, once.
+        let known = self
+            .missing
+            .iter()
+            .map(|missing| missing.count.unwrap_or(count));
+        if known.sum::<u64>() < count {
+            return None;
+        }
+        let mut explained: Option<(Class, Damage)> = None;
+        let mut rest = count;
+        for bound in [identified_in_range, not_identified_elsewhere, unrestricted] {
+            for missing in &mut self.missing {
+                let most = bound(missing, first, count);
+                if most == 0 || rest == 0 {
+                    continue;
+                }
+                let taken = missing
+                    .count
+                    .map_or(rest, |count| count.min(most).min(rest));
+                let (class, damage) = (assumed_class(missing), missing.damage);
+                let (known_class, _) = *explained.get_or_insert((class, damage));
+                if class == Class::Topology && known_class != Class::Topology {
+                    explained = Some((class, damage));
+                }
+                missing.count = Some(missing.count.map_or(0, |count| count - taken));
+                rest -= taken;
+            }
+        }
+        self.missing.retain(|missing| missing.count != Some(0));
+        explained
+    }
+
+    /// Infers the shards of the records lost at the end of the log.
+    fn guess(&self, missing: &Missing, count: u64) -> Vec<(ShardId, u64)> {
+        let mut known = self.last_indexes();
+        let mut shards: Vec<(ShardId, u64)> = Vec::new();
+        for hint in &missing.hints {
+            let Some(shard) = guess_shard(hint, &known) else {
+                continue;
+            };
+            *known.entry(shard).or_default() += 1;
+            match shards.iter_mut().find(|(other, _)| *other == shard) {
+                Some((_, count)) => *count += 1,
+                None => shards.push((shard, 1)),
+            }
+        }
+        if shards.is_empty()
+            && let [shard] = known.keys().copied().collect::<Vec<_>>().as_slice()
+        {
+            shards.push((*shard, count));
+        }
+        shards
+    }
+}
+
+/// Returns how many of the `count` records from `first` on are identified by the damaged headers.
+fn identified_in_range(missing: &Missing, first: Position, count: u64) -> u64 {
+    let hints = missing.hints.iter();
+    let named = hints.filter(|hint| hint.is_corrected && is_in(hint, first, count));
+    named.count() as u64
+}
+
+/// Returns how many records the damage may have destroyed, excluding those identified as outside
+/// the range.
+fn not_identified_elsewhere(missing: &Missing, first: Position, count: u64) -> u64 {
+    let hints = missing.hints.iter();
+    let others = hints.filter(|hint| hint.is_corrected && !is_in(hint, first, count));
+    unrestricted(missing, first, count).saturating_sub(others.count() as u64)
+}
+
+fn unrestricted(missing: &Missing, _: Position, count: u64) -> u64 {
+    missing.count.unwrap_or(count)
+}
+
+fn is_in(hint: &Hint, first: Position, count: u64) -> bool {
+    let Position { shard, index } = hint.header.position;
+    shard == first.shard && (first.index..first.index.saturating_add(count)).contains(&index)
+}
+
+/// Infers the shard of a damaged header. This succeeds if its index and shard are consistent, or if
+/// only one of the two is damaged and the other leaves a single candidate.
+fn guess_shard(hint: &Hint, known: &Map<ShardId, u64>) -> Option<ShardId> {
+    let Position { shard, index } = hint.header.position;
+    let last = known.get(&shard).copied();
+    if hint.is_corrected || last.is_some_and(|last| last + 1 == index) {
+        return (last.unwrap_or(0) + 1 == index).then_some(shard);
+    }
+    let by_index = known
+        .iter()
+        .filter(|(_, last)| **last + 1 == index)
+        .map(|(shard, _)| *shard);
+    let candidates: Vec<ShardId> = by_index.chain(last.map(|_| shard)).collect();
+    match candidates.as_slice() {
+        [shard] => Some(*shard),
+        _ => None,
+    }
+}
+
+fn unidentified(missing: &Missing) -> Discontinuity {
+    Discontinuity::Unidentified {
+        damage: missing.damage,
+        classes_topology: missing.classes.contains(Class::Topology),
+    }
+}

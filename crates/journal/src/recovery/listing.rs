@@ -1,0 +1,440 @@
+//! Lists the files of a data directory, reads their headers and sidecars, and takes the directory's
+//! lock.
+//!
+//! Listing changes nothing and leaves all decisions to the caller. Invariant: segments are ordered
+//! by the number of their first batch, because file numbers only identify them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+
+use menzil_model::{Map, ShardId};
+
+use crate::disk::{Disk, DiskFile, read_all};
+use crate::error::OpenError;
+use crate::format::batch::BatchHeader;
+use crate::format::checkpoint_file;
+use crate::format::inventory::Inventory;
+use crate::format::names::{FORMAT, FileName, LOCK, is_own_name, write_atomic};
+use crate::format::segment::{self, Segment, SegmentHeader};
+use crate::format::version::{FORMAT_NAME, FORMAT_VERSION, FORMAT_WITHOUT_INVENTORY, format_text};
+use crate::index::contents::Contents;
+use crate::index::sidecar;
+use crate::layout::{SECTOR, range, sectors, to_usize};
+use crate::recovery::resume_file;
+use crate::recovery::scan::Scanner;
+
+/// The files of a data directory.
+#[derive(Debug)]
+pub(crate) struct Listing<F> {
+    /// All file names in the directory.
+    pub(crate) names: BTreeSet<String>,
+    pub(crate) inventory: Inventory,
+    /// The contents of missing segments and cold files whose sidecars still exist.
+    pub(crate) orphans: BTreeMap<FileName, Contents>,
+    /// Segments with batches, in log order.
+    pub(crate) used: Vec<SegmentFile<F>>,
+    /// Segments without batches, by number.
+    pub(crate) unused: Vec<SegmentFile<F>>,
+    /// Cold files, by number.
+    pub(crate) cold: Vec<SegmentFile<F>>,
+    pub(crate) spares: Vec<u64>,
+    pub(crate) sidecars: Vec<u64>,
+    /// The content of the resume file.
+    pub(crate) resume: Vec<u8>,
+    pub(crate) temporaries: Vec<String>,
+    pub(crate) checkpoints: Checkpoints,
+    /// A number higher than that of any file.
+    pub(crate) next_id: u64,
+}
+
+/// An open segment or cold file, with the information from its header and sidecar.
+#[derive(Debug)]
+pub(crate) struct SegmentFile<F> {
+    pub(crate) segment: Segment<F>,
+    pub(crate) fresh: bool,
+    /// Whether the header is damaged. The salt then comes from a batch header.
+    pub(crate) has_damaged_header: bool,
+    pub(crate) first: Option<BatchHeader>,
+    /// Number of the first batch.
+    pub(crate) number: u64,
+    /// The contents from the sidecar, if it is valid.
+    pub(crate) contents: Option<Contents>,
+}
+
+/// The checkpoints in the data directory.
+#[derive(Debug, Default)]
+pub(crate) struct Checkpoints {
+    /// The newest intact checkpoint of each shard, with its payload, ordered by shard.
+    pub(crate) newest: Vec<(ShardId, u64, Vec<u8>)>,
+    /// Damaged or absent files of the `newest` checkpoints. The other copy of each is intact.
+    pub(crate) bad_copies: Vec<FileName>,
+    /// The files of checkpoints that a newer intact one replaces.
+    pub(crate) older: Vec<FileName>,
+    /// Checkpoints with no intact file that are newer than their shard's newest intact one.
+    pub(crate) damaged: Vec<(ShardId, u64)>,
+}
+
+impl<F> Listing<F> {
+    pub(crate) fn has(&self, name: FileName) -> bool {
+        self.names.contains(&name.to_string())
+    }
+
+    pub(crate) fn is_listed(&self, name: FileName) -> bool {
+        let listed = self.inventory.listed();
+        listed.is_some_and(|listed| listed.contains(&name))
+    }
+
+    /// Returns the files to list in the inventory. `is_kept` selects the unused segments.
+    pub(crate) fn required(&self, is_kept: impl Fn(&SegmentFile<F>) -> bool) -> BTreeSet<FileName> {
+        let unused = self
+            .unused
+            .iter()
+            .filter(|segment_file| is_kept(segment_file));
+        let segments = self.used.iter().chain(unused);
+        let cold = self.cold.iter().map(|file| FileName::Cold(file.segment.id));
+        let checkpoints = self.checkpoints.newest.iter();
+        checkpoints
+            .flat_map(|(shard, index, _)| FileName::checkpoint_files(*shard, *index))
+            .filter(|name| !self.checkpoints.bad_copies.contains(name))
+            .chain(segments.map(|file| FileName::Segment(file.segment.id)))
+            .chain(cold)
+            .collect()
+    }
+
+    /// Returns the existing files of checkpoints that have no intact copy.
+    pub(crate) fn damaged_checkpoint_files(&self) -> impl Iterator<Item = FileName> {
+        let damaged = self.checkpoints.damaged.iter();
+        damaged
+            .flat_map(|(shard, index)| FileName::checkpoint_files(*shard, *index))
+            .filter(|name| self.has(*name))
+    }
+
+    /// The absent file that had this record, if its sidecar is left.
+    pub(crate) fn orphan_with(&self, shard: ShardId, index: u64) -> Option<FileName> {
+        self.orphans.iter().rev().find_map(|(name, contents)| {
+            contents.runs.get(&shard)?.rank(index)?;
+            Some(*name)
+        })
+    }
+
+    /// Returns the last segment if its successor is missing. A segment gets its sidecar only once
+    /// the log has moved to another segment, which must then exist, even if it is empty.
+    pub(crate) fn segment_without_successor(&self) -> Option<u64> {
+        let last = self.used.last()?;
+        let is_gone = |id| !self.has(FileName::Segment(id)) && !self.has(FileName::Cold(id));
+        let is_next_gone = self.unused.first().is_none_or(|unused| {
+            // Without an inventory, a skipped file number is the only sign.
+            self.inventory.listed().is_none()
+                && (last.segment.id + 1..unused.segment.id).any(is_gone)
+        });
+        (last.contents.is_some() && is_next_gone).then_some(last.segment.id)
+    }
+}
+
+impl Checkpoints {
+    pub(crate) fn indexes(&self) -> Map<ShardId, u64> {
+        self.newest
+            .iter()
+            .map(|(shard, index, _)| (*shard, *index))
+            .collect()
+    }
+}
+
+impl<F: DiskFile> SegmentFile<F> {
+    pub(crate) fn read(&self) -> io::Result<Vec<u8>> {
+        read_all(&*self.segment.file)
+    }
+
+    /// As [`read`](Self::read), into a reused buffer. Faulting in new memory costs more than the
+    /// read itself.
+    pub(crate) fn read_into(&self, bytes: &mut Vec<u8>) -> io::Result<()> {
+        bytes.resize(to_usize(self.segment.file.len()?), 0);
+        self.segment.file.read_at(bytes, 0)
+    }
+
+    pub(crate) fn scanner<'a>(&self, bytes: &'a [u8]) -> Scanner<'a> {
+        let Segment {
+            id: segment, salt, ..
+        } = self.segment;
+        Scanner {
+            bytes,
+            segment,
+            salt,
+            fresh: self.fresh,
+            known_end: self
+                .contents
+                .as_ref()
+                .map(|known| (known.end, known.last_number)),
+        }
+    }
+}
+
+/// Checks the format of an existing journal directory, and takes its lock. A directory without a
+/// lock file has no running server, and the file is not created.
+pub(crate) fn lock_existing_journal<D: Disk>(disk: &D) -> Result<Option<D::Lock>, OpenError> {
+    if check_format(disk)?.is_none() {
+        return Err(OpenError::Format {
+            what: "there is no format file".to_owned(),
+        });
+    }
+    disk.lock_existing(LOCK).map_err(lock_error)
+}
+
+/// As [`lock_existing_journal`], but initializes an empty directory as a journal.
+pub(crate) fn lock_or_create<D: Disk>(disk: &D) -> Result<Option<D::Lock>, OpenError> {
+    if check_format(disk)?.is_some() {
+        return lock_existing_journal(disk);
+    }
+    let lock = disk.lock(LOCK).map_err(lock_error)?;
+    if check_format(disk)?.is_none() {
+        let text = format_text(FORMAT_WITHOUT_INVENTORY);
+        write_atomic(disk, FORMAT, &[text.as_bytes()])
+            .map_err(OpenError::io("writing the format file"))?;
+    }
+    Ok(Some(lock))
+}
+
+/// Ensures that the lock is held before the first change, creating the lock file if there was none.
+pub(crate) fn ensure_locked<D: Disk>(
+    disk: &D,
+    lock: Option<D::Lock>,
+) -> Result<D::Lock, OpenError> {
+    match lock {
+        Some(lock) => Ok(lock),
+        // Another process created it meanwhile, so what was read may be out of date.
+        None if disk.open(LOCK).is_ok() => Err(OpenError::Locked),
+        None => disk.lock(LOCK).map_err(lock_error),
+    }
+}
+
+fn lock_error(error: io::Error) -> OpenError {
+    if error.kind() == io::ErrorKind::WouldBlock {
+        OpenError::Locked
+    } else {
+        OpenError::io(LOCK)(error)
+    }
+}
+
+/// The format version of the directory, if it is a supported one; `None` if the directory is new.
+pub(crate) fn check_format<D: Disk>(disk: &D) -> Result<Option<u64>, OpenError> {
+    let names = disk
+        .list()
+        .map_err(OpenError::io("listing the data directory"))?;
+    if !names.iter().any(|name| name == FORMAT) {
+        // Only these are created before the format file.
+        let is_early = |name: &str| name == LOCK || FileName::parse(name) == FileName::Temporary;
+        let ours = names.iter().filter(|name| is_own_name(name));
+        return match ours.filter(|name| !is_early(name)).min() {
+            Some(name) => Err(OpenError::Format {
+                what: format!("found {name} but no format file"),
+            }),
+            None => Ok(None),
+        };
+    }
+    let bytes = disk
+        .open(FORMAT)
+        .and_then(|file| read_all(&file))
+        .map_err(OpenError::io("reading the format file"))?;
+    let text = String::from_utf8_lossy(&bytes);
+    let version = text
+        .strip_prefix(FORMAT_NAME)
+        .and_then(|rest| rest.trim_end().parse().ok());
+    match version {
+        Some(FORMAT_WITHOUT_INVENTORY | FORMAT_VERSION) => Ok(version),
+        Some(found) if found > FORMAT_VERSION => Err(OpenError::NewerFormat {
+            found,
+            known: FORMAT_VERSION,
+        }),
+        Some(found) => Err(OpenError::Format {
+            what: format!("the format file says version {found}, which no release wrote"),
+        }),
+        None => Err(OpenError::Format {
+            what: "the format file is damaged".to_owned(),
+        }),
+    }
+}
+
+/// Lists all files, and reads their headers, sidecars and checkpoints.
+pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<Listing<D::File>, OpenError> {
+    let mut names = disk
+        .list()
+        .map_err(OpenError::io("listing the data directory"))?;
+    names.sort();
+    let has_inventory = check_format(disk)? == Some(FORMAT_VERSION);
+    let mut listing = Listing {
+        names: names.iter().cloned().collect(),
+        inventory: Inventory::read(disk, has_inventory).map_err(OpenError::io("inventory"))?,
+        orphans: BTreeMap::new(),
+        used: Vec::new(),
+        unused: Vec::new(),
+        cold: Vec::new(),
+        spares: Vec::new(),
+        sidecars: Vec::new(),
+        resume: resume_file::read(disk),
+        temporaries: Vec::new(),
+        checkpoints: Checkpoints::default(),
+        next_id: 1,
+    };
+    let mut checkpoints = BTreeSet::new();
+    for name in names {
+        let parsed = FileName::parse(&name);
+        match parsed {
+            FileName::Segment(id) => {
+                let segment_file =
+                    open_segment_file(disk, parsed, id).map_err(OpenError::io(name))?;
+                let batches = segment_file.number > 0;
+                if batches {
+                    &mut listing.used
+                } else {
+                    &mut listing.unused
+                }
+                .push(segment_file);
+            }
+            FileName::Cold(id) => {
+                let segment_file =
+                    open_segment_file(disk, parsed, id).map_err(OpenError::io(name))?;
+                listing.cold.push(segment_file);
+            }
+            FileName::Spare(id) => listing.spares.push(id),
+            FileName::Sidecar(id) => listing.sidecars.push(id),
+            FileName::Checkpoint(shard, index) | FileName::CheckpointCopy(shard, index) => {
+                checkpoints.insert((shard, std::cmp::Reverse(index)));
+            }
+            FileName::Temporary => listing.temporaries.push(name),
+            FileName::Other => {}
+        }
+        if let FileName::Segment(id)
+        | FileName::Cold(id)
+        | FileName::Spare(id)
+        | FileName::Sidecar(id) = parsed
+        {
+            listing.next_id = listing.next_id.max(id.saturating_add(1));
+        }
+    }
+    listing.used.sort_by_key(|segment_file| segment_file.number);
+    for (shard, std::cmp::Reverse(index)) in checkpoints {
+        load_checkpoint(disk, &mut listing, shard, index)?;
+    }
+    for id in &listing.sidecars {
+        if !listing.has(FileName::Segment(*id)) && !listing.has(FileName::Cold(*id)) {
+            let file = disk.open(&FileName::Sidecar(*id).to_string());
+            let bytes = file.and_then(|file| read_all(&file)).unwrap_or_default();
+            listing.orphans.extend(sidecar::decode_orphan(&bytes, *id));
+        }
+    }
+    // The number of a missing file is not given to another one.
+    for name in listing.inventory.listed().into_iter().flatten() {
+        if let FileName::Segment(id) | FileName::Cold(id) = name {
+            listing.next_id = listing.next_id.max(id.saturating_add(1));
+        }
+    }
+    Ok(listing)
+}
+
+/// Reads both files of a checkpoint. The checkpoints of a shard come newest first.
+fn load_checkpoint<D: Disk>(
+    disk: &D,
+    listing: &mut Listing<D::File>,
+    shard: ShardId,
+    index: u64,
+) -> Result<(), OpenError> {
+    let files = FileName::checkpoint_files(shard, index);
+    let newest = listing.checkpoints.newest.last();
+    if newest.is_some_and(|(newest, ..)| *newest == shard) {
+        let present: Vec<FileName> = files
+            .into_iter()
+            .filter(|name| listing.has(*name))
+            .collect();
+        listing.checkpoints.older.extend(present);
+        return Ok(());
+    }
+    let (mut payload, mut bad_copies, mut refused) = (None, Vec::new(), None);
+    for name in files {
+        match checkpoint_file::read(disk, name) {
+            Ok(Some(intact)) => payload = payload.or(Some(intact)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                refused = Some(OpenError::io(name.to_string())(error));
+                bad_copies.push(name);
+            }
+            Ok(None) | Err(_) => bad_copies.push(name),
+        }
+    }
+    let checkpoints = &mut listing.checkpoints;
+    match (payload, refused) {
+        (Some(payload), _) => {
+            checkpoints.newest.push((shard, index, payload));
+            checkpoints.bad_copies.extend(bad_copies);
+        }
+        (None, Some(error)) => return Err(error),
+        (None, None) => checkpoints.damaged.push((shard, index)),
+    }
+    Ok(())
+}
+
+fn open_segment_file<D: Disk>(
+    disk: &D,
+    name: FileName,
+    id: u64,
+) -> io::Result<SegmentFile<D::File>> {
+    let file = Arc::new(disk.open(&name.to_string())?);
+    let length = file.len()?;
+    let mut head = vec![0; to_usize(length.min(segment::HEADER_BYTES + SECTOR))];
+    file.read_at(&mut head, 0)?;
+    let is_cold = matches!(name, FileName::Cold(_));
+    let header = SegmentHeader::decode(&head, id).filter(|header| header.cold == is_cold);
+    // If the segment header is damaged, the first valid batch header supplies the salt.
+    let salt = header.map(|header| header.salt);
+    let mut first = first_batch(&head, length, id, salt);
+    if first.is_none() && !is_untouched(&head, header) {
+        let bytes = read_all(&*file)?;
+        first = (1..bytes.len() as u64 / SECTOR)
+            .find_map(|sector| BatchHeader::decode(&bytes, sector * SECTOR, id, salt));
+    }
+    let salt = salt.or_else(|| first.map(|first| first.salt)).unwrap_or(0);
+    let contents = disk
+        .open(&FileName::Sidecar(id).to_string())
+        .and_then(|file| read_all(&file))
+        .ok()
+        // Do not limit a cold file's sidecar by the file length: only the sidecar reveals a
+        // truncation.
+        .and_then(|bytes| {
+            let length = if is_cold { u32::MAX.into() } else { length };
+            sidecar::decode(&bytes, id, salt, length)
+        });
+    let number = contents.as_ref().map(|contents| contents.first_number);
+    Ok(SegmentFile {
+        segment: Segment {
+            id,
+            salt,
+            length,
+            file,
+        },
+        fresh: header.is_some_and(|header| header.fresh),
+        has_damaged_header: header.is_none(),
+        first: first.filter(|first| first.offset == segment::HEADER_BYTES),
+        number: number
+            .or_else(|| first.map(|first| first.number))
+            .unwrap_or(0),
+        contents,
+    })
+}
+
+/// Decodes the first batch header from `head`, which holds only the start of the segment.
+fn first_batch(head: &[u8], length: u64, id: u64, salt: Option<u64>) -> Option<BatchHeader> {
+    let first = BatchHeader::decode_prefix(head, segment::HEADER_BYTES, id, salt)?;
+    (first.offset + sectors(u64::from(first.length)) <= length).then_some(first)
+}
+
+/// Whether the segment was prepared and not written to. Where its first batch would be, a new file
+/// has zeros and a reused one a copy of its header.
+fn is_untouched(head: &[u8], header: Option<SegmentHeader>) -> bool {
+    let sector = range(head, segment::HEADER_BYTES, head.len() as u64);
+    header.zip(sector).is_some_and(|(header, sector)| {
+        if header.fresh {
+            sector.iter().all(|byte| *byte == 0)
+        } else {
+            sector == header.encode()
+        }
+    })
+}

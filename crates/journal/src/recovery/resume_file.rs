@@ -1,0 +1,45 @@
+//! The resume file, which lets a start skip the part of a segment that checkpoints cover.
+//!
+//! It is the sidecar of a segment that was still growing. It is only a hint and is not synced.
+//! Invariant: it is used only if its checksum and salt are valid, and the next batch is at the
+//! recorded offset.
+
+use std::io;
+
+use crate::disk::{Disk, DiskFile, read_all};
+use crate::format::names::RESUME;
+use crate::index::contents::Contents;
+use crate::index::sidecar;
+use crate::recovery::listing::SegmentFile;
+
+/// The content of the resume file; empty if it cannot be read.
+pub(crate) fn read<D: Disk>(disk: &D) -> Vec<u8> {
+    let file = disk.open(RESUME);
+    file.and_then(|file| read_all(&file)).unwrap_or_default()
+}
+
+/// Returns the segment's contents up to the resume point, if the point is valid for this segment.
+pub(crate) fn decode<F: DiskFile>(
+    bytes: &[u8],
+    of: &SegmentFile<F>,
+) -> io::Result<Option<Contents>> {
+    let segment = &of.segment;
+    let Some(mut contents) = sidecar::decode(bytes, segment.id, segment.salt, segment.length)
+    else {
+        return Ok(None);
+    };
+    for run in contents.runs.values_mut() {
+        run.references.resize(run.records);
+    }
+    let next = of.batch_at(contents.end)?;
+    let is_followed = next.is_some_and(|next| next.number == contents.last_number + 1);
+    Ok(is_followed.then_some(contents))
+}
+
+/// Removes the resume file. Call it before records are changed in place.
+pub(crate) fn remove<D: Disk>(disk: &D) -> io::Result<()> {
+    match disk.remove(RESUME) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| disk.sync_folder()),
+    }
+}

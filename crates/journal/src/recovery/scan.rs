@@ -1,0 +1,397 @@
+//! Scans the bytes of one segment, and reports its records and damage in order.
+//!
+//! This module does no I/O. Invariant: no input makes it panic, and it accepts a record only if it
+//! was written at that offset since the file was last recycled.
+//!
+//! ```text
+//! batch │ batch │ ✗ damaged ✗ │ batch │ ✗ no valid batch after it ✗
+//!                  │                     │
+//!                  │                     └ in the last segment a torn tail, else damage
+//!                  └ resync on record headers up to the next valid batch
+//! ```
+
+use menzil_model::{Class, Position};
+
+use crate::damage::{Damage, DamageKind};
+use crate::format::batch::{self, BatchHeader, Classes};
+use crate::format::record::{self, DROPPED, FILLER, RecordHeader};
+use crate::format::segment;
+use crate::layout::{SECTOR, checksum, range};
+
+/// The summary of a segment scan.
+#[derive(Debug, Default)]
+pub(crate) struct Scan {
+    pub(crate) batches: u64,
+    /// Where the next batch would start.
+    pub(crate) end: u64,
+    pub(crate) first: Option<BatchHeader>,
+    pub(crate) last_number: u64,
+    /// Bytes past the end that look like an unfinished batch.
+    pub(crate) torn_bytes: u64,
+}
+
+impl Scan {
+    /// Returns the state before the first batch.
+    pub(crate) fn new() -> Self {
+        Self {
+            end: segment::HEADER_BYTES,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn add(&mut self, batch: BatchHeader) {
+        self.batches += 1;
+        self.first.get_or_insert(batch);
+        self.last_number = batch.number;
+        self.end = batch.next();
+    }
+}
+
+/// An item found by a scan. Events are reported in file order.
+#[derive(Clone, Debug)]
+pub(crate) enum Event {
+    Batch(BatchHeader),
+    Record(ScannedRecord),
+    /// A record with a valid header and a damaged payload.
+    Payload(ScannedRecord, Damage),
+    /// Records that were written but cannot be read.
+    Missing(Missing),
+    /// Damage that affects no record.
+    Harmless(Damage),
+}
+
+impl Event {
+    /// The payload of an intact record, from the bytes of its segment.
+    pub(crate) fn payload<'a>(&self, segment: &'a [u8]) -> &'a [u8] {
+        let Self::Record(found) = self else {
+            return &[];
+        };
+        let record = range(segment, found.offset, found.offset + found.header.size());
+        let payload = record.and_then(|record| record::payload(record, &found.header));
+        payload.unwrap_or_default()
+    }
+}
+
+/// A record that was found.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ScannedRecord {
+    pub(crate) header: RecordHeader,
+    pub(crate) offset: u64,
+    /// The number of indexes that the record covers.
+    pub(crate) span: u64,
+}
+
+impl ScannedRecord {
+    pub(crate) fn position(&self) -> Position {
+        self.header.position
+    }
+
+    /// Whether this is a placeholder for records that a repair dropped.
+    pub(crate) fn is_dropped(&self) -> bool {
+        self.header.flags & DROPPED != 0
+    }
+
+    /// Whether this record only fills a hole left by a repair.
+    pub(crate) fn is_filler(&self) -> bool {
+        self.header.flags & FILLER != 0
+    }
+}
+
+/// Records of one batch that are not readable.
+#[derive(Clone, Debug)]
+pub(crate) struct Missing {
+    pub(crate) damage: Damage,
+    /// The classes that the records may have had.
+    pub(crate) classes: Classes,
+    /// The number of records, if their batch header is intact.
+    pub(crate) count: Option<u64>,
+    /// The offset of their batch.
+    pub(crate) batch: u64,
+    /// The offset and length of each damaged region.
+    pub(crate) regions: Vec<(u64, u64)>,
+    /// The damaged record headers, to be trusted only if there is no better evidence.
+    pub(crate) hints: Vec<Hint>,
+}
+
+/// The fields that can still be read from a damaged record header.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Hint {
+    pub(crate) header: RecordHeader,
+    /// Whether a single damaged byte was found and corrected using the checksum.
+    pub(crate) is_corrected: bool,
+}
+
+/// The bytes of a segment, with the information needed to scan them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Scanner<'a> {
+    pub(crate) bytes: &'a [u8],
+    pub(crate) segment: u64,
+    pub(crate) salt: u64,
+    /// Whether the file was newly allocated, and so contains no stale data.
+    pub(crate) fresh: bool,
+    /// The end offset and number of the last batch, if known from a sidecar.
+    pub(crate) known_end: Option<(u64, u64)>,
+}
+
+impl Scanner<'_> {
+    /// Scans the whole segment, and reports events batch by batch because there are too many
+    /// records to collect. In the `last` segment, the final batch may be torn.
+    pub(crate) fn scan(&self, last: bool, emit: &mut dyn FnMut(&Event)) -> Scan {
+        self.scan_from(Scan::new(), last, emit)
+    }
+
+    /// As [`scan`](Self::scan), but continues after the batches that `scan` already covers.
+    pub(crate) fn scan_from(
+        &self,
+        mut scan: Scan,
+        last: bool,
+        emit: &mut dyn FnMut(&Event),
+    ) -> Scan {
+        loop {
+            let start = scan.end;
+            if let Some(header) = self.batch(start) {
+                let end = start + u64::from(header.length);
+                let (events, is_intact) = self.records(
+                    start + batch::HEADER_BYTES,
+                    end,
+                    header.classes,
+                    Some(header.count),
+                );
+                if !is_intact && last && self.next_batch(header.next()).is_none() {
+                    scan.torn_bytes = u64::from(header.length);
+                    return scan;
+                }
+                scan.add(header);
+                emit(&Event::Batch(header));
+                events.iter().for_each(&mut *emit);
+            } else if let Some(next) = self.next_batch(start + SECTOR) {
+                self.region(start, next).iter().for_each(&mut *emit);
+                scan.end = next;
+            } else if let Some((end, number)) =
+                self.known_end.filter(|(end, _)| !last && *end > start)
+            {
+                self.region(start, end).iter().for_each(&mut *emit);
+                scan.batches += 1;
+                scan.last_number = number;
+                scan.end = end;
+            } else {
+                scan.torn_bytes = self.torn_bytes(start);
+                return scan;
+            }
+        }
+    }
+
+    /// Returns the valid batch header at `offset`, if any.
+    pub(crate) fn batch(&self, offset: u64) -> Option<BatchHeader> {
+        BatchHeader::decode(self.bytes, offset, self.segment, Some(self.salt))
+    }
+
+    /// The first valid batch header at or after `offset`.
+    pub(crate) fn next_batch(&self, offset: u64) -> Option<u64> {
+        let mut offset = offset;
+        while offset < self.bytes.len() as u64 {
+            if self.batch(offset).is_some() {
+                return Some(offset);
+            }
+            offset += SECTOR;
+        }
+        None
+    }
+
+    /// Scans a batch whose header is damaged, up to the `next` valid batch.
+    fn region(&self, start: u64, next: u64) -> Vec<Event> {
+        let damage = self.damage(start, next - start, DamageKind::BatchHeader);
+        let (mut events, _) = self.records(start + batch::HEADER_BYTES, next, Classes::ALL, None);
+        if !events
+            .iter()
+            .any(|event| matches!(event, Event::Missing(_)))
+        {
+            let damage = Damage {
+                length: batch::HEADER_BYTES,
+                ..damage
+            };
+            events.insert(0, Event::Harmless(damage));
+        }
+        events
+    }
+
+    /// Scans the records from `start` to `end`, and returns whether all are intact. Without a
+    /// `count`, zeros that pad the last sector are not damage.
+    fn records(
+        &self,
+        start: u64,
+        end: u64,
+        classes: Classes,
+        count: Option<u32>,
+    ) -> (Vec<Event>, bool) {
+        let mut events = Vec::new();
+        let mut damages: Vec<(usize, Damage)> = Vec::new();
+        let mut hints = Vec::new();
+        let (mut found, mut is_intact, mut offset) = (0, true, start);
+        while offset < end {
+            if let Some(header) = RecordHeader::decode(self.bytes, offset, end, self.salt) {
+                let event = self.record(header, offset);
+                is_intact &= matches!(event, Event::Record(_));
+                events.push(event);
+                found += 1;
+                offset += header.size();
+                continue;
+            }
+            if count.is_none() && self.is_padding(start, offset, end) {
+                break;
+            }
+            let next = self.next_record(offset + 8, end);
+            damages.push((
+                events.len(),
+                self.damage(offset, next - offset, DamageKind::RecordHeader),
+            ));
+            let rest = range(self.bytes, offset, end).unwrap_or_default();
+            if hints.len() < HINTS_MAX {
+                hints.extend(self.hint(rest, offset));
+            }
+            is_intact = false;
+            offset = next;
+        }
+        let missing = count.map(|count| u64::from(count).saturating_sub(found));
+        is_intact &= missing.is_none_or(|missing| missing == 0);
+        // Report all missing records of a batch at its first damaged offset. Later records of the
+        // same shards show which indexes are missing.
+        if let Some((at, damage)) = damages.first().copied().filter(|_| missing != Some(0)) {
+            let length = damages.iter().map(|(_, damage)| damage.length).sum();
+            let damage = Damage { length, ..damage };
+            let regions = damages
+                .iter()
+                .map(|(_, damage)| (damage.offset, damage.length))
+                .collect();
+            let batch = start - batch::HEADER_BYTES;
+            let missing = Missing {
+                damage,
+                batch,
+                classes,
+                count: missing,
+                regions,
+                hints,
+            };
+            events.insert(at, Event::Missing(missing));
+        } else {
+            for (at, damage) in damages.into_iter().rev() {
+                events.insert(at, Event::Harmless(damage));
+            }
+        }
+        (events, is_intact)
+    }
+
+    fn record(&self, header: RecordHeader, offset: u64) -> Event {
+        let bytes = range(self.bytes, offset, offset + header.size()).unwrap_or_default();
+        let payload = record::payload(bytes, &header).unwrap_or_default();
+        let found = ScannedRecord {
+            header,
+            offset,
+            span: record::span(&header, payload),
+        };
+        let actual = checksum(payload);
+        if actual == header.payload_crc {
+            return Event::Record(found);
+        }
+        let kind = DamageKind::Payload {
+            expected: header.payload_crc,
+            actual,
+        };
+        let damage = self.damage(offset, header.size(), kind);
+        Event::Payload(ScannedRecord { span: 1, ..found }, damage)
+    }
+
+    fn hint(&self, record: &[u8], offset: u64) -> Option<Hint> {
+        if let Some(header) = record::correct_header(record, offset, self.salt) {
+            return Some(Hint {
+                header,
+                is_corrected: true,
+            });
+        }
+        RecordHeader::decode_unchecked(record).map(|header| Hint {
+            header,
+            is_corrected: false,
+        })
+    }
+
+    fn next_record(&self, offset: u64, end: u64) -> u64 {
+        let mut offset = offset;
+        while offset < end {
+            if RecordHeader::decode(self.bytes, offset, end, self.salt).is_some() {
+                return offset;
+            }
+            offset += 8;
+        }
+        end
+    }
+
+    /// Whether the bytes from `offset` to `end` only pad the records that begin at `start`.
+    fn is_padding(&self, start: u64, offset: u64, end: u64) -> bool {
+        let is_long = batch::HEADER_BYTES + offset - start >= batch::LONG_BYTES;
+        let unit = if is_long { PAGE as u64 } else { SECTOR };
+        match range(self.bytes, offset, end) {
+            Some(rest) => end - offset < unit && rest.iter().all(|byte| *byte == 0),
+            // Past the end of a truncated file, only a gap too short for a record is padding.
+            None => end - offset < record::HEADER_BYTES,
+        }
+    }
+
+    fn damage(&self, offset: u64, length: u64, kind: DamageKind) -> Damage {
+        Damage {
+            segment: self.segment,
+            offset,
+            length,
+            kind,
+        }
+    }
+
+    /// Estimates how many bytes were written past the end of the log since the file was prepared.
+    fn torn_bytes(&self, end: u64) -> u64 {
+        if self.fresh {
+            let rest = range(self.bytes, end, self.bytes.len() as u64).unwrap_or_default();
+            let clean = rest
+                .rchunks(PAGE)
+                .take_while(|page| page.iter().all(|byte| *byte == 0));
+            let dirty = rest.len().div_ceil(PAGE) - clean.count();
+            return rest.len().min(dirty * PAGE) as u64;
+        }
+        if BatchHeader::is_begun(self.bytes, end, self.salt) {
+            SECTOR
+        } else {
+            0
+        }
+    }
+}
+
+/// Returns the class of a missing record if known, and otherwise the most critical one possible.
+pub(crate) fn assumed_class(missing: &Missing) -> Class {
+    match missing.hints.as_slice() {
+        [hint] if hint.is_corrected && missing.count == Some(1) => hint.header.class,
+        hints => missing
+            .classes
+            .assume(hints.first().map(|hint| hint.header.class)),
+    }
+}
+
+const PAGE: usize = 4096;
+/// The maximum number of headers to correct per batch. Correction is brute force, and with more
+/// damage the records cannot be identified anyway.
+const HINTS_MAX: usize = 16;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn beyond_a_truncation_only_a_gap_shorter_than_a_record_is_padding() {
+        let source = Scanner {
+            bytes: &[0; 100],
+            segment: 1,
+            salt: 1,
+            fresh: true,
+            known_end: None,
+        };
+        assert!(source.is_padding(0, SECTOR - 8, SECTOR));
+        assert!(!source.is_padding(0, SECTOR - record::HEADER_BYTES, SECTOR));
+    }
+}

@@ -1,0 +1,173 @@
+//! Detects and handles segment files that are truncated, unreadable or wrongly named.
+//!
+//! The log walk reports their records as missing. Invariant: a file's bytes are preserved, and no
+//! file replaces another.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use crate::damage::{Damage, DamageKind};
+use crate::disk::{Disk, DiskFile};
+use crate::error::OpenError;
+use crate::format::names::{FileName, quarantine_name};
+use crate::format::segment::{self, SegmentHeader};
+use crate::layout::{to_usize, u64_at};
+use crate::recovery::listing::{Listing, SegmentFile, list_files};
+
+/// Describes a problem with the file as a whole, if there is one. The log walk, not this function,
+/// reports the damaged header of a used segment.
+pub(crate) fn file_problem<F: DiskFile>(
+    segment_file: &SegmentFile<F>,
+    used: bool,
+) -> io::Result<Option<String>> {
+    let segment = &segment_file.segment;
+    let head = read_head(segment_file)?;
+    if let Some(header) = SegmentHeader::decode(&head, segment.id) {
+        let (length, made) = (segment.length, header.length);
+        return Ok((length < made).then(|| format!("is truncated to {length} of {made} bytes")));
+    }
+    if used {
+        return Ok(None);
+    }
+    Ok(Some(match id_of(&head) {
+        Some(id) => format!("was originally named {}", FileName::Segment(id)),
+        None => format!(
+            "cannot be read ({} bytes): its contents are unknown",
+            segment.length
+        ),
+    }))
+}
+
+/// Whether the header is damaged in a few bytes only. An unused segment then has lost nothing,
+/// whereas one that was overwritten may have held the end of the log.
+pub(crate) fn has_minor_header_damage<F: DiskFile>(
+    segment_file: &SegmentFile<F>,
+) -> io::Result<bool> {
+    let (head, segment) = (read_head(segment_file)?, &segment_file.segment);
+    Ok(id_of(&head).is_none() && SegmentHeader::resembles(&head, segment.id, segment.length))
+}
+
+/// Returns the segment number stored in the header, if the header is intact.
+pub(crate) fn original_id<F: DiskFile>(segment_file: &SegmentFile<F>) -> io::Result<Option<u64>> {
+    read_head(segment_file).map(|head| id_of(&head))
+}
+
+/// Returns the length stored in the header, if the header is intact and matches the file name.
+pub(crate) fn original_length<F: DiskFile>(
+    segment_file: &SegmentFile<F>,
+) -> io::Result<Option<u64>> {
+    let head = read_head(segment_file)?;
+    let header = SegmentHeader::decode(&head, segment_file.segment.id);
+    Ok(header.map(|header| header.length))
+}
+
+fn read_head<F: DiskFile>(segment_file: &SegmentFile<F>) -> io::Result<Vec<u8>> {
+    let segment = &segment_file.segment;
+    let mut head = vec![0; to_usize(segment.length.min(segment::HEADER_BYTES))];
+    segment.file.read_at(&mut head, 0)?;
+    Ok(head)
+}
+
+fn id_of(head: &[u8]) -> Option<u64> {
+    u64_at(head, 8).filter(|id| SegmentHeader::decode(head, *id).is_some())
+}
+
+/// Renames segment files to the names stored in their headers, unless another file rightly has that
+/// name. Two files may have been swapped, so the renames go through intermediate names that a start
+/// ignores.
+pub(crate) fn restore_names<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError> {
+    let listing = list_files(disk)?;
+    let mut renames: BTreeMap<u64, u64> = BTreeMap::new();
+    for segment_file in &listing.unused {
+        let (id, name) = (
+            segment_file.segment.id,
+            FileName::Segment(segment_file.segment.id),
+        );
+        let original = original_id(segment_file).map_err(OpenError::io(name.to_string()))?;
+        if let Some(original) = original.filter(|original| *original != id) {
+            renames.insert(original, id);
+        }
+    }
+    let files = listing.used.iter().chain(&listing.unused);
+    let ids: Vec<u64> = files.map(|segment_file| segment_file.segment.id).collect();
+    // Cancel each rename whose target is held by a file that stays. That may block further renames.
+    while let Some(original) = renames.keys().copied().find(|original| {
+        let leaves = renames.values().any(|id| id == original);
+        ids.contains(original) && !leaves
+    }) {
+        renames.remove(&original);
+    }
+    let intermediate = |name: &str| format!("{name}-by-its-header");
+    let renamed = || -> io::Result<()> {
+        for (original, id) in &renames {
+            let name = FileName::Segment(*original).to_string();
+            disk.rename(&FileName::Segment(*id).to_string(), &intermediate(&name))?;
+        }
+        for original in renames.keys() {
+            let name = FileName::Segment(*original).to_string();
+            disk.rename(&intermediate(&name), &name)?;
+        }
+        disk.sync_folder()
+    };
+    if !renames.is_empty() {
+        renamed().map_err(OpenError::io("restoring segment names"))?;
+    }
+    let line = |(original, id): (&u64, &u64)| {
+        let (name, original) = (FileName::Segment(*id), FileName::Segment(*original));
+        format!("{name} was renamed to its original name, {original}")
+    };
+    Ok(renames.iter().map(line).collect())
+}
+
+/// Quarantines the segment files that are completely unreadable.
+pub(crate) fn quarantine_unreadable<D: Disk>(
+    disk: &D,
+    listing: &Listing<D::File>,
+) -> Result<Vec<String>, OpenError> {
+    let mut actions = Vec::new();
+    for segment_file in &listing.unused {
+        let name = FileName::Segment(segment_file.segment.id).to_string();
+        let move_file = || -> io::Result<Option<String>> {
+            let Some(what) = file_problem(segment_file, false)? else {
+                return Ok(None);
+            };
+            let target = quarantine_name(disk, &name)?;
+            disk.rename(&name, &target)?;
+            disk.sync_folder()?;
+            Ok(Some(format!("{name} quarantined as {target}: it {what}")))
+        };
+        actions.extend(move_file().map_err(OpenError::io(name.as_str()))?);
+    }
+    Ok(actions)
+}
+
+/// Accepts the loss of all segments after the last existing one, so that the log continues there.
+pub(crate) fn accept_missing_end<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
+    let Some(id) = list_files(disk)?.segment_without_successor() else {
+        return Ok(None);
+    };
+    let (name, sidecar) = (FileName::Segment(id), FileName::Sidecar(id).to_string());
+    let removed = disk.remove(&sidecar).and_then(|()| disk.sync_folder());
+    removed.map_err(OpenError::io(sidecar))?;
+    Ok(Some(format!(
+        "the journal now ends with {name}: later records are lost"
+    )))
+}
+
+/// Segments that were never written to and whose header has a few wrong bytes.
+pub(crate) fn unused_with_damaged_header<F: DiskFile>(
+    listing: &Listing<F>,
+) -> impl Iterator<Item = Damage> {
+    let unused = listing
+        .unused
+        .iter()
+        .filter(|segment_file| segment_file.has_damaged_header);
+    let repairable =
+        unused.filter(|segment_file| has_minor_header_damage(segment_file).unwrap_or(false));
+    repairable.map(|segment_file| Damage {
+        segment: segment_file.segment.id,
+        offset: 0,
+        length: segment::HEADER_BYTES,
+        kind: DamageKind::SegmentHeader,
+    })
+}

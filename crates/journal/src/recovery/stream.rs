@@ -1,0 +1,207 @@
+//! Reads the intact batches of a segment through a small buffer, for a quick start.
+//!
+//! It stops at anything but an intact batch, and leaves damage and torn writes to `scan`.
+//! Invariant: no record is passed on before every checksum of its batch has been verified.
+
+use std::io;
+use std::sync::mpsc;
+use std::thread;
+
+use crate::disk::DiskFile;
+use crate::disk::direct::AlignedBuffer;
+use crate::format::batch::{self, BatchHeader};
+use crate::format::record::{self, RecordHeader};
+use crate::layout::{PAGE, SECTOR, checksum, to_usize};
+use crate::recovery::listing::SegmentFile;
+use crate::recovery::scan::{Event, Scan, ScannedRecord};
+
+/// Bytes read at once, unless a batch is longer.
+const WINDOW_BYTES: u64 = 2 << 20;
+
+/// A part of a segment in memory.
+struct Window {
+    memory: AlignedBuffer,
+    start: u64,
+    end: u64,
+    /// The verified batches in it.
+    batches: Vec<BatchHeader>,
+}
+
+impl Window {
+    fn new() -> Self {
+        Self {
+            memory: AlignedBuffer::new(0),
+            start: 0,
+            end: 0,
+            batches: Vec::new(),
+        }
+    }
+
+    /// Reads at least the bytes from `start` to `end`, or up to the end of the segment.
+    fn read<F: DiskFile>(&mut self, from: &SegmentFile<F>, start: u64, end: u64) -> io::Result<()> {
+        self.start = start - start % PAGE;
+        self.end = end.next_multiple_of(PAGE).min(from.segment.length);
+        self.batches.clear();
+        let length = to_usize(self.end.saturating_sub(self.start));
+        if self.memory.bytes().len() < length {
+            self.memory = AlignedBuffer::new(length + to_usize(PAGE));
+        }
+        let bytes = self.memory.bytes_mut().get_mut(..length);
+        (from.segment.file).read_sectors_at(bytes.unwrap_or_default(), self.start)
+    }
+
+    /// The bytes from that offset in the segment to the end of the window.
+    fn from(&self, offset: u64) -> &[u8] {
+        let range = to_usize(offset - self.start)..to_usize(self.end.saturating_sub(self.start));
+        self.memory.bytes().get(range).unwrap_or_default()
+    }
+
+    fn batch<F>(&self, of: &SegmentFile<F>, offset: u64) -> Option<BatchHeader> {
+        BatchHeader::decode_at(
+            self.from(offset),
+            offset,
+            of.segment.id,
+            Some(of.segment.salt),
+        )
+    }
+
+    fn is_intact(&self, batch: &BatchHeader) -> bool {
+        let (mut offset, mut count) = (batch.offset + batch::HEADER_BYTES, 0);
+        while offset < batch.end() {
+            let bytes = self.from(offset);
+            let header = RecordHeader::check(bytes, offset, batch.salt).filter(|header| {
+                record::payload(bytes, header).map(checksum) == Some(header.payload_crc)
+            });
+            let Some(header) = header else {
+                return false;
+            };
+            offset += header.size();
+            count += 1;
+        }
+        offset == batch.end() && count == batch.count
+    }
+
+    fn emit(&self, scan: &mut Scan, emit: &mut impl FnMut(&Event, &[u8])) {
+        for batch in &self.batches {
+            scan.add(*batch);
+            emit(&Event::Batch(*batch), &[]);
+            let mut offset = batch.offset + batch::HEADER_BYTES;
+            while offset < batch.end()
+                && let Some(header) = RecordHeader::decode_unchecked(self.from(offset))
+            {
+                let payload = record::payload(self.from(offset), &header).unwrap_or_default();
+                let span = record::span(&header, payload);
+                let found = ScannedRecord {
+                    header,
+                    offset,
+                    span,
+                };
+                emit(&Event::Record(found), payload);
+                offset += header.size();
+            }
+        }
+    }
+}
+
+impl<F: DiskFile> SegmentFile<F> {
+    /// Continues `scan` over the intact batches, and passes each record on with its payload.
+    /// Returns whether the log of this segment ends there, with no trace of a later write.
+    pub(crate) fn stream(
+        &self,
+        scan: &mut Scan,
+        mut emit: impl FnMut(&Event, &[u8]),
+    ) -> io::Result<bool> {
+        let (start, written) = (scan.end, self.segment.file.written_end());
+        if written.min(self.segment.length) <= start + 2 * WINDOW_BYTES {
+            return self.verify(start, written, |window| {
+                window.emit(scan, &mut emit);
+                window
+            });
+        }
+        // Reading and verifying take about as long as replaying, so they run in parallel with it.
+        let (verified, to_replay) = mpsc::sync_channel(1);
+        let (replayed, to_reuse) = mpsc::channel();
+        thread::scope(|scope| {
+            let reader = scope.spawn(move || {
+                self.verify(start, written, |window| {
+                    // The receiver is gone only after a panic, which the scope passes on.
+                    drop(verified.send(window));
+                    to_reuse.try_recv().unwrap_or_else(|_| Window::new())
+                })
+            });
+            for window in to_replay {
+                window.emit(scan, &mut emit);
+                drop(replayed.send(window));
+            }
+            let joined = reader.join();
+            joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+
+    /// The valid batch header at that offset.
+    pub(crate) fn batch_at(&self, offset: u64) -> io::Result<Option<BatchHeader>> {
+        let mut window = Window::new();
+        window.read(self, offset, offset + SECTOR)?;
+        Ok(window.batch(self, offset))
+    }
+
+    /// Hands windows of verified batches to `exchange`, which returns one to fill next. The file
+    /// has only zeros from `written` on.
+    fn verify(
+        &self,
+        mut offset: u64,
+        written: u64,
+        mut exchange: impl FnMut(Window) -> Window,
+    ) -> io::Result<bool> {
+        let (mut window, mut wanted) = (Window::new(), 0);
+        loop {
+            let ahead = (offset + WINDOW_BYTES).min(written.max(offset + SECTOR));
+            window.read(self, offset, ahead.max(wanted))?;
+            let is_done = loop {
+                if offset >= window.end {
+                    break window.end >= self.segment.length;
+                }
+                let Some(batch) = window.batch(self, offset) else {
+                    break true;
+                };
+                if batch.end() > window.end {
+                    wanted = batch.end();
+                    break wanted > self.segment.length;
+                }
+                if !window.is_intact(&batch) {
+                    break true;
+                }
+                window.batches.push(batch);
+                offset = batch.next();
+            };
+            if !window.batches.is_empty() {
+                window = exchange(window);
+            }
+            if is_done {
+                return self.ends_at(offset, written, window);
+            }
+        }
+    }
+
+    /// Whether nothing was written from `offset` on since the segment was prepared.
+    fn ends_at(&self, mut offset: u64, written: u64, mut window: Window) -> io::Result<bool> {
+        if let Some(known) = &self.contents {
+            return Ok(known.end == offset);
+        }
+        while offset < written.min(self.segment.length) {
+            window.read(self, offset, written.min(offset + WINDOW_BYTES))?;
+            let is_written = |sector: &[u8]| {
+                if self.fresh {
+                    sector.iter().fold(0, |any, byte| any | byte) != 0
+                } else {
+                    BatchHeader::is_begun(sector, 0, self.segment.salt)
+                }
+            };
+            if window.from(offset).chunks(to_usize(SECTOR)).any(is_written) {
+                return Ok(false);
+            }
+            offset = window.end;
+        }
+        Ok(true)
+    }
+}

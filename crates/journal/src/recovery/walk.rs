@@ -1,0 +1,548 @@
+//! The read-only pass over the whole log, shared by recovery, verification and repair.
+//!
+//! Invariant: no inconsistency is silently ignored. It ends the walk or, in lenient mode, is added
+//! to the report.
+
+use menzil_model::{Class, Position, ShardId};
+
+use crate::damage::{Damage, DamageKind};
+use crate::disk::DiskFile;
+use crate::error::OpenError;
+use crate::format::batch::Classes;
+use crate::format::names::FileName;
+use crate::format::segment;
+use crate::index::contents::Contents;
+use crate::layout::{to_u32, to_usize};
+use crate::recovery::continuity::{Continuity, Discontinuity, LostRecords};
+use crate::recovery::listing::{Listing, SegmentFile};
+use crate::recovery::replay::Replay;
+use crate::recovery::resume_file;
+use crate::recovery::scan::{Event, Missing, Scan, ScannedRecord};
+use crate::report::{Quarantined, Report, TornTail};
+
+/// Receives the findings of a log walk.
+pub(crate) trait Visitor {
+    /// Receives an intact record that follows the checkpoint of its shard.
+    fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String>;
+    /// A record that is damaged or lost.
+    fn quarantined(&mut self, position: Position, class: Class, what: &Damage);
+    /// Receives each scan event of a segment, in file order.
+    fn found(&mut self, _segment: u64, _event: &Event) {}
+    /// A segment was read.
+    fn segment(&mut self, _segment: u64, _scan: &Scan) {}
+    /// Batches are missing at the end of a segment.
+    fn end_missing(&mut self, _missing: &Missing) {}
+    /// Receives a range of records that damage has destroyed.
+    fn lost(&mut self, _lost: &LostRecords) {}
+}
+
+impl Visitor for &mut dyn Replay {
+    fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String> {
+        (**self).record(position, class, payload)
+    }
+
+    fn quarantined(&mut self, position: Position, class: Class, what: &Damage) {
+        (**self).quarantined(position, class, what);
+    }
+}
+
+/// Records that no file has and no damage explains.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Gap {
+    pub(crate) shard: ShardId,
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+    /// The segment with the next record of the shard.
+    pub(crate) segment: u64,
+}
+
+/// The state and results of a log walk.
+#[derive(Debug)]
+pub(crate) struct Walk {
+    continuity: Continuity,
+    damaged_checkpoints: Vec<(ShardId, u64)>,
+    /// Whether to read even the segments that checkpoints cover, and to continue after errors that
+    /// would prevent a start.
+    lenient: bool,
+    /// A buffer for the segment being read, reused between segments.
+    buffer: Vec<u8>,
+    pub(crate) report: Report,
+    pub(crate) segments_read: u64,
+    pub(crate) replayed: u64,
+    pub(crate) replayed_bytes: u64,
+    pub(crate) last_number: u64,
+    pub(crate) last_seconds: u32,
+    /// The contents of each used segment, in log order.
+    pub(crate) contents: Vec<Contents>,
+    pub(crate) gaps: Vec<Gap>,
+}
+
+impl Walk {
+    pub(crate) fn new<F>(listing: &Listing<F>, lenient: bool) -> Self {
+        let checkpoints = &listing.checkpoints;
+        let mut report = Report {
+            checkpoints: checkpoints
+                .newest
+                .iter()
+                .map(|(shard, at, _)| (*shard, *at))
+                .collect(),
+            ..Report::default()
+        };
+        let damaged = listing.damaged_checkpoint_files();
+        report.checkpoints_damaged = damaged.map(|name| name.to_string()).collect();
+        Self {
+            continuity: Continuity::new(checkpoints.indexes()),
+            damaged_checkpoints: checkpoints.damaged.clone(),
+            lenient,
+            buffer: Vec::new(),
+            report,
+            segments_read: 0,
+            replayed: 0,
+            replayed_bytes: 0,
+            last_number: 0,
+            last_seconds: 0,
+            contents: Vec::new(),
+            gaps: Vec::new(),
+        }
+    }
+
+    /// Walks over all used segments.
+    pub(crate) fn run<F: DiskFile>(
+        &mut self,
+        listing: &Listing<F>,
+        visitor: &mut dyn Visitor,
+    ) -> Result<(), OpenError> {
+        let mut used = listing.used.iter().peekable();
+        while let Some(segment_file) = used.next() {
+            let next = used.peek().copied();
+            let known = segment_file
+                .contents
+                .as_ref()
+                .filter(|contents| next.is_some() && !self.lenient && self.is_covered(contents));
+            if let Some(contents) = known {
+                self.skip(contents);
+                self.contents.push(contents.clone());
+            } else {
+                self.read(segment_file, next, &listing.resume, visitor)?;
+            }
+            self.report.segments += 1;
+        }
+        match self.continuity.finish() {
+            Ok(lost) => lost
+                .iter()
+                .try_for_each(|lost| self.report_lost(lost, visitor))?,
+            Err(discontinuity) => self.discontinuity(discontinuity, Location::default())?,
+        }
+        self.check_damaged_checkpoints()
+    }
+
+    /// Refuses a log whose end is known to be missing, which no gap between records shows.
+    pub(crate) fn check_last<F>(&mut self, listing: &Listing<F>) -> Result<(), OpenError> {
+        match listing.segment_without_successor() {
+            Some(segment) => self.refuse(OpenError::EndMissing { segment }),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the report, completed with the indexes that each shard has.
+    pub(crate) fn into_report(mut self) -> Report {
+        for contents in &self.contents {
+            self.report.add_held(contents);
+        }
+        self.report
+    }
+
+    /// The last index of every shard, checkpoints included.
+    pub(crate) fn last_indexes(&self) -> menzil_model::Map<ShardId, u64> {
+        self.continuity.last_indexes()
+    }
+
+    /// Whether every batch since the first is still there.
+    pub(crate) fn has_whole_log(&self) -> bool {
+        let mut written = self.contents.iter().filter(|file| file.last_number > 0);
+        let last = written.try_fold(0, |last, file| {
+            (file.first_number <= last + 1).then_some(file.last_number)
+        });
+        last.is_some()
+    }
+
+    /// Whether all records of the segment lie below the checkpoints of their shards.
+    fn is_covered(&self, contents: &Contents) -> bool {
+        let mut runs = contents.runs.iter();
+        runs.all(|(shard, run)| run.last <= self.continuity.covered(*shard))
+    }
+
+    fn skip(&mut self, contents: &Contents) {
+        for (shard, run) in &contents.runs {
+            self.continuity.skip(*shard, run.last);
+        }
+        self.last_number = contents.last_number;
+    }
+
+    fn read<F: DiskFile>(
+        &mut self,
+        segment_file: &SegmentFile<F>,
+        next: Option<&SegmentFile<F>>,
+        resume: &[u8],
+        visitor: &mut dyn Visitor,
+    ) -> Result<(), OpenError> {
+        let id = segment_file.segment.id;
+        let failed = || OpenError::io(FileName::Segment(id).to_string());
+        let mut contents = resume_file::decode(resume, segment_file)
+            .map_err(failed())?
+            .filter(|contents| !self.lenient && self.is_covered(contents))
+            .unwrap_or_default();
+        let mut scan = Scan::new();
+        if contents.end > 0 {
+            self.skip(&contents);
+            (scan.batches, scan.end) = (1, contents.end);
+            (scan.first, scan.last_number) = (segment_file.first, contents.last_number);
+        }
+        let mut bytes = std::mem::take(&mut self.buffer);
+        let (is_lenient, mut outcome) = (self.lenient, Ok(()));
+        let mut emit = |event: &Event, payload: &[u8]| {
+            visitor.found(id, event);
+            if outcome.is_ok()
+                && let Err(error) = self.event(event, id, payload, &mut contents, visitor)
+            {
+                outcome = Err(error);
+            }
+        };
+        if is_lenient
+            || !segment_file
+                .stream(&mut scan, &mut emit)
+                .map_err(failed())?
+        {
+            segment_file.read_into(&mut bytes).map_err(failed())?;
+            let mut emit = |event: &Event| emit(event, event.payload(&bytes));
+            scan = (segment_file.scanner(&bytes)).scan_from(scan, next.is_none(), &mut emit);
+        }
+        outcome?;
+        self.segments_read += 1;
+        self.report.batches += scan.batches;
+        if segment_file.has_damaged_header {
+            let length = segment::HEADER_BYTES;
+            let kind = DamageKind::SegmentHeader;
+            self.report.harmless.push(Damage {
+                segment: id,
+                offset: 0,
+                length,
+                kind,
+            });
+        }
+        let first = scan.first.or(segment_file.first);
+        contents.end = scan.end;
+        contents.first_number = first.map_or(0, |first| first.number);
+        contents.last_number = scan.last_number;
+        contents.previous = first.map_or(0, |first| first.previous);
+        if scan.batches > 0 {
+            self.last_number = scan.last_number;
+        }
+        match next {
+            Some(next) => self.check_end(id, &scan, next, segment_file.segment.length, visitor),
+            None if scan.torn_bytes > 0 => {
+                let torn = TornTail {
+                    segment: id,
+                    offset: scan.end,
+                    bytes: scan.torn_bytes,
+                };
+                self.report.torn = Some(torn);
+            }
+            None => {}
+        }
+        self.contents.push(contents);
+        visitor.segment(id, &scan);
+        self.buffer = bytes;
+        Ok(())
+    }
+
+    fn event(
+        &mut self,
+        event: &Event,
+        segment: u64,
+        payload: &[u8],
+        contents: &mut Contents,
+        visitor: &mut dyn Visitor,
+    ) -> Result<(), OpenError> {
+        match event {
+            Event::Batch(header) => {
+                self.last_seconds = header.seconds;
+                Ok(())
+            }
+            Event::Harmless(damage) => {
+                self.report.harmless.push(*damage);
+                Ok(())
+            }
+            Event::Missing(missing) => {
+                self.continuity.missing(missing.clone());
+                Ok(())
+            }
+            Event::Record(found) if found.is_filler() => Ok(()),
+            Event::Record(found) => {
+                self.check_sequence(found, segment, visitor)?;
+                if found.is_dropped() {
+                    self.report.dropped += found.span;
+                    contents.push_dropped(found.position(), found.span);
+                    return Ok(());
+                }
+                let offset = to_u32(to_usize(found.offset));
+                contents.push(found.position(), offset, found.header.size());
+                self.replay(found, segment, payload, visitor)
+            }
+            Event::Payload(found, damage) => {
+                self.check_sequence(found, segment, visitor)?;
+                let offset = to_u32(to_usize(found.offset));
+                contents.push(found.position(), offset, found.header.size());
+                self.quarantine(found.position(), found.header.class, *damage, visitor)
+            }
+        }
+    }
+
+    fn replay(
+        &mut self,
+        found: &ScannedRecord,
+        segment: u64,
+        payload: &[u8],
+        visitor: &mut dyn Visitor,
+    ) -> Result<(), OpenError> {
+        self.report.records += 1;
+        self.report.bytes += u64::from(found.header.length);
+        let position = found.position();
+        if position.index <= self.continuity.covered(position.shard) {
+            return Ok(());
+        }
+        self.replayed += 1;
+        self.replayed_bytes += u64::from(found.header.length);
+        match visitor.record(position, found.header.class, payload) {
+            Ok(()) => Ok(()),
+            Err(message) => self.refuse(OpenError::Replay {
+                position: Some(position),
+                message: format!("{message} ({})", FileName::Segment(segment)),
+            }),
+        }
+    }
+
+    /// Checks that the record is the next of its shard, and reports any records lost before it.
+    fn check_sequence(
+        &mut self,
+        found: &ScannedRecord,
+        segment: u64,
+        visitor: &mut dyn Visitor,
+    ) -> Result<(), OpenError> {
+        match self.continuity.record(found) {
+            Ok(None) => Ok(()),
+            Ok(Some(lost)) => self.report_lost(&lost, visitor),
+            Err(discontinuity) => self.discontinuity(
+                discontinuity,
+                Location {
+                    segment,
+                    offset: found.offset,
+                },
+            ),
+        }
+    }
+
+    fn report_lost(
+        &mut self,
+        lost: &LostRecords,
+        visitor: &mut dyn Visitor,
+    ) -> Result<(), OpenError> {
+        visitor.lost(lost);
+        for index in lost.first.index..lost.first.index.saturating_add(lost.count) {
+            let position = Position {
+                index,
+                ..lost.first
+            };
+            self.quarantine(position, lost.class, lost.damage, visitor)?;
+        }
+        Ok(())
+    }
+
+    fn quarantine(
+        &mut self,
+        position: Position,
+        class: Class,
+        damage: Damage,
+        visitor: &mut dyn Visitor,
+    ) -> Result<(), OpenError> {
+        self.report.quarantined.push(Quarantined {
+            position,
+            class,
+            damage,
+        });
+        if class == Class::Topology {
+            // The checkpoint already includes the effect of a record that it covers.
+            if position.index <= self.continuity.covered(position.shard) {
+                return Ok(());
+            }
+            return self.refuse(OpenError::CorruptTopology {
+                position: Some(position),
+                segment: damage.segment,
+                offset: damage.offset,
+                what: damage.to_string(),
+            });
+        }
+        visitor.quarantined(position, class, &damage);
+        Ok(())
+    }
+
+    /// Checks that a segment's last batch directly precedes the first batch of the next segment.
+    fn check_end<F>(
+        &mut self,
+        id: u64,
+        scan: &Scan,
+        next: &SegmentFile<F>,
+        length: u64,
+        visitor: &mut dyn Visitor,
+    ) {
+        let Some(first) = next.first.filter(|first| first.previous == id) else {
+            return;
+        };
+        if scan.batches == 0 || first.number != scan.last_number + 1 {
+            let kind = DamageKind::MissingBatches;
+            let rest = length.saturating_sub(scan.end);
+            let missing = Missing {
+                damage: Damage {
+                    segment: id,
+                    offset: scan.end,
+                    length: rest,
+                    kind,
+                },
+                batch: scan.end,
+                classes: Classes::ALL,
+                count: None,
+                regions: vec![(scan.end, rest)],
+                hints: Vec::new(),
+            };
+            visitor.end_missing(&missing);
+            self.continuity.missing(missing);
+        }
+    }
+
+    /// Checks that the recovered state reaches at least the index of each damaged checkpoint.
+    fn check_damaged_checkpoints(&mut self) -> Result<(), OpenError> {
+        let last = self.continuity.last_indexes();
+        for (shard, index) in self.damaged_checkpoints.clone() {
+            if last.get(&shard).is_none_or(|last| *last < index) {
+                self.refuse(corrupt_checkpoint(shard, index))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn discontinuity(
+        &mut self,
+        discontinuity: Discontinuity,
+        location: Location,
+    ) -> Result<(), OpenError> {
+        let Location { segment, offset } = location;
+        let error = match discontinuity {
+            Discontinuity::Gap {
+                shard,
+                first,
+                found,
+            } => {
+                let last = found.saturating_sub(1);
+                self.gaps.push(Gap {
+                    shard,
+                    first,
+                    last,
+                    segment,
+                });
+                let damaged = |(of, _): &&(ShardId, u64)| *of == shard;
+                if let Some((_, index)) = self.damaged_checkpoints.iter().find(damaged) {
+                    corrupt_checkpoint(shard, *index)
+                } else {
+                    OpenError::Incomplete {
+                        shard,
+                        first,
+                        last,
+                        segment,
+                    }
+                }
+            }
+            Discontinuity::Order { position, last } => {
+                let what = format!("record {position} comes after record {last} of its shard");
+                OpenError::Corrupt {
+                    segment,
+                    offset,
+                    what,
+                }
+            }
+            Discontinuity::Unidentified {
+                damage,
+                classes_topology: true,
+            } => OpenError::CorruptTopology {
+                position: None,
+                segment: damage.segment,
+                offset: damage.offset,
+                what: damage.to_string(),
+            },
+            Discontinuity::Unidentified {
+                damage,
+                classes_topology: false,
+            } => OpenError::Corrupt {
+                segment: damage.segment,
+                offset: damage.offset,
+                what: format!("{damage}, and the lost records cannot be identified"),
+            },
+        };
+        self.refuse(error)
+    }
+
+    /// Passes the newest intact checkpoints to `replay`.
+    pub(crate) fn replay_checkpoints<F>(
+        &mut self,
+        listing: &Listing<F>,
+        replay: &mut dyn Replay,
+    ) -> Result<(), OpenError> {
+        for (shard, index, payload) in &listing.checkpoints.newest {
+            if let Err(message) = replay.checkpoint(*shard, *index, payload) {
+                self.refuse(OpenError::Replay {
+                    position: None,
+                    message: format!("{message} ({})", FileName::Checkpoint(*shard, *index)),
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses the start if there are problems with files. In lenient mode, only reports them.
+    pub(crate) fn refuse_files(&mut self, problems: Vec<String>) -> Result<(), OpenError> {
+        if self.lenient {
+            self.report.past_repair |= !problems.is_empty();
+            self.report.refusals.extend(problems);
+        } else if !problems.is_empty() {
+            return Err(OpenError::Files { problems });
+        }
+        Ok(())
+    }
+
+    /// Ends the walk with the error. In lenient mode, adds it to the report instead, without its
+    /// advice, which depends on the command.
+    pub(crate) fn refuse(&mut self, error: OpenError) -> Result<(), OpenError> {
+        if self.lenient {
+            self.report.past_repair |= matches!(
+                error,
+                OpenError::CorruptCheckpoint { .. } | OpenError::Incomplete { .. }
+            );
+            self.report.refusals.push(error.what());
+            return Ok(());
+        }
+        Err(error)
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Location {
+    segment: u64,
+    offset: u64,
+}
+
+fn corrupt_checkpoint(shard: ShardId, index: u64) -> OpenError {
+    OpenError::CorruptCheckpoint {
+        shard,
+        index,
+        name: FileName::Checkpoint(shard, index).to_string(),
+    }
+}

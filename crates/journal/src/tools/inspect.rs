@@ -1,0 +1,135 @@
+//! Usage statistics of a data directory: files, record classes, and live and dead space.
+//!
+//! The caller supplies the reference counts. Use `verify` to report damage.
+
+use std::collections::BTreeMap;
+
+use menzil_model::{Class, Position, ShardId};
+
+use crate::damage::Damage;
+use crate::disk::{Disk, DiskFile};
+use crate::error::OpenError;
+use crate::format::names::FileName;
+use crate::index::{FileKind, LocationIndex, SegmentUse};
+use crate::recovery::cold_scan;
+use crate::recovery::listing::{Listing, list_files, lock_existing_journal};
+use crate::recovery::replay::Replay;
+use crate::recovery::scan::Event;
+use crate::recovery::walk::{Visitor, Walk};
+
+/// The usage statistics of a data directory.
+#[derive(Debug)]
+pub struct Inspection<D: Disk> {
+    locations: LocationIndex<D::File>,
+    /// Records and bytes of each class that are in the log, headers included.
+    pub classes: BTreeMap<Class, (u64, u64)>,
+    /// The index and size of each shard's newest intact checkpoint.
+    pub checkpoints: BTreeMap<ShardId, (u64, u64)>,
+    /// Segments that are ready to be written to.
+    pub prepared: u64,
+    /// The number of dead segments kept for reuse.
+    pub spares: u64,
+    /// Bytes of all files.
+    pub folder_bytes: u64,
+    _lock: Option<D::Lock>,
+}
+
+impl<D: Disk> Inspection<D> {
+    /// Locks the directory, reads all of it and replays it.
+    pub fn new(disk: &D, replay: &mut dyn Replay) -> Result<Self, OpenError> {
+        let lock = lock_existing_journal(disk)?;
+        let listing = list_files(disk)?;
+        let mut checkpoints = BTreeMap::new();
+        for (shard, index, payload) in &listing.checkpoints.newest {
+            checkpoints.insert(*shard, (*index, payload.len() as u64));
+            let replayed = replay.checkpoint(*shard, *index, payload);
+            replayed.map_err(|message| OpenError::Replay {
+                position: None,
+                message,
+            })?;
+        }
+        let mut walk = Walk::new(&listing, true);
+        let mut counting = Counting {
+            replay,
+            classes: BTreeMap::new(),
+        };
+        walk.run(&listing, &mut counting)?;
+        let cold = cold_scan::read_all(&listing, &mut counting, &mut walk.report)?;
+        let classes = counting.classes;
+        let folder_bytes = folder_bytes(disk)?;
+        let (prepared, spares) = (listing.unused.len() as u64, listing.spares.len() as u64);
+        let mut locations = location_index(listing, walk);
+        for file in cold {
+            locations.add(file.segment, file.contents, FileKind::Cold);
+        }
+        Ok(Self {
+            locations,
+            classes,
+            checkpoints,
+            prepared,
+            spares,
+            folder_bytes,
+            _lock: lock,
+        })
+    }
+
+    /// Adds `references` to each of `count` consecutive records. Returns the number of records
+    /// found.
+    pub fn need(&mut self, shard: ShardId, first: u64, count: u64, references: u32) -> u64 {
+        let last = first.saturating_add(count.saturating_sub(1));
+        self.locations
+            .add_references(shard, first, last, references)
+    }
+
+    /// Returns the usage of each file. Call it after all references have been added.
+    pub fn files(&mut self) -> Vec<SegmentUse> {
+        self.locations.resolve_duplicates();
+        self.locations.uses()
+    }
+}
+
+/// Counts records by class, and forwards them to a `Replay`.
+struct Counting<'a> {
+    replay: &'a mut dyn Replay,
+    classes: BTreeMap<Class, (u64, u64)>,
+}
+
+impl Visitor for Counting<'_> {
+    fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String> {
+        self.replay.record(position, class, payload)
+    }
+
+    fn quarantined(&mut self, _: Position, _: Class, _: &Damage) {}
+
+    fn found(&mut self, _: u64, event: &Event) {
+        if let Event::Record(found) = event
+            && !found.is_filler()
+        {
+            let (records, bytes) = self.classes.entry(found.header.class).or_default();
+            *records += 1;
+            *bytes += found.header.size();
+        }
+    }
+}
+
+fn location_index<F>(listing: Listing<F>, walk: Walk) -> LocationIndex<F> {
+    let mut locations = LocationIndex::default();
+    let mut used = listing.used.into_iter().zip(walk.contents).peekable();
+    while let Some((segment_file, contents)) = used.next() {
+        let kind = match used.peek() {
+            Some(_) => FileKind::Sealed,
+            None => FileKind::Open,
+        };
+        locations.add(segment_file.segment, contents, kind);
+    }
+    locations
+}
+
+fn folder_bytes<D: Disk>(disk: &D) -> Result<u64, OpenError> {
+    let names = disk.list();
+    let names = names.map_err(OpenError::io("listing the data directory"))?;
+    // An entry that cannot be opened is not a journal file.
+    let length = |name: &String| disk.open(name).and_then(|file| file.len()).unwrap_or(0);
+    let ours = |name: &&String| !matches!(FileName::parse(name), FileName::Temporary);
+    Ok(names.iter().filter(ours).map(length).sum())
+}

@@ -1,0 +1,535 @@
+//! Repairs a data directory that cannot be opened, or that reports the same damage at every start.
+//!
+//! A repair cannot recover lost bytes: it reports the losses and makes the rest readable.
+//! Invariant: damaged bytes are durably copied to a `quarantine-…` file before they are
+//! overwritten, and every lost index is accounted for by a placeholder record.
+//!
+//! ```text
+//! │ record 4 │ ✗✗✗✗✗✗✗✗✗✗✗✗✗✗✗ │ record 7 │
+//! │ record 4 │ dropped 5..=6 │ filler │ record 7 │      the same bytes after repair
+//! ```
+
+use std::collections::BTreeMap;
+use std::io;
+
+use menzil_model::{Class, Map, Position, ShardId};
+
+use crate::damage::{Damage, DamageKind};
+use crate::disk::{Disk, DiskFile};
+use crate::error::OpenError;
+use crate::format::batch::{self, BatchHeader, Classes};
+use crate::format::names::{FileName, write_atomic};
+use crate::format::record::{self, DROPPED, FILLER, RecordHeader};
+use crate::format::segment::{self, SegmentHeader};
+use crate::layout::{SECTOR, range, sectors, to_u32, to_usize};
+use crate::recovery::continuity::LostRecords;
+use crate::recovery::listing::{SegmentFile, ensure_locked, list_files, lock_existing_journal};
+use crate::recovery::missing;
+use crate::recovery::resume_file;
+use crate::recovery::scan::{Event, Missing, Scan, ScannedRecord};
+use crate::recovery::segment_checks::{original_length, restore_names};
+use crate::recovery::walk::{Visitor, Walk};
+use crate::report::Report;
+use crate::tools::cold_repair::repair_cold_file;
+use crate::tools::salvage::{Salvage, accept_losses};
+
+/// Quarantines damaged data and reports the lost records. The report lists the findings and the
+/// actions taken; open the directory afterwards to see whether they were sufficient. A shard that
+/// has lost its checkpoint needs [`repair_with`].
+pub fn repair<D: Disk>(disk: &D) -> Result<Report, OpenError> {
+    repair_all(disk, None)
+}
+
+/// As [`repair`], and a shard whose state is lost continues with the state that `salvage` returns.
+pub fn repair_with<D: Disk>(disk: &D, salvage: &mut Salvage<'_>) -> Result<Report, OpenError> {
+    repair_all(disk, Some(salvage))
+}
+
+fn repair_all<D: Disk>(disk: &D, salvage: Option<&mut Salvage<'_>>) -> Result<Report, OpenError> {
+    let _lock = ensure_locked(disk, lock_existing_journal(disk)?)?;
+    resume_file::remove(disk).map_err(OpenError::io(crate::format::names::RESUME))?;
+    let renamed = restore_names(disk)?;
+    let listing = list_files(disk)?;
+    let mut walk = Walk::new(&listing, true);
+    let mut plan = Plan::default();
+    walk.refuse_files(missing::required(&listing)?)?;
+    walk.run(&listing, &mut plan)?;
+    walk.check_last(&listing)?;
+    let last = walk.last_number;
+    let mut report = walk.into_report();
+    report.actions = renamed;
+    let numbers: Vec<u64> = listing
+        .used
+        .iter()
+        .skip(1)
+        .map(|next| next.number)
+        .collect();
+    for (at, segment_file) in listing.used.iter().enumerate() {
+        let last_batch_number = numbers.get(at).map_or(last, |next| next.saturating_sub(1));
+        let id = segment_file.segment.id;
+        let done = repair_segment(disk, segment_file, &plan, last_batch_number)
+            .map_err(OpenError::io(FileName::Segment(id).to_string()))?;
+        report.actions.extend(done.actions);
+        report.unmended.extend(done.unrepaired);
+    }
+    for (segment_file, id) in listing.cold.iter().zip(listing.next_id..) {
+        let name = FileName::Cold(segment_file.segment.id).to_string();
+        let actions = repair_cold_file(disk, segment_file, id).map_err(OpenError::io(name))?;
+        report.actions.extend(actions);
+    }
+    report.actions.extend(describe_lost(&plan));
+    accept_losses(disk, &missing::absent(&listing), salvage, &mut report)?;
+    Ok(report)
+}
+
+/// The damage that the log walk found.
+#[derive(Debug, Default)]
+struct Plan {
+    segments: Map<u64, SegmentDamage>,
+    lost: Vec<LostRecords>,
+}
+
+/// The damage of one segment.
+#[derive(Debug, Default)]
+struct SegmentDamage {
+    /// Records with a damaged payload.
+    payloads: Vec<(ScannedRecord, Damage)>,
+    missing: Vec<Missing>,
+    /// Damaged headers that caused no loss of records.
+    batches: Vec<Damage>,
+    /// The valid record headers, by offset. `starts` has the batch headers.
+    records: BTreeMap<u64, RecordHeader>,
+    starts: BTreeMap<u64, BatchHeader>,
+    end: u64,
+}
+
+impl Visitor for Plan {
+    fn record(&mut self, _: Position, _: Class, _: &[u8]) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn quarantined(&mut self, _: Position, _: Class, _: &Damage) {}
+
+    fn lost(&mut self, lost: &LostRecords) {
+        self.lost.push(*lost);
+    }
+
+    fn end_missing(&mut self, missing: &Missing) {
+        self.segments
+            .entry(missing.damage.segment)
+            .or_default()
+            .missing
+            .push(missing.clone());
+    }
+
+    fn found(&mut self, segment: u64, event: &Event) {
+        let findings = self.segments.entry(segment).or_default();
+        match event {
+            Event::Batch(header) => {
+                findings.starts.insert(header.offset, *header);
+            }
+            Event::Record(found) => {
+                findings.records.insert(found.offset, found.header);
+            }
+            Event::Payload(found, damage) => {
+                findings.records.insert(found.offset, found.header);
+                findings.payloads.push((*found, *damage));
+            }
+            Event::Missing(missing) => findings.missing.push(missing.clone()),
+            Event::Harmless(damage) => findings.batches.push(*damage),
+        }
+    }
+
+    fn segment(&mut self, segment: u64, scan: &Scan) {
+        self.segments.entry(segment).or_default().end = scan.end;
+    }
+}
+
+/// Returns one line for each range of lost records.
+fn describe_lost(plan: &Plan) -> Vec<String> {
+    let line = |lost: &LostRecords| {
+        let last = lost.first.index + lost.count - 1;
+        format!("dropped {:?} records {} to {last}", lost.class, lost.first)
+    };
+    plan.lost.iter().map(line).collect()
+}
+
+/// The actions taken on a segment, and the damage that could not be repaired.
+#[derive(Default)]
+struct Outcome {
+    actions: Vec<String>,
+    unrepaired: Vec<String>,
+}
+
+/// Overwrites the damage in one segment, so that the segment is readable.
+fn repair_segment<D: Disk>(
+    disk: &D,
+    segment_file: &SegmentFile<D::File>,
+    plan: &Plan,
+    last_batch_number: u64,
+) -> io::Result<Outcome> {
+    let Outcome {
+        mut actions,
+        mut unrepaired,
+    } = Outcome::default();
+    let Some(findings) = plan.segments.get(&segment_file.segment.id) else {
+        return Ok(Outcome::default());
+    };
+    let mut bytes = segment_file.read()?;
+    let known = segment_file.contents.as_ref().map_or(0, |known| known.end);
+    let full_length = original_length(segment_file)?
+        .unwrap_or(0)
+        .max(known)
+        .max(segment_file.segment.length);
+    let is_truncated = segment_file.segment.length < full_length;
+    if is_truncated {
+        // Treat the truncated part as damage. Restoring the length gives room for placeholders.
+        bytes.resize(to_usize(full_length), 0);
+    }
+    let mut patch = SegmentPatch {
+        segment_file,
+        bytes: bytes.clone(),
+        findings,
+    };
+    for (found, damage) in &findings.payloads {
+        patch.drop_record(found);
+        actions.push(format!(
+            "dropped {:?} record {}: {damage}",
+            found.header.class,
+            found.position()
+        ));
+    }
+    for missing in &findings.missing {
+        let same = |lost: &&LostRecords| same_location(&lost.damage, &missing.damage);
+        let lost: Vec<&LostRecords> = plan.lost.iter().filter(same).collect();
+        if patch.fill(missing, &lost, last_batch_number).is_none() {
+            unrepaired.push(format!(
+                "no space in the segment to record the loss: {}",
+                missing.damage
+            ));
+        }
+    }
+    for damage in &findings.batches {
+        match damage.kind {
+            DamageKind::BatchHeader => {
+                patch.restore_batch_header(damage.offset, last_batch_number);
+                Some(())
+            }
+            DamageKind::RecordHeader => patch.fill_region(damage.offset, damage.length, &[]),
+            DamageKind::Payload { .. } | DamageKind::SegmentHeader | DamageKind::MissingBatches => {
+                None
+            }
+        };
+    }
+    if segment_file.has_damaged_header {
+        let length = segment_file.segment.length;
+        let (id, salt) = (segment_file.segment.id, segment_file.segment.salt);
+        let header = SegmentHeader {
+            id,
+            salt,
+            length,
+            fresh: false,
+            cold: false,
+        };
+        patch.write(0, &header.encode());
+    }
+    let new = patch.bytes;
+    if is_truncated && let Some(last) = full_length.checked_sub(1) {
+        segment_file.segment.file.write_at(&[0], last)?;
+        segment_file.segment.file.sync_data()?;
+        let (id, left) = (segment_file.segment.id, segment_file.segment.length);
+        actions.push(format!(
+            "bytes {left} to {full_length} of segment {id} were filled with zeros"
+        ));
+    }
+    if new != bytes {
+        if segment_file.contents.is_some() && unrepaired.is_empty() {
+            // The sidecar still lists the dropped records. Without it, the next start scans the
+            // segment.
+            disk.remove(&FileName::Sidecar(segment_file.segment.id).to_string())?;
+            disk.sync_folder()?;
+        }
+        actions.extend(replace(disk, segment_file, &bytes, &new)?);
+    }
+    Ok(Outcome {
+        actions,
+        unrepaired,
+    })
+}
+
+fn same_location(one: &Damage, other: &Damage) -> bool {
+    (one.segment, one.offset) == (other.segment, other.offset)
+}
+
+/// Copies every changed sector to a quarantine file, then overwrites it.
+fn replace<D: Disk>(
+    disk: &D,
+    segment_file: &SegmentFile<D::File>,
+    old: &[u8],
+    new: &[u8],
+) -> io::Result<Vec<String>> {
+    let id = segment_file.segment.id;
+    let mut actions = Vec::new();
+    let mut changed: Vec<(u64, u64)> = Vec::new();
+    let sector = to_usize(SECTOR);
+    for (at, (old, new)) in old.chunks(sector).zip(new.chunks(sector)).enumerate() {
+        let start = at as u64 * SECTOR;
+        match changed.last_mut() {
+            _ if old == new => {}
+            Some((_, end)) if *end == start => *end += new.len() as u64,
+            _ => changed.push((start, start + new.len() as u64)),
+        }
+    }
+    for (start, end) in &changed {
+        let name = format!("quarantine-{id:010}-{start}");
+        write_atomic(disk, &name, &[range(old, *start, *end).unwrap_or_default()])?;
+        actions.push(format!(
+            "bytes {start} to {end} of segment {id} copied to {name}"
+        ));
+    }
+    for (start, end) in &changed {
+        segment_file
+            .segment
+            .file
+            .write_at(range(new, *start, *end).unwrap_or_default(), *start)?;
+    }
+    segment_file.segment.file.sync_data()?;
+    Ok(actions)
+}
+
+/// An in-memory copy of a segment that is being repaired.
+struct SegmentPatch<'a, F> {
+    segment_file: &'a SegmentFile<F>,
+    bytes: Vec<u8>,
+    findings: &'a SegmentDamage,
+}
+
+impl<F> SegmentPatch<'_, F> {
+    fn write(&mut self, offset: u64, bytes: &[u8]) {
+        crate::layout::put(&mut self.bytes, to_usize(offset), bytes);
+    }
+
+    /// Replaces a record with a placeholder of the same position and length.
+    fn drop_record(&mut self, found: &ScannedRecord) {
+        let size = found.header.size();
+        let run = LostRange {
+            first: found.position(),
+            count: 1,
+            class: found.header.class,
+        };
+        self.write_placeholder(found.offset, size, Some(run));
+    }
+
+    /// Writes placeholders for the lost ranges over the damaged regions. Returns `None` if they do
+    /// not fit.
+    fn fill(
+        &mut self,
+        missing: &Missing,
+        lost: &[&LostRecords],
+        last_batch_number: u64,
+    ) -> Option<()> {
+        let runs: Vec<LostRange> = lost.iter().map(|lost| LostRange::of(lost)).collect();
+        match missing.damage.kind {
+            DamageKind::MissingBatches => {
+                let (start, length) = *missing.regions.first()?;
+                let length = length.max((self.bytes.len() as u64).saturating_sub(start));
+                let needed = batch::HEADER_BYTES + PLACEHOLDER_BYTES * runs.len() as u64;
+                (sectors(needed) <= length).then_some(())?;
+                let room = sectors(needed) - batch::HEADER_BYTES;
+                self.fill_region(start + batch::HEADER_BYTES, room, &runs)?;
+                self.write_batch_header(start, start + sectors(needed), last_batch_number);
+                Some(())
+            }
+            DamageKind::BatchHeader
+            | DamageKind::RecordHeader
+            | DamageKind::Payload { .. }
+            | DamageKind::SegmentHeader => {
+                let mut regions: Vec<(u64, u64, Vec<LostRange>)> = missing
+                    .regions
+                    .iter()
+                    .map(|(offset, length)| (*offset, *length, Vec::new()))
+                    .collect();
+                for run in runs {
+                    self.assign_region(run, &mut regions)?;
+                }
+                for (offset, length, runs) in regions {
+                    self.fill_region(offset, length, &runs)?;
+                }
+                if missing.count.is_none() {
+                    self.restore_batch_header(missing.batch, last_batch_number);
+                }
+                Some(())
+            }
+        }
+    }
+
+    /// Assigns a lost range to a damaged region that keeps the shard's records in index order.
+    fn assign_region(
+        &self,
+        run: LostRange,
+        regions: &mut [(u64, u64, Vec<LostRange>)],
+    ) -> Option<()> {
+        let of_shard = |header: &RecordHeader| header.position.shard == run.first.shard;
+        let records = self
+            .findings
+            .records
+            .iter()
+            .filter(|(_, header)| of_shard(header));
+        let (mut after, mut before) = (0, u64::MAX);
+        for (offset, header) in records {
+            if header.position.index < run.first.index {
+                after = *offset;
+            } else {
+                before = before.min(*offset);
+            }
+        }
+        let (.., runs) = regions.iter_mut().rev().find(|(offset, length, runs)| {
+            let needed = runs.iter().map(LostRange::bytes).sum::<u64>() + run.bytes();
+            *offset >= after && *offset < before && needed <= *length
+        })?;
+        runs.push(run);
+        Some(())
+    }
+
+    /// Fills a region with placeholders for the lost ranges, and the rest with a filler record.
+    fn fill_region(&mut self, offset: u64, length: u64, runs: &[LostRange]) -> Option<()> {
+        let end = offset + length;
+        let mut offset = offset;
+        for (at, run) in runs.iter().enumerate() {
+            let last = at + 1 == runs.len();
+            let size = if last {
+                end.checked_sub(offset)?
+            } else {
+                run.bytes()
+            };
+            (size >= run.bytes()).then_some(())?;
+            self.write_placeholder(offset, size, Some(*run));
+            offset += size;
+        }
+        if offset < end {
+            (end - offset >= record::HEADER_BYTES).then_some(())?;
+            self.write_placeholder(offset, end - offset, None);
+        }
+        Some(())
+    }
+
+    /// Writes a placeholder of `size` bytes for a lost range, or a filler record if there is none.
+    fn write_placeholder(&mut self, offset: u64, size: u64, run: Option<LostRange>) {
+        let bytes = encode_placeholder(run, size, offset, self.segment_file.segment.salt);
+        self.write(offset, &bytes);
+    }
+
+    /// Rewrites the damaged header of a batch whose records are already valid.
+    fn restore_batch_header(&mut self, start: u64, last_batch_number: u64) {
+        match self.findings.starts.range(start + 1..).next() {
+            Some((next, header)) => {
+                self.write_batch_header(start, *next, header.number.saturating_sub(1));
+            }
+            None => self.write_batch_header(start, self.findings.end, last_batch_number),
+        }
+    }
+
+    fn write_batch_header(&mut self, start: u64, end: u64, number: u64) {
+        let (salt, segment) = (self.segment_file.segment.salt, self.segment_file.segment.id);
+        let (mut count, mut classes) = (0, Classes::default());
+        let mut offset = start + batch::HEADER_BYTES;
+        while let Some(header) = RecordHeader::decode(&self.bytes, offset, end, salt) {
+            count += 1;
+            classes.insert(header.class);
+            offset += header.size();
+        }
+        // The previous batch is in this segment, except for the first batch, where it is unknown.
+        let previous = if start == segment::HEADER_BYTES {
+            0
+        } else {
+            segment
+        };
+        let header = BatchHeader {
+            classes,
+            salt,
+            segment,
+            number,
+            previous,
+            length: to_u32(to_usize(offset - start)),
+            count,
+            offset: start,
+            seconds: 0,
+            fills_page: sectors(offset) < end
+                && offset.next_multiple_of(crate::layout::PAGE) == end,
+        };
+        self.write(start, &header.encode());
+    }
+}
+
+/// Encodes a sealed placeholder of `size` bytes for a lost range, or a filler record if there is
+/// none.
+pub(crate) fn encode_placeholder(
+    run: Option<LostRange>,
+    size: u64,
+    offset: u64,
+    salt: u64,
+) -> Vec<u8> {
+    let length = size.saturating_sub(record::HEADER_BYTES);
+    let filler = LostRange {
+        first: NO_POSITION,
+        count: 1,
+        class: Class::Message,
+    };
+    let LostRange {
+        first: position,
+        count,
+        class,
+    } = run.unwrap_or(filler);
+    let header = RecordHeader {
+        position,
+        class,
+        flags: if run.is_some() { DROPPED } else { FILLER },
+        term: 0,
+        length: to_u32(to_usize(length)),
+        payload_crc: 0,
+    };
+    let mut bytes = header.encode(0).to_vec();
+    bytes.resize(to_usize(size), 0);
+    if length >= 8 {
+        crate::layout::put(
+            &mut bytes,
+            to_usize(record::HEADER_BYTES),
+            &count.to_le_bytes(),
+        );
+    }
+    record::seal(&mut bytes, offset, salt);
+    bytes
+}
+
+/// Consecutive records of a shard that are lost.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LostRange {
+    pub(crate) first: Position,
+    pub(crate) count: u64,
+    pub(crate) class: Class,
+}
+
+impl LostRange {
+    fn of(lost: &LostRecords) -> Self {
+        Self {
+            first: lost.first,
+            count: lost.count,
+            class: lost.class,
+        }
+    }
+
+    /// Returns the minimum size of the placeholder.
+    pub(crate) fn bytes(&self) -> u64 {
+        if self.count == 1 {
+            record::HEADER_BYTES
+        } else {
+            PLACEHOLDER_BYTES
+        }
+    }
+}
+
+const PLACEHOLDER_BYTES: u64 = record::HEADER_BYTES + 8;
+const NO_POSITION: Position = Position {
+    shard: ShardId(u32::MAX),
+    index: 0,
+};

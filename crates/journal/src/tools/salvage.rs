@@ -1,0 +1,316 @@
+//! The last step of a repair: makes a directory usable without the files that are lost.
+//!
+//! Invariant: a shard's state is replaced only after its owner was given every record that can
+//! still be read, and the inventory is written last, so an interrupted repair can be run again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use menzil_model::{Class, Position, ShardId};
+
+use crate::disk::{Disk, DiskFile, read_all};
+use crate::error::OpenError;
+use crate::format::batch::{self, BatchHeader, Classes};
+use crate::format::checkpoint_file;
+use crate::format::names::{FileName, MANIFEST, quarantine_name, write_atomic};
+use crate::format::record;
+use crate::format::segment::{self, SegmentHeader};
+use crate::index::contents::Contents;
+use crate::layout::{sectors, to_u32, to_usize};
+use crate::recovery::cold_scan;
+use crate::recovery::listing::{Listing, list_files};
+use crate::recovery::missing;
+use crate::recovery::replay::{NoReplay, Replay};
+use crate::recovery::scan::Event;
+use crate::recovery::segment_checks;
+use crate::recovery::walk::{Gap, Walk};
+use crate::report::Report;
+use crate::tools::repair::{LostRange, encode_placeholder};
+
+/// A shard whose state cannot be recovered: it has no intact checkpoint, and the log no longer
+/// has all of its records.
+#[non_exhaustive]
+pub struct LostShard<'a> {
+    /// The shard.
+    pub shard: ShardId,
+    /// Its last known record. The replacement checkpoint gets this index.
+    pub index: u64,
+    /// The payload of a damaged checkpoint, or empty if there is none. At least one byte of it is
+    /// wrong.
+    pub damaged_checkpoint: &'a [u8],
+    /// The indexes of its intact records, ascending.
+    pub records: &'a [u64],
+    /// Reads the payload of one of these records.
+    pub read: &'a dyn Fn(u64) -> io::Result<Vec<u8>>,
+}
+
+/// A callback that durably saves what it can of a lost shard, and returns the payload of the
+/// shard's replacement checkpoint. That state must not refer to any record.
+pub type Salvage<'a> = dyn FnMut(&LostShard<'_>) -> io::Result<Vec<u8>> + 'a;
+
+/// Accepts the loss of the `absent` files and everything that depends on them. Without `salvage`, a
+/// directory with a lost shard is left unchanged.
+pub(crate) fn accept_losses<D: Disk>(
+    disk: &D,
+    absent: &[FileName],
+    salvage: Option<&mut Salvage<'_>>,
+    report: &mut Report,
+) -> Result<(), OpenError> {
+    let found = list_files(disk)?;
+    let mut walk = Walk::new(&found, true);
+    let mut visitor: &mut dyn Replay = &mut NoReplay;
+    walk.run(&found, &mut visitor)?;
+    let cold = cold_scan::read_all(&found, &mut visitor, &mut Report::default())?;
+    let cold: Vec<&Contents> = cold.iter().map(|file| &file.contents).collect();
+    let lost = lost_shards(&found, &walk, &cold);
+    let actions = &mut report.actions;
+    if let Some(salvage) = salvage {
+        for (shard, index) in &lost {
+            let replaced = replace_state(disk, &found, (*shard, *index), salvage);
+            actions.extend(replaced.map_err(OpenError::io(format!("salvaging shard {shard}")))?);
+        }
+    } else if !lost.is_empty() {
+        let line = |shard| format!("shard {shard} has no intact checkpoint");
+        report.unmended.extend(lost.keys().map(line));
+        return Ok(());
+    }
+    actions.extend(absent.iter().map(|name| match name.checkpoint() {
+        Some((shard, _)) if !lost.contains_key(&shard) => {
+            format!("{name} is no longer required: the journal still has all of its records")
+        }
+        Some(_) | None => format!("accepted as lost: {}", missing::describe(&found, *name)),
+    }));
+    actions.extend(segment_checks::quarantine_unreadable(disk, &found)?);
+    let gaps = walk
+        .gaps
+        .iter()
+        .filter(|gap| !lost.contains_key(&gap.shard));
+    let filled = fill_gaps(disk, &found, &walk, gaps);
+    actions.extend(filled.map_err(OpenError::io("replacing a missing segment"))?);
+    actions.extend(segment_checks::accept_missing_end(disk)?);
+    if !found.names.contains(MANIFEST) {
+        let restored = restore_checkpoints(disk, &list_files(disk)?);
+        actions.extend(restored.map_err(OpenError::io("restoring checkpoints"))?);
+        actions.extend(write_inventory(disk)?);
+    }
+    Ok(())
+}
+
+/// Rewrites the inventory from the existing files, unless it is intact and already lists exactly
+/// those.
+pub(crate) fn write_inventory<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
+    let mut found = list_files(disk)?;
+    let names = found.required(|_| true);
+    let is_damaged = found.inventory.listed().is_none() || !found.inventory.problems().is_empty();
+    if !is_damaged && found.inventory.listed() == Some(&names) {
+        return Ok(None);
+    }
+    let written = found.inventory.start(disk, names);
+    written.map_err(OpenError::io("writing the inventory"))?;
+    Ok(is_damaged.then(|| "the inventory was rebuilt from the existing files".to_owned()))
+}
+
+/// The lost shards, each with its last known index.
+fn lost_shards<F>(listing: &Listing<F>, walk: &Walk, cold: &[&Contents]) -> BTreeMap<ShardId, u64> {
+    let known = walk.last_indexes();
+    let last = |shard: ShardId| known.get(&shard).copied().unwrap_or(0);
+    let has_checkpoint = |shard| listing.checkpoints.indexes().contains_key(&shard);
+    let has_start = |shard| {
+        let mut runs = walk
+            .contents
+            .iter()
+            .filter_map(|file| file.runs.get(&shard));
+        has_checkpoint(shard) || runs.any(|run| run.rank(1).is_some())
+    };
+    let has_gap = |shard| walk.gaps.iter().any(|gap| gap.shard == shard);
+    let absent = missing::absent(listing);
+    let unusable = absent.iter().filter_map(|name| name.checkpoint());
+    let mut found: Vec<(ShardId, u64)> = unusable
+        .chain(listing.checkpoints.damaged.iter().copied())
+        .filter(|(shard, index)| last(*shard) < *index || has_gap(*shard) || !has_start(*shard))
+        .collect();
+    let without_start = walk.gaps.iter().filter(|gap| gap.first == 1);
+    found.extend(without_start.map(|gap| (gap.shard, gap.last)));
+    found.extend(missing::shards_without_checkpoint(walk, cold));
+    if found.is_empty() && listing.inventory.listed().is_none() {
+        found.extend(missing::inferred_missing_catalog(listing, walk).map(|shard| (shard, 1)));
+    }
+    let mut lost = BTreeMap::new();
+    for (shard, index) in found {
+        let highest = lost.entry(shard).or_insert_with(|| last(shard));
+        *highest = index.max(*highest);
+    }
+    lost
+}
+
+/// Passes the readable records of a lost shard to `salvage`, and writes the new checkpoint.
+fn replace_state<D: Disk>(
+    disk: &D,
+    listing: &Listing<D::File>,
+    (shard, index): (ShardId, u64),
+    salvage: &mut Salvage<'_>,
+) -> io::Result<Vec<String>> {
+    let mut locations = BTreeMap::new();
+    for segment_file in listing.used.iter().chain(&listing.cold) {
+        let bytes = segment_file.read()?;
+        segment_file.scanner(&bytes).scan(false, &mut |event| {
+            if let Event::Record(found) = event
+                && found.position().shard == shard
+                && !found.is_dropped()
+            {
+                let location = (
+                    &segment_file.segment.file,
+                    found.offset,
+                    found.header.length,
+                );
+                locations.insert(found.position().index, location);
+            }
+        });
+    }
+    let read = |index: u64| {
+        let (file, offset, length) = locations.get(&index).ok_or(io::ErrorKind::NotFound)?;
+        let mut payload = vec![0; *length as usize];
+        file.read_at(&mut payload, offset + record::HEADER_BYTES)?;
+        Ok(payload)
+    };
+    let mut actions = Vec::new();
+    let mut damaged = Vec::new();
+    for name in listing.damaged_checkpoint_files() {
+        if name.checkpoint().is_none_or(|(of, _)| of != shard) {
+            continue;
+        }
+        let name = name.to_string();
+        let bytes = disk.open(&name).and_then(|file| read_all(&file));
+        let bytes = bytes.unwrap_or_default();
+        // A copy, not a rename: until it is replaced, the file keeps a server from starting.
+        let target = quarantine_name(disk, &name)?;
+        write_atomic(disk, &target, &[&bytes])?;
+        actions.push(format!("{name} is damaged and was copied to {target}"));
+        if bytes.len() > damaged.len() {
+            damaged = bytes;
+        }
+    }
+    let payload = salvage(&LostShard {
+        shard,
+        index,
+        damaged_checkpoint: checkpoint_file::unchecked_payload(&damaged),
+        records: &locations.keys().copied().collect::<Vec<_>>(),
+        read: &read,
+    })?;
+    for name in FileName::checkpoint_files(shard, index) {
+        checkpoint_file::write(disk, name, &[&payload])?;
+    }
+    let name = FileName::Checkpoint(shard, index);
+    actions.push(format!("{name} replaces the lost state of shard {shard}"));
+    Ok(actions)
+}
+
+/// Writes placeholders for the records of each gap, in a new segment that takes the position of the
+/// missing ones in the log.
+fn fill_gaps<'a, D: Disk>(
+    disk: &D,
+    listing: &Listing<D::File>,
+    walk: &Walk,
+    gaps: impl Iterator<Item = &'a Gap>,
+) -> io::Result<Vec<String>> {
+    // For each segment, the last unused batch number before it.
+    let mut unused = BTreeMap::new();
+    let (mut free, mut before) = (None, 0);
+    for (segment_file, contents) in listing.used.iter().zip(&walk.contents) {
+        if before + 1 < segment_file.number {
+            free = Some(segment_file.number - 1);
+        }
+        before = contents.last_number;
+        unused.extend(free.map(|number| (segment_file.segment.id, number)));
+    }
+    let mut gap_segments: BTreeMap<u64, Vec<&Gap>> = BTreeMap::new();
+    for gap in gaps {
+        // The placeholder must come after the earlier records of its shard.
+        let has_earlier = |file: &&Contents| {
+            let run = file.runs.get(&gap.shard);
+            run.is_some_and(|run| run.first < gap.first)
+        };
+        let earlier = walk.contents.iter().rev().find(has_earlier);
+        if let Some(number) = unused.get(&gap.segment)
+            && earlier.is_none_or(|file| file.last_number < *number)
+        {
+            gap_segments.entry(*number).or_default().push(gap);
+        }
+    }
+    let mut actions = Vec::new();
+    let first_id = listing.next_id;
+    for ((number, gaps), id) in gap_segments.into_iter().zip(first_id..) {
+        let bytes = encode_gap_segment(id, disk.entropy(), number, &gaps);
+        write_atomic(disk, &FileName::Segment(id).to_string(), &[&bytes])?;
+        actions.extend(gaps.iter().map(|gap| {
+            let Gap {
+                shard, first, last, ..
+            } = gap;
+            format!("dropped records {shard}:{first} to {shard}:{last}, which are in no file")
+        }));
+    }
+    Ok(actions)
+}
+
+/// Encodes a segment of one batch, with a placeholder for each gap.
+fn encode_gap_segment(id: u64, salt: u64, number: u64, gaps: &[&Gap]) -> Vec<u8> {
+    let start = segment::HEADER_BYTES + batch::HEADER_BYTES;
+    let mut records = Vec::new();
+    for gap in gaps {
+        let run = LostRange {
+            first: Position {
+                shard: gap.shard,
+                index: gap.first,
+            },
+            count: gap.last + 1 - gap.first,
+            class: Class::Topology,
+        };
+        let offset = start + records.len() as u64;
+        records.extend(encode_placeholder(Some(run), run.bytes(), offset, salt));
+    }
+    let batch = BatchHeader {
+        classes: Classes::ALL,
+        salt,
+        segment: id,
+        number,
+        previous: 0,
+        length: to_u32(to_usize(batch::HEADER_BYTES) + records.len()),
+        count: to_u32(gaps.len()),
+        offset: segment::HEADER_BYTES,
+        seconds: 0,
+        fills_page: false,
+    };
+    let header = SegmentHeader {
+        id,
+        salt,
+        length: sectors(start + records.len() as u64),
+        fresh: true,
+        cold: false,
+    };
+    let mut bytes = [&header.encode()[..], &batch.encode(), &records].concat();
+    bytes.resize(to_usize(header.length), 0);
+    bytes
+}
+
+/// Rewrites checkpoint files from their intact copies, and quarantines those that the log replaces.
+fn restore_checkpoints<D: Disk>(disk: &D, listing: &Listing<D::File>) -> io::Result<Vec<String>> {
+    let mut actions = Vec::new();
+    let bad_copies: BTreeSet<&FileName> = listing.checkpoints.bad_copies.iter().collect();
+    for (shard, index, payload) in &listing.checkpoints.newest {
+        for name in FileName::checkpoint_files(*shard, *index) {
+            if bad_copies.contains(&name) && (listing.has(name) || listing.is_listed(name)) {
+                checkpoint_file::write(disk, name, &[payload])?;
+                actions.push(format!("{name} was restored from its second copy"));
+            }
+        }
+    }
+    for name in listing.damaged_checkpoint_files() {
+        let (name, target) = (name.to_string(), quarantine_name(disk, &name.to_string())?);
+        disk.rename(&name, &target)?;
+        disk.sync_folder()?;
+        actions.push(format!(
+            "{name} quarantined as {target}: the journal still has all of its records"
+        ));
+    }
+    Ok(actions)
+}

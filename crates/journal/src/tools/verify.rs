@@ -1,0 +1,58 @@
+//! Reads a whole data directory and reports its problems, without changing it.
+//!
+//! Invariant: the report includes everything that `open` would refuse or quarantine. It also covers
+//! the segments below the checkpoints, which `open` skips.
+
+use crate::disk::Disk;
+use crate::error::OpenError;
+use crate::recovery::cold_scan;
+use crate::recovery::listing::{list_files, lock_existing_journal};
+use crate::recovery::missing;
+use crate::recovery::replay::{NoReplay, Replay};
+use crate::recovery::segment_checks::unused_with_damaged_header;
+use crate::recovery::walk::Walk;
+use crate::report::Report;
+
+/// Verifies the whole data directory. This takes the lock, so it fails while a journal is open.
+pub fn verify<D: Disk>(disk: &D) -> Result<Report, OpenError> {
+    verify_with(disk, &mut NoReplay)
+}
+
+/// As [`verify`], and replays the intact data, so that the caller can compare the records that its
+/// state needs with [`Report::held`].
+pub fn verify_with<D: Disk>(disk: &D, replay: &mut dyn Replay) -> Result<Report, OpenError> {
+    let _lock = lock_existing_journal(disk)?;
+    let listing = list_files(disk)?;
+    let mut walk = Walk::new(&listing, true);
+    walk.refuse_files(missing::required(&listing)?)?;
+    walk.replay_checkpoints(&listing, replay)?;
+    let mut visitor = replay;
+    walk.run(&listing, &mut visitor)?;
+    walk.check_last(&listing)?;
+    let mut cold = Vec::new();
+    for segment_file in listing
+        .cold
+        .iter()
+        .filter(|file| !cold_scan::is_unreadable(file))
+    {
+        cold.push(cold_scan::rebuild(
+            segment_file,
+            &mut visitor,
+            &mut walk.report,
+        )?);
+    }
+    // As in `open`, a record counts as present if the sidecar lists it, even if it is damaged.
+    let mut no_replay: &mut dyn Replay = &mut NoReplay;
+    let known = cold_scan::read_all(&listing, &mut no_replay, &mut Report::default())?;
+    let known: Vec<_> = known.iter().map(|file| &file.contents).collect();
+    walk.refuse_files(missing::inferred(&listing, &walk, &known, visitor))?;
+    let mut report = walk.into_report();
+    for contents in &cold {
+        report.count_cold(contents);
+    }
+    report.harmless.extend(unused_with_damaged_header(&listing));
+    let replaceable = missing::replaceable(&listing).into_iter();
+    let line = |problem| format!("{problem}; its second copy is intact");
+    report.segments_damaged.extend(replaceable.map(line));
+    Ok(report)
+}
