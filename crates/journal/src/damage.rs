@@ -9,7 +9,7 @@ pub struct Damage {
     pub segment: u64,
     /// The offset of the first damaged byte, as far as it is known.
     pub offset: u64,
-    /// How many bytes cannot be trusted.
+    /// The number of bytes that cannot be trusted.
     pub length: u64,
     /// The kind of damage.
     pub kind: DamageKind,
@@ -25,7 +25,7 @@ pub enum DamageKind {
         /// The checksum of the bytes found.
         actual: u32,
     },
-    /// There is no valid record header where one must be.
+    /// A record header is invalid.
     RecordHeader,
     /// A batch header is invalid, although valid batches follow in the segment.
     BatchHeader,

@@ -158,7 +158,7 @@ pub enum OpenError {
         /// The operating system's error.
         error: io::Error,
     },
-    /// Preparing to write failed.
+    /// The journal failed while it was being prepared for writing.
     Storage(StorageError),
 }
 

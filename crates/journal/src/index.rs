@@ -492,7 +492,8 @@ impl<F> LocationIndex<F> {
         count
     }
 
-    /// As [`add_references`](Self::add_references), for cold files. A duplicated record is counted in the newest file.
+    /// As [`add_references`](Self::add_references), for cold files. A duplicated record is counted
+    /// in the newest file.
     fn add_references_in_cold_files(
         &mut self,
         shard: ShardId,

@@ -1,7 +1,7 @@
 //! Reads and checks the files of a data directory that is not open.
 //!
-//! `listing` finds the files, `scan` and `stream` read one segment, and `walk` passes over the whole
-//! log. `Journal::open`, the offline tools and backups share this code.
+//! `listing` finds the files, `scan` and `stream` read one segment, and `walk` passes over the
+//! whole log. `Journal::open`, the offline tools and backups share this code.
 
 pub(crate) mod cold_scan;
 pub(crate) mod continuity;

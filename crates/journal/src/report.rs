@@ -9,7 +9,7 @@ use menzil_model::{Class, Position, ShardId};
 use crate::damage::Damage;
 use crate::index::contents::Contents;
 
-/// What [`Journal::open`](crate::Journal::open) found and did.
+/// The findings and actions of [`Journal::open`](crate::Journal::open).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OpenReport {
     /// Segments that hold records.
@@ -107,7 +107,7 @@ impl fmt::Display for Quarantined {
     }
 }
 
-/// What [`verify`](crate::verify) and [`repair`](crate::repair) found and did.
+/// The findings and actions of [`verify`](crate::verify) and [`repair`](crate::repair).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// Segments that hold records.

@@ -36,7 +36,7 @@ impl Marks {
     }
 }
 
-/// The marks of all shards.
+/// The appended and committed indexes of all shards.
 #[derive(Debug, Default)]
 pub(crate) struct ShardMarks {
     shards: RwLock<Map<ShardId, Arc<Marks>>>,
@@ -57,7 +57,7 @@ impl ShardMarks {
         shards.get(&shard).map(Arc::clone)
     }
 
-    /// How many shards have records.
+    /// Returns the number of shards that have records.
     pub(crate) fn count(&self) -> usize {
         let shards = self.shards.read().unwrap_or_else(PoisonError::into_inner);
         shards.values().filter(|marks| marks.appended() > 0).count()

@@ -95,7 +95,7 @@ impl Pending {
         self.awaited > 0 || self.commit_requested
     }
 
-    /// Whether the waiting writer must be woken for what was just appended.
+    /// Whether the waiting writer must be woken for the records just appended.
     pub(crate) fn wake(&mut self) -> bool {
         let wake = match self.waiting {
             WriterWait::No => false,
@@ -135,7 +135,7 @@ pub(crate) struct RecordBuffer {
     chunks: Vec<Vec<u8>>,
     /// The number of chunks in use. Later chunks are empty and kept for reuse.
     used: usize,
-    /// Where the last whole record of the last used chunk ends.
+    /// The end offset of the last complete record in the last used chunk.
     tail: usize,
     runs: Vec<Run>,
     /// The slot in `runs` of each shard.
@@ -168,7 +168,7 @@ impl RecordBuffer {
         self.bytes
     }
 
-    /// The records of that chunk, `None` past the last.
+    /// Returns the records of a chunk, or `None` if it is not in use.
     pub(crate) fn chunk(&self, chunk: usize) -> Option<&[u8]> {
         self.chunks.get(..self.used)?.get(chunk).map(Vec::as_slice)
     }

@@ -35,7 +35,7 @@ pub(crate) struct Room {
     prepared: AtomicU64,
     reserve: AtomicU64,
     unwritten: AtomicU64,
-    /// Kept for the holders of a [`Reservation`].
+    /// The bytes held by all [`Reservation`]s.
     promised: AtomicU64,
     full: AtomicBool,
     short: AtomicBool,
@@ -160,7 +160,7 @@ impl Room {
             + self.reserve.load(Ordering::Acquire)
     }
 
-    /// As [`has_room`](Self::has_room), the reserve included.
+    /// As [`has_room`](Self::has_room), but including the reserve.
     pub(crate) fn has_reserve(&self, bytes: u64) -> bool {
         self.unwritten() + space_needed(bytes) <= self.free()
     }

@@ -34,7 +34,7 @@ pub struct Sender<'a, D: Disk> {
 /// Bytes for a [`Receiver`](super::Receiver).
 #[derive(Debug)]
 pub enum Next {
-    /// More follow in this round.
+    /// A part of a round; more bytes follow.
     Part(Vec<u8>),
     /// The last bytes of a round, which complete the backup. Reading again starts a new round with
     /// the data committed since.

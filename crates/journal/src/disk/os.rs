@@ -205,8 +205,8 @@ impl OsFile {
         done
     }
 
-    /// Runs a write to the log. Unlike [`track_overwrite`](Self::track_overwrite), an append keeps cached blocks
-    /// valid.
+    /// Runs a write to the log. Unlike [`track_overwrite`](Self::track_overwrite), an append keeps
+    /// cached blocks valid.
     fn track_append(
         &self,
         offset: u64,

@@ -20,7 +20,7 @@ use menzil_model::Class;
 
 use crate::layout::{PAGE, checksum, put, range, sectors, u16_at, u32_at, u64_at};
 
-/// Bytes before the first record.
+/// The size of a batch header.
 pub(crate) const HEADER_BYTES: u64 = 64;
 const HEADER: usize = 64;
 /// A batch of this length or more is padded to a page. A write that starts inside a page and

@@ -17,7 +17,7 @@ pub(crate) enum FileName {
     Spare(u64),
     Checkpoint(ShardId, u64),
     CheckpointCopy(ShardId, u64),
-    /// One of the journal's own names with `.tmp` after it.
+    /// A journal file name with the suffix `.tmp`.
     Temporary,
     Other,
 }

@@ -19,7 +19,7 @@ use menzil_model::{Class, Position, ShardId};
 
 use crate::layout::{align, checksum, put, range, to_usize, u32_at, u64_at};
 
-/// Bytes before the payload.
+/// The size of a record header.
 pub(crate) const HEADER_BYTES: u64 = 32;
 pub(crate) const HEADER: usize = 32;
 
@@ -45,7 +45,7 @@ pub(crate) struct RecordHeader {
 }
 
 impl RecordHeader {
-    /// Bytes of the whole record on disk.
+    /// Returns the size of the record on disk, including its header and padding.
     pub(crate) fn size(&self) -> u64 {
         align(HEADER_BYTES + u64::from(self.length))
     }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use crate::layout::{SECTOR, checksum, put, to_usize, u16_at, u32_at, u64_at};
 
-/// Where the first batch starts.
+/// The size of the segment header, and so the offset of the first batch.
 pub(crate) const HEADER_BYTES: u64 = SECTOR;
 
 /// An open segment.

@@ -34,7 +34,7 @@ pub(crate) struct Contents {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Run {
     pub(crate) first: u64,
-    /// The last index, which may have no record.
+    /// The last index of the run. A repair may have dropped its record.
     pub(crate) last: u64,
     pub(crate) records: u32,
     pub(crate) points: Vec<IndexPoint>,
@@ -66,7 +66,7 @@ impl Contents {
         run.push(position.index, offset, size, 0);
     }
 
-    /// Adds `count` indexes that have no record.
+    /// Adds `count` indexes whose records a repair dropped.
     pub(crate) fn push_dropped(&mut self, position: Position, count: u64) {
         let run = self.runs.entry(position.shard).or_default();
         if run.is_empty() {
@@ -360,8 +360,8 @@ impl Run {
         needed
     }
 
-    /// As [`add_log_references`](Self::add_log_references), for a cold file, which may hold few records of a wide
-    /// range.
+    /// As [`add_log_references`](Self::add_log_references), for a cold file, which may hold few
+    /// records of a wide range.
     pub(crate) fn add_cold_references(
         &mut self,
         first: u64,
@@ -411,7 +411,7 @@ impl Run {
         }
     }
 
-    /// About the bytes of the records that are needed.
+    /// Returns the approximate size of the live records.
     pub(crate) fn live_bytes(&self) -> u64 {
         self.sealed_live_bytes
             .unwrap_or_else(|| self.count_live_bytes())

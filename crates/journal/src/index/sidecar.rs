@@ -82,7 +82,7 @@ pub(crate) fn decode(
     (at == body as u64 && version == self::version(&contents)).then_some(contents)
 }
 
-/// The name and the contents of a file of which only the sidecar is left.
+/// Returns the name and contents of a missing file, from its sidecar.
 pub(crate) fn decode_orphan(bytes: &[u8], id: u64) -> Option<(FileName, Contents)> {
     let contents = decode(bytes, id, u64_at(bytes, 16)?, u32::MAX.into())?;
     let is_cold = contents.runs.values().any(|run| !run.deltas.is_empty());

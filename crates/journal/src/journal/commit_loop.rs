@@ -14,7 +14,7 @@ use crate::error::StorageError;
 use crate::journal::writer::Commit;
 use crate::journal::{Journal, locked};
 
-/// Why a wait ended.
+/// The reason why the writer's wait ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WakeReason {
     Work,

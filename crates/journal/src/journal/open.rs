@@ -248,7 +248,8 @@ fn clean_up<D: Disk>(
             disk.remove(&FileName::Sidecar(*id).to_string())?;
         }
     }
-    // A sidecar of the last segment must not outlive the unused ones: see `Listing::segment_without_successor`.
+    // The removal of the last segment's sidecar must be durable before unused segments are removed.
+    // Otherwise `segment_without_successor` would report a missing segment after a crash.
     disk.sync_folder()?;
     let mut ready = VecDeque::new();
     for segment_file in &listing.unused {

@@ -36,7 +36,7 @@ pub(crate) struct Preparer<F> {
     wake: Condvar,
     /// Locked while a segment or a reserve is being created.
     pub(crate) busy: Mutex<()>,
-    /// Segments that wait for records longer than a regular segment.
+    /// Segments prepared for records longer than a regular segment.
     pub(crate) oversized: Mutex<Vec<OversizedSegment<F>>>,
     /// Whether the preparer thread is running.
     pub(crate) background: AtomicBool,
@@ -47,7 +47,7 @@ pub(crate) struct Preparer<F> {
 #[derive(Debug)]
 struct State<F> {
     ready: VecDeque<Segment<F>>,
-    /// Numbers of spare files.
+    /// The file numbers of the dead segments kept for reuse.
     spares: Vec<u64>,
     /// Segments taken into use since spares were last trimmed.
     taken: usize,

@@ -393,8 +393,8 @@ impl RecordCursor<'_> {
         }
     }
 
-    /// Finds a record from `at` on, and returns its offset and header. If `verify_headers`, only lengths
-    /// from headers with a valid checksum are followed.
+    /// Finds a record from `at` on, and returns its offset and header. If `verify_headers`, only
+    /// lengths from headers with a valid checksum are followed.
     fn find(
         &self,
         position: Position,

@@ -65,8 +65,8 @@ impl<D: Disk> Journal<D> {
         counted
     }
 
-    /// The shard's records that have references, ascending, with their counts. For checks: it reads
-    /// every count.
+    /// Returns the index and reference count of each live record of the shard, in ascending order.
+    /// This reads every count, so use it only for consistency checks.
     pub fn references(&self, shard: ShardId) -> Vec<(u64, u32)> {
         let mut counts = Vec::new();
         for entry in read_lock(&self.locations).entries() {

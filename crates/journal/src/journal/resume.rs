@@ -19,7 +19,7 @@ pub struct ResumePoint {
     segment: u64,
     end: u64,
     sidecar: Vec<u8>,
-    /// The journal's count of written bytes.
+    /// The journal's count of written bytes when the point was taken.
     bytes: u64,
 }
 

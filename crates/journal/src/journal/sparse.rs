@@ -123,7 +123,8 @@ impl<D: Disk> Journal<D> {
         })
     }
 
-    /// Reads the records whose offsets are known or can be calculated. Returns the others, in order.
+    /// Reads the records whose offsets are known or can be calculated. Returns the others, in
+    /// order.
     fn read_guessed(
         &self,
         wanted: Vec<Request<D::File>>,

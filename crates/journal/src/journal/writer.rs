@@ -30,7 +30,7 @@ use crate::options::Options;
 /// The result of one group commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Commit {
-    /// The new `committed` of every shard that had records in it.
+    /// The new committed index of each shard that had records in this commit.
     pub shards: BTreeMap<ShardId, u64>,
     /// The number of records committed.
     pub records: u64,

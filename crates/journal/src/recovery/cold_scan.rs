@@ -12,7 +12,7 @@ use crate::recovery::scan::Event;
 use crate::recovery::walk::Visitor;
 use crate::report::{Quarantined, Report};
 
-/// A cold file as recovery finds it.
+/// A cold file and its contents, as loaded by recovery.
 pub(crate) struct FoundCold<F> {
     pub(crate) segment: Segment<F>,
     pub(crate) contents: Contents,

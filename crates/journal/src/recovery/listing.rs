@@ -222,7 +222,7 @@ pub(crate) fn check_format<D: Disk>(disk: &D) -> Result<Option<u64>, OpenError> 
         .list()
         .map_err(OpenError::io("listing the data directory"))?;
     if !names.iter().any(|name| name == FORMAT) {
-        // Only these are created before the format file.
+        // Only the lock and temporary files are created before the format file.
         let is_early = |name: &str| name == LOCK || FileName::parse(name) == FileName::Temporary;
         let ours = names.iter().filter(|name| is_own_name(name));
         return match ours.filter(|name| !is_early(name)).min() {

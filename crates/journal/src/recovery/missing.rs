@@ -96,7 +96,7 @@ pub(crate) fn identify_missing_file<F>(listing: &Listing<F>, error: OpenError) -
     error
 }
 
-/// The listed files that are not there and that no other file replaces.
+/// Returns the files in the inventory that are absent and that no other file replaces.
 pub(crate) fn absent<F>(listing: &Listing<F>) -> Vec<FileName> {
     let current = listing.checkpoints.indexes();
     let is_replaced = |name: &FileName| {

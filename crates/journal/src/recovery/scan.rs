@@ -22,7 +22,7 @@ use crate::layout::{SECTOR, checksum, range};
 #[derive(Debug, Default)]
 pub(crate) struct Scan {
     pub(crate) batches: u64,
-    /// Where the next batch would start.
+    /// The offset at which the next batch would start.
     pub(crate) end: u64,
     pub(crate) first: Option<BatchHeader>,
     pub(crate) last_number: u64,
@@ -72,7 +72,7 @@ impl Event {
     }
 }
 
-/// A record that was found.
+/// A record found by a scan, with its location.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ScannedRecord {
     pub(crate) header: RecordHeader,

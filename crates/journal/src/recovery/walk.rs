@@ -157,7 +157,7 @@ impl Walk {
         self.continuity.last_indexes()
     }
 
-    /// Whether every batch since the first is still there.
+    /// Whether the log still has every batch since the journal was created.
     pub(crate) fn has_whole_log(&self) -> bool {
         let mut written = self.contents.iter().filter(|file| file.last_number > 0);
         let last = written.try_fold(0, |last, file| {

@@ -26,14 +26,14 @@ pub enum Dumped<'a> {
     },
     /// A segment begins.
     Segment {
-        /// Number in its file name.
+        /// The number in the file name.
         segment: u64,
         /// Length of the file.
         length: u64,
     },
     /// The start of a cold file, which holds records moved by space reclamation.
     Cold {
-        /// Number in its file name.
+        /// The number in the file name.
         file: u64,
         /// Length of the file.
         length: u64,
@@ -44,7 +44,7 @@ pub enum Dumped<'a> {
         number: u64,
         /// The offset of the batch in its file.
         offset: u64,
-        /// Its length without padding.
+        /// The length of the batch without padding.
         length: u64,
         /// The number of records in the batch.
         records: u64,
@@ -74,7 +74,7 @@ pub enum Dumped<'a> {
     Torn {
         /// The offset of the unfinished batch.
         offset: u64,
-        /// Its length, as far as it is known.
+        /// The length of the unfinished batch, as far as it is known.
         bytes: u64,
     },
 }
