@@ -1,11 +1,9 @@
 //! The management API: RabbitMQ's paths and bodies, as a thin layer over the rest of this crate.
 //!
-//! A resource is a file with a function `routes`. A handler that takes a [`Caller`] needs a login.
-//! Extractors run in order, so the one that checks a tag comes before those that parse the request.
-//! What may wait for the disk or walk over many objects runs in [`reply::blocking`]. The same
-//! router is served on the `http` port and on the data folder's socket (ADR 0020).
-//!
-//! [`Caller`]: caller::Caller
+//! [`routes::ROUTES`] lists every route with its handler, required tag and cluster rule. The login
+//! and the tag are checked before a handler's extractors run. Work that may wait for the disk or
+//! visit many objects runs in [`reply::blocking`]. The same router is served on the `http` port and
+//! on the data directory's socket (ADR 0020).
 
 mod admin;
 mod amqp1_sessions;
@@ -79,6 +77,7 @@ mod replay;
 mod reply;
 mod retained_payloads;
 mod rights;
+mod routes;
 mod scan;
 mod schemas;
 mod serve;
@@ -98,8 +97,10 @@ mod watermarks;
 use std::sync::Arc;
 
 use axum::Router;
+use axum::extract::State;
 use axum::http::{Method, StatusCode};
 use axum::response::IntoResponse as _;
+use axum::routing::on;
 use tower_service::Service as _;
 
 pub use admin::Admin;
@@ -119,80 +120,15 @@ mod prelude {
     pub(super) use serde::{Deserialize, Serialize};
     pub(super) use serde_json::{Value, json};
     pub(super) use utoipa::ToSchema;
-    pub(super) use utoipa_axum::routes;
 
     pub(super) use super::body::{Body, read_body};
-    pub(super) use super::caller::{Administrator, Caller, Monitor, Policymaker};
+    pub(super) use super::caller::Caller;
     pub(super) use super::error::ApiError;
     pub(super) use super::list::Listing;
     pub(super) use super::query::{Path, Query};
     pub(super) use super::reply::{Reply, blocking, created, no_content, ok};
-    pub(super) use super::{Admin, Routes, schemas};
+    pub(super) use super::{Admin, schemas};
     pub(super) use menzil_node::driver::Node;
-}
-
-/// Handlers, with what the reference page says of them.
-type Routes = utoipa_axum::router::OpenApiRouter<Admin>;
-
-fn resources() -> Routes {
-    let resources = vec![
-        backup::routes(),
-        join_tokens::routes(),
-        maintenance::routes(),
-        verify::routes(),
-        unsupported::routes(),
-        feature_flags::routes(),
-        bindings::routes(),
-        binding_copy::routes(),
-        channels::routes(),
-        cluster::routes(),
-        cluster_operations::routes(),
-        collections::routes(),
-        connections::routes(),
-        amqp1_sessions::routes(),
-        consumers::routes(),
-        control::routes(),
-        delays::routes(),
-        doctor::routes(),
-        effective::routes(),
-        explain::routes(),
-        capture::routes(),
-        topology::routes(),
-        unroutable::routes(),
-        stats::routes(),
-        streams::routes(),
-        exchanges::routes(),
-        messages::routes(),
-        peek::routes(),
-        dead_letters::routes(),
-        replay::routes(),
-        mqtt_retained::routes(),
-        mqtt_sessions::routes(),
-        nodes::routes(),
-        overview::routes(),
-        quorum_status::routes(),
-        policies::routes(),
-        previews::routes(),
-        rights::routes(),
-        process::routes(),
-        queues::routes(),
-        live::routes(),
-        login::routes(),
-        oauth2::routes(),
-        watermarks::routes(),
-        health::routes(),
-        metrics::routes(),
-        auth::routes(),
-        definitions::routes(),
-        ingest_rules::routes(),
-        limits::routes(),
-        links::routes(),
-        parameters::routes(),
-        permissions::routes(),
-        users::routes(),
-        vhosts::routes(),
-    ];
-    resources.into_iter().fold(Routes::default(), Routes::merge)
 }
 
 /// The whole API of that node. A member of a cluster also begins to answer other nodes.
@@ -212,9 +148,12 @@ pub fn router(admin: &Admin) -> Router {
 }
 
 fn handlers(admin: Admin) -> Router {
-    Router::from(resources())
-        .merge(docs::routes(|| resources().into_openapi()))
-        .merge(console::routes())
+    let mut router = Router::new();
+    for route in routes::ROUTES {
+        let serve = move |State(admin), request| route.serve(admin, request);
+        router = router.route(route.path, on(route.method, serve));
+    }
+    unsupported::add_refusals(router)
         .fallback(async || ApiError::not_found())
         .method_not_allowed_fallback(other_method)
         .with_state(admin)

@@ -10,10 +10,6 @@ use super::connections;
 use super::prelude::*;
 use super::read_request::ReadRequest;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(list))
-}
-
 /// A session of AMQP 1.0, with the fields of the standard's flow control.
 #[derive(Serialize, ToSchema)]
 #[schema(as = Amqp1Session)]
@@ -70,7 +66,7 @@ struct OutgoingLink {
 /// Lists the sessions and links of an AMQP 1.0 connection.
 #[utoipa::path(get, path = "/api/connections/{name}/sessions", tag = "connections",
     responses((status = 200, body = Vec<Session>)))]
-async fn list(request: ReadRequest, Path(name): Path<String>) -> Reply {
+pub(crate) async fn list(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
         .answer(move |request, _| {
             let connection = connections::find(request, &name)?;

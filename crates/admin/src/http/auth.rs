@@ -7,12 +7,6 @@ use super::catalog::change;
 use super::overview::check_node;
 use super::prelude::*;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(attempts, reset_attempts))
-        .routes(routes!(hash_password))
-}
-
 #[derive(Serialize, ToSchema)]
 struct AuthAttempts {
     protocol: &'static str,
@@ -24,9 +18,8 @@ struct AuthAttempts {
 /// Lists the number of login attempts since the node started, by protocol.
 #[utoipa::path(get, path = "/api/auth/attempts/{node}", tag = "users",
     responses((status = 200, body = Listing<AuthAttempts>)))]
-async fn attempts(
+pub(crate) async fn attempts(
     State(node): State<Arc<Node>>,
-    _: Monitor,
     caller: Caller,
     Path(name): Path<String>,
     query: Query,
@@ -49,9 +42,9 @@ async fn attempts(
 
 /// Resets the login attempt counters and clears the delays imposed after failed logins.
 #[utoipa::path(delete, path = "/api/auth/attempts/{node}", tag = "users")]
-async fn reset_attempts(
+pub(crate) async fn reset_attempts(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Reply {
     check_node(&caller, &name)?;
@@ -61,9 +54,9 @@ async fn reset_attempts(
 
 /// Hashes a password for use as `password_hash`, with the `password_hashing` setting's algorithm.
 #[utoipa::path(get, path = "/api/auth/hash_password/{password}", tag = "users")]
-async fn hash_password(
+pub(crate) async fn hash_password(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(password): Path<String>,
 ) -> Reply {
     // Nothing is changed; the catalog's turn sees to it that one is made at a time.

@@ -4,18 +4,10 @@ use super::prelude::*;
 use super::reply::streamed;
 use crate::backup;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(stream))
-}
-
 /// Streams a backup for `menzil backup`. With `follow=true`, continues to stream new data.
 /// With `collections=true`, includes the SQLite collections.
 #[utoipa::path(get, path = "/api/backup", tag = "service")]
-async fn stream(
-    State(admin): State<Admin>,
-    Administrator(caller): Administrator,
-    query: Query,
-) -> Reply {
+pub(crate) async fn stream(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
     let caught_up = menzil_node::operations::catch_up::catch_up(&admin.node).await;
     caught_up.map_err(ApiError::unavailable)?;
     let pieces = backup::start_with(

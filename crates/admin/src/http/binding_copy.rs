@@ -13,13 +13,9 @@ use super::fields::Short;
 use super::prelude::*;
 use super::read_request::text;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(copy))
-}
-
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct BindingKeys {
+pub(crate) struct BindingKeys {
     /// The old routing key, or the key of existing bindings.
     from: Short,
     /// The key of the new bindings.
@@ -43,7 +39,7 @@ struct CopiedBindings {
 #[utoipa::path(post, path = "/api/bindings/{vhost}/e/{source}/copy", tag = "bindings", request_body = BindingKeys,
     params(("dry_run" = Option<bool>, Query, description = "Only list the destinations")),
     responses((status = 200, body = CopiedBindings)))]
-async fn copy(
+pub(crate) async fn copy(
     change: Change,
     Path((_, source)): Path<(String, Short)>,
     query: Query,

@@ -19,35 +19,27 @@ use super::read_request::{ReadRequest, found, text};
 use super::{exchanges, queues};
 use crate::definitions::json_of;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(list_in))
-        .routes(routes!(from_exchange))
-        .routes(routes!(to_exchange))
-        .routes(routes!(to_queue))
-        .routes(routes!(between, bind))
-        .routes(routes!(show, unbind))
-}
-
 /// Lists the bindings of all virtual hosts.
 #[utoipa::path(get, path = "/api/bindings", tag = "bindings",
     responses((status = 200, body = Listing<Binding>)))]
-async fn list(request: ReadRequest) -> Reply {
+pub(crate) async fn list(request: ReadRequest) -> Reply {
     listed(request, Bindings::All).await
 }
 
 /// Lists the bindings of a virtual host.
 #[utoipa::path(get, path = "/api/bindings/{vhost}", tag = "bindings",
     responses((status = 200, body = Listing<Binding>)))]
-async fn list_in(request: ReadRequest) -> Reply {
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// Lists the bindings whose source is this exchange.
 #[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/bindings/source", tag = "bindings",
     responses((status = 200, body = Listing<Binding>)))]
-async fn from_exchange(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn from_exchange(
+    request: ReadRequest,
+    Path((_, name)): Path<(String, Short)>,
+) -> Reply {
     let name = exchanges::find(request.shard()?, &name)?.definition.name;
     listed(request, Bindings::From(name)).await
 }
@@ -55,7 +47,10 @@ async fn from_exchange(request: ReadRequest, Path((_, name)): Path<(String, Shor
 /// Lists the bindings whose destination is this exchange.
 #[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/bindings/destination", tag = "bindings",
     responses((status = 200, body = Listing<Binding>)))]
-async fn to_exchange(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn to_exchange(
+    request: ReadRequest,
+    Path((_, name)): Path<(String, Short)>,
+) -> Reply {
     let name = exchanges::find(request.shard()?, &name)?.definition.name;
     listed(request, Bindings::To(Object::Exchange(name))).await
 }
@@ -63,7 +58,10 @@ async fn to_exchange(request: ReadRequest, Path((_, name)): Path<(String, Short)
 /// Lists the bindings of a queue.
 #[utoipa::path(get, path = "/api/queues/{vhost}/{name}/bindings", tag = "bindings",
     responses((status = 200, body = Listing<Binding>)))]
-async fn to_queue(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn to_queue(
+    request: ReadRequest,
+    Path((_, name)): Path<(String, Short)>,
+) -> Reply {
     let name = queues::find(request.shard()?, &name)?.definition.name;
     listed(request, Bindings::To(Object::Queue(name))).await
 }
@@ -136,7 +134,7 @@ fn all(shard: &ShardDriver, which: &Bindings) -> Vec<BindingView> {
 
 /// What a path says of a binding.
 #[derive(Deserialize)]
-struct Ends {
+pub(crate) struct Ends {
     source: Short,
     kind: Kind,
     destination: Short,
@@ -181,14 +179,14 @@ impl Ends {
 /// Lists the bindings from an exchange to a queue (`kind` is `q`) or an exchange (`kind` is `e`).
 #[utoipa::path(get, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}", tag = "bindings",
     responses((status = 200, body = Listing<Binding>)))]
-async fn between(request: ReadRequest, Path(ends): Path<Ends>) -> Reply {
+pub(crate) async fn between(request: ReadRequest, Path(ends): Path<Ends>) -> Reply {
     request
         .answer(move |request, _| answer(request, |shard| ends.all(shard)))
         .await
 }
 
 #[derive(Deserialize, ToSchema)]
-struct NewBinding {
+pub(crate) struct NewBinding {
     /// The binding key.
     #[serde(default)]
     routing_key: Short,
@@ -201,7 +199,11 @@ struct NewBinding {
 /// Creates a binding.
 #[utoipa::path(post, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}", tag = "bindings",
     request_body = NewBinding, responses((status = 201, description = "Created; `Location` has the binding's path")))]
-async fn bind(change: Change, Path(ends): Path<Ends>, Body(body): Body<NewBinding>) -> Reply {
+pub(crate) async fn bind(
+    change: Change,
+    Path(ends): Path<Ends>,
+    Body(body): Body<NewBinding>,
+) -> Reply {
     let binding = BindingView {
         source: ends.source.exchange(),
         destination: ends.destination(),
@@ -225,7 +227,7 @@ async fn bind(change: Change, Path(ends): Path<Ends>, Body(body): Body<NewBindin
 /// Returns a binding, identified by the `properties_key` shown in binding lists.
 #[utoipa::path(get, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}", tag = "bindings",
     responses((status = 200, body = Binding)))]
-async fn show(request: ReadRequest, Path(ends): Path<Ends>) -> Reply {
+pub(crate) async fn show(request: ReadRequest, Path(ends): Path<Ends>) -> Reply {
     let shard = Arc::clone(request.shard()?);
     request
         .answer(move |request, _| request.query.one(json(&shard, &ends.find(&shard)?)))
@@ -238,7 +240,7 @@ async fn show(request: ReadRequest, Path(ends): Path<Ends>) -> Reply {
     path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}",
     tag = "bindings"
 )]
-async fn unbind(change: Change, Path(ends): Path<Ends>) -> Reply {
+pub(crate) async fn unbind(change: Change, Path(ends): Path<Ends>) -> Reply {
     let shard = Arc::clone(&change.shard);
     let binding = blocking(move || ends.find(&shard)).await?;
     change

@@ -277,44 +277,6 @@ impl FromRequestParts<Admin> for Caller {
     }
 }
 
-/// A caller with the tag `administrator`.
-pub(crate) struct Administrator(pub(crate) Caller);
-
-impl FromRequestParts<Admin> for Administrator {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
-        let caller = Caller::from_request_parts(parts, admin).await?;
-        caller.administrator().map(|()| Self(caller))
-    }
-}
-
-/// Refuses a caller without the tag `monitoring`.
-pub(crate) struct Monitor;
-
-impl FromRequestParts<Admin> for Monitor {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
-        Caller::from_request_parts(parts, admin)
-            .await?
-            .monitor()
-            .map(|()| Self)
-    }
-}
-
-/// A caller with the tag `policymaker`.
-pub(crate) struct Policymaker(pub(crate) Caller);
-
-impl FromRequestParts<Admin> for Policymaker {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
-        let caller = Caller::from_request_parts(parts, admin).await?;
-        caller.policymaker().map(|()| Self(caller))
-    }
-}
-
 /// A catalog from before this node joined may still have `guest`, or other deleted users.
 async fn wait_for_first_catalog(node: &Node) -> Result<(), ApiError> {
     let Some(cluster) = &node.cluster else {

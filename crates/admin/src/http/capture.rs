@@ -29,10 +29,6 @@ const BYTES_MAX: i64 = 1 << 30;
 /// High enough that a policy which is added later does not usually displace the capture.
 const PRIORITY_MIN: i64 = 1_000_000;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(start, stop))
-}
-
 /// The capture of an exchange's unroutable messages.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Capture {
@@ -87,7 +83,7 @@ impl Capture {
 #[utoipa::path(put, path = "/api/exchanges/{vhost}/{name}/capture", tag = "exchanges", responses(
     (status = 200, description = "The capture is active", body = Capture),
 ))]
-async fn start(_: Policymaker, change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn start(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
     let exchange = exchanges::find(&change.shard, &name)?.definition.name;
     let (node, shard) = (Arc::clone(&change.node), Arc::clone(&change.shard));
     let (vhost, asked) = (shard.name.clone(), exchange.clone());
@@ -119,7 +115,7 @@ async fn start(_: Policymaker, change: Change, Path((_, name)): Path<(String, Sh
 #[utoipa::path(delete, path = "/api/exchanges/{vhost}/{name}/capture", tag = "exchanges", responses(
     (status = 200, description = "The capture is stopped", body = Capture),
 ))]
-async fn stop(_: Policymaker, change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn stop(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
     // The exchange may have been deleted since the capture began.
     let exchange = name.exchange();
     let (node, shard) = (Arc::clone(&change.node), Arc::clone(&change.shard));

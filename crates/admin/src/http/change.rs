@@ -18,7 +18,7 @@ use super::prelude::*;
 use super::read_request::{found, vhost_of};
 
 /// Who asks, in the path's `{vhost}`.
-pub(super) struct Change {
+pub(crate) struct Change {
     pub(super) node: Arc<Node>,
     pub(super) caller: Caller,
     pub(super) shard: Arc<ShardDriver>,

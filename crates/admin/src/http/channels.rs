@@ -15,18 +15,10 @@ use super::read_request::{ReadRequest, extend, found, text};
 use super::{connections, consumers};
 use crate::history::Reading;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(list_in))
-        .routes(routes!(list_of))
-        .routes(routes!(show))
-}
-
 /// Lists channels. Users without the `monitoring` tag see only their own.
 #[utoipa::path(get, path = "/api/channels", tag = "channels",
     responses((status = 200, body = Listing<schemas::Channel>)))]
-async fn list(request: ReadRequest) -> Reply {
+pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| listed(request, rates, connections::seen(request)))
         .await
@@ -35,14 +27,14 @@ async fn list(request: ReadRequest) -> Reply {
 /// Lists the channels of a virtual host.
 #[utoipa::path(get, path = "/api/vhosts/{vhost}/channels", tag = "channels",
     responses((status = 200, body = Listing<schemas::Channel>)))]
-async fn list_in(request: ReadRequest) -> Reply {
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// Lists the channels of a connection.
 #[utoipa::path(get, path = "/api/connections/{name}/channels", tag = "channels",
     responses((status = 200, body = Listing<schemas::Channel>)))]
-async fn list_of(request: ReadRequest, Path(name): Path<String>) -> Reply {
+pub(crate) async fn list_of(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
         .answer(move |request, rates| listed(request, rates, [connections::find(request, &name)?]))
         .await
@@ -52,7 +44,7 @@ async fn list_of(request: ReadRequest, Path(name): Path<String>) -> Reply {
 #[utoipa::path(get, path = "/api/channels/{name}", tag = "channels",
     params(("consumer_details" = Option<bool>, Query, description = "`false` leaves the consumers out")),
     responses((status = 200, body = schemas::Channel)))]
-async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
+pub(crate) async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
         .answer(move |request, rates| one(request, rates, &name))
         .await

@@ -3,15 +3,11 @@
 use super::prelude::*;
 use crate::cluster_status::{ClusterStatus, Report};
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(show))
-}
-
 /// Returns the cluster's nodes, the leader and members of the catalog and each virtual host, and
 /// what is wrong. Needs no quorum.
 #[utoipa::path(get, path = "/api/cluster", tag = "service",
     responses((status = 200, body = ClusterStatus)))]
-async fn show(State(admin): State<Admin>, _: Monitor) -> Reply {
+pub(crate) async fn show(State(admin): State<Admin>) -> Reply {
     let mut reports = admin.survey.recent(&admin.node).await;
     blocking(move || {
         let node = &admin.node;

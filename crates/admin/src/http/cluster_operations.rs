@@ -16,18 +16,9 @@ const STEPS_MAX: usize = 3600;
 /// How long a recovery waits for the virtual host's election.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(20);
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(begin_removal))
-        .routes(routes!(show_removal))
-        .routes(routes!(recover_vhost))
-        .routes(routes!(rebalance_step))
-        .routes(routes!(rebalance_queues))
-}
-
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct Removal {
+pub(crate) struct Removal {
     /// The node's name.
     node: String,
     /// Whether to proceed although the remaining nodes lack a quorum. Default: false.
@@ -36,9 +27,9 @@ struct Removal {
 
 /// Begins to remove a node, and returns its `id`. The removal continues in the background.
 #[utoipa::path(post, path = "/api/cluster/removals", tag = "service", request_body = Removal)]
-async fn begin_removal(
+pub(crate) async fn begin_removal(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Body(asked): Body<Removal>,
 ) -> Reply {
     blocking(move || {
@@ -56,7 +47,7 @@ async fn begin_removal(
 
 /// Returns whether a node is `removed`, and otherwise what the removal is `waiting_for`.
 #[utoipa::path(get, path = "/api/cluster/removals/{id}", tag = "service")]
-async fn show_removal(State(node): State<Arc<Node>>, _: Monitor, Path(id): Path<String>) -> Reply {
+pub(crate) async fn show_removal(State(node): State<Arc<Node>>, Path(id): Path<String>) -> Reply {
     let known = node.cluster.as_ref().zip(id.parse().ok());
     let progress = known
         .and_then(|(cluster, id)| removal::progress(&node.catalog.read(), &cluster.view(), id));
@@ -68,7 +59,7 @@ async fn show_removal(State(node): State<Arc<Node>>, _: Monitor, Path(id): Path<
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct VhostRecovery {
+pub(crate) struct VhostRecovery {
     /// A virtual host without a leader.
     vhost: String,
     /// Whether to proceed. Default: false, which only reports what would be lost.
@@ -79,9 +70,9 @@ struct VhostRecovery {
 /// Returns whether it was `recovered`, the replica's `node` and `last_change`, the `lost_nodes`
 /// that are removed from the cluster, and `warnings` that name the possible loss.
 #[utoipa::path(post, path = "/api/cluster/recoveries", tag = "service", request_body = VhostRecovery)]
-async fn recover_vhost(
+pub(crate) async fn recover_vhost(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Body(asked): Body<VhostRecovery>,
 ) -> Reply {
     let (cluster, vhost) = (cluster_of(&node)?, &asked.vhost);
@@ -123,10 +114,7 @@ fn losses(vhost: &str, plan: &recovery::Plan) -> Vec<String> {
 
 /// Takes one step towards evenly spread replicas and leaders. Repeat it until `balanced` is true.
 #[utoipa::path(post, path = "/api/cluster/rebalance", tag = "service")]
-async fn rebalance_step(
-    State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
-) -> Reply {
+pub(crate) async fn rebalance_step(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     ok(&match step(node, caller.identity.name.clone()).await? {
         Step::Waiting(groups) => json!({"balanced": false, "waiting_for": groups}),
         Step::Balanced(leaders) => json!({"balanced": true, "leaders": leaders}),
@@ -135,10 +123,7 @@ async fn rebalance_step(
 
 /// Rebalances a cluster in the background. Has no effect on a single node.
 #[utoipa::path(post, path = "/api/rebalance/queues", tag = "node")]
-async fn rebalance_queues(
-    State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
-) -> Reply {
+pub(crate) async fn rebalance_queues(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     static RUNNING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let by = caller.identity.name.clone();
     if let Step::Waiting(_) = step(Arc::clone(&node), by.clone()).await?

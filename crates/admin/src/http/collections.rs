@@ -5,9 +5,9 @@
 
 mod access;
 mod broker_state;
-mod queries;
+pub(crate) mod queries;
 mod results;
-mod sql;
+pub(crate) mod sql;
 mod turn;
 
 use std::collections::BTreeMap;
@@ -22,16 +22,6 @@ use super::change::missing;
 use super::prelude::*;
 use super::queue_snapshot::Watched;
 use access::Collections;
-
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(delete))
-        .routes(routes!(take_over))
-        .routes(routes!(create_index, delete_index))
-        .merge(queries::routes())
-        .merge(sql::routes())
-}
 
 #[derive(Default, Serialize, ToSchema)]
 struct Collection {
@@ -57,7 +47,7 @@ struct Collection {
 /// It waits for acknowledged messages like a query, but also answers if the sink lags or is down.
 #[utoipa::path(get, path = "/api/collections/{vhost}", tag = "documents",
     responses((status = 200, body = Listing<Collection>)))]
-async fn list(
+pub(crate) async fn list(
     collections: Collections,
     query: Query,
     watched: Option<Extension<Watched>>,
@@ -73,7 +63,10 @@ async fn list(
 ///
 /// Needs configure permission on its name. Delete the rules that name it first.
 #[utoipa::path(delete, path = "/api/collections/{vhost}/{name}", tag = "documents")]
-async fn delete(collections: Collections, Path((_, name)): Path<(String, String)>) -> Reply {
+pub(crate) async fn delete(
+    collections: Collections,
+    Path((_, name)): Path<(String, String)>,
+) -> Reply {
     let name = collections.permitted(&name, Right::Configure).await?;
     blocking(move || {
         collections.sink_of(&name)?;
@@ -88,7 +81,7 @@ async fn delete(collections: Collections, Path((_, name)): Path<(String, String)
 ///
 /// The previous owner can no longer use it. Needs the administrator tag.
 #[utoipa::path(put, path = "/api/collections/{vhost}/_owner", tag = "documents")]
-async fn take_over(Administrator(caller): Administrator, collections: Collections) -> Reply {
+pub(crate) async fn take_over(caller: Caller, collections: Collections) -> Reply {
     blocking(move || {
         collections.sink()?.take_over()?;
         log::info(
@@ -111,7 +104,7 @@ async fn take_over(Administrator(caller): Administrator, collections: Collection
     path = "/api/collections/{vhost}/{name}/indexes/{path}",
     tag = "documents"
 )]
-async fn create_index(
+pub(crate) async fn create_index(
     collections: Collections,
     Path((_, name, path)): Path<(String, String, String)>,
 ) -> Reply {
@@ -133,7 +126,7 @@ async fn create_index(
     path = "/api/collections/{vhost}/{name}/indexes/{path}",
     tag = "documents"
 )]
-async fn delete_index(
+pub(crate) async fn delete_index(
     collections: Collections,
     Path((_, name, path)): Path<(String, String, String)>,
 ) -> Reply {

@@ -18,18 +18,10 @@ use super::read_request::{ReadRequest, extend, found, text};
 use crate::definitions::json_of;
 use crate::history::Reading;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(list_in))
-        .routes(routes!(show, close))
-        .routes(routes!(list_of_user, close_of_user))
-}
-
 /// Lists connections. Users without the `monitoring` tag see only their own.
 #[utoipa::path(get, path = "/api/connections", tag = "connections",
     responses((status = 200, body = Listing<schemas::Connection>)))]
-async fn list(request: ReadRequest) -> Reply {
+pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| listed(request, rates, seen(request)))
         .await
@@ -38,14 +30,14 @@ async fn list(request: ReadRequest) -> Reply {
 /// Lists the connections of a virtual host.
 #[utoipa::path(get, path = "/api/vhosts/{vhost}/connections", tag = "connections",
     responses((status = 200, body = Listing<schemas::Connection>)))]
-async fn list_in(request: ReadRequest) -> Reply {
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// Lists the connections of a user.
 #[utoipa::path(get, path = "/api/connections/username/{user}", tag = "connections",
     responses((status = 200, body = Listing<schemas::Connection>)))]
-async fn list_of_user(request: ReadRequest, Path(user): Path<String>) -> Reply {
+pub(crate) async fn list_of_user(request: ReadRequest, Path(user): Path<String>) -> Reply {
     request
         .answer(move |request, rates| listed(request, rates, of_user(request, &user)))
         .await
@@ -54,7 +46,7 @@ async fn list_of_user(request: ReadRequest, Path(user): Path<String>) -> Reply {
 /// Returns a connection.
 #[utoipa::path(get, path = "/api/connections/{name}", tag = "connections",
     responses((status = 200, body = schemas::Connection)))]
-pub(super) async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
+pub(crate) async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
         .answer(move |request, rates| {
             request
@@ -68,7 +60,7 @@ pub(super) async fn show(request: ReadRequest, Path(name): Path<String>) -> Repl
 #[utoipa::path(delete, path = "/api/connections/{name}", tag = "connections", params(
     ("X-Reason" = Option<String>, Header, description = "The close reason sent to an AMQP client"),
 ))]
-pub(super) async fn close(
+pub(crate) async fn close(
     request: ReadRequest,
     Path(name): Path<String>,
     headers: HeaderMap,
@@ -84,7 +76,7 @@ pub(super) async fn close(
 
 /// Closes all connections of a user.
 #[utoipa::path(delete, path = "/api/connections/username/{user}", tag = "connections")]
-async fn close_of_user(
+pub(crate) async fn close_of_user(
     request: ReadRequest,
     Path(user): Path<String>,
     headers: HeaderMap,

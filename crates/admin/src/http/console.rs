@@ -5,10 +5,8 @@
 use std::collections::BTreeMap;
 use std::io::Write as _;
 
-use axum::Router;
 use axum::http::{HeaderMap, header};
 use axum::response::IntoResponse as _;
-use axum::routing::get;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -21,13 +19,7 @@ use super::prelude::*;
 #[folder = "console"]
 struct Bundle;
 
-pub(super) fn routes() -> Router<Admin> {
-    Router::new()
-        .route("/", get(page))
-        .route("/assets/{name}", get(asset))
-}
-
-async fn page() -> Reply {
+pub(crate) async fn page() -> Reply {
     let file = Bundle::get("index.html").ok_or_else(ApiError::not_found)?;
     let headers = [
         (header::CONTENT_TYPE, "text/html; charset=utf-8"),
@@ -37,7 +29,7 @@ async fn page() -> Reply {
 }
 
 /// An asset's name contains a hash of its content, so browsers may keep it.
-async fn asset(Path(name): Path<String>, request: HeaderMap) -> Reply {
+pub(crate) async fn asset(Path(name): Path<String>, request: HeaderMap) -> Reply {
     let path = format!("assets/{name}");
     let is_listed = Bundle::iter().any(|listed| listed == path);
     let file = is_listed.then(|| Bundle::get(&path)).flatten();

@@ -18,23 +18,17 @@ use super::{connections, streams};
 use crate::definitions::json_of;
 use crate::doctor::{Activity, ConsumerState};
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(list_in))
-}
-
 /// Lists the consumers of all virtual hosts.
 #[utoipa::path(get, path = "/api/consumers", tag = "channels", params(Selection),
     responses((status = 200, body = Listing<schemas::Consumer>)))]
-async fn list(request: ReadRequest) -> Reply {
+pub(crate) async fn list(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request)).await
 }
 
 /// Lists the consumers of a virtual host.
 #[utoipa::path(get, path = "/api/consumers/{vhost}", tag = "channels", params(Selection),
     responses((status = 200, body = Listing<schemas::Consumer>)))]
-async fn list_in(request: ReadRequest) -> Reply {
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 

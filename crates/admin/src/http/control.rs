@@ -12,10 +12,6 @@ use super::{delays, effective, explain, stats};
 use crate::definitions::{self, CONTENT_BYTES_MAX, PolicyParts};
 use crate::policies;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(ask))
-}
-
 #[derive(Deserialize)]
 struct PolicyOf {
     #[serde(default = "slash")]
@@ -64,9 +60,9 @@ struct CancelOf {
 ///
 /// Kept for clients of 0.1.0. Use those routes instead.
 #[utoipa::path(post, path = "/api/control/{question}", tag = "node")]
-async fn ask(
+pub(crate) async fn ask(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(question): Path<String>,
     query: Query,
     request: axum::extract::Request,

@@ -25,13 +25,6 @@ const GROUPS_MAX: usize = 200;
 /// First messages that one request reads from disk, in all virtual hosts together.
 const HEADS_READ_MAX: usize = 200;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(list_in))
-        .routes(routes!(groups))
-}
-
 /// A queue that holds or receives dead letters.
 #[derive(Serialize, ToSchema)]
 struct DeadLetterQueue {
@@ -102,7 +95,7 @@ struct DeadLetterGroups {
 /// messages from disk, beginning with the targets of dead-letter exchanges.
 #[utoipa::path(get, path = "/api/dead-letter-queues", tag = "messages",
     responses((status = 200, body = Listing<DeadLetterQueue>)))]
-async fn list(request: ReadRequest) -> Reply {
+pub(crate) async fn list(request: ReadRequest) -> Reply {
     let work = |request: &ReadRequest| {
         let (mut queues, mut reads_left) = (Vec::new(), HEADS_READ_MAX);
         for shard in &request.shards {
@@ -117,7 +110,7 @@ async fn list(request: ReadRequest) -> Reply {
 /// Lists the dead-letter queues of a virtual host.
 #[utoipa::path(get, path = "/api/dead-letter-queues/{vhost}", tag = "messages",
     responses((status = 200, body = Listing<DeadLetterQueue>)))]
-async fn list_in(request: ReadRequest) -> Reply {
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
@@ -127,7 +120,11 @@ async fn list_in(request: ReadRequest) -> Reply {
 #[utoipa::path(get, path = "/api/queues/{vhost}/{name}/dead-letters", tag = "messages", params(
     ("after" = Option<String>, Query, description = "The `next` of the previous response"),
 ), responses((status = 200, body = DeadLetterGroups)))]
-async fn groups(change: Change, Path((_, name)): Path<(String, Short)>, query: Query) -> Reply {
+pub(crate) async fn groups(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    query: Query,
+) -> Reply {
     let mut cursor = scan::open(&change, &name).await?;
     cursor.after = Sequence(query.number("after")?.unwrap_or(0));
     cursor.body_bytes = 0;

@@ -9,20 +9,10 @@ use super::reply::streamed;
 use crate::definitions::export::Export;
 use crate::definitions::{self, CONTENT_BYTES_MAX, ImportError, ImportPreview};
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .route(
-            "/api/all-configuration",
-            axum::routing::get(export).post(import),
-        )
-        .routes(routes!(export, import))
-        .routes(routes!(export_vhost, import_vhost))
-}
-
 /// Exports all definitions in RabbitMQ's format.
 #[utoipa::path(get, path = "/api/definitions", tag = "definitions",
     responses((status = 200, body = schemas::Definitions)))]
-async fn export(State(node): State<Arc<Node>>, Administrator(caller): Administrator) -> Reply {
+pub(crate) async fn export(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     blocking(move || ok(&Export::of_node(&node, &caller.identity.name)?)).await
 }
 
@@ -35,9 +25,9 @@ async fn export(State(node): State<Arc<Node>>, Administrator(caller): Administra
     (status = 200, description = "The result of a dry run", body = ImportPreview),
     (status = 204, description = "Imported"),
 ))]
-async fn import(
+pub(crate) async fn import(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     query: Query,
     request: axum::extract::Request,
 ) -> Reply {
@@ -47,9 +37,9 @@ async fn import(
 /// Exports the definitions of one virtual host.
 #[utoipa::path(get, path = "/api/definitions/{vhost}", tag = "definitions",
     responses((status = 200, body = schemas::Definitions)))]
-async fn export_vhost(
+pub(crate) async fn export_vhost(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(vhost): Path<String>,
 ) -> Reply {
     let shard = node
@@ -66,9 +56,9 @@ async fn export_vhost(
     (status = 200, description = "The result of a dry run", body = ImportPreview),
     (status = 204, description = "Imported"),
 ))]
-async fn import_vhost(
+pub(crate) async fn import_vhost(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(vhost): Path<String>,
     query: Query,
     request: axum::extract::Request,

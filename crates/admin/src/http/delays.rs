@@ -23,17 +23,9 @@ const LISTED_MAX: usize = 1000;
 const CANCELLED_MAX: usize = 10_000;
 const CANCELLED_AT_ONCE: usize = 100;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list_exchanges))
-        .routes(routes!(list_exchanges_in))
-        .routes(routes!(list))
-        .routes(routes!(cancel))
-}
-
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct Cancellation {
+pub(crate) struct Cancellation {
     /// Up to 10,000 message IDs, as strings or numbers.
     #[schema(value_type = Vec<String>)]
     ids: Vec<Value>,
@@ -88,7 +80,7 @@ pub(super) struct CancelResult {
 /// Lists the exchanges that delay messages, with the number that wait in each.
 #[utoipa::path(get, path = "/api/delayed-exchanges", tag = "messages",
     responses((status = 200, body = Listing<DelayedExchange>)))]
-async fn list_exchanges(request: ReadRequest) -> Reply {
+pub(crate) async fn list_exchanges(request: ReadRequest) -> Reply {
     let work = |request: &ReadRequest| {
         let all = request.shards.iter().flat_map(|shard| {
             let due_at = move |at| timestamp(shard.by_calendar(&request.node, at));
@@ -112,7 +104,7 @@ async fn list_exchanges(request: ReadRequest) -> Reply {
 /// Lists the exchanges of a virtual host that delay messages.
 #[utoipa::path(get, path = "/api/delayed-exchanges/{vhost}", tag = "messages",
     responses((status = 200, body = Listing<DelayedExchange>)))]
-async fn list_exchanges_in(request: ReadRequest) -> Reply {
+pub(crate) async fn list_exchanges_in(request: ReadRequest) -> Reply {
     list_exchanges(request).await
 }
 
@@ -124,7 +116,7 @@ async fn list_exchanges_in(request: ReadRequest) -> Reply {
     ("limit" = Option<u64>, Query, description = "Page size; 1000 by default and at most"),
     ("after" = Option<String>, Query, description = "The `next` of the previous page"),
 ), responses((status = 200, body = DelayPage)))]
-async fn list(
+pub(crate) async fn list(
     State(node): State<Arc<Node>>,
     caller: Caller,
     Path(vhost): Path<String>,
@@ -151,7 +143,7 @@ async fn list(
 /// Needs the `administrator` tag, or write or configure permission on the exchange.
 #[utoipa::path(post, path = "/api/delays/{vhost}/{exchange}/cancel", tag = "messages", request_body = Cancellation,
     responses((status = 200, body = CancelResult)))]
-async fn cancel(
+pub(crate) async fn cancel(
     State(node): State<Arc<Node>>,
     caller: Caller,
     Path((vhost, exchange)): Path<(String, String)>,

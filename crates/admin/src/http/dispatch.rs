@@ -6,13 +6,14 @@
 //!              └─► gather ─► forward ─► here ─► the handler, on every leader; then merge
 //! ```
 //! Invariant: the node that a client reaches authenticates it, and a forwarded request is never
-//! forwarded again. [`table`] says how each route is served.
+//! forwarded again. Each route's [`Rule`] says which nodes serve it.
 
 mod forward;
 mod gather;
 mod here;
 mod merge;
-mod table;
+mod rule;
+mod unmatched;
 
 use std::time::Duration;
 
@@ -33,7 +34,7 @@ use super::body::JSON_BYTES_MAX;
 use super::prelude::*;
 use super::queue_snapshot::Watched;
 use crate::definitions::CONTENT_BYTES_MAX;
-use table::Route;
+pub(crate) use rule::{Merge, Rule};
 
 /// The header that names the virtual hosts that a list or a total lacks.
 pub(super) const MISSING_VHOSTS: &str = "menzil-missing-vhosts";
@@ -64,19 +65,19 @@ struct Front {
 async fn dispatch(State(front): State<Front>, request: Request) -> Reply {
     let (mut parts, body) = request.into_parts();
     front.check_catalog(&parts).await?;
-    let (route, name) = table::classify(&parts.method, &parts.uri).unwrap_or_default();
-    if route != Route::Local {
+    let (rule, name) = rule::classify(&parts.method, &parts.uri);
+    if rule != Rule::Local {
         Caller::from_request_parts(&mut parts, &front.admin).await?;
     }
-    match route {
-        Route::Local => Ok(front.call(parts, body).await),
-        Route::Leader | Route::Committing => to_leader(&front, &name, parts, body).await,
-        Route::LeaderOfBody => {
+    match rule {
+        Rule::Local => Ok(front.call(parts, body).await),
+        Rule::Leader | Rule::Committing => to_leader(&front, &name, parts, body).await,
+        Rule::LeaderOfBody => {
             let (vhost, body) = vhost_of_body(&front, &parts, body).await?;
             to_leader(&front, &vhost, parts, body).await
         }
-        Route::Node => to_node(&front, &name, parts, body).await,
-        Route::All(merge) => gather::answer(&front, merge, parts).await,
+        Rule::Node => to_node(&front, &name, parts, body).await,
+        Rule::All(merge) => gather::answer(&front, merge, parts).await,
     }
 }
 
@@ -189,7 +190,7 @@ impl Front {
     async fn check_catalog(&self, parts: &Parts) -> Result<(), ApiError> {
         let is_owner = matches!(parts.extensions.get(), Some(Peer::Owner))
             || caller_of(parts).is_ok_and(|caller| caller.identity.is_owner);
-        if is_owner || table::is_diagnostic(&parts.method, &parts.uri) {
+        if is_owner || rule::is_diagnostic(&parts.method, &parts.uri) {
             return Ok(());
         }
         let (cluster, clock) = (self.cluster()?, &self.admin.node.clock);

@@ -2,10 +2,8 @@
 
 use std::sync::OnceLock;
 
-use axum::Router;
-use axum::http::{StatusCode, header};
-use axum::response::Redirect;
-use axum::routing::{MethodRouter, get};
+use axum::http::header;
+use axum::response::{IntoResponse as _, Redirect};
 use serde_json::{Value, json};
 use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
@@ -13,39 +11,42 @@ use utoipa::openapi::{Content, Info, OpenApi, Ref, RefOr, Required, Response};
 use utoipa::{PartialSchema as _, ToSchema as _};
 
 use super::error::ErrorBody;
+use super::reply::{Reply, blocking};
+use super::routes::ROUTES;
 
 mod parameters;
 
-pub(super) fn routes(describe: fn() -> OpenApi) -> Router<super::Admin> {
+pub(crate) async fn redirect() -> Redirect {
+    Redirect::temporary("/api/docs")
+}
+
+pub(crate) async fn document() -> Reply {
     static DOCUMENT: OnceLock<String> = OnceLock::new();
-    let document = move || DOCUMENT.get_or_init(|| document(describe())).as_str();
-    let document = async move || {
-        let built = tokio::task::spawn_blocking(document).await;
-        let built = built.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR);
-        built.map(|text| ([(header::CONTENT_TYPE, "application/json")], text))
-    };
-    Router::new()
-        .route("/api", get(async || Redirect::temporary("/api/docs")))
-        .route("/api/openapi.json", get(document))
-        .route(
-            "/api/docs",
-            file("text/html; charset=utf-8", include_str!("docs/page.html")),
-        )
-        .route(
-            "/api/docs/page.css",
-            file("text/css", include_str!("docs/page.css")),
-        )
-        .route(
-            "/api/docs/page.js",
-            file("text/javascript", include_str!("docs/page.js")),
-        )
+    let text = blocking(|| Ok(DOCUMENT.get_or_init(generate).as_str())).await?;
+    Ok(file("application/json", text))
 }
 
-fn file(content_type: &'static str, content: &'static str) -> MethodRouter<super::Admin> {
-    get(([(header::CONTENT_TYPE, content_type)], content))
+pub(crate) async fn page() -> axum::response::Response {
+    file("text/html; charset=utf-8", include_str!("docs/page.html"))
 }
 
-fn document(described: OpenApi) -> String {
+pub(crate) async fn style() -> axum::response::Response {
+    file("text/css", include_str!("docs/page.css"))
+}
+
+pub(crate) async fn script() -> axum::response::Response {
+    file("text/javascript", include_str!("docs/page.js"))
+}
+
+fn file(content_type: &'static str, content: &'static str) -> axum::response::Response {
+    ([(header::CONTENT_TYPE, content_type)], content).into_response()
+}
+
+fn generate() -> String {
+    let mut described = OpenApi::default();
+    for describe in ROUTES.iter().filter_map(|route| route.describe) {
+        described.merge(describe());
+    }
     let mut document = json!(completed(described));
     open_tables(&mut document);
     document.to_string()

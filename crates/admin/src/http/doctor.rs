@@ -5,10 +5,6 @@ use menzil_node::users::Tag;
 use super::prelude::*;
 use crate::doctor::Diagnosis;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(diagnose))
-}
-
 /// Lists current problems, each with its fix.
 ///
 /// The node examines itself every 5 seconds. Findings about the node need the `monitoring` tag,
@@ -17,7 +13,7 @@ pub(super) fn routes() -> Routes {
     params(("vhost" = Option<String>, Query, description = "Omit the findings of other virtual hosts")),
     responses((status = 200, body = Diagnosis)),
 )]
-async fn diagnose(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
+pub(crate) async fn diagnose(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
     let only = query.text("vhost");
     if let Some(name) = only {
         caller.check_sees(&admin.node, name)?;

@@ -8,12 +8,6 @@ use super::fields::Short;
 use super::prelude::*;
 use super::read_request::text;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(queue))
-        .routes(routes!(exchange))
-}
-
 type Named = Path<(String, Short)>;
 
 #[derive(Serialize, ToSchema)]
@@ -35,7 +29,11 @@ struct EffectiveSetting {
 /// The `settings` of a queue, each with the argument or policy that it comes from.
 #[utoipa::path(get, path = "/api/queues/{vhost}/{name}/effective-settings", tag = "policies",
     responses((status = 200, body = EffectiveSettings)))]
-async fn queue(State(node): State<Arc<Node>>, caller: Caller, Path((vhost, name)): Named) -> Reply {
+pub(crate) async fn queue(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, name)): Named,
+) -> Reply {
     check_visible(&node, &caller, &vhost)?;
     blocking(move || ok(&of(&node, &vhost, &Object::Queue(name.name()))?)).await
 }
@@ -43,7 +41,7 @@ async fn queue(State(node): State<Arc<Node>>, caller: Caller, Path((vhost, name)
 /// The `settings` of an exchange, each with the argument or policy that it comes from.
 #[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/effective-settings", tag = "policies",
     responses((status = 200, body = EffectiveSettings)))]
-async fn exchange(
+pub(crate) async fn exchange(
     State(node): State<Arc<Node>>,
     caller: Caller,
     Path((vhost, name)): Named,

@@ -16,24 +16,17 @@ use super::read_request::{ReadRequest, add_policies, found, text};
 use crate::definitions::json_of;
 use crate::history::Reading;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(list_in))
-        .routes(routes!(show, declare, delete))
-}
-
 /// Lists the exchanges of all virtual hosts.
 #[utoipa::path(get, path = "/api/exchanges", tag = "exchanges",
     responses((status = 200, body = Listing<schemas::Exchange>)))]
-async fn list(request: ReadRequest) -> Reply {
+pub(crate) async fn list(request: ReadRequest) -> Reply {
     request.answer(all).await
 }
 
 /// Lists the exchanges of a virtual host.
 #[utoipa::path(get, path = "/api/exchanges/{vhost}", tag = "exchanges",
     responses((status = 200, body = Listing<schemas::Exchange>)))]
-async fn list_in(request: ReadRequest) -> Reply {
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
@@ -88,7 +81,7 @@ impl Listed for Item<'_> {
 /// Returns an exchange.
 #[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges",
     responses((status = 200, body = schemas::Exchange)))]
-async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let work = move |request: &ReadRequest, rates: &Rates<'_>| {
         let shard = request.shard()?;
         let (exchange, policies) = (find(shard, &name)?, shard.look(Shard::view_policies));
@@ -98,7 +91,7 @@ async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> R
 }
 
 #[derive(Deserialize, ToSchema)]
-struct NewExchange {
+pub(crate) struct NewExchange {
     /// The exchange type. Default: `direct`.
     #[serde(rename = "type")]
     #[schema(value_type = Option<String>)]
@@ -120,7 +113,7 @@ struct NewExchange {
 
 /// Declares an exchange.
 #[utoipa::path(put, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges", request_body = NewExchange)]
-async fn declare(
+pub(crate) async fn declare(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<NewExchange>,
@@ -147,7 +140,11 @@ async fn declare(
 #[utoipa::path(delete, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges", params(
     ("if-unused" = Option<bool>, Query, description = "Delete only if the exchange is the source of no binding"),
 ))]
-async fn delete(change: Change, Path((_, name)): Path<(String, Short)>, query: Query) -> Reply {
+pub(crate) async fn delete(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    query: Query,
+) -> Reply {
     let request = Request::ExchangeDelete {
         exchange: find(&change.shard, &name)?.definition.name,
         if_unused: query.condition("if-unused")?,

@@ -11,10 +11,6 @@ use crate::explain::{Explained, Question, of_server};
 /// Lines in `keys`, for a caller that is not an administrator.
 const KEYS_MAX: usize = 1000;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(route))
-}
-
 /// Explains which queues a message would reach, without publishing it.
 ///
 /// Any user who can see the virtual host may ask. More than 1,000 `keys`, or a body over 1 MiB,
@@ -22,7 +18,7 @@ pub(super) fn routes() -> Routes {
 #[utoipa::path(post, path = "/api/explain", tag = "exchanges", request_body = Question, responses(
     (status = 200, description = "The explanation", body = Explained),
 ))]
-async fn route(read: ReadRequest, request: axum::extract::Request) -> Reply {
+pub(crate) async fn route(read: ReadRequest, request: axum::extract::Request) -> Reply {
     let is_administrator = read.caller.has(Tag::Administrator);
     let bytes_max = if is_administrator {
         CONTENT_BYTES_MAX

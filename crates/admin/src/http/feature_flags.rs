@@ -3,12 +3,6 @@
 
 use super::prelude::*;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(enable))
-}
-
 #[derive(Serialize, ToSchema)]
 struct FeatureFlag {
     name: &'static str,
@@ -24,7 +18,7 @@ struct FeatureFlag {
 /// Lists the feature flags of RabbitMQ 4.3. All are enabled.
 #[utoipa::path(get, path = "/api/feature-flags", tag = "node",
     responses((status = 200, body = Listing<FeatureFlag>)))]
-async fn list(_: Caller, query: Query) -> Reply {
+pub(crate) async fn list(query: Query) -> Reply {
     let flag = |name| {
         json!(FeatureFlag {
             name,
@@ -40,7 +34,7 @@ async fn list(_: Caller, query: Query) -> Reply {
 
 /// Succeeds for a listed flag, which is already enabled. Any other name is refused.
 #[utoipa::path(put, path = "/api/feature-flags/{name}/enable", tag = "node")]
-async fn enable(_: Administrator, Path(name): Path<String>) -> Reply {
+pub(crate) async fn enable(Path(name): Path<String>) -> Reply {
     if !NAMES.contains(&name.as_str()) {
         return Err(ApiError::bad_request("unsupported"));
     }

@@ -37,7 +37,7 @@ impl TryFrom<Value> for Count {
 /// A string of at most 255 bytes.
 #[derive(Default, Deserialize, ToSchema)]
 #[serde(try_from = "String")]
-pub(super) struct Short(String);
+pub(crate) struct Short(String);
 
 impl Short {
     pub(super) fn as_bytes(&self) -> &[u8] {

@@ -1,9 +1,8 @@
 //! `/api/health/checks`: each check returns 200 or 503. As in RabbitMQ, the checks used by probes
 //! need no authentication.
 
-mod cluster;
+pub(crate) mod cluster;
 
-use axum::routing::get;
 use menzil_base::config::Protocol;
 use menzil_base::{host, log};
 
@@ -11,25 +10,10 @@ use super::prelude::*;
 use super::schemas::HealthCheck;
 use crate::cluster_status::{Report, Reports, availability, check_served};
 
-pub(super) fn routes() -> Routes {
-    cluster::routes()
-        .routes(routes!(check_alarms))
-        .routes(routes!(check_local_alarms))
-        .routes(routes!(check_port))
-        .routes(routes!(check_protocols))
-        .routes(routes!(check_certificates))
-        .routes(routes!(check_cluster_size))
-        .routes(routes!(check_service))
-        .routes(routes!(check_connections))
-        .routes(routes!(check_readiness))
-        .route("/api/healthchecks/node", get(check_answers))
-        .route("/api/healthchecks/node/{node}", get(check_answers))
-}
-
 /// Fails if an alarm is active on any reachable node.
 #[utoipa::path(get, path = "/api/health/checks/alarms", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_alarms(State(admin): State<Admin>, _: Caller) -> Reply {
+pub(crate) async fn check_alarms(State(admin): State<Admin>) -> Reply {
     let others = admin.survey.current(&admin.node).await;
     alarms(
         &admin.node,
@@ -41,7 +25,7 @@ async fn check_alarms(State(admin): State<Admin>, _: Caller) -> Reply {
 /// Fails if an alarm is active on this node.
 #[utoipa::path(get, path = "/api/health/checks/local-alarms", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_local_alarms(State(node): State<Arc<Node>>, _: Caller) -> Reply {
+pub(crate) async fn check_local_alarms(State(node): State<Arc<Node>>) -> Reply {
     alarms(
         &node,
         &Reports::new(),
@@ -64,7 +48,7 @@ fn alarms(node: &Node, others: &Reports, reason: &str) -> Reply {
 /// Fails if no listener uses the port.
 #[utoipa::path(get, path = "/api/health/checks/port-listener/{port}", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_port(State(node): State<Arc<Node>>, _: Caller, Path(port): Path<String>) -> Reply {
+pub(crate) async fn check_port(State(node): State<Arc<Node>>, Path(port): Path<String>) -> Reply {
     let port: u16 = port
         .parse()
         .map_err(|_| ApiError::bad_request("Invalid port"))?;
@@ -83,9 +67,8 @@ async fn check_port(State(node): State<Arc<Node>>, _: Caller, Path(port): Path<S
 /// Fails if any protocol in the comma-separated list has no listener.
 #[utoipa::path(get, path = "/api/health/checks/protocol-listener/{protocols}", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_protocols(
+pub(crate) async fn check_protocols(
     State(node): State<Arc<Node>>,
-    _: Caller,
     Path(asked): Path<String>,
 ) -> Reply {
     let mut spoken: Vec<_> = node
@@ -113,9 +96,8 @@ async fn check_protocols(
 /// Fails if a certificate expires within the given number of `days`, `weeks`, `months` or `years`.
 #[utoipa::path(get, path = "/api/health/checks/certificate-expiration/{within}/{unit}", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_certificates(
+pub(crate) async fn check_certificates(
     State(node): State<Arc<Node>>,
-    _: Caller,
     Path((within, unit)): Path<(String, String)>,
 ) -> Reply {
     let within: u32 = within
@@ -149,7 +131,7 @@ async fn check_certificates(
 /// Fails while the cluster has fewer members than `cluster_peers` lists. Needs no authentication.
 #[utoipa::path(get, path = "/api/health/checks/reached-target-cluster-size", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_cluster_size(State(node): State<Arc<Node>>) -> Reply {
+pub(crate) async fn check_cluster_size(State(node): State<Arc<Node>>) -> Reply {
     let target = node.settings.cluster_peers.len();
     match node.cluster.as_ref().map(|one| one.peers.members().len()) {
         Some(members) if members < target => {
@@ -161,21 +143,21 @@ async fn check_cluster_size(State(node): State<Arc<Node>>) -> Reply {
 }
 
 /// RabbitMQ's oldest check, which passes whenever the node answers.
-async fn check_answers(_: Caller) -> Reply {
+pub(crate) async fn check_answers() -> Reply {
     passed()
 }
 
 /// Fails if the node is drained or shutting down. Needs no authentication.
 #[utoipa::path(get, path = "/api/health/checks/is-in-service", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_service(State(node): State<Arc<Node>>) -> Reply {
+pub(crate) async fn check_service(State(node): State<Arc<Node>>) -> Reply {
     out_of_service(&node).unwrap_or_else(passed)
 }
 
 /// Fails if the node has reached its connection limit. Needs no authentication.
 #[utoipa::path(get, path = "/api/health/checks/below-node-connection-limit", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_connections(State(node): State<Arc<Node>>) -> Reply {
+pub(crate) async fn check_connections(State(node): State<Arc<Node>>) -> Reply {
     crowded(&node).unwrap_or_else(passed)
 }
 
@@ -184,7 +166,7 @@ async fn check_connections(State(node): State<Arc<Node>>) -> Reply {
 /// another node. Needs no authentication.
 #[utoipa::path(get, path = "/api/health/checks/ready-to-serve-clients", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_readiness(State(admin): State<Admin>) -> Reply {
+pub(crate) async fn check_readiness(State(admin): State<Admin>) -> Reply {
     let node = &admin.node;
     let known = out_of_service(node).or_else(|| cut_off(node));
     if let Some(failure) = known.or_else(|| crowded(node)) {

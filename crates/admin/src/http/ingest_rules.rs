@@ -12,17 +12,10 @@ use super::catalog::{change, creator};
 use super::change::Change;
 use super::prelude::*;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(list_of_vhost))
-        .routes(routes!(show, put, delete))
-}
-
 /// Lists the ingest rules of all virtual hosts.
 #[utoipa::path(get, path = "/api/ingest-rules", tag = "documents",
     responses((status = 200, body = Listing<schemas::IngestRule>)))]
-async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
+pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
     let shards = caller.seen_shards(&node).into_iter();
     let shards = shards.filter(|shard| caller.enters(&shard.name));
     query.list(shards.flat_map(|shard| find(&node, &shard)).collect())
@@ -31,7 +24,7 @@ async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Re
 /// Lists the ingest rules of a virtual host.
 #[utoipa::path(get, path = "/api/ingest-rules/{vhost}", tag = "documents",
     responses((status = 200, body = Listing<schemas::IngestRule>)))]
-async fn list_of_vhost(
+pub(crate) async fn list_of_vhost(
     State(node): State<Arc<Node>>,
     caller: Caller,
     Path(vhost): Path<String>,
@@ -44,7 +37,7 @@ async fn list_of_vhost(
 /// Returns an ingest rule.
 #[utoipa::path(get, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents",
     responses((status = 200, body = schemas::IngestRule)))]
-async fn show(
+pub(crate) async fn show(
     State(node): State<Arc<Node>>,
     caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
@@ -86,8 +79,7 @@ const SUSPENDED: &str = "suspended";
 /// is suspended while that user lacks any of these.
 #[utoipa::path(put, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents",
     request_body = schemas::IngestRule)]
-async fn put(
-    _: Policymaker,
+pub(crate) async fn put(
     at: Change,
     Path((vhost, name)): Path<(String, String)>,
     Body(mut fields): Body<serde_json::Map<String, Value>>,
@@ -125,7 +117,7 @@ async fn put(
 
 /// Deletes an ingest rule. Its collection and documents stay.
 #[utoipa::path(delete, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents")]
-async fn delete(_: Policymaker, at: Change, Path((vhost, name)): Path<(String, String)>) -> Reply {
+pub(crate) async fn delete(at: Change, Path((vhost, name)): Path<(String, String)>) -> Reply {
     check_current(&at, &name).await?;
     change(at.node, at.caller, move |draft| {
         draft.delete_ingest_rule(&vhost, &name)

@@ -10,10 +10,6 @@ const LEADER_PATIENCE: Duration = Duration::from_secs(15);
 const NO_MEMBER: &str =
     "this node is not in a cluster: stop it, run `menzil cluster init`, and start it again";
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(create_join_token))
-}
-
 #[derive(Serialize, ToSchema)]
 struct JoinToken {
     /// The value for `menzil server --join`.
@@ -23,10 +19,7 @@ struct JoinToken {
 /// Creates a token with which one node can join the cluster through this node, within a day.
 #[utoipa::path(post, path = "/api/cluster/tokens", tag = "service",
     responses((status = 200, body = JoinToken)))]
-async fn create_join_token(
-    State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
-) -> Reply {
+pub(crate) async fn create_join_token(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     if let Some(cluster) = &node.cluster {
         // Without a leader, the change below fails with the reason.
         let leader = cluster.wait_for(LEADER_PATIENCE, || cluster.catalog_leader());

@@ -9,18 +9,8 @@ use super::catalog::change;
 use super::fields::Rest;
 use super::prelude::*;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list_of_vhosts))
-        .routes(routes!(show_of_vhost))
-        .routes(routes!(put_of_vhost, delete_of_vhost))
-        .routes(routes!(list_of_users))
-        .routes(routes!(show_of_user))
-        .routes(routes!(put_of_user, delete_of_user))
-}
-
 #[derive(Deserialize, ToSchema)]
-struct LimitBody {
+pub(crate) struct LimitBody {
     /// The limit. A negative value means unlimited.
     value: i64,
     #[serde(flatten)]
@@ -44,14 +34,18 @@ struct UserLimits {
 /// Lists the limits of the virtual hosts visible to the user.
 #[utoipa::path(get, path = "/api/vhost-limits", tag = "limits",
     responses((status = 200, body = Listing<VirtualHostLimits>)))]
-async fn list_of_vhosts(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
+pub(crate) async fn list_of_vhosts(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    query: Query,
+) -> Reply {
     query.list(of_vhosts(&node, &caller.seen_vhosts(&node)))
 }
 
 /// Lists the limits of a virtual host.
 #[utoipa::path(get, path = "/api/vhost-limits/{vhost}", tag = "limits",
     responses((status = 200, body = Listing<VirtualHostLimits>)))]
-async fn show_of_vhost(
+pub(crate) async fn show_of_vhost(
     State(node): State<Arc<Node>>,
     caller: Caller,
     Path(vhost): Path<String>,
@@ -83,9 +77,9 @@ fn of_vhosts(node: &Node, names: &[Name]) -> Vec<Value> {
     tag = "limits",
     request_body = LimitBody
 )]
-async fn put_of_vhost(
+pub(crate) async fn put_of_vhost(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
     Body(body): Body<LimitBody>,
 ) -> Reply {
@@ -98,9 +92,9 @@ async fn put_of_vhost(
 
 /// Clears a limit of a virtual host.
 #[utoipa::path(delete, path = "/api/vhost-limits/{vhost}/{name}", tag = "limits")]
-async fn delete_of_vhost(
+pub(crate) async fn delete_of_vhost(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
 ) -> Reply {
     change(node, caller, move |draft| {
@@ -115,7 +109,7 @@ async fn delete_of_vhost(
 /// Lists the limits of all users.
 #[utoipa::path(get, path = "/api/user-limits", tag = "limits",
     responses((status = 200, body = Listing<UserLimits>)))]
-async fn list_of_users(State(node): State<Arc<Node>>, _: Administrator, query: Query) -> Reply {
+pub(crate) async fn list_of_users(State(node): State<Arc<Node>>, query: Query) -> Reply {
     blocking(move || {
         query.list(node.users.look(|all| {
             all.accounts()
@@ -129,7 +123,7 @@ async fn list_of_users(State(node): State<Arc<Node>>, _: Administrator, query: Q
 /// Lists the limits of a user. Users who are not administrators see only their own.
 #[utoipa::path(get, path = "/api/user-limits/{user}", tag = "limits",
     responses((status = 200, body = Listing<UserLimits>)))]
-async fn show_of_user(
+pub(crate) async fn show_of_user(
     State(node): State<Arc<Node>>,
     caller: Caller,
     Path(user): Path<String>,
@@ -160,9 +154,9 @@ fn of_user(all: Directory<'_>, user: &[u8]) -> Option<Value> {
     tag = "limits",
     request_body = LimitBody
 )]
-async fn put_of_user(
+pub(crate) async fn put_of_user(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path((user, name)): Path<(String, String)>,
     Body(body): Body<LimitBody>,
 ) -> Reply {
@@ -177,9 +171,9 @@ async fn put_of_user(
 
 /// Clears a limit of a user.
 #[utoipa::path(delete, path = "/api/user-limits/{user}/{name}", tag = "limits")]
-async fn delete_of_user(
+pub(crate) async fn delete_of_user(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path((user, name)): Path<(String, String)>,
 ) -> Reply {
     change(node, caller, move |draft| {

@@ -8,20 +8,6 @@ use menzil_node::catalog::link::{BRIDGE, SHOVEL, STATIC_SHOVEL, is_link};
 use super::catalog::{change, creator, removed, vhost_not_found};
 use super::prelude::*;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list_shovels))
-        .routes(routes!(list_shovels_of_vhost))
-        .routes(routes!(show_shovel, delete_shovel))
-        .routes(routes!(restart_shovel))
-        .routes(routes!(list_federation))
-        .routes(routes!(list_federation_of_vhost))
-        .routes(routes!(restart_federation))
-        .routes(routes!(list_bridges))
-        .routes(routes!(pause))
-        .routes(routes!(resume))
-}
-
 /// The fields that all links have.
 #[derive(Serialize, ToSchema)]
 struct LinkStatus {
@@ -223,13 +209,17 @@ async fn find_shovel(
 
 /// Lists all shovels with their status.
 #[utoipa::path(get, path = "/api/shovels", tag = "links", responses((status = 200, body = Listing<Shovel>)))]
-async fn list_shovels(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
+pub(crate) async fn list_shovels(
+    State(admin): State<Admin>,
+    caller: Caller,
+    query: Query,
+) -> Reply {
     query.list(list(&admin, &caller, Family::Shovel, None).await)
 }
 
 /// Lists the shovels of a virtual host.
 #[utoipa::path(get, path = "/api/shovels/{vhost}", tag = "links", responses((status = 200, body = Listing<Shovel>)))]
-async fn list_shovels_of_vhost(
+pub(crate) async fn list_shovels_of_vhost(
     State(admin): State<Admin>,
     caller: Caller,
     Path(vhost): Path<String>,
@@ -240,7 +230,7 @@ async fn list_shovels_of_vhost(
 
 /// Returns the status of a shovel.
 #[utoipa::path(get, path = "/api/shovels/vhost/{vhost}/{name}", tag = "links", responses((status = 200, body = Shovel)))]
-async fn show_shovel(
+pub(crate) async fn show_shovel(
     State(admin): State<Admin>,
     caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
@@ -253,9 +243,9 @@ async fn show_shovel(
 
 /// Deletes a dynamic shovel.
 #[utoipa::path(delete, path = "/api/shovels/vhost/{vhost}/{name}", tag = "links")]
-async fn delete_shovel(
+pub(crate) async fn delete_shovel(
     State(admin): State<Admin>,
-    Policymaker(caller): Policymaker,
+    caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
 ) -> Reply {
     caller.check_enters(&admin.node, &vhost)?;
@@ -277,9 +267,9 @@ async fn delete_shovel(
     path = "/api/shovels/vhost/{vhost}/{name}/restart",
     tag = "links"
 )]
-async fn restart_shovel(
+pub(crate) async fn restart_shovel(
     State(admin): State<Admin>,
-    Policymaker(caller): Policymaker,
+    caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
 ) -> Reply {
     caller.check_enters(&admin.node, &vhost)?;
@@ -289,13 +279,17 @@ async fn restart_shovel(
 
 /// Lists all federation links with their status.
 #[utoipa::path(get, path = "/api/federation-links", tag = "links", responses((status = 200, body = Listing<FederationLink>)))]
-async fn list_federation(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
+pub(crate) async fn list_federation(
+    State(admin): State<Admin>,
+    caller: Caller,
+    query: Query,
+) -> Reply {
     query.list(list(&admin, &caller, Family::Federation, None).await)
 }
 
 /// Lists the federation links of a virtual host.
 #[utoipa::path(get, path = "/api/federation-links/{vhost}", tag = "links", responses((status = 200, body = Listing<FederationLink>)))]
-async fn list_federation_of_vhost(
+pub(crate) async fn list_federation_of_vhost(
     State(admin): State<Admin>,
     caller: Caller,
     Path(vhost): Path<String>,
@@ -310,9 +304,9 @@ async fn list_federation_of_vhost(
     path = "/api/federation-links/vhost/{vhost}/{id}/{node}/restart",
     tag = "links"
 )]
-async fn restart_federation(
+pub(crate) async fn restart_federation(
     State(admin): State<Admin>,
-    Policymaker(caller): Policymaker,
+    caller: Caller,
     Path((vhost, id, _)): Path<(String, String, String)>,
 ) -> Reply {
     caller.check_enters(&admin.node, &vhost)?;
@@ -328,7 +322,11 @@ async fn restart_federation(
 
 /// Lists all MQTT bridges with their status.
 #[utoipa::path(get, path = "/api/mqtt/bridges", tag = "links", responses((status = 200, body = Listing<Bridge>)))]
-async fn list_bridges(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
+pub(crate) async fn list_bridges(
+    State(admin): State<Admin>,
+    caller: Caller,
+    query: Query,
+) -> Reply {
     query.list(list(&admin, &caller, Family::Bridge, None).await)
 }
 
@@ -338,9 +336,9 @@ async fn list_bridges(State(admin): State<Admin>, caller: Caller, query: Query) 
     path = "/api/parameters/{component}/{vhost}/{name}/pause",
     tag = "links"
 )]
-async fn pause(
+pub(crate) async fn pause(
     State(admin): State<Admin>,
-    Policymaker(caller): Policymaker,
+    caller: Caller,
     Path(path): Path<(String, String, String)>,
 ) -> Reply {
     set_paused(admin, caller, path, true).await
@@ -352,9 +350,9 @@ async fn pause(
     path = "/api/parameters/{component}/{vhost}/{name}/resume",
     tag = "links"
 )]
-async fn resume(
+pub(crate) async fn resume(
     State(admin): State<Admin>,
-    Policymaker(caller): Policymaker,
+    caller: Caller,
     Path(path): Path<(String, String, String)>,
 ) -> Reply {
     set_paused(admin, caller, path, false).await

@@ -28,10 +28,6 @@ use pace::{INTERVAL_MIN, Share};
 #[derive(Clone)]
 pub(super) struct Watchable(pub(super) Router);
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(live))
-}
-
 /// The `data` of an event.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "describes what `event` writes")]
@@ -56,7 +52,12 @@ struct LiveEvent {
 ), responses(
     (status = 200, description = "An event stream", body = LiveEvent, content_type = "text/event-stream"),
 ))]
-async fn live(State(admin): State<Admin>, caller: Caller, query: Query, request: Request) -> Reply {
+pub(crate) async fn live(
+    State(admin): State<Admin>,
+    caller: Caller,
+    query: Query,
+    request: Request,
+) -> Reply {
     let (mut parts, _) = request.into_parts();
     // Streams have their own limit, and must not keep the user's other requests waiting.
     parts.extensions.remove::<super::quota::Place>();

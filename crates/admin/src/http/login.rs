@@ -8,16 +8,10 @@ use menzil_node::cluster::Cluster;
 use super::caller::credentials;
 use super::prelude::*;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(whoami))
-        .routes(routes!(methods, log_in, log_out))
-}
-
 /// Returns the name and tags of the authenticated user.
 #[utoipa::path(get, path = "/api/whoami", tag = "login",
     responses((status = 200, body = CurrentUser)))]
-async fn whoami(caller: Caller, query: Query) -> Reply {
+pub(crate) async fn whoami(caller: Caller, query: Query) -> Reply {
     query.one(json!(user(&caller)))
 }
 
@@ -32,7 +26,7 @@ struct LoginMethods {
 /// Returns the ways to log in that there are besides a password.
 #[utoipa::path(get, path = "/api/login", tag = "login", security(()),
     responses((status = 200, body = LoginMethods)))]
-async fn methods(State(node): State<Arc<Node>>) -> Reply {
+pub(crate) async fn methods(State(node): State<Arc<Node>>) -> Reply {
     let mut backends = node.settings.auth_backends.iter();
     ok(&LoginMethods {
         oauth2: menzil_node::login::authorization_server(&node).is_some(),
@@ -53,7 +47,7 @@ struct Login {
 /// seconds or until the user's password changes.
 #[utoipa::path(post, path = "/api/login", tag = "login", request_body = Login, security(()),
     responses((status = 200, body = LoginSession)))]
-async fn log_in(State(admin): State<Admin>, request: Request) -> Reply {
+pub(crate) async fn log_in(State(admin): State<Admin>, request: Request) -> Reply {
     let (parts, body) = request.into_parts();
     // It is short and becomes no tree: a stranger takes nothing of what users share.
     let body = super::body::read_bounded(body, LOGIN_BYTES_MAX, None).await?;
@@ -93,7 +87,7 @@ pub(super) fn open_session(admin: &Admin, caller: &Caller) -> Result<LoginSessio
 
 /// Logs out and invalidates the bearer token.
 #[utoipa::path(delete, path = "/api/login", tag = "login")]
-async fn log_out(State(admin): State<Admin>, headers: HeaderMap) -> Reply {
+pub(crate) async fn log_out(State(admin): State<Admin>, headers: HeaderMap) -> Reply {
     if let Some(token) = credentials(&headers, "bearer") {
         admin.sessions.close(token);
         super::delegate::log_out(&admin.node, token).await?;

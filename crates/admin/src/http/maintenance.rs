@@ -7,13 +7,9 @@ use menzil_node::operations::quorum;
 use super::cluster_operations::quorum_critical;
 use super::prelude::*;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(show, drain, revive))
-}
-
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct Drain {
+pub(crate) struct Drain {
     /// Whether to close existing connections and hand over leaderships. Default: true.
     close_connections: Option<bool>,
     /// Whether to proceed although a cluster's quorum depends on this node. Default: false.
@@ -32,7 +28,7 @@ struct Maintenance {
 /// Returns whether the node is drained, and its number of client connections.
 #[utoipa::path(get, path = "/api/maintenance", tag = "service",
     responses((status = 200, body = Maintenance)))]
-async fn show(State(node): State<Arc<Node>>, _: Monitor) -> Reply {
+pub(crate) async fn show(State(node): State<Arc<Node>>) -> Reply {
     ok(&Maintenance {
         being_drained: node.maintenance.is_draining(),
         connections: node.clients(),
@@ -44,9 +40,9 @@ async fn show(State(node): State<Arc<Node>>, _: Monitor) -> Reply {
 
 /// Refuses new connections and closes existing ones, until a `DELETE` or a restart.
 #[utoipa::path(put, path = "/api/maintenance", tag = "service", request_body = Drain)]
-async fn drain(
+pub(crate) async fn drain(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Body(asked): Body<Drain>,
 ) -> Reply {
     if !asked.force.unwrap_or_default() && !node.maintenance.is_draining() {
@@ -67,7 +63,7 @@ async fn drain(
 
 /// Revives a drained node, so that it accepts connections again.
 #[utoipa::path(delete, path = "/api/maintenance", tag = "service")]
-async fn revive(State(node): State<Arc<Node>>, Administrator(caller): Administrator) -> Reply {
+pub(crate) async fn revive(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     log::info(
         "revived: accepting connections",
         &[("user", &caller.name())],

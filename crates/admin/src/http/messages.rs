@@ -14,12 +14,6 @@ use super::payload::{
 use super::prelude::*;
 use super::{body, exchanges, properties, queues};
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(publish))
-        .routes(routes!(get))
-}
-
 #[derive(Deserialize, ToSchema)]
 struct NewMessage {
     routing_key: Short,
@@ -58,7 +52,7 @@ struct PublishResult {
     (status = 200, body = PublishResult),
     (status = 503, description = "An alarm blocks publishers, or the node is drained"),
 ))]
-async fn publish(
+pub(crate) async fn publish(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
     request: axum::extract::Request,
@@ -113,7 +107,7 @@ fn publish_of(node: &Node, exchange: &Short, message: NewMessage) -> Result<Publ
 }
 
 #[derive(Deserialize, ToSchema)]
-struct Wanted {
+pub(crate) struct Wanted {
     /// Maximum number of messages. A response is limited to 10,000 messages or 20 MiB.
     count: Count,
     ackmode: AckMode,
@@ -145,7 +139,7 @@ enum AckMode {
 /// not arrive. To look at messages, use `GET …/messages`.
 #[utoipa::path(post, path = "/api/queues/{vhost}/{name}/get", tag = "messages", request_body = Wanted,
     responses((status = 200, body = Vec<QueueMessage>)))]
-async fn get(
+pub(crate) async fn get(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
     Body(wanted): Body<Wanted>,

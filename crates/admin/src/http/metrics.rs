@@ -10,12 +10,6 @@ use super::prelude::*;
 use super::quota::{Party, Place, Quota};
 use crate::metrics::{self, Detail, Scope};
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(metrics_summed))
-        .routes(routes!(metrics_of_scope))
-}
-
 /// All that the port of metrics serves.
 pub fn metrics_router(admin: &Admin) -> Router {
     let summed = async |State(admin)| scrape(admin, Scope::Aggregated).await;
@@ -37,15 +31,14 @@ pub fn metrics_router(admin: &Admin) -> Router {
 
 /// Returns Prometheus metrics, aggregated over all objects.
 #[utoipa::path(get, path = "/metrics", tag = "health")]
-async fn metrics_summed(State(admin): State<Admin>, _: Monitor) -> Reply {
+pub(crate) async fn metrics_summed(State(admin): State<Admin>) -> Reply {
     scrape(admin, Scope::Aggregated).await
 }
 
 /// Returns per-object metrics. `scope` is `per-object` or `detailed?family=…&vhost=…&queue=…`.
 #[utoipa::path(get, path = "/metrics/{scope}", tag = "health")]
-async fn metrics_of_scope(
+pub(crate) async fn metrics_of_scope(
     State(admin): State<Admin>,
-    _: Monitor,
     Path(name): Path<String>,
     query: Query,
 ) -> Reply {

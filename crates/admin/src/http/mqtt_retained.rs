@@ -14,13 +14,6 @@ use super::prelude::*;
 use super::read_request::ReadRequest;
 use super::retained_payloads::{self, RetainedContent};
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list, delete))
-        .routes(routes!(list_after))
-        .routes(routes!(count))
-}
-
 /// Lists retained messages. Needs the `monitoring` tag.
 ///
 /// With `truncate`, a message has its payload if the caller has read permission on `mqtt_exchange`
@@ -33,14 +26,14 @@ pub(super) fn routes() -> Routes {
         A page then has at most 100 messages, and fewer if their payloads exceed 4 MiB"),
 ),
     responses((status = 200, body = RetainedPage)))]
-async fn list(_: Monitor, request: ReadRequest) -> Reply {
+pub(crate) async fn list(request: ReadRequest) -> Reply {
     let after = request.query.text("after").unwrap_or_default().to_owned();
-    list_after(Monitor, request, Body(Cursor { after })).await
+    list_after(request, Body(Cursor { after })).await
 }
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct Cursor {
+pub(crate) struct Cursor {
     /// The `next` value of the previous page.
     after: String,
 }
@@ -48,8 +41,7 @@ struct Cursor {
 /// Lists retained messages, with `after` in the body for topics that are too long for a URL.
 #[utoipa::path(post, path = "/api/mqtt/retained/{vhost}/page", tag = "mqtt", request_body = Cursor,
     responses((status = 200, body = RetainedPage)))]
-async fn list_after(
-    _: Monitor,
+pub(crate) async fn list_after(
     request: ReadRequest,
     Body(Cursor { after }): Body<Cursor>,
 ) -> Reply {
@@ -63,7 +55,7 @@ async fn list_after(
     ("filter" = Option<String>, Query, description = "A topic filter. Default: `#`"),
 ),
     responses((status = 200, body = RetainedCount)))]
-async fn count(_: Monitor, request: ReadRequest) -> Reply {
+pub(crate) async fn count(request: ReadRequest) -> Reply {
     request
         .answer(|request, _| {
             let filter = checked(request.query.text("filter").unwrap_or("#"))?;
@@ -80,7 +72,7 @@ async fn count(_: Monitor, request: ReadRequest) -> Reply {
     ("filter" = String, Query, description = "A topic filter"),
 ),
     responses((status = 200, body = DeletedCount)))]
-async fn delete(_: Administrator, change: Change, query: Query) -> Reply {
+pub(crate) async fn delete(change: Change, query: Query) -> Reply {
     blocking(move || {
         let filter = checked(query.text("filter").unwrap_or_default())?;
         let count = change.shard.delete_retained(&change.node, filter)?;

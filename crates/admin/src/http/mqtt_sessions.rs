@@ -19,18 +19,11 @@ use super::list::Listed;
 use super::prelude::*;
 use super::read_request::{ReadRequest, extend, found, text};
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(list_in, delete_away))
-        .routes(routes!(show, delete))
-}
-
 /// Lists MQTT sessions. Users without the `monitoring` tag see only their own.
 #[utoipa::path(get, path = "/api/mqtt/sessions", tag = "mqtt",
     params(("connected" = Option<bool>, Query, description = "Only online (`true`) or offline (`false`) sessions")),
     responses((status = 200, body = Listing<MqttSession>)))]
-async fn list(request: ReadRequest) -> Reply {
+pub(crate) async fn list(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request)).await
 }
 
@@ -38,14 +31,17 @@ async fn list(request: ReadRequest) -> Reply {
 #[utoipa::path(get, path = "/api/mqtt/sessions/{vhost}", tag = "mqtt",
     params(("connected" = Option<bool>, Query, description = "Only online (`true`) or offline (`false`) sessions")),
     responses((status = 200, body = Listing<MqttSession>)))]
-async fn list_in(request: ReadRequest) -> Reply {
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// Returns an MQTT session and its subscriptions.
 #[utoipa::path(get, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt",
     responses((status = 200, body = MqttSession)))]
-async fn show(request: ReadRequest, Path((_, client_id)): Path<(String, String)>) -> Reply {
+pub(crate) async fn show(
+    request: ReadRequest,
+    Path((_, client_id)): Path<(String, String)>,
+) -> Reply {
     request
         .answer(move |request, _| one(request, client_id.as_bytes()))
         .await
@@ -53,7 +49,7 @@ async fn show(request: ReadRequest, Path((_, client_id)): Path<(String, String)>
 
 /// Deletes a session and its queued messages, closes its connection and publishes its will.
 #[utoipa::path(delete, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt")]
-async fn delete(change: Change, Path((_, client_id)): Path<(String, String)>) -> Reply {
+pub(crate) async fn delete(change: Change, Path((_, client_id)): Path<(String, String)>) -> Reply {
     blocking(move || {
         let shown = Name::cut(client_id.as_bytes());
         match end(&change, [client_id.into()], |_| true, ("client_id", &shown))? {
@@ -69,7 +65,7 @@ async fn delete(change: Change, Path((_, client_id)): Path<(String, String)>) ->
     ("away_seconds" = u64, Query, description = "Minimum time offline, in seconds; 0 deletes all offline sessions"),
 ),
     responses((status = 200, body = DeletedCount)))]
-async fn delete_away(change: Change, query: Query) -> Reply {
+pub(crate) async fn delete_away(change: Change, query: Query) -> Reply {
     let seconds = query.number("away_seconds")?;
     let seconds = seconds.ok_or_else(|| {
         ApiError::bad_request("away_seconds: required; specify the minimum time offline")

@@ -19,13 +19,6 @@ const MEMORY_SERVICE: &str = "status-memory";
 /// The options of a request that affect a node's figures.
 const OPTIONS: [&str; 3] = ["node_stats_age", "node_stats_incr", "disable_stats"];
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(show))
-        .routes(routes!(memory))
-}
-
 /// Answers the other nodes.
 pub(super) fn serve(admin: &Admin, cluster: &Cluster) {
     answer(admin, cluster, FIGURES_SERVICE, |admin, options| {
@@ -56,7 +49,7 @@ pub(super) fn answer(
 /// Lists the nodes. One that is down, or does not answer within 3 seconds, has no figures.
 #[utoipa::path(get, path = "/api/nodes", tag = "node",
     responses((status = 200, body = Listing<schemas::AnyNode>)))]
-async fn list(_: Monitor, request: ReadRequest) -> Reply {
+pub(crate) async fn list(request: ReadRequest) -> Reply {
     let others = figures_of_others(&request, None).await;
     request
         .answer(|request, rates| {
@@ -71,7 +64,7 @@ async fn list(_: Monitor, request: ReadRequest) -> Reply {
 /// Returns a node's memory, disk and file descriptor usage, and its alarms.
 #[utoipa::path(get, path = "/api/nodes/{node}", tag = "node",
     responses((status = 200, body = schemas::AnyNode)))]
-async fn show(_: Monitor, request: ReadRequest, Path(name): Path<String>) -> Reply {
+pub(crate) async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     let other = if name == host::node_name() {
         None
     } else {
@@ -160,7 +153,7 @@ fn figures(node: &Node, rates: &Rates<'_>) -> Value {
 /// In a cluster, the last two cover the virtual hosts that the node leads.
 #[utoipa::path(get, path = "/api/nodes/{node}/memory", tag = "node",
     responses((status = 200, body = schemas::NodeMemory)))]
-async fn memory(State(node): State<Arc<Node>>, _: Monitor, Path(name): Path<String>) -> Reply {
+pub(crate) async fn memory(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Reply {
     if name == host::node_name() {
         return ok(&memory_use(&node));
     }

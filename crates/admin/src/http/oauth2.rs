@@ -14,10 +14,6 @@ use super::login::{LOGIN_BYTES_MAX, LoginSession, open_session};
 use super::prelude::*;
 use super::sessions::random_text;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(begin, finish))
-}
-
 #[derive(Serialize, ToSchema)]
 struct Authorization {
     /// Where to send the browser.
@@ -32,7 +28,7 @@ struct Authorization {
 #[utoipa::path(get, path = "/api/login/oauth2", tag = "login", security(()), params(
     ("redirect_uri" = String, Query, description = "Where the authorization server sends the browser back to"),
 ), responses((status = 200, body = Authorization)))]
-async fn begin(State(node): State<Arc<Node>>, query: Query) -> Reply {
+pub(crate) async fn begin(State(node): State<Arc<Node>>, query: Query) -> Reply {
     let redirect_uri = query.text("redirect_uri");
     let redirect_uri =
         redirect_uri.ok_or_else(|| ApiError::bad_request("redirect_uri: missing"))?;
@@ -72,7 +68,7 @@ struct OAuth2Session {
 /// Creates a session from an authorization code or a refresh token.
 #[utoipa::path(post, path = "/api/login/oauth2", tag = "login", security(()), request_body = OAuth2Login,
     responses((status = 200, body = OAuth2Session)))]
-async fn finish(State(admin): State<Admin>, request: Request) -> Reply {
+pub(crate) async fn finish(State(admin): State<Admin>, request: Request) -> Reply {
     let (parts, body) = request.into_parts();
     let body = super::body::read_bounded(body, LOGIN_BYTES_MAX, None).await?;
     let login: OAuth2Login = super::body::parse(&body)?;

@@ -13,20 +13,11 @@ use super::read_request::{ReadRequest, extend, found};
 use crate::cluster_status::{Report, Reports};
 use crate::history::{Group, Reading};
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(overview))
-        .routes(routes!(version))
-        .routes(routes!(aliveness))
-        .routes(routes!(reset))
-        .routes(routes!(reset_node))
-}
-
 /// Returns versions, listeners, and totals for the virtual hosts visible to the user.
 #[utoipa::path(get, path = "/api/overview", tag = "node",
     params(("vhost" = Option<String>, Query, description = "Limits the totals to this virtual host")),
     responses((status = 200, body = schemas::Overview)))]
-async fn overview(State(admin): State<Admin>, mut request: ReadRequest) -> Reply {
+pub(crate) async fn overview(State(admin): State<Admin>, mut request: ReadRequest) -> Reply {
     if let Some(vhost) = request.query.text("vhost") {
         request.shards = vec![request.caller.seen_shard(&request.node, vhost)?];
     }
@@ -103,21 +94,21 @@ fn listeners(node: &Node, others: &Reports) -> Value {
 /// Returns the RabbitMQ version whose API is implemented.
 #[utoipa::path(get, path = "/api/version", tag = "node",
     responses((status = 200, body = String, content_type = "application/json")))]
-async fn version(_: Caller) -> Reply {
+pub(crate) async fn version() -> Reply {
     ok(&RABBITMQ_VERSION)
 }
 
 /// Checks that a channel can be opened in the virtual host and that the journal is committing.
 #[utoipa::path(get, path = "/api/aliveness-test/{vhost}", tag = "node",
     responses((status = 200, body = schemas::HealthCheck)))]
-async fn aliveness(change: Change) -> Reply {
+pub(crate) async fn aliveness(change: Change) -> Reply {
     change.carry_out(|_| async { Ok(()) }).await?;
     ok(&json!({ "status": "ok" }))
 }
 
 /// Clears the history of rates and queue lengths. Counters are not reset.
 #[utoipa::path(delete, path = "/api/reset", tag = "node")]
-async fn reset(_: Administrator, request: ReadRequest) -> Reply {
+pub(crate) async fn reset(request: ReadRequest) -> Reply {
     request
         .answer(|request, _| {
             request.history.forget();
@@ -128,13 +119,9 @@ async fn reset(_: Administrator, request: ReadRequest) -> Reply {
 
 /// Same as `/api/reset`.
 #[utoipa::path(delete, path = "/api/reset/{node}", tag = "node")]
-async fn reset_node(
-    administrator: Administrator,
-    request: ReadRequest,
-    Path(name): Path<String>,
-) -> Reply {
+pub(crate) async fn reset_node(request: ReadRequest, Path(name): Path<String>) -> Reply {
     check_node(&request.caller, &name)?;
-    reset(administrator, request).await
+    reset(request).await
 }
 
 /// That the caller may look at nodes, and that this is the one.

@@ -9,19 +9,8 @@ use super::fields::Rest;
 use super::prelude::*;
 use crate::definitions::{OPERATOR_POLICY, export};
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(list_of_component))
-        .routes(routes!(list_of_vhost))
-        .routes(routes!(show, put, delete))
-        .routes(routes!(list_global))
-        .routes(routes!(show_global, put_global, delete_global))
-        .routes(routes!(show_cluster_name, put_cluster_name))
-}
-
 #[derive(Deserialize, ToSchema)]
-struct ParameterBody {
+pub(crate) struct ParameterBody {
     value: Value,
     #[serde(flatten)]
     _rest: Rest,
@@ -30,20 +19,16 @@ struct ParameterBody {
 /// Lists all parameters, including virtual host limits and operator policies.
 #[utoipa::path(get, path = "/api/parameters", tag = "parameters",
     responses((status = 200, body = Listing<schemas::Parameter>)))]
-async fn list(
-    State(node): State<Arc<Node>>,
-    Policymaker(caller): Policymaker,
-    query: Query,
-) -> Reply {
+pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
     query.list(find(&node, &caller, [None; 3])?)
 }
 
 /// Lists the parameters of a component.
 #[utoipa::path(get, path = "/api/parameters/{component}", tag = "parameters",
     responses((status = 200, body = Listing<schemas::Parameter>)))]
-async fn list_of_component(
+pub(crate) async fn list_of_component(
     State(node): State<Arc<Node>>,
-    Policymaker(caller): Policymaker,
+    caller: Caller,
     Path(component): Path<String>,
     query: Query,
 ) -> Reply {
@@ -53,9 +38,9 @@ async fn list_of_component(
 /// Lists the parameters of a component in a virtual host.
 #[utoipa::path(get, path = "/api/parameters/{component}/{vhost}", tag = "parameters",
     responses((status = 200, body = Listing<schemas::Parameter>)))]
-async fn list_of_vhost(
+pub(crate) async fn list_of_vhost(
     State(node): State<Arc<Node>>,
-    Policymaker(caller): Policymaker,
+    caller: Caller,
     Path((component, vhost)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
@@ -69,9 +54,9 @@ async fn list_of_vhost(
 /// Returns a parameter.
 #[utoipa::path(get, path = "/api/parameters/{component}/{vhost}/{name}", tag = "parameters",
     responses((status = 200, body = schemas::Parameter)))]
-async fn show(
+pub(crate) async fn show(
     State(node): State<Arc<Node>>,
-    Policymaker(caller): Policymaker,
+    caller: Caller,
     Path((component, vhost, name)): Path<(String, String, String)>,
     query: Query,
 ) -> Reply {
@@ -135,9 +120,9 @@ fn mask_passwords(value: &mut Value) {
     tag = "parameters",
     request_body = ParameterBody
 )]
-async fn put(
+pub(crate) async fn put(
     State(node): State<Arc<Node>>,
-    Policymaker(caller): Policymaker,
+    caller: Caller,
     Path((component, vhost, name)): Path<(String, String, String)>,
     body: Result<Body<ParameterBody>, ApiError>,
 ) -> Reply {
@@ -167,9 +152,9 @@ async fn put(
     path = "/api/parameters/{component}/{vhost}/{name}",
     tag = "parameters"
 )]
-async fn delete(
+pub(crate) async fn delete(
     State(node): State<Arc<Node>>,
-    Policymaker(caller): Policymaker,
+    caller: Caller,
     Path((component, vhost, name)): Path<(String, String, String)>,
 ) -> Reply {
     check_changeable(&node, &caller, &component, &vhost)?;
@@ -207,16 +192,15 @@ fn check_changeable(
 /// Lists global parameters.
 #[utoipa::path(get, path = "/api/global-parameters", tag = "parameters",
     responses((status = 200, body = Listing<export::GlobalParameter>)))]
-async fn list_global(State(node): State<Arc<Node>>, _: Policymaker, query: Query) -> Reply {
+pub(crate) async fn list_global(State(node): State<Arc<Node>>, query: Query) -> Reply {
     query.list(export::global_parameters(&node.catalog.read()))
 }
 
 /// Returns a global parameter.
 #[utoipa::path(get, path = "/api/global-parameters/{name}", tag = "parameters",
     responses((status = 200, body = export::GlobalParameter)))]
-async fn show_global(
+pub(crate) async fn show_global(
     State(node): State<Arc<Node>>,
-    _: Policymaker,
     Path(name): Path<String>,
     query: Query,
 ) -> Reply {
@@ -236,9 +220,9 @@ async fn show_global(
     tag = "parameters",
     request_body = ParameterBody
 )]
-async fn put_global(
+pub(crate) async fn put_global(
     State(node): State<Arc<Node>>,
-    Policymaker(caller): Policymaker,
+    caller: Caller,
     Path(name): Path<String>,
     body: Result<Body<ParameterBody>, ApiError>,
 ) -> Reply {
@@ -256,9 +240,9 @@ async fn put_global(
 
 /// Deletes a global parameter.
 #[utoipa::path(delete, path = "/api/global-parameters/{name}", tag = "parameters")]
-async fn delete_global(
+pub(crate) async fn delete_global(
     State(node): State<Arc<Node>>,
-    Policymaker(caller): Policymaker,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Reply {
     check_global(&caller, &name)?;
@@ -280,22 +264,22 @@ fn check_global(caller: &Caller, name: &str) -> Result<(), ApiError> {
 /// Returns the cluster name that is reported to clients and tools.
 #[utoipa::path(get, path = "/api/cluster-name", tag = "parameters",
     responses((status = 200, body = ClusterName)))]
-async fn show_cluster_name(State(node): State<Arc<Node>>, _: Caller) -> Reply {
+pub(crate) async fn show_cluster_name(State(node): State<Arc<Node>>) -> Reply {
     let name = node.catalog.read().cluster_name().to_owned();
     ok(&ClusterName { name })
 }
 
 #[derive(Deserialize, Serialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct ClusterName {
+pub(crate) struct ClusterName {
     name: String,
 }
 
 /// Sets the cluster name.
 #[utoipa::path(put, path = "/api/cluster-name", tag = "parameters", request_body = ClusterName)]
-async fn put_cluster_name(
+pub(crate) async fn put_cluster_name(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Body(body): Body<ClusterName>,
 ) -> Reply {
     change(node, caller, move |draft| {

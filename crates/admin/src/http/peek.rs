@@ -27,14 +27,6 @@ use super::scan;
 /// Messages that are returned if `count` is not given.
 pub(super) const COUNT_DEFAULT: u64 = 10;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(search))
-        .routes(routes!(show))
-        .routes(routes!(download))
-}
-
 /// A message in a queue, with the fields of `POST …/get`.
 #[derive(Serialize, ToSchema)]
 struct PeekedMessage {
@@ -117,7 +109,11 @@ struct Options {
 /// `…/scan` to filter a long queue.
 #[utoipa::path(get, path = "/api/queues/{vhost}/{name}/messages", tag = "messages", params(Options),
     responses((status = 200, body = Vec<PeekedMessage>)))]
-async fn list(change: Change, Path((_, name)): Path<(String, Short)>, query: Query) -> Reply {
+pub(crate) async fn list(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    query: Query,
+) -> Reply {
     let cursor = scan::open(&change, &name).await?;
     scan::read(
         cursor,
@@ -129,7 +125,11 @@ async fn list(change: Change, Path((_, name)): Path<(String, Short)>, query: Que
 /// Like `…/messages`, and also tells how many messages were scanned and where to continue.
 #[utoipa::path(get, path = "/api/queues/{vhost}/{name}/scan", tag = "messages", params(Options),
     responses((status = 200, body = MessageScan)))]
-async fn search(change: Change, Path((_, name)): Path<(String, Short)>, query: Query) -> Reply {
+pub(crate) async fn search(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    query: Query,
+) -> Reply {
     let cursor = scan::open(&change, &name).await?;
     scan::read(cursor, move |cursor| ok(&matching(cursor, &query)?)).await
 }
@@ -139,7 +139,7 @@ async fn search(change: Change, Path((_, name)): Path<(String, Short)>, query: Q
     ("encoding" = Option<String>, Query, description = "`auto` (default) or `base64`"),
     ("truncate" = Option<u64>, Query, description = "Truncates the payload to this many bytes"),
 ), responses((status = 200, body = PeekedMessage)))]
-async fn show(
+pub(crate) async fn show(
     change: Change,
     Path((_, name, id)): Path<(String, Short, u64)>,
     query: Query,
@@ -159,7 +159,10 @@ async fn show(
 /// Downloads the body of one message, without consuming or changing it.
 #[utoipa::path(get, path = "/api/queues/{vhost}/{name}/messages/{id}/body", tag = "messages",
     responses((status = 200, content_type = "application/octet-stream", body = String)))]
-async fn download(change: Change, Path((_, name, id)): Path<(String, Short, u64)>) -> Reply {
+pub(crate) async fn download(
+    change: Change,
+    Path((_, name, id)): Path<(String, Short, u64)>,
+) -> Reply {
     let cursor = scan::open(&change, &name).await?;
     scan::read(cursor, move |cursor| {
         let body = body_start(&find(cursor, id)?.1, u64::MAX);

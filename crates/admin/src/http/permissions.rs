@@ -8,36 +8,19 @@ use super::fields::Rest;
 use super::prelude::*;
 use crate::definitions::export;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(list_of_vhost))
-        .routes(routes!(list_of_user))
-        .routes(routes!(list_topics))
-        .routes(routes!(list_topics_of_vhost))
-        .routes(routes!(list_topics_of_user))
-        .routes(routes!(show, put, delete))
-        .routes(routes!(show_topics, put_topic, delete_topics))
-        .routes(routes!(delete_topic, show_topic))
-}
-
 /// Lists all permissions.
 #[utoipa::path(get, path = "/api/permissions", tag = "permissions",
     responses((status = 200, body = Listing<schemas::Permission>)))]
-async fn list(
-    State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
-    query: Query,
-) -> Reply {
+pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
     query.list(find(node, &caller, Kind::Resources, None, None).await?)
 }
 
 /// Lists the permissions in a virtual host.
 #[utoipa::path(get, path = "/api/vhosts/{vhost}/permissions", tag = "permissions",
     responses((status = 200, body = Listing<schemas::Permission>)))]
-async fn list_of_vhost(
+pub(crate) async fn list_of_vhost(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
@@ -47,9 +30,9 @@ async fn list_of_vhost(
 /// Lists the permissions of a user.
 #[utoipa::path(get, path = "/api/users/{user}/permissions", tag = "permissions",
     responses((status = 200, body = Listing<schemas::Permission>)))]
-async fn list_of_user(
+pub(crate) async fn list_of_user(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(user): Path<String>,
     query: Query,
 ) -> Reply {
@@ -59,9 +42,9 @@ async fn list_of_user(
 /// Lists all topic permissions.
 #[utoipa::path(get, path = "/api/topic-permissions", tag = "permissions",
     responses((status = 200, body = Listing<schemas::TopicPermission>)))]
-async fn list_topics(
+pub(crate) async fn list_topics(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     query: Query,
 ) -> Reply {
     query.list(find(node, &caller, Kind::Topics, None, None).await?)
@@ -70,9 +53,9 @@ async fn list_topics(
 /// Lists the topic permissions in a virtual host.
 #[utoipa::path(get, path = "/api/vhosts/{vhost}/topic-permissions", tag = "permissions",
     responses((status = 200, body = Listing<schemas::TopicPermission>)))]
-async fn list_topics_of_vhost(
+pub(crate) async fn list_topics_of_vhost(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
@@ -82,9 +65,9 @@ async fn list_topics_of_vhost(
 /// Lists the topic permissions of a user.
 #[utoipa::path(get, path = "/api/users/{user}/topic-permissions", tag = "permissions",
     responses((status = 200, body = Listing<schemas::TopicPermission>)))]
-async fn list_topics_of_user(
+pub(crate) async fn list_topics_of_user(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(user): Path<String>,
     query: Query,
 ) -> Reply {
@@ -94,9 +77,9 @@ async fn list_topics_of_user(
 /// Returns a user's permissions in a virtual host.
 #[utoipa::path(get, path = "/api/permissions/{vhost}/{user}", tag = "permissions",
     responses((status = 200, body = schemas::Permission)))]
-async fn show(
+pub(crate) async fn show(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path((vhost, user)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
@@ -106,7 +89,7 @@ async fn show(
 
 /// Regular expressions matched against queue and exchange names.
 #[derive(Deserialize, ToSchema)]
-pub(super) struct PermissionBody {
+pub(crate) struct PermissionBody {
     configure: String,
     write: String,
     read: String,
@@ -132,9 +115,9 @@ impl From<PermissionBody> for Permission {
     tag = "permissions",
     request_body = PermissionBody
 )]
-async fn put(
+pub(crate) async fn put(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path((vhost, user)): Path<(String, String)>,
     Body(body): Body<PermissionBody>,
 ) -> Reply {
@@ -150,9 +133,9 @@ async fn put(
 
 /// Revokes a user's permissions in a virtual host.
 #[utoipa::path(delete, path = "/api/permissions/{vhost}/{user}", tag = "permissions")]
-async fn delete(
+pub(crate) async fn delete(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path((vhost, user)): Path<(String, String)>,
 ) -> Reply {
     change(node, caller, move |draft| {
@@ -165,9 +148,9 @@ async fn delete(
 /// Lists a user's topic permissions in a virtual host.
 #[utoipa::path(get, path = "/api/topic-permissions/{vhost}/{user}", tag = "permissions",
     responses((status = 200, body = Listing<schemas::TopicPermission>)))]
-async fn show_topics(
+pub(crate) async fn show_topics(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path((vhost, user)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
@@ -181,7 +164,7 @@ async fn show_topics(
 
 /// Regular expressions matched against routing keys and binding keys.
 #[derive(Deserialize, ToSchema)]
-struct TopicPermissionBody {
+pub(crate) struct TopicPermissionBody {
     exchange: String,
     write: String,
     read: String,
@@ -196,9 +179,9 @@ struct TopicPermissionBody {
     tag = "permissions",
     request_body = TopicPermissionBody
 )]
-async fn put_topic(
+pub(crate) async fn put_topic(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path((vhost, user)): Path<(String, String)>,
     Body(body): Body<TopicPermissionBody>,
 ) -> Reply {
@@ -235,9 +218,9 @@ async fn put_topic(
     path = "/api/topic-permissions/{vhost}/{user}",
     tag = "permissions"
 )]
-async fn delete_topics(
+pub(crate) async fn delete_topics(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path((vhost, user)): Path<(String, String)>,
 ) -> Reply {
     change(node, caller, move |draft| {
@@ -256,9 +239,9 @@ async fn delete_topics(
     path = "/api/topic-permissions/{vhost}/{user}/{exchange}",
     tag = "permissions"
 )]
-async fn delete_topic(
+pub(crate) async fn delete_topic(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path((vhost, user, exchange)): Path<(String, String, String)>,
 ) -> Reply {
     change(node, caller, move |draft| {
@@ -276,9 +259,9 @@ async fn delete_topic(
 /// Returns a user's topic permissions for one exchange, as a list.
 #[utoipa::path(get, path = "/api/topic-permissions/{vhost}/{user}/{exchange}", tag = "permissions",
     responses((status = 200, body = Listing<schemas::TopicPermission>)))]
-async fn show_topic(
+pub(crate) async fn show_topic(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path((vhost, user, exchange)): Path<(String, String, String)>,
     query: Query,
 ) -> Reply {

@@ -12,20 +12,10 @@ use super::read_request::{ReadRequest, extend, found};
 use crate::definitions::{PolicyParts, policy_of};
 use crate::policies;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(list_in))
-        .routes(routes!(show, put, delete))
-        .routes(routes!(list_operators))
-        .routes(routes!(list_operators_in))
-        .routes(routes!(show_operators, put_operators, delete_operators))
-}
-
 type Named = Path<(String, String)>;
 
 #[derive(Deserialize, ToSchema)]
-pub(super) struct NewPolicy {
+pub(crate) struct NewPolicy {
     /// A regular expression that selects queues and exchanges by name.
     #[schema(value_type = String)]
     pattern: Option<Value>,
@@ -57,21 +47,21 @@ impl From<NewPolicy> for PolicyParts {
 /// Policies of all virtual hosts.
 #[utoipa::path(get, path = "/api/policies", tag = "policies",
     responses((status = 200, body = Listing<policies::Policy>)))]
-async fn list(request: ReadRequest) -> Reply {
+pub(crate) async fn list(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request, false)).await
 }
 
 /// Policies of one virtual host.
 #[utoipa::path(get, path = "/api/policies/{vhost}", tag = "policies",
     responses((status = 200, body = Listing<policies::Policy>)))]
-async fn list_in(request: ReadRequest) -> Reply {
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// One policy.
 #[utoipa::path(get, path = "/api/policies/{vhost}/{name}", tag = "policies",
     responses((status = 200, body = policies::Policy)))]
-async fn show(_: Policymaker, request: ReadRequest, Path((_, name)): Named) -> Reply {
+pub(crate) async fn show(request: ReadRequest, Path((_, name)): Named) -> Reply {
     request.query.one(find(request.shard()?, &name, false)?)
 }
 
@@ -81,8 +71,7 @@ async fn show(_: Policymaker, request: ReadRequest, Path((_, name)): Named) -> R
 /// can affect those, and errors omit RabbitMQ's wording.
 #[utoipa::path(put, path = "/api/policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy,
     params(("describe" = Option<bool>, Query, description = "Return the policy, and report errors without RabbitMQ's wording")))]
-async fn put(
-    _: Policymaker,
+pub(crate) async fn put(
     change: Change,
     Path((_, name)): Named,
     query: Query,
@@ -93,36 +82,35 @@ async fn put(
 
 /// Deletes a policy.
 #[utoipa::path(delete, path = "/api/policies/{vhost}/{name}", tag = "policies")]
-async fn delete(_: Policymaker, change: Change, Path((_, name)): Named) -> Reply {
+pub(crate) async fn delete(change: Change, Path((_, name)): Named) -> Reply {
     blocking(move || clear(&change, &name, false)).await
 }
 
 /// Operator policies of all virtual hosts.
 #[utoipa::path(get, path = "/api/operator-policies", tag = "policies",
     responses((status = 200, body = Listing<policies::Policy>)))]
-async fn list_operators(request: ReadRequest) -> Reply {
+pub(crate) async fn list_operators(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request, true)).await
 }
 
 /// Operator policies of one virtual host.
 #[utoipa::path(get, path = "/api/operator-policies/{vhost}", tag = "policies",
     responses((status = 200, body = Listing<policies::Policy>)))]
-async fn list_operators_in(request: ReadRequest) -> Reply {
+pub(crate) async fn list_operators_in(request: ReadRequest) -> Reply {
     list_operators(request).await
 }
 
 /// One operator policy.
 #[utoipa::path(get, path = "/api/operator-policies/{vhost}/{name}", tag = "policies",
     responses((status = 200, body = policies::Policy)))]
-async fn show_operators(_: Administrator, request: ReadRequest, Path((_, name)): Named) -> Reply {
+pub(crate) async fn show_operators(request: ReadRequest, Path((_, name)): Named) -> Reply {
     request.query.one(find(request.shard()?, &name, true)?)
 }
 
 /// Creates or replaces an operator policy. Takes `?describe=true` as a policy does.
 #[utoipa::path(put, path = "/api/operator-policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy,
     params(("describe" = Option<bool>, Query, description = "Return the policy, and report errors without RabbitMQ's wording")))]
-async fn put_operators(
-    _: Administrator,
+pub(crate) async fn put_operators(
     change: Change,
     Path((_, name)): Named,
     query: Query,
@@ -137,7 +125,7 @@ async fn put_operators(
     path = "/api/operator-policies/{vhost}/{name}",
     tag = "policies"
 )]
-async fn delete_operators(_: Administrator, change: Change, Path((_, name)): Named) -> Reply {
+pub(crate) async fn delete_operators(change: Change, Path((_, name)): Named) -> Reply {
     blocking(move || clear(&change, &name, true)).await
 }
 

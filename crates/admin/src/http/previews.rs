@@ -16,14 +16,8 @@ use super::prelude::*;
 use super::read_request::{ReadRequest, text};
 use crate::definitions::policy_of;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(policy))
-        .routes(routes!(permissions))
-}
-
 #[derive(Deserialize, ToSchema)]
-struct PolicyDraft {
+pub(crate) struct PolicyDraft {
     /// An existing policy with this name is treated as replaced.
     name: String,
     /// Whether it is an operator policy. Needs the `administrator` tag.
@@ -83,8 +77,7 @@ struct PolicyMatch {
 /// Validates a policy, and lists the queues and exchanges that it would match. Sets nothing.
 #[utoipa::path(post, path = "/api/previews/policy/{vhost}", tag = "policies", request_body = PolicyDraft,
     responses((status = 200, body = PolicyPreview)))]
-async fn policy(
-    _: Policymaker,
+pub(crate) async fn policy(
     Change { caller, shard, .. }: Change,
     request: ReadRequest,
     Body(draft): Body<PolicyDraft>,
@@ -196,11 +189,7 @@ struct PermittedNames {
 /// Validates three permission patterns, and lists the names that each matches. Grants nothing.
 #[utoipa::path(post, path = "/api/previews/permissions/{vhost}", tag = "permissions", request_body = PermissionBody,
     responses((status = 200, body = PermissionPreview)))]
-async fn permissions(
-    _: Administrator,
-    request: ReadRequest,
-    Body(body): Body<PermissionBody>,
-) -> Reply {
+pub(crate) async fn permissions(request: ReadRequest, Body(body): Body<PermissionBody>) -> Reply {
     request
         .answer(move |request, _| ok(&permitted(request, &body.into())?))
         .await

@@ -8,20 +8,13 @@ use super::Peer;
 use super::cluster_operations::quorum_critical;
 use super::prelude::*;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(stop))
-        .routes(routes!(set_log_level))
-}
-
 /// Starts a graceful shutdown.
 ///
 /// Available only on the socket in the data directory, because a remote user could not start the
 /// server again. Refused if a cluster would lose a quorum, unless `force=true`.
 #[utoipa::path(post, path = "/api/stop", tag = "service")]
-async fn stop(
+pub(crate) async fn stop(
     State(node): State<Arc<Node>>,
-    _: Administrator,
     Extension(peer): Extension<Peer>,
     query: Query,
 ) -> Reply {
@@ -41,7 +34,7 @@ async fn stop(
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct NewLevel {
+pub(crate) struct NewLevel {
     /// `error`, `warn`, `info` or `debug`.
     #[schema(value_type = String)]
     level: LogLevel,
@@ -49,8 +42,8 @@ struct NewLevel {
 
 /// Sets the log level until the server restarts.
 #[utoipa::path(put, path = "/api/log-level", tag = "service", request_body = NewLevel)]
-async fn set_log_level(
-    Administrator(caller): Administrator,
+pub(crate) async fn set_log_level(
+    caller: Caller,
     Body(NewLevel { level }): Body<NewLevel>,
 ) -> Reply {
     // Whatever the level was and will be, the log says who changed it.

@@ -83,7 +83,7 @@ pub(crate) struct SharedSnapshots(Mutex<Map<ShardId, Arc<QueueSnapshot>>>);
 
 /// Marks a request of a live stream.
 #[derive(Clone)]
-pub(super) struct Watched {
+pub(crate) struct Watched {
     pub(super) snapshots: Arc<SharedSnapshots>,
     pub(super) stream_opened: Instant,
 }

@@ -19,33 +19,24 @@ use crate::cluster_status::vhost_status;
 use crate::definitions::json_of;
 use crate::history::Reading;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(list_detailed))
-        .routes(routes!(list_in))
-        .routes(routes!(show, declare, delete))
-        .routes(routes!(purge))
-}
-
 /// Lists the queues of all virtual hosts.
 #[utoipa::path(get, path = "/api/queues", tag = "queues",
     responses((status = 200, body = Listing<schemas::Queue>)))]
-async fn list(request: ReadRequest) -> Reply {
+pub(crate) async fn list(request: ReadRequest) -> Reply {
     request.answer(all).await
 }
 
 /// Same as `/api/queues`.
 #[utoipa::path(get, path = "/api/queues/detailed", tag = "queues",
     responses((status = 200, body = Listing<schemas::Queue>)))]
-async fn list_detailed(request: ReadRequest) -> Reply {
+pub(crate) async fn list_detailed(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// Lists the queues of a virtual host.
 #[utoipa::path(get, path = "/api/queues/{vhost}", tag = "queues",
     responses((status = 200, body = Listing<schemas::Queue>)))]
-async fn list_in(request: ReadRequest) -> Reply {
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
@@ -84,7 +75,7 @@ fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
 #[utoipa::path(get, path = "/api/queues/{vhost}/{name}", tag = "queues",
     params(("consumer_details" = Option<bool>, Query, description = "`false` leaves the consumers out")),
     responses((status = 200, body = schemas::Queue)))]
-async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     request
         .answer(move |request, rates| one(request, rates, &name))
         .await
@@ -135,7 +126,7 @@ fn one(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply {
 }
 
 #[derive(Deserialize, ToSchema)]
-struct NewQueue {
+pub(crate) struct NewQueue {
     /// Whether the queue survives a restart. Default: false.
     #[serde(default)]
     durable: Flag,
@@ -157,7 +148,7 @@ struct NewQueue {
 
 /// Declares a queue.
 #[utoipa::path(put, path = "/api/queues/{vhost}/{name}", tag = "queues", request_body = NewQueue)]
-async fn declare(
+pub(crate) async fn declare(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<NewQueue>,
@@ -196,7 +187,11 @@ fn with_type(arguments: Table, kind: Option<&str>) -> Table {
     ("if-empty" = Option<bool>, Query, description = "Delete only if the queue has no ready messages"),
     ("if-unused" = Option<bool>, Query, description = "Delete only if the queue has no consumers"),
 ))]
-async fn delete(change: Change, Path((_, name)): Path<(String, Short)>, query: Query) -> Reply {
+pub(crate) async fn delete(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    query: Query,
+) -> Reply {
     let request = Request::QueueDelete {
         queue: find(&change.shard, &name)?.definition.name,
         if_unused: query.condition("if-unused")?,
@@ -208,7 +203,7 @@ async fn delete(change: Change, Path((_, name)): Path<(String, Short)>, query: Q
 
 /// Purges the ready messages of a queue.
 #[utoipa::path(delete, path = "/api/queues/{vhost}/{name}/contents", tag = "queues")]
-async fn purge(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn purge(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
     let queue = find(&change.shard, &name)?.definition.name;
     change
         .ask(Request::QueuePurge {

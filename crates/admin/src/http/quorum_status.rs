@@ -11,12 +11,6 @@ use crate::cluster_status::{ask, vhost_status};
 
 const SERVICE: &str = "status-replica";
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(of_vhost))
-        .routes(routes!(of_queue))
-}
-
 /// Answers the other nodes.
 pub(super) fn serve(admin: &Admin, cluster: &Cluster) {
     nodes::answer(admin, cluster, SERVICE, |admin, group| {
@@ -27,14 +21,14 @@ pub(super) fn serve(admin: &Admin, cluster: &Cluster) {
 /// Lists the replicas of the virtual host with that name. Needs no quorum.
 #[utoipa::path(get, path = "/api/cluster/replicas/{name}", tag = "service",
     responses((status = 200, body = Vec<schemas::Replica>)))]
-async fn of_vhost(State(node): State<Arc<Node>>, _: Monitor, Path(name): Path<String>) -> Reply {
+pub(crate) async fn of_vhost(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Reply {
     replicas(&node, &name).await
 }
 
 /// Lists the replicas of a queue, which are those of its virtual host.
 #[utoipa::path(get, path = "/api/queues/quorum/{vhost}/{name}/status", tag = "queues",
     responses((status = 200, body = Vec<schemas::Replica>)))]
-async fn of_queue(
+pub(crate) async fn of_queue(
     State(node): State<Arc<Node>>,
     caller: Caller,
     Path((vhost, name)): Path<(String, Short)>,

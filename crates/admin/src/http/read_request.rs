@@ -16,7 +16,7 @@ use super::rates::Rates;
 use crate::history::Lengths;
 
 /// Who asks, for what, and where: in the path's `{vhost}`, else in all that the caller sees.
-pub(super) struct ReadRequest {
+pub(crate) struct ReadRequest {
     pub(super) node: Arc<Node>,
     pub(super) history: Arc<crate::history::History>,
     pub(super) doctor: Arc<crate::doctor::Doctor>,

@@ -15,13 +15,9 @@ use super::{queues, scan};
 /// Messages that one request can name.
 const IDS_MAX: usize = 10_000;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(replay))
-}
-
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct Replay {
+pub(crate) struct Replay {
     /// Number of messages to try, from the head of the queue. Default: all ready messages.
     count: Option<u64>,
     /// Replays dead letters: to the `queue` that dead-lettered them, or through their original
@@ -86,7 +82,7 @@ impl From<Replayed> for ReplayResult {
 /// moved keeps its position, and a request stops after 100,000 of those.
 #[utoipa::path(post, path = "/api/queues/{vhost}/{name}/replay", tag = "messages", request_body = Replay,
     responses((status = 200, body = ReplayResult)))]
-async fn replay(
+pub(crate) async fn replay(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
     Body(asked): Body<Replay>,

@@ -7,10 +7,6 @@ use menzil_node::users::Tag;
 
 use super::prelude::*;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(show))
-}
-
 #[derive(Serialize, ToSchema)]
 struct Rights {
     configure: bool,
@@ -29,7 +25,7 @@ struct Rights {
     ("queue" = Option<String>, Query, description = "A queue name"),
     ("exchange" = Option<String>, Query, description = "An exchange name; the default exchange is `amq.default` or empty"),
 ), responses((status = 200, body = Rights)))]
-async fn show(
+pub(crate) async fn show(
     State(node): State<Arc<Node>>,
     caller: Caller,
     Path(vhost): Path<String>,

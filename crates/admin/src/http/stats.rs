@@ -4,23 +4,16 @@ use super::change::{existing_shard, missing_object};
 use super::prelude::*;
 use crate::stats;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(all))
-        .routes(routes!(queue))
-}
-
 /// Counters of the connections, the journal, and every virtual host and queue.
 #[utoipa::path(get, path = "/api/stats", tag = "node")]
-async fn all(State(node): State<Arc<Node>>, Administrator(caller): Administrator) -> Reply {
+pub(crate) async fn all(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     blocking(move || ok(&stats::all(&node, &caller.seen_shards(&node)))).await
 }
 
 /// Counters of one queue.
 #[utoipa::path(get, path = "/api/stats/queues/{vhost}/{name}", tag = "node")]
-async fn queue(
+pub(crate) async fn queue(
     State(node): State<Arc<Node>>,
-    _: Administrator,
     Path((vhost, name)): Path<(String, String)>,
 ) -> Reply {
     blocking(move || ok(&of_queue(&node, &vhost, &name)?)).await

@@ -1,8 +1,8 @@
 //! `/api/queues/{vhost}/{name}/stream`: the offsets and readers of a stream, and its truncation.
 
-mod clients;
-mod messages;
-mod super_streams;
+pub(crate) mod clients;
+pub(crate) mod messages;
+pub(crate) mod super_streams;
 
 use std::collections::BTreeMap;
 
@@ -18,17 +18,6 @@ use super::prelude::*;
 use super::read_request::{ReadRequest, text};
 
 pub(super) use clients::as_consumers;
-
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(show))
-        .routes(routes!(tracking))
-        .routes(routes!(truncate))
-        .routes(routes!(set_offset, delete_offset))
-        .merge(clients::routes())
-        .merge(messages::routes())
-        .merge(super_streams::routes())
-}
 
 #[derive(Serialize, ToSchema)]
 struct StreamStatus {
@@ -73,7 +62,7 @@ struct StoredOffset {
 /// Returns the offsets of a stream, its readers and their lag.
 #[utoipa::path(get, path = "/api/queues/{vhost}/{name}/stream", tag = "streams",
     responses((status = 200, body = StreamStatus)))]
-async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let StreamView {
         summary,
         readers,
@@ -130,7 +119,10 @@ struct Tracking {
 /// Returns the stored offsets and publishing IDs of a stream.
 #[utoipa::path(get, path = "/api/stream/{vhost}/{name}/tracking", tag = "streams",
     responses((status = 200, body = Tracking)))]
-async fn tracking(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn tracking(
+    request: ReadRequest,
+    Path((_, name)): Path<(String, Short)>,
+) -> Reply {
     let view = committed_view(&request, &name).await?;
     let by_name = |all: &[(Name, u64)]| {
         all.iter()
@@ -153,7 +145,7 @@ async fn committed_view(request: &ReadRequest, name: &Short) -> Result<StreamVie
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct Truncation {
+pub(crate) struct Truncation {
     /// The offset of the first message to keep.
     before: u64,
 }
@@ -169,7 +161,7 @@ struct Truncated {
 /// Needs configure permission on the stream. The other messages keep their offsets.
 #[utoipa::path(post, path = "/api/queues/{vhost}/{name}/stream/truncate", tag = "streams",
     request_body = Truncation, responses((status = 200, body = Truncated)))]
-async fn truncate(
+pub(crate) async fn truncate(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<Truncation>,
@@ -209,7 +201,7 @@ async fn truncate(
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct NewOffset {
+pub(crate) struct NewOffset {
     /// The last offset that counts as processed.
     offset: u64,
 }
@@ -219,7 +211,7 @@ struct NewOffset {
 /// Needs read permission on the stream, and for the offset of a link also configure permission.
 #[utoipa::path(put, path = "/api/queues/{vhost}/{name}/stream/offsets/{consumer}", tag = "streams",
     request_body = NewOffset)]
-async fn set_offset(
+pub(crate) async fn set_offset(
     change: Change,
     Path((_, name, consumer)): Path<(String, Short, Short)>,
     Body(body): Body<NewOffset>,
@@ -235,7 +227,7 @@ async fn set_offset(
     path = "/api/queues/{vhost}/{name}/stream/offsets/{consumer}",
     tag = "streams"
 )]
-async fn delete_offset(
+pub(crate) async fn delete_offset(
     change: Change,
     Path((_, name, consumer)): Path<(String, Short, Short)>,
 ) -> Reply {

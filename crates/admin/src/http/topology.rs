@@ -20,10 +20,6 @@ use super::read_request::{ReadRequest, text};
 /// Binding keys that an edge lists.
 const KEYS_MAX: usize = 5;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(show))
-}
-
 #[derive(Serialize, ToSchema)]
 struct TopologyMap {
     /// At most 60. Built-in exchanges that are not in use are not among them.
@@ -87,7 +83,7 @@ struct TopologyEdge {
 #[utoipa::path(get, path = "/api/topology/{vhost}", tag = "exchanges", params(
     ("focus" = Option<String>, Query, description = "A node's `id`: show only what is up to 3 edges upstream or downstream of it, and unfold it if it is a group"),
 ), responses((status = 200, description = "OK", body = TopologyMap)))]
-async fn show(request: ReadRequest) -> Reply {
+pub(crate) async fn show(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| {
             let shard = request.shard()?;

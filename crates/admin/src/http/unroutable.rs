@@ -16,13 +16,6 @@ use super::list::Listing;
 use super::prelude::*;
 use super::read_request::{ReadRequest, text};
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(list_in))
-        .routes(routes!(show))
-}
-
 /// The unroutable messages that were published to one exchange since the node started. MQTT
 /// publishes are not counted.
 #[derive(Serialize, ToSchema)]
@@ -63,7 +56,7 @@ struct UnroutableDetails {
 #[utoipa::path(get, path = "/api/unroutable", tag = "exchanges", responses(
     (status = 200, description = "OK", body = Listing<UnroutableSummary>),
 ))]
-async fn list(request: ReadRequest) -> Reply {
+pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| {
             let shards = request.shards.iter();
@@ -86,7 +79,7 @@ async fn list(request: ReadRequest) -> Reply {
 #[utoipa::path(get, path = "/api/unroutable/{vhost}", tag = "exchanges", responses(
     (status = 200, description = "OK", body = Listing<UnroutableSummary>),
 ))]
-async fn list_in(request: ReadRequest) -> Reply {
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
@@ -94,7 +87,7 @@ async fn list_in(request: ReadRequest) -> Reply {
 #[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/unroutable", tag = "exchanges", responses(
     (status = 200, description = "OK", body = UnroutableDetails),
 ))]
-async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let exchange = exchanges::find(request.shard()?, &name)?.definition;
     let samples = samples::of(&request, &exchange).await?;
     request

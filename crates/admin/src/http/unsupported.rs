@@ -1,32 +1,27 @@
 //! Routes for RabbitMQ features that Menzil does not have. Lists are empty, so that monitoring
 //! agents keep working; every other route returns 404 with the reason.
 
-use axum::routing::{any, get};
+use axum::Router;
+use axum::routing::any;
 
 use super::prelude::*;
 
-pub(super) fn routes() -> Routes {
-    let mut routes = Routes::default();
-    for path in EMPTY {
-        let empty = async |_: Caller, query: Query| query.list(Vec::<Value>::new());
-        routes = routes.route(&format!("/api/{path}"), get(empty));
-    }
+pub(crate) async fn empty_list(query: Query) -> Reply {
+    query.list(Vec::<Value>::new())
+}
+
+/// Adds the paths that refuse every method, after checking the login.
+pub(crate) fn add_refusals(mut router: Router<Admin>) -> Router<Admin> {
     for (reason, paths) in REASONS {
         for path in paths {
             let refusal = async move |_: Caller| {
                 ApiError::new(StatusCode::NOT_FOUND, "not_supported", reason)
             };
-            routes = routes.route(&format!("/api/{path}"), any(refusal));
+            router = router.route(&format!("/api/{path}"), any(refusal));
         }
     }
-    routes
+    router
 }
-
-const EMPTY: [&str; 3] = [
-    "extensions",
-    "deprecated-features",
-    "deprecated-features/used",
-];
 
 const REASONS: [(&str, &[&str]); 6] = [
     (

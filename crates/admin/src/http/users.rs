@@ -12,18 +12,10 @@ use super::fields::Rest;
 use super::prelude::*;
 use crate::definitions::export;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(without_permissions))
-        .routes(routes!(show, put, patch, delete))
-        .routes(routes!(bulk_delete))
-}
-
 /// Lists all users.
 #[utoipa::path(get, path = "/api/users", tag = "users",
     responses((status = 200, body = Listing<schemas::User>)))]
-async fn list(State(node): State<Arc<Node>>, _: Administrator, query: Query) -> Reply {
+pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
     blocking(move || {
         query.list(
             node.users
@@ -36,11 +28,7 @@ async fn list(State(node): State<Arc<Node>>, _: Administrator, query: Query) -> 
 /// Lists the users who have no permissions in any virtual host.
 #[utoipa::path(get, path = "/api/users/without-permissions", tag = "users",
     responses((status = 200, body = Listing<schemas::User>)))]
-async fn without_permissions(
-    State(node): State<Arc<Node>>,
-    _: Administrator,
-    query: Query,
-) -> Reply {
+pub(crate) async fn without_permissions(State(node): State<Arc<Node>>, query: Query) -> Reply {
     blocking(move || {
         node.users.look(|all| {
             let without = all
@@ -55,9 +43,8 @@ async fn without_permissions(
 /// Returns a user.
 #[utoipa::path(get, path = "/api/users/{user}", tag = "users",
     responses((status = 200, body = schemas::User)))]
-async fn show(
+pub(crate) async fn show(
     State(node): State<Arc<Node>>,
-    _: Administrator,
     Path(user): Path<String>,
     query: Query,
 ) -> Reply {
@@ -69,7 +56,7 @@ async fn show(
 }
 
 #[derive(Deserialize, ToSchema)]
-struct UserBody {
+pub(crate) struct UserBody {
     password: Option<String>,
     password_hash: Option<String>,
     /// The algorithm used to hash `password`. Default: the `password_hashing` setting.
@@ -96,9 +83,9 @@ fn unless_empty<'de, D: serde::Deserializer<'de>>(given: D) -> Result<Option<Has
 /// Without `password` or `password_hash`, the user cannot log in with a password. With the header
 /// `If-None-Match: *`, an existing user is not changed and the response is 412.
 #[utoipa::path(put, path = "/api/users/{user}", tag = "users", request_body = UserBody)]
-async fn put(
+pub(crate) async fn put(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(user): Path<String>,
     headers: HeaderMap,
     Body(body): Body<UserBody>,
@@ -120,9 +107,9 @@ async fn put(
 
 /// Changes the given fields of an existing user, and keeps the others.
 #[utoipa::path(patch, path = "/api/users/{user}", tag = "users", request_body = UserBody)]
-async fn patch(
+pub(crate) async fn patch(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(user): Path<String>,
     Body(body): Body<UserBody>,
 ) -> Reply {
@@ -165,9 +152,9 @@ impl UserBody {
 
 /// Deletes a user and closes its connections.
 #[utoipa::path(delete, path = "/api/users/{user}", tag = "users")]
-async fn delete(
+pub(crate) async fn delete(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(user): Path<String>,
 ) -> Reply {
     let is_owner = caller.identity.is_owner;
@@ -181,15 +168,15 @@ async fn delete(
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct UserNames {
+pub(crate) struct UserNames {
     users: Vec<String>,
 }
 
 /// Deletes the listed users. Unknown and protected users are skipped.
 #[utoipa::path(post, path = "/api/users/bulk-delete", tag = "users", request_body = UserNames)]
-async fn bulk_delete(
+pub(crate) async fn bulk_delete(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Body(body): Body<UserNames>,
 ) -> Reply {
     let is_owner = caller.identity.is_owner;

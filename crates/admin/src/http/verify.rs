@@ -8,24 +8,16 @@ use menzil_base::login::Attempt;
 
 use super::prelude::*;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(verify))
-}
-
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct Verify {
+pub(crate) struct Verify {
     username: String,
     password: String,
 }
 
 /// Checks whether a user could log in from localhost with a password. Counts as a login attempt.
 #[utoipa::path(post, path = "/api/auth/verify", tag = "service", request_body = Verify)]
-async fn verify(
-    State(node): State<Arc<Node>>,
-    _: Administrator,
-    Body(asked): Body<Verify>,
-) -> Reply {
+pub(crate) async fn verify(State(node): State<Arc<Node>>, Body(asked): Body<Verify>) -> Reply {
     let attempt = Attempt {
         user: asked.username.as_bytes(),
         password: Secret::new(asked.password),

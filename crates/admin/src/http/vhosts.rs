@@ -15,18 +15,10 @@ use super::rates::Rates;
 use super::read_request::ReadRequest;
 use crate::definitions::export;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list))
-        .routes(routes!(show, put, patch, delete))
-        .routes(routes!(protect, unprotect))
-        .routes(routes!(start))
-}
-
 /// Lists the virtual hosts visible to the user.
 #[utoipa::path(get, path = "/api/vhosts", tag = "virtual hosts",
     responses((status = 200, body = Listing<schemas::VirtualHost>)))]
-async fn list(request: ReadRequest) -> Reply {
+pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| {
             // The other fields visit every queue.
@@ -49,7 +41,7 @@ async fn list(request: ReadRequest) -> Reply {
 /// Returns a virtual host.
 #[utoipa::path(get, path = "/api/vhosts/{vhost}", tag = "virtual hosts",
     responses((status = 200, body = schemas::VirtualHost)))]
-async fn show(_: Administrator, request: ReadRequest) -> Reply {
+pub(crate) async fn show(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| {
             request
@@ -97,7 +89,7 @@ fn cluster_state(node: &Node, vhost: &[u8]) -> Value {
 
 /// Omitted fields keep their current values.
 #[derive(Deserialize, ToSchema)]
-struct VirtualHostBody {
+pub(crate) struct VirtualHostBody {
     description: Option<String>,
     /// A list or a comma-separated string.
     #[schema(value_type = Option<Vec<String>>)]
@@ -122,9 +114,9 @@ struct VirtualHostBody {
     tag = "virtual hosts",
     request_body = VirtualHostBody
 )]
-async fn put(
+pub(crate) async fn put(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(vhost): Path<String>,
     Body(body): Body<VirtualHostBody>,
 ) -> Reply {
@@ -154,9 +146,9 @@ async fn put(
     tag = "virtual hosts",
     request_body = VirtualHostBody
 )]
-async fn patch(
+pub(crate) async fn patch(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(vhost): Path<String>,
     Body(body): Body<VirtualHostBody>,
 ) -> Reply {
@@ -180,9 +172,9 @@ impl VirtualHostBody {
 
 /// Deletes a virtual host with all its messages, and closes its connections.
 #[utoipa::path(delete, path = "/api/vhosts/{vhost}", tag = "virtual hosts")]
-async fn delete(
+pub(crate) async fn delete(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(vhost): Path<String>,
 ) -> Reply {
     blocking(move || Ok(changes::delete_vhost(&node, &caller.identity.name, &vhost)?)).await?;
@@ -195,9 +187,9 @@ async fn delete(
     path = "/api/vhosts/{vhost}/deletion/protection",
     tag = "virtual hosts"
 )]
-async fn protect(
+pub(crate) async fn protect(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(vhost): Path<String>,
 ) -> Reply {
     set_protection(node, caller, vhost, true).await
@@ -209,9 +201,9 @@ async fn protect(
     path = "/api/vhosts/{vhost}/deletion/protection",
     tag = "virtual hosts"
 )]
-async fn unprotect(
+pub(crate) async fn unprotect(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path(vhost): Path<String>,
 ) -> Reply {
     set_protection(node, caller, vhost, false).await
@@ -232,9 +224,9 @@ async fn set_protection(
 
 /// Has no effect, because a virtual host runs whenever its node does.
 #[utoipa::path(post, path = "/api/vhosts/{vhost}/start/{node}", tag = "virtual hosts")]
-async fn start(
+pub(crate) async fn start(
     State(node): State<Arc<Node>>,
-    Administrator(caller): Administrator,
+    caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
 ) -> Reply {
     caller.check_enters(&node, &vhost)?;

@@ -6,14 +6,10 @@ use menzil_node::monitor::watermarks;
 
 use super::prelude::*;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(show_watermarks, move_watermarks))
-}
-
 /// Omitted fields keep their current values.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct WatermarksBody {
+pub(crate) struct WatermarksBody {
     /// Bytes, a size such as "2 GiB", or a fraction of total memory such as 0.6.
     #[schema(value_type = Option<Value>)]
     memory_high_watermark: Option<Watermark>,
@@ -38,7 +34,7 @@ struct Watermarks {
 /// Returns the watermarks, used memory and free disk space in bytes, and the active alarms.
 #[utoipa::path(get, path = "/api/watermarks", tag = "health",
     responses((status = 200, body = Watermarks)))]
-async fn show_watermarks(State(node): State<Arc<Node>>, _: Monitor) -> Reply {
+pub(crate) async fn show_watermarks(State(node): State<Arc<Node>>) -> Reply {
     blocking(move || {
         let reading = node.alarms.reading();
         ok(&Watermarks {
@@ -56,9 +52,8 @@ async fn show_watermarks(State(node): State<Arc<Node>>, _: Monitor) -> Reply {
 
 /// Sets the watermarks until the server restarts.
 #[utoipa::path(put, path = "/api/watermarks", tag = "health", request_body = WatermarksBody)]
-async fn move_watermarks(
+pub(crate) async fn move_watermarks(
     State(node): State<Arc<Node>>,
-    _: Administrator,
     Body(body): Body<WatermarksBody>,
 ) -> Reply {
     if let Some(memory) = body.memory_high_watermark {

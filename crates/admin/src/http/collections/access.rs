@@ -15,7 +15,7 @@ use crate::http::prelude::*;
 use crate::http::read_request::text;
 
 /// A caller's access to the collections of the path's `{vhost}`.
-pub(super) struct Collections {
+pub(crate) struct Collections {
     pub(super) change: Change,
     pub(super) ingest: Arc<Ingest>,
 }

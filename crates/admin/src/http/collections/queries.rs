@@ -22,14 +22,6 @@ use crate::http::prelude::*;
 /// The `limit` of a `find` that has none.
 const LIMIT_DEFAULT: u64 = 1000;
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(find))
-        .routes(routes!(count))
-        .routes(routes!(aggregate))
-        .routes(routes!(export))
-}
-
 /// Returns the documents that match a MongoDB filter, in arrival order unless they are sorted.
 ///
 /// Needs read permission on the collection's name; `_mqtt` and `_amqp` need the `administrator`
@@ -37,7 +29,7 @@ pub(super) fn routes() -> Routes {
 /// answers 503 with their number in `lag`.
 #[utoipa::path(post, path = "/api/collections/{vhost}/{name}/find", tag = "documents",
     request_body = schemas::FindQuery, responses((status = 200, body = Vec<schemas::FieldTable>)))]
-async fn find(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
+pub(crate) async fn find(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
     let parse = |body: &str| DocumentQuery::find(body, Some(LIMIT_DEFAULT));
     reader.answer(body, parse, Format::Array).await
 }
@@ -45,14 +37,14 @@ async fn find(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
 /// Counts the documents that match a MongoDB filter.
 #[utoipa::path(post, path = "/api/collections/{vhost}/{name}/count", tag = "documents",
     request_body = schemas::CountQuery, responses((status = 200, body = schemas::DocumentCount)))]
-async fn count(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
+pub(crate) async fn count(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
     (reader.answer(body, DocumentQuery::count, Format::Object)).await
 }
 
 /// Runs a MongoDB aggregation pipeline.
 #[utoipa::path(post, path = "/api/collections/{vhost}/{name}/aggregate", tag = "documents",
     request_body = schemas::AggregateQuery, responses((status = 200, body = Vec<schemas::FieldTable>)))]
-async fn aggregate(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
+pub(crate) async fn aggregate(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
     (reader.answer(body, DocumentQuery::aggregate, Format::Array)).await
 }
 
@@ -62,13 +54,13 @@ async fn aggregate(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
 #[utoipa::path(post, path = "/api/collections/{vhost}/{name}/export", tag = "documents",
     request_body = schemas::FindQuery,
     responses((status = 200, content_type = "application/x-ndjson", body = String)))]
-async fn export(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
+pub(crate) async fn export(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
     let parse = |body: &str| DocumentQuery::find(body, None);
     reader.answer(body, parse, Format::Lines).await
 }
 
 /// A caller that may read the path's collection.
-struct Reader {
+pub(crate) struct Reader {
     collections: Arc<Collections>,
     source: Source,
 }

@@ -10,13 +10,9 @@ use super::access::Collections;
 use super::turn::{Turn, check_access};
 use crate::http::prelude::*;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(run))
-}
-
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct SqlQuery {
+pub(crate) struct SqlQuery {
     /// One read-only statement. Each collection is a table with `id`, `topic`, `received_at` and `doc`.
     query: String,
 }
@@ -33,7 +29,10 @@ struct SqlRows {
 /// With the PostgreSQL sink it answers 400: use psql.
 #[utoipa::path(post, path = "/api/sql/{vhost}", tag = "documents", request_body = SqlQuery,
     responses((status = 200, body = SqlRows)))]
-async fn run(collections: Collections, Body(SqlQuery { query }): Body<SqlQuery>) -> Reply {
+pub(crate) async fn run(
+    collections: Collections,
+    Body(SqlQuery { query }): Body<SqlQuery>,
+) -> Reply {
     // A statement cannot read a table without spelling its name.
     let text = query.to_ascii_lowercase();
     let is_named = move |name: &str| text.contains(&name.to_ascii_lowercase());

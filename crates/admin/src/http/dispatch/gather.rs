@@ -18,7 +18,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::table::Merge;
+use super::rule::Merge;
 use super::{Content, Front, MISSING_VHOSTS, RETRY_PAUSE, caller_of, here, merge, patience};
 use crate::http::list::Part;
 use crate::http::prelude::*;

@@ -14,7 +14,7 @@ use menzil_node::commit_log::CommitMarks;
 use menzil_node::driver::shard_driver::ShardDriver;
 use tokio::time::timeout;
 
-use super::table::{Merge, Route, classify};
+use super::rule::{Merge, Rule, classify};
 use super::{Content, Front, PATIENCE};
 use crate::http::list::Part;
 use crate::http::prelude::*;
@@ -40,14 +40,14 @@ pub(super) async fn answer(
     mut parts: Parts,
     body: Content,
 ) -> Response {
-    let (route, _) = classify(&parts.method, &parts.uri).unwrap_or_default();
+    let (rule, _) = classify(&parts.method, &parts.uri);
     let marks: Vec<_> = shards.iter().map(|shard| shard.marks.clone()).collect();
-    if let Route::All(merge) = route {
+    if let Rule::All(merge) = rule {
         ask_for_part(&mut parts, merge, shards);
     }
     let is_watched = parts.extensions.get::<Watched>().is_some();
     let (mut response, cost) = metered(front.call(parts, body)).await;
-    if route == Route::Committing && response.status().is_success() {
+    if rule == Rule::Committing && response.status().is_success() {
         return response;
     }
     if is_watched {

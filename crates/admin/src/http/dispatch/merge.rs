@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 
-use super::table::Merge;
+use super::rule::Merge;
 use crate::http::prelude::*;
 
 /// As on one node.

@@ -5,36 +5,16 @@
 
 use std::collections::BTreeMap;
 
-use axum::routing::get;
-
 use super::super::prelude::*;
 use super::super::schemas::HealthCheck;
 use super::{failed, out_of_service, passed};
 use crate::cluster_status::{ClusterStatus, GroupStatus, Reports};
 use crate::doctor::group_names;
 
-pub(super) fn routes() -> Routes {
-    let mut routes = Routes::default()
-        .routes(routes!(check_quorum))
-        .routes(routes!(check_vhosts))
-        .routes(routes!(check_leader));
-    for rest in ["", "/with-data"] {
-        let path = format!("/api/health/checks/metadata-store/initialized{rest}");
-        routes = routes.route(&path, get(check_catalog));
-    }
-    for scope in ["all-vhosts", "vhost/{name}"] {
-        let path = format!("/api/health/checks/quorum-queues-without-elected-leaders/{scope}");
-        routes = routes
-            .route(&path, get(check_elected))
-            .route(&format!("{path}/pattern/{{pattern}}"), get(check_elected));
-    }
-    routes
-}
-
 /// Fails if stopping this node would leave a virtual host or the catalog without a quorum.
 #[utoipa::path(get, path = "/api/health/checks/node-is-quorum-critical", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_quorum(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
+pub(crate) async fn check_quorum(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     let status = status_of(node).await?;
     if status.nodes.len() == 1 || status.node.is_empty() {
         return ok(&json!({"status": "ok", "reason": "single node cluster"}));
@@ -50,7 +30,7 @@ async fn check_quorum(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
 /// Fails if this node reaches no leader of some virtual host.
 #[utoipa::path(get, path = "/api/health/checks/virtual-hosts", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_vhosts(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
+pub(crate) async fn check_vhosts(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     let status = status_of(node).await?;
     let down = status.vhosts.iter().filter(|one| one.leader.is_none());
     verdict(&caller, down.collect(), |groups| {
@@ -63,7 +43,7 @@ async fn check_vhosts(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
 /// balancers; needs no authentication.
 #[utoipa::path(get, path = "/api/health/checks/is-leader/{name}", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_leader(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Reply {
+pub(crate) async fn check_leader(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Reply {
     let leads = match &node.cluster {
         Some(cluster) => cluster.leader_of(name.as_bytes()) == Ok(cluster.me()),
         None => node.shards.get(name.as_bytes()).is_some(),
@@ -76,7 +56,7 @@ async fn check_leader(State(node): State<Arc<Node>>, Path(name): Path<String>) -
 }
 
 /// A virtual host's queues share one leader, so the pattern of queue names makes no difference.
-async fn check_elected(
+pub(crate) async fn check_elected(
     State(node): State<Arc<Node>>,
     caller: Caller,
     Path(parameters): Path<BTreeMap<String, String>>,
@@ -93,7 +73,7 @@ async fn check_elected(
 }
 
 /// Fails on a node that has joined and has yet to receive the catalog.
-async fn check_catalog(State(node): State<Arc<Node>>, _: Caller) -> Reply {
+pub(crate) async fn check_catalog(State(node): State<Arc<Node>>) -> Reply {
     let catalog = node.catalog.read();
     if (node.cluster.as_ref()).is_none_or(|cluster| catalog.member(cluster.me()).is_some()) {
         return passed();

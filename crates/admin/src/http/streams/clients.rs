@@ -21,20 +21,6 @@ use crate::http::fields::Short;
 use crate::http::prelude::*;
 use crate::http::read_request::{ReadRequest, found, text};
 
-pub(super) fn routes() -> Routes {
-    Routes::default()
-        .routes(routes!(list_connections))
-        .routes(routes!(list_connections_in))
-        .routes(routes!(show_connection, close_connection))
-        .routes(routes!(publishers_of_connection))
-        .routes(routes!(consumers_of_connection))
-        .routes(routes!(list_publishers))
-        .routes(routes!(list_publishers_in))
-        .routes(routes!(publishers_of_stream))
-        .routes(routes!(list_consumers))
-        .routes(routes!(list_consumers_in))
-}
-
 #[derive(Serialize, ToSchema)]
 struct StreamPublisher {
     #[serde(flatten)]
@@ -91,7 +77,7 @@ struct StreamName {
 /// Lists the connections of the stream protocol.
 #[utoipa::path(get, path = "/api/stream/connections", tag = "streams",
     responses((status = 200, body = Listing<schemas::Connection>)))]
-async fn list_connections(request: ReadRequest) -> Reply {
+pub(crate) async fn list_connections(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| connections::listed(request, rates, seen(request).into_iter()))
         .await
@@ -100,14 +86,17 @@ async fn list_connections(request: ReadRequest) -> Reply {
 /// Lists those of a virtual host.
 #[utoipa::path(get, path = "/api/stream/connections/{vhost}", tag = "streams",
     responses((status = 200, body = Listing<schemas::Connection>)))]
-async fn list_connections_in(request: ReadRequest) -> Reply {
+pub(crate) async fn list_connections_in(request: ReadRequest) -> Reply {
     list_connections(request).await
 }
 
 /// Returns a connection of the stream protocol.
 #[utoipa::path(get, path = "/api/stream/connections/{vhost}/{name}", tag = "streams",
     responses((status = 200, body = schemas::Connection)))]
-async fn show_connection(request: ReadRequest, Path((_, name)): Path<(String, String)>) -> Reply {
+pub(crate) async fn show_connection(
+    request: ReadRequest,
+    Path((_, name)): Path<(String, String)>,
+) -> Reply {
     find(&request, &name)?;
     connections::show(request, Path(name)).await
 }
@@ -118,7 +107,7 @@ async fn show_connection(request: ReadRequest, Path((_, name)): Path<(String, St
     path = "/api/stream/connections/{vhost}/{name}",
     tag = "streams"
 )]
-async fn close_connection(
+pub(crate) async fn close_connection(
     request: ReadRequest,
     Path((_, name)): Path<(String, String)>,
     headers: HeaderMap,
@@ -130,7 +119,7 @@ async fn close_connection(
 /// Lists the publishers of a connection.
 #[utoipa::path(get, path = "/api/stream/connections/{vhost}/{name}/publishers", tag = "streams",
     responses((status = 200, body = Listing<StreamPublisher>)))]
-async fn publishers_of_connection(
+pub(crate) async fn publishers_of_connection(
     request: ReadRequest,
     Path((_, name)): Path<(String, String)>,
 ) -> Reply {
@@ -142,7 +131,7 @@ async fn publishers_of_connection(
 /// Lists the consumers of a connection.
 #[utoipa::path(get, path = "/api/stream/connections/{vhost}/{name}/consumers", tag = "streams",
     responses((status = 200, body = Listing<StreamConsumer>)))]
-async fn consumers_of_connection(
+pub(crate) async fn consumers_of_connection(
     request: ReadRequest,
     Path((_, name)): Path<(String, String)>,
 ) -> Reply {
@@ -152,21 +141,21 @@ async fn consumers_of_connection(
 /// Lists the publishers of the stream protocol.
 #[utoipa::path(get, path = "/api/stream/publishers", tag = "streams",
     responses((status = 200, body = Listing<StreamPublisher>)))]
-async fn list_publishers(request: ReadRequest) -> Reply {
+pub(crate) async fn list_publishers(request: ReadRequest) -> Reply {
     list_all(request, |connection| publishers(connection, None)).await
 }
 
 /// Lists those of a virtual host.
 #[utoipa::path(get, path = "/api/stream/publishers/{vhost}", tag = "streams",
     responses((status = 200, body = Listing<StreamPublisher>)))]
-async fn list_publishers_in(request: ReadRequest) -> Reply {
+pub(crate) async fn list_publishers_in(request: ReadRequest) -> Reply {
     list_publishers(request).await
 }
 
 /// Lists those of a stream.
 #[utoipa::path(get, path = "/api/stream/publishers/{vhost}/{name}", tag = "streams",
     responses((status = 200, body = Listing<StreamPublisher>)))]
-async fn publishers_of_stream(
+pub(crate) async fn publishers_of_stream(
     request: ReadRequest,
     Path((_, name)): Path<(String, Short)>,
 ) -> Reply {
@@ -179,14 +168,14 @@ async fn publishers_of_stream(
 /// Lists the consumers of the stream protocol.
 #[utoipa::path(get, path = "/api/stream/consumers", tag = "streams",
     responses((status = 200, body = Listing<StreamConsumer>)))]
-async fn list_consumers(request: ReadRequest) -> Reply {
+pub(crate) async fn list_consumers(request: ReadRequest) -> Reply {
     list_all(request, consumers).await
 }
 
 /// Lists those of a virtual host.
 #[utoipa::path(get, path = "/api/stream/consumers/{vhost}", tag = "streams",
     responses((status = 200, body = Listing<StreamConsumer>)))]
-async fn list_consumers_in(request: ReadRequest) -> Reply {
+pub(crate) async fn list_consumers_in(request: ReadRequest) -> Reply {
     list_consumers(request).await
 }
 

@@ -12,10 +12,6 @@ use crate::http::peek::{COUNT_DEFAULT, format_of};
 use crate::http::prelude::*;
 use crate::http::scan;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(list))
-}
-
 #[derive(Serialize, ToSchema)]
 struct StreamPage {
     messages: Vec<StreamMessage>,
@@ -42,7 +38,11 @@ struct StreamMessage {
     ("encoding" = Option<String>, Query, description = "`auto` (default) or `base64`"),
     ("truncate" = Option<u64>, Query, description = "Truncates each payload to this many bytes"),
 ), responses((status = 200, body = StreamPage)))]
-async fn list(change: Change, Path((_, name)): Path<(String, Short)>, query: Query) -> Reply {
+pub(crate) async fn list(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    query: Query,
+) -> Reply {
     check(&change, &name, Right::Read).await?;
     let start = match (query.number("offset")?, query.number("time")?) {
         (Some(_), Some(_)) => return Err(ApiError::bad_request("give either offset or time")),

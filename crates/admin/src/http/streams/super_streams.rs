@@ -14,12 +14,8 @@ use crate::http::prelude::*;
 /// One more than the core allows, so that it gives its error.
 const PARTITIONS_MAX: u64 = 1001;
 
-pub(super) fn routes() -> Routes {
-    Routes::default().routes(routes!(create, delete))
-}
-
 #[derive(Deserialize, ToSchema)]
-struct NewSuperStream {
+pub(crate) struct NewSuperStream {
     /// The number of partitions, whose binding keys are 0, 1 and so on.
     partitions: Option<u64>,
     /// Instead: one binding key for each partition, separated by commas.
@@ -34,7 +30,7 @@ struct NewSuperStream {
 
 /// Creates a super stream: an exchange, and a stream `NAME-KEY` for each binding key.
 #[utoipa::path(put, path = "/api/stream/super-streams/{vhost}/{name}", tag = "streams", request_body = NewSuperStream)]
-async fn create(
+pub(crate) async fn create(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<NewSuperStream>,
@@ -82,7 +78,7 @@ async fn create(
     path = "/api/stream/super-streams/{vhost}/{name}",
     tag = "streams"
 )]
-async fn delete(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn delete(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
     carry_out(
         &change,
         &StreamAction::DeleteSuper {

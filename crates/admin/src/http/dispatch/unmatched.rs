@@ -1,0 +1,78 @@
+//! Cluster rules for requests that match no route: `OPTIONS`, a wrong method, an unknown path, or
+//! a path of an unsupported feature. A new route needs no entry here.
+//!
+//! Such a request is treated like the routes near its path: it needs a login and a leader if they
+//! do, before it gets its 404 or 405.
+
+use axum::http::Method;
+
+use super::Rule;
+use crate::http::routes::matches;
+
+/// Returns the rule, and the first pattern that matches.
+pub(super) fn rule(method: &Method, path: &str) -> (Rule, &'static str) {
+    let find = |rule, patterns: &[&'static str]| {
+        let pattern = patterns.iter().find(|pattern| matches(pattern, path))?;
+        Some((rule, *pattern))
+    };
+    find(Rule::Node, NODE)
+        .or_else(|| find(Rule::Leader, LEADER))
+        .or_else(|| find(Rule::Leader, LEADER_READS).filter(|_| is_read(method)))
+        .unwrap_or((Rule::Local, ""))
+}
+
+pub(super) fn is_diagnostic(method: &Method, path: &str) -> bool {
+    match path
+        .strip_prefix("/api/")
+        .and_then(|rest| rest.split('/').next())
+    {
+        None | Some("login") => true,
+        Some("cluster" | "docs" | "health" | "healthchecks" | "nodes") => is_read(method),
+        Some(_) => false,
+    }
+}
+
+fn is_read(method: &Method) -> bool {
+    method == Method::GET || method == Method::HEAD
+}
+
+const NODE: &[&str] = &[
+    "/api/auth/attempts/{node}",
+    "/api/reset/{node}",
+    "/api/vhosts/{vhost}/start/{node}",
+];
+
+const LEADER_READS: &[&str] = &["/api/parameters/{component}/{vhost}/**"];
+
+const LEADER: &[&str] = &[
+    "/api/aliveness-test/{vhost}",
+    "/api/bindings/{vhost}/**",
+    "/api/collections/{vhost}/**",
+    "/api/consumers/{vhost}",
+    "/api/dead-letter-queues/{vhost}",
+    "/api/delayed-exchanges/{vhost}",
+    "/api/delays/{vhost}/**",
+    "/api/exchanges/{vhost}/**",
+    "/api/federation-links/{vhost}",
+    "/api/federation-links/vhost/{vhost}/**",
+    "/api/ingest-rules/{vhost}/**",
+    "/api/mqtt/retained/{vhost}/**",
+    "/api/mqtt/sessions/{vhost}/**",
+    "/api/operator-policies/{vhost}/**",
+    "/api/policies/{vhost}/**",
+    "/api/previews/{name}/{vhost}",
+    "/api/queues/{vhost}/**",
+    "/api/shovels/{vhost}",
+    "/api/shovels/vhost/{vhost}/**",
+    "/api/sql/{vhost}",
+    "/api/stats/queues/{vhost}/{name}",
+    "/api/stream/connections/{vhost}/**",
+    "/api/stream/consumers/{vhost}",
+    "/api/stream/publishers/{vhost}/**",
+    "/api/stream/super-streams/{vhost}/{name}",
+    "/api/stream/{vhost}/{name}/tracking",
+    "/api/topology/{vhost}",
+    "/api/unroutable/{vhost}",
+    "/api/vhosts/{vhost}/channels",
+    "/api/vhosts/{vhost}/connections",
+];
