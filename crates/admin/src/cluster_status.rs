@@ -14,7 +14,6 @@ use menzil_model::text_of;
 use menzil_node::cluster::{Cluster, Unavailable};
 use menzil_node::driver::Node;
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use crate::finding::Finding;
 use group::Groups;
@@ -24,7 +23,8 @@ pub(crate) use readiness::check_served;
 pub(crate) use survey::{Report, Reports, Survey, ask};
 
 /// A single node has only `enabled`.
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ClusterStatus {
     /// Whether this node is a member of a cluster.
     enabled: bool,
@@ -53,8 +53,9 @@ pub(crate) struct ClusterStatus {
     pub(crate) findings: Vec<Finding>,
 }
 
-#[derive(Default, Serialize, ToSchema)]
-#[schema(as = ClusterNode)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = ClusterNode))]
 pub(crate) struct NodeStatus {
     pub(crate) name: String,
     pub(crate) id: u64,
@@ -72,7 +73,7 @@ pub(crate) struct NodeStatus {
     /// `memory` and `disk`.
     pub(crate) alarms: Vec<String>,
     /// As in `/api/overview`. Empty if it is down.
-    #[schema(value_type = Vec<Object>)]
+    #[cfg_attr(test, schema(value_type = Vec<Object>))]
     pub(crate) listeners: Vec<serde_json::Value>,
     /// The number of virtual hosts that it leads.
     pub(crate) leaders: usize,

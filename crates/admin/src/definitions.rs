@@ -39,7 +39,9 @@ pub(crate) use file::PolicyParts;
 pub(crate) use import::import;
 pub(crate) use json::{json_of, table_of_fields};
 pub(crate) use plan::{OPERATOR_POLICY, Plan, policy_of};
-pub(crate) use preview::{ImportPreview, preview};
+#[cfg(test)]
+pub(crate) use preview::ImportPreview;
+pub(crate) use preview::preview;
 pub use screen::{Objection, Screened, screen};
 
 /// The size limit of a definitions file sent over HTTP.

@@ -38,7 +38,9 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use crate::finding;
 pub(crate) use cluster::{findings as cluster_findings, group_names};
 pub(crate) use progress::{Activity, ConsumerState};
-pub(crate) use report::{Diagnosis, Report};
+#[cfg(test)]
+pub(crate) use report::Diagnosis;
+pub(crate) use report::Report;
 
 /// The time between examinations, which the thresholds assume.
 pub(crate) const SAMPLE_SECONDS: u64 = 5;

@@ -20,7 +20,6 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::null_log::NullLog;
 use menzil_node::null_log::new_shard;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::definitions::{self, Plan};
 
@@ -61,7 +60,8 @@ pub fn of_definitions(file: &[u8], question: &Question) -> Result<Answer, String
 }
 
 /// A server's answer: the fields of [`Answer`], and the same as structured data.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Explained {
     /// The explanation, in lines.
     text: String,

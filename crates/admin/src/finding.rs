@@ -2,15 +2,15 @@
 
 use menzil_model::{Name, text_of};
 use serde::Serialize;
-use utoipa::ToSchema;
 
 /// A problem and how to fix it.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Finding {
     pub(crate) kind: Kind,
     pub(crate) severity: Severity,
     /// Null if the finding concerns the whole node.
-    #[schema(required)]
+    #[cfg_attr(test, schema(required))]
     pub(crate) vhost: Option<String>,
     /// The name of the exchange, queue, MQTT client or setting.
     pub(crate) object: String,
@@ -30,9 +30,10 @@ pub(crate) struct Finding {
 /// Findings of equal severity are listed in this order.
 // Each kind needs a test that carries out its fix, marked with `@clears("KIND")` from
 // tests/interop/cases/doctor_repairs.py.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
-#[schema(as = FindingKind)]
+#[cfg_attr(test, schema(as = FindingKind))]
 pub(crate) enum Kind {
     NoQuorum,
     NoLeader,
@@ -71,9 +72,10 @@ pub(crate) enum Kind {
 }
 
 /// `serious` means that messages are lost or clients are refused, now or soon.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
-#[schema(as = FindingSeverity)]
+#[cfg_attr(test, schema(as = FindingSeverity))]
 pub(crate) enum Severity {
     Serious,
     Warning,
@@ -81,9 +83,10 @@ pub(crate) enum Severity {
 
 /// What `object` names. For `node`, it is a setting, a limit, a collection or a certificate's subject.
 /// For `cluster`, it is a node or the word `cluster`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
-#[schema(as = FindingObjectType)]
+#[cfg_attr(test, schema(as = FindingObjectType))]
 pub(crate) enum ObjectType {
     Exchange,
     Queue,

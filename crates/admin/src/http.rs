@@ -79,6 +79,7 @@ mod retained_payloads;
 mod rights;
 mod routes;
 mod scan;
+#[cfg(test)]
 mod schemas;
 mod serve;
 mod sessions;
@@ -119,15 +120,15 @@ mod prelude {
     pub(super) use axum::http::StatusCode;
     pub(super) use serde::{Deserialize, Serialize};
     pub(super) use serde_json::{Value, json};
-    pub(super) use utoipa::ToSchema;
 
+    pub(super) use super::Admin;
     pub(super) use super::body::{Body, read_body};
     pub(super) use super::caller::Caller;
     pub(super) use super::error::ApiError;
-    pub(super) use super::list::Listing;
     pub(super) use super::query::{Path, Query};
     pub(super) use super::reply::{Reply, blocking, created, no_content, ok};
-    pub(super) use super::{Admin, schemas};
+    #[cfg(test)]
+    pub(super) use super::{schemas, schemas::Listing};
     pub(super) use menzil_node::driver::Node;
 }
 

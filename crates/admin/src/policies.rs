@@ -10,7 +10,6 @@ use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{ShardDriver, Touched};
 use serde::Serialize;
 use serde_json::{Value, json};
-use utoipa::ToSchema;
 
 use crate::definitions::{self, PolicyParts, json_of};
 
@@ -55,7 +54,8 @@ pub(crate) fn clear(
 }
 
 /// A policy or an operator policy.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Policy {
     vhost: String,
     name: String,
@@ -64,7 +64,7 @@ pub(crate) struct Policy {
     #[serde(rename = "apply-to")]
     apply_to: &'static str,
     priority: i64,
-    #[schema(value_type = Object)]
+    #[cfg_attr(test, schema(value_type = Object))]
     definition: Value,
 }
 

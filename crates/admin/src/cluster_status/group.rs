@@ -9,12 +9,12 @@ use menzil_node::catalog::cluster::Group;
 use menzil_node::cluster::{Cluster, View};
 use menzil_node::driver::Node;
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use super::Reports;
 
-#[derive(Default, Serialize, ToSchema)]
-#[schema(as = ClusterGroup)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = ClusterGroup))]
 pub(crate) struct GroupStatus {
     /// The virtual host. Absent for the catalog.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -43,9 +43,10 @@ pub(crate) struct GroupStatus {
 
 /// `under_replicated` means that a replica is offline or still to be added, and `quorum_critical`
 /// that the loss of one more would also stop the group.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
-#[schema(as = ClusterGroupState)]
+#[cfg_attr(test, schema(as = ClusterGroupState))]
 pub(crate) enum GroupState {
     #[default]
     Healthy,

@@ -297,7 +297,8 @@ pub(crate) fn parameters(catalog: &Catalog, shard: &ShardDriver) -> Vec<Paramete
     all
 }
 
-#[derive(Serialize, utoipa::ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct GlobalParameter {
     pub(crate) name: String,
     pub(crate) value: Value,

@@ -3,8 +3,9 @@
 use serde::Serialize;
 
 /// Some of a section, and why.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[schema(as = ImportIgnored)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = ImportIgnored))]
 pub(crate) struct Ignored {
     /// The section of the file, and which part of it.
     pub(crate) what: String,

@@ -6,14 +6,14 @@ use menzil_node::changes::Turn;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::ignored::Ignored;
 use super::import::{OBJECTS_AT_ONCE, prepare_on};
 use super::{ImportError, Parsed, Plan, leaders};
 
 /// What an import would do. It never deletes anything.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ImportPreview {
     /// One entry for each kind of definition in the file.
     kinds: Vec<ImportKind>,
@@ -21,7 +21,8 @@ pub(crate) struct ImportPreview {
     ignored: Vec<Ignored>,
 }
 
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ImportKind {
     /// A section of the file, such as `users` or `queues`, or `operator_policies`.
     kind: &'static str,
@@ -30,14 +31,16 @@ struct ImportKind {
     unchanged: ImportEntries,
 }
 
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ImportEntries {
     count: usize,
     /// The first 20.
     items: Vec<ImportEntry>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ImportEntry {
     vhost: Option<String>,
     /// For a permission, the user; for a binding, `SOURCE -> DESTINATION`.

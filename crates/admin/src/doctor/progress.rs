@@ -5,7 +5,6 @@
 
 use menzil_core::ConsumerProgress;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// A consumer is stuck after this long without progress, or after twice its longest pause so far.
 const STUCK_SECONDS: u64 = 30;
@@ -20,7 +19,8 @@ const REJECTIONS_MIN: u64 = 5;
 /// `active`: it processes messages. `idle`: the queue has nothing for it. `stuck`: it has settled
 /// none of its messages for at least 30 seconds, or does not read from its socket. `standby`:
 /// another consumer is the single active one. `rejecting`: its channel rejects every message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ConsumerState {
     // Lists are sorted in this order.

@@ -5,7 +5,6 @@ use std::fmt::Write as _;
 
 use menzil_model::{Name, text_of};
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use super::finding::{Finding, Kind};
 use super::words::count;
@@ -14,7 +13,8 @@ use super::words::count;
 pub(super) const PER_KIND_MAX: usize = 10;
 
 /// The problems that the node has found.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Diagnosis {
     /// The most severe first; at most 10 of each kind.
     findings: Vec<Finding>,

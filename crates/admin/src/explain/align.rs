@@ -1,13 +1,13 @@
 //! Aligns the words of a binding key with those of a routing key, for display.
 
 use serde::Serialize;
-use utoipa::ToSchema;
 
 /// Larger keys, by the product of their word counts, are not aligned.
 const PAIRS_MAX: usize = 1024;
 
 /// A word of a binding key, and the part of the routing key that corresponds to it.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct AlignedWord {
     /// Null where the routing key has an extra word.
     pattern: Option<String>,

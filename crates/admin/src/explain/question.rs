@@ -5,13 +5,13 @@ use menzil_core::{RoutingKeys, Shard, Topology};
 use menzil_model::{Name, Properties, Table};
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
-use utoipa::ToSchema;
 
 use super::route::Route;
 use crate::definitions::table_of_fields;
 
 /// A message to explain, or several that differ only in their routing keys.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Question {
     /// The virtual host.
     pub vhost: String,
@@ -24,7 +24,7 @@ pub struct Question {
     pub keys: Option<String>,
     /// Headers, as pairs of name and value.
     #[serde(default)]
-    #[schema(value_type = Vec<Vec<Object>>)]
+    #[cfg_attr(test, schema(value_type = Vec<Vec<Object>>))]
     pub headers: Vec<(String, Json)>,
     /// Additional routing keys, as in the `CC` header.
     #[serde(default)]

@@ -6,7 +6,6 @@ use menzil_model::fact::ExchangeKind;
 use menzil_model::{Map, Name, text_of};
 use serde::Serialize;
 use serde_json::Value;
-use utoipa::ToSchema;
 
 use super::align::{AlignedWord, align};
 use super::route::{Route, corrected_key};
@@ -14,7 +13,8 @@ use super::text;
 use crate::definitions::json_of;
 
 /// How one message would be routed. MQTT subscribers are not counted.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct RouteExplanation {
     verdict: RouteVerdict,
     /// The queues that it reaches, by name; at most 10,000.
@@ -31,7 +31,8 @@ pub(crate) struct RouteExplanation {
 
 /// `routed` means that the message reaches a queue or a collection, `captured` that its only queue is
 /// a capture queue, and `refused` that the exchange is internal or does not exist.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum RouteVerdict {
     Routed,
@@ -40,7 +41,8 @@ enum RouteVerdict {
     Refused,
 }
 
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ReachedQueue {
     name: String,
     /// Whether a random exchange may choose another queue instead.
@@ -48,7 +50,8 @@ struct ReachedQueue {
 }
 
 /// An exchange on the path. Each exchange appears once, where the message first reaches it.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct RouteStep {
     exchange: String,
     #[serde(rename = "type")]
@@ -68,26 +71,29 @@ struct RouteStep {
     alternate: Option<RouteAlternate>,
 }
 
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct RouteBranch {
     binding: ExplainedBinding,
     /// The destination, if it is an exchange that the message has not reached before.
-    #[schema(no_recursion)]
+    #[cfg_attr(test, schema(no_recursion))]
     next: Option<Box<RouteStep>>,
 }
 
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct RouteAlternate {
     exchange: String,
     exists: bool,
     /// Whether the message goes there.
     used: bool,
-    #[schema(no_recursion)]
+    #[cfg_attr(test, schema(no_recursion))]
     next: Option<Box<RouteStep>>,
 }
 
 /// A binding, compared with a message.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ExplainedBinding {
     source: String,
     destination: String,
@@ -95,7 +101,7 @@ pub(crate) struct ExplainedBinding {
     destination_type: &'static str,
     /// The binding key.
     routing_key: String,
-    #[schema(value_type = HashMap<String, Value>)]
+    #[cfg_attr(test, schema(value_type = HashMap<String, Value>))]
     arguments: Value,
     /// What the binding requires, as text: its key, or its headers.
     condition: String,

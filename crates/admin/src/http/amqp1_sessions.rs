@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use menzil_node::driver::connection_view::{ConnectionView, LinkView, SessionView};
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use super::connections;
 use super::prelude::*;
 use super::read_request::ReadRequest;
 
 /// A session of AMQP 1.0, with the fields of the standard's flow control.
-#[derive(Serialize, ToSchema)]
-#[schema(as = Amqp1Session)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = Amqp1Session))]
 struct Session {
     channel_number: u16,
     handle_max: u32,
@@ -28,8 +28,9 @@ struct Session {
     outgoing_links: Vec<OutgoingLink>,
 }
 
-#[derive(Serialize, ToSchema)]
-#[schema(as = Amqp1Link)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = Amqp1Link))]
 struct Link {
     handle: u32,
     link_name: String,
@@ -41,7 +42,8 @@ struct Link {
     credit: u32,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct IncomingLink {
     #[serde(flatten)]
     link: Link,
@@ -51,7 +53,8 @@ struct IncomingLink {
     unconfirmed_messages: u64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct OutgoingLink {
     #[serde(flatten)]
     link: Link,
@@ -64,8 +67,8 @@ struct OutgoingLink {
 }
 
 /// Lists the sessions and links of an AMQP 1.0 connection.
-#[utoipa::path(get, path = "/api/connections/{name}/sessions", tag = "connections",
-    responses((status = 200, body = Vec<Session>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/connections/{name}/sessions", tag = "connections",
+    responses((status = 200, body = Vec<Session>))))]
 pub(crate) async fn list(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
         .answer(move |request, _| {

@@ -7,7 +7,8 @@ use super::catalog::change;
 use super::overview::check_node;
 use super::prelude::*;
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct AuthAttempts {
     protocol: &'static str,
     auth_attempts: u64,
@@ -16,8 +17,8 @@ struct AuthAttempts {
 }
 
 /// Lists the number of login attempts since the node started, by protocol.
-#[utoipa::path(get, path = "/api/auth/attempts/{node}", tag = "users",
-    responses((status = 200, body = Listing<AuthAttempts>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/auth/attempts/{node}", tag = "users",
+    responses((status = 200, body = Listing<AuthAttempts>))))]
 pub(crate) async fn attempts(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -41,7 +42,10 @@ pub(crate) async fn attempts(
 }
 
 /// Resets the login attempt counters and clears the delays imposed after failed logins.
-#[utoipa::path(delete, path = "/api/auth/attempts/{node}", tag = "users")]
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/auth/attempts/{node}", tag = "users")
+)]
 pub(crate) async fn reset_attempts(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -53,7 +57,10 @@ pub(crate) async fn reset_attempts(
 }
 
 /// Hashes a password for use as `password_hash`, with the `password_hashing` setting's algorithm.
-#[utoipa::path(get, path = "/api/auth/hash_password/{password}", tag = "users")]
+#[cfg_attr(
+    test,
+    utoipa::path(get, path = "/api/auth/hash_password/{password}", tag = "users")
+)]
 pub(crate) async fn hash_password(
     State(node): State<Arc<Node>>,
     caller: Caller,

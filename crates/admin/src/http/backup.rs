@@ -6,7 +6,7 @@ use crate::backup;
 
 /// Streams a backup for `menzil backup`. With `follow=true`, continues to stream new data.
 /// With `collections=true`, includes the SQLite collections.
-#[utoipa::path(get, path = "/api/backup", tag = "service")]
+#[cfg_attr(test, utoipa::path(get, path = "/api/backup", tag = "service"))]
 pub(crate) async fn stream(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
     let caught_up = menzil_node::operations::catch_up::catch_up(&admin.node).await;
     caught_up.map_err(ApiError::unavailable)?;

@@ -13,7 +13,8 @@ use super::fields::Short;
 use super::prelude::*;
 use super::read_request::text;
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BindingKeys {
     /// The old routing key, or the key of existing bindings.
@@ -22,7 +23,8 @@ pub(crate) struct BindingKeys {
     to: Short,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct CopiedBindings {
     /// The names of the queues and exchanges that the new key is bound to.
     destinations: Vec<String>,
@@ -36,9 +38,9 @@ struct CopiedBindings {
 /// That includes those of matching patterns, and of the direct and topic exchanges further on its path.
 /// No message is routed between two of the new bindings, so none reaches only some destinations.
 /// They have the arguments of the old ones, unless those request a replay.
-#[utoipa::path(post, path = "/api/bindings/{vhost}/e/{source}/copy", tag = "bindings", request_body = BindingKeys,
+#[cfg_attr(test, utoipa::path(post, path = "/api/bindings/{vhost}/e/{source}/copy", tag = "bindings", request_body = BindingKeys,
     params(("dry_run" = Option<bool>, Query, description = "Only list the destinations")),
-    responses((status = 200, body = CopiedBindings)))]
+    responses((status = 200, body = CopiedBindings))))]
 pub(crate) async fn copy(
     change: Change,
     Path((_, source)): Path<(String, Short)>,

@@ -20,22 +20,22 @@ use super::{exchanges, queues};
 use crate::definitions::json_of;
 
 /// Lists the bindings of all virtual hosts.
-#[utoipa::path(get, path = "/api/bindings", tag = "bindings",
-    responses((status = 200, body = Listing<Binding>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/bindings", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     listed(request, Bindings::All).await
 }
 
 /// Lists the bindings of a virtual host.
-#[utoipa::path(get, path = "/api/bindings/{vhost}", tag = "bindings",
-    responses((status = 200, body = Listing<Binding>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/bindings/{vhost}", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>))))]
 pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// Lists the bindings whose source is this exchange.
-#[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/bindings/source", tag = "bindings",
-    responses((status = 200, body = Listing<Binding>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/bindings/source", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>))))]
 pub(crate) async fn from_exchange(
     request: ReadRequest,
     Path((_, name)): Path<(String, Short)>,
@@ -45,8 +45,8 @@ pub(crate) async fn from_exchange(
 }
 
 /// Lists the bindings whose destination is this exchange.
-#[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/bindings/destination", tag = "bindings",
-    responses((status = 200, body = Listing<Binding>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/bindings/destination", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>))))]
 pub(crate) async fn to_exchange(
     request: ReadRequest,
     Path((_, name)): Path<(String, Short)>,
@@ -56,8 +56,8 @@ pub(crate) async fn to_exchange(
 }
 
 /// Lists the bindings of a queue.
-#[utoipa::path(get, path = "/api/queues/{vhost}/{name}/bindings", tag = "bindings",
-    responses((status = 200, body = Listing<Binding>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/bindings", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>))))]
 pub(crate) async fn to_queue(
     request: ReadRequest,
     Path((_, name)): Path<(String, Short)>,
@@ -177,15 +177,16 @@ impl Ends {
 }
 
 /// Lists the bindings from an exchange to a queue (`kind` is `q`) or an exchange (`kind` is `e`).
-#[utoipa::path(get, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}", tag = "bindings",
-    responses((status = 200, body = Listing<Binding>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>))))]
 pub(crate) async fn between(request: ReadRequest, Path(ends): Path<Ends>) -> Reply {
     request
         .answer(move |request, _| answer(request, |shard| ends.all(shard)))
         .await
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct NewBinding {
     /// The binding key.
     #[serde(default)]
@@ -197,8 +198,8 @@ pub(crate) struct NewBinding {
 }
 
 /// Creates a binding.
-#[utoipa::path(post, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}", tag = "bindings",
-    request_body = NewBinding, responses((status = 201, description = "Created; `Location` has the binding's path")))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}", tag = "bindings",
+    request_body = NewBinding, responses((status = 201, description = "Created; `Location` has the binding's path"))))]
 pub(crate) async fn bind(
     change: Change,
     Path(ends): Path<Ends>,
@@ -225,8 +226,8 @@ pub(crate) async fn bind(
 }
 
 /// Returns a binding, identified by the `properties_key` shown in binding lists.
-#[utoipa::path(get, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}", tag = "bindings",
-    responses((status = 200, body = Binding)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}", tag = "bindings",
+    responses((status = 200, body = Binding))))]
 pub(crate) async fn show(request: ReadRequest, Path(ends): Path<Ends>) -> Reply {
     let shard = Arc::clone(request.shard()?);
     request
@@ -235,10 +236,13 @@ pub(crate) async fn show(request: ReadRequest, Path(ends): Path<Ends>) -> Reply 
 }
 
 /// Deletes a binding.
-#[utoipa::path(
-    delete,
-    path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}",
-    tag = "bindings"
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}",
+        tag = "bindings"
+    )
 )]
 pub(crate) async fn unbind(change: Change, Path(ends): Path<Ends>) -> Reply {
     let shard = Arc::clone(&change.shard);
@@ -299,7 +303,8 @@ fn quoted(bytes: &[u8]) -> String {
         .replace('*', "%2A")
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Binding {
     /// Empty for the default exchange.
     source: String,
@@ -308,7 +313,7 @@ struct Binding {
     /// `queue` or `exchange`.
     destination_type: &'static str,
     routing_key: String,
-    #[schema(value_type = schemas::FieldTable)]
+    #[cfg_attr(test, schema(value_type = schemas::FieldTable))]
     arguments: Value,
     /// Identifies the binding among those with the same source and destination.
     properties_key: String,

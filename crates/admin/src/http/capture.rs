@@ -30,7 +30,8 @@ const BYTES_MAX: i64 = 1 << 30;
 const PRIORITY_MIN: i64 = 1_000_000;
 
 /// The capture of an exchange's unroutable messages.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Capture {
     /// Whether unroutable messages go to the queue now.
     pub(super) active: bool,
@@ -80,9 +81,9 @@ impl Capture {
 /// Mandatory messages are captured instead of returned. This needs the `policymaker` tag, the
 /// permissions to bind to the exchange with `#`, and all permissions on the capture's name. The
 /// capture stops when the caller loses any of these.
-#[utoipa::path(put, path = "/api/exchanges/{vhost}/{name}/capture", tag = "exchanges", responses(
+#[cfg_attr(test, utoipa::path(put, path = "/api/exchanges/{vhost}/{name}/capture", tag = "exchanges", responses(
     (status = 200, description = "The capture is active", body = Capture),
-))]
+)))]
 pub(crate) async fn start(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
     let exchange = exchanges::find(&change.shard, &name)?.definition.name;
     let (node, shard) = (Arc::clone(&change.node), Arc::clone(&change.shard));
@@ -112,9 +113,9 @@ pub(crate) async fn start(change: Change, Path((_, name)): Path<(String, Short)>
 }
 
 /// Stops capturing. The queue is deleted only if it is empty.
-#[utoipa::path(delete, path = "/api/exchanges/{vhost}/{name}/capture", tag = "exchanges", responses(
+#[cfg_attr(test, utoipa::path(delete, path = "/api/exchanges/{vhost}/{name}/capture", tag = "exchanges", responses(
     (status = 200, description = "The capture is stopped", body = Capture),
-))]
+)))]
 pub(crate) async fn stop(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
     // The exchange may have been deleted since the capture began.
     let exchange = name.exchange();

@@ -10,7 +10,8 @@ use super::prelude::*;
 const IDENTIFIER_DIGITS_MIN: usize = 4;
 
 /// Where and why messages were dead-lettered, from the newest entry of their `x-death` header.
-#[derive(Clone, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize, ToSchema)]
+#[derive(Clone, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(super) struct DeadLetterCause {
     /// The queue that dead-lettered them.

@@ -16,8 +16,8 @@ use super::{connections, consumers};
 use crate::history::Reading;
 
 /// Lists channels. Users without the `monitoring` tag see only their own.
-#[utoipa::path(get, path = "/api/channels", tag = "channels",
-    responses((status = 200, body = Listing<schemas::Channel>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/channels", tag = "channels",
+    responses((status = 200, body = Listing<schemas::Channel>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| listed(request, rates, connections::seen(request)))
@@ -25,15 +25,15 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
 }
 
 /// Lists the channels of a virtual host.
-#[utoipa::path(get, path = "/api/vhosts/{vhost}/channels", tag = "channels",
-    responses((status = 200, body = Listing<schemas::Channel>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/vhosts/{vhost}/channels", tag = "channels",
+    responses((status = 200, body = Listing<schemas::Channel>))))]
 pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// Lists the channels of a connection.
-#[utoipa::path(get, path = "/api/connections/{name}/channels", tag = "channels",
-    responses((status = 200, body = Listing<schemas::Channel>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/connections/{name}/channels", tag = "channels",
+    responses((status = 200, body = Listing<schemas::Channel>))))]
 pub(crate) async fn list_of(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
         .answer(move |request, rates| listed(request, rates, [connections::find(request, &name)?]))
@@ -41,9 +41,9 @@ pub(crate) async fn list_of(request: ReadRequest, Path(name): Path<String>) -> R
 }
 
 /// Returns a channel and its consumers.
-#[utoipa::path(get, path = "/api/channels/{name}", tag = "channels",
+#[cfg_attr(test, utoipa::path(get, path = "/api/channels/{name}", tag = "channels",
     params(("consumer_details" = Option<bool>, Query, description = "`false` leaves the consumers out")),
-    responses((status = 200, body = schemas::Channel)))]
+    responses((status = 200, body = schemas::Channel))))]
 pub(crate) async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
         .answer(move |request, rates| one(request, rates, &name))

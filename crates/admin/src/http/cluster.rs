@@ -5,8 +5,8 @@ use crate::cluster_status::{ClusterStatus, Report};
 
 /// Returns the cluster's nodes, the leader and members of the catalog and each virtual host, and
 /// what is wrong. Needs no quorum.
-#[utoipa::path(get, path = "/api/cluster", tag = "service",
-    responses((status = 200, body = ClusterStatus)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/cluster", tag = "service",
+    responses((status = 200, body = ClusterStatus))))]
 pub(crate) async fn show(State(admin): State<Admin>) -> Reply {
     let mut reports = admin.survey.recent(&admin.node).await;
     blocking(move || {

@@ -16,7 +16,8 @@ const STEPS_MAX: usize = 3600;
 /// How long a recovery waits for the virtual host's election.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(20);
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Removal {
     /// The node's name.
@@ -26,7 +27,7 @@ pub(crate) struct Removal {
 }
 
 /// Begins to remove a node, and returns its `id`. The removal continues in the background.
-#[utoipa::path(post, path = "/api/cluster/removals", tag = "service", request_body = Removal)]
+#[cfg_attr(test, utoipa::path(post, path = "/api/cluster/removals", tag = "service", request_body = Removal))]
 pub(crate) async fn begin_removal(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -46,7 +47,10 @@ pub(crate) async fn begin_removal(
 }
 
 /// Returns whether a node is `removed`, and otherwise what the removal is `waiting_for`.
-#[utoipa::path(get, path = "/api/cluster/removals/{id}", tag = "service")]
+#[cfg_attr(
+    test,
+    utoipa::path(get, path = "/api/cluster/removals/{id}", tag = "service")
+)]
 pub(crate) async fn show_removal(State(node): State<Arc<Node>>, Path(id): Path<String>) -> Reply {
     let known = node.cluster.as_ref().zip(id.parse().ok());
     let progress = known
@@ -57,7 +61,8 @@ pub(crate) async fn show_removal(State(node): State<Arc<Node>>, Path(id): Path<S
     })
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct VhostRecovery {
     /// A virtual host without a leader.
@@ -69,7 +74,7 @@ pub(crate) struct VhostRecovery {
 /// Forces a virtual host that has lost most of its replicas to continue from the most recent one.
 /// Returns whether it was `recovered`, the replica's `node` and `last_change`, the `lost_nodes`
 /// that are removed from the cluster, and `warnings` that name the possible loss.
-#[utoipa::path(post, path = "/api/cluster/recoveries", tag = "service", request_body = VhostRecovery)]
+#[cfg_attr(test, utoipa::path(post, path = "/api/cluster/recoveries", tag = "service", request_body = VhostRecovery))]
 pub(crate) async fn recover_vhost(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -113,7 +118,10 @@ fn losses(vhost: &str, plan: &recovery::Plan) -> Vec<String> {
 }
 
 /// Takes one step towards evenly spread replicas and leaders. Repeat it until `balanced` is true.
-#[utoipa::path(post, path = "/api/cluster/rebalance", tag = "service")]
+#[cfg_attr(
+    test,
+    utoipa::path(post, path = "/api/cluster/rebalance", tag = "service")
+)]
 pub(crate) async fn rebalance_step(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     ok(&match step(node, caller.identity.name.clone()).await? {
         Step::Waiting(groups) => json!({"balanced": false, "waiting_for": groups}),
@@ -122,7 +130,7 @@ pub(crate) async fn rebalance_step(State(node): State<Arc<Node>>, caller: Caller
 }
 
 /// Rebalances a cluster in the background. Has no effect on a single node.
-#[utoipa::path(post, path = "/api/rebalance/queues", tag = "node")]
+#[cfg_attr(test, utoipa::path(post, path = "/api/rebalance/queues", tag = "node"))]
 pub(crate) async fn rebalance_queues(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     static RUNNING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let by = caller.identity.name.clone();

@@ -23,7 +23,8 @@ use super::prelude::*;
 use super::queue_snapshot::Watched;
 use access::Collections;
 
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Collection {
     name: String,
     /// The number of documents; null if the sink is unavailable.
@@ -45,8 +46,8 @@ struct Collection {
 /// Lists the collections that the caller may read.
 ///
 /// It waits for acknowledged messages like a query, but also answers if the sink lags or is down.
-#[utoipa::path(get, path = "/api/collections/{vhost}", tag = "documents",
-    responses((status = 200, body = Listing<Collection>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/collections/{vhost}", tag = "documents",
+    responses((status = 200, body = Listing<Collection>))))]
 pub(crate) async fn list(
     collections: Collections,
     query: Query,
@@ -62,7 +63,10 @@ pub(crate) async fn list(
 /// Deletes a collection with its documents and indexes.
 ///
 /// Needs configure permission on its name. Delete the rules that name it first.
-#[utoipa::path(delete, path = "/api/collections/{vhost}/{name}", tag = "documents")]
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/collections/{vhost}/{name}", tag = "documents")
+)]
 pub(crate) async fn delete(
     collections: Collections,
     Path((_, name)): Path<(String, String)>,
@@ -80,7 +84,10 @@ pub(crate) async fn delete(
 /// Makes this broker the owner of the virtual host's PostgreSQL schema.
 ///
 /// The previous owner can no longer use it. Needs the administrator tag.
-#[utoipa::path(put, path = "/api/collections/{vhost}/_owner", tag = "documents")]
+#[cfg_attr(
+    test,
+    utoipa::path(put, path = "/api/collections/{vhost}/_owner", tag = "documents")
+)]
 pub(crate) async fn take_over(caller: Caller, collections: Collections) -> Reply {
     blocking(move || {
         collections.sink()?.take_over()?;
@@ -99,10 +106,13 @@ pub(crate) async fn take_over(caller: Caller, collections: Collections) -> Reply
 /// Creates the index of a dotted path, and answers when it is built.
 ///
 /// Needs configure permission on the collection's name.
-#[utoipa::path(
-    put,
-    path = "/api/collections/{vhost}/{name}/indexes/{path}",
-    tag = "documents"
+#[cfg_attr(
+    test,
+    utoipa::path(
+        put,
+        path = "/api/collections/{vhost}/{name}/indexes/{path}",
+        tag = "documents"
+    )
 )]
 pub(crate) async fn create_index(
     collections: Collections,
@@ -121,10 +131,13 @@ pub(crate) async fn create_index(
 }
 
 /// Deletes the index of a dotted path. Needs configure permission on the collection's name.
-#[utoipa::path(
-    delete,
-    path = "/api/collections/{vhost}/{name}/indexes/{path}",
-    tag = "documents"
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/collections/{vhost}/{name}/indexes/{path}",
+        tag = "documents"
+    )
 )]
 pub(crate) async fn delete_index(
     collections: Collections,

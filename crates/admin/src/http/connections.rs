@@ -19,8 +19,8 @@ use crate::definitions::json_of;
 use crate::history::Reading;
 
 /// Lists connections. Users without the `monitoring` tag see only their own.
-#[utoipa::path(get, path = "/api/connections", tag = "connections",
-    responses((status = 200, body = Listing<schemas::Connection>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/connections", tag = "connections",
+    responses((status = 200, body = Listing<schemas::Connection>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| listed(request, rates, seen(request)))
@@ -28,15 +28,15 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
 }
 
 /// Lists the connections of a virtual host.
-#[utoipa::path(get, path = "/api/vhosts/{vhost}/connections", tag = "connections",
-    responses((status = 200, body = Listing<schemas::Connection>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/vhosts/{vhost}/connections", tag = "connections",
+    responses((status = 200, body = Listing<schemas::Connection>))))]
 pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// Lists the connections of a user.
-#[utoipa::path(get, path = "/api/connections/username/{user}", tag = "connections",
-    responses((status = 200, body = Listing<schemas::Connection>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/connections/username/{user}", tag = "connections",
+    responses((status = 200, body = Listing<schemas::Connection>))))]
 pub(crate) async fn list_of_user(request: ReadRequest, Path(user): Path<String>) -> Reply {
     request
         .answer(move |request, rates| listed(request, rates, of_user(request, &user)))
@@ -44,8 +44,8 @@ pub(crate) async fn list_of_user(request: ReadRequest, Path(user): Path<String>)
 }
 
 /// Returns a connection.
-#[utoipa::path(get, path = "/api/connections/{name}", tag = "connections",
-    responses((status = 200, body = schemas::Connection)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/connections/{name}", tag = "connections",
+    responses((status = 200, body = schemas::Connection))))]
 pub(crate) async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
         .answer(move |request, rates| {
@@ -57,9 +57,9 @@ pub(crate) async fn show(request: ReadRequest, Path(name): Path<String>) -> Repl
 }
 
 /// Closes a connection.
-#[utoipa::path(delete, path = "/api/connections/{name}", tag = "connections", params(
+#[cfg_attr(test, utoipa::path(delete, path = "/api/connections/{name}", tag = "connections", params(
     ("X-Reason" = Option<String>, Header, description = "The close reason sent to an AMQP client"),
-))]
+)))]
 pub(crate) async fn close(
     request: ReadRequest,
     Path(name): Path<String>,
@@ -75,7 +75,10 @@ pub(crate) async fn close(
 }
 
 /// Closes all connections of a user.
-#[utoipa::path(delete, path = "/api/connections/username/{user}", tag = "connections")]
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/connections/username/{user}", tag = "connections")
+)]
 pub(crate) async fn close_of_user(
     request: ReadRequest,
     Path(user): Path<String>,

@@ -1,5 +1,4 @@
 //! `/api/consumers`: lists consumers.
-#![expect(unused_qualifications, reason = "in the expansion of `params`")]
 
 use std::borrow::Cow;
 
@@ -9,7 +8,6 @@ use menzil_core::{ConsumerProgress, ConsumerView};
 use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
-use utoipa::IntoParams;
 
 use super::list::Listed;
 use super::prelude::*;
@@ -19,22 +17,22 @@ use crate::definitions::json_of;
 use crate::doctor::{Activity, ConsumerState};
 
 /// Lists the consumers of all virtual hosts.
-#[utoipa::path(get, path = "/api/consumers", tag = "channels", params(Selection),
-    responses((status = 200, body = Listing<schemas::Consumer>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/consumers", tag = "channels", params(Selection),
+    responses((status = 200, body = Listing<schemas::Consumer>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request)).await
 }
 
 /// Lists the consumers of a virtual host.
-#[utoipa::path(get, path = "/api/consumers/{vhost}", tag = "channels", params(Selection),
-    responses((status = 200, body = Listing<schemas::Consumer>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/consumers/{vhost}", tag = "channels", params(Selection),
+    responses((status = 200, body = Listing<schemas::Consumer>))))]
 pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// The query parameters that select consumers.
-#[derive(IntoParams)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct Selection {
     /// Only the consumers of this queue.
     queue: Option<String>,

@@ -59,7 +59,10 @@ struct CancelOf {
 /// Aliases of the routes for statistics, routing, policies, imports and delayed messages.
 ///
 /// Kept for clients of 0.1.0. Use those routes instead.
-#[utoipa::path(post, path = "/api/control/{question}", tag = "node")]
+#[cfg_attr(
+    test,
+    utoipa::path(post, path = "/api/control/{question}", tag = "node")
+)]
 pub(crate) async fn ask(
     State(node): State<Arc<Node>>,
     caller: Caller,

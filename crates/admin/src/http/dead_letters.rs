@@ -14,7 +14,7 @@ use serde::Serialize;
 use super::cause::DeadLetterCause;
 use super::change::Change;
 use super::fields::Short;
-use super::list::{Listed, Listing};
+use super::list::Listed;
 use super::prelude::*;
 use super::read_request::{ReadRequest, text};
 use super::scan;
@@ -26,7 +26,8 @@ const GROUPS_MAX: usize = 200;
 const HEADS_READ_MAX: usize = 200;
 
 /// A queue that holds or receives dead letters.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct DeadLetterQueue {
     vhost: String,
     name: String,
@@ -67,7 +68,8 @@ impl Listed for DeadLetterQueue {
 }
 
 /// Dead letters with the same cause.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct DeadLetterGroup {
     cause: DeadLetterCause,
     count: u64,
@@ -80,7 +82,8 @@ struct DeadLetterGroup {
 }
 
 /// The groups in the scanned part of a queue, the largest first.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct DeadLetterGroups {
     groups: Vec<DeadLetterGroup>,
     /// The number of messages that this request looked at, including those without `x-death`.
@@ -93,8 +96,8 @@ struct DeadLetterGroups {
 ///
 /// Queues with dead letters come first, the longest at the top. A request reads up to 200 first
 /// messages from disk, beginning with the targets of dead-letter exchanges.
-#[utoipa::path(get, path = "/api/dead-letter-queues", tag = "messages",
-    responses((status = 200, body = Listing<DeadLetterQueue>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/dead-letter-queues", tag = "messages",
+    responses((status = 200, body = Listing<DeadLetterQueue>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     let work = |request: &ReadRequest| {
         let (mut queues, mut reads_left) = (Vec::new(), HEADS_READ_MAX);
@@ -108,8 +111,8 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
 }
 
 /// Lists the dead-letter queues of a virtual host.
-#[utoipa::path(get, path = "/api/dead-letter-queues/{vhost}", tag = "messages",
-    responses((status = 200, body = Listing<DeadLetterQueue>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/dead-letter-queues/{vhost}", tag = "messages",
+    responses((status = 200, body = Listing<DeadLetterQueue>))))]
 pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
@@ -117,9 +120,9 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
 /// Groups the ready dead letters of a queue by cause.
 ///
 /// Needs read permission on the queue. A request stops after 10,000 messages, 64 MiB or 200 groups.
-#[utoipa::path(get, path = "/api/queues/{vhost}/{name}/dead-letters", tag = "messages", params(
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/dead-letters", tag = "messages", params(
     ("after" = Option<String>, Query, description = "The `next` of the previous response"),
-), responses((status = 200, body = DeadLetterGroups)))]
+), responses((status = 200, body = DeadLetterGroups))))]
 pub(crate) async fn groups(
     change: Change,
     Path((_, name)): Path<(String, Short)>,

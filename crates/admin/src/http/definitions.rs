@@ -6,25 +6,27 @@ use tokio::sync::mpsc;
 use super::catalog::vhost_not_found;
 use super::prelude::*;
 use super::reply::streamed;
+#[cfg(test)]
+use crate::definitions::ImportPreview;
 use crate::definitions::export::Export;
-use crate::definitions::{self, CONTENT_BYTES_MAX, ImportError, ImportPreview};
+use crate::definitions::{self, CONTENT_BYTES_MAX, ImportError};
 
 /// Exports all definitions in RabbitMQ's format.
-#[utoipa::path(get, path = "/api/definitions", tag = "definitions",
-    responses((status = 200, body = schemas::Definitions)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/definitions", tag = "definitions",
+    responses((status = 200, body = schemas::Definitions))))]
 pub(crate) async fn export(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     blocking(move || ok(&Export::of_node(&node, &caller.identity.name)?)).await
 }
 
 /// Imports definitions; on an error, imports nothing.
-#[utoipa::path(post, path = "/api/definitions", tag = "definitions", params(
+#[cfg_attr(test, utoipa::path(post, path = "/api/definitions", tag = "definitions", params(
     ("progress" = Option<bool>, Query, description = "Respond with lines of JSON; the last is the result or the error"),
     ("default_vhost" = Option<String>, Query, description = "Virtual host for objects that name none"),
     ("dry_run" = Option<bool>, Query, description = "Check the file and report what would change, without importing it"),
 ), request_body = schemas::FieldTable, responses(
     (status = 200, description = "The result of a dry run", body = ImportPreview),
     (status = 204, description = "Imported"),
-))]
+)))]
 pub(crate) async fn import(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -35,8 +37,8 @@ pub(crate) async fn import(
 }
 
 /// Exports the definitions of one virtual host.
-#[utoipa::path(get, path = "/api/definitions/{vhost}", tag = "definitions",
-    responses((status = 200, body = schemas::Definitions)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/definitions/{vhost}", tag = "definitions",
+    responses((status = 200, body = schemas::Definitions))))]
 pub(crate) async fn export_vhost(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -50,12 +52,12 @@ pub(crate) async fn export_vhost(
 }
 
 /// Imports into this virtual host, regardless of those that the file names.
-#[utoipa::path(post, path = "/api/definitions/{vhost}", tag = "definitions", params(
+#[cfg_attr(test, utoipa::path(post, path = "/api/definitions/{vhost}", tag = "definitions", params(
     ("dry_run" = Option<bool>, Query, description = "Check the file and report what would change, without importing it"),
 ), request_body = schemas::FieldTable, responses(
     (status = 200, description = "The result of a dry run", body = ImportPreview),
     (status = 204, description = "Imported"),
-))]
+)))]
 pub(crate) async fn import_vhost(
     State(node): State<Arc<Node>>,
     caller: Caller,

@@ -12,7 +12,7 @@ use menzil_node::users::Tag;
 use serde::Serialize;
 
 use super::change::{Change, existing_shard, missing};
-use super::list::{Lazy, Listing};
+use super::list::Lazy;
 use super::prelude::*;
 use super::read_request::{ReadRequest, text};
 
@@ -23,16 +23,18 @@ const LISTED_MAX: usize = 1000;
 const CANCELLED_MAX: usize = 10_000;
 const CANCELLED_AT_ONCE: usize = 100;
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Cancellation {
     /// Up to 10,000 message IDs, as strings or numbers.
-    #[schema(value_type = Vec<String>)]
+    #[cfg_attr(test, schema(value_type = Vec<String>))]
     ids: Vec<Value>,
 }
 
 /// An exchange that delays messages.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct DelayedExchange {
     vhost: String,
     name: String,
@@ -45,7 +47,8 @@ struct DelayedExchange {
 }
 
 /// Delayed messages, and the totals of the exchanges that they are listed from.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct DelayPage {
     delays: Vec<DelayedMessage>,
     /// The `after` of the next page; null on the last one.
@@ -56,7 +59,8 @@ pub(super) struct DelayPage {
     waiting_bytes: u64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct DelayedMessage {
     body_bytes: u64,
     due_at: String,
@@ -70,7 +74,8 @@ struct DelayedMessage {
     routing_key: Option<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct CancelResult {
     /// IDs of messages that were no longer waiting.
     absent: Vec<String>,
@@ -78,8 +83,8 @@ pub(super) struct CancelResult {
 }
 
 /// Lists the exchanges that delay messages, with the number that wait in each.
-#[utoipa::path(get, path = "/api/delayed-exchanges", tag = "messages",
-    responses((status = 200, body = Listing<DelayedExchange>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/delayed-exchanges", tag = "messages",
+    responses((status = 200, body = Listing<DelayedExchange>))))]
 pub(crate) async fn list_exchanges(request: ReadRequest) -> Reply {
     let work = |request: &ReadRequest| {
         let all = request.shards.iter().flat_map(|shard| {
@@ -102,8 +107,8 @@ pub(crate) async fn list_exchanges(request: ReadRequest) -> Reply {
 }
 
 /// Lists the exchanges of a virtual host that delay messages.
-#[utoipa::path(get, path = "/api/delayed-exchanges/{vhost}", tag = "messages",
-    responses((status = 200, body = Listing<DelayedExchange>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/delayed-exchanges/{vhost}", tag = "messages",
+    responses((status = 200, body = Listing<DelayedExchange>))))]
 pub(crate) async fn list_exchanges_in(request: ReadRequest) -> Reply {
     list_exchanges(request).await
 }
@@ -111,11 +116,11 @@ pub(crate) async fn list_exchanges_in(request: ReadRequest) -> Reply {
 /// Lists delayed messages in the order they are due.
 ///
 /// Users without the `administrator` tag see only the exchanges on which they have read permission.
-#[utoipa::path(get, path = "/api/delays/{vhost}", tag = "messages", params(
+#[cfg_attr(test, utoipa::path(get, path = "/api/delays/{vhost}", tag = "messages", params(
     ("exchange" = Option<String>, Query, description = "List only this exchange"),
     ("limit" = Option<u64>, Query, description = "Page size; 1000 by default and at most"),
     ("after" = Option<String>, Query, description = "The `next` of the previous page"),
-), responses((status = 200, body = DelayPage)))]
+), responses((status = 200, body = DelayPage))))]
 pub(crate) async fn list(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -141,8 +146,8 @@ pub(crate) async fn list(
 /// Cancels delayed messages, and responds once that is on disk.
 ///
 /// Needs the `administrator` tag, or write or configure permission on the exchange.
-#[utoipa::path(post, path = "/api/delays/{vhost}/{exchange}/cancel", tag = "messages", request_body = Cancellation,
-    responses((status = 200, body = CancelResult)))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/delays/{vhost}/{exchange}/cancel", tag = "messages", request_body = Cancellation,
+    responses((status = 200, body = CancelResult))))]
 pub(crate) async fn cancel(
     State(node): State<Arc<Node>>,
     caller: Caller,

@@ -3,16 +3,17 @@
 use menzil_node::users::Tag;
 
 use super::prelude::*;
+#[cfg(test)]
 use crate::doctor::Diagnosis;
 
 /// Lists current problems, each with its fix.
 ///
 /// The node examines itself every 5 seconds. Findings about the node need the `monitoring` tag,
 /// except that every user learns of an alarm.
-#[utoipa::path(get, path = "/api/doctor", tag = "health",
+#[cfg_attr(test, utoipa::path(get, path = "/api/doctor", tag = "health",
     params(("vhost" = Option<String>, Query, description = "Omit the findings of other virtual hosts")),
     responses((status = 200, body = Diagnosis)),
-)]
+))]
 pub(crate) async fn diagnose(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
     let only = query.text("vhost");
     if let Some(name) = only {

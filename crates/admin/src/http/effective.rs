@@ -10,12 +10,14 @@ use super::read_request::text;
 
 type Named = Path<(String, Short)>;
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct EffectiveSettings {
     settings: Vec<EffectiveSetting>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct EffectiveSetting {
     key: String,
     /// A string, number or boolean; for other field types, an object that names the `type`.
@@ -27,8 +29,8 @@ struct EffectiveSetting {
 }
 
 /// The `settings` of a queue, each with the argument or policy that it comes from.
-#[utoipa::path(get, path = "/api/queues/{vhost}/{name}/effective-settings", tag = "policies",
-    responses((status = 200, body = EffectiveSettings)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/effective-settings", tag = "policies",
+    responses((status = 200, body = EffectiveSettings))))]
 pub(crate) async fn queue(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -39,8 +41,8 @@ pub(crate) async fn queue(
 }
 
 /// The `settings` of an exchange, each with the argument or policy that it comes from.
-#[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/effective-settings", tag = "policies",
-    responses((status = 200, body = EffectiveSettings)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/effective-settings", tag = "policies",
+    responses((status = 200, body = EffectiveSettings))))]
 pub(crate) async fn exchange(
     State(node): State<Arc<Node>>,
     caller: Caller,

@@ -8,7 +8,6 @@ use axum::response::{IntoResponse, Response};
 use menzil_base::login::LoginRefused;
 use menzil_node::cluster::Unavailable;
 use serde::Serialize;
-use utoipa::ToSchema;
 
 /// Why a request was not carried out.
 #[derive(Debug)]
@@ -107,7 +106,8 @@ impl From<Unavailable> for ApiError {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct ErrorBody {
     /// The kind of error, such as `bad_request` or `not_authorised`.
     error: &'static str,

@@ -17,15 +17,15 @@ use crate::definitions::json_of;
 use crate::history::Reading;
 
 /// Lists the exchanges of all virtual hosts.
-#[utoipa::path(get, path = "/api/exchanges", tag = "exchanges",
-    responses((status = 200, body = Listing<schemas::Exchange>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/exchanges", tag = "exchanges",
+    responses((status = 200, body = Listing<schemas::Exchange>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request.answer(all).await
 }
 
 /// Lists the exchanges of a virtual host.
-#[utoipa::path(get, path = "/api/exchanges/{vhost}", tag = "exchanges",
-    responses((status = 200, body = Listing<schemas::Exchange>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/exchanges/{vhost}", tag = "exchanges",
+    responses((status = 200, body = Listing<schemas::Exchange>))))]
 pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
@@ -79,8 +79,8 @@ impl Listed for Item<'_> {
 }
 
 /// Returns an exchange.
-#[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges",
-    responses((status = 200, body = schemas::Exchange)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges",
+    responses((status = 200, body = schemas::Exchange))))]
 pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let work = move |request: &ReadRequest, rates: &Rates<'_>| {
         let shard = request.shard()?;
@@ -90,11 +90,12 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
     request.answer(work).await
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct NewExchange {
     /// The exchange type. Default: `direct`.
     #[serde(rename = "type")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(test, schema(value_type = Option<String>))]
     kind: Option<Short>,
     /// Whether the exchange survives a restart. Default: false.
     #[serde(default)]
@@ -112,7 +113,7 @@ pub(crate) struct NewExchange {
 }
 
 /// Declares an exchange.
-#[utoipa::path(put, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges", request_body = NewExchange)]
+#[cfg_attr(test, utoipa::path(put, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges", request_body = NewExchange))]
 pub(crate) async fn declare(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
@@ -137,9 +138,9 @@ pub(crate) async fn declare(
 }
 
 /// Deletes an exchange and its bindings.
-#[utoipa::path(delete, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges", params(
+#[cfg_attr(test, utoipa::path(delete, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges", params(
     ("if-unused" = Option<bool>, Query, description = "Delete only if the exchange is the source of no binding"),
-))]
+)))]
 pub(crate) async fn delete(
     change: Change,
     Path((_, name)): Path<(String, Short)>,

@@ -15,9 +15,9 @@ const KEYS_MAX: usize = 1000;
 ///
 /// Any user who can see the virtual host may ask. More than 1,000 `keys`, or a body over 1 MiB,
 /// needs the `administrator` tag.
-#[utoipa::path(post, path = "/api/explain", tag = "exchanges", request_body = Question, responses(
+#[cfg_attr(test, utoipa::path(post, path = "/api/explain", tag = "exchanges", request_body = Question, responses(
     (status = 200, description = "The explanation", body = Explained),
-))]
+)))]
 pub(crate) async fn route(read: ReadRequest, request: axum::extract::Request) -> Reply {
     let is_administrator = read.caller.has(Tag::Administrator);
     let bytes_max = if is_administrator {

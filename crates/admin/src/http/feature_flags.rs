@@ -3,7 +3,8 @@
 
 use super::prelude::*;
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct FeatureFlag {
     name: &'static str,
     desc: &'static str,
@@ -16,8 +17,8 @@ struct FeatureFlag {
 }
 
 /// Lists the feature flags of RabbitMQ 4.3. All are enabled.
-#[utoipa::path(get, path = "/api/feature-flags", tag = "node",
-    responses((status = 200, body = Listing<FeatureFlag>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/feature-flags", tag = "node",
+    responses((status = 200, body = Listing<FeatureFlag>))))]
 pub(crate) async fn list(query: Query) -> Reply {
     let flag = |name| {
         json!(FeatureFlag {
@@ -33,7 +34,10 @@ pub(crate) async fn list(query: Query) -> Reply {
 }
 
 /// Succeeds for a listed flag, which is already enabled. Any other name is refused.
-#[utoipa::path(put, path = "/api/feature-flags/{name}/enable", tag = "node")]
+#[cfg_attr(
+    test,
+    utoipa::path(put, path = "/api/feature-flags/{name}/enable", tag = "node")
+)]
 pub(crate) async fn enable(Path(name): Path<String>) -> Reply {
     if !NAMES.contains(&name.as_str()) {
         return Err(ApiError::bad_request("unsupported"));

@@ -7,7 +7,8 @@ use super::prelude::*;
 use crate::definitions::table_of_fields;
 
 /// A boolean, or the string `true` or `false`.
-#[derive(Clone, Copy, Default, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(try_from = "Value")]
 pub(super) struct Flag(pub(super) bool);
 
@@ -21,7 +22,8 @@ impl TryFrom<Value> for Flag {
 }
 
 /// A non-negative integer, as a number or a string.
-#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(try_from = "Value")]
 pub(super) struct Count(pub(super) u64);
 
@@ -35,7 +37,8 @@ impl TryFrom<Value> for Count {
 }
 
 /// A string of at most 255 bytes.
-#[derive(Default, Deserialize, ToSchema)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(try_from = "String")]
 pub(crate) struct Short(String);
 
@@ -77,9 +80,10 @@ impl TryFrom<String> for Short {
 }
 
 /// An AMQP field table. `[]` and `null` are accepted as an empty table.
-#[derive(Default, Deserialize, ToSchema)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(try_from = "Value")]
-#[schema(value_type = Object)]
+#[cfg_attr(test, schema(value_type = Object))]
 pub(super) struct Arguments(pub(super) Table);
 
 impl TryFrom<Value> for Arguments {
@@ -96,7 +100,8 @@ impl TryFrom<Value> for Arguments {
 
 /// Other fields of a request body. Fields that repeat the path or a `GET` response are ignored;
 /// unknown fields are rejected.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(try_from = "Map<String, Value>")]
 pub(super) struct Rest {}
 

@@ -7,12 +7,13 @@ use menzil_base::config::Protocol;
 use menzil_base::{host, log};
 
 use super::prelude::*;
+#[cfg(test)]
 use super::schemas::HealthCheck;
 use crate::cluster_status::{Report, Reports, availability, check_served};
 
 /// Fails if an alarm is active on any reachable node.
-#[utoipa::path(get, path = "/api/health/checks/alarms", tag = "health",
-    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/alarms", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_alarms(State(admin): State<Admin>) -> Reply {
     let others = admin.survey.current(&admin.node).await;
     alarms(
@@ -23,8 +24,8 @@ pub(crate) async fn check_alarms(State(admin): State<Admin>) -> Reply {
 }
 
 /// Fails if an alarm is active on this node.
-#[utoipa::path(get, path = "/api/health/checks/local-alarms", tag = "health",
-    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/local-alarms", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_local_alarms(State(node): State<Arc<Node>>) -> Reply {
     alarms(
         &node,
@@ -46,8 +47,8 @@ fn alarms(node: &Node, others: &Reports, reason: &str) -> Reply {
 }
 
 /// Fails if no listener uses the port.
-#[utoipa::path(get, path = "/api/health/checks/port-listener/{port}", tag = "health",
-    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/port-listener/{port}", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_port(State(node): State<Arc<Node>>, Path(port): Path<String>) -> Reply {
     let port: u16 = port
         .parse()
@@ -65,8 +66,8 @@ pub(crate) async fn check_port(State(node): State<Arc<Node>>, Path(port): Path<S
 }
 
 /// Fails if any protocol in the comma-separated list has no listener.
-#[utoipa::path(get, path = "/api/health/checks/protocol-listener/{protocols}", tag = "health",
-    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/protocol-listener/{protocols}", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_protocols(
     State(node): State<Arc<Node>>,
     Path(asked): Path<String>,
@@ -94,8 +95,8 @@ pub(crate) async fn check_protocols(
 }
 
 /// Fails if a certificate expires within the given number of `days`, `weeks`, `months` or `years`.
-#[utoipa::path(get, path = "/api/health/checks/certificate-expiration/{within}/{unit}", tag = "health",
-    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/certificate-expiration/{within}/{unit}", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_certificates(
     State(node): State<Arc<Node>>,
     Path((within, unit)): Path<(String, String)>,
@@ -129,8 +130,8 @@ pub(crate) async fn check_certificates(
 }
 
 /// Fails while the cluster has fewer members than `cluster_peers` lists. Needs no authentication.
-#[utoipa::path(get, path = "/api/health/checks/reached-target-cluster-size", tag = "health",
-    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/reached-target-cluster-size", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_cluster_size(State(node): State<Arc<Node>>) -> Reply {
     let target = node.settings.cluster_peers.len();
     match node.cluster.as_ref().map(|one| one.peers.members().len()) {
@@ -148,15 +149,15 @@ pub(crate) async fn check_answers() -> Reply {
 }
 
 /// Fails if the node is drained or shutting down. Needs no authentication.
-#[utoipa::path(get, path = "/api/health/checks/is-in-service", tag = "health",
-    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/is-in-service", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_service(State(node): State<Arc<Node>>) -> Reply {
     out_of_service(&node).unwrap_or_else(passed)
 }
 
 /// Fails if the node has reached its connection limit. Needs no authentication.
-#[utoipa::path(get, path = "/api/health/checks/below-node-connection-limit", tag = "health",
-    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/below-node-connection-limit", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_connections(State(node): State<Arc<Node>>) -> Reply {
     crowded(&node).unwrap_or_else(passed)
 }
@@ -164,8 +165,8 @@ pub(crate) async fn check_connections(State(node): State<Arc<Node>>) -> Reply {
 /// Fails if the node is out of service, is at its connection limit, has no quorum, or lacks the
 /// current catalog. In a cluster it also fails if the node serves no virtual host, or fewer than
 /// another node. Needs no authentication.
-#[utoipa::path(get, path = "/api/health/checks/ready-to-serve-clients", tag = "health",
-    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/ready-to-serve-clients", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_readiness(State(admin): State<Admin>) -> Reply {
     let node = &admin.node;
     let known = out_of_service(node).or_else(|| cut_off(node));

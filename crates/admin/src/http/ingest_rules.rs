@@ -13,8 +13,8 @@ use super::change::Change;
 use super::prelude::*;
 
 /// Lists the ingest rules of all virtual hosts.
-#[utoipa::path(get, path = "/api/ingest-rules", tag = "documents",
-    responses((status = 200, body = Listing<schemas::IngestRule>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/ingest-rules", tag = "documents",
+    responses((status = 200, body = Listing<schemas::IngestRule>))))]
 pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
     let shards = caller.seen_shards(&node).into_iter();
     let shards = shards.filter(|shard| caller.enters(&shard.name));
@@ -22,8 +22,8 @@ pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Q
 }
 
 /// Lists the ingest rules of a virtual host.
-#[utoipa::path(get, path = "/api/ingest-rules/{vhost}", tag = "documents",
-    responses((status = 200, body = Listing<schemas::IngestRule>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/ingest-rules/{vhost}", tag = "documents",
+    responses((status = 200, body = Listing<schemas::IngestRule>))))]
 pub(crate) async fn list_of_vhost(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -35,8 +35,8 @@ pub(crate) async fn list_of_vhost(
 }
 
 /// Returns an ingest rule.
-#[utoipa::path(get, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents",
-    responses((status = 200, body = schemas::IngestRule)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents",
+    responses((status = 200, body = schemas::IngestRule))))]
 pub(crate) async fn show(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -77,8 +77,8 @@ const SUSPENDED: &str = "suspended";
 /// It needs the `policymaker` tag, configure permission on the collection's name, and the
 /// permissions to bind a queue to the same messages. The caller becomes its creator, and the rule
 /// is suspended while that user lacks any of these.
-#[utoipa::path(put, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents",
-    request_body = schemas::IngestRule)]
+#[cfg_attr(test, utoipa::path(put, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents",
+    request_body = schemas::IngestRule))]
 pub(crate) async fn put(
     at: Change,
     Path((vhost, name)): Path<(String, String)>,
@@ -116,7 +116,10 @@ pub(crate) async fn put(
 }
 
 /// Deletes an ingest rule. Its collection and documents stay.
-#[utoipa::path(delete, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents")]
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents")
+)]
 pub(crate) async fn delete(at: Change, Path((vhost, name)): Path<(String, String)>) -> Reply {
     check_current(&at, &name).await?;
     change(at.node, at.caller, move |draft| {

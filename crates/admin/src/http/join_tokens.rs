@@ -10,15 +10,16 @@ const LEADER_PATIENCE: Duration = Duration::from_secs(15);
 const NO_MEMBER: &str =
     "this node is not in a cluster: stop it, run `menzil cluster init`, and start it again";
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct JoinToken {
     /// The value for `menzil server --join`.
     token: String,
 }
 
 /// Creates a token with which one node can join the cluster through this node, within a day.
-#[utoipa::path(post, path = "/api/cluster/tokens", tag = "service",
-    responses((status = 200, body = JoinToken)))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/cluster/tokens", tag = "service",
+    responses((status = 200, body = JoinToken))))]
 pub(crate) async fn create_join_token(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     if let Some(cluster) = &node.cluster {
         // Without a leader, the change below fails with the reason.

@@ -9,7 +9,8 @@ use super::catalog::change;
 use super::fields::Rest;
 use super::prelude::*;
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct LimitBody {
     /// The limit. A negative value means unlimited.
     value: i64,
@@ -17,14 +18,16 @@ pub(crate) struct LimitBody {
     _rest: Rest,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct VirtualHostLimits {
     vhost: String,
     /// `max-connections` and `max-queues`, where set.
     value: BTreeMap<String, i64>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct UserLimits {
     user: String,
     /// `max-connections` and `max-channels`, where set.
@@ -32,8 +35,8 @@ struct UserLimits {
 }
 
 /// Lists the limits of the virtual hosts visible to the user.
-#[utoipa::path(get, path = "/api/vhost-limits", tag = "limits",
-    responses((status = 200, body = Listing<VirtualHostLimits>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/vhost-limits", tag = "limits",
+    responses((status = 200, body = Listing<VirtualHostLimits>))))]
 pub(crate) async fn list_of_vhosts(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -43,8 +46,8 @@ pub(crate) async fn list_of_vhosts(
 }
 
 /// Lists the limits of a virtual host.
-#[utoipa::path(get, path = "/api/vhost-limits/{vhost}", tag = "limits",
-    responses((status = 200, body = Listing<VirtualHostLimits>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/vhost-limits/{vhost}", tag = "limits",
+    responses((status = 200, body = Listing<VirtualHostLimits>))))]
 pub(crate) async fn show_of_vhost(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -71,12 +74,12 @@ fn of_vhosts(node: &Node, names: &[Name]) -> Vec<Value> {
 }
 
 /// Sets `max-connections` or `max-queues` for a virtual host.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     put,
     path = "/api/vhost-limits/{vhost}/{name}",
     tag = "limits",
     request_body = LimitBody
-)]
+))]
 pub(crate) async fn put_of_vhost(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -91,7 +94,10 @@ pub(crate) async fn put_of_vhost(
 }
 
 /// Clears a limit of a virtual host.
-#[utoipa::path(delete, path = "/api/vhost-limits/{vhost}/{name}", tag = "limits")]
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/vhost-limits/{vhost}/{name}", tag = "limits")
+)]
 pub(crate) async fn delete_of_vhost(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -107,8 +113,8 @@ pub(crate) async fn delete_of_vhost(
 }
 
 /// Lists the limits of all users.
-#[utoipa::path(get, path = "/api/user-limits", tag = "limits",
-    responses((status = 200, body = Listing<UserLimits>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/user-limits", tag = "limits",
+    responses((status = 200, body = Listing<UserLimits>))))]
 pub(crate) async fn list_of_users(State(node): State<Arc<Node>>, query: Query) -> Reply {
     blocking(move || {
         query.list(node.users.look(|all| {
@@ -121,8 +127,8 @@ pub(crate) async fn list_of_users(State(node): State<Arc<Node>>, query: Query) -
 }
 
 /// Lists the limits of a user. Users who are not administrators see only their own.
-#[utoipa::path(get, path = "/api/user-limits/{user}", tag = "limits",
-    responses((status = 200, body = Listing<UserLimits>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/user-limits/{user}", tag = "limits",
+    responses((status = 200, body = Listing<UserLimits>))))]
 pub(crate) async fn show_of_user(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -148,12 +154,12 @@ fn of_user(all: Directory<'_>, user: &[u8]) -> Option<Value> {
 }
 
 /// Sets `max-connections` or `max-channels` for a user.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     put,
     path = "/api/user-limits/{user}/{name}",
     tag = "limits",
     request_body = LimitBody
-)]
+))]
 pub(crate) async fn put_of_user(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -170,7 +176,10 @@ pub(crate) async fn put_of_user(
 }
 
 /// Clears a limit of a user.
-#[utoipa::path(delete, path = "/api/user-limits/{user}/{name}", tag = "limits")]
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/user-limits/{user}/{name}", tag = "limits")
+)]
 pub(crate) async fn delete_of_user(
     State(node): State<Arc<Node>>,
     caller: Caller,

@@ -9,7 +9,8 @@ use super::catalog::{change, creator, removed, vhost_not_found};
 use super::prelude::*;
 
 /// The fields that all links have.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct LinkStatus {
     node: &'static str,
     vhost: String,
@@ -33,7 +34,8 @@ struct LinkStatus {
     last_error_at: Option<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Shovel {
     name: String,
     /// `starting`, `running`, or `terminated` if it has failed or is paused.
@@ -52,11 +54,12 @@ struct Shovel {
     status: LinkStatus,
     /// The protocols, queues, exchanges, keys and addresses, such as `src_queue`.
     #[serde(flatten)]
-    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    #[cfg_attr(test, schema(value_type = std::collections::BTreeMap<String, String>))]
     route: serde_json::Map<String, Value>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct FederationLink {
     id: String,
     upstream: String,
@@ -70,12 +73,13 @@ struct FederationLink {
     shared: LinkStatus,
     /// `exchange` and `upstream_exchange`, or `queue`, `upstream_queue` and `consumer_tag`.
     #[serde(flatten)]
-    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    #[cfg_attr(test, schema(value_type = std::collections::BTreeMap<String, String>))]
     route: serde_json::Map<String, Value>,
 }
 
-#[derive(Serialize, ToSchema)]
-#[schema(as = MqttBridge)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = MqttBridge))]
 struct Bridge {
     name: String,
     /// `starting`, `running`, `error` or `paused`.
@@ -208,7 +212,7 @@ async fn find_shovel(
 }
 
 /// Lists all shovels with their status.
-#[utoipa::path(get, path = "/api/shovels", tag = "links", responses((status = 200, body = Listing<Shovel>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/shovels", tag = "links", responses((status = 200, body = Listing<Shovel>))))]
 pub(crate) async fn list_shovels(
     State(admin): State<Admin>,
     caller: Caller,
@@ -218,7 +222,7 @@ pub(crate) async fn list_shovels(
 }
 
 /// Lists the shovels of a virtual host.
-#[utoipa::path(get, path = "/api/shovels/{vhost}", tag = "links", responses((status = 200, body = Listing<Shovel>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/shovels/{vhost}", tag = "links", responses((status = 200, body = Listing<Shovel>))))]
 pub(crate) async fn list_shovels_of_vhost(
     State(admin): State<Admin>,
     caller: Caller,
@@ -229,7 +233,7 @@ pub(crate) async fn list_shovels_of_vhost(
 }
 
 /// Returns the status of a shovel.
-#[utoipa::path(get, path = "/api/shovels/vhost/{vhost}/{name}", tag = "links", responses((status = 200, body = Shovel)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/shovels/vhost/{vhost}/{name}", tag = "links", responses((status = 200, body = Shovel))))]
 pub(crate) async fn show_shovel(
     State(admin): State<Admin>,
     caller: Caller,
@@ -242,7 +246,10 @@ pub(crate) async fn show_shovel(
 }
 
 /// Deletes a dynamic shovel.
-#[utoipa::path(delete, path = "/api/shovels/vhost/{vhost}/{name}", tag = "links")]
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/shovels/vhost/{vhost}/{name}", tag = "links")
+)]
 pub(crate) async fn delete_shovel(
     State(admin): State<Admin>,
     caller: Caller,
@@ -262,10 +269,13 @@ pub(crate) async fn delete_shovel(
 }
 
 /// Makes a shovel reconnect now.
-#[utoipa::path(
-    delete,
-    path = "/api/shovels/vhost/{vhost}/{name}/restart",
-    tag = "links"
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/shovels/vhost/{vhost}/{name}/restart",
+        tag = "links"
+    )
 )]
 pub(crate) async fn restart_shovel(
     State(admin): State<Admin>,
@@ -278,7 +288,7 @@ pub(crate) async fn restart_shovel(
 }
 
 /// Lists all federation links with their status.
-#[utoipa::path(get, path = "/api/federation-links", tag = "links", responses((status = 200, body = Listing<FederationLink>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/federation-links", tag = "links", responses((status = 200, body = Listing<FederationLink>))))]
 pub(crate) async fn list_federation(
     State(admin): State<Admin>,
     caller: Caller,
@@ -288,7 +298,7 @@ pub(crate) async fn list_federation(
 }
 
 /// Lists the federation links of a virtual host.
-#[utoipa::path(get, path = "/api/federation-links/{vhost}", tag = "links", responses((status = 200, body = Listing<FederationLink>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/federation-links/{vhost}", tag = "links", responses((status = 200, body = Listing<FederationLink>))))]
 pub(crate) async fn list_federation_of_vhost(
     State(admin): State<Admin>,
     caller: Caller,
@@ -299,10 +309,13 @@ pub(crate) async fn list_federation_of_vhost(
 }
 
 /// Makes a federation link reconnect now. The node is ignored: a link runs on its virtual host's leader.
-#[utoipa::path(
-    delete,
-    path = "/api/federation-links/vhost/{vhost}/{id}/{node}/restart",
-    tag = "links"
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/federation-links/vhost/{vhost}/{id}/{node}/restart",
+        tag = "links"
+    )
 )]
 pub(crate) async fn restart_federation(
     State(admin): State<Admin>,
@@ -321,7 +334,7 @@ pub(crate) async fn restart_federation(
 }
 
 /// Lists all MQTT bridges with their status.
-#[utoipa::path(get, path = "/api/mqtt/bridges", tag = "links", responses((status = 200, body = Listing<Bridge>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/mqtt/bridges", tag = "links", responses((status = 200, body = Listing<Bridge>))))]
 pub(crate) async fn list_bridges(
     State(admin): State<Admin>,
     caller: Caller,
@@ -331,10 +344,13 @@ pub(crate) async fn list_bridges(
 }
 
 /// Pauses a shovel, an `mqtt-bridge`, or the links of a federation upstream or set, until it is resumed.
-#[utoipa::path(
-    put,
-    path = "/api/parameters/{component}/{vhost}/{name}/pause",
-    tag = "links"
+#[cfg_attr(
+    test,
+    utoipa::path(
+        put,
+        path = "/api/parameters/{component}/{vhost}/{name}/pause",
+        tag = "links"
+    )
 )]
 pub(crate) async fn pause(
     State(admin): State<Admin>,
@@ -345,10 +361,13 @@ pub(crate) async fn pause(
 }
 
 /// Resumes a shovel, an `mqtt-bridge`, or the links of a federation upstream or set.
-#[utoipa::path(
-    put,
-    path = "/api/parameters/{component}/{vhost}/{name}/resume",
-    tag = "links"
+#[cfg_attr(
+    test,
+    utoipa::path(
+        put,
+        path = "/api/parameters/{component}/{vhost}/{name}/resume",
+        tag = "links"
+    )
 )]
 pub(crate) async fn resume(
     State(admin): State<Admin>,

@@ -8,7 +8,6 @@ mod parts;
 use std::borrow::Cow;
 use std::cell::Cell;
 use std::cmp::Ordering;
-use std::marker::PhantomData;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -16,9 +15,6 @@ use axum::http::StatusCode;
 use menzil_core::Pattern;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
-use utoipa::__dev::ComposeSchema;
-use utoipa::ToSchema;
-use utoipa::openapi::{ArrayBuilder, OneOfBuilder, Ref, RefOr, Schema};
 
 use super::error::ApiError;
 use super::query::Query;
@@ -280,27 +276,9 @@ impl Columns<'_> {
     }
 }
 
-/// The response schema of [`Query::list`]: an array of `T`, or a page of them if `page` is given.
-pub(crate) struct Listing<T>(PhantomData<T>);
-
-/// Not derived, because the derived schema would repeat `T` twice instead of referring to it.
-impl<T: ToSchema> ComposeSchema for Listing<T> {
-    fn compose(_: Vec<RefOr<Schema>>) -> RefOr<Schema> {
-        let items = || ArrayBuilder::new().items(Ref::from_schema_name(T::name()));
-        let page = Page::<Value>::compose(vec![items().into()]);
-        OneOfBuilder::new().item(items()).item(page).into()
-    }
-}
-
-impl<T: ToSchema> ToSchema for Listing<T> {
-    fn schemas(schemas: &mut Vec<(String, RefOr<Schema>)>) {
-        schemas.push((T::name().into(), T::schema()));
-        T::schemas(schemas);
-    }
-}
-
-#[derive(Serialize, ToSchema)]
-struct Page<I> {
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(super) struct Page<I> {
     /// The number of items that match the filters, on all pages.
     filtered_count: usize,
     item_count: usize,

@@ -29,7 +29,8 @@ use pace::{INTERVAL_MIN, Share};
 pub(super) struct Watchable(pub(super) Router);
 
 /// The `data` of an event.
-#[derive(ToSchema)]
+#[cfg(test)]
+#[derive(utoipa::ToSchema)]
 #[expect(dead_code, reason = "describes what `event` writes")]
 struct LiveEvent {
     /// The position of the `watch` parameter, from 0.
@@ -47,11 +48,11 @@ struct LiveEvent {
 /// Each route's response is sent at once, and again when it changes. Routes are checked every
 /// second, or less often if all streams together would use more than 2 % of a core. A comment is
 /// sent every second. The stream ends when the login does.
-#[utoipa::path(get, path = "/api/live", tag = "node", params(
+#[cfg_attr(test, utoipa::path(get, path = "/api/live", tag = "node", params(
     ("watch" = Vec<String>, Query, description = "A path with its query, such as `/api/queues?page=1`; up to 16"),
 ), responses(
     (status = 200, description = "An event stream", body = LiveEvent, content_type = "text/event-stream"),
-))]
+)))]
 pub(crate) async fn live(
     State(admin): State<Admin>,
     caller: Caller,

@@ -9,13 +9,14 @@ use super::caller::credentials;
 use super::prelude::*;
 
 /// Returns the name and tags of the authenticated user.
-#[utoipa::path(get, path = "/api/whoami", tag = "login",
-    responses((status = 200, body = CurrentUser)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/whoami", tag = "login",
+    responses((status = 200, body = CurrentUser))))]
 pub(crate) async fn whoami(caller: Caller, query: Query) -> Reply {
     query.one(json!(user(&caller)))
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct LoginMethods {
     /// Whether `/api/login/oauth2` is configured.
     oauth2: bool,
@@ -24,8 +25,8 @@ struct LoginMethods {
 }
 
 /// Returns the ways to log in that there are besides a password.
-#[utoipa::path(get, path = "/api/login", tag = "login", security(()),
-    responses((status = 200, body = LoginMethods)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/login", tag = "login", security(()),
+    responses((status = 200, body = LoginMethods))))]
 pub(crate) async fn methods(State(node): State<Arc<Node>>) -> Reply {
     let mut backends = node.settings.auth_backends.iter();
     ok(&LoginMethods {
@@ -34,7 +35,8 @@ pub(crate) async fn methods(State(node): State<Arc<Node>>) -> Reply {
     })
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Login {
     username: String,
@@ -45,8 +47,8 @@ struct Login {
 ///
 /// Accepts JSON or a form. `token.value` in the response is a bearer token, valid for `expires_in`
 /// seconds or until the user's password changes.
-#[utoipa::path(post, path = "/api/login", tag = "login", request_body = Login, security(()),
-    responses((status = 200, body = LoginSession)))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/login", tag = "login", request_body = Login, security(()),
+    responses((status = 200, body = LoginSession))))]
 pub(crate) async fn log_in(State(admin): State<Admin>, request: Request) -> Reply {
     let (parts, body) = request.into_parts();
     // It is short and becomes no tree: a stranger takes nothing of what users share.
@@ -86,7 +88,7 @@ pub(super) fn open_session(admin: &Admin, caller: &Caller) -> Result<LoginSessio
 }
 
 /// Logs out and invalidates the bearer token.
-#[utoipa::path(delete, path = "/api/login", tag = "login")]
+#[cfg_attr(test, utoipa::path(delete, path = "/api/login", tag = "login"))]
 pub(crate) async fn log_out(State(admin): State<Admin>, headers: HeaderMap) -> Reply {
     if let Some(token) = credentials(&headers, "bearer") {
         admin.sessions.close(token);
@@ -95,7 +97,8 @@ pub(crate) async fn log_out(State(admin): State<Admin>, headers: HeaderMap) -> R
     no_content()
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct LoginSession {
     user: CurrentUser,
     token: SessionToken,
@@ -103,13 +106,15 @@ pub(super) struct LoginSession {
     expires_in: u64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct SessionToken {
     r#type: &'static str,
     value: String,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct CurrentUser {
     name: String,
     tags: Vec<String>,

@@ -7,7 +7,8 @@ use menzil_node::operations::quorum;
 use super::cluster_operations::quorum_critical;
 use super::prelude::*;
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Drain {
     /// Whether to close existing connections and hand over leaderships. Default: true.
@@ -16,7 +17,8 @@ pub(crate) struct Drain {
     force: Option<bool>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Maintenance {
     being_drained: bool,
     connections: usize,
@@ -26,8 +28,8 @@ struct Maintenance {
 }
 
 /// Returns whether the node is drained, and its number of client connections.
-#[utoipa::path(get, path = "/api/maintenance", tag = "service",
-    responses((status = 200, body = Maintenance)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/maintenance", tag = "service",
+    responses((status = 200, body = Maintenance))))]
 pub(crate) async fn show(State(node): State<Arc<Node>>) -> Reply {
     ok(&Maintenance {
         being_drained: node.maintenance.is_draining(),
@@ -39,7 +41,7 @@ pub(crate) async fn show(State(node): State<Arc<Node>>) -> Reply {
 }
 
 /// Refuses new connections and closes existing ones, until a `DELETE` or a restart.
-#[utoipa::path(put, path = "/api/maintenance", tag = "service", request_body = Drain)]
+#[cfg_attr(test, utoipa::path(put, path = "/api/maintenance", tag = "service", request_body = Drain))]
 pub(crate) async fn drain(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -62,7 +64,7 @@ pub(crate) async fn drain(
 }
 
 /// Revives a drained node, so that it accepts connections again.
-#[utoipa::path(delete, path = "/api/maintenance", tag = "service")]
+#[cfg_attr(test, utoipa::path(delete, path = "/api/maintenance", tag = "service"))]
 pub(crate) async fn revive(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     log::info(
         "revived: accepting connections",

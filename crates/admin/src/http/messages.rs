@@ -14,14 +14,15 @@ use super::payload::{
 use super::prelude::*;
 use super::{body, exchanges, properties, queues};
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct NewMessage {
     routing_key: Short,
     payload: String,
     payload_encoding: PayloadEncoding,
     /// AMQP message properties, such as `delivery_mode` (2 is persistent) and `headers`.
     #[serde(default)]
-    #[schema(value_type = HashMap<String, Value>)]
+    #[cfg_attr(test, schema(value_type = HashMap<String, Value>))]
     properties: properties::Given,
     /// Ignored; use `properties`.
     #[serde(default, rename = "delivery_mode")]
@@ -39,7 +40,8 @@ struct NewMessage {
     _rest: Rest,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct PublishResult {
     /// Whether the message reached a queue.
     routed: bool,
@@ -48,10 +50,10 @@ struct PublishResult {
 /// Publishes a message.
 ///
 /// Like a publisher confirm, the response to a persistent message is sent once it is on disk.
-#[utoipa::path(post, path = "/api/exchanges/{vhost}/{name}/publish", tag = "messages", request_body = NewMessage, responses(
+#[cfg_attr(test, utoipa::path(post, path = "/api/exchanges/{vhost}/{name}/publish", tag = "messages", request_body = NewMessage, responses(
     (status = 200, body = PublishResult),
     (status = 503, description = "An alarm blocks publishers, or the node is drained"),
-))]
+)))]
 pub(crate) async fn publish(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
@@ -106,7 +108,8 @@ fn publish_of(node: &Node, exchange: &Short, message: NewMessage) -> Result<Publ
     })
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Wanted {
     /// Maximum number of messages. A response is limited to 10,000 messages or 20 MiB.
     count: Count,
@@ -115,7 +118,7 @@ pub(crate) struct Wanted {
     #[serde(default)]
     encoding: Encoding,
     /// Truncates each payload to this many bytes.
-    #[schema(value_type = Option<u64>)]
+    #[cfg_attr(test, schema(value_type = Option<u64>))]
     truncate: Option<Count>,
     /// Ignored; use `ackmode`.
     #[serde(default, rename = "requeue")]
@@ -124,7 +127,8 @@ pub(crate) struct Wanted {
     _rest: Rest,
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum AckMode {
     AckRequeueTrue,
@@ -137,8 +141,8 @@ enum AckMode {
 ///
 /// Messages that are not requeued are removed before the response is sent, and are lost if it does
 /// not arrive. To look at messages, use `GET …/messages`.
-#[utoipa::path(post, path = "/api/queues/{vhost}/{name}/get", tag = "messages", request_body = Wanted,
-    responses((status = 200, body = Vec<QueueMessage>)))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/get", tag = "messages", request_body = Wanted,
+    responses((status = 200, body = Vec<QueueMessage>))))]
 pub(crate) async fn get(
     change: Change,
     Path((_, name)): Path<(String, Short)>,

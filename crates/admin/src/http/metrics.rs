@@ -30,13 +30,13 @@ pub fn metrics_router(admin: &Admin) -> Router {
 }
 
 /// Returns Prometheus metrics, aggregated over all objects.
-#[utoipa::path(get, path = "/metrics", tag = "health")]
+#[cfg_attr(test, utoipa::path(get, path = "/metrics", tag = "health"))]
 pub(crate) async fn metrics_summed(State(admin): State<Admin>) -> Reply {
     scrape(admin, Scope::Aggregated).await
 }
 
 /// Returns per-object metrics. `scope` is `per-object` or `detailed?family=…&vhost=…&queue=…`.
-#[utoipa::path(get, path = "/metrics/{scope}", tag = "health")]
+#[cfg_attr(test, utoipa::path(get, path = "/metrics/{scope}", tag = "health"))]
 pub(crate) async fn metrics_of_scope(
     State(admin): State<Admin>,
     Path(name): Path<String>,

@@ -18,20 +18,21 @@ use super::retained_payloads::{self, RetainedContent};
 ///
 /// With `truncate`, a message has its payload if the caller has read permission on `mqtt_exchange`
 /// and on the topic, and the topic rules allow it.
-#[utoipa::path(get, path = "/api/mqtt/retained/{vhost}", tag = "mqtt", params(
+#[cfg_attr(test, utoipa::path(get, path = "/api/mqtt/retained/{vhost}", tag = "mqtt", params(
     ("filter" = Option<String>, Query, description = "A topic filter. Default: `#`"),
     ("after" = Option<String>, Query, description = "The `next` value of the previous page"),
     ("page_size" = Option<u64>, Query, description = "From 1 to 10000. Default: 1000"),
     ("truncate" = Option<u64>, Query, description = "Adds up to this many bytes of each payload, at most 1 MiB. \
         A page then has at most 100 messages, and fewer if their payloads exceed 4 MiB"),
 ),
-    responses((status = 200, body = RetainedPage)))]
+    responses((status = 200, body = RetainedPage))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     let after = request.query.text("after").unwrap_or_default().to_owned();
     list_after(request, Body(Cursor { after })).await
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Cursor {
     /// The `next` value of the previous page.
@@ -39,8 +40,8 @@ pub(crate) struct Cursor {
 }
 
 /// Lists retained messages, with `after` in the body for topics that are too long for a URL.
-#[utoipa::path(post, path = "/api/mqtt/retained/{vhost}/page", tag = "mqtt", request_body = Cursor,
-    responses((status = 200, body = RetainedPage)))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/mqtt/retained/{vhost}/page", tag = "mqtt", request_body = Cursor,
+    responses((status = 200, body = RetainedPage))))]
 pub(crate) async fn list_after(
     request: ReadRequest,
     Body(Cursor { after }): Body<Cursor>,
@@ -51,10 +52,10 @@ pub(crate) async fn list_after(
 }
 
 /// Counts the retained messages that match a topic filter, up to 100,000. Needs the `monitoring` tag.
-#[utoipa::path(get, path = "/api/mqtt/retained/{vhost}/count", tag = "mqtt", params(
+#[cfg_attr(test, utoipa::path(get, path = "/api/mqtt/retained/{vhost}/count", tag = "mqtt", params(
     ("filter" = Option<String>, Query, description = "A topic filter. Default: `#`"),
 ),
-    responses((status = 200, body = RetainedCount)))]
+    responses((status = 200, body = RetainedCount))))]
 pub(crate) async fn count(request: ReadRequest) -> Reply {
     request
         .answer(|request, _| {
@@ -68,10 +69,10 @@ pub(crate) async fn count(request: ReadRequest) -> Reply {
 }
 
 /// Deletes the retained messages that match a topic filter. Needs the `administrator` tag.
-#[utoipa::path(delete, path = "/api/mqtt/retained/{vhost}", tag = "mqtt", params(
+#[cfg_attr(test, utoipa::path(delete, path = "/api/mqtt/retained/{vhost}", tag = "mqtt", params(
     ("filter" = String, Query, description = "A topic filter"),
 ),
-    responses((status = 200, body = DeletedCount)))]
+    responses((status = 200, body = DeletedCount))))]
 pub(crate) async fn delete(change: Change, query: Query) -> Reply {
     blocking(move || {
         let filter = checked(query.text("filter").unwrap_or_default())?;
@@ -135,14 +136,16 @@ fn checked(filter: &str) -> Result<&[u8], ApiError> {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct RetainedPage {
     items: Vec<RetainedMessage>,
     /// The `after` value for the next page; null on the last page.
     next: Option<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct RetainedMessage {
     topic: String,
     qos: u8,
@@ -156,7 +159,8 @@ struct RetainedMessage {
     content: Option<RetainedContent>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct RetainedCount {
     count: usize,
     /// Whether counting stopped at its limit.

@@ -20,24 +20,24 @@ use super::prelude::*;
 use super::read_request::{ReadRequest, extend, found, text};
 
 /// Lists MQTT sessions. Users without the `monitoring` tag see only their own.
-#[utoipa::path(get, path = "/api/mqtt/sessions", tag = "mqtt",
+#[cfg_attr(test, utoipa::path(get, path = "/api/mqtt/sessions", tag = "mqtt",
     params(("connected" = Option<bool>, Query, description = "Only online (`true`) or offline (`false`) sessions")),
-    responses((status = 200, body = Listing<MqttSession>)))]
+    responses((status = 200, body = Listing<MqttSession>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request)).await
 }
 
 /// Lists the MQTT sessions of a virtual host.
-#[utoipa::path(get, path = "/api/mqtt/sessions/{vhost}", tag = "mqtt",
+#[cfg_attr(test, utoipa::path(get, path = "/api/mqtt/sessions/{vhost}", tag = "mqtt",
     params(("connected" = Option<bool>, Query, description = "Only online (`true`) or offline (`false`) sessions")),
-    responses((status = 200, body = Listing<MqttSession>)))]
+    responses((status = 200, body = Listing<MqttSession>))))]
 pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// Returns an MQTT session and its subscriptions.
-#[utoipa::path(get, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt",
-    responses((status = 200, body = MqttSession)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt",
+    responses((status = 200, body = MqttSession))))]
 pub(crate) async fn show(
     request: ReadRequest,
     Path((_, client_id)): Path<(String, String)>,
@@ -48,7 +48,10 @@ pub(crate) async fn show(
 }
 
 /// Deletes a session and its queued messages, closes its connection and publishes its will.
-#[utoipa::path(delete, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt")]
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt")
+)]
 pub(crate) async fn delete(change: Change, Path((_, client_id)): Path<(String, String)>) -> Reply {
     blocking(move || {
         let shown = Name::cut(client_id.as_bytes());
@@ -61,10 +64,10 @@ pub(crate) async fn delete(change: Change, Path((_, client_id)): Path<(String, S
 }
 
 /// Deletes the sessions whose clients have been offline for a given time.
-#[utoipa::path(delete, path = "/api/mqtt/sessions/{vhost}", tag = "mqtt", params(
+#[cfg_attr(test, utoipa::path(delete, path = "/api/mqtt/sessions/{vhost}", tag = "mqtt", params(
     ("away_seconds" = u64, Query, description = "Minimum time offline, in seconds; 0 deletes all offline sessions"),
 ),
-    responses((status = 200, body = DeletedCount)))]
+    responses((status = 200, body = DeletedCount))))]
 pub(crate) async fn delete_away(change: Change, query: Query) -> Reply {
     let seconds = query.number("away_seconds")?;
     let seconds = seconds.ok_or_else(|| {
@@ -206,7 +209,8 @@ fn one(request: &ReadRequest, client_id: &[u8]) -> Reply {
     request.query.one(object)
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct MqttSession {
     vhost: String,
     client_id: String,
@@ -238,7 +242,8 @@ struct MqttSession {
     subscription_details: Option<Vec<MqttSubscription>>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct MqttSubscription {
     filter: String,
     qos: u8,
@@ -249,7 +254,8 @@ struct MqttSubscription {
     identifier: Option<u32>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct DeletedCount {
     pub(super) deleted: usize,
 }

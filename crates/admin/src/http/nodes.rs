@@ -47,8 +47,8 @@ pub(super) fn answer(
 }
 
 /// Lists the nodes. One that is down, or does not answer within 3 seconds, has no figures.
-#[utoipa::path(get, path = "/api/nodes", tag = "node",
-    responses((status = 200, body = Listing<schemas::AnyNode>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/nodes", tag = "node",
+    responses((status = 200, body = Listing<schemas::AnyNode>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     let others = figures_of_others(&request, None).await;
     request
@@ -62,8 +62,8 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
 }
 
 /// Returns a node's memory, disk and file descriptor usage, and its alarms.
-#[utoipa::path(get, path = "/api/nodes/{node}", tag = "node",
-    responses((status = 200, body = schemas::AnyNode)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/nodes/{node}", tag = "node",
+    responses((status = 200, body = schemas::AnyNode))))]
 pub(crate) async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     let other = if name == host::node_name() {
         None
@@ -151,8 +151,8 @@ fn figures(node: &Node, rates: &Rates<'_>) -> Value {
 /// Returns memory use in bytes: total, cached messages (`binary`) and queue indexes (`msg_index`).
 ///
 /// In a cluster, the last two cover the virtual hosts that the node leads.
-#[utoipa::path(get, path = "/api/nodes/{node}/memory", tag = "node",
-    responses((status = 200, body = schemas::NodeMemory)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/nodes/{node}/memory", tag = "node",
+    responses((status = 200, body = schemas::NodeMemory))))]
 pub(crate) async fn memory(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Reply {
     if name == host::node_name() {
         return ok(&memory_use(&node));

@@ -14,7 +14,8 @@ use super::login::{LOGIN_BYTES_MAX, LoginSession, open_session};
 use super::prelude::*;
 use super::sessions::random_text;
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Authorization {
     /// Where to send the browser.
     url: String,
@@ -25,9 +26,9 @@ struct Authorization {
 }
 
 /// Begins an OAuth 2 login.
-#[utoipa::path(get, path = "/api/login/oauth2", tag = "login", security(()), params(
+#[cfg_attr(test, utoipa::path(get, path = "/api/login/oauth2", tag = "login", security(()), params(
     ("redirect_uri" = String, Query, description = "Where the authorization server sends the browser back to"),
-), responses((status = 200, body = Authorization)))]
+), responses((status = 200, body = Authorization))))]
 pub(crate) async fn begin(State(node): State<Arc<Node>>, query: Query) -> Reply {
     let redirect_uri = query.text("redirect_uri");
     let redirect_uri =
@@ -43,7 +44,8 @@ pub(crate) async fn begin(State(node): State<Arc<Node>>, query: Query) -> Reply 
     })
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(untagged, deny_unknown_fields)]
 #[serde(expecting = "code, code_verifier and redirect_uri, or refresh_token")]
 enum OAuth2Login {
@@ -57,7 +59,8 @@ enum OAuth2Login {
     },
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct OAuth2Session {
     #[serde(flatten)]
     session: LoginSession,
@@ -66,8 +69,8 @@ struct OAuth2Session {
 }
 
 /// Creates a session from an authorization code or a refresh token.
-#[utoipa::path(post, path = "/api/login/oauth2", tag = "login", security(()), request_body = OAuth2Login,
-    responses((status = 200, body = OAuth2Session)))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/login/oauth2", tag = "login", security(()), request_body = OAuth2Login,
+    responses((status = 200, body = OAuth2Session))))]
 pub(crate) async fn finish(State(admin): State<Admin>, request: Request) -> Reply {
     let (parts, body) = request.into_parts();
     let body = super::body::read_bounded(body, LOGIN_BYTES_MAX, None).await?;

@@ -14,9 +14,9 @@ use crate::cluster_status::{Report, Reports};
 use crate::history::{Group, Reading};
 
 /// Returns versions, listeners, and totals for the virtual hosts visible to the user.
-#[utoipa::path(get, path = "/api/overview", tag = "node",
+#[cfg_attr(test, utoipa::path(get, path = "/api/overview", tag = "node",
     params(("vhost" = Option<String>, Query, description = "Limits the totals to this virtual host")),
-    responses((status = 200, body = schemas::Overview)))]
+    responses((status = 200, body = schemas::Overview))))]
 pub(crate) async fn overview(State(admin): State<Admin>, mut request: ReadRequest) -> Reply {
     if let Some(vhost) = request.query.text("vhost") {
         request.shards = vec![request.caller.seen_shard(&request.node, vhost)?];
@@ -92,22 +92,22 @@ fn listeners(node: &Node, others: &Reports) -> Value {
 }
 
 /// Returns the RabbitMQ version whose API is implemented.
-#[utoipa::path(get, path = "/api/version", tag = "node",
-    responses((status = 200, body = String, content_type = "application/json")))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/version", tag = "node",
+    responses((status = 200, body = String, content_type = "application/json"))))]
 pub(crate) async fn version() -> Reply {
     ok(&RABBITMQ_VERSION)
 }
 
 /// Checks that a channel can be opened in the virtual host and that the journal is committing.
-#[utoipa::path(get, path = "/api/aliveness-test/{vhost}", tag = "node",
-    responses((status = 200, body = schemas::HealthCheck)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/aliveness-test/{vhost}", tag = "node",
+    responses((status = 200, body = schemas::HealthCheck))))]
 pub(crate) async fn aliveness(change: Change) -> Reply {
     change.carry_out(|_| async { Ok(()) }).await?;
     ok(&json!({ "status": "ok" }))
 }
 
 /// Clears the history of rates and queue lengths. Counters are not reset.
-#[utoipa::path(delete, path = "/api/reset", tag = "node")]
+#[cfg_attr(test, utoipa::path(delete, path = "/api/reset", tag = "node"))]
 pub(crate) async fn reset(request: ReadRequest) -> Reply {
     request
         .answer(|request, _| {
@@ -118,7 +118,7 @@ pub(crate) async fn reset(request: ReadRequest) -> Reply {
 }
 
 /// Same as `/api/reset`.
-#[utoipa::path(delete, path = "/api/reset/{node}", tag = "node")]
+#[cfg_attr(test, utoipa::path(delete, path = "/api/reset/{node}", tag = "node"))]
 pub(crate) async fn reset_node(request: ReadRequest, Path(name): Path<String>) -> Reply {
     check_node(&request.caller, &name)?;
     reset(request).await

@@ -9,7 +9,8 @@ use super::fields::Rest;
 use super::prelude::*;
 use crate::definitions::{OPERATOR_POLICY, export};
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct ParameterBody {
     value: Value,
     #[serde(flatten)]
@@ -17,15 +18,15 @@ pub(crate) struct ParameterBody {
 }
 
 /// Lists all parameters, including virtual host limits and operator policies.
-#[utoipa::path(get, path = "/api/parameters", tag = "parameters",
-    responses((status = 200, body = Listing<schemas::Parameter>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/parameters", tag = "parameters",
+    responses((status = 200, body = Listing<schemas::Parameter>))))]
 pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
     query.list(find(&node, &caller, [None; 3])?)
 }
 
 /// Lists the parameters of a component.
-#[utoipa::path(get, path = "/api/parameters/{component}", tag = "parameters",
-    responses((status = 200, body = Listing<schemas::Parameter>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/parameters/{component}", tag = "parameters",
+    responses((status = 200, body = Listing<schemas::Parameter>))))]
 pub(crate) async fn list_of_component(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -36,8 +37,8 @@ pub(crate) async fn list_of_component(
 }
 
 /// Lists the parameters of a component in a virtual host.
-#[utoipa::path(get, path = "/api/parameters/{component}/{vhost}", tag = "parameters",
-    responses((status = 200, body = Listing<schemas::Parameter>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/parameters/{component}/{vhost}", tag = "parameters",
+    responses((status = 200, body = Listing<schemas::Parameter>))))]
 pub(crate) async fn list_of_vhost(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -52,8 +53,8 @@ pub(crate) async fn list_of_vhost(
 }
 
 /// Returns a parameter.
-#[utoipa::path(get, path = "/api/parameters/{component}/{vhost}/{name}", tag = "parameters",
-    responses((status = 200, body = schemas::Parameter)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/parameters/{component}/{vhost}/{name}", tag = "parameters",
+    responses((status = 200, body = schemas::Parameter))))]
 pub(crate) async fn show(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -114,12 +115,12 @@ fn mask_passwords(value: &mut Value) {
 }
 
 /// Sets a parameter: `shovel`, `federation-upstream`, `federation-upstream-set` or `vhost-limits`.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     put,
     path = "/api/parameters/{component}/{vhost}/{name}",
     tag = "parameters",
     request_body = ParameterBody
-)]
+))]
 pub(crate) async fn put(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -147,10 +148,13 @@ pub(crate) async fn put(
 }
 
 /// Deletes a parameter.
-#[utoipa::path(
-    delete,
-    path = "/api/parameters/{component}/{vhost}/{name}",
-    tag = "parameters"
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/parameters/{component}/{vhost}/{name}",
+        tag = "parameters"
+    )
 )]
 pub(crate) async fn delete(
     State(node): State<Arc<Node>>,
@@ -190,15 +194,15 @@ fn check_changeable(
 }
 
 /// Lists global parameters.
-#[utoipa::path(get, path = "/api/global-parameters", tag = "parameters",
-    responses((status = 200, body = Listing<export::GlobalParameter>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/global-parameters", tag = "parameters",
+    responses((status = 200, body = Listing<export::GlobalParameter>))))]
 pub(crate) async fn list_global(State(node): State<Arc<Node>>, query: Query) -> Reply {
     query.list(export::global_parameters(&node.catalog.read()))
 }
 
 /// Returns a global parameter.
-#[utoipa::path(get, path = "/api/global-parameters/{name}", tag = "parameters",
-    responses((status = 200, body = export::GlobalParameter)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/global-parameters/{name}", tag = "parameters",
+    responses((status = 200, body = export::GlobalParameter))))]
 pub(crate) async fn show_global(
     State(node): State<Arc<Node>>,
     Path(name): Path<String>,
@@ -214,12 +218,12 @@ pub(crate) async fn show_global(
 }
 
 /// Sets a global parameter. Only `cluster_name` affects the broker, and needs an administrator.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     put,
     path = "/api/global-parameters/{name}",
     tag = "parameters",
     request_body = ParameterBody
-)]
+))]
 pub(crate) async fn put_global(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -239,7 +243,10 @@ pub(crate) async fn put_global(
 }
 
 /// Deletes a global parameter.
-#[utoipa::path(delete, path = "/api/global-parameters/{name}", tag = "parameters")]
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/global-parameters/{name}", tag = "parameters")
+)]
 pub(crate) async fn delete_global(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -262,21 +269,22 @@ fn check_global(caller: &Caller, name: &str) -> Result<(), ApiError> {
 }
 
 /// Returns the cluster name that is reported to clients and tools.
-#[utoipa::path(get, path = "/api/cluster-name", tag = "parameters",
-    responses((status = 200, body = ClusterName)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/cluster-name", tag = "parameters",
+    responses((status = 200, body = ClusterName))))]
 pub(crate) async fn show_cluster_name(State(node): State<Arc<Node>>) -> Reply {
     let name = node.catalog.read().cluster_name().to_owned();
     ok(&ClusterName { name })
 }
 
-#[derive(Deserialize, Serialize, ToSchema)]
+#[derive(Deserialize, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ClusterName {
     name: String,
 }
 
 /// Sets the cluster name.
-#[utoipa::path(put, path = "/api/cluster-name", tag = "parameters", request_body = ClusterName)]
+#[cfg_attr(test, utoipa::path(put, path = "/api/cluster-name", tag = "parameters", request_body = ClusterName))]
 pub(crate) async fn put_cluster_name(
     State(node): State<Arc<Node>>,
     caller: Caller,

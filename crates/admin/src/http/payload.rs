@@ -14,7 +14,8 @@ pub(super) const MESSAGES_BYTES_MAX: usize = 20 << 20;
 pub(super) const MESSAGES_MAX: u64 = 10_000;
 
 /// A message as a consumer receives it.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct QueueMessage {
     pub(super) exchange: String,
     /// The number of ready messages behind this one.
@@ -24,20 +25,22 @@ pub(super) struct QueueMessage {
     /// The size of the whole body.
     pub(super) payload_bytes: u64,
     pub(super) payload_encoding: PayloadEncoding,
-    #[schema(schema_with = properties::schema, required = true)]
+    #[cfg_attr(test, schema(schema_with = properties::schema, required = true))]
     pub(super) properties: Value,
     pub(super) redelivered: bool,
     pub(super) routing_key: String,
 }
 
-#[derive(Deserialize, Serialize, ToSchema)]
+#[derive(Deserialize, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub(super) enum PayloadEncoding {
     String,
     Base64,
 }
 
-#[derive(Clone, Copy, Default, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Encoding {
     #[default]

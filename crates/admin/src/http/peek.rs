@@ -1,8 +1,4 @@
 //! Shows the messages of a queue without consuming them.
-#![expect(
-    unused_qualifications,
-    reason = "in the code that `params(Options)` expands to"
-)]
 
 use axum::http::header;
 use axum::response::IntoResponse as _;
@@ -12,7 +8,6 @@ use menzil_model::{Message, Sequence};
 use menzil_node::driver::connection_view::connection;
 use menzil_node::peek::Cursor;
 use serde::Serialize;
-use utoipa::IntoParams;
 
 use super::change::{Change, missing};
 use super::fields::Short;
@@ -28,7 +23,8 @@ use super::scan;
 pub(super) const COUNT_DEFAULT: u64 = 10;
 
 /// A message in a queue, with the fields of `POST …/get`.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct PeekedMessage {
     /// Identifies the message for as long as it is in this queue.
     id: String,
@@ -45,7 +41,8 @@ struct PeekedMessage {
     sequence: Sequence,
 }
 
-#[derive(Clone, Copy, Serialize, ToSchema)]
+#[derive(Clone, Copy, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum MessageState {
     Ready,
@@ -54,7 +51,8 @@ enum MessageState {
     Retrying,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct MessageHolder {
     connection: String,
     channel: String,
@@ -63,7 +61,8 @@ struct MessageHolder {
 }
 
 /// The messages that a scan found, and how far it came.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct MessageScan {
     messages: Vec<PeekedMessage>,
     /// The number of messages that this request looked at.
@@ -73,7 +72,8 @@ struct MessageScan {
 }
 
 /// Documents the options of [`list`] and [`search`], which read them from a [`Query`].
-#[derive(IntoParams)]
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 #[expect(dead_code, reason = "only its schema is used")]
 struct Options {
@@ -107,8 +107,8 @@ struct Options {
 ///
 /// Needs read permission on the queue. A request looks at up to 10,000 messages or 64 MiB, so use
 /// `…/scan` to filter a long queue.
-#[utoipa::path(get, path = "/api/queues/{vhost}/{name}/messages", tag = "messages", params(Options),
-    responses((status = 200, body = Vec<PeekedMessage>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/messages", tag = "messages", params(Options),
+    responses((status = 200, body = Vec<PeekedMessage>))))]
 pub(crate) async fn list(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
@@ -123,8 +123,8 @@ pub(crate) async fn list(
 }
 
 /// Like `…/messages`, and also tells how many messages were scanned and where to continue.
-#[utoipa::path(get, path = "/api/queues/{vhost}/{name}/scan", tag = "messages", params(Options),
-    responses((status = 200, body = MessageScan)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/scan", tag = "messages", params(Options),
+    responses((status = 200, body = MessageScan))))]
 pub(crate) async fn search(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
@@ -135,10 +135,10 @@ pub(crate) async fn search(
 }
 
 /// Returns one message in any state, without consuming or changing it.
-#[utoipa::path(get, path = "/api/queues/{vhost}/{name}/messages/{id}", tag = "messages", params(
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/messages/{id}", tag = "messages", params(
     ("encoding" = Option<String>, Query, description = "`auto` (default) or `base64`"),
     ("truncate" = Option<u64>, Query, description = "Truncates the payload to this many bytes"),
-), responses((status = 200, body = PeekedMessage)))]
+), responses((status = 200, body = PeekedMessage))))]
 pub(crate) async fn show(
     change: Change,
     Path((_, name, id)): Path<(String, Short, u64)>,
@@ -157,8 +157,8 @@ pub(crate) async fn show(
 }
 
 /// Downloads the body of one message, without consuming or changing it.
-#[utoipa::path(get, path = "/api/queues/{vhost}/{name}/messages/{id}/body", tag = "messages",
-    responses((status = 200, content_type = "application/octet-stream", body = String)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/messages/{id}/body", tag = "messages",
+    responses((status = 200, content_type = "application/octet-stream", body = String))))]
 pub(crate) async fn download(
     change: Change,
     Path((_, name, id)): Path<(String, Short, u64)>,

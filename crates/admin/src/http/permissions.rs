@@ -9,15 +9,15 @@ use super::prelude::*;
 use crate::definitions::export;
 
 /// Lists all permissions.
-#[utoipa::path(get, path = "/api/permissions", tag = "permissions",
-    responses((status = 200, body = Listing<schemas::Permission>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::Permission>))))]
 pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
     query.list(find(node, &caller, Kind::Resources, None, None).await?)
 }
 
 /// Lists the permissions in a virtual host.
-#[utoipa::path(get, path = "/api/vhosts/{vhost}/permissions", tag = "permissions",
-    responses((status = 200, body = Listing<schemas::Permission>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/vhosts/{vhost}/permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::Permission>))))]
 pub(crate) async fn list_of_vhost(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -28,8 +28,8 @@ pub(crate) async fn list_of_vhost(
 }
 
 /// Lists the permissions of a user.
-#[utoipa::path(get, path = "/api/users/{user}/permissions", tag = "permissions",
-    responses((status = 200, body = Listing<schemas::Permission>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/users/{user}/permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::Permission>))))]
 pub(crate) async fn list_of_user(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -40,8 +40,8 @@ pub(crate) async fn list_of_user(
 }
 
 /// Lists all topic permissions.
-#[utoipa::path(get, path = "/api/topic-permissions", tag = "permissions",
-    responses((status = 200, body = Listing<schemas::TopicPermission>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/topic-permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::TopicPermission>))))]
 pub(crate) async fn list_topics(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -51,8 +51,8 @@ pub(crate) async fn list_topics(
 }
 
 /// Lists the topic permissions in a virtual host.
-#[utoipa::path(get, path = "/api/vhosts/{vhost}/topic-permissions", tag = "permissions",
-    responses((status = 200, body = Listing<schemas::TopicPermission>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/vhosts/{vhost}/topic-permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::TopicPermission>))))]
 pub(crate) async fn list_topics_of_vhost(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -63,8 +63,8 @@ pub(crate) async fn list_topics_of_vhost(
 }
 
 /// Lists the topic permissions of a user.
-#[utoipa::path(get, path = "/api/users/{user}/topic-permissions", tag = "permissions",
-    responses((status = 200, body = Listing<schemas::TopicPermission>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/users/{user}/topic-permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::TopicPermission>))))]
 pub(crate) async fn list_topics_of_user(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -75,8 +75,8 @@ pub(crate) async fn list_topics_of_user(
 }
 
 /// Returns a user's permissions in a virtual host.
-#[utoipa::path(get, path = "/api/permissions/{vhost}/{user}", tag = "permissions",
-    responses((status = 200, body = schemas::Permission)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/permissions/{vhost}/{user}", tag = "permissions",
+    responses((status = 200, body = schemas::Permission))))]
 pub(crate) async fn show(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -88,7 +88,8 @@ pub(crate) async fn show(
 }
 
 /// Regular expressions matched against queue and exchange names.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct PermissionBody {
     configure: String,
     write: String,
@@ -109,12 +110,12 @@ impl From<PermissionBody> for Permission {
 }
 
 /// Sets a user's permissions in a virtual host. Also applies to open connections.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     put,
     path = "/api/permissions/{vhost}/{user}",
     tag = "permissions",
     request_body = PermissionBody
-)]
+))]
 pub(crate) async fn put(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -132,7 +133,10 @@ pub(crate) async fn put(
 }
 
 /// Revokes a user's permissions in a virtual host.
-#[utoipa::path(delete, path = "/api/permissions/{vhost}/{user}", tag = "permissions")]
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/permissions/{vhost}/{user}", tag = "permissions")
+)]
 pub(crate) async fn delete(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -146,8 +150,8 @@ pub(crate) async fn delete(
 }
 
 /// Lists a user's topic permissions in a virtual host.
-#[utoipa::path(get, path = "/api/topic-permissions/{vhost}/{user}", tag = "permissions",
-    responses((status = 200, body = Listing<schemas::TopicPermission>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/topic-permissions/{vhost}/{user}", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::TopicPermission>))))]
 pub(crate) async fn show_topics(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -163,7 +167,8 @@ pub(crate) async fn show_topics(
 }
 
 /// Regular expressions matched against routing keys and binding keys.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct TopicPermissionBody {
     exchange: String,
     write: String,
@@ -173,12 +178,12 @@ pub(crate) struct TopicPermissionBody {
 }
 
 /// Sets a user's topic permissions for one exchange.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     put,
     path = "/api/topic-permissions/{vhost}/{user}",
     tag = "permissions",
     request_body = TopicPermissionBody
-)]
+))]
 pub(crate) async fn put_topic(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -213,10 +218,13 @@ pub(crate) async fn put_topic(
 }
 
 /// Clears a user's topic permissions for all exchanges of a virtual host.
-#[utoipa::path(
-    delete,
-    path = "/api/topic-permissions/{vhost}/{user}",
-    tag = "permissions"
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/topic-permissions/{vhost}/{user}",
+        tag = "permissions"
+    )
 )]
 pub(crate) async fn delete_topics(
     State(node): State<Arc<Node>>,
@@ -234,10 +242,13 @@ pub(crate) async fn delete_topics(
 }
 
 /// Clears a user's topic permissions for one exchange.
-#[utoipa::path(
-    delete,
-    path = "/api/topic-permissions/{vhost}/{user}/{exchange}",
-    tag = "permissions"
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/topic-permissions/{vhost}/{user}/{exchange}",
+        tag = "permissions"
+    )
 )]
 pub(crate) async fn delete_topic(
     State(node): State<Arc<Node>>,
@@ -257,8 +268,8 @@ pub(crate) async fn delete_topic(
 }
 
 /// Returns a user's topic permissions for one exchange, as a list.
-#[utoipa::path(get, path = "/api/topic-permissions/{vhost}/{user}/{exchange}", tag = "permissions",
-    responses((status = 200, body = Listing<schemas::TopicPermission>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/topic-permissions/{vhost}/{user}/{exchange}", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::TopicPermission>))))]
 pub(crate) async fn show_topic(
     State(node): State<Arc<Node>>,
     caller: Caller,

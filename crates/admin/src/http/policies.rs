@@ -14,20 +14,21 @@ use crate::policies;
 
 type Named = Path<(String, String)>;
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct NewPolicy {
     /// A regular expression that selects queues and exchanges by name.
-    #[schema(value_type = String)]
+    #[cfg_attr(test, schema(value_type = String))]
     pattern: Option<Value>,
     /// Keys such as `alternate-exchange` or `max-length`.
-    #[schema(value_type = Object)]
+    #[cfg_attr(test, schema(value_type = Object))]
     definition: Option<Value>,
     /// Of the matching policies, the one with the highest priority applies. Default 0.
-    #[schema(value_type = Option<i64>)]
+    #[cfg_attr(test, schema(value_type = Option<i64>))]
     priority: Option<Value>,
     /// `all` (default), `exchanges`, `queues`, `classic_queues` or `quorum_queues`.
     #[serde(rename = "apply-to")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(test, schema(value_type = Option<String>))]
     apply_to: Option<Value>,
     #[serde(flatten)]
     _rest: Rest,
@@ -45,22 +46,22 @@ impl From<NewPolicy> for PolicyParts {
 }
 
 /// Policies of all virtual hosts.
-#[utoipa::path(get, path = "/api/policies", tag = "policies",
-    responses((status = 200, body = Listing<policies::Policy>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/policies", tag = "policies",
+    responses((status = 200, body = Listing<policies::Policy>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request, false)).await
 }
 
 /// Policies of one virtual host.
-#[utoipa::path(get, path = "/api/policies/{vhost}", tag = "policies",
-    responses((status = 200, body = Listing<policies::Policy>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/policies/{vhost}", tag = "policies",
+    responses((status = 200, body = Listing<policies::Policy>))))]
 pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// One policy.
-#[utoipa::path(get, path = "/api/policies/{vhost}/{name}", tag = "policies",
-    responses((status = 200, body = policies::Policy)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/policies/{vhost}/{name}", tag = "policies",
+    responses((status = 200, body = policies::Policy))))]
 pub(crate) async fn show(request: ReadRequest, Path((_, name)): Named) -> Reply {
     request.query.one(find(request.shard()?, &name, false)?)
 }
@@ -69,8 +70,8 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Named) -> Reply 
 ///
 /// With `?describe=true` the response is the policy, with `exchanges` and `queues` saying whether it
 /// can affect those, and errors omit RabbitMQ's wording.
-#[utoipa::path(put, path = "/api/policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy,
-    params(("describe" = Option<bool>, Query, description = "Return the policy, and report errors without RabbitMQ's wording")))]
+#[cfg_attr(test, utoipa::path(put, path = "/api/policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy,
+    params(("describe" = Option<bool>, Query, description = "Return the policy, and report errors without RabbitMQ's wording"))))]
 pub(crate) async fn put(
     change: Change,
     Path((_, name)): Named,
@@ -81,35 +82,38 @@ pub(crate) async fn put(
 }
 
 /// Deletes a policy.
-#[utoipa::path(delete, path = "/api/policies/{vhost}/{name}", tag = "policies")]
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/policies/{vhost}/{name}", tag = "policies")
+)]
 pub(crate) async fn delete(change: Change, Path((_, name)): Named) -> Reply {
     blocking(move || clear(&change, &name, false)).await
 }
 
 /// Operator policies of all virtual hosts.
-#[utoipa::path(get, path = "/api/operator-policies", tag = "policies",
-    responses((status = 200, body = Listing<policies::Policy>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/operator-policies", tag = "policies",
+    responses((status = 200, body = Listing<policies::Policy>))))]
 pub(crate) async fn list_operators(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request, true)).await
 }
 
 /// Operator policies of one virtual host.
-#[utoipa::path(get, path = "/api/operator-policies/{vhost}", tag = "policies",
-    responses((status = 200, body = Listing<policies::Policy>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/operator-policies/{vhost}", tag = "policies",
+    responses((status = 200, body = Listing<policies::Policy>))))]
 pub(crate) async fn list_operators_in(request: ReadRequest) -> Reply {
     list_operators(request).await
 }
 
 /// One operator policy.
-#[utoipa::path(get, path = "/api/operator-policies/{vhost}/{name}", tag = "policies",
-    responses((status = 200, body = policies::Policy)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/operator-policies/{vhost}/{name}", tag = "policies",
+    responses((status = 200, body = policies::Policy))))]
 pub(crate) async fn show_operators(request: ReadRequest, Path((_, name)): Named) -> Reply {
     request.query.one(find(request.shard()?, &name, true)?)
 }
 
 /// Creates or replaces an operator policy. Takes `?describe=true` as a policy does.
-#[utoipa::path(put, path = "/api/operator-policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy,
-    params(("describe" = Option<bool>, Query, description = "Return the policy, and report errors without RabbitMQ's wording")))]
+#[cfg_attr(test, utoipa::path(put, path = "/api/operator-policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy,
+    params(("describe" = Option<bool>, Query, description = "Return the policy, and report errors without RabbitMQ's wording"))))]
 pub(crate) async fn put_operators(
     change: Change,
     Path((_, name)): Named,
@@ -120,10 +124,13 @@ pub(crate) async fn put_operators(
 }
 
 /// Deletes an operator policy.
-#[utoipa::path(
-    delete,
-    path = "/api/operator-policies/{vhost}/{name}",
-    tag = "policies"
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/operator-policies/{vhost}/{name}",
+        tag = "policies"
+    )
 )]
 pub(crate) async fn delete_operators(change: Change, Path((_, name)): Named) -> Reply {
     blocking(move || clear(&change, &name, true)).await

@@ -16,7 +16,8 @@ use super::prelude::*;
 use super::read_request::{ReadRequest, text};
 use crate::definitions::policy_of;
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct PolicyDraft {
     /// An existing policy with this name is treated as replaced.
     name: String,
@@ -27,7 +28,8 @@ pub(crate) struct PolicyDraft {
     policy: NewPolicy,
 }
 
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct PolicyPreview {
     queues: PolicyMatches,
     exchanges: PolicyMatches,
@@ -36,7 +38,8 @@ struct PolicyPreview {
 
 /// The messages in the queues that would use the policy, directly or below a layered policy. These
 /// are upper bounds, because a queue's arguments and other policies can override a key.
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct PolicyMessages {
     ready: u64,
     /// Ready messages beyond the policy's `max-length`.
@@ -49,7 +52,8 @@ struct PolicyMessages {
 
 /// The effect of a policy on one kind of object. It is compared with the other policies, or for an
 /// operator policy with the other operator policies.
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct PolicyMatches {
     /// Objects that match its pattern and `apply-to`, and support all of its keys.
     matching: usize,
@@ -63,7 +67,8 @@ struct PolicyMatches {
     items: Vec<PolicyMatch>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct PolicyMatch {
     name: String,
     /// The policy that applies now.
@@ -75,8 +80,8 @@ struct PolicyMatch {
 }
 
 /// Validates a policy, and lists the queues and exchanges that it would match. Sets nothing.
-#[utoipa::path(post, path = "/api/previews/policy/{vhost}", tag = "policies", request_body = PolicyDraft,
-    responses((status = 200, body = PolicyPreview)))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/previews/policy/{vhost}", tag = "policies", request_body = PolicyDraft,
+    responses((status = 200, body = PolicyPreview))))]
 pub(crate) async fn policy(
     Change { caller, shard, .. }: Change,
     request: ReadRequest,
@@ -163,21 +168,24 @@ impl PolicyMatches {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct PermissionPreview {
     configure: PermittedObjects,
     write: PermittedObjects,
     read: PermittedObjects,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct PermittedObjects {
     queues: PermittedNames,
     /// The default exchange is matched and listed as `amq.default`.
     exchanges: PermittedNames,
 }
 
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct PermittedNames {
     /// All objects of this kind in the virtual host.
     total: usize,
@@ -187,8 +195,8 @@ struct PermittedNames {
 }
 
 /// Validates three permission patterns, and lists the names that each matches. Grants nothing.
-#[utoipa::path(post, path = "/api/previews/permissions/{vhost}", tag = "permissions", request_body = PermissionBody,
-    responses((status = 200, body = PermissionPreview)))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/previews/permissions/{vhost}", tag = "permissions", request_body = PermissionBody,
+    responses((status = 200, body = PermissionPreview))))]
 pub(crate) async fn permissions(request: ReadRequest, Body(body): Body<PermissionBody>) -> Reply {
     request
         .answer(move |request, _| ok(&permitted(request, &body.into())?))

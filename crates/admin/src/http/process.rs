@@ -12,7 +12,7 @@ use super::prelude::*;
 ///
 /// Available only on the socket in the data directory, because a remote user could not start the
 /// server again. Refused if a cluster would lose a quorum, unless `force=true`.
-#[utoipa::path(post, path = "/api/stop", tag = "service")]
+#[cfg_attr(test, utoipa::path(post, path = "/api/stop", tag = "service"))]
 pub(crate) async fn stop(
     State(node): State<Arc<Node>>,
     Extension(peer): Extension<Peer>,
@@ -32,16 +32,17 @@ pub(crate) async fn stop(
     no_content()
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct NewLevel {
     /// `error`, `warn`, `info` or `debug`.
-    #[schema(value_type = String)]
+    #[cfg_attr(test, schema(value_type = String))]
     level: LogLevel,
 }
 
 /// Sets the log level until the server restarts.
-#[utoipa::path(put, path = "/api/log-level", tag = "service", request_body = NewLevel)]
+#[cfg_attr(test, utoipa::path(put, path = "/api/log-level", tag = "service", request_body = NewLevel))]
 pub(crate) async fn set_log_level(
     caller: Caller,
     Body(NewLevel { level }): Body<NewLevel>,

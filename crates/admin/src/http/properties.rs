@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use menzil_model::{Properties, Table, text_of};
 use serde_json::Map;
-use utoipa::openapi::schema::{AdditionalProperties, ArrayBuilder, ObjectBuilder, OneOfBuilder};
 
 use super::fields::{Arguments, Count, Short};
 use super::prelude::*;
@@ -55,7 +54,12 @@ impl Given {
 }
 
 /// The schema of [`json()`].
-pub(super) fn schema() -> OneOfBuilder {
+#[cfg(test)]
+pub(super) fn schema() -> utoipa::openapi::OneOfBuilder {
+    use utoipa::openapi::schema::{
+        AdditionalProperties, ArrayBuilder, ObjectBuilder, OneOfBuilder,
+    };
+
     let set =
         ObjectBuilder::new().additional_properties(Some(AdditionalProperties::FreeForm(true)));
     OneOfBuilder::new()

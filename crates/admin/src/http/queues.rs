@@ -20,22 +20,22 @@ use crate::definitions::json_of;
 use crate::history::Reading;
 
 /// Lists the queues of all virtual hosts.
-#[utoipa::path(get, path = "/api/queues", tag = "queues",
-    responses((status = 200, body = Listing<schemas::Queue>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues", tag = "queues",
+    responses((status = 200, body = Listing<schemas::Queue>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request.answer(all).await
 }
 
 /// Same as `/api/queues`.
-#[utoipa::path(get, path = "/api/queues/detailed", tag = "queues",
-    responses((status = 200, body = Listing<schemas::Queue>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/detailed", tag = "queues",
+    responses((status = 200, body = Listing<schemas::Queue>))))]
 pub(crate) async fn list_detailed(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// Lists the queues of a virtual host.
-#[utoipa::path(get, path = "/api/queues/{vhost}", tag = "queues",
-    responses((status = 200, body = Listing<schemas::Queue>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}", tag = "queues",
+    responses((status = 200, body = Listing<schemas::Queue>))))]
 pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
@@ -72,9 +72,9 @@ fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
 }
 
 /// Returns a queue and its consumers.
-#[utoipa::path(get, path = "/api/queues/{vhost}/{name}", tag = "queues",
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}", tag = "queues",
     params(("consumer_details" = Option<bool>, Query, description = "`false` leaves the consumers out")),
-    responses((status = 200, body = schemas::Queue)))]
+    responses((status = 200, body = schemas::Queue))))]
 pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     request
         .answer(move |request, rates| one(request, rates, &name))
@@ -125,7 +125,8 @@ fn one(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply {
     request.query.one(object)
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct NewQueue {
     /// Whether the queue survives a restart. Default: false.
     #[serde(default)]
@@ -147,7 +148,7 @@ pub(crate) struct NewQueue {
 }
 
 /// Declares a queue.
-#[utoipa::path(put, path = "/api/queues/{vhost}/{name}", tag = "queues", request_body = NewQueue)]
+#[cfg_attr(test, utoipa::path(put, path = "/api/queues/{vhost}/{name}", tag = "queues", request_body = NewQueue))]
 pub(crate) async fn declare(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
@@ -183,10 +184,10 @@ fn with_type(arguments: Table, kind: Option<&str>) -> Table {
 }
 
 /// Deletes a queue and its messages.
-#[utoipa::path(delete, path = "/api/queues/{vhost}/{name}", tag = "queues", params(
+#[cfg_attr(test, utoipa::path(delete, path = "/api/queues/{vhost}/{name}", tag = "queues", params(
     ("if-empty" = Option<bool>, Query, description = "Delete only if the queue has no ready messages"),
     ("if-unused" = Option<bool>, Query, description = "Delete only if the queue has no consumers"),
-))]
+)))]
 pub(crate) async fn delete(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
@@ -202,7 +203,10 @@ pub(crate) async fn delete(
 }
 
 /// Purges the ready messages of a queue.
-#[utoipa::path(delete, path = "/api/queues/{vhost}/{name}/contents", tag = "queues")]
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/queues/{vhost}/{name}/contents", tag = "queues")
+)]
 pub(crate) async fn purge(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
     let queue = find(&change.shard, &name)?.definition.name;
     change

@@ -19,15 +19,15 @@ pub(super) fn serve(admin: &Admin, cluster: &Cluster) {
 }
 
 /// Lists the replicas of the virtual host with that name. Needs no quorum.
-#[utoipa::path(get, path = "/api/cluster/replicas/{name}", tag = "service",
-    responses((status = 200, body = Vec<schemas::Replica>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/cluster/replicas/{name}", tag = "service",
+    responses((status = 200, body = Vec<schemas::Replica>))))]
 pub(crate) async fn of_vhost(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Reply {
     replicas(&node, &name).await
 }
 
 /// Lists the replicas of a queue, which are those of its virtual host.
-#[utoipa::path(get, path = "/api/queues/quorum/{vhost}/{name}/status", tag = "queues",
-    responses((status = 200, body = Vec<schemas::Replica>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/quorum/{vhost}/{name}/status", tag = "queues",
+    responses((status = 200, body = Vec<schemas::Replica>))))]
 pub(crate) async fn of_queue(
     State(node): State<Arc<Node>>,
     caller: Caller,

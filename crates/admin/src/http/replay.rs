@@ -15,7 +15,8 @@ use super::{queues, scan};
 /// Messages that one request can name.
 const IDS_MAX: usize = 10_000;
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Replay {
     /// Number of messages to try, from the head of the queue. Default: all ready messages.
@@ -26,13 +27,14 @@ pub(crate) struct Replay {
     /// Only the dead letters of this group.
     cause: Option<DeadLetterCause>,
     /// Only these dead letters; up to 10,000.
-    #[schema(value_type = Option<Vec<String>>)]
+    #[cfg_attr(test, schema(value_type = Option<Vec<String>>))]
     ids: Option<Vec<Count>>,
     /// Continues a replay of dead letters: the `next` of the previous response.
     after: Option<String>,
 }
 
-#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum ReplayTo {
     Queue,
@@ -40,7 +42,8 @@ enum ReplayTo {
 }
 
 /// What became of the messages.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ReplayResult {
     /// Messages that were moved.
     replayed: u64,
@@ -80,8 +83,8 @@ impl From<Replayed> for ReplayResult {
 /// the origin in its `x-death` header, and its header `x-replay-count` is incremented. Each message
 /// moves in one journal record, so a crash cannot lose or duplicate it. A message that cannot be
 /// moved keeps its position, and a request stops after 100,000 of those.
-#[utoipa::path(post, path = "/api/queues/{vhost}/{name}/replay", tag = "messages", request_body = Replay,
-    responses((status = 200, body = ReplayResult)))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/replay", tag = "messages", request_body = Replay,
+    responses((status = 200, body = ReplayResult))))]
 pub(crate) async fn replay(
     change: Change,
     Path((_, name)): Path<(String, Short)>,

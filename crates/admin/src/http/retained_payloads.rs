@@ -13,7 +13,8 @@ use super::read_request::ReadRequest;
 /// Topic rules cannot fill this in, so those with `{client_id}` allow nothing and deny for all.
 const NO_CLIENT_ID: &[u8] = b"+";
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct RetainedContent {
     /// Up to `truncate` bytes.
     payload: String,

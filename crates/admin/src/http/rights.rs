@@ -7,7 +7,8 @@ use menzil_node::users::Tag;
 
 use super::prelude::*;
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Rights {
     configure: bool,
     write: bool,
@@ -21,10 +22,10 @@ struct Rights {
 /// Without a name, each field says whether the user has that permission on any name. An HTTP
 /// authorization backend cannot answer that, so its users get true. Topic permissions are not
 /// considered.
-#[utoipa::path(get, path = "/api/rights/{vhost}", tag = "permissions", params(
+#[cfg_attr(test, utoipa::path(get, path = "/api/rights/{vhost}", tag = "permissions", params(
     ("queue" = Option<String>, Query, description = "A queue name"),
     ("exchange" = Option<String>, Query, description = "An exchange name; the default exchange is `amq.default` or empty"),
-), responses((status = 200, body = Rights)))]
+), responses((status = 200, body = Rights))))]
 pub(crate) async fn show(
     State(node): State<Arc<Node>>,
     caller: Caller,

@@ -28,6 +28,7 @@ pub(crate) struct Route {
     /// users and permissions that it last knew.
     pub(crate) is_diagnostic: bool,
     /// Returns an OpenAPI document with only this route. `None` for an undocumented route.
+    #[cfg(test)]
     pub(crate) describe: Option<fn() -> utoipa::openapi::OpenApi>,
 }
 

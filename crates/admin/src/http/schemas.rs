@@ -7,6 +7,7 @@
 mod access;
 mod clients;
 mod ingest;
+mod list;
 mod node;
 mod objects;
 mod queries;
@@ -15,6 +16,7 @@ mod rates;
 pub(super) use access::{Definitions, Parameter, Permission, TopicPermission, User, VirtualHost};
 pub(super) use clients::{Channel, Connection, Consumer};
 pub(super) use ingest::IngestRule;
+pub(super) use list::Listing;
 pub(super) use node::{AnyNode, HealthCheck, NodeMemory, Overview, Replica};
 pub(super) use objects::{Exchange, Queue};
 pub(super) use queries::{AggregateQuery, CountQuery, DocumentCount, FindQuery};

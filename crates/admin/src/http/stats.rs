@@ -5,13 +5,16 @@ use super::prelude::*;
 use crate::stats;
 
 /// Counters of the connections, the journal, and every virtual host and queue.
-#[utoipa::path(get, path = "/api/stats", tag = "node")]
+#[cfg_attr(test, utoipa::path(get, path = "/api/stats", tag = "node"))]
 pub(crate) async fn all(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     blocking(move || ok(&stats::all(&node, &caller.seen_shards(&node)))).await
 }
 
 /// Counters of one queue.
-#[utoipa::path(get, path = "/api/stats/queues/{vhost}/{name}", tag = "node")]
+#[cfg_attr(
+    test,
+    utoipa::path(get, path = "/api/stats/queues/{vhost}/{name}", tag = "node")
+)]
 pub(crate) async fn queue(
     State(node): State<Arc<Node>>,
     Path((vhost, name)): Path<(String, String)>,

@@ -19,7 +19,8 @@ use super::read_request::{ReadRequest, text};
 
 pub(super) use clients::as_consumers;
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct StreamStatus {
     /// The offset of the oldest message.
     first_offset: u64,
@@ -34,7 +35,8 @@ struct StreamStatus {
     stored_offsets: Vec<StoredOffset>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct StreamReader {
     /// Null for another user's connection, without the `monitoring` tag.
     connection: Option<String>,
@@ -50,7 +52,8 @@ struct StreamReader {
     delivered: u64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct StoredOffset {
     name: String,
     /// The last offset that the consumer has processed.
@@ -60,8 +63,8 @@ struct StoredOffset {
 }
 
 /// Returns the offsets of a stream, its readers and their lag.
-#[utoipa::path(get, path = "/api/queues/{vhost}/{name}/stream", tag = "streams",
-    responses((status = 200, body = StreamStatus)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/stream", tag = "streams",
+    responses((status = 200, body = StreamStatus))))]
 pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let StreamView {
         summary,
@@ -108,7 +111,8 @@ fn subscription_tag(number: u8) -> String {
     format!("stream.subid-{number}")
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Tracking {
     /// The stored offset of each named consumer.
     offsets: BTreeMap<String, u64>,
@@ -117,8 +121,8 @@ struct Tracking {
 }
 
 /// Returns the stored offsets and publishing IDs of a stream.
-#[utoipa::path(get, path = "/api/stream/{vhost}/{name}/tracking", tag = "streams",
-    responses((status = 200, body = Tracking)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/{vhost}/{name}/tracking", tag = "streams",
+    responses((status = 200, body = Tracking))))]
 pub(crate) async fn tracking(
     request: ReadRequest,
     Path((_, name)): Path<(String, Short)>,
@@ -143,14 +147,16 @@ async fn committed_view(request: &ReadRequest, name: &Short) -> Result<StreamVie
     view.ok_or_else(|| no_stream(shard, name))
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Truncation {
     /// The offset of the first message to keep.
     before: u64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Truncated {
     /// The number of messages that were removed.
     removed: u64,
@@ -159,8 +165,8 @@ struct Truncated {
 /// Removes the messages before an offset, and responds once that is on disk.
 ///
 /// Needs configure permission on the stream. The other messages keep their offsets.
-#[utoipa::path(post, path = "/api/queues/{vhost}/{name}/stream/truncate", tag = "streams",
-    request_body = Truncation, responses((status = 200, body = Truncated)))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/stream/truncate", tag = "streams",
+    request_body = Truncation, responses((status = 200, body = Truncated))))]
 pub(crate) async fn truncate(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
@@ -199,7 +205,8 @@ pub(crate) async fn truncate(
     ok(&Truncated { removed })
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct NewOffset {
     /// The last offset that counts as processed.
@@ -209,8 +216,8 @@ pub(crate) struct NewOffset {
 /// Stores the offset of a named consumer, which takes effect when it next starts.
 ///
 /// Needs read permission on the stream, and for the offset of a link also configure permission.
-#[utoipa::path(put, path = "/api/queues/{vhost}/{name}/stream/offsets/{consumer}", tag = "streams",
-    request_body = NewOffset)]
+#[cfg_attr(test, utoipa::path(put, path = "/api/queues/{vhost}/{name}/stream/offsets/{consumer}", tag = "streams",
+    request_body = NewOffset))]
 pub(crate) async fn set_offset(
     change: Change,
     Path((_, name, consumer)): Path<(String, Short, Short)>,
@@ -222,10 +229,13 @@ pub(crate) async fn set_offset(
 /// Removes the stored offset of a named consumer.
 ///
 /// Needs read permission on the stream, and for the offset of a link also configure permission.
-#[utoipa::path(
-    delete,
-    path = "/api/queues/{vhost}/{name}/stream/offsets/{consumer}",
-    tag = "streams"
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/queues/{vhost}/{name}/stream/offsets/{consumer}",
+        tag = "streams"
+    )
 )]
 pub(crate) async fn delete_offset(
     change: Change,

@@ -20,7 +20,8 @@ use super::read_request::{ReadRequest, text};
 /// Binding keys that an edge lists.
 const KEYS_MAX: usize = 5;
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TopologyMap {
     /// At most 60. Built-in exchanges that are not in use are not among them.
     nodes: Vec<TopologyNode>,
@@ -31,7 +32,8 @@ struct TopologyMap {
     omitted_queues: usize,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum TopologyNodeKind {
     Exchange,
@@ -40,7 +42,8 @@ enum TopologyNodeKind {
 }
 
 /// An exchange, a queue, or a group of at least 4 queues with similar names and the same edges.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TopologyNode {
     /// `exchange:NAME`, `queue:NAME`, or `group:` and the name of the group's first queue.
     id: String,
@@ -63,7 +66,8 @@ struct TopologyNode {
 }
 
 /// All links of one kind between two nodes.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TopologyEdge {
     source: String,
     destination: String,
@@ -80,9 +84,9 @@ struct TopologyEdge {
 /// Returns the exchanges and queues of a virtual host as a graph, with rates.
 ///
 /// Similar queues are folded into groups. Beyond 60 nodes, the busiest are kept.
-#[utoipa::path(get, path = "/api/topology/{vhost}", tag = "exchanges", params(
+#[cfg_attr(test, utoipa::path(get, path = "/api/topology/{vhost}", tag = "exchanges", params(
     ("focus" = Option<String>, Query, description = "A node's `id`: show only what is up to 3 edges upstream or downstream of it, and unfold it if it is a group"),
-), responses((status = 200, description = "OK", body = TopologyMap)))]
+), responses((status = 200, description = "OK", body = TopologyMap))))]
 pub(crate) async fn show(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| {

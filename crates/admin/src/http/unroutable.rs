@@ -12,13 +12,13 @@ use serde::Serialize;
 use super::capture::{Capture, capture_name};
 use super::exchanges;
 use super::fields::Short;
-use super::list::Listing;
 use super::prelude::*;
 use super::read_request::{ReadRequest, text};
 
 /// The unroutable messages that were published to one exchange since the node started. MQTT
 /// publishes are not counted.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct UnroutableSummary {
     vhost: String,
     /// The exchange.
@@ -41,7 +41,8 @@ struct UnroutableSummary {
     capture: Capture,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct UnroutableDetails {
     summary: UnroutableSummary,
     /// At most 50 frequent routing keys, the highest count first.
@@ -53,9 +54,9 @@ struct UnroutableDetails {
 /// Lists the exchanges of all virtual hosts that had unroutable messages or have a capture.
 ///
 /// The default order is by the rate of dropped messages, then by their number.
-#[utoipa::path(get, path = "/api/unroutable", tag = "exchanges", responses(
+#[cfg_attr(test, utoipa::path(get, path = "/api/unroutable", tag = "exchanges", responses(
     (status = 200, description = "OK", body = Listing<UnroutableSummary>),
-))]
+)))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| {
@@ -76,17 +77,17 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
 }
 
 /// Lists the exchanges of a virtual host that had unroutable messages or have a capture.
-#[utoipa::path(get, path = "/api/unroutable/{vhost}", tag = "exchanges", responses(
+#[cfg_attr(test, utoipa::path(get, path = "/api/unroutable/{vhost}", tag = "exchanges", responses(
     (status = 200, description = "OK", body = Listing<UnroutableSummary>),
-))]
+)))]
 pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
 /// Returns an exchange's unroutable routing keys, each with its nearest binding, and samples.
-#[utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/unroutable", tag = "exchanges", responses(
+#[cfg_attr(test, utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/unroutable", tag = "exchanges", responses(
     (status = 200, description = "OK", body = UnroutableDetails),
-))]
+)))]
 pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let exchange = exchanges::find(request.shard()?, &name)?.definition;
     let samples = samples::of(&request, &exchange).await?;

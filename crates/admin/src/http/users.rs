@@ -13,8 +13,8 @@ use super::prelude::*;
 use crate::definitions::export;
 
 /// Lists all users.
-#[utoipa::path(get, path = "/api/users", tag = "users",
-    responses((status = 200, body = Listing<schemas::User>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/users", tag = "users",
+    responses((status = 200, body = Listing<schemas::User>))))]
 pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
     blocking(move || {
         query.list(
@@ -26,8 +26,8 @@ pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
 }
 
 /// Lists the users who have no permissions in any virtual host.
-#[utoipa::path(get, path = "/api/users/without-permissions", tag = "users",
-    responses((status = 200, body = Listing<schemas::User>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/users/without-permissions", tag = "users",
+    responses((status = 200, body = Listing<schemas::User>))))]
 pub(crate) async fn without_permissions(State(node): State<Arc<Node>>, query: Query) -> Reply {
     blocking(move || {
         node.users.look(|all| {
@@ -41,8 +41,8 @@ pub(crate) async fn without_permissions(State(node): State<Arc<Node>>, query: Qu
 }
 
 /// Returns a user.
-#[utoipa::path(get, path = "/api/users/{user}", tag = "users",
-    responses((status = 200, body = schemas::User)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/users/{user}", tag = "users",
+    responses((status = 200, body = schemas::User))))]
 pub(crate) async fn show(
     State(node): State<Arc<Node>>,
     Path(user): Path<String>,
@@ -55,18 +55,19 @@ pub(crate) async fn show(
     query.one(found.ok_or_else(ApiError::not_found)?)
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct UserBody {
     password: Option<String>,
     password_hash: Option<String>,
     /// The algorithm used to hash `password`. Default: the `password_hashing` setting.
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(test, schema(value_type = Option<String>))]
     #[serde(default, deserialize_with = "unless_empty")]
     hashing_algorithm: Option<Hashing>,
     /// A list or a comma-separated string. Required by `PUT`.
-    #[schema(value_type = Option<Vec<String>>)]
+    #[cfg_attr(test, schema(value_type = Option<Vec<String>>))]
     tags: Option<TagList>,
-    #[schema(value_type = Option<Object>)]
+    #[cfg_attr(test, schema(value_type = Option<Object>))]
     limits: Option<Limits>,
     #[serde(flatten)]
     _rest: Rest,
@@ -82,7 +83,7 @@ fn unless_empty<'de, D: serde::Deserializer<'de>>(given: D) -> Result<Option<Has
 ///
 /// Without `password` or `password_hash`, the user cannot log in with a password. With the header
 /// `If-None-Match: *`, an existing user is not changed and the response is 412.
-#[utoipa::path(put, path = "/api/users/{user}", tag = "users", request_body = UserBody)]
+#[cfg_attr(test, utoipa::path(put, path = "/api/users/{user}", tag = "users", request_body = UserBody))]
 pub(crate) async fn put(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -106,7 +107,7 @@ pub(crate) async fn put(
 }
 
 /// Changes the given fields of an existing user, and keeps the others.
-#[utoipa::path(patch, path = "/api/users/{user}", tag = "users", request_body = UserBody)]
+#[cfg_attr(test, utoipa::path(patch, path = "/api/users/{user}", tag = "users", request_body = UserBody))]
 pub(crate) async fn patch(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -151,7 +152,7 @@ impl UserBody {
 }
 
 /// Deletes a user and closes its connections.
-#[utoipa::path(delete, path = "/api/users/{user}", tag = "users")]
+#[cfg_attr(test, utoipa::path(delete, path = "/api/users/{user}", tag = "users"))]
 pub(crate) async fn delete(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -166,14 +167,15 @@ pub(crate) async fn delete(
     no_content()
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct UserNames {
     users: Vec<String>,
 }
 
 /// Deletes the listed users. Unknown and protected users are skipped.
-#[utoipa::path(post, path = "/api/users/bulk-delete", tag = "users", request_body = UserNames)]
+#[cfg_attr(test, utoipa::path(post, path = "/api/users/bulk-delete", tag = "users", request_body = UserNames))]
 pub(crate) async fn bulk_delete(
     State(node): State<Arc<Node>>,
     caller: Caller,

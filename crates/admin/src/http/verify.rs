@@ -8,7 +8,8 @@ use menzil_base::login::Attempt;
 
 use super::prelude::*;
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Verify {
     username: String,
@@ -16,7 +17,7 @@ pub(crate) struct Verify {
 }
 
 /// Checks whether a user could log in from localhost with a password. Counts as a login attempt.
-#[utoipa::path(post, path = "/api/auth/verify", tag = "service", request_body = Verify)]
+#[cfg_attr(test, utoipa::path(post, path = "/api/auth/verify", tag = "service", request_body = Verify))]
 pub(crate) async fn verify(State(node): State<Arc<Node>>, Body(asked): Body<Verify>) -> Reply {
     let attempt = Attempt {
         user: asked.username.as_bytes(),

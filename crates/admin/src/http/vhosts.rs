@@ -16,8 +16,8 @@ use super::read_request::ReadRequest;
 use crate::definitions::export;
 
 /// Lists the virtual hosts visible to the user.
-#[utoipa::path(get, path = "/api/vhosts", tag = "virtual hosts",
-    responses((status = 200, body = Listing<schemas::VirtualHost>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/vhosts", tag = "virtual hosts",
+    responses((status = 200, body = Listing<schemas::VirtualHost>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| {
@@ -39,8 +39,8 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
 }
 
 /// Returns a virtual host.
-#[utoipa::path(get, path = "/api/vhosts/{vhost}", tag = "virtual hosts",
-    responses((status = 200, body = schemas::VirtualHost)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/vhosts/{vhost}", tag = "virtual hosts",
+    responses((status = 200, body = schemas::VirtualHost))))]
 pub(crate) async fn show(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| {
@@ -88,32 +88,33 @@ fn cluster_state(node: &Node, vhost: &[u8]) -> Value {
 }
 
 /// Omitted fields keep their current values.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct VirtualHostBody {
     description: Option<String>,
     /// A list or a comma-separated string.
-    #[schema(value_type = Option<Vec<String>>)]
+    #[cfg_attr(test, schema(value_type = Option<Vec<String>>))]
     tags: Option<TagList>,
     /// `classic` or `quorum`.
     #[serde(alias = "defaultqueuetype")]
     default_queue_type: Option<String>,
     protected_from_deletion: Option<bool>,
-    #[schema(value_type = Option<bool>)]
+    #[cfg_attr(test, schema(value_type = Option<bool>))]
     tracing: Option<Flag>,
     /// The same fields, nested as in a `GET` response. Top-level fields take precedence.
-    #[schema(value_type = Option<Object>)]
+    #[cfg_attr(test, schema(value_type = Option<Object>))]
     metadata: Option<Description>,
     #[serde(flatten)]
     _rest: Rest,
 }
 
 /// Creates or updates a virtual host. The user who creates it gets full permissions in it.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     put,
     path = "/api/vhosts/{vhost}",
     tag = "virtual hosts",
     request_body = VirtualHostBody
-)]
+))]
 pub(crate) async fn put(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -140,12 +141,12 @@ pub(crate) async fn put(
 }
 
 /// Changes the given fields of an existing virtual host, and keeps the others.
-#[utoipa::path(
+#[cfg_attr(test, utoipa::path(
     patch,
     path = "/api/vhosts/{vhost}",
     tag = "virtual hosts",
     request_body = VirtualHostBody
-)]
+))]
 pub(crate) async fn patch(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -171,7 +172,10 @@ impl VirtualHostBody {
 }
 
 /// Deletes a virtual host with all its messages, and closes its connections.
-#[utoipa::path(delete, path = "/api/vhosts/{vhost}", tag = "virtual hosts")]
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/vhosts/{vhost}", tag = "virtual hosts")
+)]
 pub(crate) async fn delete(
     State(node): State<Arc<Node>>,
     caller: Caller,
@@ -182,10 +186,13 @@ pub(crate) async fn delete(
 }
 
 /// Protects a virtual host from deletion.
-#[utoipa::path(
-    post,
-    path = "/api/vhosts/{vhost}/deletion/protection",
-    tag = "virtual hosts"
+#[cfg_attr(
+    test,
+    utoipa::path(
+        post,
+        path = "/api/vhosts/{vhost}/deletion/protection",
+        tag = "virtual hosts"
+    )
 )]
 pub(crate) async fn protect(
     State(node): State<Arc<Node>>,
@@ -196,10 +203,13 @@ pub(crate) async fn protect(
 }
 
 /// Removes a virtual host's deletion protection.
-#[utoipa::path(
-    delete,
-    path = "/api/vhosts/{vhost}/deletion/protection",
-    tag = "virtual hosts"
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/vhosts/{vhost}/deletion/protection",
+        tag = "virtual hosts"
+    )
 )]
 pub(crate) async fn unprotect(
     State(node): State<Arc<Node>>,
@@ -223,7 +233,10 @@ async fn set_protection(
 }
 
 /// Has no effect, because a virtual host runs whenever its node does.
-#[utoipa::path(post, path = "/api/vhosts/{vhost}/start/{node}", tag = "virtual hosts")]
+#[cfg_attr(
+    test,
+    utoipa::path(post, path = "/api/vhosts/{vhost}/start/{node}", tag = "virtual hosts")
+)]
 pub(crate) async fn start(
     State(node): State<Arc<Node>>,
     caller: Caller,

@@ -7,21 +7,23 @@ use menzil_node::monitor::watermarks;
 use super::prelude::*;
 
 /// Omitted fields keep their current values.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct WatermarksBody {
     /// Bytes, a size such as "2 GiB", or a fraction of total memory such as 0.6.
-    #[schema(value_type = Option<Value>)]
+    #[cfg_attr(test, schema(value_type = Option<Value>))]
     memory_high_watermark: Option<Watermark>,
     /// Same formats as `memory_high_watermark`.
-    #[schema(value_type = Option<Value>)]
+    #[cfg_attr(test, schema(value_type = Option<Value>))]
     disk_free_limit: Option<Watermark>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Watermarks {
     /// A size, or a fraction of `memory_total`.
-    #[schema(value_type = String)]
+    #[cfg_attr(test, schema(value_type = String))]
     memory_high_watermark: Watermark,
     memory_used: u64,
     memory_limit: u64,
@@ -32,8 +34,8 @@ struct Watermarks {
 }
 
 /// Returns the watermarks, used memory and free disk space in bytes, and the active alarms.
-#[utoipa::path(get, path = "/api/watermarks", tag = "health",
-    responses((status = 200, body = Watermarks)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/watermarks", tag = "health",
+    responses((status = 200, body = Watermarks))))]
 pub(crate) async fn show_watermarks(State(node): State<Arc<Node>>) -> Reply {
     blocking(move || {
         let reading = node.alarms.reading();
@@ -51,7 +53,7 @@ pub(crate) async fn show_watermarks(State(node): State<Arc<Node>>) -> Reply {
 }
 
 /// Sets the watermarks until the server restarts.
-#[utoipa::path(put, path = "/api/watermarks", tag = "health", request_body = WatermarksBody)]
+#[cfg_attr(test, utoipa::path(put, path = "/api/watermarks", tag = "health", request_body = WatermarksBody))]
 pub(crate) async fn move_watermarks(
     State(node): State<Arc<Node>>,
     Body(body): Body<WatermarksBody>,

@@ -27,23 +27,23 @@ const LIMIT_DEFAULT: u64 = 1000;
 /// Needs read permission on the collection's name; `_mqtt` and `_amqp` need the `administrator`
 /// tag. Like every query, it sees all messages that were acknowledged before it was sent, or
 /// answers 503 with their number in `lag`.
-#[utoipa::path(post, path = "/api/collections/{vhost}/{name}/find", tag = "documents",
-    request_body = schemas::FindQuery, responses((status = 200, body = Vec<schemas::FieldTable>)))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/collections/{vhost}/{name}/find", tag = "documents",
+    request_body = schemas::FindQuery, responses((status = 200, body = Vec<schemas::FieldTable>))))]
 pub(crate) async fn find(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
     let parse = |body: &str| DocumentQuery::find(body, Some(LIMIT_DEFAULT));
     reader.answer(body, parse, Format::Array).await
 }
 
 /// Counts the documents that match a MongoDB filter.
-#[utoipa::path(post, path = "/api/collections/{vhost}/{name}/count", tag = "documents",
-    request_body = schemas::CountQuery, responses((status = 200, body = schemas::DocumentCount)))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/collections/{vhost}/{name}/count", tag = "documents",
+    request_body = schemas::CountQuery, responses((status = 200, body = schemas::DocumentCount))))]
 pub(crate) async fn count(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
     (reader.answer(body, DocumentQuery::count, Format::Object)).await
 }
 
 /// Runs a MongoDB aggregation pipeline.
-#[utoipa::path(post, path = "/api/collections/{vhost}/{name}/aggregate", tag = "documents",
-    request_body = schemas::AggregateQuery, responses((status = 200, body = Vec<schemas::FieldTable>)))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/collections/{vhost}/{name}/aggregate", tag = "documents",
+    request_body = schemas::AggregateQuery, responses((status = 200, body = Vec<schemas::FieldTable>))))]
 pub(crate) async fn aggregate(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
     (reader.answer(body, DocumentQuery::aggregate, Format::Array)).await
 }
@@ -51,9 +51,9 @@ pub(crate) async fn aggregate(reader: Reader, Body(body): Body<Box<RawValue>>) -
 /// Like `find`, but streams one document per line, with no default limit and no time limit.
 ///
 /// If it fails after the first bytes, the connection is closed before the response is complete.
-#[utoipa::path(post, path = "/api/collections/{vhost}/{name}/export", tag = "documents",
+#[cfg_attr(test, utoipa::path(post, path = "/api/collections/{vhost}/{name}/export", tag = "documents",
     request_body = schemas::FindQuery,
-    responses((status = 200, content_type = "application/x-ndjson", body = String)))]
+    responses((status = 200, content_type = "application/x-ndjson", body = String))))]
 pub(crate) async fn export(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
     let parse = |body: &str| DocumentQuery::find(body, None);
     reader.answer(body, parse, Format::Lines).await

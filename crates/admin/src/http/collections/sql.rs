@@ -10,14 +10,16 @@ use super::access::Collections;
 use super::turn::{Turn, check_access};
 use crate::http::prelude::*;
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SqlQuery {
     /// One read-only statement. Each collection is a table with `id`, `topic`, `received_at` and `doc`.
     query: String,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct SqlRows {
     columns: Vec<String>,
     rows: Vec<Vec<Value>>,
@@ -27,8 +29,8 @@ struct SqlRows {
 ///
 /// Needs read permission on each collection that it reads. The limits are 10 s and 10,000 rows.
 /// With the PostgreSQL sink it answers 400: use psql.
-#[utoipa::path(post, path = "/api/sql/{vhost}", tag = "documents", request_body = SqlQuery,
-    responses((status = 200, body = SqlRows)))]
+#[cfg_attr(test, utoipa::path(post, path = "/api/sql/{vhost}", tag = "documents", request_body = SqlQuery,
+    responses((status = 200, body = SqlRows))))]
 pub(crate) async fn run(
     collections: Collections,
     Body(SqlQuery { query }): Body<SqlQuery>,

@@ -6,14 +6,15 @@
 use std::collections::BTreeMap;
 
 use super::super::prelude::*;
+#[cfg(test)]
 use super::super::schemas::HealthCheck;
 use super::{failed, out_of_service, passed};
 use crate::cluster_status::{ClusterStatus, GroupStatus, Reports};
 use crate::doctor::group_names;
 
 /// Fails if stopping this node would leave a virtual host or the catalog without a quorum.
-#[utoipa::path(get, path = "/api/health/checks/node-is-quorum-critical", tag = "health",
-    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/node-is-quorum-critical", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_quorum(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     let status = status_of(node).await?;
     if status.nodes.len() == 1 || status.node.is_empty() {
@@ -28,8 +29,8 @@ pub(crate) async fn check_quorum(State(node): State<Arc<Node>>, caller: Caller) 
 }
 
 /// Fails if this node reaches no leader of some virtual host.
-#[utoipa::path(get, path = "/api/health/checks/virtual-hosts", tag = "health",
-    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/virtual-hosts", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_vhosts(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     let status = status_of(node).await?;
     let down = status.vhosts.iter().filter(|one| one.leader.is_none());
@@ -41,8 +42,8 @@ pub(crate) async fn check_vhosts(State(node): State<Arc<Node>>, caller: Caller) 
 
 /// Fails unless this node is in service and leads the virtual host with that name. For load
 /// balancers; needs no authentication.
-#[utoipa::path(get, path = "/api/health/checks/is-leader/{name}", tag = "health",
-    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/is-leader/{name}", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_leader(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Reply {
     let leads = match &node.cluster {
         Some(cluster) => cluster.leader_of(name.as_bytes()) == Ok(cluster.me()),

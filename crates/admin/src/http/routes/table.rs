@@ -28,6 +28,7 @@ macro_rules! routes {
             access: $access,
             rule: $rule,
             is_diagnostic: routes!(@flag $($flag)?),
+            #[cfg(test)]
             describe: routes!(@$section $($handler)::+),
         },)*)*];
     };

@@ -21,7 +21,8 @@ use crate::http::fields::Short;
 use crate::http::prelude::*;
 use crate::http::read_request::{ReadRequest, found, text};
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct StreamPublisher {
     #[serde(flatten)]
     owner: StreamClient,
@@ -33,7 +34,8 @@ struct StreamPublisher {
     errored: u64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct StreamConsumer {
     #[serde(flatten)]
     owner: StreamClient,
@@ -48,35 +50,38 @@ struct StreamConsumer {
     active: bool,
     /// `up`, or in a group `single_active` or `waiting`.
     activity_status: &'static str,
-    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    #[cfg_attr(test, schema(value_type = std::collections::BTreeMap<String, String>))]
     properties: Value,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct StreamClient {
     connection_details: StreamConnectionDetails,
     queue: StreamName,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct StreamConnectionDetails {
     name: String,
     node: &'static str,
-    #[schema(value_type = String)]
+    #[cfg_attr(test, schema(value_type = String))]
     peer_host: IpAddr,
     peer_port: u16,
     user: String,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct StreamName {
     name: String,
     vhost: String,
 }
 
 /// Lists the connections of the stream protocol.
-#[utoipa::path(get, path = "/api/stream/connections", tag = "streams",
-    responses((status = 200, body = Listing<schemas::Connection>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/connections", tag = "streams",
+    responses((status = 200, body = Listing<schemas::Connection>))))]
 pub(crate) async fn list_connections(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| connections::listed(request, rates, seen(request).into_iter()))
@@ -84,15 +89,15 @@ pub(crate) async fn list_connections(request: ReadRequest) -> Reply {
 }
 
 /// Lists those of a virtual host.
-#[utoipa::path(get, path = "/api/stream/connections/{vhost}", tag = "streams",
-    responses((status = 200, body = Listing<schemas::Connection>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/connections/{vhost}", tag = "streams",
+    responses((status = 200, body = Listing<schemas::Connection>))))]
 pub(crate) async fn list_connections_in(request: ReadRequest) -> Reply {
     list_connections(request).await
 }
 
 /// Returns a connection of the stream protocol.
-#[utoipa::path(get, path = "/api/stream/connections/{vhost}/{name}", tag = "streams",
-    responses((status = 200, body = schemas::Connection)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/connections/{vhost}/{name}", tag = "streams",
+    responses((status = 200, body = schemas::Connection))))]
 pub(crate) async fn show_connection(
     request: ReadRequest,
     Path((_, name)): Path<(String, String)>,
@@ -102,10 +107,13 @@ pub(crate) async fn show_connection(
 }
 
 /// Closes a connection of the stream protocol.
-#[utoipa::path(
-    delete,
-    path = "/api/stream/connections/{vhost}/{name}",
-    tag = "streams"
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/stream/connections/{vhost}/{name}",
+        tag = "streams"
+    )
 )]
 pub(crate) async fn close_connection(
     request: ReadRequest,
@@ -117,8 +125,8 @@ pub(crate) async fn close_connection(
 }
 
 /// Lists the publishers of a connection.
-#[utoipa::path(get, path = "/api/stream/connections/{vhost}/{name}/publishers", tag = "streams",
-    responses((status = 200, body = Listing<StreamPublisher>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/connections/{vhost}/{name}/publishers", tag = "streams",
+    responses((status = 200, body = Listing<StreamPublisher>))))]
 pub(crate) async fn publishers_of_connection(
     request: ReadRequest,
     Path((_, name)): Path<(String, String)>,
@@ -129,8 +137,8 @@ pub(crate) async fn publishers_of_connection(
 }
 
 /// Lists the consumers of a connection.
-#[utoipa::path(get, path = "/api/stream/connections/{vhost}/{name}/consumers", tag = "streams",
-    responses((status = 200, body = Listing<StreamConsumer>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/connections/{vhost}/{name}/consumers", tag = "streams",
+    responses((status = 200, body = Listing<StreamConsumer>))))]
 pub(crate) async fn consumers_of_connection(
     request: ReadRequest,
     Path((_, name)): Path<(String, String)>,
@@ -139,22 +147,22 @@ pub(crate) async fn consumers_of_connection(
 }
 
 /// Lists the publishers of the stream protocol.
-#[utoipa::path(get, path = "/api/stream/publishers", tag = "streams",
-    responses((status = 200, body = Listing<StreamPublisher>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/publishers", tag = "streams",
+    responses((status = 200, body = Listing<StreamPublisher>))))]
 pub(crate) async fn list_publishers(request: ReadRequest) -> Reply {
     list_all(request, |connection| publishers(connection, None)).await
 }
 
 /// Lists those of a virtual host.
-#[utoipa::path(get, path = "/api/stream/publishers/{vhost}", tag = "streams",
-    responses((status = 200, body = Listing<StreamPublisher>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/publishers/{vhost}", tag = "streams",
+    responses((status = 200, body = Listing<StreamPublisher>))))]
 pub(crate) async fn list_publishers_in(request: ReadRequest) -> Reply {
     list_publishers(request).await
 }
 
 /// Lists those of a stream.
-#[utoipa::path(get, path = "/api/stream/publishers/{vhost}/{name}", tag = "streams",
-    responses((status = 200, body = Listing<StreamPublisher>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/publishers/{vhost}/{name}", tag = "streams",
+    responses((status = 200, body = Listing<StreamPublisher>))))]
 pub(crate) async fn publishers_of_stream(
     request: ReadRequest,
     Path((_, name)): Path<(String, Short)>,
@@ -166,15 +174,15 @@ pub(crate) async fn publishers_of_stream(
 }
 
 /// Lists the consumers of the stream protocol.
-#[utoipa::path(get, path = "/api/stream/consumers", tag = "streams",
-    responses((status = 200, body = Listing<StreamConsumer>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/consumers", tag = "streams",
+    responses((status = 200, body = Listing<StreamConsumer>))))]
 pub(crate) async fn list_consumers(request: ReadRequest) -> Reply {
     list_all(request, consumers).await
 }
 
 /// Lists those of a virtual host.
-#[utoipa::path(get, path = "/api/stream/consumers/{vhost}", tag = "streams",
-    responses((status = 200, body = Listing<StreamConsumer>)))]
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/consumers/{vhost}", tag = "streams",
+    responses((status = 200, body = Listing<StreamConsumer>))))]
 pub(crate) async fn list_consumers_in(request: ReadRequest) -> Reply {
     list_consumers(request).await
 }

@@ -12,14 +12,16 @@ use crate::http::peek::{COUNT_DEFAULT, format_of};
 use crate::http::prelude::*;
 use crate::http::scan;
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct StreamPage {
     messages: Vec<StreamMessage>,
     /// The `offset` of the next page.
     next_offset: u64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct StreamMessage {
     offset: u64,
     /// When it was stored.
@@ -31,13 +33,13 @@ struct StreamMessage {
 /// Returns messages of a stream in the form of AMQP 0-9-1, by default from the oldest on.
 ///
 /// Needs read permission on the stream.
-#[utoipa::path(get, path = "/api/queues/{vhost}/{name}/stream/messages", tag = "streams", params(
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/stream/messages", tag = "streams", params(
     ("offset" = Option<u64>, Query, description = "Start at this offset"),
     ("time" = Option<u64>, Query, description = "Start at this time, in milliseconds since 1970"),
     ("count" = Option<u64>, Query, description = "10 by default. A response is limited to 10,000 messages or 20 MiB"),
     ("encoding" = Option<String>, Query, description = "`auto` (default) or `base64`"),
     ("truncate" = Option<u64>, Query, description = "Truncates each payload to this many bytes"),
-), responses((status = 200, body = StreamPage)))]
+), responses((status = 200, body = StreamPage))))]
 pub(crate) async fn list(
     change: Change,
     Path((_, name)): Path<(String, Short)>,

@@ -14,7 +14,8 @@ use crate::http::prelude::*;
 /// One more than the core allows, so that it gives its error.
 const PARTITIONS_MAX: u64 = 1001;
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct NewSuperStream {
     /// The number of partitions, whose binding keys are 0, 1 and so on.
     partitions: Option<u64>,
@@ -29,7 +30,7 @@ pub(crate) struct NewSuperStream {
 }
 
 /// Creates a super stream: an exchange, and a stream `NAME-KEY` for each binding key.
-#[utoipa::path(put, path = "/api/stream/super-streams/{vhost}/{name}", tag = "streams", request_body = NewSuperStream)]
+#[cfg_attr(test, utoipa::path(put, path = "/api/stream/super-streams/{vhost}/{name}", tag = "streams", request_body = NewSuperStream))]
 pub(crate) async fn create(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
@@ -73,10 +74,13 @@ pub(crate) async fn create(
 }
 
 /// Deletes a super stream with its partitions and their messages.
-#[utoipa::path(
-    delete,
-    path = "/api/stream/super-streams/{vhost}/{name}",
-    tag = "streams"
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/stream/super-streams/{vhost}/{name}",
+        tag = "streams"
+    )
 )]
 pub(crate) async fn delete(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
     carry_out(

@@ -5,7 +5,6 @@ use menzil_model::{Map, Name};
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use crate::history::{History, Key, Reading};
 use crate::http::unroutable::rate;
@@ -23,9 +22,10 @@ pub(super) struct Point {
 
 /// `default` is the implicit binding from the default exchange. It is shown for queues without
 /// another source, once clients have published to the default exchange.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
-#[schema(as = TopologyEdgeKind)]
+#[cfg_attr(test, schema(as = TopologyEdgeKind))]
 pub(super) enum LinkKind {
     Binding,
     Default,

@@ -7,12 +7,12 @@ use menzil_model::{Map, Name, Table};
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use crate::explain::ExplainedBinding;
 use crate::http::read_request::text;
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct UnroutableRoutingKey {
     routing_key: String,
     /// Counted since `first_at`.

@@ -13,7 +13,8 @@ use crate::http::prelude::*;
 use crate::http::properties;
 use crate::http::read_request::{ReadRequest, text};
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct UnroutableMessage {
     /// Milliseconds since 1970.
     at: u64,
@@ -21,7 +22,7 @@ pub(super) struct UnroutableMessage {
     /// `dropped`, `returned` or `captured`.
     outcome: &'static str,
     /// Null if they are larger than 2 KiB.
-    #[schema(value_type = Option<HashMap<String, Value>>)]
+    #[cfg_attr(test, schema(value_type = Option<HashMap<String, Value>>))]
     properties: Option<Value>,
     /// At most the first KiB of the body.
     payload: String,
