@@ -22,7 +22,7 @@ use menzil_model::{Fact, Name, QueueId, Sequence, ShardId, text_of};
 use menzil_node::users::GUEST;
 use serde_json::{Value, json};
 
-use crate::http::properties;
+use crate::http::messaging::properties;
 
 /// The outcome for one shard.
 #[derive(Debug)]

@@ -7,11 +7,11 @@ use menzil_ingest::Ingest;
 use menzil_links::Links;
 use menzil_node::driver::Node;
 
-use super::sessions::Sessions;
 use crate::backup::Backups;
 use crate::cluster_status::Survey;
 use crate::doctor::Doctor;
 use crate::history::{self, History};
+use crate::http::access::sessions::Sessions;
 
 /// A node, with the state that only the management API needs. Cheap to clone.
 #[derive(Clone)]
@@ -24,9 +24,9 @@ pub struct Admin {
     pub(super) doctor: Arc<Doctor>,
     pub(super) survey: Arc<Survey>,
     pub(super) sessions: Arc<Sessions>,
-    pub(super) loans: Arc<super::delegate::Loans>,
-    pub(super) pace: Arc<super::live::Pace>,
-    pub(super) snapshots: Arc<super::queue_snapshot::SharedSnapshots>,
+    pub(super) loans: Arc<crate::http::cluster::delegate::Loans>,
+    pub(super) pace: Arc<crate::http::diagnostics::live::Pace>,
+    pub(super) snapshots: Arc<crate::http::objects::queue_snapshot::SharedSnapshots>,
     pub(super) scrapes: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -66,8 +66,8 @@ impl Admin {
     fn serve_status(&self) {
         if let Some(cluster) = &self.node.cluster {
             Survey::serve(&self.node, cluster);
-            super::nodes::serve(self, cluster);
-            super::quorum_status::serve(self, cluster);
+            crate::http::node::nodes::serve(self, cluster);
+            crate::http::cluster::quorum_status::serve(self, cluster);
         }
     }
 }

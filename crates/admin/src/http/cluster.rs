@@ -1,4 +1,10 @@
-//! The cluster's nodes and groups.
+//! The cluster: its status, operations on it, and the forwarding of requests between its nodes.
+
+pub(crate) mod cluster_operations;
+pub(crate) mod delegate;
+pub(crate) mod dispatch;
+pub(crate) mod join_tokens;
+pub(crate) mod quorum_status;
 
 use super::prelude::*;
 use crate::cluster_status::{ClusterStatus, Report};

@@ -10,9 +10,9 @@ use axum::response::Response;
 use axum::routing::MethodFilter;
 
 use super::Admin;
-use super::caller::Caller;
-use super::dispatch::Rule;
-use super::reply::Reply;
+use crate::http::access::caller::Caller;
+use crate::http::cluster::dispatch::Rule;
+use crate::http::response::reply::Reply;
 pub(crate) use table::ROUTES;
 
 /// One row of [`ROUTES`].

@@ -5,17 +5,25 @@
 
 use super::Access::{Administrator, Login, Monitoring, Policymaker, Public};
 use super::Route;
-use crate::http::dispatch::Merge::{Concatenated, Each, Findings, List, Owner, Totals};
-use crate::http::dispatch::Rule::{All, Committing, Leader, LeaderOfBody, Local, Node};
-use crate::http::{
-    amqp1_sessions, auth, backup, binding_copy, bindings, capture, channels, cluster,
-    cluster_operations, collections, connections, console, consumers, control, dead_letters,
-    definitions, delays, docs, doctor, effective, exchanges, explain, feature_flags, health,
-    ingest_rules, join_tokens, limits, links, live, login, maintenance, messages, metrics,
-    mqtt_retained, mqtt_sessions, nodes, oauth2, overview, parameters, peek, permissions, policies,
-    previews, process, queues, quorum_status, replay, rights, stats, streams, topology, unroutable,
-    unsupported, users, verify, vhosts, watermarks,
+use crate::http::access::{auth, limits, login, oauth2, permissions, rights, users, verify};
+use crate::http::clients::{amqp1_sessions, channels, connections, consumers};
+use crate::http::cluster;
+use crate::http::cluster::dispatch::Merge::{Concatenated, Each, Findings, List, Owner, Totals};
+use crate::http::cluster::dispatch::Rule::{All, Committing, Leader, LeaderOfBody, Local, Node};
+use crate::http::cluster::{cluster_operations, join_tokens, quorum_status};
+use crate::http::compatibility::{control, feature_flags, unsupported};
+use crate::http::diagnostics::{
+    doctor, explain, health, live, metrics, overview, stats, topology, unroutable,
 };
+use crate::http::documents::{collections, ingest_rules};
+use crate::http::messaging::{capture, dead_letters, delays, messages, peek, replay};
+use crate::http::mqtt::{mqtt_retained, mqtt_sessions};
+use crate::http::node::{backup, maintenance, nodes, process, watermarks};
+use crate::http::objects::{
+    binding_copy, bindings, definitions, effective, exchanges, links, parameters, policies,
+    previews, queues, streams, vhosts,
+};
+use crate::http::pages::{console, docs};
 
 macro_rules! routes {
     ($($section:ident {$(

@@ -7,7 +7,7 @@ use utoipa::__dev::ComposeSchema;
 use utoipa::ToSchema;
 use utoipa::openapi::{ArrayBuilder, OneOfBuilder, Ref, RefOr, Schema};
 
-use crate::http::list::Page;
+use crate::http::response::list::Page;
 
 /// The response schema of `Query::list`: an array of `T`, or a page of them if `page` is given.
 pub(crate) struct Listing<T>(PhantomData<T>);

@@ -1,0 +1,313 @@
+//! Authenticates a request and checks the user's tags and virtual host access.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, header};
+use base64ct::{Base64, Encoding as _};
+use menzil_base::Secret;
+use menzil_base::config::Protocol;
+use menzil_base::login::{Attempt, LoginRefused};
+use menzil_model::{Name, text_of};
+use menzil_node::access::{Ask, Identity};
+use menzil_node::cluster::Unavailable;
+use menzil_node::driver::Node;
+use menzil_node::driver::connection_view::ConnectionView;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::users::Tag;
+
+use super::sessions;
+use crate::http::Admin;
+use crate::http::Peer;
+use crate::http::cluster::{delegate, dispatch};
+use crate::http::response::error::ApiError;
+use crate::http::transport::browser;
+use crate::http::transport::quota::{Party, Place, Quota};
+
+/// Somebody who has logged in and has a tag that allows the API.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    pub(crate) identity: Identity,
+    /// Virtual hosts that a back-end had to be asked about, and allowed.
+    granted: Vec<Name>,
+    pub(crate) quota: Arc<Quota>,
+    /// In one node's part of a cluster's answer: the virtual hosts that it covers.
+    pub(crate) scope: Option<Arc<[Arc<ShardDriver>]>>,
+}
+
+impl Caller {
+    pub(crate) fn name(&self) -> String {
+        text_of(self.identity.name.as_bytes())
+    }
+
+    pub(crate) fn has(&self, tag: Tag) -> bool {
+        self.identity.tags.has(tag)
+    }
+
+    pub(crate) fn administrator(&self) -> Result<(), ApiError> {
+        allowed(self.has(Tag::Administrator), "Not administrator user")
+    }
+
+    pub(crate) fn monitor(&self) -> Result<(), ApiError> {
+        allowed(self.has(Tag::Monitoring), "Not monitor user")
+    }
+
+    pub(crate) fn policymaker(&self) -> Result<(), ApiError> {
+        allowed(
+            self.has(Tag::Policymaker),
+            "User not authorised to access object",
+        )
+    }
+
+    /// That of an anonymous client is nobody's, whichever user it counts as.
+    pub(crate) fn owns(&self, connection: &ConnectionView) -> bool {
+        self.identity.name == connection.opened.user
+            && connection
+                .link
+                .identity()
+                .is_some_and(|who| !who.is_anonymous)
+    }
+
+    /// Whether it may look into that virtual host.
+    pub(crate) fn sees(&self, vhost: impl AsRef<[u8]>) -> bool {
+        self.has(Tag::Monitoring) || self.enters(vhost)
+    }
+
+    /// Whether it has permissions there, or could give itself some.
+    pub(crate) fn enters(&self, vhost: impl AsRef<[u8]>) -> bool {
+        let vhost = vhost.as_ref();
+        self.has(Tag::Administrator)
+            || self.identity.may_now(Ask::virtual_host(vhost))
+            || self.granted.iter().any(|one| one.as_bytes() == vhost)
+    }
+
+    /// A virtual host that it [enters](Caller::enters), to change something there.
+    pub(crate) fn shard(&self, node: &Node, vhost: &str) -> Result<Arc<ShardDriver>, ApiError> {
+        let shard = self.seen_shard(node, vhost)?;
+        allowed(self.enters(vhost), NOT_THAT_VHOST).map(|()| shard)
+    }
+
+    /// One that it [sees](Caller::sees).
+    pub(crate) fn seen_shard(
+        &self,
+        node: &Node,
+        vhost: &str,
+    ) -> Result<Arc<ShardDriver>, ApiError> {
+        let shard = node
+            .shards
+            .get(vhost.as_bytes())
+            .ok_or_else(ApiError::not_found)?;
+        allowed(self.sees(vhost), NOT_THAT_VHOST).map(|()| shard)
+    }
+
+    /// All of those that this node answers for, by name.
+    pub(crate) fn seen_shards(&self, node: &Node) -> Vec<Arc<ShardDriver>> {
+        let scope = self.scope.as_deref();
+        let mut all = scope.map_or_else(|| node.shards.all().collect(), <[_]>::to_vec);
+        all.retain(|shard| self.sees(&shard.name));
+        all
+    }
+
+    /// As [`Caller::shard`], for a request that needs only the catalog.
+    pub(crate) fn check_enters(&self, node: &Node, vhost: &str) -> Result<(), ApiError> {
+        self.check_sees(node, vhost)?;
+        allowed(self.enters(vhost), NOT_THAT_VHOST)
+    }
+
+    /// As [`Caller::seen_shard`], for a request that needs only the catalog.
+    pub(crate) fn check_sees(&self, node: &Node, vhost: &str) -> Result<(), ApiError> {
+        if !node.has_vhost(vhost.as_bytes()) {
+            return Err(ApiError::not_found());
+        }
+        allowed(self.sees(vhost), NOT_THAT_VHOST)
+    }
+
+    /// The virtual hosts that it sees, whichever nodes lead them.
+    pub(crate) fn seen_vhosts(&self, node: &Node) -> Vec<Name> {
+        let mut all = node.vhost_names();
+        all.retain(|name| self.sees(name));
+        all
+    }
+
+    /// Without a user, the password is a token of a back-end.
+    pub(crate) async fn log_in(
+        node: &Node,
+        parts: &Parts,
+        user: &[u8],
+        password: Secret,
+    ) -> Result<Self, ApiError> {
+        wait_for_first_catalog(node).await?;
+        let peer = match parts.extensions.get() {
+            Some(Peer::Tcp(peer)) => peer.ip(),
+            Some(Peer::Owner) | None => IpAddr::V4(Ipv4Addr::LOCALHOST),
+        };
+        let is_borrowed =
+            peer.to_canonical().is_loopback() && browser::is_from_elsewhere(&parts.headers);
+        let from = if is_borrowed {
+            IpAddr::V4(Ipv4Addr::UNSPECIFIED)
+        } else {
+            peer
+        };
+        let attempt = Attempt {
+            user,
+            password,
+            from,
+            protocol: Protocol::Http,
+        };
+        let refused = match menzil_node::login::login(node, attempt).await {
+            Ok(identity) => return Self::of(node, identity).await,
+            Err(refused) => refused,
+        };
+        node.logins.log_refusal(
+            node.clock.uptime_ms(),
+            &[
+                ("protocol", &"http"),
+                ("peer", &peer.to_string()),
+                ("user", &Name::cut(user)),
+                ("why", &refused.advice()),
+            ],
+        );
+        Err(refused.into())
+    }
+
+    async fn of(node: &Node, identity: Identity) -> Result<Self, ApiError> {
+        allowed(identity.tags.has(Tag::Management), "Not management user")?;
+        let mut granted = Vec::new();
+        if !identity.tags.has(Tag::Administrator) {
+            for vhost in node.vhost_names() {
+                let ask = Ask::virtual_host(vhost.as_bytes());
+                if !identity.may_now(ask)
+                    && identity.may(ask).await.ok_or(LoginRefused::Unreachable)?
+                {
+                    granted.push(vhost);
+                }
+            }
+        }
+        Ok(Self::new(node, identity, granted))
+    }
+
+    pub(crate) fn new(node: &Node, identity: Identity, granted: Vec<Name>) -> Self {
+        let quota = Quota::of(
+            node,
+            if identity.is_owner {
+                Party::Owner
+            } else {
+                Party::User(identity.name.clone())
+            },
+        );
+        Self {
+            identity,
+            granted,
+            quota,
+            scope: None,
+        }
+    }
+
+    /// 401 where the login holds no more, or a tag was taken away since.
+    pub(crate) fn confirm(&self, node: &Node) -> Result<(), ApiError> {
+        let now = self
+            .identity
+            .renewed(&node.users, &node.clock)
+            .ok_or_else(ApiError::login_refused)?;
+        let mut before = self.identity.tags.names().iter();
+        allowed(
+            before.all(|tag| now.tags.names().contains(tag)),
+            "A tag was removed from the user during the request",
+        )
+    }
+
+    /// The caller of a long request, with its current rights. 401 once its login has ended.
+    pub(crate) async fn renewed(&self, parts: &Parts, admin: &Admin) -> Result<Self, ApiError> {
+        let (node, token) = (&admin.node, credentials(&parts.headers, "bearer"));
+        if token.is_some_and(|token| token.starts_with(sessions::PREFIX)) {
+            return Self::of_request(parts, admin).await;
+        }
+        let identity = self.identity.renewed(&node.users, &node.clock);
+        Self::of(node, identity.ok_or_else(ApiError::login_refused)?).await
+    }
+
+    /// Of a session that this node opened.
+    pub(crate) async fn of_session(admin: &Admin, token: &str) -> Result<Self, ApiError> {
+        let node = &admin.node;
+        let identity = admin.sessions.find(token, node.clock.now_ms());
+        let identity = identity.and_then(|identity| identity.renewed(&node.users, &node.clock));
+        Self::of(node, identity.ok_or_else(ApiError::login_refused)?).await
+    }
+
+    async fn of_request(parts: &Parts, admin: &Admin) -> Result<Self, ApiError> {
+        let node = &admin.node;
+        if let Some(Peer::Owner) = parts.extensions.get() {
+            return Self::of(node, Identity::owner()).await;
+        }
+        if let Some(token) = credentials(&parts.headers, "bearer") {
+            if !token.starts_with(sessions::PREFIX) {
+                return Self::log_in(node, parts, b"", Secret::new(token)).await;
+            }
+            return match delegate::session_elsewhere(node, token).await? {
+                Some(caller) => Ok(caller),
+                None => Self::of_session(admin, token).await,
+            };
+        }
+        let encoded = credentials(&parts.headers, "basic").ok_or_else(ApiError::login_needed)?;
+        let both = Base64::decode_vec(encoded).map_err(|_| ApiError::login_refused())?;
+        let mut halves = both.splitn(2, |byte| *byte == b':');
+        let (user, password) = halves
+            .next()
+            .zip(halves.next())
+            .ok_or_else(ApiError::login_refused)?;
+        Self::log_in(node, parts, user, Secret::new(password)).await
+    }
+}
+
+impl FromRequestParts<Admin> for Caller {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
+        if let Some(caller) = parts.extensions.get::<Self>() {
+            return Ok(caller.clone());
+        }
+        let caller = Self::of_request(parts, admin).await?;
+        if let Some(place) = parts.extensions.get::<Place>() {
+            place.slot.keep();
+            place.take(&caller.quota, &parts.method).await;
+            caller.confirm(&admin.node)?;
+        }
+        // For `read_body` and further extractors.
+        parts.extensions.insert(caller.clone());
+        Ok(caller)
+    }
+}
+
+/// A catalog from before this node joined may still have `guest`, or other deleted users.
+async fn wait_for_first_catalog(node: &Node) -> Result<(), ApiError> {
+    let Some(cluster) = &node.cluster else {
+        return Ok(());
+    };
+    let has_joined = || {
+        let is_listed = node.catalog.read().member(cluster.me()).is_some();
+        is_listed.then_some(()).ok_or(Unavailable::CatchingUp)
+    };
+    Ok(cluster.wait_for(dispatch::PATIENCE, has_joined).await?)
+}
+
+/// Of the header `Authorization`, if it has that scheme.
+pub(crate) fn credentials<'h>(headers: &'h HeaderMap, scheme: &str) -> Option<&'h str> {
+    let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
+    let (given, credentials) = value.split_once(' ')?;
+    given
+        .eq_ignore_ascii_case(scheme)
+        .then(|| credentials.trim())
+}
+
+/// 401 with that reason, unless it is.
+pub(crate) fn allowed(is_allowed: bool, reason: &str) -> Result<(), ApiError> {
+    if is_allowed {
+        Ok(())
+    } else {
+        Err(ApiError::not_authorised(reason))
+    }
+}
+
+const NOT_THAT_VHOST: &str = "User not authorised to access virtual host";

@@ -1,0 +1,195 @@
+//! `/api/vhost-limits` and `/api/user-limits`.
+
+use std::collections::BTreeMap;
+
+use menzil_model::{Name, text_of};
+use menzil_node::users::Directory;
+
+use crate::http::prelude::*;
+use crate::http::request::catalog::change;
+use crate::http::request::fields::Rest;
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct LimitBody {
+    /// The limit. A negative value means unlimited.
+    value: i64,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct VirtualHostLimits {
+    vhost: String,
+    /// `max-connections` and `max-queues`, where set.
+    value: BTreeMap<String, i64>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct UserLimits {
+    user: String,
+    /// `max-connections` and `max-channels`, where set.
+    value: BTreeMap<String, i64>,
+}
+
+/// Lists the limits of the virtual hosts visible to the user.
+#[cfg_attr(test, utoipa::path(get, path = "/api/vhost-limits", tag = "limits",
+    responses((status = 200, body = Listing<VirtualHostLimits>))))]
+pub(crate) async fn list_of_vhosts(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    query: Query,
+) -> Reply {
+    query.list(of_vhosts(&node, &caller.seen_vhosts(&node)))
+}
+
+/// Lists the limits of a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/vhost-limits/{vhost}", tag = "limits",
+    responses((status = 200, body = Listing<VirtualHostLimits>))))]
+pub(crate) async fn show_of_vhost(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+    query: Query,
+) -> Reply {
+    caller.check_sees(&node, &vhost)?;
+    query.list(of_vhosts(&node, &[Name::cut(vhost.as_bytes())]))
+}
+
+fn of_vhosts(node: &Node, names: &[Name]) -> Vec<Value> {
+    let catalog = node.catalog.read();
+    let limited = names.iter().filter_map(|name| {
+        let name = name.as_bytes();
+        let limits = &catalog.vhost(name).limits;
+        (!limits.0.is_empty()).then(|| {
+            json!(VirtualHostLimits {
+                vhost: text_of(name),
+                value: limits.0.clone()
+            })
+        })
+    });
+    limited.collect()
+}
+
+/// Sets `max-connections` or `max-queues` for a virtual host.
+#[cfg_attr(test, utoipa::path(
+    put,
+    path = "/api/vhost-limits/{vhost}/{name}",
+    tag = "limits",
+    request_body = LimitBody
+))]
+pub(crate) async fn put_of_vhost(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, name)): Path<(String, String)>,
+    Body(body): Body<LimitBody>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        draft.change_vhost(&vhost, |vhost| vhost.limits.0.extend([(name, body.value)]))
+    })
+    .await?;
+    no_content()
+}
+
+/// Clears a limit of a virtual host.
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/vhost-limits/{vhost}/{name}", tag = "limits")
+)]
+pub(crate) async fn delete_of_vhost(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, name)): Path<(String, String)>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        draft.change_vhost(&vhost, |vhost| {
+            vhost.limits.0.remove(&name);
+        })
+    })
+    .await?;
+    no_content()
+}
+
+/// Lists the limits of all users.
+#[cfg_attr(test, utoipa::path(get, path = "/api/user-limits", tag = "limits",
+    responses((status = 200, body = Listing<UserLimits>))))]
+pub(crate) async fn list_of_users(State(node): State<Arc<Node>>, query: Query) -> Reply {
+    blocking(move || {
+        query.list(node.users.look(|all| {
+            all.accounts()
+                .filter_map(|(user, _)| of_user(all, user))
+                .collect()
+        }))
+    })
+    .await
+}
+
+/// Lists the limits of a user. Users who are not administrators see only their own.
+#[cfg_attr(test, utoipa::path(get, path = "/api/user-limits/{user}", tag = "limits",
+    responses((status = 200, body = Listing<UserLimits>))))]
+pub(crate) async fn show_of_user(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(user): Path<String>,
+    query: Query,
+) -> Reply {
+    if caller.name() != user {
+        caller.administrator()?;
+    }
+    node.users.look(|all| {
+        all.account(user.as_bytes())
+            .ok_or_else(ApiError::not_found)?;
+        query.list(of_user(all, user.as_bytes()).into_iter().collect())
+    })
+}
+
+fn of_user(all: Directory<'_>, user: &[u8]) -> Option<Value> {
+    let limits = all.catalog.user_limits.get([user])?;
+    Some(json!(UserLimits {
+        user: text_of(user),
+        value: limits.0.clone()
+    }))
+}
+
+/// Sets `max-connections` or `max-channels` for a user.
+#[cfg_attr(test, utoipa::path(
+    put,
+    path = "/api/user-limits/{user}/{name}",
+    tag = "limits",
+    request_body = LimitBody
+))]
+pub(crate) async fn put_of_user(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((user, name)): Path<(String, String)>,
+    Body(body): Body<LimitBody>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        let done = draft.change_user_limits(&user, |limits| limits.0.extend([(name, body.value)]));
+        // An unknown user is 400 here, as in RabbitMQ.
+        done.map_err(|why| why.to_string().into())
+    })
+    .await?;
+    no_content()
+}
+
+/// Clears a limit of a user.
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/user-limits/{user}/{name}", tag = "limits")
+)]
+pub(crate) async fn delete_of_user(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((user, name)): Path<(String, String)>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        draft.change_user_limits(&user, |limits| {
+            limits.0.remove(&name);
+        })
+    })
+    .await?;
+    no_content()
+}

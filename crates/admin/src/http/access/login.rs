@@ -1,0 +1,133 @@
+//! `/api/login` and `/api/whoami`: session tokens and the current user.
+
+use axum::extract::Request;
+use axum::http::HeaderMap;
+use menzil_base::Secret;
+use menzil_node::cluster::Cluster;
+
+use super::caller::credentials;
+use crate::http::prelude::*;
+
+/// Returns the name and tags of the authenticated user.
+#[cfg_attr(test, utoipa::path(get, path = "/api/whoami", tag = "login",
+    responses((status = 200, body = CurrentUser))))]
+pub(crate) async fn whoami(caller: Caller, query: Query) -> Reply {
+    query.one(json!(user(&caller)))
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct LoginMethods {
+    /// Whether `/api/login/oauth2` is configured.
+    oauth2: bool,
+    /// Whether an access token is accepted as the password of an empty user name.
+    access_token: bool,
+}
+
+/// Returns the ways to log in that there are besides a password.
+#[cfg_attr(test, utoipa::path(get, path = "/api/login", tag = "login", security(()),
+    responses((status = 200, body = LoginMethods))))]
+pub(crate) async fn methods(State(node): State<Arc<Node>>) -> Reply {
+    let mut backends = node.settings.auth_backends.iter();
+    ok(&LoginMethods {
+        oauth2: menzil_node::login::authorization_server(&node).is_some(),
+        access_token: backends.any(|entry| entry.starts_with("oauth2")),
+    })
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+struct Login {
+    username: String,
+    password: String,
+}
+
+/// Logs in and creates a session.
+///
+/// Accepts JSON or a form. `token.value` in the response is a bearer token, valid for `expires_in`
+/// seconds or until the user's password changes.
+#[cfg_attr(test, utoipa::path(post, path = "/api/login", tag = "login", request_body = Login, security(()),
+    responses((status = 200, body = LoginSession))))]
+pub(crate) async fn log_in(State(admin): State<Admin>, request: Request) -> Reply {
+    let (parts, body) = request.into_parts();
+    // It is short and becomes no tree: a stranger takes nothing of what users share.
+    let body = crate::http::request::body::read_bounded(body, LOGIN_BYTES_MAX, None).await?;
+    let form = Query::parse(&body);
+    let is_form = !body.trim_ascii().starts_with(b"{");
+    let Login { username, password } = match form.text("username").filter(|_| is_form) {
+        Some(username) => Login {
+            username: username.to_owned(),
+            password: form.text("password").unwrap_or_default().to_owned(),
+        },
+        None => crate::http::request::body::parse(&body)?,
+    };
+    let (user, password) = (username.as_bytes(), Secret::new(password));
+    let caller = Caller::log_in(&admin.node, &parts, user, password).await?;
+    ok(&open_session(&admin, &caller)?)
+}
+
+pub(crate) fn open_session(admin: &Admin, caller: &Caller) -> Result<LoginSession, ApiError> {
+    let Admin { node, sessions, .. } = admin;
+    let now_ms = node.clock.now_ms();
+    let proof_ends_ms = caller.identity.expires_at_ms.unwrap_or(u64::MAX);
+    let lasts_ms = proof_ends_ms
+        .saturating_sub(now_ms)
+        .min(node.settings.http_session_seconds * 1000);
+    let issuer = node.cluster.as_ref().map(Cluster::me);
+    let token = sessions.open((caller.identity.clone(), issuer), now_ms, lasts_ms);
+    let token = token.ok_or_else(|| ApiError::unavailable("too many sessions are open"))?;
+    Ok(LoginSession {
+        user: user(caller),
+        token: SessionToken {
+            r#type: "bearer",
+            value: token,
+        },
+        expires_in: lasts_ms / 1000,
+    })
+}
+
+/// Logs out and invalidates the bearer token.
+#[cfg_attr(test, utoipa::path(delete, path = "/api/login", tag = "login"))]
+pub(crate) async fn log_out(State(admin): State<Admin>, headers: HeaderMap) -> Reply {
+    if let Some(token) = credentials(&headers, "bearer") {
+        admin.sessions.close(token);
+        crate::http::cluster::delegate::log_out(&admin.node, token).await?;
+    }
+    no_content()
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct LoginSession {
+    user: CurrentUser,
+    token: SessionToken,
+    /// Seconds until the token expires.
+    expires_in: u64,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct SessionToken {
+    r#type: &'static str,
+    value: String,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct CurrentUser {
+    name: String,
+    tags: Vec<String>,
+    /// False for a user of an external authentication backend.
+    is_internal_user: bool,
+}
+
+fn user(caller: &Caller) -> CurrentUser {
+    CurrentUser {
+        name: caller.name(),
+        tags: caller.identity.tags.names().to_vec(),
+        is_internal_user: caller.identity.stamp.is_some(),
+    }
+}
+
+pub(crate) const LOGIN_BYTES_MAX: usize = 16 << 10;

@@ -1,0 +1,336 @@
+//! `/api/permissions` and `/api/topic-permissions`.
+
+use menzil_node::catalog::{Expression, Permission, TopicPermission};
+use menzil_node::changes::ChangeError;
+
+use crate::definitions::export;
+use crate::http::prelude::*;
+use crate::http::request::catalog::{change, removed};
+use crate::http::request::fields::Rest;
+
+/// Lists all permissions.
+#[cfg_attr(test, utoipa::path(get, path = "/api/permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::Permission>))))]
+pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
+    query.list(find(node, &caller, Kind::Resources, None, None).await?)
+}
+
+/// Lists the permissions in a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/vhosts/{vhost}/permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::Permission>))))]
+pub(crate) async fn list_of_vhost(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+    query: Query,
+) -> Reply {
+    query.list(find(node, &caller, Kind::Resources, Some(vhost), None).await?)
+}
+
+/// Lists the permissions of a user.
+#[cfg_attr(test, utoipa::path(get, path = "/api/users/{user}/permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::Permission>))))]
+pub(crate) async fn list_of_user(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(user): Path<String>,
+    query: Query,
+) -> Reply {
+    query.list(find(node, &caller, Kind::Resources, None, Some(user)).await?)
+}
+
+/// Lists all topic permissions.
+#[cfg_attr(test, utoipa::path(get, path = "/api/topic-permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::TopicPermission>))))]
+pub(crate) async fn list_topics(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    query: Query,
+) -> Reply {
+    query.list(find(node, &caller, Kind::Topics, None, None).await?)
+}
+
+/// Lists the topic permissions in a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/vhosts/{vhost}/topic-permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::TopicPermission>))))]
+pub(crate) async fn list_topics_of_vhost(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+    query: Query,
+) -> Reply {
+    query.list(find(node, &caller, Kind::Topics, Some(vhost), None).await?)
+}
+
+/// Lists the topic permissions of a user.
+#[cfg_attr(test, utoipa::path(get, path = "/api/users/{user}/topic-permissions", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::TopicPermission>))))]
+pub(crate) async fn list_topics_of_user(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(user): Path<String>,
+    query: Query,
+) -> Reply {
+    query.list(find(node, &caller, Kind::Topics, None, Some(user)).await?)
+}
+
+/// Returns a user's permissions in a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/permissions/{vhost}/{user}", tag = "permissions",
+    responses((status = 200, body = schemas::Permission))))]
+pub(crate) async fn show(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, user)): Path<(String, String)>,
+    query: Query,
+) -> Reply {
+    let mut found = find(node, &caller, Kind::Resources, Some(vhost), Some(user)).await?;
+    query.one(found.pop().ok_or_else(ApiError::not_found)?)
+}
+
+/// Regular expressions matched against queue and exchange names.
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct PermissionBody {
+    configure: String,
+    write: String,
+    read: String,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+impl From<PermissionBody> for Permission {
+    fn from(body: PermissionBody) -> Self {
+        let [configure, write, read] = [body.configure, body.write, body.read].map(Expression::new);
+        Self {
+            configure,
+            write,
+            read,
+        }
+    }
+}
+
+/// Sets a user's permissions in a virtual host. Also applies to open connections.
+#[cfg_attr(test, utoipa::path(
+    put,
+    path = "/api/permissions/{vhost}/{user}",
+    tag = "permissions",
+    request_body = PermissionBody
+))]
+pub(crate) async fn put(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, user)): Path<(String, String)>,
+    Body(body): Body<PermissionBody>,
+) -> Reply {
+    created(
+        change(node, caller, move |draft| {
+            draft
+                .set_permission(&user, &vhost, body.into())
+                .map_err(as_mistake)
+        })
+        .await?,
+    )
+}
+
+/// Revokes a user's permissions in a virtual host.
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/permissions/{vhost}/{user}", tag = "permissions")
+)]
+pub(crate) async fn delete(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, user)): Path<(String, String)>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        draft.clear_permission(&user, &vhost)
+    })
+    .await?;
+    no_content()
+}
+
+/// Lists a user's topic permissions in a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/topic-permissions/{vhost}/{user}", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::TopicPermission>))))]
+pub(crate) async fn show_topics(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, user)): Path<(String, String)>,
+    query: Query,
+) -> Reply {
+    let found = find(node, &caller, Kind::Topics, Some(vhost), Some(user)).await?;
+    if found.is_empty() {
+        Err(ApiError::not_found())
+    } else {
+        query.list(found)
+    }
+}
+
+/// Regular expressions matched against routing keys and binding keys.
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct TopicPermissionBody {
+    exchange: String,
+    write: String,
+    read: String,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// Sets a user's topic permissions for one exchange.
+#[cfg_attr(test, utoipa::path(
+    put,
+    path = "/api/topic-permissions/{vhost}/{user}",
+    tag = "permissions",
+    request_body = TopicPermissionBody
+))]
+pub(crate) async fn put_topic(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, user)): Path<(String, String)>,
+    Body(body): Body<TopicPermissionBody>,
+) -> Reply {
+    // A slip of the pen would leave the exchange that was meant open to all keys.
+    let shard = node.shards.get(vhost.as_bytes());
+    if shard.is_some_and(|shard| {
+        shard.look(|shard| {
+            shard
+                .topology()
+                .exchange(body.exchange.as_bytes())
+                .is_none()
+        })
+    }) {
+        return Err(ApiError::bad_request(format_args!(
+            "exchange: no_such_exchange {:?}",
+            body.exchange
+        )));
+    }
+    let [write, read] = [body.write, body.read].map(Expression::new);
+    let is_new = change(node, caller, move |draft| {
+        draft
+            .set_topic_permission(
+                [&user, &vhost, &body.exchange],
+                TopicPermission { write, read },
+            )
+            .map_err(as_mistake)
+    });
+    created(is_new.await?)
+}
+
+/// Clears a user's topic permissions for all exchanges of a virtual host.
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/topic-permissions/{vhost}/{user}",
+        tag = "permissions"
+    )
+)]
+pub(crate) async fn delete_topics(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, user)): Path<(String, String)>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        let all = &mut draft.catalog.topic_permissions;
+        removed(all.remove_where(|[whose, place, _]| {
+            whose.as_bytes() == user.as_bytes() && place.as_bytes() == vhost.as_bytes()
+        }))
+    })
+    .await?;
+    no_content()
+}
+
+/// Clears a user's topic permissions for one exchange.
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/topic-permissions/{vhost}/{user}/{exchange}",
+        tag = "permissions"
+    )
+)]
+pub(crate) async fn delete_topic(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, user, exchange)): Path<(String, String, String)>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        removed(
+            draft
+                .catalog
+                .topic_permissions
+                .remove([user, vhost, exchange]),
+        )
+    })
+    .await?;
+    no_content()
+}
+
+/// Returns a user's topic permissions for one exchange, as a list.
+#[cfg_attr(test, utoipa::path(get, path = "/api/topic-permissions/{vhost}/{user}/{exchange}", tag = "permissions",
+    responses((status = 200, body = Listing<schemas::TopicPermission>))))]
+pub(crate) async fn show_topic(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, user, exchange)): Path<(String, String, String)>,
+    query: Query,
+) -> Reply {
+    let mut found = find(node, &caller, Kind::Topics, Some(vhost), Some(user)).await?;
+    found.retain(|one| has(one, "exchange", &exchange));
+    if found.is_empty() {
+        Err(ApiError::not_found())
+    } else {
+        query.list(found)
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Kind {
+    Resources,
+    Topics,
+}
+
+/// All of a kind, or those of a virtual host or user, which must be there.
+async fn find(
+    node: Arc<Node>,
+    caller: &Caller,
+    kind: Kind,
+    vhost: Option<String>,
+    user: Option<String>,
+) -> Result<Vec<Value>, ApiError> {
+    if let Some(vhost) = &vhost {
+        caller.check_enters(&node, vhost)?;
+    }
+    blocking(move || {
+        node.users.look(|all| {
+            let users = match user.as_deref().map(str::as_bytes) {
+                Some(user) => vec![(user, all.account(user).ok_or_else(ApiError::not_found)?)],
+                None => all.accounts().collect(),
+            };
+            let found = users.into_iter().flat_map(|(user, _)| match kind {
+                Kind::Resources => export::permissions(&node, all, user),
+                Kind::Topics => export::topic_permissions(all, user),
+            });
+            Ok(found
+                .filter(|one| vhost.as_ref().is_none_or(|vhost| has(one, "vhost", vhost)))
+                .collect())
+        })
+    })
+    .await
+}
+
+fn has(object: &Value, field: &str, text: &str) -> bool {
+    object.get(field).is_some_and(|value| value == text)
+}
+
+/// RabbitMQ answers 400 here, not 404.
+fn as_mistake(error: ChangeError) -> ChangeError {
+    if matches!(
+        error,
+        ChangeError::NoUser(_) | ChangeError::NoVirtualHost(_)
+    ) {
+        return "vhost_or_user_not_found".to_owned().into();
+    }
+    error
+}

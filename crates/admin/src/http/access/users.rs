@@ -1,0 +1,207 @@
+//! `/api/users`: lists, creates, updates and deletes users.
+
+use axum::http::HeaderMap;
+use axum::http::header::IF_NONE_MATCH;
+use menzil_base::Secret;
+use menzil_base::password::{Hashing, StoredPassword};
+use menzil_node::catalog::{Limits, TagList};
+use menzil_node::changes::{ChangeError, Draft};
+
+use crate::definitions::export;
+use crate::http::prelude::*;
+use crate::http::request::catalog::change;
+use crate::http::request::fields::Rest;
+
+/// Lists all users.
+#[cfg_attr(test, utoipa::path(get, path = "/api/users", tag = "users",
+    responses((status = 200, body = Listing<schemas::User>))))]
+pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
+    blocking(move || {
+        query.list(
+            node.users
+                .look(|all| all.accounts().map(|one| export::user(all, one)).collect()),
+        )
+    })
+    .await
+}
+
+/// Lists the users who have no permissions in any virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/users/without-permissions", tag = "users",
+    responses((status = 200, body = Listing<schemas::User>))))]
+pub(crate) async fn without_permissions(State(node): State<Arc<Node>>, query: Query) -> Reply {
+    blocking(move || {
+        node.users.look(|all| {
+            let without = all
+                .accounts()
+                .filter(|(name, _)| export::permissions(&node, all, name).is_empty());
+            query.list(without.map(|one| export::user(all, one)).collect())
+        })
+    })
+    .await
+}
+
+/// Returns a user.
+#[cfg_attr(test, utoipa::path(get, path = "/api/users/{user}", tag = "users",
+    responses((status = 200, body = schemas::User))))]
+pub(crate) async fn show(
+    State(node): State<Arc<Node>>,
+    Path(user): Path<String>,
+    query: Query,
+) -> Reply {
+    let name = user.as_bytes();
+    let found = node
+        .users
+        .look(|all| Some(export::user(all, (name, all.account(name)?))));
+    query.one(found.ok_or_else(ApiError::not_found)?)
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct UserBody {
+    password: Option<String>,
+    password_hash: Option<String>,
+    /// The algorithm used to hash `password`. Default: the `password_hashing` setting.
+    #[cfg_attr(test, schema(value_type = Option<String>))]
+    #[serde(default, deserialize_with = "unless_empty")]
+    hashing_algorithm: Option<Hashing>,
+    /// A list or a comma-separated string. Required by `PUT`.
+    #[cfg_attr(test, schema(value_type = Option<Vec<String>>))]
+    tags: Option<TagList>,
+    #[cfg_attr(test, schema(value_type = Option<Object>))]
+    limits: Option<Limits>,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// Some clients send an empty text for what is not set.
+fn unless_empty<'de, D: serde::Deserializer<'de>>(given: D) -> Result<Option<Hashing>, D::Error> {
+    let name = Option::<String>::deserialize(given)?.filter(|name| !name.is_empty());
+    serde_json::from_value(name.into()).map_err(serde::de::Error::custom)
+}
+
+/// Creates a user, or replaces its password and tags.
+///
+/// Without `password` or `password_hash`, the user cannot log in with a password. With the header
+/// `If-None-Match: *`, an existing user is not changed and the response is 412.
+#[cfg_attr(test, utoipa::path(put, path = "/api/users/{user}", tag = "users", request_body = UserBody))]
+pub(crate) async fn put(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(user): Path<String>,
+    headers: HeaderMap,
+    Body(body): Body<UserBody>,
+) -> Reply {
+    if body.tags.is_none() {
+        return Err(ApiError::bad_request("tags_not_present"));
+    }
+    let must_be_new = headers.get(IF_NONE_MATCH).is_some_and(|value| value == "*");
+    let is_owner = caller.identity.is_owner;
+    let is_new = change(node, caller, move |draft| {
+        if must_be_new && draft.directory().account(user.as_bytes()).is_some() {
+            return Err(ChangeError::UserExists(user));
+        }
+        check_unprotected(draft, &user, is_owner)?;
+        body.enter(draft, &user, (StoredPassword::None, Vec::new()))
+    });
+    created(is_new.await?)
+}
+
+/// Changes the given fields of an existing user, and keeps the others.
+#[cfg_attr(test, utoipa::path(patch, path = "/api/users/{user}", tag = "users", request_body = UserBody))]
+pub(crate) async fn patch(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(user): Path<String>,
+    Body(body): Body<UserBody>,
+) -> Reply {
+    let is_owner = caller.identity.is_owner;
+    change(node, caller, move |draft| {
+        check_unprotected(draft, &user, is_owner)?;
+        let account = draft.directory().account(user.as_bytes());
+        let account = account.ok_or(ChangeError::Absent)?;
+        let before = (account.password(), account.tags());
+        body.enter(draft, &user, before)
+    })
+    .await?;
+    no_content()
+}
+
+impl UserBody {
+    /// The given password and tags stand for those that the body leaves out. True if the user is
+    /// new. Passwords are hashed in the catalog's turn, so one at a time: each takes 19 MiB.
+    fn enter(
+        self,
+        draft: &mut Draft<'_>,
+        user: &str,
+        (mut password, tags): (StoredPassword, Vec<String>),
+    ) -> Result<bool, ChangeError> {
+        if self.password.is_some() || self.password_hash.is_some() {
+            let hashing = self
+                .hashing_algorithm
+                .unwrap_or(draft.settings.password_hashing);
+            password =
+                StoredPassword::given(self.password.map(Secret::new), self.password_hash, hashing)?;
+        }
+        let tags = self.tags.map_or(tags, |given| given.names());
+        let is_new = draft.put_user(user, password, tags)?;
+        draft.change_user_limits(user, |limits| {
+            limits.0.extend(self.limits.unwrap_or_default().0);
+        })?;
+        Ok(is_new)
+    }
+}
+
+/// Deletes a user and closes its connections.
+#[cfg_attr(test, utoipa::path(delete, path = "/api/users/{user}", tag = "users"))]
+pub(crate) async fn delete(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(user): Path<String>,
+) -> Reply {
+    let is_owner = caller.identity.is_owner;
+    change(node, caller, move |draft| {
+        check_unprotected(draft, &user, is_owner)?;
+        draft.delete_user(&user)
+    })
+    .await?;
+    no_content()
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct UserNames {
+    users: Vec<String>,
+}
+
+/// Deletes the listed users. Unknown and protected users are skipped.
+#[cfg_attr(test, utoipa::path(post, path = "/api/users/bulk-delete", tag = "users", request_body = UserNames))]
+pub(crate) async fn bulk_delete(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Body(body): Body<UserNames>,
+) -> Reply {
+    let is_owner = caller.identity.is_owner;
+    change(node, caller, move |draft| {
+        for user in &body.users {
+            let is_there = draft.directory().account(user.as_bytes()).is_some();
+            if is_there && check_unprotected(draft, user, is_owner).is_ok() {
+                draft.delete_user(user)?;
+            }
+        }
+        Ok(())
+    })
+    .await?;
+    no_content()
+}
+
+/// A user with the tag `protected` is changed over the data folder's socket only.
+fn check_unprotected(draft: &Draft<'_>, user: &str, is_owner: bool) -> Result<(), ChangeError> {
+    let user = draft.catalog.users.get([user]).filter(|_| !is_owner);
+    if user.is_some_and(|user| user.tags.iter().any(|tag| tag == "protected")) {
+        return Err("Protected users cannot be modified via the HTTP API"
+            .to_owned()
+            .into());
+    }
+    Ok(())
+}

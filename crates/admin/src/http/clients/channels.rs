@@ -1,0 +1,160 @@
+//! `/api/channels`: lists and shows channels.
+
+use std::borrow::Cow;
+
+use menzil_base::host;
+use menzil_core::ChannelView;
+use menzil_model::{ConnectionId, Map};
+use menzil_node::driver::connection_view::ConnectionView;
+use menzil_node::views;
+
+use super::{connections, consumers};
+use crate::history::Reading;
+use crate::http::prelude::*;
+use crate::http::request::read_request::{ReadRequest, extend, found, text};
+use crate::http::response::list::Listed;
+use crate::http::response::rates::Rates;
+
+/// Lists channels. Users without the `monitoring` tag see only their own.
+#[cfg_attr(test, utoipa::path(get, path = "/api/channels", tag = "channels",
+    responses((status = 200, body = Listing<schemas::Channel>))))]
+pub(crate) async fn list(request: ReadRequest) -> Reply {
+    request
+        .answer(|request, rates| listed(request, rates, connections::seen(request)))
+        .await
+}
+
+/// Lists the channels of a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/vhosts/{vhost}/channels", tag = "channels",
+    responses((status = 200, body = Listing<schemas::Channel>))))]
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
+}
+
+/// Lists the channels of a connection.
+#[cfg_attr(test, utoipa::path(get, path = "/api/connections/{name}/channels", tag = "channels",
+    responses((status = 200, body = Listing<schemas::Channel>))))]
+pub(crate) async fn list_of(request: ReadRequest, Path(name): Path<String>) -> Reply {
+    request
+        .answer(move |request, rates| listed(request, rates, [connections::find(request, &name)?]))
+        .await
+}
+
+/// Returns a channel and its consumers.
+#[cfg_attr(test, utoipa::path(get, path = "/api/channels/{name}", tag = "channels",
+    params(("consumer_details" = Option<bool>, Query, description = "`false` leaves the consumers out")),
+    responses((status = 200, body = schemas::Channel))))]
+pub(crate) async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
+    request
+        .answer(move |request, rates| one(request, rates, &name))
+        .await
+}
+
+fn one(request: &ReadRequest, rates: &Rates<'_>, name: &str) -> Reply {
+    let connection = connections::find(request, found(name.rsplit_once(' '))?.0)?;
+    let shard = &connection.shard;
+    let mut own = views::channels(shard).filter(|one| one.key.connection == connection.link.id);
+    let channel = found(own.find(|one| connection.channel_name(one.key.channel) == name))?;
+    let has_consumers = request.query.text("consumer_details") != Some("false");
+    let all = has_consumers.then(|| views::consumers_with_progress(shard));
+    let own = all
+        .into_iter()
+        .flatten()
+        .filter(|(one, _)| one.channel == channel.key);
+    let details: Value = own
+        .map(|one| consumers::json(request, shard, one))
+        .collect();
+    let mut object = json(&connection, &channel, rates);
+    extend(&mut object, json!({ "consumer_details": details }));
+    request.query.one(object)
+}
+
+fn listed(
+    request: &ReadRequest,
+    rates: &Rates<'_>,
+    of: impl IntoIterator<Item = ConnectionView>,
+) -> Reply {
+    let of: Map<ConnectionId, _> = of.into_iter().map(|one| (one.link.id, one)).collect();
+    let mut items = Vec::new();
+    for channel in request
+        .shards
+        .iter()
+        .flat_map(|shard| views::channels(shard))
+    {
+        if let Some(connection) = of.get(&channel.key.connection) {
+            let name = connection.channel_name(channel.key.channel);
+            items.push(Item {
+                name,
+                connection,
+                channel,
+                rates,
+            });
+        }
+    }
+    items.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+    request.query.list(items)
+}
+
+struct Item<'a> {
+    name: String,
+    connection: &'a ConnectionView,
+    channel: ChannelView,
+    rates: &'a Rates<'a>,
+}
+
+impl Listed for Item<'_> {
+    const SEARCHED: &'static [&'static str] = &["user", "client_name"];
+
+    fn name(&self) -> Cow<'_, str> {
+        Cow::from(&self.name)
+    }
+
+    fn json(&self) -> Value {
+        json(self.connection, &self.channel, self.rates)
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        let (connection, channel) = (self.connection, &self.channel);
+        Some(match path {
+            "name" => self.name().into(),
+            "vhost" => text(&connection.shard.name).into(),
+            "user" => text(&connection.opened.user).into(),
+            "client_name" => connection.client_name().into(),
+            "number" => channel.key.channel.number().into(),
+            "confirm" => channel.confirms.is_some().into(),
+            "transactional" => channel.uncommitted.is_some().into(),
+            "consumer_count" => channel.consumers.into(),
+            "prefetch_count" => channel.prefetch.into(),
+            "global_prefetch_count" => channel.global_prefetch.into(),
+            "messages_unacknowledged" => channel.unsettled.into(),
+            "messages_unconfirmed" => connection.unconfirmed(channel.key.channel).into(),
+            _ => self.rates.field(&Reading::of_channel(channel), path)?,
+        })
+    }
+}
+
+fn json(connection: &ConnectionView, channel: &ChannelView, rates: &Rates<'_>) -> Value {
+    let id = channel.key.channel;
+    let (publishes, settles) = channel.uncommitted.unwrap_or_default();
+    let mut object = json!({
+        "name": connection.channel_name(id),
+        "number": id.number(),
+        "node": host::node_name(),
+        "state": "running",
+        "vhost": text(&connection.shard.name),
+        "user": text(&connection.opened.user),
+        "client_name": connection.client_name(),
+        "connection_details": connections::details(connection),
+        "confirm": channel.confirms.is_some(),
+        "transactional": channel.uncommitted.is_some(),
+        "consumer_count": channel.consumers,
+        "prefetch_count": channel.prefetch,
+        "global_prefetch_count": channel.global_prefetch,
+        "messages_unacknowledged": channel.unsettled,
+        "messages_unconfirmed": connection.unconfirmed(id),
+        "messages_uncommitted": publishes,
+        "acks_uncommitted": settles,
+    });
+    rates.add(&mut object, Reading::of_channel(channel));
+    object
+}

@@ -1,0 +1,279 @@
+//! `/api/connections`: lists, shows and closes client connections of every protocol.
+
+use std::borrow::Cow;
+use std::sync::atomic::Ordering;
+
+use axum::http::HeaderMap;
+use menzil_base::{host, log, tls};
+use menzil_model::text_of;
+use menzil_node::driver::connection_view::{ClientInfo, ConnectionView};
+use menzil_node::users::Tag;
+use menzil_node::views;
+
+use crate::definitions::json_of;
+use crate::history::Reading;
+use crate::http::access::caller::allowed;
+use crate::http::prelude::*;
+use crate::http::request::read_request::{ReadRequest, extend, found, text};
+use crate::http::response::list::Listed;
+use crate::http::response::rates::Rates;
+
+/// Lists connections. Users without the `monitoring` tag see only their own.
+#[cfg_attr(test, utoipa::path(get, path = "/api/connections", tag = "connections",
+    responses((status = 200, body = Listing<schemas::Connection>))))]
+pub(crate) async fn list(request: ReadRequest) -> Reply {
+    request
+        .answer(|request, rates| listed(request, rates, seen(request)))
+        .await
+}
+
+/// Lists the connections of a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/vhosts/{vhost}/connections", tag = "connections",
+    responses((status = 200, body = Listing<schemas::Connection>))))]
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
+}
+
+/// Lists the connections of a user.
+#[cfg_attr(test, utoipa::path(get, path = "/api/connections/username/{user}", tag = "connections",
+    responses((status = 200, body = Listing<schemas::Connection>))))]
+pub(crate) async fn list_of_user(request: ReadRequest, Path(user): Path<String>) -> Reply {
+    request
+        .answer(move |request, rates| listed(request, rates, of_user(request, &user)))
+        .await
+}
+
+/// Returns a connection.
+#[cfg_attr(test, utoipa::path(get, path = "/api/connections/{name}", tag = "connections",
+    responses((status = 200, body = schemas::Connection))))]
+pub(crate) async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
+    request
+        .answer(move |request, rates| {
+            request
+                .query
+                .one(json(request, &find(request, &name)?, rates))
+        })
+        .await
+}
+
+/// Closes a connection.
+#[cfg_attr(test, utoipa::path(delete, path = "/api/connections/{name}", tag = "connections", params(
+    ("X-Reason" = Option<String>, Header, description = "The close reason sent to an AMQP client"),
+)))]
+pub(crate) async fn close(
+    request: ReadRequest,
+    Path(name): Path<String>,
+    headers: HeaderMap,
+) -> Reply {
+    request
+        .answer(move |request, _| {
+            let connection = find(request, &name)?;
+            allowed(may_close(&request.caller, &connection), NOT_OWN)?;
+            close_all(&request.caller, [connection], &headers)
+        })
+        .await
+}
+
+/// Closes all connections of a user.
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/connections/username/{user}", tag = "connections")
+)]
+pub(crate) async fn close_of_user(
+    request: ReadRequest,
+    Path(user): Path<String>,
+    headers: HeaderMap,
+) -> Reply {
+    allowed(
+        request.caller.has(Tag::Administrator) || request.caller.name() == user,
+        NOT_OWN,
+    )?;
+    request
+        .answer(move |request, _| close_all(&request.caller, of_user(request, &user), &headers))
+        .await
+}
+
+fn close_all(
+    caller: &Caller,
+    all: impl IntoIterator<Item = ConnectionView>,
+    headers: &HeaderMap,
+) -> Reply {
+    let reason = headers
+        .get("x-reason")
+        .map(axum::http::HeaderValue::as_bytes);
+    let reason = text_of(reason.unwrap_or(b"Closed via management plugin"));
+    for ConnectionView { link, .. } in all.into_iter().filter(|one| may_close(caller, one)) {
+        log::info(
+            "connection closed by an operator",
+            &[("connection", &link.id), ("by", &caller.name())],
+        );
+        link.close(&reason);
+    }
+    no_content()
+}
+
+fn may_close(caller: &Caller, connection: &ConnectionView) -> bool {
+    caller.has(Tag::Administrator) || caller.owns(connection)
+}
+
+pub(crate) fn seen(request: &ReadRequest) -> impl Iterator<Item = ConnectionView> {
+    views::connections(&request.node).filter(|one| request.sees(one))
+}
+
+fn of_user(request: &ReadRequest, user: &str) -> impl Iterator<Item = ConnectionView> {
+    seen(request).filter(|one| one.opened.user.as_bytes() == user.as_bytes())
+}
+
+pub(crate) fn find(request: &ReadRequest, name: &str) -> Result<ConnectionView, ApiError> {
+    let peer = name.split(' ').next().and_then(|peer| peer.parse().ok());
+    let mut all = views::connections(&request.node);
+    let connection = found(all.find(|one| Some(one.link.peer) == peer && one.name() == name))?;
+    allowed(request.sees(&connection), NOT_OWN).map(|()| connection)
+}
+
+pub(crate) fn listed(
+    request: &ReadRequest,
+    rates: &Rates<'_>,
+    all: impl Iterator<Item = ConnectionView>,
+) -> Reply {
+    let mut items: Vec<_> = all
+        .map(|one| Item {
+            name: one.name(),
+            connection: one,
+            request,
+            rates,
+        })
+        .collect();
+    items.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+    request.query.list(items)
+}
+
+struct Item<'a> {
+    name: String,
+    connection: ConnectionView,
+    request: &'a ReadRequest,
+    rates: &'a Rates<'a>,
+}
+
+impl Listed for Item<'_> {
+    const SEARCHED: &'static [&'static str] = &["user", "client_name"];
+
+    fn name(&self) -> Cow<'_, str> {
+        Cow::from(&self.name)
+    }
+
+    fn json(&self) -> Value {
+        json(self.request, &self.connection, self.rates)
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        let ConnectionView {
+            link,
+            shard,
+            opened,
+        } = &self.connection;
+        Some(match path {
+            "name" => self.name().into(),
+            "client_name" => self.connection.client_name().into(),
+            "vhost" => text(&shard.name).into(),
+            "user" => text(&opened.user).into(),
+            "protocol" => self.connection.protocol().into(),
+            "state" => self.request.node.alarms.state_of(&link.flow).into(),
+            "connected_at" => opened.at_ms.into(),
+            "peer_host" => link.peer.ip().to_string().into(),
+            "ssl" => link.tls().is_some().into(),
+            "timeout" => opened.handshake.timeout_seconds.into(),
+            "send_pend" => link.pending_bytes.load(Ordering::Relaxed).into(),
+            "channels" => shard.look(|shard| shard.channel_count(link.id)).into(),
+            _ => match path.strip_prefix("client_properties.") {
+                Some(key) => client_property(&self.connection, key)?,
+                None => self
+                    .rates
+                    .field(&Reading::of_connection(&self.connection), path)?,
+            },
+        })
+    }
+}
+
+/// A client property if it is a string, null if it is absent, and otherwise `None`.
+fn client_property(connection: &ConnectionView, key: &str) -> Option<Value> {
+    match &connection.opened.handshake.client {
+        ClientInfo::Id(id) => Some((key == "client_id").then(|| text_of(id)).into()),
+        ClientInfo::Properties(all) | ClientInfo::Container(_, all) => {
+            match all.find(key.as_bytes()) {
+                Some(menzil_model::Value::LongString(value)) => Some(text_of(value).into()),
+                None if !key.contains('.') => Some(Value::Null),
+                Some(_) | None => None,
+            }
+        }
+    }
+}
+
+/// What other objects say of their connection.
+pub(crate) fn details(connection: &ConnectionView) -> Value {
+    let peer = connection.link.peer;
+    json!({ "name": connection.name(), "peer_host": peer.ip(), "peer_port": peer.port() })
+}
+
+fn json(request: &ReadRequest, connection: &ConnectionView, rates: &Rates<'_>) -> Value {
+    let ConnectionView {
+        link,
+        shard,
+        opened,
+    } = connection;
+    let mut object = json!({
+        "node": host::node_name(),
+        "type": "network",
+        "client_name": connection.client_name(),
+        "protocol": connection.protocol(),
+        "state": request.node.alarms.state_of(&link.flow),
+        "vhost": text(&shard.name),
+        "user": text(&opened.user),
+        "host": opened.local.ip(),
+        "port": opened.local.port(),
+        "connected_at": opened.at_ms,
+        "send_pend": link.pending_bytes.load(Ordering::Relaxed),
+    });
+    let handshake = &opened.handshake;
+    if let Some(channels) = &handshake.channels {
+        let negotiated = json!({
+            "auth_mechanism": channels.auth_mechanism,
+            "channels": shard.look(|shard| shard.channel_count(link.id)),
+            "channel_max": channels.channel_max,
+            "frame_max": channels.frame_max,
+        });
+        extend(&mut object, negotiated);
+    }
+    let properties = match &handshake.client {
+        ClientInfo::Properties(properties) => json_of(properties),
+        ClientInfo::Container(container, properties) => {
+            extend(&mut object, json!({ "container_id": text(container) }));
+            json_of(properties)
+        }
+        ClientInfo::Id(client_id) => json!({ "client_id": text_of(client_id) }),
+    };
+    let client = json!({ "timeout": handshake.timeout_seconds, "client_properties": properties });
+    extend(&mut object, client);
+    extend(&mut object, of_tls(link.tls()));
+    extend(&mut object, details(connection));
+    rates.add(&mut object, Reading::of_connection(connection));
+    object
+}
+
+fn of_tls(tls: Option<&tls::Details>) -> Value {
+    let peer = tls.and_then(|tls| tls.peer.as_ref());
+    let time = |seconds: u64| log::timestamp(seconds * 1000).replace(".000", "");
+    let validity = peer.map(|one| format!("{} - {}", time(one.not_before), time(one.not_after)));
+    json!({
+        "ssl": tls.is_some(),
+        "ssl_protocol": tls.map(|tls| tls.protocol),
+        "ssl_key_exchange": tls.map(|tls| &tls.key_exchange),
+        "ssl_cipher": tls.map(|tls| &tls.cipher),
+        "ssl_hash": tls.map(|tls| &tls.hash),
+        "peer_cert_subject": peer.map(|one| &one.subject),
+        "peer_cert_issuer": peer.map(|one| &one.issuer),
+        "peer_cert_validity": validity,
+    })
+}
+
+const NOT_OWN: &str = "User not authorised to access object";

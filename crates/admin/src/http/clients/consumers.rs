@@ -1,0 +1,180 @@
+//! `/api/consumers`: lists consumers.
+
+use std::borrow::Cow;
+
+use menzil_base::config::Protocol;
+use menzil_base::host;
+use menzil_core::{ConsumerProgress, ConsumerView};
+use menzil_node::driver::connection_view::ConnectionView;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+
+use super::connections;
+use crate::definitions::json_of;
+use crate::doctor::{Activity, ConsumerState};
+use crate::http::objects::streams;
+use crate::http::prelude::*;
+use crate::http::request::read_request::{ReadRequest, text};
+use crate::http::response::list::Listed;
+
+/// Lists the consumers of all virtual hosts.
+#[cfg_attr(test, utoipa::path(get, path = "/api/consumers", tag = "channels", params(Selection),
+    responses((status = 200, body = Listing<schemas::Consumer>))))]
+pub(crate) async fn list(request: ReadRequest) -> Reply {
+    request.answer(|request, _| all(request)).await
+}
+
+/// Lists the consumers of a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/consumers/{vhost}", tag = "channels", params(Selection),
+    responses((status = 200, body = Listing<schemas::Consumer>))))]
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
+}
+
+/// The query parameters that select consumers.
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(test, into_params(parameter_in = Query))]
+struct Selection {
+    /// Only the consumers of this queue.
+    queue: Option<String>,
+    /// Only those of the connection with this name.
+    connection: Option<String>,
+    /// Only those on channels with this number.
+    channel: Option<u64>,
+    /// Only those in this state. `sort=state` lists stuck and rejecting consumers first.
+    state: Option<String>,
+}
+
+fn all(request: &ReadRequest) -> Reply {
+    let given = |key| request.query.text(key).map(str::to_owned);
+    let selection = Selection {
+        queue: given("queue"),
+        connection: given("connection"),
+        channel: request.query.number("channel")?,
+        state: given("state"),
+    };
+    let connection = selection
+        .connection
+        .map(|name| connections::find(request, &name));
+    let connection = connection.transpose()?.map(|one| one.link.id);
+    let mut items = Vec::new();
+    for shard in &request.shards {
+        let mut all: Vec<_> = match &selection.queue {
+            Some(queue) => views::consumers_of(shard, queue.as_bytes()).collect(),
+            None => views::consumers_with_progress(shard).collect(),
+        };
+        let stream = selection.queue.as_deref().map(str::as_bytes);
+        all.extend(streams::as_consumers(&request.node, shard, stream));
+        all.retain(|(ConsumerView { channel: key, .. }, _)| {
+            connection.is_none_or(|id| id == key.connection)
+                && (selection.channel)
+                    .is_none_or(|number| number == u64::from(key.channel.number()))
+        });
+        all.sort_by(|(a, _), (b, _)| (&a.queue, &a.tag).cmp(&(&b.queue, &b.tag)));
+        items.extend(all.into_iter().map(|one| Item::new(request, shard, one)));
+    }
+    if let Some(state) = selection.state {
+        let state = serde_json::from_value::<ConsumerState>(state.into())
+            .map_err(|error| ApiError::bad_request(format_args!("state: {error}")))?;
+        items.retain(|item| item.activity.state == state);
+    }
+    request.query.list(items)
+}
+
+pub(crate) fn json(
+    request: &ReadRequest,
+    shard: &ShardDriver,
+    consumer: (ConsumerView, ConsumerProgress),
+) -> Value {
+    Item::new(request, shard, consumer).json()
+}
+
+struct Item<'a> {
+    node: &'a Node,
+    shard: &'a ShardDriver,
+    consumer: ConsumerView,
+    unacknowledged: u64,
+    activity: Activity,
+}
+
+impl<'a> Item<'a> {
+    fn new(
+        request: &'a ReadRequest,
+        shard: &'a ShardDriver,
+        (consumer, progress): (ConsumerView, ConsumerProgress),
+    ) -> Self {
+        Self {
+            node: &request.node,
+            shard,
+            consumer,
+            unacknowledged: progress.unsettled,
+            activity: request.doctor.activity(&request.node, shard.id, &progress),
+        }
+    }
+
+    fn connection(&self) -> Option<ConnectionView> {
+        views::connection(self.node, self.consumer.channel.connection)
+    }
+}
+
+impl Listed for Item<'_> {
+    const SEARCHED: &'static [&'static str] = &["queue.name", "client_name"];
+
+    fn name(&self) -> Cow<'_, str> {
+        text(&self.consumer.tag).into()
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        Some(match path {
+            "name" | "consumer_tag" => self.name().into(),
+            "queue.name" => text(&self.consumer.queue).into(),
+            "queue.vhost" => text(&self.shard.name).into(),
+            "client_name" => self.connection().and_then(|one| one.client_name()).into(),
+            "state" => (self.activity.state as u8).into(),
+            "messages_unacknowledged" => self.unacknowledged.into(),
+            "prefetch_count" => self.consumer.prefetch.into(),
+            // A consumer that has never acknowledged sorts as the longest wait.
+            "seconds_since_ack" => self.activity.seconds_since_ack.unwrap_or(u64::MAX).into(),
+            _ => return None,
+        })
+    }
+
+    fn json(&self) -> Value {
+        let (consumer, shard, connection) = (&self.consumer, self.shard, self.connection());
+        let id = consumer.channel.channel;
+        let channel = connection.as_ref().map(|connection| {
+            let has_channels = connection.link.protocol != Protocol::Stream;
+            json!({
+                "name": if has_channels { connection.channel_name(id) } else { String::new() },
+                "number": if has_channels { id.number() } else { 0 },
+                "node": host::node_name(),
+                "user": text(&connection.opened.user),
+                "connection_name": connection.name(),
+                "peer_host": connection.link.peer.ip(),
+                "peer_port": connection.link.peer.port(),
+            })
+        });
+        let activity = match consumer.single_active {
+            None if consumer.is_blocked => "blocked",
+            None => "up",
+            Some(true) => "single_active",
+            Some(false) => "waiting",
+        };
+        json!({
+            "consumer_tag": text(&consumer.tag),
+            "queue": { "name": text(&consumer.queue), "vhost": text(&shard.name) },
+            "channel_details": channel.unwrap_or_else(|| json!({})),
+            "ack_required": !consumer.no_ack,
+            "exclusive": consumer.exclusive,
+            "active": consumer.single_active != Some(false),
+            "activity_status": activity,
+            "prefetch_count": consumer.prefetch,
+            "consumer_timeout": consumer.timeout_ms.unwrap_or(0),
+            "arguments": json_of(&consumer.arguments),
+            "state": self.activity.state,
+            "messages_unacknowledged": self.unacknowledged,
+            "seconds_since_ack": self.activity.seconds_since_ack,
+            "client_name": connection.and_then(|one| one.client_name()),
+        })
+    }
+}

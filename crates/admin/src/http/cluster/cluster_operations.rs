@@ -1,0 +1,172 @@
+//! Removes nodes from a cluster, rebalances it, and recovers virtual hosts.
+
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_node::cluster::Cluster;
+use menzil_node::operations::rebalance::{self, Step};
+use menzil_node::operations::recovery;
+use menzil_node::operations::removal::{self, Progress};
+
+use crate::http::prelude::*;
+
+/// The pause between the steps of a rebalance in the background, and their number.
+const STEP_PAUSE: Duration = Duration::from_secs(1);
+const STEPS_MAX: usize = 3600;
+/// How long a recovery waits for the virtual host's election.
+const ELECTION_PATIENCE: Duration = Duration::from_secs(20);
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Removal {
+    /// The node's name.
+    node: String,
+    /// Whether to proceed although the remaining nodes lack a quorum. Default: false.
+    force: Option<bool>,
+}
+
+/// Begins to remove a node, and returns its `id`. The removal continues in the background.
+#[cfg_attr(test, utoipa::path(post, path = "/api/cluster/removals", tag = "service", request_body = Removal))]
+pub(crate) async fn begin_removal(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Body(asked): Body<Removal>,
+) -> Reply {
+    blocking(move || {
+        let (cluster, by) = (cluster_of(&node)?, &caller.identity.name);
+        let is_forced = asked.force.unwrap_or_default();
+        let begun = removal::begin((&node, cluster), by, &asked.node, is_forced)?;
+        ok(&json!({
+            "id": begun.id,
+            "is_this_node": begun.id == cluster.me(),
+            "lacks_quorum": begun.lacks_quorum,
+        }))
+    })
+    .await
+}
+
+/// Returns whether a node is `removed`, and otherwise what the removal is `waiting_for`.
+#[cfg_attr(
+    test,
+    utoipa::path(get, path = "/api/cluster/removals/{id}", tag = "service")
+)]
+pub(crate) async fn show_removal(State(node): State<Arc<Node>>, Path(id): Path<String>) -> Reply {
+    let known = node.cluster.as_ref().zip(id.parse().ok());
+    let progress = known
+        .and_then(|(cluster, id)| removal::progress(&node.catalog.read(), &cluster.view(), id));
+    ok(&match progress.ok_or_else(ApiError::not_found)? {
+        Progress::Leaving(groups) => json!({"removed": false, "waiting_for": groups}),
+        Progress::Removed => json!({"removed": true}),
+    })
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct VhostRecovery {
+    /// A virtual host without a leader.
+    vhost: String,
+    /// Whether to proceed. Default: false, which only reports what would be lost.
+    accept_data_loss: Option<bool>,
+}
+
+/// Forces a virtual host that has lost most of its replicas to continue from the most recent one.
+/// Returns whether it was `recovered`, the replica's `node` and `last_change`, the `lost_nodes`
+/// that are removed from the cluster, and `warnings` that name the possible loss.
+#[cfg_attr(test, utoipa::path(post, path = "/api/cluster/recoveries", tag = "service", request_body = VhostRecovery))]
+pub(crate) async fn recover_vhost(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Body(asked): Body<VhostRecovery>,
+) -> Reply {
+    let (cluster, vhost) = (cluster_of(&node)?, &asked.vhost);
+    let plan = recovery::plan(&node, cluster, vhost).await?;
+    let is_accepted = asked.accept_data_loss.unwrap_or_default();
+    if is_accepted {
+        recovery::carry_out(&node, cluster, &caller.identity.name, &plan).await?;
+        // The election continues if it takes longer.
+        let _ = (cluster.wait_for(ELECTION_PATIENCE, || cluster.leader_of(vhost.as_bytes()))).await;
+    }
+    ok(&json!({
+        "recovered": is_accepted,
+        "node": plan.node,
+        "last_change": log::timestamp(plan.last_change_ms),
+        "lost_nodes": plan.lost_nodes,
+        "warnings": losses(vhost, &plan),
+    }))
+}
+
+fn losses(vhost: &str, plan: &recovery::Plan) -> Vec<String> {
+    let mut all = vec![format!(
+        "vhost '{vhost}' continues from its replica on {}, whose last change is from {}. Messages, \
+         documents and declarations that were confirmed and had not reached it are lost, and \
+         acknowledged messages can be delivered again",
+        plan.node,
+        log::timestamp(plan.last_change_ms)
+    )];
+    if !plan.lost_nodes.is_empty() {
+        all.push(format!(
+            "these nodes are removed from the cluster, and their data can no longer be used: {}",
+            plan.lost_nodes.join(", ")
+        ));
+    }
+    all.extend(plan.other_groups.iter().map(|groups| {
+        format!("these have no leader either, and need a recovery of their own: {groups}")
+    }));
+    all
+}
+
+/// Takes one step towards evenly spread replicas and leaders. Repeat it until `balanced` is true.
+#[cfg_attr(
+    test,
+    utoipa::path(post, path = "/api/cluster/rebalance", tag = "service")
+)]
+pub(crate) async fn rebalance_step(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
+    ok(&match step(node, caller.identity.name.clone()).await? {
+        Step::Waiting(groups) => json!({"balanced": false, "waiting_for": groups}),
+        Step::Balanced(leaders) => json!({"balanced": true, "leaders": leaders}),
+    })
+}
+
+/// Rebalances a cluster in the background. Has no effect on a single node.
+#[cfg_attr(test, utoipa::path(post, path = "/api/rebalance/queues", tag = "node"))]
+pub(crate) async fn rebalance_queues(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
+    static RUNNING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let by = caller.identity.name.clone();
+    if let Step::Waiting(_) = step(Arc::clone(&node), by.clone()).await?
+        && let Ok(running) = RUNNING.try_lock()
+    {
+        tokio::spawn(async move {
+            let _running = running;
+            for _ in 0..STEPS_MAX {
+                if !node.sleep(STEP_PAUSE).await
+                    || matches!(
+                        step(Arc::clone(&node), by.clone()).await,
+                        Ok(Step::Balanced(_))
+                    )
+                {
+                    break;
+                }
+            }
+        });
+    }
+    no_content()
+}
+
+async fn step(node: Arc<Node>, by: menzil_model::Name) -> Result<Step, ApiError> {
+    blocking(move || match &node.cluster {
+        Some(cluster) => Ok(rebalance::step(&node, cluster, &by)?),
+        None => Ok(Step::Balanced(std::collections::BTreeMap::new())),
+    })
+    .await
+}
+
+fn cluster_of(node: &Node) -> Result<&Cluster, ApiError> {
+    (node.cluster.as_ref()).ok_or_else(|| ApiError::bad_request("this node is not in a cluster"))
+}
+
+/// 409, for a drain or a stop that was not forced.
+pub(crate) fn quorum_critical(reason: String) -> ApiError {
+    ApiError::new(StatusCode::CONFLICT, "quorum_critical", reason)
+}

@@ -1,0 +1,258 @@
+//! A caller that another node of the cluster has authenticated.
+//!
+//! The permissions of the cluster's own users are in every node's catalog. Those of a backend's
+//! users are known only where the login happened, so other nodes ask that node. A session likewise
+//! stays on the node that opened it, which its token names. Passwords never leave a node.
+
+use std::collections::HashMap;
+use std::pin::Pin;
+
+use menzil_cluster::NodeId;
+use menzil_model::Name;
+use menzil_node::access::{self, Ask, Authority, Identity, Right, Subject};
+use menzil_node::cluster::Cluster;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use crate::http::access::sessions::{issuer, random_text};
+use crate::http::prelude::*;
+
+const SERVICE: &str = "http-identity";
+/// Anybody can present a token, so few connections to other nodes are opened for tokens at once.
+static SESSION_CALLS: Semaphore = Semaphore::const_new(8);
+const RIGHTS: [Right; 3] = [Right::Configure, Right::Write, Right::Read];
+
+/// A [`Caller`] as it is sent to another node.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct Delegate {
+    name: Vec<u8>,
+    tags: Vec<String>,
+    /// A duration, because the nodes' clocks may differ.
+    expires_in_ms: Option<u64>,
+    has_account: bool,
+    is_owner: bool,
+    /// Of a backend's user: the key under which the sender answers permission checks, and the
+    /// virtual hosts that the user may enter.
+    backend: Option<(String, Vec<Vec<u8>>)>,
+    /// Of a backend's user: the virtual hosts in which every permission check passes.
+    #[serde(default)]
+    unrestricted: Vec<Vec<u8>>,
+}
+
+/// The identities of forwarded requests, by their keys.
+#[derive(Default)]
+pub(crate) struct Loans(Mutex<HashMap<String, Identity>>);
+
+/// Keeps an identity in [`Loans`] until it is dropped.
+pub(crate) struct Loan(Arc<Loans>, String);
+
+impl Drop for Loan {
+    fn drop(&mut self) {
+        self.0.0.lock().remove(&self.1);
+    }
+}
+
+impl Delegate {
+    /// For one request, which must keep the loan until its response has ended.
+    pub(crate) fn lend(admin: &Admin, caller: &Caller) -> Option<(Self, Loan)> {
+        let (key, loans) = (random_text()?, Arc::clone(&admin.loans));
+        loans.0.lock().insert(key.clone(), caller.identity.clone());
+        Some((Self::of(&admin.node, caller, &key), Loan(loans, key)))
+    }
+
+    fn of(node: &Node, caller: &Caller, key: &str) -> Self {
+        let identity = &caller.identity;
+        // Only the catalog's authority has tags of its own.
+        let is_of_backend = !identity.is_owner && identity.authority.tags().is_none();
+        let vhosts = |is_wanted: &dyn Fn(&[u8]) -> bool| -> Vec<Vec<u8>> {
+            let all = is_of_backend.then(|| node.vhost_names());
+            let all = all.iter().flatten().map(Name::as_bytes);
+            all.filter(|name| is_wanted(name)).map(Vec::from).collect()
+        };
+        let entered = vhosts(&|name| caller.enters(name));
+        Self {
+            name: identity.name.as_bytes().to_vec(),
+            tags: identity.tags.names().to_vec(),
+            expires_in_ms: (identity.expires_at_ms)
+                .map(|at| at.saturating_sub(node.clock.now_ms())),
+            has_account: identity.stamp.is_some(),
+            is_owner: identity.is_owner,
+            backend: is_of_backend.then(|| (key.to_owned(), entered)),
+            unrestricted: vhosts(&|name| identity.authority.allows_everything(name)),
+        }
+    }
+
+    /// 401 if its account does not exist on this node.
+    pub(crate) fn accept(
+        self,
+        node: &Node,
+        cluster: &Cluster,
+        from: NodeId,
+    ) -> Result<Caller, ApiError> {
+        if self.is_owner {
+            return Ok(Caller::new(node, Identity::owner(), Vec::new()));
+        }
+        let mut identity = access::absent(&node.users, &Name::cut(&self.name));
+        identity.tags = self.tags.into_iter().collect();
+        identity.expires_at_ms =
+            (self.expires_in_ms).map(|ms| node.clock.now_ms().saturating_add(ms));
+        if self.has_account {
+            identity.stamp =
+                Some((node.users.stamp(&self.name)).ok_or_else(ApiError::login_refused)?);
+        }
+        let mut granted = Vec::new();
+        if let Some((key, entered)) = self.backend {
+            let peers = Arc::clone(&cluster.peers);
+            identity.authority = Arc::new(Remote {
+                peers,
+                from,
+                key,
+                unrestricted: self.unrestricted,
+            });
+            granted.extend(entered.iter().map(|name| Name::cut(name)));
+        }
+        Ok(Caller::new(node, identity, granted))
+    }
+}
+
+#[derive(Deserialize, Serialize)]
+enum Question {
+    /// A token. The answer is a [`Delegate`], or null.
+    Session(String),
+    LogOut(String),
+    /// A key or token, a virtual host, a client ID, and the parts of a [`Subject`].
+    May(
+        String,
+        Vec<u8>,
+        Option<Vec<u8>>,
+        (u8, Vec<u8>, Vec<u8>, usize),
+    ),
+}
+
+/// The caller of another node's session; `None` if the token is not of another node.
+pub(crate) async fn session_elsewhere(
+    node: &Node,
+    token: &str,
+) -> Result<Option<Caller>, ApiError> {
+    let Some((cluster, issuer)) = other_issuer(node, token) else {
+        return Ok(None);
+    };
+    let answer = ask_issuer(cluster, issuer, &Question::Session(token.to_owned())).await?;
+    let delegate: Delegate =
+        serde_json::from_value(answer).map_err(|_| ApiError::login_refused())?;
+    delegate.accept(node, cluster, issuer).map(Some)
+}
+
+/// Ends a session if another node has it.
+pub(crate) async fn log_out(node: &Node, token: &str) -> Result<(), ApiError> {
+    if let Some((cluster, issuer)) = other_issuer(node, token) {
+        ask_issuer(cluster, issuer, &Question::LogOut(token.to_owned())).await?;
+    }
+    Ok(())
+}
+
+fn other_issuer<'a>(node: &'a Node, token: &str) -> Option<(&'a Cluster, NodeId)> {
+    let (cluster, issuer) = (node.cluster.as_ref()?, issuer(token)?);
+    (issuer != cluster.me() && node.catalog.read().member(issuer).is_some())
+        .then_some((cluster, issuer))
+}
+
+/// The sessions of a node that is down count as ended, so that their clients log in again.
+async fn ask_issuer(
+    cluster: &Cluster,
+    issuer: NodeId,
+    question: &Question,
+) -> Result<Value, ApiError> {
+    if !cluster.view().alive.contains(&issuer) {
+        return Err(ApiError::login_refused());
+    }
+    let _turn = SESSION_CALLS.acquire().await;
+    let answer = Box::pin(cluster.peers.call(issuer, SERVICE, question)).await;
+    answer.map_err(|_| ApiError::unavailable("the node that opened this session does not answer"))
+}
+
+/// Answers other nodes.
+pub(crate) fn serve(admin: &Admin, cluster: &Cluster) {
+    let admin = admin.clone();
+    cluster.peers.answer(SERVICE, move |_, question: Question| {
+        let admin = admin.clone();
+        async move { answer(&admin, question).await }
+    });
+}
+
+async fn answer(admin: &Admin, question: Question) -> Option<Value> {
+    match question {
+        Question::Session(token) => {
+            let caller = Caller::of_session(admin, &token).await.ok()?;
+            Some(json!(Delegate::of(&admin.node, &caller, &token)))
+        }
+        Question::LogOut(token) => {
+            admin.sessions.close(&token);
+            None
+        }
+        Question::May(key, vhost, client_id, (kind, name, topic, right)) => {
+            let lent = admin.loans.0.lock().get(&key).cloned();
+            let identity = lent.or_else(|| admin.sessions.find(&key, admin.node.clock.now_ms()))?;
+            let right = *RIGHTS.get(right)?;
+            let subject = match kind {
+                0 => Subject::VirtualHost,
+                1 => Subject::Queue(&name, right),
+                2 => Subject::Exchange(&name, right),
+                3 => Subject::Topic {
+                    exchange: &name,
+                    key: &topic,
+                    right,
+                },
+                _ => return None,
+            };
+            let ask = Ask {
+                vhost: &vhost,
+                subject,
+                client_id: client_id.as_deref(),
+            };
+            identity.may(ask).await.map(Value::Bool)
+        }
+    }
+}
+
+/// Asks the node on which the user logged in.
+struct Remote {
+    peers: Arc<menzil_peers::Peers>,
+    from: NodeId,
+    key: String,
+    unrestricted: Vec<Vec<u8>>,
+}
+
+impl Authority for Remote {
+    fn allows_everything(&self, vhost: &[u8]) -> bool {
+        self.unrestricted.iter().any(|name| name == vhost)
+    }
+
+    fn answer(&self, _: Ask<'_>) -> Option<bool> {
+        None
+    }
+
+    fn look_up<'a>(
+        &'a self,
+        ask: Ask<'a>,
+    ) -> Pin<Box<dyn Future<Output = Option<bool>> + Send + 'a>> {
+        let (kind, name, topic, right): (u8, &[u8], &[u8], _) = match ask.subject {
+            Subject::VirtualHost => (0, b"", b"", Right::Read),
+            Subject::Queue(name, right) => (1, name, b"", right),
+            Subject::Exchange(name, right) => (2, name, b"", right),
+            Subject::Topic {
+                exchange,
+                key,
+                right,
+            } => (3, exchange, key, right),
+        };
+        Box::pin(async move {
+            let right = RIGHTS.iter().position(|one| *one == right)?;
+            let subject = (kind, name.to_vec(), topic.to_vec(), right);
+            let client_id = ask.client_id.map(<[u8]>::to_vec);
+            let question = Question::May(self.key.clone(), ask.vhost.to_vec(), client_id, subject);
+            let answer: Value = self.peers.call(self.from, SERVICE, &question).await.ok()?;
+            answer.as_bool()
+        })
+    }
+}

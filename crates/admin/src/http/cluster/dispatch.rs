@@ -1,0 +1,214 @@
+//! In a cluster, brings each request to the nodes that can answer it.
+//!
+//! ```text
+//! client ─► dispatch ─► the handler, for the catalog and for this node
+//!              ├──────► forward ─► here ─► the handler, on a virtual host's leader
+//!              └─► gather ─► forward ─► here ─► the handler, on every leader; then merge
+//! ```
+//! Invariant: the node that a client reaches authenticates it, and a forwarded request is never
+//! forwarded again. Each route's [`Rule`] says which nodes serve it.
+
+mod forward;
+mod gather;
+mod here;
+mod merge;
+mod rule;
+mod unmatched;
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body as Content;
+use axum::extract::{FromRequestParts as _, Request};
+use axum::http::request::Parts;
+use axum::response::Response;
+use menzil_model::Name;
+use menzil_node::cluster::{Cluster, Unavailable};
+use menzil_node::commit_log::NotLeader;
+use menzil_node::users::Tag;
+use tokio::time::{Instant, sleep};
+use tower_service::Service as _;
+
+use crate::definitions::CONTENT_BYTES_MAX;
+use crate::http::Peer;
+use crate::http::objects::queue_snapshot::Watched;
+use crate::http::prelude::*;
+use crate::http::request::body::JSON_BYTES_MAX;
+pub(crate) use rule::{Merge, Rule};
+
+/// The header that names the virtual hosts that a list or a total lacks.
+pub(crate) const MISSING_VHOSTS: &str = "menzil-missing-vhosts";
+/// How long a request waits for a leader, or for the current catalog.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// The router of a single node stays as it is.
+pub(crate) fn around(admin: &Admin, handlers: Router) -> Router {
+    let Some(cluster) = &admin.node.cluster else {
+        return handlers;
+    };
+    let front = Front {
+        admin: admin.clone(),
+        handlers,
+    };
+    forward::serve(&front, cluster);
+    super::delegate::serve(admin, cluster);
+    Router::new().fallback(dispatch).with_state(front)
+}
+
+#[derive(Clone)]
+struct Front {
+    admin: Admin,
+    handlers: Router,
+}
+
+async fn dispatch(State(front): State<Front>, request: Request) -> Reply {
+    let (mut parts, body) = request.into_parts();
+    front.check_catalog(&parts).await?;
+    let (rule, name) = rule::classify(&parts.method, &parts.uri);
+    if rule != Rule::Local {
+        Caller::from_request_parts(&mut parts, &front.admin).await?;
+    }
+    match rule {
+        Rule::Local => Ok(front.call(parts, body).await),
+        Rule::Leader | Rule::Committing => to_leader(&front, &name, parts, body).await,
+        Rule::LeaderOfBody => {
+            let (vhost, body) = vhost_of_body(&front, &parts, body).await?;
+            to_leader(&front, &vhost, parts, body).await
+        }
+        Rule::Node => to_node(&front, &name, parts, body).await,
+        Rule::All(merge) => gather::answer(&front, merge, parts).await,
+    }
+}
+
+async fn to_node(front: &Front, name: &str, parts: Parts, body: Content) -> Reply {
+    let cluster = front.cluster()?;
+    let mut members = cluster.peers.members().into_iter();
+    let Some(other) = members.find(|one| one.name == name && one.id != cluster.me()) else {
+        return Ok(front.call(parts, body).await);
+    };
+    let response = front.ask(other.id, &[], &parts, &mut Some(body)).await;
+    response.ok_or_else(|| ApiError::unavailable(format_args!("node {name} does not answer")))
+}
+
+/// A read is repeated if the leader changes meanwhile. A change is sent once.
+async fn to_leader(front: &Front, vhost: &str, parts: Parts, body: Content) -> Reply {
+    let (cluster, deadline) = (front.cluster()?, Instant::now() + patience(&parts));
+    if vhost.len() > Name::BYTES_MAX {
+        return Ok(front.call(parts, body).await);
+    }
+    let (vhosts, mut body) = ([Name::cut(vhost.as_bytes())], Some(body));
+    loop {
+        let left = deadline.saturating_duration_since(Instant::now());
+        let found = cluster.wait_for(left, || cluster.leader_of(vhost.as_bytes()));
+        let leader = match found.await {
+            Err(Unavailable::NoVirtualHost) => {
+                return Ok(front.call(parts, body.unwrap_or_default()).await);
+            }
+            leader => leader?,
+        };
+        if let Some(mut response) = front.ask(leader, &vhosts, &parts, &mut body).await {
+            here::charge_for(response.headers_mut());
+            return Ok(response);
+        }
+        if body.is_none() && !parts.method.is_safe() {
+            return Err(NotLeader.into());
+        }
+        if Instant::now() >= deadline {
+            return Err(ApiError::unavailable(format_args!(
+                "the leader of vhost {vhost:?} does not answer"
+            )));
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// The field `vhost`, which is `/` by default. The handler reports what is wrong with a body.
+async fn vhost_of_body(
+    front: &Front,
+    parts: &Parts,
+    body: Content,
+) -> Result<(String, Content), ApiError> {
+    #[derive(Deserialize)]
+    struct Named {
+        vhost: String,
+    }
+    let is_administrator = caller_of(parts)?.has(Tag::Administrator);
+    let bytes_max = if is_administrator {
+        CONTENT_BYTES_MAX
+    } else {
+        JSON_BYTES_MAX
+    };
+    let bytes = read_body(
+        &front.admin.node,
+        Request::from_parts(parts.clone(), body),
+        bytes_max,
+    )
+    .await?;
+    blocking(move || {
+        let named = serde_json::from_slice::<Named>(&bytes);
+        Ok((
+            named.map_or_else(|_| "/".to_owned(), |named| named.vhost),
+            bytes.into(),
+        ))
+    })
+    .await
+}
+
+impl Front {
+    fn cluster(&self) -> Result<&Cluster, ApiError> {
+        let cluster = self.admin.node.cluster.as_ref();
+        cluster.ok_or_else(|| ApiError::internal("this node is not in a cluster"))
+    }
+
+    async fn call(&self, parts: Parts, body: Content) -> Response {
+        let mut handlers = self.handlers.clone();
+        let Ok(response) = handlers.call(Request::from_parts(parts, body)).await;
+        response
+    }
+
+    /// That node's response for these virtual hosts; `None` if it is lost or does not lead them all.
+    /// The body is taken only if the request is sent.
+    async fn ask(
+        &self,
+        node: menzil_cluster::NodeId,
+        vhosts: &[Name],
+        parts: &Parts,
+        body: &mut Option<Content>,
+    ) -> Option<Response> {
+        let response = if node == self.cluster().ok()?.me() {
+            let shards = here::shards(&self.admin.node, vhosts)?;
+            here::answer(self, shards, parts.clone(), body.take().unwrap_or_default()).await
+        } else {
+            let remote = forward::open(self, node, parts, vhosts).await?;
+            remote.send(parts, body.take().unwrap_or_default()).await?
+        };
+        (response.status() != here::DEPOSED).then_some(response)
+    }
+
+    /// 503 if this node may have missed the deletion of a user or a permission.
+    async fn check_catalog(&self, parts: &Parts) -> Result<(), ApiError> {
+        let is_owner = matches!(parts.extensions.get(), Some(Peer::Owner))
+            || caller_of(parts).is_ok_and(|caller| caller.identity.is_owner);
+        if is_owner || rule::is_diagnostic(&parts.method, &parts.uri) {
+            return Ok(());
+        }
+        let (cluster, clock) = (self.cluster()?, &self.admin.node.clock);
+        let current =
+            cluster.wait_for(patience(parts), || cluster.check_catalog(clock.uptime_ms()));
+        Ok(current.await?)
+    }
+}
+
+fn caller_of(parts: &Parts) -> Result<&Caller, ApiError> {
+    parts.extensions.get().ok_or_else(ApiError::login_needed)
+}
+
+/// A live stream does not wait: it asks again in a second, and has other routes to check.
+fn patience(parts: &Parts) -> Duration {
+    if parts.extensions.get::<Watched>().is_some() {
+        Duration::ZERO
+    } else {
+        PATIENCE
+    }
+}

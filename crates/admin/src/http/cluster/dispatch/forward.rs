@@ -1,0 +1,177 @@
+//! Carries one request to another node, with streaming bodies.
+//!
+//! ```text
+//! node ── envelope: the caller and the virtual hosts ──► other node
+//!      ◄── one byte: whether it leads them all ──
+//!      ── HTTP/1.1 request ──►   ◄── response ──
+//! ```
+//! Invariant: nothing of the request is sent before the other node has agreed, so a refused request
+//! can go to the next leader. A response whose node is lost ends with an error, never short.
+
+use std::convert::Infallible;
+use std::time::{Duration, Instant};
+
+use axum::extract::Request;
+use axum::http::request::Parts;
+use axum::http::{HeaderName, Method, header};
+use axum::response::{IntoResponse as _, Response};
+use hyper::body::Incoming;
+use hyper::{client, server};
+use hyper_util::rt::TokioIo;
+use menzil_cluster::NodeId;
+use menzil_model::Name;
+use menzil_node::cluster::Cluster;
+use menzil_peers::{PeerStream, read_frame, write_frame};
+use tokio::time::timeout;
+
+use super::{Content, Front, caller_of, here};
+use crate::http::cluster::delegate::Delegate;
+use crate::http::objects::queue_snapshot::Watched;
+use crate::http::prelude::*;
+use crate::http::request::body::Kept;
+
+const SERVICE: &str = "http";
+/// Twice the longest names of all virtual hosts, as lists of numbers.
+const ENVELOPE_BYTES_MAX: usize = 16 << 20;
+const DISCARD_MAX: Duration = Duration::from_secs(1);
+/// Headers that concern one connection, and the credentials.
+static NOT_FORWARDED: [HeaderName; 7] = [
+    header::AUTHORIZATION,
+    header::CONNECTION,
+    header::CONTENT_LENGTH,
+    header::DATE,
+    header::EXPECT,
+    header::TRANSFER_ENCODING,
+    header::UPGRADE,
+];
+
+#[derive(Deserialize, Serialize)]
+struct Envelope {
+    caller: Delegate,
+    vhosts: Vec<Vec<u8>>,
+    /// The age of the live stream that asks.
+    watched_for: Option<Duration>,
+}
+
+/// A node that has agreed to answer.
+pub(super) struct Remote(client::conn::http1::SendRequest<Content>);
+
+/// `None` if that node cannot be reached, or does not lead all of `vhosts`.
+pub(super) async fn open(
+    front: &Front,
+    to: NodeId,
+    parts: &Parts,
+    vhosts: &[Name],
+) -> Option<Remote> {
+    let cluster = front.cluster().ok()?;
+    let (caller, loan) = Delegate::lend(&front.admin, caller_of(parts).ok()?)?;
+    let watched = parts.extensions.get::<Watched>();
+    let envelope = Envelope {
+        caller,
+        vhosts: vhosts.iter().map(|name| name.as_bytes().to_vec()).collect(),
+        watched_for: watched.map(|watched| watched.stream_opened.elapsed()),
+    };
+    let envelope = serde_json::to_vec(&envelope).ok()?;
+    let agreed = Box::pin(async {
+        let mut stream = Box::new(cluster.peers.open(to, SERVICE).await.ok()?);
+        write_frame(&mut stream, &envelope).await.ok()?;
+        let leads = read_frame(&mut stream, 1).await.ok()?;
+        (leads.first() == Some(&1)).then_some(stream)
+    });
+    let stream = TokioIo::new(cluster.while_alive(to, agreed).await?);
+    let (sender, connection) = client::conn::http1::handshake(stream).await.ok()?;
+    tokio::spawn(cluster.while_alive(to, async move {
+        let _loan = loan;
+        connection.await.ok()
+    }));
+    Some(Remote(sender))
+}
+
+impl Remote {
+    /// `None` if the node is lost before it responds.
+    pub(super) async fn send(mut self, parts: &Parts, body: Content) -> Option<Response> {
+        let mut request = Request::new(body);
+        // This node's router takes the body out of the response.
+        if parts.method != Method::HEAD {
+            request.method_mut().clone_from(&parts.method);
+        }
+        request.uri_mut().clone_from(&parts.uri);
+        request.headers_mut().clone_from(&parts.headers);
+        for name in &NOT_FORWARDED {
+            request.headers_mut().remove(name);
+        }
+        self.0.ready().await.ok()?;
+        let (head, body) = self.0.send_request(request).await.ok()?.into_parts();
+        let mut response = Response::new(Content::new(body));
+        (*response.status_mut(), *response.headers_mut()) = (head.status, head.headers);
+        for name in &NOT_FORWARDED {
+            response.headers_mut().remove(name);
+        }
+        Some(response)
+    }
+}
+
+/// Answers other nodes. The node that asks has applied the caller's limits on requests.
+pub(super) fn serve(front: &Front, cluster: &Cluster) {
+    let front = front.clone();
+    cluster.peers.serve(SERVICE, move |from, stream| {
+        let front = front.clone();
+        async move {
+            if let Some(cluster) = &front.admin.node.cluster {
+                let served = serve_one(&front, cluster, from, Box::new(stream));
+                cluster.while_alive(from, Box::pin(served)).await;
+            }
+        }
+    });
+}
+
+async fn serve_one(
+    front: &Front,
+    cluster: &Cluster,
+    from: NodeId,
+    mut stream: Box<PeerStream>,
+) -> Option<()> {
+    let node = &front.admin.node;
+    let envelope = read_frame(&mut stream, ENVELOPE_BYTES_MAX).await.ok()?;
+    let envelope: Envelope = serde_json::from_slice(&envelope).ok()?;
+    let vhosts: Vec<_> = envelope.vhosts.iter().map(|name| Name::cut(name)).collect();
+    let shards = here::shards(node, &vhosts);
+    write_frame(&mut stream, &[u8::from(shards.is_some())])
+        .await
+        .ok()?;
+    let (shards, caller) = (shards?, envelope.caller.accept(node, cluster, from).ok());
+    let watched = envelope.watched_for.map(|age| Watched {
+        snapshots: Arc::clone(&front.admin.snapshots),
+        stream_opened: Instant::now().checked_sub(age).unwrap_or_else(Instant::now),
+    });
+    let front = front.clone();
+    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+        let (mut parts, body) = request.into_parts();
+        parts.extensions.insert(Kept::default());
+        if let Some(watched) = &watched {
+            parts.extensions.insert(watched.clone());
+        }
+        let (front, shards, caller) = (front.clone(), shards.clone(), caller.clone());
+        async move {
+            let answered = async {
+                parts
+                    .extensions
+                    .insert(caller.ok_or_else(ApiError::login_refused)?);
+                front.check_catalog(&parts).await?;
+                Reply::Ok(here::answer(&front, shards, parts, Content::new(body)).await)
+            };
+            Ok::<_, Infallible>(answered.await.into_response())
+        }
+    });
+    let builder = server::conn::http1::Builder::new();
+    let served = builder
+        .serve_connection(TokioIo::new(&mut stream), service)
+        .await;
+    // Closing with a refused body unread would take the refusal back.
+    let _ = timeout(
+        DISCARD_MAX,
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()),
+    )
+    .await;
+    served.ok()
+}

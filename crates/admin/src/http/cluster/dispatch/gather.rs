@@ -1,0 +1,212 @@
+//! Asks several nodes for their parts of one answer.
+//!
+//! Invariant: each virtual host is asked of one node only, and an answer that lacks a virtual host
+//! or a node says so.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use axum::http::HeaderValue;
+use axum::http::request::Parts;
+use axum::response::Response;
+use bytes::Bytes;
+use menzil_cluster::NodeId;
+use menzil_model::Name;
+use menzil_node::cluster::{Cluster, Unavailable};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::rule::Merge;
+use super::{Content, Front, MISSING_VHOSTS, RETRY_PAUSE, caller_of, here, merge, patience};
+use crate::http::prelude::*;
+use crate::http::response::list::Part;
+
+const MISSING_NODES: &str = "menzil-missing-nodes";
+/// How long a node that is alive may take for its part.
+const PART_PATIENCE: Duration = Duration::from_secs(30);
+const PART_BYTES_MAX: usize = 1 << 30;
+/// Proxies limit the size of a response's headers.
+const NAMES_BYTES_MAX: usize = 1024;
+
+#[derive(Default)]
+struct Gathered {
+    /// With the names of their nodes; this node's comes first.
+    parts: Vec<(String, Response<Bytes>)>,
+    missing_vhosts: Vec<Name>,
+    missing_nodes: Vec<String>,
+}
+
+pub(super) async fn answer(front: &Front, merge: Merge, mut parts: Parts) -> Reply {
+    let (cluster, deadline) = (front.cluster()?, Instant::now() + patience(&parts));
+    let mut gathered = loop {
+        let vhosts = merge.is_by_vhost().then(|| caller_of(&parts)).transpose()?;
+        let vhosts = vhosts.map_or_else(Vec::new, |caller| caller.seen_vhosts(&front.admin.node));
+        let left = deadline.saturating_duration_since(Instant::now());
+        let elected = || check_elected(&front.admin.node, cluster, &vhosts);
+        let _ = cluster.wait_for(left, elected).await;
+        let gathered = ask_all(front, cluster, (merge, vhosts), &parts).await;
+        if gathered.missing_nodes.is_empty() || !merge.is_by_vhost() || Instant::now() >= deadline {
+            break gathered;
+        }
+        sleep(RETRY_PAUSE).await;
+    };
+    // Only this node can describe itself, and the catalog describes every virtual host.
+    let me = &cluster.peers.me().name;
+    let lists_vhosts = parts.uri.path() == "/api/vhosts" && !gathered.missing_vhosts.is_empty();
+    if merge.is_by_vhost() && (lists_vhosts || gathered.missing_nodes.contains(me)) {
+        if let Merge::List(order) = merge {
+            let missing = gathered.missing_vhosts.clone();
+            parts.extensions.insert(Part { order, missing });
+        }
+        let own = ask_one(front, cluster.me(), &[], &parts).await;
+        gathered.parts.splice(..0, own.map(|own| (me.clone(), own)));
+    }
+    for (_, part) in &mut gathered.parts {
+        here::charge_for(part.headers_mut());
+    }
+    gathered
+        .merged(
+            merge,
+            Query::parse(parts.uri.query().unwrap_or_default().as_bytes()),
+        )
+        .await
+}
+
+/// Fails while a virtual host has no leader, but enough live voters to elect one.
+fn check_elected(node: &Node, cluster: &Cluster, vhosts: &[Name]) -> Result<(), Unavailable> {
+    let (catalog, view) = (node.catalog.read(), cluster.view());
+    for name in vhosts {
+        let voters = catalog
+            .groups
+            .get([name])
+            .map_or(&[][..], |group| &group.voters);
+        if 2 * voters.iter().filter(|id| view.alive.contains(id)).count() > voters.len() {
+            cluster.leader_of(name.as_bytes())?;
+        }
+    }
+    Ok(())
+}
+
+async fn ask_all(
+    front: &Front,
+    cluster: &Cluster,
+    (merge, vhosts): (Merge, Vec<Name>),
+    parts: &Parts,
+) -> Gathered {
+    let mut gathered = Gathered::default();
+    let mut by_node = BTreeMap::from([(cluster.me(), Vec::new())]);
+    if merge.needs_every_node() {
+        by_node.extend(cluster.view().alive.iter().map(|id| (*id, Vec::new())));
+    }
+    for name in vhosts {
+        match cluster.leader_of(name.as_bytes()) {
+            Ok(leader) => by_node.entry(leader).or_default().push(name),
+            Err(Unavailable::NoVirtualHost) => {}
+            Err(Unavailable::NoLeader { .. } | Unavailable::CatchingUp) => {
+                gathered.missing_vhosts.push(name);
+            }
+        }
+    }
+    let mut asked = JoinSet::new();
+    for (node, vhosts) in by_node {
+        let (front, parts) = (front.clone(), parts.clone());
+        asked.spawn(async move {
+            let part = ask_one(&front, node, &vhosts, &parts).await;
+            (node, vhosts, part)
+        });
+    }
+    let (mut answers, members) = (asked.join_all().await, cluster.peers.members());
+    answers.sort_by_key(|(node, ..)| (*node != cluster.me(), *node));
+    for (node, vhosts, part) in answers {
+        let member = members.iter().find(|member| member.id == node);
+        let name = member.map_or_else(|| node.to_string(), |member| member.name.clone());
+        if let Some(part) = part {
+            gathered.parts.push((name, part));
+        } else {
+            gathered.missing_nodes.push(name);
+            gathered.missing_vhosts.extend(vhosts);
+        }
+    }
+    gathered.missing_vhosts.sort();
+    gathered
+}
+
+async fn ask_one(
+    front: &Front,
+    node: NodeId,
+    vhosts: &[Name],
+    parts: &Parts,
+) -> Option<Response<Bytes>> {
+    let whole = async {
+        let (head, body) = front
+            .ask(node, vhosts, parts, &mut None)
+            .await?
+            .into_parts();
+        let body = axum::body::to_bytes(body, PART_BYTES_MAX).await.ok()?;
+        (head.status != StatusCode::SERVICE_UNAVAILABLE).then(|| Response::from_parts(head, body))
+    };
+    timeout(PART_PATIENCE, Box::pin(whole)).await.ok()?
+}
+
+impl Gathered {
+    async fn merged(mut self, merge: Merge, query: Query) -> Reply {
+        // Only one node has the connection, and any node can refuse a request.
+        let decides = |status: StatusCode| match merge {
+            Merge::Owner => status != StatusCode::NOT_FOUND,
+            Merge::List(_)
+            | Merge::Concatenated(..)
+            | Merge::Totals
+            | Merge::Findings
+            | Merge::Each => !status.is_success(),
+        };
+        if let Some(at) = self
+            .parts
+            .iter()
+            .position(|(_, part)| decides(part.status()))
+        {
+            return Ok(self.parts.swap_remove(at).1.map(Content::from));
+        }
+        let is_whole = self.missing_nodes.is_empty();
+        if self.parts.is_empty() || !is_whole && matches!(merge, Merge::Owner | Merge::Each) {
+            let nodes = self.missing_nodes.join(", ");
+            return Err(ApiError::unavailable(format_args!(
+                "no answer from {nodes}"
+            )));
+        }
+        let parts = self
+            .parts
+            .into_iter()
+            .map(|(node, part)| (node, part.into_body()));
+        let parts = parts.collect();
+        let mut response = blocking(move || merge::merged(merge, &query, parts)).await?;
+        let vhosts = names(self.missing_vhosts.iter().map(Name::as_bytes).collect());
+        let nodes = names(self.missing_nodes.iter().map(String::as_bytes).collect());
+        for (header, names) in [(MISSING_VHOSTS, vhosts), (MISSING_NODES, nodes)] {
+            if let Some(names) = names {
+                response.headers_mut().insert(header, names);
+            }
+        }
+        Ok(response)
+    }
+}
+
+/// Percent-encoded and separated by commas. `+N` stands for those that do not fit.
+fn names(all: Vec<&[u8]>) -> Option<HeaderValue> {
+    const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'_')
+        .remove(b'.')
+        .remove(b'@');
+    let (mut text, mut all) = (String::new(), all.into_iter());
+    while text.len() < NAMES_BYTES_MAX
+        && let Some(name) = all.next()
+    {
+        let _ = write!(text, ",{}", percent_encode(name, ENCODED));
+    }
+    if all.len() > 0 {
+        let _ = write!(text, ",+{}", all.len());
+    }
+    text.strip_prefix(',')?.parse().ok()
+}

@@ -1,0 +1,89 @@
+//! Runs a handler on the node that leads its virtual hosts.
+//!
+//! Invariant: the response leaves only after a commit has shown that this node was still the leader
+//! when the handler ended. A live stream repeats its requests every second, so it writes no commit
+//! and relies on the leader stepping down.
+
+use std::time::Duration;
+
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method};
+use axum::response::{IntoResponse as _, Response};
+use menzil_model::Name;
+use menzil_node::commit_log::CommitMarks;
+use menzil_node::driver::shard_driver::ShardDriver;
+use tokio::time::timeout;
+
+use super::rule::{Merge, Rule, classify};
+use super::{Content, Front, PATIENCE};
+use crate::http::objects::queue_snapshot::Watched;
+use crate::http::prelude::*;
+use crate::http::response::list::Part;
+use crate::http::response::reply::{charge, metered};
+
+/// Tells the node that asked that the leadership ended during the request. No client sees it.
+pub(super) const DEPOSED: StatusCode = StatusCode::MISDIRECTED_REQUEST;
+/// The processor time of a live stream's request, which paces the stream.
+const COST_US: &str = "menzil-cost-us";
+
+/// `None` unless this node leads them all.
+pub(super) fn shards(node: &Node, vhosts: &[Name]) -> Option<Vec<Arc<ShardDriver>>> {
+    vhosts
+        .iter()
+        .map(|name| node.shards.get(name.as_bytes()))
+        .collect()
+}
+
+pub(super) async fn answer(
+    front: &Front,
+    shards: Vec<Arc<ShardDriver>>,
+    mut parts: Parts,
+    body: Content,
+) -> Response {
+    let (rule, _) = classify(&parts.method, &parts.uri);
+    let marks: Vec<_> = shards.iter().map(|shard| shard.marks.clone()).collect();
+    if let Rule::All(merge) = rule {
+        ask_for_part(&mut parts, merge, shards);
+    }
+    let is_watched = parts.extensions.get::<Watched>().is_some();
+    let (mut response, cost) = metered(front.call(parts, body)).await;
+    if rule == Rule::Committing && response.status().is_success() {
+        return response;
+    }
+    if is_watched {
+        let cost_us = u64::try_from(cost.as_micros()).unwrap_or(u64::MAX);
+        response.headers_mut().insert(COST_US, cost_us.into());
+    } else {
+        // A deposed leader steps down sooner than this. One that cannot commit, as on a full disk,
+        // must still show its state; a handler that changes something waits for its own commit.
+        let _ = timeout(PATIENCE, front.admin.node.log.sync_all(&marks)).await;
+    }
+    if marks.iter().any(CommitMarks::is_over) {
+        return DEPOSED.into_response();
+    }
+    response
+}
+
+fn ask_for_part(parts: &mut Parts, merge: Merge, shards: Vec<Arc<ShardDriver>>) {
+    if parts.method == Method::HEAD {
+        parts.method = Method::GET;
+    }
+    if let Some(caller) = parts
+        .extensions
+        .get_mut::<Caller>()
+        .filter(|_| merge.is_by_vhost())
+    {
+        caller.scope = Some(shards.into());
+    }
+    if let Merge::List(order) = merge {
+        let missing = Vec::new();
+        parts.extensions.get_or_insert(Part { order, missing });
+    }
+}
+
+/// Counts the cost of a live stream's request as this task's.
+pub(super) fn charge_for(headers: &mut HeaderMap) {
+    let cost_us = headers.remove(COST_US);
+    let cost_us = cost_us.and_then(|digits| digits.to_str().ok()?.parse().ok());
+    charge(Duration::from_micros(cost_us.unwrap_or(0)));
+}

@@ -1,0 +1,153 @@
+//! Which nodes of a cluster answer a request.
+
+use axum::http::{Method, Uri};
+use percent_encoding::percent_decode_str;
+
+use super::unmatched;
+use crate::http::request::query::Query;
+use crate::http::routes::Route;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rule {
+    /// This node: the route concerns the catalog or the node itself.
+    Local,
+    /// The leader of the path's `{vhost}`.
+    Leader,
+    /// As `Leader`, for a handler that succeeds only after its own commit. Its response must not be
+    /// withheld afterwards, because it may hold the only copy of a message.
+    Committing,
+    /// The leader of the body's `vhost`.
+    LeaderOfBody,
+    /// The node that the path's `{node}` names.
+    Node,
+    /// Several nodes, whose responses are merged.
+    All(Merge),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Merge {
+    /// A list with this default order; see [`crate::http::response::list::Part`].
+    List(&'static [&'static str]),
+    /// This node's object, with the first field's list from all leaders, ordered by the second.
+    Concatenated(&'static str, &'static str),
+    /// This node's overview, with the totals of all nodes.
+    Totals,
+    /// The doctor's findings on all nodes.
+    Findings,
+    /// The answer of the node that has the connection.
+    Owner,
+    /// Every node carries it out.
+    Each,
+}
+
+impl Merge {
+    /// Whether each part covers the virtual hosts that its node leads.
+    pub(super) fn is_by_vhost(self) -> bool {
+        matches!(self, Self::List(_) | Self::Concatenated(..) | Self::Totals)
+    }
+
+    /// Whether a node that leads none of the caller's virtual hosts has a part too.
+    pub(super) fn needs_every_node(self) -> bool {
+        !matches!(self, Self::List(_) | Self::Concatenated(..))
+    }
+}
+
+/// Returns a request's rule, and the name of the virtual host or node that the rule refers to.
+pub(super) fn classify(method: &Method, uri: &Uri) -> (Rule, String) {
+    let path = uri.path();
+    let (rule, pattern) = match Route::find(method, path) {
+        Some(route) => (route.rule, route.path),
+        None => unmatched::rule(method, path),
+    };
+    let query = || Query::parse(uri.query().unwrap_or_default().as_bytes());
+    let parameter = |name| {
+        let mut segments = pattern.split('/').zip(path.split('/'));
+        let (_, value) = segments.find(|(part, _)| *part == name).unwrap_or_default();
+        percent_decode_str(value).decode_utf8_lossy().into_owned()
+    };
+    // For three routes, the rule also depends on the query or on a path parameter.
+    let rule = match (rule, path) {
+        (Rule::Leader | Rule::Committing, _) => return (rule, parameter("{vhost}")),
+        (Rule::Node, _) => return (rule, parameter("{node}")),
+        (Rule::All(Merge::Totals), _) => match query().text("vhost") {
+            Some(vhost) => return (Rule::Leader, vhost.to_owned()),
+            None => rule,
+        },
+        (Rule::All(_), "/api/consumers") if query().text("connection").is_some() => {
+            Rule::All(Merge::Owner)
+        }
+        (Rule::LeaderOfBody, "/api/control/import") => Rule::Local,
+        (Rule::LeaderOfBody, "/api/control/policies") => {
+            Rule::All(Merge::Concatenated("policies", "vhost"))
+        }
+        (Rule::LeaderOfBody, "/api/control/stats") => {
+            Rule::All(Merge::Concatenated("virtual_hosts", "name"))
+        }
+        _ => rule,
+    };
+    (rule, String::new())
+}
+
+/// Whether the last known users and permissions are enough for a request.
+pub(super) fn is_diagnostic(method: &Method, uri: &Uri) -> bool {
+    match Route::find(method, uri.path()) {
+        Some(route) => route.is_diagnostic,
+        None => unmatched::is_diagnostic(method, uri.path()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::routing::MethodFilter;
+
+    use super::*;
+    use crate::http::routes::ROUTES;
+
+    #[test]
+    fn every_route_is_classified_and_captures_its_own_parameter() {
+        assert!(ROUTES.len() > 100);
+        for route in ROUTES {
+            let method = [
+                Method::GET,
+                Method::PUT,
+                Method::POST,
+                Method::PATCH,
+                Method::DELETE,
+            ]
+            .into_iter()
+            .find(|one| MethodFilter::try_from(one.clone()).unwrap() == route.method)
+            .unwrap();
+            let uri = route.path.replace('{', "%7B").replace('}', "%7D");
+            let name = match route.rule {
+                Rule::Leader | Rule::Committing => "{vhost}",
+                Rule::Node => "{node}",
+                Rule::Local | Rule::LeaderOfBody | Rule::All(_) => "",
+            };
+            assert_eq!(
+                classify(&method, &uri.parse().unwrap()),
+                (route.rule, name.to_owned()),
+                "{method} {}",
+                route.path
+            );
+        }
+    }
+
+    #[test]
+    fn an_unknown_path_has_no_route_and_is_answered_locally() {
+        let uri = Uri::from_static("/api/new/%2F");
+        assert!(Route::find(&Method::GET, uri.path()).is_none());
+        assert_eq!(classify(&Method::GET, &uri), (Rule::Local, String::new()));
+    }
+
+    #[test]
+    fn a_literal_segment_takes_precedence_over_a_parameter() {
+        let find = |method, path| Route::find(&method, path).map(|route| route.path);
+        let path = "/api/queues/detailed";
+        assert_eq!(find(Method::HEAD, path), Some(path));
+        assert_eq!(
+            find(Method::GET, "/api/queues/a"),
+            Some("/api/queues/{vhost}")
+        );
+        assert_eq!(find(Method::PUT, "/api/users/bulk-delete"), None);
+    }
+}

@@ -1,0 +1,38 @@
+//! `/api/cluster/tokens`: creates join tokens (a Menzil extension).
+
+use std::time::Duration;
+
+use crate::http::prelude::*;
+
+/// A node that has just printed its ready line may not know the catalog's leader yet.
+const LEADER_PATIENCE: Duration = Duration::from_secs(15);
+
+const NO_MEMBER: &str =
+    "this node is not in a cluster: stop it, run `menzil cluster init`, and start it again";
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct JoinToken {
+    /// The value for `menzil server --join`.
+    token: String,
+}
+
+/// Creates a token with which one node can join the cluster through this node, within a day.
+#[cfg_attr(test, utoipa::path(post, path = "/api/cluster/tokens", tag = "service",
+    responses((status = 200, body = JoinToken))))]
+pub(crate) async fn create_join_token(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
+    if let Some(cluster) = &node.cluster {
+        // Without a leader, the change below fails with the reason.
+        let leader = cluster.wait_for(LEADER_PATIENCE, || cluster.catalog_leader());
+        let _ = leader.await;
+    }
+    blocking(move || {
+        let cluster = node.cluster.as_ref();
+        let cluster = cluster.ok_or_else(|| ApiError::bad_request(NO_MEMBER))?;
+        let token = menzil_node::replication::new_token(&node, cluster, &caller.identity.name)?;
+        ok(&JoinToken {
+            token: token.to_string(),
+        })
+    })
+    .await
+}

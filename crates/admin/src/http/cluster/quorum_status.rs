@@ -1,0 +1,80 @@
+//! The Raft state of a virtual host's replicas, in the columns of `rabbitmq-queues quorum_status`.
+
+use menzil_cluster::GroupId;
+use menzil_node::cluster::Cluster;
+
+use crate::cluster_status::{ask, vhost_status};
+use crate::http::node::nodes;
+use crate::http::objects::queues;
+use crate::http::prelude::*;
+use crate::http::request::fields::Short;
+use crate::http::request::read_request::{extend, found};
+
+const SERVICE: &str = "status-replica";
+
+/// Answers the other nodes.
+pub(crate) fn serve(admin: &Admin, cluster: &Cluster) {
+    nodes::answer(admin, cluster, SERVICE, |admin, group| {
+        replica(admin.node.cluster.as_ref()?, GroupId(group.as_u64()?))
+    });
+}
+
+/// Lists the replicas of the virtual host with that name. Needs no quorum.
+#[cfg_attr(test, utoipa::path(get, path = "/api/cluster/replicas/{name}", tag = "service",
+    responses((status = 200, body = Vec<schemas::Replica>))))]
+pub(crate) async fn of_vhost(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Reply {
+    replicas(&node, &name).await
+}
+
+/// Lists the replicas of a queue, which are those of its virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/quorum/{vhost}/{name}/status", tag = "queues",
+    responses((status = 200, body = Vec<schemas::Replica>))))]
+pub(crate) async fn of_queue(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, name)): Path<(String, Short)>,
+) -> Reply {
+    cluster_of(&node)?;
+    queues::find(&*caller.seen_shard(&node, &vhost)?, &name)?;
+    replicas(&node, &vhost).await
+}
+
+fn cluster_of(node: &Node) -> Result<&Cluster, ApiError> {
+    node.cluster.as_ref().ok_or_else(|| {
+        let reason = "queue replicas are not supported on a single node";
+        ApiError::new(StatusCode::NOT_FOUND, "not_supported", reason)
+    })
+}
+
+async fn replicas(node: &Arc<Node>, vhost: &str) -> Reply {
+    let cluster = cluster_of(node)?;
+    let (group, status) = found(vhost_status(node, vhost.as_bytes()))?;
+    let mut peers = cluster.peers.members();
+    peers.retain(|peer| status.has_replica_on(&peer.name));
+    let ids: Vec<_> = peers.iter().map(|peer| peer.id).collect();
+    let mut answers = ask(node, &ids, SERVICE, &group.0.into()).await;
+    answers.extend(replica(cluster, group).map(|own| (cluster.me(), own)));
+    let rows = peers.iter().map(|peer| {
+        let is_voter = status.members.contains(&peer.name);
+        let mut row = json!({
+            "Node Name": peer.name,
+            "Raft State": "noproc",
+            "Membership": if is_voter { "voter" } else { "non_voter" },
+        });
+        extend(&mut row, answers.remove(&peer.id).unwrap_or_default());
+        row
+    });
+    ok(&rows.collect::<Value>())
+}
+
+fn replica(cluster: &Cluster, group: GroupId) -> Option<Value> {
+    let status = cluster.engine().status(group)?;
+    let is_leader = status.leader == Some(cluster.me());
+    Some(json!({
+        "Raft State": if is_leader { "leader" } else { "follower" },
+        "Last Log Index": status.last_index,
+        "Last Applied": status.applied_index,
+        "Commit Index": status.committed_index,
+        "Term": status.term,
+    }))
+}

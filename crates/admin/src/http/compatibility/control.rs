@@ -1,0 +1,164 @@
+//! `/api/control/{question}`: aliases of other routes, kept for clients of 0.1.0.
+//!
+//! Arguments are in the body, and every refusal has the status 400. Add no operations here.
+
+use menzil_core::Object;
+use menzil_model::Name;
+
+use crate::definitions::{self, CONTENT_BYTES_MAX, PolicyParts};
+use crate::http::diagnostics::{explain, stats};
+use crate::http::messaging::delays;
+use crate::http::objects::effective;
+use crate::http::prelude::*;
+use crate::http::request::change::existing_shard;
+use crate::http::request::read_request::extend;
+use crate::policies;
+
+#[derive(Deserialize)]
+struct PolicyOf {
+    #[serde(default = "slash")]
+    vhost: String,
+    name: String,
+    #[serde(default)]
+    operator: bool,
+    #[serde(flatten)]
+    parts: PolicyParts,
+}
+
+#[derive(Deserialize)]
+struct QueueOf {
+    #[serde(default = "slash")]
+    vhost: String,
+    queue: String,
+}
+
+#[derive(Deserialize)]
+struct EffectiveOf {
+    #[serde(default = "slash")]
+    vhost: String,
+    queue: Option<String>,
+    exchange: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct ListOf {
+    #[serde(default = "slash")]
+    vhost: String,
+    exchange: Option<String>,
+    #[serde(default)]
+    after: u64,
+    limit: Option<u64>,
+}
+
+#[derive(Deserialize)]
+struct CancelOf {
+    #[serde(default = "slash")]
+    vhost: String,
+    exchange: String,
+    ids: Vec<u64>,
+}
+
+/// Aliases of the routes for statistics, routing, policies, imports and delayed messages.
+///
+/// Kept for clients of 0.1.0. Use those routes instead.
+#[cfg_attr(
+    test,
+    utoipa::path(post, path = "/api/control/{question}", tag = "node")
+)]
+pub(crate) async fn ask(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(question): Path<String>,
+    query: Query,
+    request: axum::extract::Request,
+) -> Reply {
+    let body = read_body(&node, request, CONTENT_BYTES_MAX).await?;
+    blocking(move || {
+        let answer = answer(&node, &caller, &question, &query, &body);
+        ok(&answer.map_err(ApiError::into_bad_request)?)
+    })
+    .await
+}
+
+fn answer(
+    node: &Node,
+    caller: &Caller,
+    operation: &str,
+    query: &Query,
+    body: &[u8],
+) -> Result<Value, ApiError> {
+    match operation {
+        "stats" => Ok(crate::stats::all(node, &caller.seen_shards(node))),
+        "queue" => read(body).and_then(|of: QueueOf| stats::of_queue(node, &of.vhost, &of.queue)),
+        "explain" => explain::of(node, caller, &read(body)?),
+        "policies" => {
+            let all = caller.seen_shards(node).into_iter().flat_map(|shard| {
+                shard.policies().into_iter().map(move |policy| {
+                    let mut shown = policies::json(&shard.name, &policy);
+                    extend(&mut shown, json!({ "operator": policy.is_operator }));
+                    shown
+                })
+            });
+            Ok(json!({ "policies": all.collect::<Vec<_>>() }))
+        }
+        "set-policy" => {
+            let of: PolicyOf = read(body)?;
+            let shard = existing_shard(node, &of.vhost)?;
+            let set = policies::set(node, &shard, (&of.name, of.operator), &of.parts)?;
+            Ok(json!({ "set": crate::http::objects::policies::described(&shard, set)? }))
+        }
+        "clear-policy" => {
+            let of: PolicyOf = read(body)?;
+            if policies::clear(
+                node,
+                &*existing_shard(node, &of.vhost)?,
+                (&of.name, of.operator),
+            )? {
+                return Ok(json!({ "cleared": of.name }));
+            }
+            let kind = if of.operator { "operator " } else { "" };
+            Err(ApiError::bad_request(format_args!(
+                "there is no {kind}policy {:?} in virtual host {:?}",
+                of.name, of.vhost
+            )))
+        }
+        "effective" => {
+            let of: EffectiveOf = read(body)?;
+            let object = match (of.queue, of.exchange) {
+                (Some(name), None) => Object::Queue(Name::cut(name.as_bytes())),
+                (None, Some(name)) => Object::Exchange(Name::cut(name.as_bytes())),
+                _ => return Err(ApiError::bad_request("name a queue or an exchange")),
+            };
+            effective::of(node, &of.vhost, &object)
+        }
+        "import" => {
+            let parsed = definitions::parse(body, query.text("vhost"))?;
+            let by = &caller.identity.name;
+            Ok(json!(definitions::import(
+                node,
+                by,
+                parsed,
+                &mut |_, _| ()
+            )?))
+        }
+        "delays" => read(body).and_then(|of: ListOf| {
+            delays::page(node, &of.vhost, of.exchange.as_deref(), of.after, of.limit)
+                .map(|page| json!(page))
+        }),
+        "cancel-delays" => read(body)
+            .and_then(|of: CancelOf| delays::cancel_all(node, &of.vhost, &of.exchange, &of.ids))
+            .map(|done| json!(done)),
+        _ => Err(ApiError::bad_request(format_args!(
+            "ask for stats, queue, explain, policies, set-policy, clear-policy, effective, import, \
+             delays or cancel-delays, not {operation:?}"
+        ))),
+    }
+}
+
+fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, ApiError> {
+    serde_json::from_slice(body).map_err(ApiError::bad_request)
+}
+
+fn slash() -> String {
+    "/".to_owned()
+}

@@ -1,0 +1,216 @@
+//! `/api/health/checks`: each check returns 200 or 503. As in RabbitMQ, the checks used by probes
+//! need no authentication.
+
+pub(crate) mod cluster;
+
+use menzil_base::config::Protocol;
+use menzil_base::{host, log};
+
+use crate::cluster_status::{Report, Reports, availability, check_served};
+use crate::http::prelude::*;
+#[cfg(test)]
+use crate::http::schemas::HealthCheck;
+
+/// Fails if an alarm is active on any reachable node.
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/alarms", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
+pub(crate) async fn check_alarms(State(admin): State<Admin>) -> Reply {
+    let others = admin.survey.current(&admin.node).await;
+    alarms(
+        &admin.node,
+        &others,
+        "There are alarms in effect in the cluster",
+    )
+}
+
+/// Fails if an alarm is active on this node.
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/local-alarms", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
+pub(crate) async fn check_local_alarms(State(node): State<Arc<Node>>) -> Reply {
+    alarms(
+        &node,
+        &Reports::new(),
+        "There are alarms in effect on the node",
+    )
+}
+
+fn alarms(node: &Node, others: &Reports, reason: &str) -> Reply {
+    let (own, mut alarms) = (Arc::new(Report::of(node)), Vec::new());
+    for report in std::iter::once(&own).chain(others.values()) {
+        let resources = report.alarms.iter();
+        alarms.extend(resources.map(|one| json!({"node": report.name, "resource": one})));
+    }
+    if alarms.is_empty() {
+        return passed();
+    }
+    failed(&json!({"status": "failed", "reason": reason, "alarms": alarms}))
+}
+
+/// Fails if no listener uses the port.
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/port-listener/{port}", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
+pub(crate) async fn check_port(State(node): State<Arc<Node>>, Path(port): Path<String>) -> Reply {
+    let port: u16 = port
+        .parse()
+        .map_err(|_| ApiError::bad_request("Invalid port"))?;
+    let ports: Vec<_> = node
+        .listening
+        .lock()
+        .iter()
+        .map(|one| one.address.port())
+        .collect();
+    if ports.contains(&port) {
+        return ok(&json!({"status": "ok", "port": port}));
+    }
+    failed(&json!({"status": "failed", "reason": NO_LISTENER, "missing": port, "ports": ports}))
+}
+
+/// Fails if any protocol in the comma-separated list has no listener.
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/protocol-listener/{protocols}", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
+pub(crate) async fn check_protocols(
+    State(node): State<Arc<Node>>,
+    Path(asked): Path<String>,
+) -> Reply {
+    let mut spoken: Vec<_> = node
+        .listening
+        .lock()
+        .iter()
+        .map(|one| one.protocol.api_name(one.is_tls))
+        .collect();
+    spoken.sort_unstable();
+    spoken.dedup();
+    let asked = asked.to_lowercase();
+    let missing: Vec<_> = asked
+        .split(',')
+        .map(|name| Protocol::resolve_alias(name).unwrap_or(name))
+        .filter(|name| !spoken.contains(name))
+        .collect();
+    if missing.is_empty() {
+        return ok(&json!({"status": "ok", "protocols": spoken}));
+    }
+    failed(&json!({
+        "status": "failed", "reason": NO_LISTENER, "missing": missing, "protocols": spoken,
+    }))
+}
+
+/// Fails if a certificate expires within the given number of `days`, `weeks`, `months` or `years`.
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/certificate-expiration/{within}/{unit}", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
+pub(crate) async fn check_certificates(
+    State(node): State<Arc<Node>>,
+    Path((within, unit)): Path<(String, String)>,
+) -> Reply {
+    let within: u32 = within
+        .parse()
+        .map_err(|_| ApiError::bad_request("Invalid expiration value."))?;
+    let days = match unit.to_lowercase().as_str() {
+        "days" => 1,
+        "weeks" => 7,
+        "months" => 30,
+        "years" => 365,
+        _ => return Err(ApiError::bad_request(NO_UNIT)),
+    };
+    let then = menzil_base::clock::system_ms() / 1000 + u64::from(within) * days * 86_400;
+    let ending = node
+        .tls
+        .certificates()
+        .into_iter()
+        .filter(|one| one.not_after <= then);
+    let expired: Vec<_> = ending
+        .map(|one| {
+            let on = log::timestamp(one.not_after.saturating_mul(1000));
+            json!({"node": host::node_name(), "subject": one.subject, "certfile_expires_on": [on]})
+        })
+        .collect();
+    if expired.is_empty() {
+        return passed();
+    }
+    failed(&json!({"status": "failed", "reason": "Certificates expiring", "expired": expired}))
+}
+
+/// Fails while the cluster has fewer members than `cluster_peers` lists. Needs no authentication.
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/reached-target-cluster-size", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
+pub(crate) async fn check_cluster_size(State(node): State<Arc<Node>>) -> Reply {
+    let target = node.settings.cluster_peers.len();
+    match node.cluster.as_ref().map(|one| one.peers.members().len()) {
+        Some(members) if members < target => {
+            let reason = format!("{members} of the {target} nodes of cluster_peers have joined");
+            failed(&json!({"status": "failed", "reason": reason}))
+        }
+        Some(_) | None => passed(),
+    }
+}
+
+/// RabbitMQ's oldest check, which passes whenever the node answers.
+pub(crate) async fn check_answers() -> Reply {
+    passed()
+}
+
+/// Fails if the node is drained or shutting down. Needs no authentication.
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/is-in-service", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
+pub(crate) async fn check_service(State(node): State<Arc<Node>>) -> Reply {
+    out_of_service(&node).unwrap_or_else(passed)
+}
+
+/// Fails if the node has reached its connection limit. Needs no authentication.
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/below-node-connection-limit", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
+pub(crate) async fn check_connections(State(node): State<Arc<Node>>) -> Reply {
+    crowded(&node).unwrap_or_else(passed)
+}
+
+/// Fails if the node is out of service, is at its connection limit, has no quorum, or lacks the
+/// current catalog. In a cluster it also fails if the node serves no virtual host, or fewer than
+/// another node. Needs no authentication.
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/ready-to-serve-clients", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
+pub(crate) async fn check_readiness(State(admin): State<Admin>) -> Reply {
+    let node = &admin.node;
+    let known = out_of_service(node).or_else(|| cut_off(node));
+    if let Some(failure) = known.or_else(|| crowded(node)) {
+        return failure;
+    }
+    let Some(cluster) = &node.cluster else {
+        return passed();
+    };
+    match check_served(node, cluster, &admin.survey.recent(node).await) {
+        Ok(()) => passed(),
+        Err(reason) => failed(&json!({"status": "failed", "reason": reason})),
+    }
+}
+
+fn out_of_service(node: &Node) -> Option<Reply> {
+    let is_out = node.maintenance.is_draining() || *node.stopping.borrow();
+    is_out.then(|| {
+        failed(&json!({"status": "failed", "reason": "the node is drained or shutting down"}))
+    })
+}
+
+fn cut_off(node: &Node) -> Option<Reply> {
+    let reason = availability(node, node.cluster.as_ref()?)
+        .err()?
+        .to_string();
+    Some(failed(&json!({"status": "failed", "reason": reason})))
+}
+
+fn crowded(node: &Node) -> Option<Reply> {
+    let (count, reason) = (node.links.lock().len(), "node connection limit is reached");
+    (count >= node.settings.connections_max)
+        .then(|| failed(&json!({"status": "failed", "reason": reason, "connections": count})))
+}
+
+fn passed() -> Reply {
+    ok(&json!({"status": "ok"}))
+}
+
+fn failed(body: &Value) -> Reply {
+    let mut response = ok(body)?;
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    Ok(response)
+}
+
+const NO_LISTENER: &str = "No active listener";
+const NO_UNIT: &str = "Time unit not recognised. Supported units: days, weeks, months, years.";

@@ -1,0 +1,132 @@
+//! The health checks about leaders and quorums.
+//!
+//! No parameter is called `vhost` here: these checks are about the node that is asked, and must not
+//! be forwarded to a leader.
+
+use std::collections::BTreeMap;
+
+use super::{failed, out_of_service, passed};
+use crate::cluster_status::{ClusterStatus, GroupStatus, Reports};
+use crate::doctor::group_names;
+use crate::http::prelude::*;
+#[cfg(test)]
+use crate::http::schemas::HealthCheck;
+
+/// Fails if stopping this node would leave a virtual host or the catalog without a quorum.
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/node-is-quorum-critical", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
+pub(crate) async fn check_quorum(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
+    let status = status_of(node).await?;
+    if status.nodes.len() == 1 || status.node.is_empty() {
+        return ok(&json!({"status": "ok", "reason": "single node cluster"}));
+    }
+    let critical = status.groups().filter(|one| one.depends_on(&status.node));
+    verdict(&caller, critical.collect(), |groups| {
+        let names = group_names(groups);
+        let reason = format!("Stopping this node would leave {names} without a quorum");
+        json!({"status": "failed", "reason": reason, "queues": as_queues(groups)})
+    })
+}
+
+/// Fails if this node reaches no leader of some virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/virtual-hosts", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
+pub(crate) async fn check_vhosts(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
+    let status = status_of(node).await?;
+    let down = status.vhosts.iter().filter(|one| one.leader.is_none());
+    verdict(&caller, down.collect(), |groups| {
+        let names: Vec<_> = groups.iter().map(|one| &one.name).collect();
+        json!({"status": "failed", "reason": no_leader(groups), "virtual-hosts": names})
+    })
+}
+
+/// Fails unless this node is in service and leads the virtual host with that name. For load
+/// balancers; needs no authentication.
+#[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/is-leader/{name}", tag = "health",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
+pub(crate) async fn check_leader(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Reply {
+    let leads = match &node.cluster {
+        Some(cluster) => cluster.leader_of(name.as_bytes()) == Ok(cluster.me()),
+        None => node.shards.get(name.as_bytes()).is_some(),
+    };
+    if leads {
+        return out_of_service(&node).unwrap_or_else(passed);
+    }
+    // The same for a virtual host that does not exist, since anybody may ask.
+    failed(&json!({"status": "failed", "reason": "this node does not lead that virtual host"}))
+}
+
+/// A virtual host's queues share one leader, so the pattern of queue names makes no difference.
+pub(crate) async fn check_elected(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(parameters): Path<BTreeMap<String, String>>,
+) -> Reply {
+    let (status, only) = (status_of(node).await?, parameters.get("name"));
+    let is_asked = |name: &String| only.is_none_or(|only| only == name && caller.sees(name));
+    let vhosts = status.vhosts.iter();
+    let down = vhosts.filter(|one| one.leader.is_none() && one.name.as_ref().is_some_and(is_asked));
+    verdict(
+        &caller,
+        down.collect(),
+        |groups| json!({"status": "failed", "reason": no_leader(groups), "queues": as_queues(groups)}),
+    )
+}
+
+/// Fails on a node that has joined and has yet to receive the catalog.
+pub(crate) async fn check_catalog(State(node): State<Arc<Node>>) -> Reply {
+    let catalog = node.catalog.read();
+    if (node.cluster.as_ref()).is_none_or(|cluster| catalog.member(cluster.me()).is_some()) {
+        return passed();
+    }
+    failed(&json!({"status": "failed", "reason": "this node has not received the catalog yet"}))
+}
+
+/// Empty on a single node.
+async fn status_of(node: Arc<Node>) -> Result<ClusterStatus, ApiError> {
+    if node.cluster.is_none() {
+        return Ok(ClusterStatus::default());
+    }
+    blocking(move || {
+        let cluster = node.cluster.as_ref();
+        let status = cluster.map(|cluster| ClusterStatus::of(&node, cluster, &Reports::new()));
+        Ok(status.unwrap_or_default())
+    })
+    .await
+}
+
+/// Fails if there are any groups. The body names only those that the caller may see.
+fn verdict(
+    caller: &Caller,
+    mut groups: Vec<&GroupStatus>,
+    body: fn(&[&GroupStatus]) -> Value,
+) -> Reply {
+    if groups.is_empty() {
+        return passed();
+    }
+    groups.retain(|one| one.name.as_ref().is_none_or(|name| caller.sees(name)));
+    failed(&body(&groups))
+}
+
+fn no_leader(groups: &[&GroupStatus]) -> String {
+    format!("This node reaches no leader of {}", group_names(groups))
+}
+
+/// RabbitMQ lists queues. Here one item stands for all queues of a virtual host.
+fn as_queues(groups: &[&GroupStatus]) -> Value {
+    let item = |group: &&GroupStatus| match &group.name {
+        Some(vhost) => json!({
+            "name": "*",
+            "readable_name": format!("all queues in vhost '{vhost}'"),
+            "virtual_host": vhost,
+            "type": "quorum",
+        }),
+        None => json!({
+            "name": "catalog",
+            "readable_name": "the catalog",
+            "virtual_host": "(not applicable)",
+            "type": "process",
+        }),
+    };
+    groups.iter().map(item).collect()
+}

@@ -1,0 +1,217 @@
+//! `/api/live`: repeats `GET` requests for a client and sends the responses that changed.
+//!
+//! Every repetition goes through the router with the caller's current rights, so a stream shows
+//! exactly what separate requests would.
+
+mod pace;
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Uri, header};
+use axum::response::IntoResponse as _;
+use bytes::Bytes;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+use tower_service::Service as _;
+
+use crate::http::cluster::dispatch::MISSING_VHOSTS;
+use crate::http::objects::queue_snapshot::Watched;
+use crate::http::prelude::*;
+use crate::http::response::reply::{metered, streamed};
+pub(crate) use pace::Pace;
+use pace::{INTERVAL_MIN, Share};
+
+/// The router that serves watched requests.
+#[derive(Clone)]
+pub(crate) struct Watchable(pub(crate) Router);
+
+/// The `data` of an event.
+#[cfg(test)]
+#[derive(utoipa::ToSchema)]
+#[expect(dead_code, reason = "describes what `event` writes")]
+struct LiveEvent {
+    /// The position of the `watch` parameter, from 0.
+    watch: usize,
+    /// The status of the response.
+    status: u16,
+    /// The response's header `Menzil-Missing-Vhosts`, if it has one.
+    missing_vhosts: Option<String>,
+    /// The JSON body of the response.
+    body: Value,
+}
+
+/// Streams the responses of `GET` routes as server-sent events.
+///
+/// Each route's response is sent at once, and again when it changes. Routes are checked every
+/// second, or less often if all streams together would use more than 2 % of a core. A comment is
+/// sent every second. The stream ends when the login does.
+#[cfg_attr(test, utoipa::path(get, path = "/api/live", tag = "node", params(
+    ("watch" = Vec<String>, Query, description = "A path with its query, such as `/api/queues?page=1`; up to 16"),
+), responses(
+    (status = 200, description = "An event stream", body = LiveEvent, content_type = "text/event-stream"),
+)))]
+pub(crate) async fn live(
+    State(admin): State<Admin>,
+    caller: Caller,
+    query: Query,
+    request: Request,
+) -> Reply {
+    let (mut parts, _) = request.into_parts();
+    // Streams have their own limit, and must not keep the user's other requests waiting.
+    parts
+        .extensions
+        .remove::<crate::http::transport::quota::Place>();
+    let uris = query.all("watch").map(watchable);
+    let uris = uris.collect::<Result<Vec<_>, _>>()?;
+    if !(1..=WATCHES_MAX).contains(&uris.len()) {
+        return Err(ApiError::bad_request(format_args!(
+            "watch: give 1 to {WATCHES_MAX} paths, such as watch=/api/overview"
+        )));
+    }
+    let permit = Arc::clone(&caller.quota.streams).try_acquire_owned();
+    let permit = permit.map_err(|_| {
+        ApiError::unavailable("this user has too many live streams; close some console tabs")
+    })?;
+    let Watchable(router) = (parts.extensions.get().cloned()).ok_or_else(ApiError::not_found)?;
+    let (events, mut receiver) = mpsc::channel(1);
+    let watches = uris.into_iter().map(|uri| Watch {
+        uri,
+        share: admin.pace.share(),
+        checked: None,
+        sent: Answer::default(),
+    });
+    let stream = Stream {
+        watches: watches.collect(),
+        admin,
+        router,
+        parts,
+        caller,
+        events,
+    };
+    tokio::spawn(async move {
+        let mut stopping = stream.admin.node.stopping.subscribe();
+        tokio::select! {
+            _ = stream.run() => {}
+            _ = stopping.wait_for(|stopping| *stopping) => {}
+        }
+        drop(permit);
+    });
+    let mut response = streamed("text/event-stream", move |cx| receiver.poll_recv(cx))?;
+    // nginx would otherwise hold the events back.
+    (response.headers_mut()).insert("x-accel-buffering", HeaderValue::from_static("no"));
+    Ok(response)
+}
+
+fn watchable(path: &str) -> Result<Uri, ApiError> {
+    let rest = path.strip_prefix("/api/");
+    rest.filter(|rest| !UNWATCHABLE.iter().any(|start| rest.starts_with(start)))
+        .and_then(|_| path.parse().ok())
+        .ok_or_else(|| {
+            ApiError::bad_request(format_args!(
+                "watch: expected a percent-encoded path under /api/, except {}",
+                UNWATCHABLE.join(", ")
+            ))
+        })
+}
+
+struct Stream {
+    admin: Admin,
+    router: Router,
+    parts: Parts,
+    caller: Caller,
+    watches: Vec<Watch>,
+    events: mpsc::Sender<Vec<u8>>,
+}
+
+struct Watch {
+    uri: Uri,
+    share: Share,
+    checked: Option<Instant>,
+    sent: Answer,
+}
+
+#[derive(Default, PartialEq)]
+struct Answer {
+    status: StatusCode,
+    missing_vhosts: Option<HeaderValue>,
+    body: Bytes,
+}
+
+impl Stream {
+    /// Runs until the client goes away or its login ends.
+    async fn run(mut self) -> Option<()> {
+        let watched = Watched {
+            snapshots: Arc::clone(&self.admin.snapshots),
+            stream_opened: std::time::Instant::now(),
+        };
+        loop {
+            let now = Instant::now();
+            for (number, watch) in self.watches.iter_mut().enumerate() {
+                if (watch.checked).is_some_and(|checked| now < checked + watch.share.interval()) {
+                    continue;
+                }
+                let answer = answer(&mut self.router, &self.caller, &watched, &watch.uri);
+                let (answer, cost) = metered(answer).await;
+                // The first response cannot use shared copies, so its cost says little.
+                if watch.checked.replace(now).is_some() {
+                    watch.share.record(cost + UNMEASURED_COST);
+                }
+                if answer != watch.sent {
+                    self.events.send(event(number, &answer)).await.ok()?;
+                    watch.sent = answer;
+                }
+            }
+            sleep(INTERVAL_MIN).await;
+            // Only a failed write shows that a client has gone.
+            self.events.send(b":\n\n".to_vec()).await.ok()?;
+            self.caller = self.caller.renewed(&self.parts, &self.admin).await.ok()?;
+        }
+    }
+}
+
+async fn answer(router: &mut Router, caller: &Caller, watched: &Watched, uri: &Uri) -> Answer {
+    let mut request = Request::new(axum::body::Body::empty());
+    uri.clone_into(request.uri_mut());
+    request.extensions_mut().insert(caller.clone());
+    request.extensions_mut().insert(watched.clone());
+    let Ok(response) = router.call(request).await;
+    let (head, body) = response.into_parts();
+    let is_json =
+        (head.headers.get(header::CONTENT_TYPE)).is_some_and(|kind| kind == "application/json");
+    if is_json && let Ok(body) = axum::body::to_bytes(body, BODY_BYTES_MAX).await {
+        return Answer {
+            status: head.status,
+            missing_vhosts: head.headers.get(MISSING_VHOSTS).cloned(),
+            body,
+        };
+    }
+    let reason = "watch: the response is not JSON or is larger than 1 MiB; request a smaller page";
+    let (head, body) = ApiError::bad_request(reason).into_response().into_parts();
+    let body = axum::body::to_bytes(body, BODY_BYTES_MAX).await;
+    Answer {
+        status: head.status,
+        missing_vhosts: None,
+        body: body.unwrap_or_default(),
+    }
+}
+
+/// Compact JSON has no line breaks, so it is one `data` line.
+fn event(watch: usize, answer: &Answer) -> Vec<u8> {
+    let status = answer.status.as_u16();
+    let missing = answer.missing_vhosts.as_ref();
+    let missing = missing.map_or_else(String::new, |names| {
+        format!(r#""missing_vhosts":{},"#, json!(names.to_str().ok()))
+    });
+    let head = format!(r#"data: {{"watch":{watch},"status":{status},{missing}"body":"#);
+    [head.as_bytes(), &answer.body, b"}\n\n"].concat()
+}
+
+/// An estimate for routing a request and waking threads.
+const UNMEASURED_COST: Duration = Duration::from_micros(100);
+const WATCHES_MAX: usize = 16;
+const BODY_BYTES_MAX: usize = 1 << 20;
+/// Routes that do more than read, or whose cost is not measured.
+const UNWATCHABLE: [&str; 5] = ["aliveness-test", "auth/", "backup", "login", "live"];

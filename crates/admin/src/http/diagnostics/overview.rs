@@ -1,0 +1,131 @@
+//! `/api/overview`. The Erlang versions, which typed clients require, are empty.
+
+use menzil_base::host::{self, RABBITMQ_VERSION};
+use menzil_core::Shard;
+use menzil_model::fact::ExchangeKind;
+use menzil_node::users::Tag;
+
+use crate::cluster_status::{Report, Reports};
+use crate::history::{Group, Reading};
+use crate::http::clients::connections;
+use crate::http::prelude::*;
+use crate::http::request::change::Change;
+use crate::http::request::read_request::{ReadRequest, extend, found};
+use crate::http::response::rates::Rates;
+
+/// Returns versions, listeners, and totals for the virtual hosts visible to the user.
+#[cfg_attr(test, utoipa::path(get, path = "/api/overview", tag = "node",
+    params(("vhost" = Option<String>, Query, description = "Limits the totals to this virtual host")),
+    responses((status = 200, body = schemas::Overview))))]
+pub(crate) async fn overview(State(admin): State<Admin>, mut request: ReadRequest) -> Reply {
+    if let Some(vhost) = request.query.text("vhost") {
+        request.shards = vec![request.caller.seen_shard(&request.node, vhost)?];
+    }
+    let others = admin.survey.recent(&admin.node).await;
+    request
+        .answer(move |request, rates| request.query.one(overview_of(request, rates, &others)))
+        .await
+}
+
+fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Value {
+    let (node, mut readings) = (&request.node, Vec::new());
+    let (mut queues, mut exchanges, mut channels, mut consumers) = (0, 0, 0, 0);
+    for shard in &request.shards {
+        let (lengths, objects) = (
+            request.lengths(shard),
+            shard.look(Shard::summary_of_objects),
+        );
+        readings.push(Reading::of_virtual_host(shard, lengths));
+        queues += lengths.queues;
+        exchanges += objects.exchanges;
+        channels += objects.channels;
+        consumers += objects.consumers;
+    }
+    let mut churn = rates.sum(&readings, Group::Churn);
+    churn.extend(rates.sum(&[Reading::of_node(node)], Group::Churn));
+    let mut object = json!({
+        "cluster_name": node.catalog.read().cluster_name(),
+        "management_version": RABBITMQ_VERSION,
+        "erlang_version": "",
+        "erlang_full_version": "",
+        "default_queue_type": "classic",
+        "is_op_policy_updating_enabled": true,
+        "disable_stats": false,
+        "statistics_db_event_queue": 0,
+        "message_stats": rates.sum(&readings, Group::Messages),
+        "queue_totals": rates.sum(&readings, Group::Length),
+        "churn_rates": churn,
+        "object_totals": {
+            "connections": connections::seen(request).count(),
+            "channels": channels,
+            "consumers": consumers,
+            "exchanges": exchanges,
+            "queues": queues,
+        },
+    });
+    extend(&mut object, product(node));
+    if request.caller.has(Tag::Monitoring) {
+        extend(&mut object, listeners(node, others));
+    }
+    object
+}
+
+pub(crate) fn product(node: &Node) -> Value {
+    let kinds = ExchangeKind::ALL.map(|kind| json!({ "name": kind.name(), "enabled": true }));
+    json!({
+        "product_name": node.settings.product,
+        "product_version": env!("CARGO_PKG_VERSION"),
+        "rabbitmq_version": RABBITMQ_VERSION,
+        "rates_mode": if node.settings.history_bytes_max.0 > 0 { "basic" } else { "none" },
+        "exchange_types": kinds,
+    })
+}
+
+/// Those of this node, then those of the other reachable nodes.
+fn listeners(node: &Node, others: &Reports) -> Value {
+    let mut own = Report::of(node);
+    for other in others.values() {
+        own.listeners.extend_from_slice(&other.listeners);
+        own.contexts.extend_from_slice(&other.contexts);
+    }
+    json!({ "node": own.name, "listeners": own.listeners, "contexts": own.contexts })
+}
+
+/// Returns the RabbitMQ version whose API is implemented.
+#[cfg_attr(test, utoipa::path(get, path = "/api/version", tag = "node",
+    responses((status = 200, body = String, content_type = "application/json"))))]
+pub(crate) async fn version() -> Reply {
+    ok(&RABBITMQ_VERSION)
+}
+
+/// Checks that a channel can be opened in the virtual host and that the journal is committing.
+#[cfg_attr(test, utoipa::path(get, path = "/api/aliveness-test/{vhost}", tag = "node",
+    responses((status = 200, body = schemas::HealthCheck))))]
+pub(crate) async fn aliveness(change: Change) -> Reply {
+    change.carry_out(|_| async { Ok(()) }).await?;
+    ok(&json!({ "status": "ok" }))
+}
+
+/// Clears the history of rates and queue lengths. Counters are not reset.
+#[cfg_attr(test, utoipa::path(delete, path = "/api/reset", tag = "node"))]
+pub(crate) async fn reset(request: ReadRequest) -> Reply {
+    request
+        .answer(|request, _| {
+            request.history.forget();
+            no_content()
+        })
+        .await
+}
+
+/// Same as `/api/reset`.
+#[cfg_attr(test, utoipa::path(delete, path = "/api/reset/{node}", tag = "node"))]
+pub(crate) async fn reset_node(request: ReadRequest, Path(name): Path<String>) -> Reply {
+    check_node(&request.caller, &name)?;
+    reset(request).await
+}
+
+/// That the caller may look at nodes, and that this is the one.
+pub(crate) fn check_node(caller: &Caller, name: &str) -> Result<(), ApiError> {
+    caller.monitor()?;
+    found((name == host::node_name()).then_some(()))
+}

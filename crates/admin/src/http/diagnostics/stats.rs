@@ -1,0 +1,29 @@
+//! `/api/stats`: the counters that `menzil stats` prints.
+
+use crate::http::prelude::*;
+use crate::http::request::change::{existing_shard, missing_object};
+use crate::stats;
+
+/// Counters of the connections, the journal, and every virtual host and queue.
+#[cfg_attr(test, utoipa::path(get, path = "/api/stats", tag = "node"))]
+pub(crate) async fn all(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
+    blocking(move || ok(&stats::all(&node, &caller.seen_shards(&node)))).await
+}
+
+/// Counters of one queue.
+#[cfg_attr(
+    test,
+    utoipa::path(get, path = "/api/stats/queues/{vhost}/{name}", tag = "node")
+)]
+pub(crate) async fn queue(
+    State(node): State<Arc<Node>>,
+    Path((vhost, name)): Path<(String, String)>,
+) -> Reply {
+    blocking(move || ok(&of_queue(&node, &vhost, &name)?)).await
+}
+
+pub(crate) fn of_queue(node: &Node, vhost: &str, name: &str) -> Result<Value, ApiError> {
+    let queue = existing_shard(node, vhost)?.numbers_of(name.as_bytes());
+    let queue = queue.ok_or_else(|| missing_object("queue", name.as_bytes(), vhost))?;
+    Ok(stats::of_queue(&queue))
+}

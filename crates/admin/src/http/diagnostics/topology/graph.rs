@@ -1,0 +1,196 @@
+//! A copy of a virtual host's exchanges, queues and links, taken in slices.
+
+use menzil_core::{Bindings, Object, QueueFlow, VIEWED_AT_ONCE};
+use menzil_model::{Map, Name};
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+use serde::Serialize;
+
+use crate::history::{History, Key, Reading};
+use crate::http::diagnostics::unroutable::rate;
+
+/// An exchange or queue.
+pub(super) struct Point {
+    pub(super) name: Name,
+    pub(super) exchange_type: Option<&'static str>,
+    pub(super) messages: u64,
+    pub(super) consumers: u64,
+    pub(super) rate_unroutable: f64,
+    /// Its series, if it has had any traffic.
+    pub(super) history: Option<Key>,
+}
+
+/// `default` is the implicit binding from the default exchange. It is shown for queues without
+/// another source, once clients have published to the default exchange.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(test, schema(as = TopologyEdgeKind))]
+pub(super) enum LinkKind {
+    Binding,
+    Default,
+    Alternate,
+    DeadLetter,
+}
+
+/// Its ends are indexes of points.
+pub(super) struct Link {
+    pub(super) from: usize,
+    pub(super) to: usize,
+    pub(super) kind: LinkKind,
+    pub(super) key: Option<Name>,
+}
+
+pub(super) struct Graph<'a> {
+    pub(super) points: Vec<Point>,
+    pub(super) links: Vec<Link>,
+    pub(super) exchanges: Map<Name, usize>,
+    pub(super) queues: Map<Name, usize>,
+    /// Whether messages may be entering any queue through the default exchange.
+    pub(super) is_default_busy: bool,
+    history: &'a History,
+}
+
+impl<'a> Graph<'a> {
+    pub(super) fn of(shard: &ShardDriver, history: &'a History, now_ms: u64) -> Self {
+        let queues: Vec<_> = views::queue_flows(shard).collect();
+        let mut graph = Self {
+            points: Vec::with_capacity(queues.len()),
+            links: Vec::with_capacity(queues.len()),
+            exchanges: Map::default(),
+            queues: Map::default(),
+            is_default_busy: false,
+            history,
+        };
+        graph.add_queues(shard, &queues);
+        graph.add_exchanges(shard, now_ms);
+        for binding in views::bindings(shard, &Bindings::All) {
+            let to = match &binding.destination {
+                Object::Queue(name) => graph.queues.get(name),
+                Object::Exchange(name) => graph.exchanges.get(name),
+            };
+            let ends = graph
+                .exchanges
+                .get(&binding.source)
+                .copied()
+                .zip(to.copied());
+            graph.link(
+                ends,
+                LinkKind::Binding,
+                Some(binding.key).filter(|key| !key.is_empty()),
+            );
+        }
+        for (from, queue) in queues.into_iter().enumerate() {
+            let Some((exchange, key)) = queue.dead_letters else {
+                continue;
+            };
+            let to = match &key {
+                Some(queue) if exchange.is_empty() => graph.queues.get(queue),
+                _ => graph.exchanges.get(&exchange),
+            };
+            graph.link(to.map(|to| (from, *to)), LinkKind::DeadLetter, key);
+        }
+        graph.add_default_links();
+        graph
+    }
+
+    /// Queues are the first points, in this order.
+    fn add_queues(&mut self, shard: &ShardDriver, queues: &[QueueFlow]) {
+        self.queues.reserve(queues.len());
+        for queue in queues {
+            self.queues.insert(queue.name.clone(), self.points.len());
+            self.points.push(Point {
+                name: queue.name.clone(),
+                exchange_type: None,
+                messages: queue.messages,
+                consumers: queue.consumers,
+                rate_unroutable: 0.0,
+                history: queue.has_traffic.then_some(Key::Queue(shard.id, queue.id)),
+            });
+        }
+    }
+
+    fn add_exchanges(&mut self, shard: &ShardDriver, now_ms: u64) {
+        let exchanges: Vec<_> = views::exchanges(shard).collect();
+        let first = self.points.len();
+        for view in &exchanges {
+            let definition = &view.definition;
+            self.exchanges
+                .insert(definition.name.clone(), self.points.len());
+            self.points.push(Point {
+                name: definition.name.clone(),
+                exchange_type: Some(definition.kind.name()),
+                messages: 0,
+                consumers: 0,
+                rate_unroutable: 0.0,
+                history: (view.publishes.published > 0)
+                    .then_some(Key::Exchange(shard.id, definition.id)),
+            });
+        }
+        let alternates = exchanges.chunks(VIEWED_AT_ONCE).flat_map(|slice| {
+            shard.look(|shard| {
+                let alternates = slice
+                    .iter()
+                    .map(|view| shard.topology().alternate_of(view.definition.id).cloned());
+                alternates.collect::<Vec<_>>()
+            })
+        });
+        for (from, alternate) in (first..).zip(alternates) {
+            let to = alternate.and_then(|name| self.exchanges.get(&name));
+            self.link(to.map(|to| (from, *to)), LinkKind::Alternate, None);
+        }
+        for seen in shard.look(|shard| shard.unroutable(now_ms)) {
+            let index = self.exchanges.get(&seen.exchange);
+            if let Some(point) = index.and_then(|index| self.points.get_mut(*index)) {
+                point.rate_unroutable = rate(seen.recent.dropped + seen.recent.returned);
+            }
+        }
+    }
+
+    fn add_default_links(&mut self) {
+        let Some(&default) = self.exchanges.get(&Name::empty()) else {
+            return;
+        };
+        let mut has_source = vec![false; self.points.len()];
+        for link in &self.links {
+            if let Some(has_source) = has_source.get_mut(link.to) {
+                *has_source = true;
+            }
+        }
+        let is_fed = has_source.get(default) == Some(&true);
+        let point = self.points.get(default);
+        self.is_default_busy = is_fed || self.rate_in(point.into_iter()) > 0.0;
+        if is_fed || point.is_some_and(|point| point.history.is_some()) {
+            let queues = has_source.iter().take(self.queues.len()).enumerate();
+            for (to, _) in queues.filter(|(_, has_source)| !**has_source) {
+                self.link(Some((default, to)), LinkKind::Default, None);
+            }
+        }
+    }
+
+    /// An end is missing if it does not exist, or was declared while the copy was taken.
+    fn link(&mut self, ends: Option<(usize, usize)>, kind: LinkKind, key: Option<Name>) {
+        self.links.extend(ends.map(|(from, to)| Link {
+            from,
+            to,
+            kind,
+            key,
+        }));
+    }
+
+    /// The sum over one exchange, or over queues.
+    pub(super) fn rate_in<'p>(&self, points: impl Iterator<Item = &'p Point>) -> f64 {
+        let keys: Vec<_> = points.filter_map(|point| point.history).collect();
+        self.history.rate(&keys, Reading::MESSAGES_IN)
+    }
+
+    /// As [`Graph::rate_in`].
+    pub(super) fn rate_out<'p>(&self, points: impl Iterator<Item = &'p Point>) -> f64 {
+        let keys: Vec<_> = points.filter_map(|point| point.history).collect();
+        let figure = match keys.first() {
+            Some(Key::Exchange(..)) => Reading::EXCHANGE_OUT,
+            _ => Reading::QUEUE_OUT,
+        };
+        self.history.rate(&keys, figure)
+    }
+}

@@ -1,0 +1,161 @@
+//! `/api/unroutable`: the exchanges with unroutable messages, and the keys and samples of each.
+
+mod keys;
+mod samples;
+
+use menzil_core::{CAPTURE_PREFIX, UNROUTABLE_WINDOW_MS, UnroutableCounts, UnroutableExchange};
+use menzil_model::{Name, Set};
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+use serde::Serialize;
+
+use crate::http::messaging::capture::{Capture, capture_name};
+use crate::http::objects::exchanges;
+use crate::http::prelude::*;
+use crate::http::request::fields::Short;
+use crate::http::request::read_request::{ReadRequest, text};
+
+/// The unroutable messages that were published to one exchange since the node started. MQTT
+/// publishes are not counted.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct UnroutableSummary {
+    vhost: String,
+    /// The exchange.
+    name: String,
+    /// Messages that were discarded.
+    dropped: u64,
+    /// Mandatory messages that were returned to the publisher.
+    returned: u64,
+    /// Messages that went to a capture queue.
+    captured: u64,
+    /// Messages per second over the last 5 seconds.
+    dropped_rate: f64,
+    returned_rate: f64,
+    captured_rate: f64,
+    /// Milliseconds since 1970; null if there was no such message.
+    first_at: Option<u64>,
+    last_at: Option<u64>,
+    /// The most frequent routing key.
+    top_key: Option<String>,
+    capture: Capture,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct UnroutableDetails {
+    summary: UnroutableSummary,
+    /// At most 50 frequent routing keys, the highest count first.
+    keys: Vec<keys::UnroutableRoutingKey>,
+    /// At most 10 recent messages, the newest first; null without read permission on the exchange.
+    samples: Option<Vec<samples::UnroutableMessage>>,
+}
+
+/// Lists the exchanges of all virtual hosts that had unroutable messages or have a capture.
+///
+/// The default order is by the rate of dropped messages, then by their number.
+#[cfg_attr(test, utoipa::path(get, path = "/api/unroutable", tag = "exchanges", responses(
+    (status = 200, description = "OK", body = Listing<UnroutableSummary>),
+)))]
+pub(crate) async fn list(request: ReadRequest) -> Reply {
+    request
+        .answer(|request, rates| {
+            let shards = request.shards.iter();
+            let mut all: Vec<_> = shards
+                .flat_map(|shard| summaries(shard, rates.now_ms(shard)))
+                .collect();
+            all.sort_by(|a, b| {
+                (b.dropped_rate.total_cmp(&a.dropped_rate)).then_with(|| {
+                    (b.dropped, &a.vhost, &a.name).cmp(&(a.dropped, &b.vhost, &b.name))
+                })
+            });
+            request
+                .query
+                .list(all.iter().map(|one| json!(one)).collect())
+        })
+        .await
+}
+
+/// Lists the exchanges of a virtual host that had unroutable messages or have a capture.
+#[cfg_attr(test, utoipa::path(get, path = "/api/unroutable/{vhost}", tag = "exchanges", responses(
+    (status = 200, description = "OK", body = Listing<UnroutableSummary>),
+)))]
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
+}
+
+/// Returns an exchange's unroutable routing keys, each with its nearest binding, and samples.
+#[cfg_attr(test, utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/unroutable", tag = "exchanges", responses(
+    (status = 200, description = "OK", body = UnroutableDetails),
+)))]
+pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+    let exchange = exchanges::find(request.shard()?, &name)?.definition;
+    let samples = samples::of(&request, &exchange).await?;
+    request
+        .answer(move |request, rates| {
+            let (shard, name) = (request.shard()?, &exchange.name);
+            let now_ms = rates.now_ms(shard);
+            let seen = shard.look(|shard| shard.unroutable_of(now_ms, name.as_bytes()));
+            ok(&UnroutableDetails {
+                summary: summary(shard, name, seen.as_ref()),
+                keys: seen
+                    .as_ref()
+                    .map_or_else(Vec::new, |seen| keys::of(shard, seen)),
+                samples,
+            })
+        })
+        .await
+}
+
+fn summaries(shard: &ShardDriver, now_ms: u64) -> Vec<UnroutableSummary> {
+    let seen = shard.look(|shard| shard.unroutable(now_ms));
+    let mut all: Vec<_> = seen
+        .iter()
+        .map(|one| summary(shard, &one.exchange, Some(one)))
+        .collect();
+    // Captures outlast a restart, and the counts do not.
+    let (captures, mut others): (Set<Name>, Set<Name>) = views::exchanges(shard)
+        .map(|exchange| exchange.definition.name)
+        .partition(|name| name.as_bytes().starts_with(CAPTURE_PREFIX.as_bytes()));
+    if !captures.is_empty() {
+        for one in &seen {
+            others.remove(&one.exchange);
+        }
+        others.retain(|name| captures.contains(&capture_name(name)));
+        let quiet = others.iter().map(|name| summary(shard, name, None));
+        all.extend(quiet.filter(|one| one.capture.active || one.capture.messages > Some(0)));
+    }
+    all
+}
+
+fn summary(
+    shard: &ShardDriver,
+    name: &Name,
+    seen: Option<&UnroutableExchange>,
+) -> UnroutableSummary {
+    let (counts, recent): (UnroutableCounts, UnroutableCounts) = seen
+        .map(|seen| (seen.counts, seen.recent))
+        .unwrap_or_default();
+    UnroutableSummary {
+        vhost: text(&shard.name),
+        name: text(name),
+        dropped: counts.dropped,
+        returned: counts.returned,
+        captured: counts.captured,
+        dropped_rate: rate(recent.dropped),
+        returned_rate: rate(recent.returned),
+        captured_rate: rate(recent.captured),
+        first_at: seen.map(|seen| seen.first_at),
+        last_at: seen.map(|seen| seen.last_at),
+        top_key: seen
+            .and_then(|seen| seen.keys.first())
+            .map(|top| text(&top.key)),
+        capture: shard.look(|shard| Capture::of(shard, name)),
+    }
+}
+
+/// Messages per second, from a count of [`UnroutableExchange::recent`].
+#[expect(clippy::cast_precision_loss, reason = "counts stay far below 2^53")]
+pub(crate) fn rate(recent: u64) -> f64 {
+    (recent * 1000) as f64 / UNROUTABLE_WINDOW_MS as f64
+}

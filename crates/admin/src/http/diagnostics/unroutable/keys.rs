@@ -1,0 +1,100 @@
+//! Unroutable routing keys, compared with the bindings that exist now.
+
+use menzil_core::explain::{NearestSearch, Taken};
+use menzil_core::{Bindings, CAPTURE_PREFIX, Object, UnroutableExchange};
+use menzil_model::fact::ExchangeKind;
+use menzil_model::{Map, Name, Table};
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+use serde::Serialize;
+
+use crate::explain::ExplainedBinding;
+use crate::http::request::read_request::text;
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(super) struct UnroutableRoutingKey {
+    routing_key: String,
+    /// Counted since `first_at`.
+    dropped: u64,
+    returned: u64,
+    captured: u64,
+    /// When the key entered the list, in milliseconds since 1970.
+    first_at: u64,
+    last_at: u64,
+    /// Whether a message with this key and no headers now reaches a queue other than a capture
+    /// queue. Null if it ends at a headers exchange, which ignores the key.
+    routes_now: Option<bool>,
+    /// The exchange where the message ends, if it is not the one that it was published to.
+    ends_at: Option<String>,
+    /// The binding that comes nearest to matching, if one differs in a single word.
+    nearest: Option<ExplainedBinding>,
+}
+
+pub(super) fn of(shard: &ShardDriver, seen: &UnroutableExchange) -> Vec<UnroutableRoutingKey> {
+    let mut search = NearestSearch::default();
+    let mut candidates: Map<Name, Vec<Taken>> = Map::default();
+    let keys = seen.keys.iter().map(|one| {
+        let unrouted = shard.look(|shard| {
+            let topology = shard.topology();
+            let probe = topology.probe(&seen.exchange, &one.key, Some(CAPTURE_PREFIX))?;
+            let kind = topology.exchange(probe.last_bound.as_bytes())?.routes_as();
+            (!probe.is_routed).then_some((probe, kind))
+        });
+        let routing_key = text(&one.key);
+        let nearest = unrouted.as_ref().and_then(|(probe, kind)| {
+            matches!(kind, ExchangeKind::Direct | ExchangeKind::Topic).then_some(())?;
+            let source = &probe.last_bound;
+            let bindings = candidates
+                .entry(source.clone())
+                .or_insert_with(|| bindings_of(shard, source));
+            let patterns = bindings.iter().map(|binding| &binding.key);
+            let (index, miss) = search.find(&one.key, patterns, *kind == ExchangeKind::Topic)?;
+            Some(ExplainedBinding::new(
+                (source, *kind),
+                bindings.get(index)?,
+                &routing_key,
+                &[miss],
+            ))
+        });
+        UnroutableRoutingKey {
+            routing_key,
+            dropped: one.counts.dropped,
+            returned: one.counts.returned,
+            captured: one.counts.captured,
+            first_at: one.first_at,
+            last_at: one.last_at,
+            routes_now: match &unrouted {
+                Some((_, ExchangeKind::Headers)) => None,
+                unrouted => Some(unrouted.is_none()),
+            },
+            ends_at: unrouted
+                .filter(|(probe, _)| probe.last != seen.exchange)
+                .map(|(probe, _)| text(&probe.last)),
+            nearest,
+        }
+    });
+    keys.collect()
+}
+
+fn bindings_of(shard: &ShardDriver, exchange: &Name) -> Vec<Taken> {
+    if exchange.is_empty() {
+        let names = views::queues(shard).map(|queue| queue.definition.name);
+        let implicit = names.map(|name| Taken {
+            key: name.clone(),
+            arguments: Table::empty(),
+            empty_matches_any: false,
+            to: Object::Queue(name),
+        });
+        return implicit.collect();
+    }
+    let which = Bindings::From(exchange.clone());
+    let all = views::bindings(shard, &which).map(|binding| Taken {
+        key: binding.key,
+        arguments: binding.arguments,
+        // Only keys are compared here.
+        empty_matches_any: false,
+        to: binding.destination,
+    });
+    all.collect()
+}

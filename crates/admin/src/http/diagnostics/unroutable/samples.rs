@@ -1,0 +1,120 @@
+//! Samples of unroutable messages, for callers who could have bound a queue to receive them.
+
+use base64ct::{Base64, Encoding as _};
+use menzil_core::{Right, Subject, UnroutableFate, UnroutableSample, strip_bcc};
+use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
+use menzil_model::{Value as Field, text_of};
+use menzil_node::access::Ask;
+use menzil_node::driver::connection_view::{ClientInfo, ConnectionView};
+use menzil_node::views;
+use serde::Serialize;
+
+use crate::http::messaging::properties;
+use crate::http::prelude::*;
+use crate::http::request::read_request::{ReadRequest, text};
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(super) struct UnroutableMessage {
+    /// Milliseconds since 1970.
+    at: u64,
+    routing_key: String,
+    /// `dropped`, `returned` or `captured`.
+    outcome: &'static str,
+    /// Null if they are larger than 2 KiB.
+    #[cfg_attr(test, schema(value_type = Option<HashMap<String, Value>>))]
+    properties: Option<Value>,
+    /// At most the first KiB of the body.
+    payload: String,
+    /// `string` or `base64`.
+    payload_encoding: &'static str,
+    /// The size of the whole body.
+    payload_bytes: u64,
+    /// The publisher; null for a delayed message.
+    user: Option<String>,
+    /// The publisher's connection, while it is open and the caller may see it.
+    connection: Option<String>,
+    /// The name that the client gave to that connection.
+    connection_name: Option<String>,
+}
+
+/// `None` without read permission on the exchange. Topic permissions apply to each sample.
+pub(super) async fn of(
+    request: &ReadRequest,
+    definition: &ExchangeDefinition,
+) -> Result<Option<Vec<UnroutableMessage>>, ApiError> {
+    let (shard, exchange, right) = (request.shard()?, definition.name.as_bytes(), Right::Read);
+    let (identity, vhost) = (
+        &request.caller.identity,
+        Ask::virtual_host(shard.name.as_bytes()),
+    );
+    let subject = Subject::exchange(exchange, right);
+    if !request.caller.enters(shard.name.as_bytes())
+        || identity.may(Ask { subject, ..vhost }).await != Some(true)
+    {
+        return Ok(None);
+    }
+    let mut shown = Vec::new();
+    for sample in shard.look(|shard| shard.unroutable_samples(exchange)) {
+        let key = sample.key.as_bytes();
+        let subject = Subject::Topic {
+            exchange,
+            key,
+            right,
+        };
+        if definition.routes_as() != ExchangeKind::Topic
+            || identity.may(Ask { subject, ..vhost }).await == Some(true)
+        {
+            shown.push(message(request, &sample));
+        }
+    }
+    Ok(Some(shown))
+}
+
+fn message(request: &ReadRequest, sample: &UnroutableSample) -> UnroutableMessage {
+    let head = sample.body_head.as_slice();
+    let is_cut = sample.body_bytes > head.len() as u64;
+    let as_text = match std::str::from_utf8(head) {
+        // The head may end inside a character.
+        Err(error) if is_cut && error.error_len().is_none() => {
+            head.utf8_chunks().next().map(|chunk| chunk.valid())
+        }
+        whole => whole.ok(),
+    };
+    let publisher = sample.publisher.as_ref();
+    let connection = publisher.and_then(|(id, _)| views::connection(&request.node, *id));
+    let connection = connection.filter(|connection| request.sees(connection));
+    UnroutableMessage {
+        at: sample.at,
+        routing_key: text(&sample.key),
+        outcome: match sample.fate {
+            UnroutableFate::Dropped => "dropped",
+            UnroutableFate::Returned => "returned",
+            UnroutableFate::Captured => "captured",
+        },
+        properties: sample.properties.as_deref().map(|encoded| {
+            let all = properties::json(strip_bcc(encoded).as_deref().unwrap_or(encoded));
+            if all.is_object() { all } else { json!({}) }
+        }),
+        payload: as_text.map_or_else(|| Base64::encode_string(head), str::to_owned),
+        payload_encoding: if as_text.is_some() {
+            "string"
+        } else {
+            "base64"
+        },
+        payload_bytes: sample.body_bytes,
+        user: publisher.map(|(_, user)| text(user)),
+        connection: connection.as_ref().map(ConnectionView::name),
+        connection_name: connection.as_ref().and_then(provided_name),
+    }
+}
+
+fn provided_name(connection: &ConnectionView) -> Option<String> {
+    if let ClientInfo::Properties(client) | ClientInfo::Container(_, client) =
+        &connection.opened.handshake.client
+        && let Some(Field::LongString(name)) = client.find(b"connection_name")
+    {
+        return Some(text_of(name));
+    }
+    None
+}

@@ -1,0 +1,4 @@
+//! Ingest rules, and the collections of documents that they fill.
+
+pub(crate) mod collections;
+pub(crate) mod ingest_rules;

@@ -1,0 +1,217 @@
+//! `/api/collections`: lists and deletes collections of documents, and manages their indexes.
+//!
+//! Invariant: a permission is checked before the existence of a collection, so that an error
+//! reveals no name.
+
+mod access;
+mod broker_state;
+pub(crate) mod queries;
+mod results;
+pub(crate) mod sql;
+mod turn;
+
+use std::collections::BTreeMap;
+
+use axum::Extension;
+use menzil_base::log;
+use menzil_core::Right;
+use menzil_documents::{Error, query};
+use menzil_model::CollectionName;
+
+use crate::http::objects::queue_snapshot::Watched;
+use crate::http::prelude::*;
+use crate::http::request::change::missing;
+use access::Collections;
+
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct Collection {
+    name: String,
+    /// The number of documents; null if the sink is unavailable.
+    count: Option<u64>,
+    /// Their size as JSON; null if the sink is unavailable.
+    bytes: Option<u64>,
+    /// The paths that have an index.
+    indexes: Vec<String>,
+    /// Messages that are accepted and not yet in the sink.
+    backlog: u64,
+    /// Publishes that were refused because the backlog was full.
+    refused: u64,
+    /// Messages that were dropped because the backlog was full.
+    dropped: u64,
+    /// The sink's error; null while it works.
+    error: Option<String>,
+}
+
+/// Lists the collections that the caller may read.
+///
+/// It waits for acknowledged messages like a query, but also answers if the sink lags or is down.
+#[cfg_attr(test, utoipa::path(get, path = "/api/collections/{vhost}", tag = "documents",
+    responses((status = 200, body = Listing<Collection>))))]
+pub(crate) async fn list(
+    collections: Collections,
+    query: Query,
+    watched: Option<Extension<Watched>>,
+) -> Reply {
+    // A wait would delay the other watches of a live stream.
+    if watched.is_none() {
+        let _lag = collections.catch_up_readable(|_| true).await;
+    }
+    blocking(move || query.list(readable(&collections)?)).await
+}
+
+/// Deletes a collection with its documents and indexes.
+///
+/// Needs configure permission on its name. Delete the rules that name it first.
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/collections/{vhost}/{name}", tag = "documents")
+)]
+pub(crate) async fn delete(
+    collections: Collections,
+    Path((_, name)): Path<(String, String)>,
+) -> Reply {
+    let name = collections.permitted(&name, Right::Configure).await?;
+    blocking(move || {
+        collections.sink_of(&name)?;
+        (collections.ingest).drop_collection(&collections.change.shard, &name)?;
+        log_change("collection deleted", &collections, &name, &[]);
+        no_content()
+    })
+    .await
+}
+
+/// Makes this broker the owner of the virtual host's PostgreSQL schema.
+///
+/// The previous owner can no longer use it. Needs the administrator tag.
+#[cfg_attr(
+    test,
+    utoipa::path(put, path = "/api/collections/{vhost}/_owner", tag = "documents")
+)]
+pub(crate) async fn take_over(caller: Caller, collections: Collections) -> Reply {
+    blocking(move || {
+        collections.sink()?.take_over()?;
+        log::info(
+            "PostgreSQL schema taken over",
+            &[
+                ("vhost", &collections.change.shard.name),
+                ("by", &caller.name()),
+            ],
+        );
+        no_content()
+    })
+    .await
+}
+
+/// Creates the index of a dotted path, and answers when it is built.
+///
+/// Needs configure permission on the collection's name.
+#[cfg_attr(
+    test,
+    utoipa::path(
+        put,
+        path = "/api/collections/{vhost}/{name}/indexes/{path}",
+        tag = "documents"
+    )
+)]
+pub(crate) async fn create_index(
+    collections: Collections,
+    Path((_, name, path)): Path<(String, String, String)>,
+) -> Reply {
+    let name = collections.with_configurable_table(&name).await?;
+    blocking(move || {
+        let is_new = query::create_index(&*collections.sink_of(&name)?, &name, &path)?;
+        (collections.ingest).replicate_indexes(&collections.change.shard, &name)?;
+        if is_new {
+            log_change("index created", &collections, &name, &[("path", &path)]);
+        }
+        created(is_new)
+    })
+    .await
+}
+
+/// Deletes the index of a dotted path. Needs configure permission on the collection's name.
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/collections/{vhost}/{name}/indexes/{path}",
+        tag = "documents"
+    )
+)]
+pub(crate) async fn delete_index(
+    collections: Collections,
+    Path((_, name, path)): Path<(String, String, String)>,
+) -> Reply {
+    let name = collections.with_configurable_table(&name).await?;
+    blocking(move || {
+        collections.sink_of(&name)?.drop_index(&name, &path)?;
+        (collections.ingest).replicate_indexes(&collections.change.shard, &name)?;
+        log_change("index deleted", &collections, &name, &[("path", &path)]);
+        no_content()
+    })
+    .await
+}
+
+/// The collections of the sink and of the rules, by name. It blocks.
+fn readable(collections: &Collections) -> Result<Vec<Value>, ApiError> {
+    let stored = collections.sink().and_then(|sink| sink.collections());
+    let failure = stored.as_ref().err().cloned();
+    let mut all = BTreeMap::<CollectionName, Collection>::new();
+    for backlog in collections.ingest.backlogs(&collections.change.shard) {
+        let empty = failure.is_none().then_some(0);
+        let one = Collection {
+            count: empty,
+            bytes: empty,
+            backlog: backlog.messages,
+            refused: backlog.refused,
+            dropped: backlog.dropped,
+            error: (backlog.error).or_else(|| failure.as_ref().map(Error::to_string)),
+            ..Collection::default()
+        };
+        all.insert(backlog.collection, one);
+    }
+    for info in stored.unwrap_or_default() {
+        let one = all.entry(info.name).or_default();
+        (one.count, one.bytes, one.indexes) = (Some(info.count), Some(info.bytes), info.indexes);
+    }
+    let mut listed = Vec::new();
+    for (name, mut one) in all {
+        if collections.may_read_blocking(&name)? {
+            one.name = name.to_string();
+            listed.push(json!(one));
+        }
+    }
+    match failure {
+        // An empty list would say that there are no collections.
+        Some(failure) if listed.is_empty() => Err(failure.into()),
+        Some(_) | None => Ok(listed),
+    }
+}
+
+fn log_change(
+    message: &str,
+    collections: &Collections,
+    name: &CollectionName,
+    more: &[log::Field<'_>],
+) {
+    let (change, name) = (&collections.change, name.to_string());
+    let by = change.caller.name();
+    let fields: [log::Field<'_>; 3] = [
+        ("vhost", &change.shard.name),
+        ("collection", &name),
+        ("by", &by),
+    ];
+    log::info(message, &[&fields[..], more].concat());
+}
+
+impl From<Error> for ApiError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Invalid(reason) => Self::bad_request(reason),
+            Error::NotFound(reason) => missing(&reason),
+            Error::Denied(reason) => Self::not_authorised(reason),
+            Error::Unavailable(reason) => Self::unavailable(reason),
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Permission checks on collections, and the wait for acknowledged messages before a query.
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use menzil_core::{Right, Subject};
+use menzil_documents::Error;
+use menzil_documents::sink::Sink;
+use menzil_ingest::Ingest;
+use menzil_model::CollectionName;
+use tokio::runtime::Handle;
+
+use super::broker_state::BrokerState;
+use crate::http::prelude::*;
+use crate::http::request::change::{Change, missing_object};
+use crate::http::request::read_request::text;
+
+/// A caller's access to the collections of the path's `{vhost}`.
+pub(crate) struct Collections {
+    pub(super) change: Change,
+    pub(super) ingest: Arc<Ingest>,
+}
+
+impl FromRequestParts<Admin> for Collections {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
+        Ok(Self {
+            change: Change::from_request_parts(parts, admin).await?,
+            ingest: Arc::clone(&admin.ingest),
+        })
+    }
+}
+
+impl Collections {
+    /// Validates a name, and requires the permission that a queue of that name would need.
+    pub(super) async fn permitted(
+        &self,
+        name: &str,
+        right: Right,
+    ) -> Result<CollectionName, ApiError> {
+        if BrokerState::named(name).is_some() {
+            return Err(ApiError::bad_request(format_args!(
+                "collection '{name}' shows the broker's state and cannot be changed"
+            )));
+        }
+        let name = name.parse().map_err(ApiError::bad_request)?;
+        if self.may(&name, right).await? {
+            return Ok(name);
+        }
+        let right = right.name();
+        Err(ApiError::not_authorised(format_args!(
+            "user '{}' needs {right} permission on collection '{name}'",
+            self.change.caller.name()
+        )))
+    }
+
+    /// Requires configure permission, and waits for the table of a new rule. Lag is no error.
+    pub(super) async fn with_configurable_table(
+        &self,
+        name: &str,
+    ) -> Result<CollectionName, ApiError> {
+        let name = self.permitted(name, Right::Configure).await?;
+        let _lag = self.catch_up(std::slice::from_ref(&name)).await;
+        Ok(name)
+    }
+
+    /// Async tasks must not call it.
+    pub(super) fn may_read_blocking(&self, name: &CollectionName) -> Result<bool, ApiError> {
+        Handle::current().block_on(self.may(name, Right::Read))
+    }
+
+    /// Waits until these collections have everything that was acknowledged so far, or fails with 503.
+    pub(super) async fn catch_up(&self, names: &[CollectionName]) -> Result<(), ApiError> {
+        let wait = (self.ingest).caught_up(&self.change.shard, |name| names.contains(name));
+        (wait.await).map_err(|lag| ApiError::lagging(lag.messages, &lag))
+    }
+
+    /// The same for those of the wanted collections that the caller may read.
+    pub(super) async fn catch_up_readable(
+        &self,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<(), ApiError> {
+        let mut names = Vec::new();
+        for backlog in self.ingest.backlogs(&self.change.shard) {
+            if is_wanted(backlog.collection.as_str())
+                && self.may(&backlog.collection, Right::Read).await?
+            {
+                names.push(backlog.collection);
+            }
+        }
+        self.catch_up(&names).await
+    }
+
+    pub(super) fn sink(&self) -> Result<Arc<dyn Sink>, Error> {
+        self.ingest.sink(&self.change.shard)
+    }
+
+    /// The sink, or 404 unless a collection has exactly that name: permissions are case-sensitive,
+    /// while SQLite's table names are not. It blocks.
+    pub(super) fn sink_of(&self, name: &CollectionName) -> Result<Arc<dyn Sink>, ApiError> {
+        let (sink, shard) = (self.sink()?, &self.change.shard);
+        let backlogs = self.ingest.backlogs(shard);
+        if backlogs.iter().any(|one| one.collection == *name)
+            || sink.collections()?.iter().any(|one| one.name == *name)
+        {
+            return Ok(sink);
+        }
+        let name = name.as_str().as_bytes();
+        Err(missing_object("collection", name, &text(&shard.name)))
+    }
+
+    async fn may(&self, name: &CollectionName, right: Right) -> Result<bool, ApiError> {
+        let subject = Subject::Queue(name.as_str().as_bytes(), right);
+        self.change.may(subject).await
+    }
+}

@@ -1,0 +1,282 @@
+//! The collections `_mqtt` and `_amqp`: the durable state of a virtual host as documents.
+//!
+//! Nothing is stored or changed. The documents are generated while a query runs, from copies that
+//! are made in slices, so two of them may reflect different moments. A message is among them only
+//! if the caller could also read it through the route for its queue or for retained messages.
+
+use std::ops::ControlFlow::{self, Continue};
+
+use base64ct::{Base64, Encoding as _};
+use menzil_core::{BindingView, Bindings, Object, Options, Right, Shard, Subject, TopicNotes};
+use menzil_model::{Message, Name, QueueId, text_of};
+use menzil_node::driver::connection_view::connection;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::{peek, views};
+
+use crate::definitions::json_of;
+use crate::http::messaging::payload::body_start;
+use crate::http::mqtt::retained_payloads::TopicReader;
+use crate::http::prelude::*;
+use crate::http::request::change::Change;
+use crate::http::request::read_request::{extend, text};
+
+/// A longer payload is truncated.
+const PAYLOAD_BYTES_MAX: u64 = 1 << 20;
+
+/// Retained messages that are looked up while the shard is locked.
+const RETAINED_AT_ONCE: usize = 256;
+
+#[derive(Clone, Copy)]
+pub(super) enum BrokerState {
+    Mqtt,
+    Amqp,
+}
+
+impl BrokerState {
+    pub(super) fn named(name: &str) -> Option<Self> {
+        match name {
+            "_mqtt" => Some(Self::Mqtt),
+            "_amqp" => Some(Self::Amqp),
+            _ => None,
+        }
+    }
+
+    /// Calls `emit` with at least the documents that match `filter`, until it breaks. It blocks.
+    pub(super) fn generate(
+        self,
+        change: &Change,
+        filter: &Value,
+        emit: &mut dyn FnMut(Value) -> ControlFlow<()>,
+    ) {
+        let mut generator = Generator {
+            node: &change.node,
+            shard: &change.shard,
+            caller: &change.caller,
+            reader: TopicReader::new(&change.node, &change.caller, change.shard.name.as_bytes()),
+            filter,
+            emit,
+        };
+        let _stopped = match self {
+            Self::Mqtt => generator.mqtt(),
+            Self::Amqp => generator.amqp(),
+        };
+    }
+}
+
+struct Generator<'a> {
+    node: &'a Node,
+    shard: &'a ShardDriver,
+    caller: &'a Caller,
+    reader: TopicReader<'a>,
+    filter: &'a Value,
+    emit: &'a mut dyn FnMut(Value) -> ControlFlow<()>,
+}
+
+impl Generator<'_> {
+    /// False if the filter requires another string in that field, which saves reading messages.
+    fn wants(&self, field: &str, value: &str) -> bool {
+        let required = self.filter.get(field).and_then(Value::as_str);
+        required.is_none_or(|required| required == value)
+    }
+
+    fn may_read_queue(&self, name: &[u8]) -> bool {
+        let subject = Subject::Queue(name, Right::Read);
+        self.reader
+            .owner
+            .check(self.shard.name.as_bytes(), subject)
+            .is_ok()
+    }
+
+    fn mqtt(&mut self) -> ControlFlow<()> {
+        if self.wants("_kind", "retain") {
+            self.retained()?;
+        }
+        for session in views::sessions(self.shard).filter(|one| one.durable) {
+            if self.wants("client", &text_of(&session.client_id)) {
+                self.subscriptions(&session.client_id)?;
+                self.session_messages(&session.client_id)?;
+            }
+        }
+        Continue(())
+    }
+
+    fn retained(&mut self) -> ControlFlow<()> {
+        let (node, shard) = (self.node, self.shard);
+        let mut all = views::retained(shard, b"#", b"").peekable();
+        while all.peek().is_some() {
+            let some: Vec<_> = all.by_ref().take(RETAINED_AT_ONCE).collect();
+            let entries: Vec<_> = shard.look(|shard| {
+                let entries = some.iter().map(|one| shard.peek_retained(&one.topic));
+                entries.collect()
+            });
+            // Only committed records can be read. The query syncs again, and so reports a failure.
+            if node.log.sync_blocking(&shard.marks).is_err() {
+                return ControlFlow::Break(());
+            }
+            for (view, entry) in some.iter().zip(entries) {
+                if let Some(entry) = entry.filter(|entry| !entry.has_expired(shard.now_ms(node)))
+                    && self.reader.may_read(&view.topic) == Ok(true)
+                    && let Some(found) =
+                        peek::read(node, shard, vec![entry], PAYLOAD_BYTES_MAX).pop()
+                    && let Some(message) = found.message
+                {
+                    let head =
+                        json!({"_kind": "retain", "topic": text_of(&view.topic), "qos": view.qos});
+                    (self.emit)(with_payload(head, &message, found.entry.body_bytes()))?;
+                }
+            }
+        }
+        Continue(())
+    }
+
+    fn subscriptions(&mut self, client: &[u8]) -> ControlFlow<()> {
+        let all = (self.shard).look(|shard| shard.view_subscriptions(client, usize::MAX));
+        all.into_iter().flatten().try_for_each(|one| {
+            (self.emit)(json!({
+                "_kind": "sub",
+                "client": text_of(client),
+                "filter": text_of(&one.filter),
+                "qos": Options(one.options).qos(),
+            }))
+        })
+    }
+
+    fn session_messages(&mut self, client: &[u8]) -> ControlFlow<()> {
+        let queue = self.shard.look(|shard| shard.session_queue(client));
+        let Some(queue) = queue.filter(|_| self.wants("_kind", "msg")) else {
+            return Continue(());
+        };
+        let mut all = peek::durable_messages(self.node, self.shard, queue, PAYLOAD_BYTES_MAX);
+        let names = [b"qos1", b"qos0"].map(|qos| [b"mqtt-subscription-", client, qos].concat());
+        all.try_for_each(|(entry, message)| {
+            let topic = TopicNotes::read(message.notes()).unwrap_or_default().topic;
+            if !names.iter().any(|name| self.may_read_queue(name))
+                || self.reader.may_read(topic) != Ok(true)
+            {
+                return Continue(());
+            }
+            let head = json!({
+                "_kind": "msg",
+                "client": text_of(client),
+                "seq": entry.arrival(),
+                "topic": text_of(topic),
+                "qos": entry.qos(),
+            });
+            (self.emit)(with_payload(head, &message, entry.body_bytes()))
+        })
+    }
+
+    fn amqp(&mut self) -> ControlFlow<()> {
+        if self.wants("_kind", "exchange") {
+            self.exchanges()?;
+        }
+        if self.wants("_kind", "bind") {
+            self.bindings()?;
+        }
+        for view in views::queues(self.shard).filter(|view| view.definition.durable) {
+            let queue = &view.definition;
+            let is_own = |id| connection(self.node, id).is_some_and(|one| self.caller.owns(&one));
+            let is_readable =
+                view.owner.is_none_or(is_own) && self.may_read_queue(queue.name.as_bytes());
+            let (name, arguments) = (text(&queue.name), json_of(&queue.arguments));
+            let mut document = json!({"_kind": "queue", "name": name, "arguments": arguments});
+            if !is_readable {
+                extend(&mut document, json!({"readable": false}));
+            }
+            (self.emit)(document)?;
+            if is_readable && self.wants("_kind", "qmsg") && self.wants("queue", &name) {
+                self.queue_messages(queue.id, &queue.name)?;
+            }
+        }
+        Continue(())
+    }
+
+    /// Omits the built-in exchanges.
+    fn exchanges(&mut self) -> ControlFlow<()> {
+        for exchange in views::exchanges(self.shard).map(|one| one.definition) {
+            let name = text(&exchange.name);
+            if exchange.durable && !name.is_empty() && !name.starts_with("amq.") {
+                (self.emit)(json!({
+                    "_kind": "exchange",
+                    "name": name,
+                    "type": exchange.kind.name(),
+                    "arguments": json_of(&exchange.arguments),
+                }))?;
+            }
+        }
+        Continue(())
+    }
+
+    fn bindings(&mut self) -> ControlFlow<()> {
+        for binding in views::bindings(self.shard, &Bindings::All) {
+            let (field, destination) = match &binding.destination {
+                Object::Queue(name) => ("queue", name),
+                Object::Exchange(name) => ("to_exchange", name),
+            };
+            if self.shard.look(|shard| is_durable(shard, &binding)) {
+                (self.emit)(json!({
+                    "_kind": "bind",
+                    "exchange": text(&binding.source),
+                    field: text(destination),
+                    "key": text(&binding.key),
+                    "arguments": json_of(&binding.arguments),
+                }))?;
+            }
+        }
+        Continue(())
+    }
+
+    fn queue_messages(&mut self, queue: QueueId, name: &Name) -> ControlFlow<()> {
+        // A backend is asked once for each queue, and other permissions apply at once.
+        let is_at_hand = self.caller.identity.authority.is_at_hand();
+        let mut all = peek::durable_messages(self.node, self.shard, queue, PAYLOAD_BYTES_MAX);
+        all.try_for_each(|(entry, message)| {
+            if is_at_hand && !self.may_read_queue(name.as_bytes()) {
+                return Continue(());
+            }
+            let document = json!({
+                "_kind": "qmsg",
+                "queue": text(name),
+                "seq": entry.arrival(),
+                "exchange": text_of(message.exchange()),
+                "rkey": text_of(message.routing_key()),
+                "props": Base64::encode_string(menzil_model::Properties::split(message.properties()).1),
+                "body": Base64::encode_string(&body_start(&message, PAYLOAD_BYTES_MAX)),
+            });
+            (self.emit)(with_truncation(document, entry.body_bytes()))
+        })
+    }
+}
+
+fn is_durable(shard: &Shard, binding: &BindingView) -> bool {
+    let is_durable_exchange = |name: &Name| {
+        let exchange = shard.topology().view_exchange(name.as_bytes());
+        exchange.is_some_and(|one| one.definition.durable)
+    };
+    is_durable_exchange(&binding.source)
+        && match &binding.destination {
+            Object::Exchange(name) => is_durable_exchange(name),
+            Object::Queue(name) => {
+                (shard.view_queue(name.as_bytes())).is_some_and(|one| one.definition.durable)
+            }
+        }
+}
+
+/// Adds an MQTT payload of `bytes` bytes: as text, or else as base64.
+fn with_payload(mut document: Value, message: &Message, bytes: u64) -> Value {
+    let fields = match String::from_utf8(body_start(message, PAYLOAD_BYTES_MAX)) {
+        Ok(text) => json!({ "payload": text }),
+        Err(error) => {
+            json!({"payload": Base64::encode_string(error.as_bytes()), "encoding": "base64"})
+        }
+    };
+    extend(&mut document, fields);
+    with_truncation(document, bytes)
+}
+
+fn with_truncation(mut document: Value, bytes: u64) -> Value {
+    if bytes > PAYLOAD_BYTES_MAX {
+        extend(&mut document, json!({ "truncated_from": bytes }));
+    }
+    document
+}

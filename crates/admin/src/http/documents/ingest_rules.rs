@@ -1,0 +1,149 @@
+//! `/api/ingest-rules`: which messages are stored in which collections.
+
+use menzil_base::config::IngestRule;
+use menzil_core::{Right, Subject};
+use menzil_model::text_of;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::ingest_rules;
+use menzil_node::owners::rule_checker;
+
+use crate::http::access::caller::allowed;
+use crate::http::prelude::*;
+use crate::http::request::catalog::{change, creator};
+use crate::http::request::change::Change;
+
+/// Lists the ingest rules of all virtual hosts.
+#[cfg_attr(test, utoipa::path(get, path = "/api/ingest-rules", tag = "documents",
+    responses((status = 200, body = Listing<schemas::IngestRule>))))]
+pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
+    let shards = caller.seen_shards(&node).into_iter();
+    let shards = shards.filter(|shard| caller.enters(&shard.name));
+    query.list(shards.flat_map(|shard| find(&node, &shard)).collect())
+}
+
+/// Lists the ingest rules of a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/ingest-rules/{vhost}", tag = "documents",
+    responses((status = 200, body = Listing<schemas::IngestRule>))))]
+pub(crate) async fn list_of_vhost(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+    query: Query,
+) -> Reply {
+    let shard = caller.shard(&node, &vhost)?;
+    query.list(find(&node, &shard))
+}
+
+/// Returns an ingest rule.
+#[cfg_attr(test, utoipa::path(get, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents",
+    responses((status = 200, body = schemas::IngestRule))))]
+pub(crate) async fn show(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, name)): Path<(String, String)>,
+    query: Query,
+) -> Reply {
+    let shard = caller.shard(&node, &vhost)?;
+    let mut rules = find(&node, &shard).into_iter();
+    let rule = rules.find(|rule| rule.get("name").is_some_and(|own| *own == name));
+    query.one(rule.ok_or_else(ApiError::not_found)?)
+}
+
+fn find(node: &Node, shard: &ShardDriver) -> Vec<Value> {
+    let configured = ingest_rules::configured(&node.settings, &shard.name);
+    let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
+    let suspended = rule_checker(node).suspended(&shard.name);
+    let shown = rules.into_iter().map(|rule| {
+        let denial = suspended
+            .iter()
+            .find(|(name, _)| name.as_bytes() == rule.name().as_bytes());
+        let from_settings = configured.contains(&rule);
+        let vhost = Some(text_of(shard.name.as_bytes()));
+        let mut fields = json!(IngestRule { vhost, ..rule });
+        if let Some(fields) = fields.as_object_mut() {
+            fields.insert(FROM_SETTINGS.to_owned(), from_settings.into());
+            fields.extend(denial.map(|(_, why)| (SUSPENDED.to_owned(), why.to_string().into())));
+        }
+        fields
+    });
+    shown.collect()
+}
+
+const FROM_SETTINGS: &str = "from_settings";
+const SUSPENDED: &str = "suspended";
+
+/// Sets an ingest rule, which applies to messages published from now on.
+///
+/// It needs the `policymaker` tag, configure permission on the collection's name, and the
+/// permissions to bind a queue to the same messages. The caller becomes its creator, and the rule
+/// is suspended while that user lacks any of these.
+#[cfg_attr(test, utoipa::path(put, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents",
+    request_body = schemas::IngestRule))]
+pub(crate) async fn put(
+    at: Change,
+    Path((vhost, name)): Path<(String, String)>,
+    Body(mut fields): Body<serde_json::Map<String, Value>>,
+) -> Reply {
+    let invalid = |why: String| ApiError::bad_request(format_args!("ingest rule {name:?}: {why}"));
+    // What GET returns can be sent back.
+    fields.remove(FROM_SETTINGS);
+    fields.remove(SUSPENDED);
+    let rule: IngestRule = serde_path_to_error::deserialize(Value::Object(fields))
+        .map_err(|error| invalid(error.to_string()))?;
+    let rule = IngestRule {
+        vhost: Some(vhost.clone()),
+        name: Some(name.clone()),
+        ..rule
+    };
+    rule.check().map_err(invalid)?;
+    let (asked, host) = (rule.clone(), at.shard.name.clone());
+    let creator = creator(&at.node, &at.caller, move |node, owner| {
+        rule_checker(node).check(owner, &host, &asked)
+    })
+    .await?;
+    check_current(&at, &name).await?;
+    let collection = [rule.collection.as_str()];
+    if let Some((_, why)) = (at.shard).look(|shard| ingest_rules::case_conflict(shard, collection))
+    {
+        return Err(invalid(why));
+    }
+    let is_new = change(at.node, at.caller, move |draft| {
+        let is_new = draft.set_ingest_rule(rule, creator)?;
+        draft.check_ingest_rule(&vhost, &name)?;
+        Ok(is_new)
+    });
+    created(is_new.await?)
+}
+
+/// Deletes an ingest rule. Its collection and documents stay.
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents")
+)]
+pub(crate) async fn delete(at: Change, Path((vhost, name)): Path<(String, String)>) -> Reply {
+    check_current(&at, &name).await?;
+    change(at.node, at.caller, move |draft| {
+        draft.delete_ingest_rule(&vhost, &name)
+    })
+    .await?;
+    no_content()
+}
+
+/// Checks that the caller may replace or delete the rule of that name, if there is one.
+async fn check_current(at: &Change, name: &str) -> Result<(), ApiError> {
+    let catalog = at.node.catalog.read();
+    match catalog
+        .ingest_rules
+        .get([at.shard.name.as_bytes(), name.as_bytes()])
+    {
+        Some(rule) => check_collection(at, rule).await,
+        None => Ok(()),
+    }
+}
+
+async fn check_collection(at: &Change, rule: &IngestRule) -> Result<(), ApiError> {
+    let name = &rule.collection;
+    let may = at.may(Subject::Queue(name.as_bytes(), Right::Configure));
+    let reason = format!("the user has no configure permission on collection '{name}'");
+    allowed(may.await?, &reason)
+}

@@ -1,0 +1,13 @@
+//! Publishes, reads, captures and replays messages.
+
+pub(crate) mod capture;
+mod cause;
+pub(crate) mod dead_letters;
+pub(crate) mod delays;
+mod message_filter;
+pub(crate) mod messages;
+pub(crate) mod payload;
+pub(crate) mod peek;
+pub(crate) mod properties;
+pub(crate) mod replay;
+pub(crate) mod scan;

@@ -1,0 +1,250 @@
+//! `/api/exchanges/{vhost}/{name}/capture`: keeps an exchange's unroutable messages in a queue.
+//!
+//! A capture is three ordinary objects with one name: a fanout exchange, a queue bound to it, and a
+//! layered policy that makes the exchange the alternate. The policy is set last and cleared first,
+//! so no message is sent to a capture that is incomplete.
+
+use menzil_core::{CAPTURE_PREFIX, ExchangeDeclare, QueueBind, QueueDeclare, Request, Shard};
+use menzil_model::{Name, Table, TableBuilder, Value as Field};
+use menzil_node::access::Owner;
+use menzil_node::catalog::link::CAPTURE;
+use menzil_node::client::Client;
+use menzil_node::driver::shard_driver::ShardDriver;
+pub(crate) use menzil_node::owners::capture_name;
+use menzil_node::owners::check_capture;
+use serde::Serialize;
+
+use crate::definitions::PolicyParts;
+use crate::http::objects::exchanges;
+use crate::http::prelude::*;
+use crate::http::request::catalog::{self, creator};
+use crate::http::request::change::Change;
+use crate::http::request::fields::Short;
+use crate::http::request::read_request::text;
+use crate::policies;
+
+const TTL_MS: i64 = 24 * 3600 * 1000;
+const MESSAGES_MAX: i64 = 100_000;
+const BYTES_MAX: i64 = 1 << 30;
+/// High enough that a policy which is added later does not usually displace the capture.
+const PRIORITY_MIN: i64 = 1_000_000;
+
+/// The capture of an exchange's unroutable messages.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct Capture {
+    /// Whether unroutable messages go to the queue now.
+    pub(crate) active: bool,
+    /// The name that the capture's queue, exchange and policy have or would have.
+    queue: String,
+    /// Messages in the queue; null if it does not exist.
+    pub(crate) messages: Option<u64>,
+    /// Why a capture cannot be started, and what to do instead.
+    obstacle: Option<String>,
+}
+
+impl Capture {
+    pub(crate) fn of(shard: &Shard, exchange: &Name) -> Self {
+        let (name, topology) = (capture_name(exchange), shard.topology());
+        let definition = topology.exchange(exchange.as_bytes());
+        let alternate = definition.and_then(|one| topology.alternate_of(one.id));
+        let is_argument =
+            definition.is_some_and(|one| one.arguments.find(b"alternate-exchange").is_some());
+        let exists = alternate.is_some_and(|one| topology.exchange(one.as_bytes()).is_some());
+        let queue = shard.view_queue(name.as_bytes());
+        let is_reserved = ["amq.rabbitmq.", CAPTURE_PREFIX]
+            .iter()
+            .any(|prefix| exchange.as_bytes().starts_with(prefix.as_bytes()));
+        let obstacle = match alternate.filter(|other| **other != name) {
+            _ if exchange.is_empty() => Some("the default exchange cannot have an alternate exchange; declare the missing queue, or publish to a named exchange".to_owned()),
+            _ if is_reserved => Some(format!("clients do not publish to exchange '{exchange}'")),
+            Some(other) if exists => Some(format!("exchange '{exchange}' already has the alternate exchange '{other}'; bind a queue to that exchange, or capture its unroutable messages")),
+            Some(other) if is_argument => Some(format!("exchange '{exchange}' has an alternate-exchange argument, which a policy cannot override; declare the missing exchange '{other}' and bind a queue to it")),
+            _ => None,
+        };
+        let is_bound = topology
+            .probe(&name, &Name::empty(), None)
+            .is_some_and(|probe| probe.is_routed);
+        Self {
+            active: alternate == Some(&name) && is_bound,
+            queue: text(&name),
+            messages: queue.map(|queue| queue.ready + queue.unsettled),
+            obstacle,
+        }
+    }
+}
+
+/// Starts to capture the exchange's unroutable messages.
+///
+/// They go to the durable queue `menzil.unroutable.NAME`, which keeps them for 24 hours and drops
+/// the oldest beyond 100,000 messages or 1 GiB. The exchange keeps the settings of its policy.
+/// Mandatory messages are captured instead of returned. This needs the `policymaker` tag, the
+/// permissions to bind to the exchange with `#`, and all permissions on the capture's name. The
+/// capture stops when the caller loses any of these.
+#[cfg_attr(test, utoipa::path(put, path = "/api/exchanges/{vhost}/{name}/capture", tag = "exchanges", responses(
+    (status = 200, description = "The capture is active", body = Capture),
+)))]
+pub(crate) async fn start(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
+    let exchange = exchanges::find(&change.shard, &name)?.definition.name;
+    let (node, shard) = (Arc::clone(&change.node), Arc::clone(&change.shard));
+    let (vhost, asked) = (shard.name.clone(), exchange.clone());
+    let check = move |_: &Node, owner: &Owner| check_capture(owner, &vhost, &asked);
+    let creator = creator(&node, &change.caller, check).await?;
+    if let Some(obstacle) = shard.look(|shard| Capture::of(shard, &exchange)).obstacle {
+        return Err(ApiError::bad_request(obstacle));
+    }
+    set_creator(&change, &exchange, creator).await?;
+    ask_all(change, declarations(&capture_name(&exchange)).into()).await?;
+    blocking(move || {
+        let state = || shard.look(|shard| Capture::of(shard, &exchange));
+        if !state().active {
+            set_policy(&node, &shard, &exchange)?;
+        }
+        let capture = state();
+        if !capture.active {
+            policies::clear(&node, &shard, (&capture.queue, false))?;
+            return Err(ApiError::bad_request(format_args!(
+                "another policy of exchange '{exchange}' has the highest possible priority; lower it"
+            )));
+        }
+        ok(&capture)
+    })
+    .await
+}
+
+/// Stops capturing. The queue is deleted only if it is empty.
+#[cfg_attr(test, utoipa::path(delete, path = "/api/exchanges/{vhost}/{name}/capture", tag = "exchanges", responses(
+    (status = 200, description = "The capture is stopped", body = Capture),
+)))]
+pub(crate) async fn stop(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
+    // The exchange may have been deleted since the capture began.
+    let exchange = name.exchange();
+    let (node, shard) = (Arc::clone(&change.node), Arc::clone(&change.shard));
+    let (name, owner) = (
+        capture_name(&exchange),
+        Owner::present(&node.users, &change.caller.identity),
+    );
+    let (driver, policy, asked) = (Arc::clone(&shard), text(&name), exchange.clone());
+    blocking(move || {
+        check_capture(&owner, &driver.name, &asked)?;
+        Ok(policies::clear(&node, &driver, (&policy, false))?)
+    })
+    .await?;
+    set_creator(&change, &exchange, None).await?;
+    let state = || shard.look(|shard| Capture::of(shard, &exchange));
+    if state().messages.unwrap_or(0) == 0 {
+        let (if_unused, nowait) = (false, false);
+        let deletions = vec![
+            Request::QueueDelete {
+                queue: name.clone(),
+                if_unused,
+                if_empty: true,
+                nowait,
+            },
+            Request::ExchangeDelete {
+                exchange: name,
+                if_unused,
+                nowait,
+            },
+        ];
+        ask_all(change, deletions).await?;
+    }
+    ok(&state())
+}
+
+async fn set_creator(
+    change: &Change,
+    exchange: &Name,
+    creator: Option<String>,
+) -> Result<(), ApiError> {
+    let key = [
+        change.shard.name.clone(),
+        Name::from(CAPTURE),
+        exchange.clone(),
+    ];
+    catalog::change(
+        Arc::clone(&change.node),
+        change.caller.clone(),
+        move |draft| {
+            draft.set_creator(key, creator);
+            Ok(())
+        },
+    )
+    .await
+}
+
+async fn ask_all(change: Change, requests: Vec<Request>) -> Result<(), ApiError> {
+    let work = |mut client: Client| async move {
+        for request in requests {
+            client.ask(request).await?;
+        }
+        Ok(())
+    };
+    change.carry_out(work).await
+}
+
+fn declarations(name: &Name) -> [Request; 3] {
+    // A quorum queue's delivery limit would drop messages that several replays leave behind.
+    let limits = TableBuilder::new()
+        .field("x-queue-type", Field::LongString(b"classic"))
+        .field("x-overflow", Field::LongString(b"drop-head"))
+        .field("x-message-ttl", Field::I64(TTL_MS))
+        .field("x-max-length", Field::I64(MESSAGES_MAX))
+        .field("x-max-length-bytes", Field::I64(BYTES_MAX));
+    [
+        Request::QueueDeclare(QueueDeclare {
+            queue: name.clone(),
+            passive: false,
+            durable: true,
+            exclusive: false,
+            auto_delete: false,
+            nowait: false,
+            arguments: limits.build(),
+            entropy: 0,
+        }),
+        Request::ExchangeDeclare(ExchangeDeclare {
+            exchange: name.clone(),
+            kind: Name::from("fanout"),
+            passive: false,
+            durable: true,
+            auto_delete: false,
+            internal: true,
+            nowait: false,
+            arguments: Table::empty(),
+        }),
+        Request::QueueBind(QueueBind {
+            queue: name.clone(),
+            exchange: name.clone(),
+            routing_key: Name::empty(),
+            nowait: false,
+            arguments: Table::empty(),
+        }),
+    ]
+}
+
+/// Sets a layered policy above the one that applies now, from which it inherits the other keys.
+fn set_policy(node: &Node, shard: &ShardDriver, exchange: &Name) -> Result<(), ApiError> {
+    let applied = shard
+        .look(Shard::view_policies)
+        .of_exchange(exchange)
+        .policy;
+    let mut all = shard.policies().into_iter();
+    let current = all.find(|one| !one.is_operator && Some(&one.name) == applied.as_ref());
+    let above = current.map_or(0, |policy| policy.priority.saturating_add(1));
+    let mut pattern = String::from("^");
+    for character in text(exchange).chars() {
+        if r"\.+*?()|[]{}^$".contains(character) {
+            pattern.push('\\');
+        }
+        pattern.push(character);
+    }
+    let name = text(&capture_name(exchange));
+    let parts = PolicyParts {
+        pattern: Some(json!(pattern + "$")),
+        apply_to: Some(json!("exchanges")),
+        priority: Some(json!(above.max(PRIORITY_MIN))),
+        definition: Some(json!({"alternate-exchange": name, "layered": true})),
+    };
+    let set = policies::set(node, shard, (&name, false), &parts)?;
+    crate::http::objects::policies::described(shard, set).map(drop)
+}

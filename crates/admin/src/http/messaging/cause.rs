@@ -1,0 +1,48 @@
+//! The cause of a dead letter: what groups, filters and replays have in common.
+
+use menzil_core::LastDeath;
+use menzil_model::text_of;
+use serde::Serialize;
+
+use crate::http::prelude::*;
+
+/// A word of a routing key with at least this many digits counts as an identifier.
+const IDENTIFIER_DIGITS_MIN: usize = 4;
+
+/// Where and why messages were dead-lettered, from the newest entry of their `x-death` header.
+#[derive(Clone, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DeadLetterCause {
+    /// The queue that dead-lettered them.
+    queue: String,
+    /// `rejected`, `expired`, `maxlen` or `delivery_limit`.
+    reason: String,
+    /// The exchange through which they had reached that queue.
+    exchange: String,
+    /// Their routing key, with `*` for each word that is a number or an identifier.
+    routing_key: String,
+}
+
+impl DeadLetterCause {
+    pub(crate) fn of(death: &LastDeath<'_>) -> Self {
+        Self {
+            queue: text_of(death.queue),
+            reason: text_of(death.reason),
+            exchange: text_of(death.exchange),
+            routing_key: key_pattern(&text_of(death.routing_key)),
+        }
+    }
+}
+
+fn key_pattern(key: &str) -> String {
+    let varies = |word: &str| {
+        let digits = word.bytes().filter(u8::is_ascii_digit).count();
+        digits > 0 && (digits == word.len() || digits >= IDENTIFIER_DIGITS_MIN)
+    };
+    let words = key.split('.');
+    let words: Vec<_> = words
+        .map(|word| if varies(word) { "*" } else { word })
+        .collect();
+    words.join(".")
+}

@@ -1,0 +1,211 @@
+//! Finds the queues that hold dead letters, and groups a queue's dead letters by cause.
+
+use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use menzil_base::log::timestamp;
+use menzil_core::{LastDeath, QueueHead};
+use menzil_model::Sequence;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::peek::{self, Cursor};
+use serde::Serialize;
+
+use super::cause::DeadLetterCause;
+use super::scan;
+use crate::http::prelude::*;
+use crate::http::request::change::Change;
+use crate::http::request::fields::Short;
+use crate::http::request::read_request::{ReadRequest, text};
+use crate::http::response::list::Listed;
+
+/// Groups in one response.
+const GROUPS_MAX: usize = 200;
+
+/// First messages that one request reads from disk, in all virtual hosts together.
+const HEADS_READ_MAX: usize = 200;
+
+/// A queue that holds or receives dead letters.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct DeadLetterQueue {
+    vhost: String,
+    name: String,
+    messages_ready: u64,
+    consumers: u64,
+    /// The number of queues whose dead-letter exchange leads here.
+    sources: u64,
+    /// Whether its first ready message is a dead letter; null if that message was not read.
+    has_dead_letters: Option<bool>,
+}
+
+impl DeadLetterQueue {
+    fn is_holding(&self) -> bool {
+        self.has_dead_letters != Some(false)
+    }
+}
+
+impl Listed for DeadLetterQueue {
+    fn name(&self) -> Cow<'_, str> {
+        Cow::from(&self.name)
+    }
+
+    fn json(&self) -> Value {
+        json!(self)
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        Some(match path {
+            "name" => json!(self.name),
+            "vhost" => json!(self.vhost),
+            "messages_ready" => json!(self.messages_ready),
+            "consumers" => json!(self.consumers),
+            "sources" => json!(self.sources),
+            "is_holding" => json!(self.is_holding()),
+            _ => return None,
+        })
+    }
+}
+
+/// Dead letters with the same cause.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct DeadLetterGroup {
+    cause: DeadLetterCause,
+    count: u64,
+    /// The earliest `time` in their `x-death` headers.
+    oldest_at: Option<String>,
+    /// How many were replayed before and have been dead-lettered again.
+    failed_again: u64,
+    /// How many have an `x-death` header that a client published, which may name any queue.
+    from_clients: u64,
+}
+
+/// The groups in the scanned part of a queue, the largest first.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct DeadLetterGroups {
+    groups: Vec<DeadLetterGroup>,
+    /// The number of messages that this request looked at, including those without `x-death`.
+    scanned: u64,
+    /// The `after` that scans the next part; null if the end of the queue was reached.
+    next: Option<String>,
+}
+
+/// Lists the queues that a dead-letter exchange leads to, or whose first message is a dead letter.
+///
+/// Queues with dead letters come first, the longest at the top. A request reads up to 200 first
+/// messages from disk, beginning with the targets of dead-letter exchanges.
+#[cfg_attr(test, utoipa::path(get, path = "/api/dead-letter-queues", tag = "messages",
+    responses((status = 200, body = Listing<DeadLetterQueue>))))]
+pub(crate) async fn list(request: ReadRequest) -> Reply {
+    let work = |request: &ReadRequest| {
+        let (mut queues, mut reads_left) = (Vec::new(), HEADS_READ_MAX);
+        for shard in &request.shards {
+            queues.extend(queues_of(&request.node, shard, &mut reads_left));
+        }
+        queues.sort_by_key(|one| Reverse((one.is_holding(), one.messages_ready)));
+        request.query.list(queues)
+    };
+    request.answer(move |request, _| work(request)).await
+}
+
+/// Lists the dead-letter queues of a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/dead-letter-queues/{vhost}", tag = "messages",
+    responses((status = 200, body = Listing<DeadLetterQueue>))))]
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
+}
+
+/// Groups the ready dead letters of a queue by cause.
+///
+/// Needs read permission on the queue. A request stops after 10,000 messages, 64 MiB or 200 groups.
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/dead-letters", tag = "messages", params(
+    ("after" = Option<String>, Query, description = "The `next` of the previous response"),
+), responses((status = 200, body = DeadLetterGroups))))]
+pub(crate) async fn groups(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    query: Query,
+) -> Reply {
+    let mut cursor = scan::open(&change, &name).await?;
+    cursor.after = Sequence(query.number("after")?.unwrap_or(0));
+    cursor.body_bytes = 0;
+    scan::read(cursor, |cursor| ok(&grouped(cursor))).await
+}
+
+fn queues_of(node: &Node, shard: &ShardDriver, reads_left: &mut usize) -> Vec<DeadLetterQueue> {
+    let mut heads = peek::heads_with_sources(shard);
+    heads.retain(|(queue, sources)| *sources > 0 || queue.head.is_some());
+    heads.sort_unstable_by_key(|(queue, sources)| (*sources == 0, queue.consumers > 0));
+    let mut queues = Vec::new();
+    for (queue, sources) in heads {
+        let has_dead_letters = has_dead_letters(node, shard, &queue, reads_left);
+        if sources > 0 || has_dead_letters == Some(true) {
+            queues.push(DeadLetterQueue {
+                vhost: text(&shard.name),
+                name: text(&queue.name),
+                messages_ready: queue.ready,
+                consumers: queue.consumers,
+                sources,
+                has_dead_letters,
+            });
+        }
+    }
+    queues.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+    queues
+}
+
+fn has_dead_letters(
+    node: &Node,
+    shard: &ShardDriver,
+    queue: &QueueHead,
+    reads_left: &mut usize,
+) -> Option<bool> {
+    let Some(head) = queue.head.as_deref() else {
+        return Some(false);
+    };
+    if let Some(message) = head.content() {
+        return Some(LastDeath::of(message).is_some());
+    }
+    *reads_left = reads_left.checked_sub(1)?;
+    let message = peek::read(node, shard, vec![head.clone()], 0)
+        .pop()?
+        .message?;
+    Some(LastDeath::of(&message).is_some())
+}
+
+fn grouped(cursor: &mut Cursor) -> DeadLetterGroups {
+    #[derive(Default)]
+    struct Tally {
+        count: u64,
+        oldest: Option<u64>,
+        failed_again: u64,
+        from_clients: u64,
+    }
+    let mut tallies = BTreeMap::<DeadLetterCause, Tally>::new();
+    let progress = scan::walk(cursor, u64::MAX, |_, message| {
+        if let Some(death) = LastDeath::of(message) {
+            let tally = tallies.entry(DeadLetterCause::of(&death)).or_default();
+            tally.count += 1;
+            tally.oldest = tally.oldest.into_iter().chain(death.time).min();
+            tally.failed_again += u64::from(death.replays > 0);
+            tally.from_clients += u64::from(death.is_from_client);
+        }
+        tallies.len() < GROUPS_MAX
+    });
+    let groups = tallies.into_iter().map(|(cause, tally)| DeadLetterGroup {
+        cause,
+        count: tally.count,
+        oldest_at: (tally.oldest).map(|seconds| timestamp(seconds.saturating_mul(1000))),
+        failed_again: tally.failed_again,
+        from_clients: tally.from_clients,
+    });
+    let mut groups: Vec<_> = groups.collect();
+    groups.sort_by_key(|group| Reverse(group.count));
+    DeadLetterGroups {
+        groups,
+        scanned: progress.scanned,
+        next: progress.next,
+    }
+}

@@ -1,0 +1,362 @@
+//! `/api/delays`: lists and cancels delayed messages.
+//!
+//! A page is listed with the shard locked for one exchange at a time, and routing keys are read from
+//! the journal afterwards. A message that becomes due in between is listed without its key.
+
+use menzil_base::log::{self, timestamp};
+use menzil_core::{Delay, DelaySummary, Right, Subject};
+use menzil_model::fact::read_routing_key;
+use menzil_model::{Name, Sequence};
+use menzil_node::driver::shard_driver::{ShardDriver, Touched};
+use menzil_node::users::Tag;
+use serde::Serialize;
+
+use crate::http::prelude::*;
+use crate::http::request::change::{Change, existing_shard, missing};
+use crate::http::request::read_request::{ReadRequest, text};
+use crate::http::response::list::Lazy;
+
+/// Messages per page. Messages that share an ID in several exchanges may exceed it.
+const LISTED_MAX: usize = 1000;
+
+/// Messages per cancel request, and per lock of the shard.
+const CANCELLED_MAX: usize = 10_000;
+const CANCELLED_AT_ONCE: usize = 100;
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Cancellation {
+    /// Up to 10,000 message IDs, as strings or numbers.
+    #[cfg_attr(test, schema(value_type = Vec<String>))]
+    ids: Vec<Value>,
+}
+
+/// An exchange that delays messages.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct DelayedExchange {
+    vhost: String,
+    name: String,
+    waiting: u64,
+    waiting_bytes: u64,
+    /// Messages that are due and wait for a full queue.
+    refused: u64,
+    /// When its first message is due.
+    next_due_at: Option<String>,
+}
+
+/// Delayed messages, and the totals of the exchanges that they are listed from.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct DelayPage {
+    delays: Vec<DelayedMessage>,
+    /// The `after` of the next page; null on the last one.
+    next: Option<String>,
+    /// Messages that are due and wait for a full queue.
+    refused: u64,
+    waiting: u64,
+    waiting_bytes: u64,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct DelayedMessage {
+    body_bytes: u64,
+    due_at: String,
+    due_in_ms: u64,
+    exchange: String,
+    /// A string, because it has more digits than a JSON number can hold.
+    id: String,
+    /// It is due and waits for a full queue.
+    refused: bool,
+    /// Null if the message is not in the journal.
+    routing_key: Option<String>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct CancelResult {
+    /// IDs of messages that were no longer waiting.
+    absent: Vec<String>,
+    cancelled: Vec<String>,
+}
+
+/// Lists the exchanges that delay messages, with the number that wait in each.
+#[cfg_attr(test, utoipa::path(get, path = "/api/delayed-exchanges", tag = "messages",
+    responses((status = 200, body = Listing<DelayedExchange>))))]
+pub(crate) async fn list_exchanges(request: ReadRequest) -> Reply {
+    let work = |request: &ReadRequest| {
+        let all = request.shards.iter().flat_map(|shard| {
+            let due_at = move |at| timestamp(shard.by_calendar(&request.node, at));
+            shard.delays().into_iter().map(move |one| {
+                let exchange = DelayedExchange {
+                    vhost: text(&shard.name),
+                    name: text(&one.exchange),
+                    waiting: one.count,
+                    waiting_bytes: one.body_bytes,
+                    refused: one.refused,
+                    next_due_at: one.next_due_at.map(due_at),
+                };
+                Lazy(exchange.name.clone(), move || json!(exchange))
+            })
+        });
+        request.query.list(all.collect())
+    };
+    request.answer(move |request, _| work(request)).await
+}
+
+/// Lists the exchanges of a virtual host that delay messages.
+#[cfg_attr(test, utoipa::path(get, path = "/api/delayed-exchanges/{vhost}", tag = "messages",
+    responses((status = 200, body = Listing<DelayedExchange>))))]
+pub(crate) async fn list_exchanges_in(request: ReadRequest) -> Reply {
+    list_exchanges(request).await
+}
+
+/// Lists delayed messages in the order they are due.
+///
+/// Users without the `administrator` tag see only the exchanges on which they have read permission.
+#[cfg_attr(test, utoipa::path(get, path = "/api/delays/{vhost}", tag = "messages", params(
+    ("exchange" = Option<String>, Query, description = "List only this exchange"),
+    ("limit" = Option<u64>, Query, description = "Page size; 1000 by default and at most"),
+    ("after" = Option<String>, Query, description = "The `next` of the previous page"),
+), responses((status = 200, body = DelayPage))))]
+pub(crate) async fn list(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+    query: Query,
+) -> Reply {
+    let change = enter(node, caller, &vhost)?;
+    let name = query.all("exchange").next();
+    if let Some(name) = name {
+        check(&change, name, &[Right::Read]).await?;
+    }
+    let (after, limit) = (query.number("after")?.unwrap_or(0), query.number("limit")?);
+    let mut readable = Vec::new();
+    for one in exchanges_of(&change.shard, name)? {
+        if has_any(&change, one.exchange.as_bytes(), &[Right::Read]).await? {
+            readable.push(one);
+        }
+    }
+    let Change { node, shard, .. } = change;
+    blocking(move || ok(&page_of(&node, &shard, &readable, after, limit))).await
+}
+
+/// Cancels delayed messages, and responds once that is on disk.
+///
+/// Needs the `administrator` tag, or write or configure permission on the exchange.
+#[cfg_attr(test, utoipa::path(post, path = "/api/delays/{vhost}/{exchange}/cancel", tag = "messages", request_body = Cancellation,
+    responses((status = 200, body = CancelResult))))]
+pub(crate) async fn cancel(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, exchange)): Path<(String, String)>,
+    Body(body): Body<Cancellation>,
+) -> Reply {
+    let change = enter(node, caller, &vhost)?;
+    check(&change, &exchange, &[Right::Write, Right::Configure]).await?;
+    let number = |id: &Value| id.as_u64().or_else(|| id.as_str()?.parse().ok());
+    let ids: Option<Vec<u64>> = body.ids.iter().map(number).collect();
+    let ids = ids.ok_or_else(|| ApiError::bad_request("ids: expected non-negative integers"))?;
+    blocking(move || ok(&cancel_all(&change.node, &vhost, &exchange, &ids)?)).await
+}
+
+/// As the extractor of [`Change`], but an unknown virtual host is named in the error.
+fn enter(node: Arc<Node>, caller: Caller, vhost: &str) -> Result<Change, ApiError> {
+    existing_shard(&node, vhost)?;
+    let shard = caller.shard(&node, vhost)?;
+    Ok(Change {
+        node,
+        caller,
+        shard,
+    })
+}
+
+async fn has_any(change: &Change, exchange: &[u8], rights: &[Right]) -> Result<bool, ApiError> {
+    let mut has = change.caller.has(Tag::Administrator);
+    for right in rights {
+        has = has || change.may(Subject::exchange(exchange, *right)).await?;
+    }
+    Ok(has)
+}
+
+/// 401 unless the caller has one of the permissions.
+async fn check(change: &Change, exchange: &str, rights: &[Right]) -> Result<(), ApiError> {
+    if has_any(change, exchange.as_bytes(), rights).await? {
+        return Ok(());
+    }
+    let names: Vec<_> = rights.iter().map(|right| right.name()).collect();
+    Err(ApiError::not_authorised(format_args!(
+        "this needs {} permission on exchange {exchange:?}",
+        names.join(" or ")
+    )))
+}
+
+struct Listed {
+    exchange: Name,
+    delay: Delay,
+    routing_key: Option<Name>,
+}
+
+pub(crate) fn page(
+    node: &Node,
+    vhost: &str,
+    exchange: Option<&str>,
+    after: u64,
+    limit: Option<u64>,
+) -> Result<DelayPage, ApiError> {
+    let shard = &existing_shard(node, vhost)?;
+    let exchanges = exchanges_of(shard, exchange)?;
+    Ok(page_of(node, shard, &exchanges, after, limit))
+}
+
+/// All exchanges that delay, or the one with that name.
+fn exchanges_of(shard: &ShardDriver, name: Option<&str>) -> Result<Vec<DelaySummary>, ApiError> {
+    let mut exchanges = shard.delays();
+    if let Some(name) = name {
+        exchanges.retain(|one| one.exchange.as_bytes() == name.as_bytes());
+        if exchanges.is_empty() {
+            return Err(no_exchange(name, &text(&shard.name)));
+        }
+    }
+    Ok(exchanges)
+}
+
+fn page_of(
+    node: &Node,
+    shard: &ShardDriver,
+    exchanges: &[DelaySummary],
+    after: u64,
+    limit: Option<u64>,
+) -> DelayPage {
+    let limit = limit.and_then(|limit| usize::try_from(limit).ok());
+    let limit = limit.unwrap_or(LISTED_MAX).clamp(1, LISTED_MAX);
+    let after = Sequence(after);
+    let mut listed: Vec<Listed> = Vec::new();
+    for one in exchanges {
+        // One more than are shown tells whether there are more.
+        let delays = shard.list_delays(one.exchange.as_bytes(), after, limit + 1);
+        let delays = delays.unwrap_or_default().into_iter();
+        listed.extend(delays.map(|delay| Listed {
+            exchange: one.exchange.clone(),
+            delay,
+            routing_key: None,
+        }));
+        // Stable: those of one place stay in the order of the exchanges' names.
+        listed.sort_by_key(|one| one.delay.id);
+        listed.truncate(whole_places(&listed, limit + 1));
+    }
+    let shown = whole_places(&listed, limit);
+    let has_more = listed.len() > shown;
+    listed.truncate(shown);
+    read_keys(node, shard, &mut listed);
+    let now = shard.now_ms(node);
+    let next = listed.last().filter(|_| has_more);
+    DelayPage {
+        delays: listed
+            .iter()
+            .map(|one| of_listed(node, shard, one, now))
+            .collect(),
+        next: next.map(|one| one.delay.id.0.to_string()),
+        refused: exchanges.iter().map(|one| one.refused).sum(),
+        waiting: exchanges.iter().map(|one| one.count).sum(),
+        waiting_bytes: exchanges.iter().map(|one| one.body_bytes).sum(),
+    }
+}
+
+/// How many of them make so many or some more: pages end where a number does.
+fn whole_places(listed: &[Listed], count: usize) -> usize {
+    let Some(last) = count.checked_sub(1).and_then(|at| listed.get(at)) else {
+        return listed.len();
+    };
+    listed.partition_point(|one| one.delay.id <= last.delay.id)
+}
+
+fn of_listed(node: &Node, shard: &ShardDriver, one: &Listed, now: u64) -> DelayedMessage {
+    let delay = &one.delay;
+    DelayedMessage {
+        body_bytes: delay.body_bytes,
+        due_at: timestamp(shard.by_calendar(node, delay.due_at)),
+        due_in_ms: delay.due_at.saturating_sub(now),
+        exchange: text(&one.exchange),
+        id: delay.id.0.to_string(),
+        refused: delay.refused,
+        routing_key: one.routing_key.as_ref().map(text),
+    }
+}
+
+fn read_keys(node: &Node, shard: &ShardDriver, listed: &mut [Listed]) {
+    let mut by_record: Vec<&mut Listed> = listed.iter_mut().collect();
+    by_record.retain(|one| one.delay.origin.index > 0);
+    by_record.sort_by_key(|one| one.delay.origin.index);
+    let mut indexes: Vec<_> = by_record
+        .iter()
+        .map(|one| one.delay.origin.fact())
+        .collect();
+    indexes.dedup();
+    let last = indexes.last().copied();
+    let Ok(facts) = node.log.facts_through(shard.id, &shard.marks, last) else {
+        return;
+    };
+    facts.read_each(indexes.iter().copied(), &mut |at, record| {
+        // What was sent on meanwhile may be gone.
+        let (Some(index), Ok(record)) = (indexes.get(at), record) else {
+            return;
+        };
+        let first = by_record.partition_point(|one| one.delay.origin.fact() < *index);
+        let of_record = by_record.iter_mut().skip(first);
+        for one in of_record.take_while(|one| one.delay.origin.fact() == *index) {
+            one.routing_key = read_routing_key(record, one.delay.origin.part).ok();
+        }
+    });
+}
+
+/// Cancels, and returns when that is on disk. Not for tasks.
+pub(crate) fn cancel_all(
+    node: &Node,
+    vhost: &str,
+    name: &str,
+    ids: &[u64],
+) -> Result<CancelResult, ApiError> {
+    let shard = &existing_shard(node, vhost)?;
+    if ids.len() > CANCELLED_MAX {
+        return Err(ApiError::bad_request(format_args!(
+            "ids: at most {CANCELLED_MAX} can be cancelled at once"
+        )));
+    }
+    let exchange = name.as_bytes();
+    if shard.list_delays(exchange, Sequence(0), 0).is_none() {
+        return Err(no_exchange(name, vhost));
+    }
+    let (mut cancelled, mut absent) = (Vec::new(), Vec::new());
+    for some in ids.chunks(CANCELLED_AT_ONCE) {
+        let mut touched = Touched::new();
+        let mut batch = shard.batch(node);
+        for id in some {
+            let done = batch.cancel_delay(exchange, Sequence(*id), &mut touched);
+            let list = if done { &mut cancelled } else { &mut absent };
+            list.push(id.to_string());
+        }
+        drop(batch);
+        node.flush(&mut touched);
+    }
+    node.log.sync_blocking(&shard.marks)?;
+    if !cancelled.is_empty() {
+        log::info(
+            "delayed messages cancelled",
+            &[
+                ("virtual_host", &vhost),
+                ("exchange", &name),
+                ("count", &cancelled.len()),
+            ],
+        );
+    }
+    Ok(CancelResult { absent, cancelled })
+}
+
+fn no_exchange(name: &str, vhost: &str) -> ApiError {
+    missing(&format!(
+        "there is no delayed exchange {name:?} in virtual host {vhost:?}"
+    ))
+}

@@ -1,0 +1,118 @@
+//! Selects messages by routing key, headers, properties, body, size and dead-letter cause.
+
+use std::ops::RangeInclusive;
+
+use memchr::memmem;
+use menzil_core::LastDeath;
+use menzil_model::{Message, Name};
+
+use super::cause::DeadLetterCause;
+use super::payload::body_start;
+use super::properties;
+use crate::http::prelude::*;
+
+/// Conditions on headers and properties in one filter.
+const FIELDS_MAX: usize = 16;
+
+/// A message matches if it meets all conditions.
+pub(crate) struct Filter {
+    key: Option<String>,
+    /// Each with its JSON pointer into the properties, and its value if that matters.
+    fields: Vec<(String, Option<String>)>,
+    body: Option<String>,
+    size: RangeInclusive<u64>,
+    cause: Option<DeadLetterCause>,
+}
+
+impl Filter {
+    pub(crate) fn of(query: &Query) -> Result<Self, ApiError> {
+        let fields_of = |option, parent: &'static str| {
+            let given = query.all(option).filter(|text| !text.is_empty());
+            given.map(move |text| {
+                let (name, value) = text.split_once('=').unzip();
+                let name = name.unwrap_or(text).replace('~', "~0").replace('/', "~1");
+                (format!("{parent}/{name}"), value.map(str::to_owned))
+            })
+        };
+        let fields = fields_of("header", "/headers").chain(fields_of("property", ""));
+        let fields: Vec<_> = fields.collect();
+        if fields.len() > FIELDS_MAX {
+            return Err(ApiError::bad_request(format_args!(
+                "header, property: at most {FIELDS_MAX} conditions can be given"
+            )));
+        }
+        let key = query.text("key");
+        if key.is_some_and(|key| key.len() > Name::BYTES_MAX) {
+            return Err(ApiError::bad_request("key: must not exceed 255 bytes"));
+        }
+        let cause = query.text("cause").map(serde_json::from_str).transpose();
+        let size_min = query.number("size_min")?.unwrap_or(0);
+        Ok(Self {
+            key: key.map(str::to_owned),
+            fields,
+            body: query.text("contains").map(str::to_owned),
+            size: size_min..=query.number("size_max")?.unwrap_or(u64::MAX),
+            cause: cause.map_err(|error| ApiError::bad_request(format_args!("cause: {error}")))?,
+        })
+    }
+
+    /// Whether every message matches.
+    pub(crate) fn is_empty(&self) -> bool {
+        let is_any_size = self.size == (0..=u64::MAX);
+        let has_text = self.key.is_some() || self.body.is_some();
+        is_any_size && !has_text && self.fields.is_empty() && self.cause.is_none()
+    }
+
+    /// Whether [`Filter::matches`] needs whole bodies.
+    pub(crate) fn reads_bodies(&self) -> bool {
+        self.body.is_some()
+    }
+
+    /// `counted` replaces the message's properties.
+    pub(crate) fn matches(&self, message: &Message, counted: Option<&[u8]>, size: u64) -> bool {
+        let has_cause = |cause: &DeadLetterCause| {
+            LastDeath::of(message).is_some_and(|death| DeadLetterCause::of(&death) == *cause)
+        };
+        let has_key = |pattern: &String| is_match(pattern.as_bytes(), message.routing_key());
+        let has_text =
+            |text: &String| memmem::find(&body_start(message, size), text.as_bytes()).is_some();
+        self.size.contains(&size)
+            && self.key.as_ref().is_none_or(has_key)
+            && self.cause.as_ref().is_none_or(has_cause)
+            && self.has_fields(counted.unwrap_or_else(|| message.properties()))
+            && self.body.as_ref().is_none_or(has_text)
+    }
+
+    fn has_fields(&self, encoded: &[u8]) -> bool {
+        if self.fields.is_empty() {
+            return true;
+        }
+        let properties = properties::json(encoded);
+        self.fields.iter().all(|(pointer, wanted)| {
+            properties.pointer(pointer).is_some_and(|value| {
+                let text = value
+                    .as_str()
+                    .map_or_else(|| value.to_string(), str::to_owned);
+                wanted.as_ref().is_none_or(|wanted| *wanted == text)
+            })
+        })
+    }
+}
+
+/// Whether a routing key matches the binding key of a topic exchange.
+fn is_match(pattern: &[u8], key: &[u8]) -> bool {
+    let words = |text| <[u8]>::split(text, |byte| *byte == b'.').filter(move |_| !text.is_empty());
+    let key: Vec<_> = words(key).collect();
+    // The numbers of words of the key that the pattern so far can match, in ascending order.
+    let mut ends = vec![0];
+    for word in words(pattern) {
+        ends = match ends.first() {
+            Some(first) if word == b"#" => (*first..=key.len()).collect(),
+            _ => {
+                let fits = |end: &usize| key.get(*end).is_some_and(|w| word == b"*" || *w == word);
+                ends.into_iter().filter(fits).map(|end| end + 1).collect()
+            }
+        };
+    }
+    ends.last() == Some(&key.len())
+}

@@ -1,0 +1,191 @@
+//! Publishes and gets messages.
+
+use base64ct::{Base64, Encoding as _};
+use bytes::Bytes;
+use menzil_core::{Output, Publish};
+use menzil_node::client::{Client, Got, Settle};
+use serde::Serialize;
+
+use super::payload::{
+    Encoding, Format, MESSAGES_BYTES_MAX, MESSAGES_MAX, PayloadEncoding, QueueMessage,
+};
+use super::properties;
+use crate::http::objects::{exchanges, queues};
+use crate::http::prelude::*;
+use crate::http::request::body;
+use crate::http::request::change::{Change, missing};
+use crate::http::request::fields::{Count, Rest, Short};
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct NewMessage {
+    routing_key: Short,
+    payload: String,
+    payload_encoding: PayloadEncoding,
+    /// AMQP message properties, such as `delivery_mode` (2 is persistent) and `headers`.
+    #[serde(default)]
+    #[cfg_attr(test, schema(value_type = HashMap<String, Value>))]
+    properties: properties::Given,
+    /// Ignored; use `properties`.
+    #[serde(default, rename = "delivery_mode")]
+    _delivery_mode: Value,
+    /// Ignored; use `properties`.
+    #[serde(default, rename = "headers")]
+    _headers: Value,
+    /// Ignored; use `properties`.
+    #[serde(default, rename = "props")]
+    _props: Value,
+    /// Ignored; the response always includes `routed`.
+    #[serde(default, rename = "mandatory")]
+    _mandatory: Value,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct PublishResult {
+    /// Whether the message reached a queue.
+    routed: bool,
+}
+
+/// Publishes a message.
+///
+/// Like a publisher confirm, the response to a persistent message is sent once it is on disk.
+#[cfg_attr(test, utoipa::path(post, path = "/api/exchanges/{vhost}/{name}/publish", tag = "messages", request_body = NewMessage, responses(
+    (status = 200, body = PublishResult),
+    (status = 503, description = "An alarm blocks publishers, or the node is drained"),
+)))]
+pub(crate) async fn publish(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    request: axum::extract::Request,
+) -> Reply {
+    let body = read_body(&change.node, request, MESSAGES_BYTES_MAX).await?;
+    exchanges::find(&change.shard, &name).map_err(|_| missing("exchange_not_found"))?;
+    let node = Arc::clone(&change.node);
+    let publish = blocking(move || publish_of(&node, &name, body::parse(&body)?)).await?;
+    let work = |mut client: Client| async move {
+        client.publish(publish).await?;
+        client.next().await
+    };
+    // A return precedes the confirm of a message that was not routed.
+    let Output::Confirm { accepted, .. } = change.carry_out(work).await? else {
+        return ok(&PublishResult { routed: false });
+    };
+    if !accepted {
+        return Err(ApiError::bad_request(
+            "Unable to publish message. Check queue limits.",
+        ));
+    }
+    ok(&PublishResult { routed: true })
+}
+
+fn publish_of(node: &Node, exchange: &Short, message: NewMessage) -> Result<Publish, ApiError> {
+    let settings = &node.settings;
+    let payload = match message.payload_encoding {
+        PayloadEncoding::String => message.payload.into_bytes(),
+        PayloadEncoding::Base64 => Base64::decode_vec(&message.payload.replace(['\r', '\n'], ""))
+            .map_err(|_| ApiError::bad_request("payload: invalid base64"))?,
+    };
+    if payload.len() as u64 > settings.message_bytes_max.0 {
+        return Err(ApiError::bad_request(
+            "payload: larger than message_bytes_max",
+        ));
+    }
+    let properties = message.properties.encoded();
+    // No consumer could be sent it.
+    if properties.len() as u64 + HEADER_FRAME_BYTES > settings.frame_max.0 {
+        return Err(ApiError::bad_request("properties: larger than frame_max"));
+    }
+    Ok(Publish {
+        exchange: exchange.exchange(),
+        routing_key: message.routing_key.name(),
+        mandatory: true,
+        properties,
+        body: payload
+            .chunks(settings.chunk_bytes())
+            .map(Bytes::copy_from_slice)
+            .collect(),
+    })
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct Wanted {
+    /// Maximum number of messages. A response is limited to 10,000 messages or 20 MiB.
+    count: Count,
+    ackmode: AckMode,
+    /// `auto` returns UTF-8 payloads as strings and others as base64.
+    #[serde(default)]
+    encoding: Encoding,
+    /// Truncates each payload to this many bytes.
+    #[cfg_attr(test, schema(value_type = Option<u64>))]
+    truncate: Option<Count>,
+    /// Ignored; use `ackmode`.
+    #[serde(default, rename = "requeue")]
+    _requeue: Value,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+enum AckMode {
+    AckRequeueTrue,
+    AckRequeueFalse,
+    RejectRequeueTrue,
+    RejectRequeueFalse,
+}
+
+/// Gets messages from the head of a queue.
+///
+/// Messages that are not requeued are removed before the response is sent, and are lost if it does
+/// not arrive. To look at messages, use `GET …/messages`.
+#[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/get", tag = "messages", request_body = Wanted,
+    responses((status = 200, body = Vec<QueueMessage>))))]
+pub(crate) async fn get(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    Body(wanted): Body<Wanted>,
+) -> Reply {
+    queues::find(&change.shard, &name).map_err(|_| missing("queue_not_found"))?;
+    let work = |mut client: Client| async move {
+        let (mut messages, mut bytes) = (Vec::new(), 0);
+        while (messages.len() as u64) < wanted.count.0.min(MESSAGES_MAX)
+            && bytes < MESSAGES_BYTES_MAX as u64
+            && let Some(got) = client.get(name.name()).await?
+        {
+            bytes += got.message.total_bytes();
+            messages.push(got);
+        }
+        client.settle(match wanted.ackmode {
+            AckMode::AckRequeueTrue | AckMode::RejectRequeueTrue => Settle::Requeue,
+            AckMode::AckRequeueFalse => Settle::Acknowledge,
+            AckMode::RejectRequeueFalse => Settle::Reject,
+        });
+        Ok((messages, wanted))
+    };
+    let (messages, wanted) = change.carry_out(work).await?;
+    blocking(move || {
+        let all: Vec<_> = messages.iter().map(|got| shown(got, &wanted)).collect();
+        ok(&all)
+    })
+    .await
+}
+
+fn shown(got: &Got, wanted: &Wanted) -> QueueMessage {
+    let format = Format {
+        encoding: wanted.encoding,
+        truncate: wanted.truncate.map(|bytes| bytes.0),
+    };
+    QueueMessage {
+        message_count: got.message_count.into(),
+        redelivered: got.redelivered,
+        ..QueueMessage::of(&got.message, got.properties.as_deref(), format)
+    }
+}
+
+/// Around the properties (AMQP 0-9-1 §4.2.6.1).
+const HEADER_FRAME_BYTES: u64 = 20;

@@ -1,0 +1,293 @@
+//! Shows the messages of a queue without consuming them.
+
+use axum::http::header;
+use axum::response::IntoResponse as _;
+use menzil_base::log::timestamp;
+use menzil_core::{EntryState, PeekedEntry};
+use menzil_model::{Message, Sequence};
+use menzil_node::driver::connection_view::connection;
+use menzil_node::peek::Cursor;
+use serde::Serialize;
+
+use super::message_filter::Filter;
+use super::payload::{
+    Encoding, Format, MESSAGES_BYTES_MAX, MESSAGES_MAX, QueueMessage, body_start,
+};
+use super::scan;
+use crate::http::prelude::*;
+use crate::http::request::change::{Change, missing};
+use crate::http::request::fields::Short;
+use crate::http::request::read_request::text;
+
+/// Messages that are returned if `count` is not given.
+pub(crate) const COUNT_DEFAULT: u64 = 10;
+
+/// A message in a queue, with the fields of `POST …/get`.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct PeekedMessage {
+    /// Identifies the message for as long as it is in this queue.
+    id: String,
+    state: MessageState,
+    /// The channel that has not acknowledged it. Absent if it waits to be dead-lettered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    holder: Option<MessageHolder>,
+    /// When its retry delay ends.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_at: Option<String>,
+    #[serde(flatten)]
+    message: QueueMessage,
+    #[serde(skip)]
+    sequence: Sequence,
+}
+
+#[derive(Clone, Copy, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+enum MessageState {
+    Ready,
+    Unacknowledged,
+    /// It waits for a delayed retry.
+    Retrying,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct MessageHolder {
+    connection: String,
+    channel: String,
+    /// Null after `basic.get`.
+    consumer_tag: Option<String>,
+}
+
+/// The messages that a scan found, and how far it came.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct MessageScan {
+    messages: Vec<PeekedMessage>,
+    /// The number of messages that this request looked at.
+    scanned: u64,
+    /// The `after` that continues the scan; null at the end of the queue.
+    next: Option<String>,
+}
+
+/// Documents the options of [`list`] and [`search`], which read them from a [`Query`].
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[expect(dead_code, reason = "only its schema is used")]
+struct Options {
+    /// Maximum number of messages; 10 by default. A response is limited to 10,000 messages or 20 MiB.
+    count: Option<u64>,
+    /// Start behind the message with this `id`.
+    after: Option<String>,
+    /// `ready` (default), `unacknowledged` or `retrying`.
+    state: Option<String>,
+    /// `auto` (default) returns UTF-8 payloads as strings and others as base64; or `base64`.
+    encoding: Option<String>,
+    /// Truncates each payload to this many bytes.
+    truncate: Option<u64>,
+    /// Only routing keys that match this topic pattern, such as `order.*.paid`.
+    key: Option<String>,
+    /// Only messages with this header: `NAME` or `NAME=VALUE`. May be repeated.
+    header: Option<Vec<String>>,
+    /// The same for a property, such as `message_id=42`.
+    property: Option<Vec<String>>,
+    /// Only bodies that contain this text.
+    contains: Option<String>,
+    /// Only bodies of at least this many bytes.
+    size_min: Option<u64>,
+    /// Only bodies of at most this many bytes.
+    size_max: Option<u64>,
+    /// Only the dead letters of one group: its `cause`, as JSON.
+    cause: Option<String>,
+}
+
+/// Returns messages in the order of delivery, without consuming or changing them.
+///
+/// Needs read permission on the queue. A request looks at up to 10,000 messages or 64 MiB, so use
+/// `…/scan` to filter a long queue.
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/messages", tag = "messages", params(Options),
+    responses((status = 200, body = Vec<PeekedMessage>))))]
+pub(crate) async fn list(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    query: Query,
+) -> Reply {
+    let cursor = scan::open(&change, &name).await?;
+    scan::read(
+        cursor,
+        move |cursor| ok(&matching(cursor, &query)?.messages),
+    )
+    .await
+}
+
+/// Like `…/messages`, and also tells how many messages were scanned and where to continue.
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/scan", tag = "messages", params(Options),
+    responses((status = 200, body = MessageScan))))]
+pub(crate) async fn search(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    query: Query,
+) -> Reply {
+    let cursor = scan::open(&change, &name).await?;
+    scan::read(cursor, move |cursor| ok(&matching(cursor, &query)?)).await
+}
+
+/// Returns one message in any state, without consuming or changing it.
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/messages/{id}", tag = "messages", params(
+    ("encoding" = Option<String>, Query, description = "`auto` (default) or `base64`"),
+    ("truncate" = Option<u64>, Query, description = "Truncates the payload to this many bytes"),
+), responses((status = 200, body = PeekedMessage))))]
+pub(crate) async fn show(
+    change: Change,
+    Path((_, name, id)): Path<(String, Short, u64)>,
+    query: Query,
+) -> Reply {
+    let mut cursor = scan::open(&change, &name).await?;
+    let format = format_of(&query)?;
+    cursor.body_bytes = format.truncate.unwrap_or(u64::MAX);
+    scan::read(cursor, move |cursor| {
+        let (entry, message) = find(cursor, id)?;
+        let mut found = [peeked(cursor, &entry, &message, format)];
+        add_holders(cursor, &mut found);
+        ok(&found.first())
+    })
+    .await
+}
+
+/// Downloads the body of one message, without consuming or changing it.
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/messages/{id}/body", tag = "messages",
+    responses((status = 200, content_type = "application/octet-stream", body = String))))]
+pub(crate) async fn download(
+    change: Change,
+    Path((_, name, id)): Path<(String, Short, u64)>,
+) -> Reply {
+    let cursor = scan::open(&change, &name).await?;
+    scan::read(cursor, move |cursor| {
+        let body = body_start(&find(cursor, id)?.1, u64::MAX);
+        let disposition = format!("attachment; filename=\"message-{id}.bin\"");
+        let headers = [
+            (header::CONTENT_TYPE, "application/octet-stream"),
+            (header::CONTENT_DISPOSITION, disposition.as_str()),
+            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        ];
+        Ok((headers, body).into_response())
+    })
+    .await
+}
+
+fn matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiError> {
+    let (format, filter) = (format_of(query)?, Filter::of(query)?);
+    let count = query.number("count")?.unwrap_or(COUNT_DEFAULT);
+    cursor.state = state_of(query)?;
+    cursor.after = Sequence(query.number("after")?.unwrap_or(0));
+    if count == 0 {
+        return Ok(MessageScan {
+            messages: Vec::new(),
+            scanned: 0,
+            next: Some(cursor.after.0.to_string()),
+        });
+    }
+    let shown_bytes = format.truncate.filter(|_| !filter.reads_bodies());
+    cursor.body_bytes = shown_bytes.unwrap_or(u64::MAX);
+    let at_once = if filter.is_empty() { count } else { u64::MAX };
+    let start = cursor.clone();
+    let (mut messages, mut bytes) = (Vec::new(), 0);
+    let progress = scan::walk(cursor, at_once, |entry, message| {
+        let counted = entry.counted_properties(message);
+        if filter.matches(message, counted.as_deref(), entry.body_bytes()) {
+            let one = peeked(&start, entry, message, format);
+            bytes += one.message.payload.len() + message.properties().len();
+            messages.push(one);
+        }
+        (messages.len() as u64) < count.min(MESSAGES_MAX) && bytes < MESSAGES_BYTES_MAX
+    });
+    add_holders(cursor, &mut messages);
+    Ok(MessageScan {
+        messages,
+        scanned: progress.scanned,
+        next: progress.next,
+    })
+}
+
+/// Leaves the cursor in the state in which the message is.
+fn find(cursor: &mut Cursor, id: u64) -> Result<(PeekedEntry, Arc<Message>), ApiError> {
+    use EntryState::{Ready, Retrying, Unacknowledged};
+    // Ready again at the end, in case it was requeued meanwhile.
+    let found = [Ready, Unacknowledged, Retrying, Ready]
+        .into_iter()
+        .find_map(|state| {
+            cursor.state = state;
+            let one = cursor.find(Sequence(id))?;
+            Some((one.entry, one.message?))
+        });
+    found.ok_or_else(|| missing(&format!("message {id} is not in the queue")))
+}
+
+fn peeked(
+    cursor: &Cursor,
+    entry: &PeekedEntry,
+    message: &Message,
+    format: Format,
+) -> PeekedMessage {
+    let counted = entry.counted_properties(message);
+    let (state, message_count) = match cursor.state {
+        EntryState::Ready => (MessageState::Ready, entry.behind),
+        EntryState::Unacknowledged => (MessageState::Unacknowledged, 0),
+        EntryState::Retrying => (MessageState::Retrying, 0),
+    };
+    PeekedMessage {
+        id: entry.sequence().0.to_string(),
+        state,
+        holder: None,
+        retry_at: (entry.retry_at).map(|at| timestamp(cursor.shard.by_calendar(&cursor.node, at))),
+        message: QueueMessage {
+            message_count,
+            payload_bytes: entry.body_bytes(),
+            redelivered: entry.is_redelivered(),
+            ..QueueMessage::of(message, counted.as_deref(), format)
+        },
+        sequence: entry.sequence(),
+    }
+}
+
+fn add_holders(cursor: &Cursor, messages: &mut [PeekedMessage]) {
+    if cursor.state != EntryState::Unacknowledged {
+        return;
+    }
+    let sequences: Vec<_> = messages.iter().map(|one| one.sequence).collect();
+    for holder in cursor.holders(&sequences) {
+        let at = sequences.binary_search(&holder.sequence).ok();
+        if let Some(message) = at.and_then(|at| messages.get_mut(at))
+            && let Some(connection) = connection(&cursor.node, holder.channel.connection)
+        {
+            message.holder = Some(MessageHolder {
+                connection: connection.name(),
+                channel: connection.channel_name(holder.channel.channel),
+                consumer_tag: holder.consumer_tag.as_ref().map(text),
+            });
+        }
+    }
+}
+
+pub(crate) fn format_of(query: &Query) -> Result<Format, ApiError> {
+    let encoding = match query.text("encoding") {
+        None | Some("auto") => Encoding::Auto,
+        Some("base64") => Encoding::Base64,
+        Some(_) => return Err(ApiError::bad_request("encoding: expected auto or base64")),
+    };
+    let truncate = query.number("truncate")?;
+    Ok(Format { encoding, truncate })
+}
+
+fn state_of(query: &Query) -> Result<EntryState, ApiError> {
+    match query.text("state") {
+        None | Some("ready") => Ok(EntryState::Ready),
+        Some("unacknowledged") => Ok(EntryState::Unacknowledged),
+        Some("retrying") => Ok(EntryState::Retrying),
+        Some(_) => Err(ApiError::bad_request(
+            "state: expected ready, unacknowledged or retrying",
+        )),
+    }
+}

@@ -1,0 +1,153 @@
+//! Replays captured messages and dead letters.
+
+use menzil_core::{ReplayTarget, Right, Subject};
+use menzil_model::Sequence;
+use menzil_node::client::{Client, DeadLetterReplay, Replayed, Resume};
+use serde::Serialize;
+
+use super::cause::DeadLetterCause;
+use super::scan;
+use crate::http::access::caller::allowed;
+use crate::http::objects::queues;
+use crate::http::prelude::*;
+use crate::http::request::change::Change;
+use crate::http::request::fields::{Count, Short};
+
+/// Messages that one request can name.
+const IDS_MAX: usize = 10_000;
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Replay {
+    /// Number of messages to try, from the head of the queue. Default: all ready messages.
+    count: Option<u64>,
+    /// Replays dead letters: to the `queue` that dead-lettered them, or through their original
+    /// `exchange`. The default is `queue` if `cause`, `ids` or `after` is given.
+    to: Option<ReplayTo>,
+    /// Only the dead letters of this group.
+    cause: Option<DeadLetterCause>,
+    /// Only these dead letters; up to 10,000.
+    #[cfg_attr(test, schema(value_type = Option<Vec<String>>))]
+    ids: Option<Vec<Count>>,
+    /// Continues a replay of dead letters: the `next` of the previous response.
+    after: Option<String>,
+}
+
+#[derive(Clone, Copy, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+enum ReplayTo {
+    Queue,
+    Exchange,
+}
+
+/// What became of the messages.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct ReplayResult {
+    /// Messages that were moved.
+    replayed: u64,
+    /// Messages that have no route or target queue, or would return to this queue.
+    unroutable: u64,
+    /// Messages that met a full queue or disk.
+    refused: u64,
+    /// Messages that the user may not publish.
+    denied: u64,
+    /// Ready messages in the queue afterwards.
+    remaining: u64,
+    /// For dead letters: messages of other groups or without `x-death`, and IDs that are not ready.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    skipped: Option<u64>,
+    /// For dead letters: the `after` that continues the replay. Absent at the end of the queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<String>,
+}
+
+impl From<Replayed> for ReplayResult {
+    fn from(counts: Replayed) -> Self {
+        Self {
+            replayed: counts.replayed,
+            unroutable: counts.unroutable,
+            refused: counts.refused,
+            denied: counts.denied,
+            remaining: counts.remaining,
+            skipped: None,
+            next: None,
+        }
+    }
+}
+
+/// Replays messages that an alternate exchange captured or, with `to`, dead letters.
+///
+/// A captured message is routed through its original exchange again. A dead letter goes back to
+/// the origin in its `x-death` header, and its header `x-replay-count` is incremented. Each message
+/// moves in one journal record, so a crash cannot lose or duplicate it. A message that cannot be
+/// moved keeps its position, and a request stops after 100,000 of those.
+#[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/replay", tag = "messages", request_body = Replay,
+    responses((status = 200, body = ReplayResult))))]
+pub(crate) async fn replay(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    Body(asked): Body<Replay>,
+) -> Reply {
+    if asked.to.is_some() || asked.cause.is_some() || asked.ids.is_some() || asked.after.is_some() {
+        return replay_dead_letters(change, &name, asked).await;
+    }
+    let may_read = change.may(Subject::Queue(name.as_bytes(), Right::Read));
+    allowed(
+        may_read.await?,
+        "a replay needs read permission on the queue",
+    )?;
+    let ready = queues::find(&change.shard, &name)?.ready;
+    let count = asked.count.map_or(ready, |count| count.min(ready));
+    let work = move |mut client: Client| async move { client.replay(&name.name(), count).await };
+    ok(&ReplayResult::from(change.carry_out(work).await?))
+}
+
+async fn replay_dead_letters(change: Change, name: &Short, asked: Replay) -> Reply {
+    let cause = asked.cause;
+    let replay = DeadLetterReplay {
+        queue: name.name(),
+        queue_id: scan::open(&change, name).await?.queue,
+        target: match asked.to {
+            None | Some(ReplayTo::Queue) => ReplayTarget::Queue,
+            Some(ReplayTo::Exchange) => ReplayTarget::Exchange,
+        },
+        ids: asked.ids.as_deref().map(sorted).transpose()?,
+        is_wanted: Box::new(move |death| {
+            (cause.as_ref()).is_none_or(|cause| *cause == DeadLetterCause::of(death))
+        }),
+        count: asked.count.unwrap_or(u64::MAX),
+        resume: asked.after.as_deref().map(resume_of).transpose()?,
+    };
+    let work = move |mut client: Client| async move { client.replay_dead_letters(replay).await };
+    let done = change.carry_out(work).await?;
+    ok(&ReplayResult {
+        skipped: Some(done.skipped),
+        next: done.next.map(|at| format!("{}-{}", at.after.0, at.end)),
+        ..done.counts.into()
+    })
+}
+
+fn sorted(ids: &[Count]) -> Result<Vec<Sequence>, ApiError> {
+    if ids.len() > IDS_MAX {
+        return Err(ApiError::bad_request(format_args!(
+            "ids: at most {IDS_MAX} can be replayed at once"
+        )));
+    }
+    let mut ids: Vec<_> = ids.iter().map(|id| Sequence(id.0)).collect();
+    ids.sort_unstable();
+    ids.dedup();
+    Ok(ids)
+}
+
+fn resume_of(text: &str) -> Result<Resume, ApiError> {
+    let parsed = text.split_once('-').and_then(|(after, end)| {
+        Some(Resume {
+            after: Sequence(after.parse().ok()?),
+            end: end.parse().ok()?,
+        })
+    });
+    parsed.ok_or_else(|| ApiError::bad_request("after: expected the `next` of an earlier replay"))
+}

@@ -1,0 +1,5 @@
+//! MQTT sessions and retained messages.
+
+pub(crate) mod mqtt_retained;
+pub(crate) mod mqtt_sessions;
+pub(crate) mod retained_payloads;

@@ -1,0 +1,300 @@
+//! `/api/mqtt/sessions`: lists, shows and deletes online and offline sessions, with the same access
+//! rules as connections.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use menzil_base::log;
+use menzil_core::{Options, SessionOwner, SessionSummary};
+use menzil_model::fact::Subscription;
+use menzil_model::{Name, text_of};
+use menzil_node::commit_log::NotLeader;
+use menzil_node::driver::connection_view::connection;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::users::Tag;
+use menzil_node::views;
+
+use crate::http::prelude::*;
+use crate::http::request::change::Change;
+use crate::http::request::read_request::{ReadRequest, extend, found, text};
+use crate::http::response::list::Listed;
+
+/// Lists MQTT sessions. Users without the `monitoring` tag see only their own.
+#[cfg_attr(test, utoipa::path(get, path = "/api/mqtt/sessions", tag = "mqtt",
+    params(("connected" = Option<bool>, Query, description = "Only online (`true`) or offline (`false`) sessions")),
+    responses((status = 200, body = Listing<MqttSession>))))]
+pub(crate) async fn list(request: ReadRequest) -> Reply {
+    request.answer(|request, _| all(request)).await
+}
+
+/// Lists the MQTT sessions of a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/mqtt/sessions/{vhost}", tag = "mqtt",
+    params(("connected" = Option<bool>, Query, description = "Only online (`true`) or offline (`false`) sessions")),
+    responses((status = 200, body = Listing<MqttSession>))))]
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
+}
+
+/// Returns an MQTT session and its subscriptions.
+#[cfg_attr(test, utoipa::path(get, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt",
+    responses((status = 200, body = MqttSession))))]
+pub(crate) async fn show(
+    request: ReadRequest,
+    Path((_, client_id)): Path<(String, String)>,
+) -> Reply {
+    request
+        .answer(move |request, _| one(request, client_id.as_bytes()))
+        .await
+}
+
+/// Deletes a session and its queued messages, closes its connection and publishes its will.
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt")
+)]
+pub(crate) async fn delete(change: Change, Path((_, client_id)): Path<(String, String)>) -> Reply {
+    blocking(move || {
+        let shown = Name::cut(client_id.as_bytes());
+        match end(&change, [client_id.into()], |_| true, ("client_id", &shown))? {
+            0 => Err(ApiError::not_found()),
+            _ => no_content(),
+        }
+    })
+    .await
+}
+
+/// Deletes the sessions whose clients have been offline for a given time.
+#[cfg_attr(test, utoipa::path(delete, path = "/api/mqtt/sessions/{vhost}", tag = "mqtt", params(
+    ("away_seconds" = u64, Query, description = "Minimum time offline, in seconds; 0 deletes all offline sessions"),
+),
+    responses((status = 200, body = DeletedCount))))]
+pub(crate) async fn delete_away(change: Change, query: Query) -> Reply {
+    let seconds = query.number("away_seconds")?;
+    let seconds = seconds.ok_or_else(|| {
+        ApiError::bad_request("away_seconds: required; specify the minimum time offline")
+    })?;
+    let until = change
+        .shard
+        .now_ms(&change.node)
+        .saturating_sub(seconds.saturating_mul(1000));
+    blocking(move || {
+        // A bridge's session is offline while the bridge is paused or its broker is down.
+        let is_away = |one: &SessionSummary| {
+            one.left_at.is_some_and(|at| at <= until)
+                && SessionOwner::decode(&one.user) != SessionOwner::bridge()
+        };
+        let clients = views::sessions(&change.shard)
+            .filter(is_away)
+            .map(|one| one.client_id);
+        let count = end(&change, clients, is_away, ("away_seconds", &seconds))?;
+        ok(&DeletedCount { deleted: count })
+    })
+    .await
+}
+
+fn end(
+    change: &Change,
+    clients: impl IntoIterator<Item = Bytes>,
+    is_meant: impl Fn(&SessionSummary) -> bool,
+    which: log::Field<'_>,
+) -> Result<usize, NotLeader> {
+    let (caller, shard) = (&change.caller, &change.shard);
+    let may_end = reach(&change.node, caller, Tag::Administrator);
+    let count =
+        shard.delete_sessions(&change.node, clients, |one| is_meant(one) && may_end(one))?;
+    if count > 0 {
+        log::info(
+            "MQTT sessions deleted by an operator",
+            &[
+                ("vhost", &shard.name),
+                which,
+                ("count", &count),
+                ("by", &caller.name()),
+            ],
+        );
+    }
+    Ok(count)
+}
+
+/// With that tag all sessions, else the caller's own. A session that version 0.1.0 stored under the
+/// name of anonymous clients is nobody's until it is resumed.
+fn reach(node: &Node, caller: &Caller, tag: Tag) -> impl Fn(&SessionSummary) -> bool {
+    let (has_all, name) = (caller.has(tag), &caller.identity.name);
+    let is_ambiguous = menzil_node::sessions::anonymous::is_anonymous_name(node, name);
+    move |session| {
+        has_all
+            || match SessionOwner::decode(&session.user) {
+                SessionOwner::Anonymous(_) | SessionOwner::Unverified { .. } => false,
+                SessionOwner::User(user) | SessionOwner::Certificate(user) => user == *name,
+                SessionOwner::Unmarked(user) => user == *name && !is_ambiguous,
+            }
+    }
+}
+
+fn all(request: &ReadRequest) -> Reply {
+    let sees = reach(&request.node, &request.caller, Tag::Monitoring);
+    let connected = match request.query.text("connected") {
+        Some(_) => Some(request.query.condition("connected")?),
+        None => None,
+    };
+    let is_listed = |one: &SessionSummary| {
+        sees(one) && connected.is_none_or(|wanted| wanted == one.connection.is_some())
+    };
+    let mut items = Vec::new();
+    for shard in &request.shards {
+        let seen = views::sessions(shard).filter(is_listed);
+        items.extend(seen.map(|session| Item {
+            client_id: text_of(&session.client_id),
+            node: &request.node,
+            shard,
+            session,
+        }));
+    }
+    items.sort_by(|a, b| a.client_id.cmp(&b.client_id));
+    request.query.list(items)
+}
+
+struct Item<'a> {
+    client_id: String,
+    node: &'a Node,
+    shard: &'a ShardDriver,
+    session: SessionSummary,
+}
+
+impl Listed for Item<'_> {
+    const SEARCHED: &'static [&'static str] = &["user"];
+
+    fn name(&self) -> Cow<'_, str> {
+        Cow::from(&self.client_id)
+    }
+
+    fn json(&self) -> Value {
+        json(self.node, self.shard, &self.session)
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        let session = &self.session;
+        Some(match path {
+            "name" | "client_id" => self.name().into(),
+            "vhost" => text(&self.shard.name).into(),
+            "user" => text(SessionOwner::decode(&session.user).name()).into(),
+            "connected" => session.connection.is_some().into(),
+            // Only the order matters, so times are not converted to the calendar.
+            "disconnected_at" => session.left_at.into(),
+            "expires_at" => session.ends_at.into(),
+            "subscriptions" => session.subscriptions.into(),
+            "queued" => session.ready.into(),
+            "queued_bytes" => session.ready_bytes.into(),
+            "in_flight" => session.in_flight.into(),
+            "dropped" => session.dropped.into(),
+            _ => return None,
+        })
+    }
+}
+
+fn one(request: &ReadRequest, client_id: &[u8]) -> Reply {
+    let sees = reach(&request.node, &request.caller, Tag::Monitoring);
+    let driver = request.shard()?;
+    let (session, subscriptions) = found(driver.look(|shard| {
+        let session = shard.view_session(client_id);
+        let session = session.filter(&sees)?;
+        Some((
+            session,
+            shard.view_subscriptions(client_id, SUBSCRIPTIONS_SHOWN)?,
+        ))
+    }))?;
+    let mut object = json(&request.node, driver, &session);
+    let details: Vec<_> = subscriptions.iter().map(of_subscription).collect();
+    extend(&mut object, json!({ "subscription_details": details }));
+    request.query.one(object)
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct MqttSession {
+    vhost: String,
+    client_id: String,
+    user: String,
+    anonymous: bool,
+    connected: bool,
+    /// The name of the client's connection.
+    connection: Option<String>,
+    /// Whether the session survives a restart.
+    durable: bool,
+    /// How long the session outlives its connection; 4294967295 means that it does not expire.
+    expiry_seconds: u32,
+    /// Milliseconds since 1970.
+    disconnected_at: Option<u64>,
+    /// Milliseconds since 1970.
+    expires_at: Option<u64>,
+    /// Whether a will message is pending.
+    will: bool,
+    subscriptions: u64,
+    queued: u64,
+    queued_bytes: u64,
+    in_flight: u64,
+    /// Messages dropped because of a session limit.
+    dropped: u64,
+    /// QoS 0 messages that were not queued because the client was offline.
+    dropped_offline: u64,
+    /// The first 1000 subscriptions. Not in lists.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    subscription_details: Option<Vec<MqttSubscription>>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct MqttSubscription {
+    filter: String,
+    qos: u8,
+    /// Whether delivery is suspended because the user lacks a permission.
+    suspended: bool,
+    no_local: bool,
+    retain_as_published: bool,
+    identifier: Option<u32>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct DeletedCount {
+    pub(crate) deleted: usize,
+}
+
+fn json(node: &Node, shard: &ShardDriver, session: &SessionSummary) -> Value {
+    let owner = SessionOwner::decode(&session.user);
+    let connection = session.connection.and_then(|id| connection(node, id));
+    json!(MqttSession {
+        vhost: text(&shard.name),
+        client_id: text_of(&session.client_id),
+        user: text(owner.name()),
+        anonymous: owner.is_anonymous(),
+        connected: session.connection.is_some(),
+        connection: connection.map(|one| one.name()),
+        durable: session.durable,
+        expiry_seconds: session.expiry,
+        disconnected_at: session.left_at.map(|at| shard.by_calendar(node, at)),
+        expires_at: session.ends_at.map(|at| shard.by_calendar(node, at)),
+        will: session.has_will,
+        subscriptions: session.subscriptions,
+        queued: session.ready,
+        queued_bytes: session.ready_bytes,
+        in_flight: session.in_flight,
+        dropped: session.dropped,
+        dropped_offline: session.dropped_offline,
+        subscription_details: None,
+    })
+}
+
+fn of_subscription(subscription: &Subscription) -> MqttSubscription {
+    let options = Options(subscription.options);
+    MqttSubscription {
+        filter: text_of(&subscription.filter),
+        qos: options.qos(),
+        suspended: options.is_suspended(),
+        no_local: options.no_local(),
+        retain_as_published: options.retain_as_published(),
+        identifier: Some(subscription.id).filter(|id| *id != 0),
+    }
+}
+
+const SUBSCRIPTIONS_SHOWN: usize = 1000;

@@ -1,0 +1,119 @@
+//! Reads the payloads of retained messages for a caller that may read their topics.
+
+use base64ct::{Base64, Encoding as _};
+use menzil_core::{RetainedView, Subject, TopicRights, Translation};
+use menzil_model::Message;
+use menzil_node::access::{Denial, Owner};
+use menzil_node::peek;
+
+use crate::http::messaging::payload::{PayloadEncoding, body_start};
+use crate::http::prelude::*;
+use crate::http::request::read_request::ReadRequest;
+
+/// Topic rules cannot fill this in, so those with `{client_id}` allow nothing and deny for all.
+const NO_CLIENT_ID: &[u8] = b"+";
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct RetainedContent {
+    /// Up to `truncate` bytes.
+    payload: String,
+    payload_encoding: PayloadEncoding,
+}
+
+/// Tells which MQTT messages of a virtual host a caller may read. Its checks block.
+pub(crate) struct TopicReader<'a> {
+    node: &'a Node,
+    vhost: &'a [u8],
+    pub(crate) owner: Owner,
+    rights: Option<TopicRights>,
+}
+
+impl<'a> TopicReader<'a> {
+    pub(crate) fn new(node: &'a Node, caller: &Caller, vhost: &'a [u8]) -> Self {
+        let identity = &caller.identity;
+        let rules = node
+            .topic_rules
+            .lock()
+            .clone()
+            .filter(|_| !identity.is_owner);
+        Self {
+            node,
+            vhost,
+            owner: Owner::present(&node.users, identity),
+            rights: rules
+                .map(|rules| rules.rights_of(NO_CLIENT_ID, identity.name.as_bytes(), false)),
+        }
+    }
+
+    pub(crate) fn may_read(&self, topic: &[u8]) -> Result<bool, Denial> {
+        let (settings, mut key) = (&self.node.settings, Vec::new());
+        Translation::from(settings.mqtt_translation).write_key(topic, &mut key);
+        let exchange = settings.mqtt_exchange.as_bytes();
+        Ok(self
+            .rights
+            .as_ref()
+            .is_none_or(|rights| rights.may_read(topic))
+            && is_allowed(self.owner.check_binds(self.vhost, exchange, &key))?)
+    }
+}
+
+/// Fails only if the answer is unknown.
+fn is_allowed(checked: Result<(), Denial>) -> Result<bool, Denial> {
+    match checked {
+        Err(Denial::Refused(_)) => Ok(false),
+        known => known.map(|()| true),
+    }
+}
+
+/// The results in the order of the messages; none at all without access to the virtual host.
+/// `None` is a message that is forbidden or was deleted meanwhile. It blocks.
+pub(crate) fn read(
+    request: &ReadRequest,
+    messages: &[RetainedView],
+    bytes: u64,
+) -> Result<Vec<Option<RetainedContent>>, ApiError> {
+    let (node, shard) = (&request.node, request.shard()?);
+    let reader = TopicReader::new(node, &request.caller, shard.name.as_bytes());
+    if !is_allowed(reader.owner.check(reader.vhost, Subject::VirtualHost))? {
+        return Ok(Vec::new());
+    }
+    let mut entries = Vec::new();
+    for RetainedView { topic, .. } in messages {
+        let is_allowed = reader.may_read(topic)?;
+        entries.push(
+            is_allowed
+                .then(|| shard.look(|shard| shard.peek_retained(topic)))
+                .flatten(),
+        );
+    }
+    // Only committed records can be read, and only those may be revealed.
+    node.log.sync_blocking(&shard.marks)?;
+    let read = |entry| peek::read(node, shard, vec![entry], bytes).pop()?.message;
+    let contents = entries
+        .into_iter()
+        .map(|entry| Some(content(&*read(entry?)?, bytes)));
+    Ok(contents.collect())
+}
+
+/// Text stays text if `bytes` ends within a character.
+fn content(message: &Message, bytes: u64) -> RetainedContent {
+    let mut start = body_start(message, bytes);
+    if let Err(error) = std::str::from_utf8(&start)
+        && error.error_len().is_none()
+        && message.body_bytes() > bytes
+    {
+        start.truncate(error.valid_up_to());
+    }
+    let (payload, payload_encoding) = match String::from_utf8(start) {
+        Ok(text) => (text, PayloadEncoding::String),
+        Err(error) => (
+            Base64::encode_string(error.as_bytes()),
+            PayloadEncoding::Base64,
+        ),
+    };
+    RetainedContent {
+        payload,
+        payload_encoding,
+    }
+}

@@ -1,0 +1,7 @@
+//! The state of a node, and operations on it.
+
+pub(crate) mod backup;
+pub(crate) mod maintenance;
+pub(crate) mod nodes;
+pub(crate) mod process;
+pub(crate) mod watermarks;

@@ -1,0 +1,22 @@
+//! `/api/backup`: streams a backup (a Menzil extension).
+
+use crate::backup;
+use crate::http::prelude::*;
+use crate::http::response::reply::streamed;
+
+/// Streams a backup for `menzil backup`. With `follow=true`, continues to stream new data.
+/// With `collections=true`, includes the SQLite collections.
+#[cfg_attr(test, utoipa::path(get, path = "/api/backup", tag = "service"))]
+pub(crate) async fn stream(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
+    let caught_up = menzil_node::operations::catch_up::catch_up(&admin.node).await;
+    caught_up.map_err(ApiError::unavailable)?;
+    let pieces = backup::start_with(
+        admin.node,
+        query.flag("collections").then_some(admin.ingest),
+        admin.backups,
+        query.flag("follow"),
+        caller.identity,
+    );
+    let mut pieces = pieces.map_err(ApiError::unavailable)?;
+    streamed("application/octet-stream", move |cx| pieces.poll_recv(cx))
+}

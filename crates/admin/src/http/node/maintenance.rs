@@ -1,0 +1,75 @@
+//! `/api/maintenance`: drains and revives the node (a Menzil extension).
+
+use menzil_base::log;
+use menzil_node::maintenance::Stage;
+use menzil_node::operations::quorum;
+
+use crate::http::cluster::cluster_operations::quorum_critical;
+use crate::http::prelude::*;
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Drain {
+    /// Whether to close existing connections and hand over leaderships. Default: true.
+    close_connections: Option<bool>,
+    /// Whether to proceed although a cluster's quorum depends on this node. Default: false.
+    force: Option<bool>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct Maintenance {
+    being_drained: bool,
+    connections: usize,
+    /// Only in a cluster: whether the node is drained and still has leaderships to hand over.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    handing_over: Option<bool>,
+}
+
+/// Returns whether the node is drained, and its number of client connections.
+#[cfg_attr(test, utoipa::path(get, path = "/api/maintenance", tag = "service",
+    responses((status = 200, body = Maintenance))))]
+pub(crate) async fn show(State(node): State<Arc<Node>>) -> Reply {
+    ok(&Maintenance {
+        being_drained: node.maintenance.is_draining(),
+        connections: node.clients(),
+        handing_over: (node.cluster.as_ref()).map(|cluster| {
+            node.maintenance.closes_connections() && cluster.engine().is_handing_over()
+        }),
+    })
+}
+
+/// Refuses new connections and closes existing ones, until a `DELETE` or a restart.
+#[cfg_attr(test, utoipa::path(put, path = "/api/maintenance", tag = "service", request_body = Drain))]
+pub(crate) async fn drain(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Body(asked): Body<Drain>,
+) -> Reply {
+    if !asked.force.unwrap_or_default() && !node.maintenance.is_draining() {
+        quorum::check_drain(&node).map_err(quorum_critical)?;
+    }
+    let closes = asked.close_connections.unwrap_or(true);
+    log::warn(
+        "draining: refusing new connections",
+        &[("user", &caller.name()), ("close_connections", &closes)],
+    );
+    node.enter_maintenance(if closes {
+        Stage::Closing
+    } else {
+        Stage::Refusing
+    });
+    no_content()
+}
+
+/// Revives a drained node, so that it accepts connections again.
+#[cfg_attr(test, utoipa::path(delete, path = "/api/maintenance", tag = "service"))]
+pub(crate) async fn revive(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
+    log::info(
+        "revived: accepting connections",
+        &[("user", &caller.name())],
+    );
+    node.enter_maintenance(Stage::Serving);
+    no_content()
+}

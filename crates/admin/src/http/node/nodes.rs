@@ -1,0 +1,177 @@
+//! `/api/nodes`. Erlang runtime statistics are omitted, except the process limit, which typed
+//! clients require; it is 0. In a cluster, each node supplies its own figures.
+
+use menzil_base::host;
+use menzil_cluster::NodeId;
+use menzil_core::Shard;
+use menzil_node::cluster::Cluster;
+use rustix::process::{Resource, getrlimit};
+
+use crate::cluster_status::ask;
+use crate::history::Reading;
+use crate::http::diagnostics::overview::product;
+use crate::http::prelude::*;
+use crate::http::request::read_request::{ReadRequest, extend, found};
+use crate::http::response::rates::Rates;
+
+const FIGURES_SERVICE: &str = "status-node";
+const MEMORY_SERVICE: &str = "status-memory";
+/// The options of a request that affect a node's figures.
+const OPTIONS: [&str; 3] = ["node_stats_age", "node_stats_incr", "disable_stats"];
+
+/// Answers the other nodes.
+pub(crate) fn serve(admin: &Admin, cluster: &Cluster) {
+    answer(admin, cluster, FIGURES_SERVICE, |admin, options| {
+        let query = Query::parse(options.as_str()?.as_bytes());
+        let rates = Rates::new(&admin.node, &admin.history, &query).ok()?;
+        Some(figures(&admin.node, &rates))
+    });
+    answer(admin, cluster, MEMORY_SERVICE, |admin, _| {
+        Some(memory_use(&admin.node))
+    });
+}
+
+/// Serves [`ask`] with a function that may block.
+pub(crate) fn answer(
+    admin: &Admin,
+    cluster: &Cluster,
+    service: &'static str,
+    work: fn(&Admin, &Value) -> Option<Value>,
+) {
+    let admin = admin.clone();
+    cluster.peers.answer(service, move |_, question: Value| {
+        let admin = admin.clone();
+        let answer = tokio::task::spawn_blocking(move || work(&admin, &question));
+        async { answer.await.ok().flatten() }
+    });
+}
+
+/// Lists the nodes. One that is down, or does not answer within 3 seconds, has no figures.
+#[cfg_attr(test, utoipa::path(get, path = "/api/nodes", tag = "node",
+    responses((status = 200, body = Listing<schemas::AnyNode>))))]
+pub(crate) async fn list(request: ReadRequest) -> Reply {
+    let others = figures_of_others(&request, None).await;
+    request
+        .answer(|request, rates| {
+            let mut all = others;
+            all.push(figures(&request.node, rates));
+            all.sort_by_key(|one| one.get("name").and_then(Value::as_str).map(str::to_owned));
+            request.query.list(all)
+        })
+        .await
+}
+
+/// Returns a node's memory, disk and file descriptor usage, and its alarms.
+#[cfg_attr(test, utoipa::path(get, path = "/api/nodes/{node}", tag = "node",
+    responses((status = 200, body = schemas::AnyNode))))]
+pub(crate) async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
+    let other = if name == host::node_name() {
+        None
+    } else {
+        Some(found(figures_of_others(&request, Some(&name)).await.pop())?)
+    };
+    request
+        .answer(|request, rates| {
+            let node = other.unwrap_or_else(|| figures(&request.node, rates));
+            request.query.one(node)
+        })
+        .await
+}
+
+/// The other members, or only the one with that name.
+fn others(node: &Node, only: Option<&str>) -> Vec<(NodeId, String)> {
+    let members = node.cluster.iter().flat_map(|one| one.peers.members());
+    members
+        .filter(|peer| peer.name != host::node_name() && only.is_none_or(|name| peer.name == name))
+        .map(|peer| (peer.id, peer.name))
+        .collect()
+}
+
+async fn figures_of_others(request: &ReadRequest, only: Option<&str>) -> Vec<Value> {
+    let Some(cluster) = &request.node.cluster else {
+        return Vec::new();
+    };
+    let others = others(&request.node, only);
+    let ids: Vec<_> = others.iter().map(|(id, _)| *id).collect();
+    let options = Value::from(options(&request.query));
+    let mut answers = ask(&request.node, &ids, FIGURES_SERVICE, &options).await;
+    let view = cluster.view();
+    let described = others.into_iter().map(|(id, name)| {
+        let running = view.alive.contains(&id);
+        (answers.remove(&id))
+            .unwrap_or_else(|| json!({"name": name, "type": "disc", "running": running}))
+    });
+    described.collect()
+}
+
+fn options(query: &Query) -> String {
+    let given = OPTIONS
+        .into_iter()
+        .filter_map(|key| Some((key, query.text(key)?)));
+    form_urlencoded::Serializer::new(String::new())
+        .extend_pairs(given)
+        .finish()
+}
+
+fn figures(node: &Node, rates: &Rates<'_>) -> Value {
+    let limits = node.alarms.reading();
+    let certificates = node.tls.certificates().into_iter().map(|one| {
+        let expires_at = one.not_after.saturating_mul(1000);
+        json!({ "subject": one.subject, "issuer": one.issuer, "expires_at": expires_at })
+    });
+    let mut object = json!({
+        "name": host::node_name(),
+        "type": "disc",
+        "running": true,
+        "being_drained": node.maintenance.is_draining(),
+        "os_pid": std::process::id().to_string(),
+        "uptime": node.clock.uptime_ms(),
+        "processors": std::thread::available_parallelism().ok(),
+        "db_dir": node.settings.data_dir.to_string_lossy(),
+        "fd_used": std::fs::read_dir("/proc/self/fd").map(Iterator::count).ok(),
+        "fd_total": getrlimit(Resource::Nofile).current,
+        "sockets_total": node.settings.connections_max,
+        "mem_limit": limits.memory_limit,
+        "mem_alarm": node.alarms.is_raised(menzil_node::alarms::Alarm::Memory),
+        "disk_free_limit": limits.disk_free_limit,
+        "disk_free_alarm": node.alarms.is_disk_raised(),
+        "run_queue": tokio::runtime::Handle::current().metrics().global_queue_depth(),
+        "proc_total": 0,
+        "partitions": [],
+        "cluster_links": [],
+        "enabled_plugins": [],
+        "log_level": menzil_base::log::level(),
+        "certificates": certificates.collect::<Vec<_>>(),
+    });
+    extend(&mut object, product(node));
+    rates.add(&mut object, Reading::of_node(node));
+    object
+}
+
+/// Returns memory use in bytes: total, cached messages (`binary`) and queue indexes (`msg_index`).
+///
+/// In a cluster, the last two cover the virtual hosts that the node leads.
+#[cfg_attr(test, utoipa::path(get, path = "/api/nodes/{node}/memory", tag = "node",
+    responses((status = 200, body = schemas::NodeMemory))))]
+pub(crate) async fn memory(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Reply {
+    if name == host::node_name() {
+        return ok(&memory_use(&node));
+    }
+    let (id, name) = found(others(&node, Some(&name)).pop())?;
+    let mut answers = ask(&node, &[id], MEMORY_SERVICE, &Value::Null).await;
+    let unreachable = || ApiError::unavailable(format_args!("node {name} is unreachable"));
+    ok(&answers.remove(&id).ok_or_else(unreachable)?)
+}
+
+fn memory_use(node: &Node) -> Value {
+    let shards = node.shards.all();
+    let all: Vec<_> = shards
+        .map(|one| one.look(Shard::summary_of_objects))
+        .collect();
+    json!({ "memory": {
+        "binary": all.iter().map(|one| one.content_bytes).sum::<u64>(),
+        "msg_index": all.iter().map(|one| one.index_bytes).sum::<u64>(),
+        "strategy": "rss",
+        "total": { "rss": node.alarms.reading().memory_used },
+    }})
+}

@@ -1,0 +1,69 @@
+//! `/api/watermarks`: the limits set by `set_vm_memory_high_watermark` and `set_disk_free_limit`.
+
+use menzil_base::config::Watermark;
+use menzil_node::alarms::Alarm;
+use menzil_node::monitor::watermarks;
+
+use crate::http::prelude::*;
+
+/// Omitted fields keep their current values.
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct WatermarksBody {
+    /// Bytes, a size such as "2 GiB", or a fraction of total memory such as 0.6.
+    #[cfg_attr(test, schema(value_type = Option<Value>))]
+    memory_high_watermark: Option<Watermark>,
+    /// Same formats as `memory_high_watermark`.
+    #[cfg_attr(test, schema(value_type = Option<Value>))]
+    disk_free_limit: Option<Watermark>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct Watermarks {
+    /// A size, or a fraction of `memory_total`.
+    #[cfg_attr(test, schema(value_type = String))]
+    memory_high_watermark: Watermark,
+    memory_used: u64,
+    memory_limit: u64,
+    memory_total: u64,
+    disk_free: u64,
+    disk_free_limit: u64,
+    alarms: Vec<&'static str>,
+}
+
+/// Returns the watermarks, used memory and free disk space in bytes, and the active alarms.
+#[cfg_attr(test, utoipa::path(get, path = "/api/watermarks", tag = "health",
+    responses((status = 200, body = Watermarks))))]
+pub(crate) async fn show_watermarks(State(node): State<Arc<Node>>) -> Reply {
+    blocking(move || {
+        let reading = node.alarms.reading();
+        ok(&Watermarks {
+            memory_high_watermark: watermarks::of_memory(&node),
+            memory_used: reading.memory_used,
+            memory_limit: reading.memory_limit,
+            memory_total: reading.memory_total,
+            disk_free: reading.disk_free,
+            disk_free_limit: reading.disk_free_limit,
+            alarms: node.alarms.raised().map(Alarm::name).collect(),
+        })
+    })
+    .await
+}
+
+/// Sets the watermarks until the server restarts.
+#[cfg_attr(test, utoipa::path(put, path = "/api/watermarks", tag = "health", request_body = WatermarksBody))]
+pub(crate) async fn move_watermarks(
+    State(node): State<Arc<Node>>,
+    Body(body): Body<WatermarksBody>,
+) -> Reply {
+    if let Some(memory) = body.memory_high_watermark {
+        memory.check_of_memory().map_err(ApiError::bad_request)?;
+    }
+    blocking(move || {
+        watermarks::change(&node, body.memory_high_watermark, body.disk_free_limit);
+        no_content()
+    })
+    .await
+}

@@ -1,0 +1,118 @@
+//! Copies the bindings of one key to another, for a routing key that was renamed.
+
+use menzil_core::{BindingView, Bindings, Request, RoutingKeys, Shard};
+use menzil_model::{Name, Properties, Table};
+use menzil_node::client::Client;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+
+use super::bindings::{end_of, request};
+use super::exchanges;
+use crate::http::prelude::*;
+use crate::http::request::change::Change;
+use crate::http::request::fields::Short;
+use crate::http::request::read_request::text;
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct BindingKeys {
+    /// The old routing key, or the key of existing bindings.
+    from: Short,
+    /// The key of the new bindings.
+    to: Short,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct CopiedBindings {
+    /// The names of the queues and exchanges that the new key is bound to.
+    destinations: Vec<String>,
+    /// The collections that store the old key and do not store the new one yet. Absent if none does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    collections: Option<Vec<String>>,
+}
+
+/// Binds a key to every destination that another key reaches.
+///
+/// That includes those of matching patterns, and of the direct and topic exchanges further on its path.
+/// No message is routed between two of the new bindings, so none reaches only some destinations.
+/// They have the arguments of the old ones, unless those request a replay.
+#[cfg_attr(test, utoipa::path(post, path = "/api/bindings/{vhost}/e/{source}/copy", tag = "bindings", request_body = BindingKeys,
+    params(("dry_run" = Option<bool>, Query, description = "Only list the destinations")),
+    responses((status = 200, body = CopiedBindings))))]
+pub(crate) async fn copy(
+    change: Change,
+    Path((_, source)): Path<(String, Short)>,
+    query: Query,
+    Body(keys): Body<BindingKeys>,
+) -> Reply {
+    let is_dry_run = query.condition("dry_run")?;
+    exchanges::find(&change.shard, &source)?;
+    let (shard, source) = (Arc::clone(&change.shard), source.exchange());
+    let (from, to) = (keys.from.name(), keys.to.name());
+    let collections = shard.look(|shard| missed_collections(shard, &source, &from, &to));
+    let bindings = blocking(move || {
+        let old = old_bindings(&shard, &source, &from);
+        if old.len() > BINDINGS_MAX || old.iter().all(|binding| binding.source != source) {
+            return Err(ApiError::bad_request(format_args!(
+                "from: the exchange must have 1 to {BINDINGS_MAX} bindings that match this key"
+            )));
+        }
+        let new = old.into_iter().map(|binding| BindingView {
+            key: to.clone(),
+            arguments: match binding.arguments.find(b"x-replay-from") {
+                Some(_) => Table::empty(),
+                None => binding.arguments.clone(),
+            },
+            ..binding
+        });
+        Ok(new.collect::<Vec<_>>())
+    })
+    .await?;
+    let mut destinations: Vec<_> = bindings.iter().map(|one| text(end_of(one).0)).collect();
+    destinations.sort();
+    destinations.dedup();
+    if !is_dry_run {
+        let bind = |binding| request(binding, Request::QueueBind, Request::ExchangeBind);
+        let requests = bindings.into_iter().map(bind).collect();
+        let work = |mut client: Client| async move { client.ask_together(requests).await };
+        change.carry_out(work).await?;
+    }
+    ok(&CopiedBindings {
+        destinations,
+        collections: Some(collections).filter(|names| !names.is_empty()),
+    })
+}
+
+/// The bindings that have the key, and those that match it; cut off above [`BINDINGS_MAX`].
+fn old_bindings(shard: &ShardDriver, source: &Name, key: &Name) -> Vec<BindingView> {
+    let which = Bindings::From(source.clone());
+    let same = views::bindings(shard, &which).filter(|binding| binding.key == *key);
+    let mut all: Vec<_> = same.take(BINDINGS_MAX + 1).collect();
+    // As one word, `#` would also match the narrower `*`.
+    if !key
+        .as_bytes()
+        .split(|byte| *byte == b'.')
+        .any(|word| word == b"#")
+    {
+        let matching =
+            shard.look(|shard| (shard.topology()).matching_bindings(source, key, BINDINGS_MAX + 1));
+        let is_new = |binding: &BindingView| binding.source != *source || binding.key != *key;
+        all.extend(matching.into_iter().filter(is_new));
+    }
+    all
+}
+
+/// An ingest rule is no binding, so it is not copied.
+fn missed_collections(shard: &Shard, source: &Name, from: &Name, to: &Name) -> Vec<String> {
+    let [mut old, new] = [from, to].map(|key| {
+        let keys = RoutingKeys::one(key.as_bytes());
+        shard.collections_reached(source, &keys, &Properties::default())
+    });
+    old.retain(|name| !new.contains(name));
+    old
+}
+
+/// They are added in one hold of the shard.
+const BINDINGS_MAX: usize = 1000;

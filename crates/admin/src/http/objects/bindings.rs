@@ -1,0 +1,333 @@
+//! `/api/bindings`, and the bindings of one exchange or queue.
+
+use std::borrow::Cow;
+
+use axum::http::header;
+use axum::response::IntoResponse as _;
+use base64ct::{Base64UrlUnpadded, Encoding as _};
+use menzil_core::{BindingView, Bindings, ExchangeBind, Object, QueueBind, Request};
+use menzil_model::{Name, Table};
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+use sha2::{Digest as _, Sha256};
+
+use super::{exchanges, queues};
+use crate::definitions::json_of;
+use crate::http::prelude::*;
+use crate::http::request::change::Change;
+use crate::http::request::fields::{Arguments, Rest, Short};
+use crate::http::request::read_request::{ReadRequest, found, text};
+use crate::http::response::list::Listed;
+
+/// Lists the bindings of all virtual hosts.
+#[cfg_attr(test, utoipa::path(get, path = "/api/bindings", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>))))]
+pub(crate) async fn list(request: ReadRequest) -> Reply {
+    listed(request, Bindings::All).await
+}
+
+/// Lists the bindings of a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/bindings/{vhost}", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>))))]
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
+}
+
+/// Lists the bindings whose source is this exchange.
+#[cfg_attr(test, utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/bindings/source", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>))))]
+pub(crate) async fn from_exchange(
+    request: ReadRequest,
+    Path((_, name)): Path<(String, Short)>,
+) -> Reply {
+    let name = exchanges::find(request.shard()?, &name)?.definition.name;
+    listed(request, Bindings::From(name)).await
+}
+
+/// Lists the bindings whose destination is this exchange.
+#[cfg_attr(test, utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/bindings/destination", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>))))]
+pub(crate) async fn to_exchange(
+    request: ReadRequest,
+    Path((_, name)): Path<(String, Short)>,
+) -> Reply {
+    let name = exchanges::find(request.shard()?, &name)?.definition.name;
+    listed(request, Bindings::To(Object::Exchange(name))).await
+}
+
+/// Lists the bindings of a queue.
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/bindings", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>))))]
+pub(crate) async fn to_queue(
+    request: ReadRequest,
+    Path((_, name)): Path<(String, Short)>,
+) -> Reply {
+    let name = queues::find(request.shard()?, &name)?.definition.name;
+    listed(request, Bindings::To(Object::Queue(name))).await
+}
+
+async fn listed(request: ReadRequest, which: Bindings) -> Reply {
+    request
+        .answer(move |request, _| answer(request, |shard| all(shard, &which)))
+        .await
+}
+
+fn answer(request: &ReadRequest, of: impl Fn(&ShardDriver) -> Vec<BindingView>) -> Reply {
+    let items = request.shards.iter().flat_map(|shard| {
+        of(shard)
+            .into_iter()
+            .map(move |binding| Item { shard, binding })
+    });
+    request.query.list(items.collect())
+}
+
+struct Item<'a> {
+    shard: &'a ShardDriver,
+    binding: BindingView,
+}
+
+impl Listed for Item<'_> {
+    const SEARCHED: &'static [&'static str] = &["destination", "routing_key"];
+
+    fn name(&self) -> Cow<'_, str> {
+        text(&self.binding.source).into()
+    }
+
+    fn json(&self) -> Value {
+        json(self.shard, &self.binding)
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        let (destination, kind) = end_of(&self.binding);
+        Some(match path {
+            "name" | "source" => self.name().into(),
+            "vhost" => text(&self.shard.name).into(),
+            "destination" => text(destination).into(),
+            "destination_type" => kind.into(),
+            "routing_key" => text(&self.binding.key).into(),
+            _ => return None,
+        })
+    }
+}
+
+/// In order, with those that the default exchange has by itself.
+fn all(shard: &ShardDriver, which: &Bindings) -> Vec<BindingView> {
+    let every_queue = || views::queues(shard).collect();
+    let implied: Vec<_> = match which {
+        Bindings::All => every_queue(),
+        Bindings::From(name) if name.is_empty() => every_queue(),
+        Bindings::To(Object::Queue(name)) => {
+            Vec::from_iter(shard.look(|shard| shard.view_queue(name.as_bytes())))
+        }
+        Bindings::From(_) | Bindings::To(Object::Exchange(_)) => Vec::new(),
+    };
+    let implied = implied.into_iter().map(|queue| BindingView {
+        source: Name::empty(),
+        destination: Object::Queue(queue.definition.name.clone()),
+        key: queue.definition.name,
+        arguments: Table::empty(),
+    });
+    let mut all: Vec<_> = implied.chain(views::bindings(shard, which)).collect();
+    all.sort_by(|a, b| (&a.source, &a.key, end_of(a)).cmp(&(&b.source, &b.key, end_of(b))));
+    all
+}
+
+/// What a path says of a binding.
+#[derive(Deserialize)]
+pub(crate) struct Ends {
+    source: Short,
+    kind: Kind,
+    destination: Short,
+    #[serde(default)]
+    properties_key: String,
+}
+
+#[derive(Deserialize)]
+enum Kind {
+    #[serde(rename = "q")]
+    Queue,
+    #[serde(rename = "e")]
+    Exchange,
+}
+
+impl Ends {
+    fn destination(&self) -> Object {
+        match self.kind {
+            Kind::Queue => Object::Queue(self.destination.name()),
+            Kind::Exchange => Object::Exchange(self.destination.exchange()),
+        }
+    }
+
+    fn all(&self, shard: &ShardDriver) -> Vec<BindingView> {
+        let (mut all, source) = (
+            all(shard, &Bindings::To(self.destination())),
+            self.source.exchange(),
+        );
+        all.retain(|binding| binding.source == source);
+        all
+    }
+
+    /// Tools also send the binding key as it is, where there are no arguments.
+    fn find(&self, shard: &ShardDriver) -> Result<BindingView, ApiError> {
+        let (all, wanted) = (self.all(shard), &self.properties_key);
+        let is_plain = |one: &&BindingView| one.arguments.is_empty() && text(&one.key) == *wanted;
+        let exact = all.iter().find(|one| properties_key(one) == *wanted);
+        found(exact.or_else(|| all.iter().find(is_plain)).cloned())
+    }
+}
+
+/// Lists the bindings from an exchange to a queue (`kind` is `q`) or an exchange (`kind` is `e`).
+#[cfg_attr(test, utoipa::path(get, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}", tag = "bindings",
+    responses((status = 200, body = Listing<Binding>))))]
+pub(crate) async fn between(request: ReadRequest, Path(ends): Path<Ends>) -> Reply {
+    request
+        .answer(move |request, _| answer(request, |shard| ends.all(shard)))
+        .await
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct NewBinding {
+    /// The binding key.
+    #[serde(default)]
+    routing_key: Short,
+    #[serde(default)]
+    arguments: Arguments,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// Creates a binding.
+#[cfg_attr(test, utoipa::path(post, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}", tag = "bindings",
+    request_body = NewBinding, responses((status = 201, description = "Created; `Location` has the binding's path"))))]
+pub(crate) async fn bind(
+    change: Change,
+    Path(ends): Path<Ends>,
+    Body(body): Body<NewBinding>,
+) -> Reply {
+    let binding = BindingView {
+        source: ends.source.exchange(),
+        destination: ends.destination(),
+        key: body.routing_key.name(),
+        arguments: body.arguments.0,
+    };
+    let destination = quoted(ends.destination.as_bytes()).replace('+', "%20");
+    let key = properties_key(&binding)
+        .replace('%', "%25")
+        .replace('+', "%2B");
+    change
+        .ask(request(binding, Request::QueueBind, Request::ExchangeBind))
+        .await?;
+    Ok((
+        StatusCode::CREATED,
+        [(header::LOCATION, format!("{destination}/{key}"))],
+    )
+        .into_response())
+}
+
+/// Returns a binding, identified by the `properties_key` shown in binding lists.
+#[cfg_attr(test, utoipa::path(get, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}", tag = "bindings",
+    responses((status = 200, body = Binding))))]
+pub(crate) async fn show(request: ReadRequest, Path(ends): Path<Ends>) -> Reply {
+    let shard = Arc::clone(request.shard()?);
+    request
+        .answer(move |request, _| request.query.one(json(&shard, &ends.find(&shard)?)))
+        .await
+}
+
+/// Deletes a binding.
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}",
+        tag = "bindings"
+    )
+)]
+pub(crate) async fn unbind(change: Change, Path(ends): Path<Ends>) -> Reply {
+    let shard = Arc::clone(&change.shard);
+    let binding = blocking(move || ends.find(&shard)).await?;
+    change
+        .ask(request(
+            binding,
+            Request::QueueUnbind,
+            Request::ExchangeUnbind,
+        ))
+        .await
+}
+
+pub(crate) fn request(
+    binding: BindingView,
+    of_queue: fn(QueueBind) -> Request,
+    of_exchange: fn(ExchangeBind) -> Request,
+) -> Request {
+    let (source, routing_key, arguments) = (binding.source, binding.key, binding.arguments);
+    match binding.destination {
+        Object::Queue(queue) => of_queue(QueueBind {
+            queue,
+            exchange: source,
+            routing_key,
+            nowait: false,
+            arguments,
+        }),
+        Object::Exchange(destination) => of_exchange(ExchangeBind {
+            destination,
+            source,
+            routing_key,
+            nowait: false,
+            arguments,
+        }),
+    }
+}
+
+pub(crate) fn end_of(binding: &BindingView) -> (&Name, &'static str) {
+    match &binding.destination {
+        Object::Queue(name) => (name, "queue"),
+        Object::Exchange(name) => (name, "exchange"),
+    }
+}
+
+/// The binding key, and behind a `~` what stands for the arguments.
+fn properties_key(binding: &BindingView) -> String {
+    let key = quoted(binding.key.as_bytes());
+    if binding.arguments.is_empty() {
+        return if key.is_empty() { "~".to_owned() } else { key };
+    }
+    let digest = Base64UrlUnpadded::encode_string(&Sha256::digest(binding.arguments.as_bytes()));
+    format!("{key}~{digest:.12}")
+}
+
+fn quoted(bytes: &[u8]) -> String {
+    form_urlencoded::byte_serialize(bytes)
+        .collect::<String>()
+        .replace('*', "%2A")
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct Binding {
+    /// Empty for the default exchange.
+    source: String,
+    vhost: String,
+    destination: String,
+    /// `queue` or `exchange`.
+    destination_type: &'static str,
+    routing_key: String,
+    #[cfg_attr(test, schema(value_type = schemas::FieldTable))]
+    arguments: Value,
+    /// Identifies the binding among those with the same source and destination.
+    properties_key: String,
+}
+
+fn json(shard: &ShardDriver, binding: &BindingView) -> Value {
+    let (destination, kind) = end_of(binding);
+    json!(Binding {
+        source: text(&binding.source),
+        vhost: text(&shard.name),
+        destination: text(destination),
+        destination_type: kind,
+        routing_key: text(&binding.key),
+        arguments: json_of(&binding.arguments),
+        properties_key: properties_key(binding),
+    })
+}

@@ -1,0 +1,148 @@
+//! Export and import of definitions.
+
+use memchr::memmem;
+use tokio::sync::mpsc;
+
+#[cfg(test)]
+use crate::definitions::ImportPreview;
+use crate::definitions::export::Export;
+use crate::definitions::{self, CONTENT_BYTES_MAX, ImportError};
+use crate::http::prelude::*;
+use crate::http::request::catalog::vhost_not_found;
+use crate::http::response::reply::streamed;
+
+/// Exports all definitions in RabbitMQ's format.
+#[cfg_attr(test, utoipa::path(get, path = "/api/definitions", tag = "definitions",
+    responses((status = 200, body = schemas::Definitions))))]
+pub(crate) async fn export(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
+    blocking(move || ok(&Export::of_node(&node, &caller.identity.name)?)).await
+}
+
+/// Imports definitions; on an error, imports nothing.
+#[cfg_attr(test, utoipa::path(post, path = "/api/definitions", tag = "definitions", params(
+    ("progress" = Option<bool>, Query, description = "Respond with lines of JSON; the last is the result or the error"),
+    ("default_vhost" = Option<String>, Query, description = "Virtual host for objects that name none"),
+    ("dry_run" = Option<bool>, Query, description = "Check the file and report what would change, without importing it"),
+), request_body = schemas::FieldTable, responses(
+    (status = 200, description = "The result of a dry run", body = ImportPreview),
+    (status = 204, description = "Imported"),
+)))]
+pub(crate) async fn import(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    query: Query,
+    request: axum::extract::Request,
+) -> Reply {
+    run(node, caller, None, query, request).await
+}
+
+/// Exports the definitions of one virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/definitions/{vhost}", tag = "definitions",
+    responses((status = 200, body = schemas::Definitions))))]
+pub(crate) async fn export_vhost(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+) -> Reply {
+    let shard = node
+        .shards
+        .get(vhost.as_bytes())
+        .ok_or_else(|| ApiError::bad_request("vhost_not_found"))?;
+    blocking(move || ok(&Export::of_vhost(&node, &caller.identity.name, &shard))).await
+}
+
+/// Imports into this virtual host, regardless of those that the file names.
+#[cfg_attr(test, utoipa::path(post, path = "/api/definitions/{vhost}", tag = "definitions", params(
+    ("dry_run" = Option<bool>, Query, description = "Check the file and report what would change, without importing it"),
+), request_body = schemas::FieldTable, responses(
+    (status = 200, description = "The result of a dry run", body = ImportPreview),
+    (status = 204, description = "Imported"),
+)))]
+pub(crate) async fn import_vhost(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+    query: Query,
+    request: axum::extract::Request,
+) -> Reply {
+    if !node.has_vhost(vhost.as_bytes()) {
+        return Err(vhost_not_found());
+    }
+    run(node, caller, Some(vhost), query, request).await
+}
+
+async fn run(
+    node: Arc<Node>,
+    caller: Caller,
+    vhost: Option<String>,
+    query: Query,
+    request: axum::extract::Request,
+) -> Reply {
+    let bytes = read_body(&node, request, CONTENT_BYTES_MAX).await?;
+    let reports_progress = query.flag("progress");
+    let is_dry_run = query.condition("dry_run")?;
+    let parse = move |file: &[u8]| match &vhost {
+        Some(vhost) => definitions::parse_into(file, vhost),
+        None => definitions::parse(file, query.text("default_vhost")),
+    };
+    if is_dry_run {
+        return blocking(move || {
+            let file = uploaded(&bytes).unwrap_or(&bytes);
+            let preview = |parsed| definitions::preview(&node, &caller.identity.name, parsed);
+            let preview = parse(file).and_then(preview);
+            ok(&preview.map_err(|error| error.located(file))?)
+        })
+        .await;
+    }
+    let import = move |progress: &mut dyn FnMut(u64, u64)| {
+        let file = uploaded(&bytes).unwrap_or(&bytes);
+        let by = &caller.identity.name;
+        let done = parse(file).and_then(|parsed| definitions::import(&node, by, parsed, progress));
+        done.map_err(|error| error.located(file))
+    };
+    if !reports_progress {
+        blocking(move || Ok(import(&mut |_, _| ())?)).await?;
+        return no_content();
+    }
+    // A line for each 10,000 objects of a bounded body: a client that reads none holds nobody up.
+    let (sender, mut lines) = mpsc::unbounded_channel();
+    tokio::task::spawn_blocking(move || {
+        let tell = |line: Value| drop(sender.send(format!("{line}\n").into_bytes()));
+        tell(
+            match import(&mut |done, total| tell(json!({ "done": done, "total": total }))) {
+                Ok(imported) => json!(imported),
+                Err(error) => json!({ "error": "not_imported", "reason": error.to_string() }),
+            },
+        );
+    });
+    streamed("application/x-ndjson", move |cx| lines.poll_recv(cx))
+}
+
+/// The part `file` of a form (RFC 7578), as `curl -F file=@…` sends it.
+fn uploaded(body: &[u8]) -> Option<&[u8]> {
+    let (boundary, mut rest) = split_once(body.strip_prefix(b"--")?, b"\r\n")?;
+    let delimiter = [b"\r\n--".as_slice(), boundary].concat();
+    loop {
+        let (head, after) = split_once(rest, b"\r\n\r\n")?;
+        let (content, after) = split_once(after, &delimiter).unwrap_or((after, &[]));
+        if memmem::find(head, b" name=\"file\"").is_some() {
+            return Some(content);
+        }
+        rest = after;
+    }
+}
+
+fn split_once<'a>(bytes: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let (before, rest) = bytes.split_at_checked(memmem::find(bytes, separator)?)?;
+    Some((before, rest.get(separator.len()..)?))
+}
+
+impl From<ImportError> for ApiError {
+    fn from(error: ImportError) -> Self {
+        if error.is_temporary {
+            Self::unavailable(error)
+        } else {
+            Self::bad_request(error)
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! `…/effective-settings`: what arguments and policies set on a queue or exchange.
+
+use menzil_core::{Object, SettingOrigin, SettingValue};
+use menzil_model::text_of;
+
+use crate::http::prelude::*;
+use crate::http::request::change::{existing_shard, missing_object};
+use crate::http::request::fields::Short;
+use crate::http::request::read_request::text;
+
+type Named = Path<(String, Short)>;
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct EffectiveSettings {
+    settings: Vec<EffectiveSetting>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct EffectiveSetting {
+    key: String,
+    /// A string, number or boolean; for other field types, an object that names the `type`.
+    value: Value,
+    /// `argument`, `policy` or `operator policy`.
+    origin: &'static str,
+    /// The name of the policy.
+    by: Option<String>,
+}
+
+/// The `settings` of a queue, each with the argument or policy that it comes from.
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/effective-settings", tag = "policies",
+    responses((status = 200, body = EffectiveSettings))))]
+pub(crate) async fn queue(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, name)): Named,
+) -> Reply {
+    check_visible(&node, &caller, &vhost)?;
+    blocking(move || ok(&of(&node, &vhost, &Object::Queue(name.name()))?)).await
+}
+
+/// The `settings` of an exchange, each with the argument or policy that it comes from.
+#[cfg_attr(test, utoipa::path(get, path = "/api/exchanges/{vhost}/{name}/effective-settings", tag = "policies",
+    responses((status = 200, body = EffectiveSettings))))]
+pub(crate) async fn exchange(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, name)): Named,
+) -> Reply {
+    check_visible(&node, &caller, &vhost)?;
+    blocking(move || ok(&of(&node, &vhost, &Object::Exchange(name.exchange()))?)).await
+}
+
+fn check_visible(node: &Node, caller: &Caller, vhost: &str) -> Result<(), ApiError> {
+    existing_shard(node, vhost)?;
+    caller.seen_shard(node, vhost).map(drop)
+}
+
+pub(crate) fn of(node: &Node, vhost: &str, object: &Object) -> Result<Value, ApiError> {
+    let effective = existing_shard(node, vhost)?.effective(object);
+    let effective = effective.ok_or_else(|| match object {
+        Object::Queue(name) => missing_object("queue", name.as_bytes(), vhost),
+        Object::Exchange(name) => missing_object("exchange", name.as_bytes(), vhost),
+    })?;
+    let settings = effective.settings.iter().map(|setting| {
+        let value = match &setting.value {
+            SettingValue::Text(text) => json!(text_of(text)),
+            SettingValue::Integer(number) => json!(number),
+            SettingValue::Flag(flag) => json!(flag),
+            SettingValue::Other(kind) => json!({ "type": kind }),
+        };
+        let (origin, by) = match &setting.origin {
+            SettingOrigin::Argument => ("argument", None),
+            SettingOrigin::Policy(name) => ("policy", Some(text(name))),
+            SettingOrigin::OperatorPolicy(name) => ("operator policy", Some(text(name))),
+        };
+        EffectiveSetting {
+            key: setting.key.to_string(),
+            value,
+            origin,
+            by,
+        }
+    });
+    Ok(json!(EffectiveSettings {
+        settings: settings.collect()
+    }))
+}

@@ -1,0 +1,180 @@
+//! `/api/exchanges`: lists, shows, declares and deletes exchanges.
+
+use std::borrow::Cow;
+
+use menzil_core::{ExchangeDeclare, ExchangeView, PoliciesView, Request, Shard};
+use menzil_model::Name;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+
+use crate::definitions::json_of;
+use crate::history::Reading;
+use crate::http::prelude::*;
+use crate::http::request::change::Change;
+use crate::http::request::fields::{Arguments, Flag, Rest, Short};
+use crate::http::request::read_request::{ReadRequest, add_policies, found, text};
+use crate::http::response::list::Listed;
+use crate::http::response::rates::Rates;
+
+/// Lists the exchanges of all virtual hosts.
+#[cfg_attr(test, utoipa::path(get, path = "/api/exchanges", tag = "exchanges",
+    responses((status = 200, body = Listing<schemas::Exchange>))))]
+pub(crate) async fn list(request: ReadRequest) -> Reply {
+    request.answer(all).await
+}
+
+/// Lists the exchanges of a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/exchanges/{vhost}", tag = "exchanges",
+    responses((status = 200, body = Listing<schemas::Exchange>))))]
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
+}
+
+fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
+    let policies: Vec<_> = request
+        .shards
+        .iter()
+        .map(|one| one.look(Shard::view_policies))
+        .collect();
+    let mut items = Vec::new();
+    for (shard, policies) in request.shards.iter().zip(&policies) {
+        let mut all: Vec<_> = views::exchanges(shard).collect();
+        all.sort_unstable_by(|a, b| a.definition.name.cmp(&b.definition.name));
+        items.extend(all.into_iter().map(|exchange| Item {
+            shard,
+            policies,
+            exchange,
+            rates,
+        }));
+    }
+    request.query.list(items)
+}
+
+struct Item<'a> {
+    shard: &'a ShardDriver,
+    policies: &'a PoliciesView,
+    exchange: ExchangeView,
+    rates: &'a Rates<'a>,
+}
+
+impl Listed for Item<'_> {
+    fn name(&self) -> Cow<'_, str> {
+        text(&self.exchange.definition.name).into()
+    }
+
+    fn json(&self) -> Value {
+        json(self.shard, self.policies, &self.exchange, self.rates)
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        Some(match path {
+            "name" => self.name().into(),
+            "vhost" => text(&self.shard.name).into(),
+            "type" => self.exchange.definition.kind.name().into(),
+            _ => self
+                .rates
+                .field(&Reading::of_exchange(self.shard.id, &self.exchange), path)?,
+        })
+    }
+}
+
+/// Returns an exchange.
+#[cfg_attr(test, utoipa::path(get, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges",
+    responses((status = 200, body = schemas::Exchange))))]
+pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+    let work = move |request: &ReadRequest, rates: &Rates<'_>| {
+        let shard = request.shard()?;
+        let (exchange, policies) = (find(shard, &name)?, shard.look(Shard::view_policies));
+        request.query.one(json(shard, &policies, &exchange, rates))
+    };
+    request.answer(work).await
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct NewExchange {
+    /// The exchange type. Default: `direct`.
+    #[serde(rename = "type")]
+    #[cfg_attr(test, schema(value_type = Option<String>))]
+    kind: Option<Short>,
+    /// Whether the exchange survives a restart. Default: false.
+    #[serde(default)]
+    durable: Flag,
+    /// Whether the exchange is deleted when its last outgoing binding is removed.
+    #[serde(default)]
+    auto_delete: Flag,
+    /// Whether the exchange accepts messages only from other exchanges.
+    #[serde(default)]
+    internal: Flag,
+    #[serde(default)]
+    arguments: Arguments,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// Declares an exchange.
+#[cfg_attr(test, utoipa::path(put, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges", request_body = NewExchange))]
+pub(crate) async fn declare(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    Body(body): Body<NewExchange>,
+) -> Reply {
+    name.check_new()?;
+    let request = Request::ExchangeDeclare(ExchangeDeclare {
+        exchange: name.exchange(),
+        kind: body
+            .kind
+            .map_or_else(|| Name::from("direct"), |kind| kind.name()),
+        passive: false,
+        durable: body.durable.0,
+        auto_delete: body.auto_delete.0,
+        internal: body.internal.0,
+        nowait: false,
+        arguments: body.arguments.0,
+    });
+    let is_new = find(&change.shard, &name).is_err();
+    change.ask(request).await?;
+    created(is_new)
+}
+
+/// Deletes an exchange and its bindings.
+#[cfg_attr(test, utoipa::path(delete, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges", params(
+    ("if-unused" = Option<bool>, Query, description = "Delete only if the exchange is the source of no binding"),
+)))]
+pub(crate) async fn delete(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    query: Query,
+) -> Reply {
+    let request = Request::ExchangeDelete {
+        exchange: find(&change.shard, &name)?.definition.name,
+        if_unused: query.condition("if-unused")?,
+        nowait: false,
+    };
+    change.ask(request).await
+}
+
+pub(crate) fn find(shard: &ShardDriver, name: &Short) -> Result<ExchangeView, ApiError> {
+    found(shard.look(|shard| shard.topology().view_exchange(name.exchange().as_bytes())))
+}
+
+fn json(
+    shard: &ShardDriver,
+    policies: &PoliciesView,
+    exchange: &ExchangeView,
+    rates: &Rates<'_>,
+) -> Value {
+    let definition = &exchange.definition;
+    let mut object = json!({
+        "name": text(&definition.name),
+        "vhost": text(&shard.name),
+        "type": definition.kind.name(),
+        "durable": definition.durable,
+        "auto_delete": definition.auto_delete,
+        "internal": definition.internal,
+        "arguments": json_of(&definition.arguments),
+    });
+    add_policies(&mut object, &policies.of_exchange(&definition.name));
+    rates.add(&mut object, Reading::of_exchange(shard.id, exchange));
+    object
+}

@@ -1,0 +1,444 @@
+//! The status of shovels, federation links and MQTT bridges, and changes to their definitions.
+
+use menzil_base::{host, log};
+use menzil_links::{Family, Link, State as LinkState, Status};
+use menzil_model::text_of;
+use menzil_node::catalog::link::{BRIDGE, SHOVEL, STATIC_SHOVEL, is_link};
+
+use crate::http::prelude::*;
+use crate::http::request::catalog::{change, creator, removed, vhost_not_found};
+
+/// The fields that all links have.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct LinkStatus {
+    node: &'static str,
+    vhost: String,
+    /// `dynamic` or `static` for a shovel; `exchange` or `queue` for a federation link; or `bridge`.
+    r#type: &'static str,
+    /// When the state began.
+    timestamp: String,
+    paused: bool,
+    /// Messages that the destination has confirmed since the link was loaded.
+    forwarded: u64,
+    /// Messages per second.
+    rate: u64,
+    /// Messages that were received and are not confirmed.
+    pending: u64,
+    /// `pending` plus the source queue's ready messages. Null while unknown.
+    lag: Option<u64>,
+    /// Why the destination takes no messages now.
+    blocked: Option<String>,
+    /// It stays after the link has recovered.
+    last_error: Option<String>,
+    last_error_at: Option<String>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct Shovel {
+    name: String,
+    /// `starting`, `running`, or `terminated` if it has failed or is paused.
+    state: &'static str,
+    /// Why it is terminated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
+    /// `running` or `blocked`.
+    blocked_status: &'static str,
+    /// Messages until `src-delete-after` is reached.
+    remaining: Option<u64>,
+    /// Without the login.
+    src_uri: String,
+    dest_uri: String,
+    #[serde(flatten)]
+    status: LinkStatus,
+    /// The protocols, queues, exchanges, keys and addresses, such as `src_queue`.
+    #[serde(flatten)]
+    #[cfg_attr(test, schema(value_type = std::collections::BTreeMap<String, String>))]
+    route: serde_json::Map<String, Value>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct FederationLink {
+    id: String,
+    upstream: String,
+    /// `starting`, `running`, `error`, or `shutdown` if it is paused.
+    status: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+    /// Without the login.
+    uri: String,
+    #[serde(flatten)]
+    shared: LinkStatus,
+    /// `exchange` and `upstream_exchange`, or `queue`, `upstream_queue` and `consumer_tag`.
+    #[serde(flatten)]
+    #[cfg_attr(test, schema(value_type = std::collections::BTreeMap<String, String>))]
+    route: serde_json::Map<String, Value>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = MqttBridge))]
+struct Bridge {
+    name: String,
+    /// `starting`, `running`, `error` or `paused`.
+    state: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+    /// The address that was tried last.
+    uri: String,
+    #[serde(flatten)]
+    shared: LinkStatus,
+}
+
+fn describe(link: &Link) -> Value {
+    let (key, status, route) = (&link.key, link.status(), link.route());
+    let shared = shared(link, &status);
+    let error = shared
+        .last_error
+        .clone()
+        .filter(|_| status.state == LinkState::Failed);
+    let [of_shovel, of_federation] = match status.state {
+        LinkState::Starting => ["starting"; 2],
+        LinkState::Running => ["running"; 2],
+        LinkState::Failed => ["terminated", "error"],
+        LinkState::Paused => ["terminated", "shutdown"],
+    };
+    if key.kind.family() == Family::Bridge {
+        let (name, uri) = (text_of(key.name.as_bytes()), status.destination_uri);
+        let state = if shared.paused {
+            "paused"
+        } else {
+            of_federation
+        };
+        return json!(Bridge {
+            name,
+            state,
+            error,
+            uri,
+            shared
+        });
+    }
+    if key.kind.family() == Family::Federation {
+        let (id, upstream, uri) = (
+            key.id(),
+            text_of(key.upstream.as_bytes()),
+            status.source_uri,
+        );
+        return json!(FederationLink {
+            id,
+            upstream,
+            status: of_federation,
+            error,
+            uri,
+            shared,
+            route
+        });
+    }
+    json!(Shovel {
+        name: text_of(key.name.as_bytes()),
+        state: of_shovel,
+        reason: error.or_else(|| shared.paused.then(|| "paused".to_owned())),
+        blocked_status: if status.blocked.is_some() {
+            "blocked"
+        } else {
+            "running"
+        },
+        remaining: status.remaining,
+        src_uri: status.source_uri,
+        dest_uri: status.destination_uri,
+        status: shared,
+        route,
+    })
+}
+
+fn shared(link: &Link, status: &Status) -> LinkStatus {
+    let (last_error, at_ms) = status.last_error.clone().unzip();
+    LinkStatus {
+        node: host::node_name(),
+        vhost: text_of(link.key.vhost.as_bytes()),
+        r#type: link.key.kind.name(),
+        timestamp: log::timestamp(status.since_ms),
+        paused: status.state == LinkState::Paused,
+        forwarded: status.forwarded,
+        rate: status.rate,
+        pending: status.pending,
+        lag: status.lag(),
+        blocked: status.blocked.clone(),
+        last_error,
+        last_error_at: at_ms.map(log::timestamp),
+    }
+}
+
+/// The links that the caller sees. A virtual host that it does not see has none.
+async fn find(
+    admin: &Admin,
+    caller: &Caller,
+    family: Family,
+    vhost: Option<&str>,
+) -> Vec<Arc<Link>> {
+    admin.links.refresh().await;
+    let mut seen: Vec<_> = caller
+        .seen_shards(&admin.node)
+        .iter()
+        .map(|shard| shard.name.clone())
+        .collect();
+    seen.retain(|name| vhost.is_none_or(|vhost| vhost.as_bytes() == name.as_bytes()));
+    seen.sort();
+    let mut links = admin.links.list();
+    links.retain(|link| {
+        link.key.kind.family() == family && seen.binary_search(&link.key.vhost).is_ok()
+    });
+    links
+}
+
+async fn list(admin: &Admin, caller: &Caller, family: Family, vhost: Option<&str>) -> Vec<Value> {
+    let links = find(admin, caller, family, vhost).await;
+    links.iter().map(|link| describe(link)).collect()
+}
+
+async fn find_shovel(
+    admin: &Admin,
+    caller: &Caller,
+    vhost: &str,
+    name: &str,
+) -> Result<Arc<Link>, ApiError> {
+    let mut shovels = find(admin, caller, Family::Shovel, Some(vhost))
+        .await
+        .into_iter();
+    (shovels.find(|link| link.key.name.as_bytes() == name.as_bytes()))
+        .ok_or_else(ApiError::not_found)
+}
+
+/// Lists all shovels with their status.
+#[cfg_attr(test, utoipa::path(get, path = "/api/shovels", tag = "links", responses((status = 200, body = Listing<Shovel>))))]
+pub(crate) async fn list_shovels(
+    State(admin): State<Admin>,
+    caller: Caller,
+    query: Query,
+) -> Reply {
+    query.list(list(&admin, &caller, Family::Shovel, None).await)
+}
+
+/// Lists the shovels of a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/shovels/{vhost}", tag = "links", responses((status = 200, body = Listing<Shovel>))))]
+pub(crate) async fn list_shovels_of_vhost(
+    State(admin): State<Admin>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+    query: Query,
+) -> Reply {
+    query.list(list(&admin, &caller, Family::Shovel, Some(&vhost)).await)
+}
+
+/// Returns the status of a shovel.
+#[cfg_attr(test, utoipa::path(get, path = "/api/shovels/vhost/{vhost}/{name}", tag = "links", responses((status = 200, body = Shovel))))]
+pub(crate) async fn show_shovel(
+    State(admin): State<Admin>,
+    caller: Caller,
+    Path((vhost, name)): Path<(String, String)>,
+    query: Query,
+) -> Reply {
+    query.one(describe(
+        &*find_shovel(&admin, &caller, &vhost, &name).await?,
+    ))
+}
+
+/// Deletes a dynamic shovel.
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/shovels/vhost/{vhost}/{name}", tag = "links")
+)]
+pub(crate) async fn delete_shovel(
+    State(admin): State<Admin>,
+    caller: Caller,
+    Path((vhost, name)): Path<(String, String)>,
+) -> Reply {
+    caller.check_enters(&admin.node, &vhost)?;
+    if is_static(&admin, [&vhost, SHOVEL, &name]) {
+        return Err(ApiError::bad_request(format_args!(
+            "shovel {name:?} comes from the settings: remove it there and restart"
+        )));
+    }
+    change(admin.node, caller, move |draft| {
+        removed(draft.remove_parameter([&vhost, SHOVEL, &name]))
+    })
+    .await?;
+    no_content()
+}
+
+/// Makes a shovel reconnect now.
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/shovels/vhost/{vhost}/{name}/restart",
+        tag = "links"
+    )
+)]
+pub(crate) async fn restart_shovel(
+    State(admin): State<Admin>,
+    caller: Caller,
+    Path((vhost, name)): Path<(String, String)>,
+) -> Reply {
+    caller.check_enters(&admin.node, &vhost)?;
+    find_shovel(&admin, &caller, &vhost, &name).await?.restart();
+    no_content()
+}
+
+/// Lists all federation links with their status.
+#[cfg_attr(test, utoipa::path(get, path = "/api/federation-links", tag = "links", responses((status = 200, body = Listing<FederationLink>))))]
+pub(crate) async fn list_federation(
+    State(admin): State<Admin>,
+    caller: Caller,
+    query: Query,
+) -> Reply {
+    query.list(list(&admin, &caller, Family::Federation, None).await)
+}
+
+/// Lists the federation links of a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/federation-links/{vhost}", tag = "links", responses((status = 200, body = Listing<FederationLink>))))]
+pub(crate) async fn list_federation_of_vhost(
+    State(admin): State<Admin>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+    query: Query,
+) -> Reply {
+    query.list(list(&admin, &caller, Family::Federation, Some(&vhost)).await)
+}
+
+/// Makes a federation link reconnect now. The node is ignored: a link runs on its virtual host's leader.
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/federation-links/vhost/{vhost}/{id}/{node}/restart",
+        tag = "links"
+    )
+)]
+pub(crate) async fn restart_federation(
+    State(admin): State<Admin>,
+    caller: Caller,
+    Path((vhost, id, _)): Path<(String, String, String)>,
+) -> Reply {
+    caller.check_enters(&admin.node, &vhost)?;
+    let mut links = find(&admin, &caller, Family::Federation, Some(&vhost))
+        .await
+        .into_iter();
+    links
+        .find(|link| link.key.id() == id)
+        .ok_or_else(ApiError::not_found)?
+        .restart();
+    no_content()
+}
+
+/// Lists all MQTT bridges with their status.
+#[cfg_attr(test, utoipa::path(get, path = "/api/mqtt/bridges", tag = "links", responses((status = 200, body = Listing<Bridge>))))]
+pub(crate) async fn list_bridges(
+    State(admin): State<Admin>,
+    caller: Caller,
+    query: Query,
+) -> Reply {
+    query.list(list(&admin, &caller, Family::Bridge, None).await)
+}
+
+/// Pauses a shovel, an `mqtt-bridge`, or the links of a federation upstream or set, until it is resumed.
+#[cfg_attr(
+    test,
+    utoipa::path(
+        put,
+        path = "/api/parameters/{component}/{vhost}/{name}/pause",
+        tag = "links"
+    )
+)]
+pub(crate) async fn pause(
+    State(admin): State<Admin>,
+    caller: Caller,
+    Path(path): Path<(String, String, String)>,
+) -> Reply {
+    set_paused(admin, caller, path, true).await
+}
+
+/// Resumes a shovel, an `mqtt-bridge`, or the links of a federation upstream or set.
+#[cfg_attr(
+    test,
+    utoipa::path(
+        put,
+        path = "/api/parameters/{component}/{vhost}/{name}/resume",
+        tag = "links"
+    )
+)]
+pub(crate) async fn resume(
+    State(admin): State<Admin>,
+    caller: Caller,
+    Path(path): Path<(String, String, String)>,
+) -> Reply {
+    set_paused(admin, caller, path, false).await
+}
+
+async fn set_paused(
+    admin: Admin,
+    caller: Caller,
+    (component, vhost, name): (String, String, String),
+    is_paused: bool,
+) -> Reply {
+    if !admin.node.has_vhost(vhost.as_bytes()) {
+        return Err(vhost_not_found());
+    }
+    caller.check_enters(&admin.node, &vhost)?;
+    if is_static(&admin, [&vhost, &component, &name]) {
+        let component = if component == SHOVEL {
+            STATIC_SHOVEL
+        } else {
+            BRIDGE
+        };
+        change(admin.node, caller, move |draft| {
+            draft.set_static_link([&vhost, component, &name], Some(is_paused))
+        })
+        .await?;
+        return no_content();
+    }
+    if !is_link(&component) && component != BRIDGE {
+        return Err(ApiError::bad_request("component: only links can be paused"));
+    }
+    let by = creator(&admin.node, &caller, |_, _| Ok(())).await?;
+    change(admin.node, caller, move |draft| {
+        draft.pause_link([&vhost, &component, &name], by, is_paused)
+    })
+    .await?;
+    no_content()
+}
+
+/// Whether the settings, and no parameter, define it.
+fn is_static(admin: &Admin, key: [&str; 3]) -> bool {
+    admin.links.is_configured(key) && admin.node.catalog.read().parameters.get(key).is_none()
+}
+
+/// Validates and stores a definition. Returns whether it is new.
+pub(crate) async fn put(
+    node: Arc<Node>,
+    caller: Caller,
+    key: [String; 3],
+    value: Value,
+) -> Result<bool, ApiError> {
+    menzil_links::check(key.each_ref().map(String::as_str), &value)
+        .map_err(|why| ApiError::bad_request(format_args!("Validation failed\n\n{why}\n")))?;
+    if value.to_string().contains(":***@") {
+        return Err(ApiError::bad_request(
+            "a URI has the placeholder *** as its password: enter the password again, or write \
+             %2A%2A%2A if that is the password",
+        ));
+    }
+    let ([vhost, component, _], asked) = (key.clone(), value.clone());
+    let creator = creator(&node, &caller, move |node, owner| {
+        menzil_links::permit(node, owner, [&vhost, &component], &asked)
+    })
+    .await?;
+    change(node, caller, move |draft| {
+        let is_new = draft.set_link(key.each_ref().map(String::as_str), &value, creator, None)?;
+        draft.catalog.parameters.check_size()?;
+        Ok(is_new)
+    })
+    .await
+}

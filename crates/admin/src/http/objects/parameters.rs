@@ -1,0 +1,298 @@
+//! `/api/parameters`, `/api/global-parameters` and `/api/cluster-name`.
+
+use menzil_node::catalog::CLUSTER_NAME;
+use menzil_node::catalog::link::is_link;
+use menzil_node::changes::VHOST_LIMITS;
+
+use crate::definitions::{OPERATOR_POLICY, export};
+use crate::http::prelude::*;
+use crate::http::request::catalog::{change, removed, vhost_not_found};
+use crate::http::request::fields::Rest;
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct ParameterBody {
+    value: Value,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// Lists all parameters, including virtual host limits and operator policies.
+#[cfg_attr(test, utoipa::path(get, path = "/api/parameters", tag = "parameters",
+    responses((status = 200, body = Listing<schemas::Parameter>))))]
+pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
+    query.list(find(&node, &caller, [None; 3])?)
+}
+
+/// Lists the parameters of a component.
+#[cfg_attr(test, utoipa::path(get, path = "/api/parameters/{component}", tag = "parameters",
+    responses((status = 200, body = Listing<schemas::Parameter>))))]
+pub(crate) async fn list_of_component(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(component): Path<String>,
+    query: Query,
+) -> Reply {
+    query.list(find(&node, &caller, [Some(&component), None, None])?)
+}
+
+/// Lists the parameters of a component in a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/parameters/{component}/{vhost}", tag = "parameters",
+    responses((status = 200, body = Listing<schemas::Parameter>))))]
+pub(crate) async fn list_of_vhost(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((component, vhost)): Path<(String, String)>,
+    query: Query,
+) -> Reply {
+    query.list(find(
+        &node,
+        &caller,
+        [Some(&component), Some(&vhost), None],
+    )?)
+}
+
+/// Returns a parameter.
+#[cfg_attr(test, utoipa::path(get, path = "/api/parameters/{component}/{vhost}/{name}", tag = "parameters",
+    responses((status = 200, body = schemas::Parameter))))]
+pub(crate) async fn show(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((component, vhost, name)): Path<(String, String, String)>,
+    query: Query,
+) -> Reply {
+    let mut found = find(
+        &node,
+        &caller,
+        [Some(&component), Some(&vhost), Some(&name)],
+    )?;
+    query.one(found.pop().ok_or_else(ApiError::not_found)?)
+}
+
+fn find(
+    node: &Node,
+    caller: &Caller,
+    [component, vhost, name]: [Option<&str>; 3],
+) -> Result<Vec<Value>, ApiError> {
+    let shards = match vhost {
+        Some(vhost) => vec![caller.shard(node, vhost)?],
+        None => caller
+            .seen_shards(node)
+            .into_iter()
+            .filter(|shard| caller.enters(&shard.name))
+            .collect(),
+    };
+    let catalog = node.catalog.read();
+    let all = shards
+        .iter()
+        .flat_map(|shard| export::parameters(&catalog, shard));
+    let found = all.filter(|one| {
+        component.is_none_or(|wanted| one.component == wanted)
+            && name.is_none_or(|wanted| one.name == wanted)
+    });
+    let (user, is_administrator) = (Some(caller.name()), caller.administrator().is_ok());
+    let shown = found.map(|mut one| {
+        if is_link(&one.component) && !is_administrator && one.created_by != user {
+            mask_passwords(&mut one.value);
+        }
+        json!(one)
+    });
+    Ok(shown.collect())
+}
+
+/// With the password of another user's link, a policymaker could log in with that link's rights.
+fn mask_passwords(value: &mut Value) {
+    match value {
+        Value::String(text) => {
+            let masked = menzil_base::masked(&format!("\"{text}\""));
+            let unquoted = masked.get(1..masked.len() - 1).unwrap_or_default();
+            unquoted.clone_into(text);
+        }
+        Value::Array(all) => all.iter_mut().for_each(mask_passwords),
+        Value::Object(all) => all.values_mut().for_each(mask_passwords),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
+/// Sets a parameter: `shovel`, `federation-upstream`, `federation-upstream-set` or `vhost-limits`.
+#[cfg_attr(test, utoipa::path(
+    put,
+    path = "/api/parameters/{component}/{vhost}/{name}",
+    tag = "parameters",
+    request_body = ParameterBody
+))]
+pub(crate) async fn put(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((component, vhost, name)): Path<(String, String, String)>,
+    body: Result<Body<ParameterBody>, ApiError>,
+) -> Reply {
+    check_changeable(&node, &caller, &component, &vhost)?;
+    let Body(body) = body?;
+    if is_link(&component) {
+        return created(
+            super::links::put(node, caller, [vhost, component, name], body.value).await?,
+        );
+    }
+    if component != VHOST_LIMITS {
+        return Err(ApiError::bad_request(format_args!(
+            "Validation failed\n\ncomponent {component} not found\n"
+        )));
+    }
+    let is_new = change(node, caller, move |draft| {
+        let is_new = draft.catalog.vhost(vhost.as_bytes()).limits.0.is_empty();
+        draft.set_parameter([&vhost, &component, &name], &body.value)?;
+        Ok(is_new)
+    });
+    created(is_new.await?)
+}
+
+/// Deletes a parameter.
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/parameters/{component}/{vhost}/{name}",
+        tag = "parameters"
+    )
+)]
+pub(crate) async fn delete(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((component, vhost, name)): Path<(String, String, String)>,
+) -> Reply {
+    check_changeable(&node, &caller, &component, &vhost)?;
+    change(node, caller, move |draft| {
+        if component != VHOST_LIMITS {
+            return removed(draft.remove_parameter([&vhost, &component, &name]));
+        }
+        removed(!draft.catalog.vhost(vhost.as_bytes()).limits.0.is_empty())?;
+        draft.change_vhost(&vhost, |vhost| vhost.limits.0.clear())
+    })
+    .await?;
+    no_content()
+}
+
+/// A policymaker does not lift the limits that an administrator has set.
+fn check_changeable(
+    node: &Node,
+    caller: &Caller,
+    component: &str,
+    vhost: &str,
+) -> Result<(), ApiError> {
+    if !node.has_vhost(vhost.as_bytes()) {
+        return Err(vhost_not_found());
+    }
+    caller.check_enters(node, vhost)?;
+    match component {
+        VHOST_LIMITS => caller.administrator(),
+        OPERATOR_POLICY => Err(ApiError::bad_request(
+            "component: use /api/operator-policies to change operator policies",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Lists global parameters.
+#[cfg_attr(test, utoipa::path(get, path = "/api/global-parameters", tag = "parameters",
+    responses((status = 200, body = Listing<export::GlobalParameter>))))]
+pub(crate) async fn list_global(State(node): State<Arc<Node>>, query: Query) -> Reply {
+    query.list(export::global_parameters(&node.catalog.read()))
+}
+
+/// Returns a global parameter.
+#[cfg_attr(test, utoipa::path(get, path = "/api/global-parameters/{name}", tag = "parameters",
+    responses((status = 200, body = export::GlobalParameter))))]
+pub(crate) async fn show_global(
+    State(node): State<Arc<Node>>,
+    Path(name): Path<String>,
+    query: Query,
+) -> Reply {
+    let catalog = node.catalog.read();
+    let value = catalog
+        .global_parameters
+        .get([&name])
+        .ok_or_else(ApiError::not_found)?;
+    let value = value.clone();
+    query.one(json!(export::GlobalParameter { name, value }))
+}
+
+/// Sets a global parameter. Only `cluster_name` affects the broker, and needs an administrator.
+#[cfg_attr(test, utoipa::path(
+    put,
+    path = "/api/global-parameters/{name}",
+    tag = "parameters",
+    request_body = ParameterBody
+))]
+pub(crate) async fn put_global(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(name): Path<String>,
+    body: Result<Body<ParameterBody>, ApiError>,
+) -> Reply {
+    check_global(&caller, &name)?;
+    let Body(body) = body?;
+    created(
+        change(node, caller, move |draft| {
+            let is_new = draft.set_global_parameter(&name, body.value)?;
+            draft.catalog.global_parameters.check_size()?;
+            Ok(is_new)
+        })
+        .await?,
+    )
+}
+
+/// Deletes a global parameter.
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/global-parameters/{name}", tag = "parameters")
+)]
+pub(crate) async fn delete_global(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(name): Path<String>,
+) -> Reply {
+    check_global(&caller, &name)?;
+    change(node, caller, move |draft| {
+        removed(draft.catalog.global_parameters.remove([name]))
+    })
+    .await?;
+    no_content()
+}
+
+/// The federation links of all virtual hosts name their queues after the cluster.
+fn check_global(caller: &Caller, name: &str) -> Result<(), ApiError> {
+    if name == CLUSTER_NAME {
+        return caller.administrator();
+    }
+    Ok(())
+}
+
+/// Returns the cluster name that is reported to clients and tools.
+#[cfg_attr(test, utoipa::path(get, path = "/api/cluster-name", tag = "parameters",
+    responses((status = 200, body = ClusterName))))]
+pub(crate) async fn show_cluster_name(State(node): State<Arc<Node>>) -> Reply {
+    let name = node.catalog.read().cluster_name().to_owned();
+    ok(&ClusterName { name })
+}
+
+#[derive(Deserialize, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ClusterName {
+    name: String,
+}
+
+/// Sets the cluster name.
+#[cfg_attr(test, utoipa::path(put, path = "/api/cluster-name", tag = "parameters", request_body = ClusterName))]
+pub(crate) async fn put_cluster_name(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Body(body): Body<ClusterName>,
+) -> Reply {
+    change(node, caller, move |draft| {
+        draft.set_global_parameter(CLUSTER_NAME, body.name.into())
+    })
+    .await?;
+    no_content()
+}

@@ -1,0 +1,244 @@
+//! `/api/policies` and `/api/operator-policies`.
+
+use menzil_core::{PolicyMistake, PolicyReach, Right, Subject};
+use menzil_model::fact::PolicyDefinition;
+use menzil_node::access::{Denial, Owner};
+use menzil_node::driver::shard_driver::ShardDriver;
+
+use crate::definitions::{PolicyParts, policy_of};
+use crate::http::prelude::*;
+use crate::http::request::change::Change;
+use crate::http::request::fields::Rest;
+use crate::http::request::read_request::{ReadRequest, extend, found};
+use crate::policies;
+
+type Named = Path<(String, String)>;
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct NewPolicy {
+    /// A regular expression that selects queues and exchanges by name.
+    #[cfg_attr(test, schema(value_type = String))]
+    pattern: Option<Value>,
+    /// Keys such as `alternate-exchange` or `max-length`.
+    #[cfg_attr(test, schema(value_type = Object))]
+    definition: Option<Value>,
+    /// Of the matching policies, the one with the highest priority applies. Default 0.
+    #[cfg_attr(test, schema(value_type = Option<i64>))]
+    priority: Option<Value>,
+    /// `all` (default), `exchanges`, `queues`, `classic_queues` or `quorum_queues`.
+    #[serde(rename = "apply-to")]
+    #[cfg_attr(test, schema(value_type = Option<String>))]
+    apply_to: Option<Value>,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+impl From<NewPolicy> for PolicyParts {
+    fn from(body: NewPolicy) -> Self {
+        Self {
+            pattern: body.pattern,
+            apply_to: body.apply_to,
+            priority: body.priority,
+            definition: body.definition,
+        }
+    }
+}
+
+/// Policies of all virtual hosts.
+#[cfg_attr(test, utoipa::path(get, path = "/api/policies", tag = "policies",
+    responses((status = 200, body = Listing<policies::Policy>))))]
+pub(crate) async fn list(request: ReadRequest) -> Reply {
+    request.answer(|request, _| all(request, false)).await
+}
+
+/// Policies of one virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/policies/{vhost}", tag = "policies",
+    responses((status = 200, body = Listing<policies::Policy>))))]
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
+}
+
+/// One policy.
+#[cfg_attr(test, utoipa::path(get, path = "/api/policies/{vhost}/{name}", tag = "policies",
+    responses((status = 200, body = policies::Policy))))]
+pub(crate) async fn show(request: ReadRequest, Path((_, name)): Named) -> Reply {
+    request.query.one(find(request.shard()?, &name, false)?)
+}
+
+/// Creates or replaces a policy, and responds once it is applied.
+///
+/// With `?describe=true` the response is the policy, with `exchanges` and `queues` saying whether it
+/// can affect those, and errors omit RabbitMQ's wording.
+#[cfg_attr(test, utoipa::path(put, path = "/api/policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy,
+    params(("describe" = Option<bool>, Query, description = "Return the policy, and report errors without RabbitMQ's wording"))))]
+pub(crate) async fn put(
+    change: Change,
+    Path((_, name)): Named,
+    query: Query,
+    Body(body): Body<NewPolicy>,
+) -> Reply {
+    blocking(move || set(&change, &name, false, &query, body)).await
+}
+
+/// Deletes a policy.
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/policies/{vhost}/{name}", tag = "policies")
+)]
+pub(crate) async fn delete(change: Change, Path((_, name)): Named) -> Reply {
+    blocking(move || clear(&change, &name, false)).await
+}
+
+/// Operator policies of all virtual hosts.
+#[cfg_attr(test, utoipa::path(get, path = "/api/operator-policies", tag = "policies",
+    responses((status = 200, body = Listing<policies::Policy>))))]
+pub(crate) async fn list_operators(request: ReadRequest) -> Reply {
+    request.answer(|request, _| all(request, true)).await
+}
+
+/// Operator policies of one virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/operator-policies/{vhost}", tag = "policies",
+    responses((status = 200, body = Listing<policies::Policy>))))]
+pub(crate) async fn list_operators_in(request: ReadRequest) -> Reply {
+    list_operators(request).await
+}
+
+/// One operator policy.
+#[cfg_attr(test, utoipa::path(get, path = "/api/operator-policies/{vhost}/{name}", tag = "policies",
+    responses((status = 200, body = policies::Policy))))]
+pub(crate) async fn show_operators(request: ReadRequest, Path((_, name)): Named) -> Reply {
+    request.query.one(find(request.shard()?, &name, true)?)
+}
+
+/// Creates or replaces an operator policy. Takes `?describe=true` as a policy does.
+#[cfg_attr(test, utoipa::path(put, path = "/api/operator-policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy,
+    params(("describe" = Option<bool>, Query, description = "Return the policy, and report errors without RabbitMQ's wording"))))]
+pub(crate) async fn put_operators(
+    change: Change,
+    Path((_, name)): Named,
+    query: Query,
+    Body(body): Body<NewPolicy>,
+) -> Reply {
+    blocking(move || set(&change, &name, true, &query, body)).await
+}
+
+/// Deletes an operator policy.
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/operator-policies/{vhost}/{name}",
+        tag = "policies"
+    )
+)]
+pub(crate) async fn delete_operators(change: Change, Path((_, name)): Named) -> Reply {
+    blocking(move || clear(&change, &name, true)).await
+}
+
+fn all(request: &ReadRequest, is_operator: bool) -> Reply {
+    let mut items = Vec::new();
+    for shard in &request.shards {
+        let mut all = shard.policies();
+        all.retain(|one| one.is_operator == is_operator);
+        all.sort_by_key(|one| one.priority);
+        items.extend(all.iter().map(|one| policies::json(&shard.name, one)));
+    }
+    request.query.list(items)
+}
+
+fn find(shard: &ShardDriver, name: &str, is_operator: bool) -> Result<Value, ApiError> {
+    let mut all = shard.policies().into_iter();
+    let policy =
+        all.find(|one| one.is_operator == is_operator && one.name.as_bytes() == name.as_bytes());
+    Ok(policies::json(&shard.name, &found(policy)?))
+}
+
+fn set(change: &Change, name: &str, is_operator: bool, query: &Query, body: NewPolicy) -> Reply {
+    let parts = body.into();
+    if let Ok(policy) = policy_of(name, is_operator, &parts) {
+        check_redirection(change, &policy)?;
+    }
+    let is_new = find(&change.shard, name, is_operator).is_err();
+    let set = policies::set(&change.node, &change.shard, (name, is_operator), &parts)?;
+    if query.flag("describe") {
+        return ok(&described(&change.shard, set)?);
+    }
+    set.map_err(invalid)?;
+    created(is_new)
+}
+
+/// A policy that redirects messages needs the permissions that the same arguments need in a
+/// declaration, for every name that it can match. A policymaker without any permission has the tag
+/// only to manage policies for others.
+fn check_redirection(change: &Change, policy: &PolicyDefinition) -> Result<(), Denial> {
+    let (shard, identity) = (&change.shard, &change.caller.identity);
+    let (owner, vhost) = (
+        Owner::present(&change.node.users, identity),
+        shard.name.as_bytes(),
+    );
+    let has_right = |right| identity.authority.allows_some_name(vhost, right);
+    if owner.is_administrator()
+        || ![Right::Configure, Right::Write, Right::Read]
+            .into_iter()
+            .any(has_right)
+    {
+        return Ok(());
+    }
+    let keys = &policy.definition;
+    for key in [
+        "alternate-exchange",
+        "dead-letter-exchange",
+        "dead-letter-routing-key",
+    ] {
+        let Some(value) = keys.find(key.as_bytes()) else {
+            continue;
+        };
+        if let menzil_model::Value::LongString(target) = value
+            && key.ends_with("exchange")
+        {
+            owner.check(vhost, Subject::exchange(target, Right::Write))?;
+        }
+        owner.check_reads_all(vhost, &policy.pattern)?;
+        if key == "alternate-exchange" {
+            owner.check_reads_all_topics(vhost, &policy.pattern)?;
+        }
+    }
+    Ok(())
+}
+
+/// The policy and the kinds of object that it can affect, or its errors in plain words.
+pub(crate) fn described(
+    shard: &ShardDriver,
+    set: Result<PolicyDefinition, Vec<PolicyMistake>>,
+) -> Result<Value, ApiError> {
+    let policy = set.map_err(invalid_in_plain_words)?;
+    let PolicyReach { exchanges, queues } = PolicyReach::of(&policy);
+    let mut shown = policies::json(&shard.name, &policy);
+    let more = json!({"operator": policy.is_operator, "exchanges": exchanges, "queues": queues});
+    extend(&mut shown, more);
+    Ok(shown)
+}
+
+pub(crate) fn invalid_in_plain_words(mistakes: Vec<PolicyMistake>) -> ApiError {
+    let plain: Vec<String> = mistakes.into_iter().map(|mistake| mistake.plain).collect();
+    ApiError::bad_request(plain.join("; "))
+}
+
+/// Each in RabbitMQ's words, which tools look for, and in plain ones.
+fn invalid(mistakes: Vec<PolicyMistake>) -> ApiError {
+    let mut lines: Vec<_> = mistakes
+        .into_iter()
+        .flat_map(|one| [one.text, one.plain])
+        .collect();
+    lines.dedup();
+    ApiError::bad_request(format_args!("Validation failed\n\n{}\n", lines.join("\n")))
+}
+
+fn clear(change: &Change, name: &str, is_operator: bool) -> Reply {
+    if policies::clear(&change.node, &change.shard, (name, is_operator))? {
+        no_content()
+    } else {
+        Err(ApiError::not_found())
+    }
+}

@@ -1,0 +1,118 @@
+//! A copy of a virtual host's queues, which live streams share while it is recent.
+//!
+//! Copying 50,000 queues takes tens of milliseconds, too long to repeat for every open console. A
+//! shared copy is never older than the stream that uses it, so a client always sees its own changes.
+//! Other requests make their own copy.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Instant;
+
+use menzil_core::{PoliciesView, QueueView, Shard};
+use menzil_model::{Map, ShardId, text_of};
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+use parking_lot::Mutex;
+use serde_json::Value;
+
+use crate::history::Lengths;
+use crate::http::response::reply::thread_time;
+
+pub(crate) struct QueueSnapshot {
+    pub(crate) policies: PoliciesView,
+    pub(crate) lengths: Lengths,
+    taken: Instant,
+    queues: Vec<QueueView>,
+    /// All names side by side, which makes sorting and filtering faster.
+    names: String,
+    /// Ranges of `names` and indexes of `queues`, ordered by name.
+    order: Vec<(Range<usize>, usize)>,
+    /// For each field that was sorted by, its values in that order.
+    sort_keys: Mutex<Map<String, Arc<[Value]>>>,
+}
+
+impl QueueSnapshot {
+    pub(crate) fn of(shard: &ShardDriver) -> Self {
+        let taken = Instant::now();
+        let queues: Vec<_> = views::queues(shard).collect();
+        let (mut names, mut order) = (String::new(), Vec::with_capacity(queues.len()));
+        for (index, queue) in queues.iter().enumerate() {
+            let start = names.len();
+            names.push_str(&text_of(queue.definition.name.as_bytes()));
+            order.push((start..names.len(), index));
+        }
+        let name = |(range, _): &(Range<usize>, usize)| names.as_bytes().get(range.clone());
+        order.sort_unstable_by_key(name);
+        // A queue can be deleted and declared again during the copy.
+        order.dedup_by(|a, b| name(a) == name(b));
+        Self {
+            policies: shard.look(Shard::view_policies),
+            lengths: Lengths::of(queues.iter()),
+            taken,
+            queues,
+            names,
+            order,
+            sort_keys: Mutex::default(),
+        }
+    }
+
+    /// The queues, ordered by name.
+    pub(crate) fn queues(&self) -> impl Iterator<Item = (&str, &QueueView)> {
+        self.order.iter().filter_map(|(name, index)| {
+            Some((self.names.get(name.clone())?, self.queues.get(*index)?))
+        })
+    }
+
+    /// The values of a field in the order of [`QueueSnapshot::queues`], computed once.
+    pub(crate) fn sort_keys(
+        &self,
+        field: &str,
+        compute: impl FnOnce() -> Arc<[Value]>,
+    ) -> Arc<[Value]> {
+        let mut known = self.sort_keys.lock();
+        if known.len() >= SORT_FIELDS_MAX && !known.contains_key(field) {
+            known.clear();
+        }
+        Arc::clone(known.entry(field.to_owned()).or_insert_with(compute))
+    }
+}
+
+/// The shared copies of a node.
+#[derive(Default)]
+pub(crate) struct SharedSnapshots(Mutex<Map<ShardId, Arc<QueueSnapshot>>>);
+
+/// Marks a request of a live stream.
+#[derive(Clone)]
+pub(crate) struct Watched {
+    pub(crate) snapshots: Arc<SharedSnapshots>,
+    pub(crate) stream_opened: Instant,
+}
+
+impl Watched {
+    /// Blocks the thread.
+    pub(crate) fn snapshot(&self, shard: &ShardDriver) -> Arc<QueueSnapshot> {
+        let shared = self.snapshots.0.lock().get(&shard.id).cloned();
+        if let Some(shared) = shared.filter(|shared| shared.taken >= self.stream_opened) {
+            return shared;
+        }
+        let began = thread_time();
+        let snapshot = Arc::new(QueueSnapshot::of(shard));
+        if snapshot.queues.len() < SHARED_QUEUES_MIN {
+            return snapshot;
+        }
+        let lifetime = thread_time().saturating_sub(began) * LIFETIME_PER_COPY_TIME;
+        let (snapshots, id, taken) = (Arc::clone(&self.snapshots), shard.id, snapshot.taken);
+        snapshots.0.lock().insert(id, Arc::clone(&snapshot));
+        tokio::spawn(async move {
+            tokio::time::sleep(lifetime).await;
+            let mut all = snapshots.0.lock();
+            all.retain(|of, shared| *of != id || shared.taken != taken);
+        });
+        snapshot
+    }
+}
+
+const SHARED_QUEUES_MIN: usize = 500;
+/// Keeps copying to 1 % of a core.
+const LIFETIME_PER_COPY_TIME: u32 = 100;
+const SORT_FIELDS_MAX: usize = 8;

@@ -1,0 +1,324 @@
+//! `/api/queues`: lists, shows, declares, purges and deletes queues.
+
+use std::borrow::Cow;
+
+use menzil_base::host;
+use menzil_core::{ConsumerView, PoliciesView, QueueDeclare, QueueView, Request, Shard};
+use menzil_model::{Table, TableBuilder};
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+
+use super::streams;
+use crate::cluster_status::vhost_status;
+use crate::definitions::json_of;
+use crate::history::Reading;
+use crate::http::clients::{connections, consumers};
+use crate::http::prelude::*;
+use crate::http::request::change::Change;
+use crate::http::request::fields::{Arguments, Flag, Rest, Short};
+use crate::http::request::read_request::{ReadRequest, add_policies, extend, found, text};
+use crate::http::response::list::Listed;
+use crate::http::response::rates::Rates;
+
+/// Lists the queues of all virtual hosts.
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues", tag = "queues",
+    responses((status = 200, body = Listing<schemas::Queue>))))]
+pub(crate) async fn list(request: ReadRequest) -> Reply {
+    request.answer(all).await
+}
+
+/// Same as `/api/queues`.
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/detailed", tag = "queues",
+    responses((status = 200, body = Listing<schemas::Queue>))))]
+pub(crate) async fn list_detailed(request: ReadRequest) -> Reply {
+    list(request).await
+}
+
+/// Lists the queues of a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}", tag = "queues",
+    responses((status = 200, body = Listing<schemas::Queue>))))]
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
+}
+
+fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
+    let snapshots = request.shards.iter().map(|shard| request.queues(shard));
+    let snapshots: Vec<_> = snapshots.collect();
+    let shards = request.shards.iter();
+    let replicas: Vec<_> = shards.map(|one| replicas(&request.node, one)).collect();
+    let mut items = Vec::new();
+    let mut keys = Vec::new();
+    for ((shard, snapshot), replicas) in request.shards.iter().zip(&snapshots).zip(&replicas) {
+        let own = || {
+            snapshot.queues().map(|(name, queue)| Item {
+                name,
+                shard,
+                policies: &snapshot.policies,
+                replicas,
+                queue,
+                rates,
+                sort_key: None,
+            })
+        };
+        items.extend(own());
+        if let Some(field) = request.query.text("sort") {
+            let compute = || own().map(|item| item.sort_key(field)).collect();
+            keys.push(snapshot.sort_keys(field, compute));
+        }
+    }
+    for (item, key) in items.iter_mut().zip(keys.iter().flat_map(|keys| &**keys)) {
+        item.sort_key = Some(key);
+    }
+    request.query.list(items)
+}
+
+/// Returns a queue and its consumers.
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}", tag = "queues",
+    params(("consumer_details" = Option<bool>, Query, description = "`false` leaves the consumers out")),
+    responses((status = 200, body = schemas::Queue))))]
+pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+    request
+        .answer(move |request, rates| one(request, rates, &name))
+        .await
+}
+
+fn one(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply {
+    let (node, shard) = (&request.node, request.shard()?);
+    let (queue, policies) = (&find(shard, name)?, &shard.look(Shard::view_policies));
+    let mut object = Item {
+        name: &text(&queue.definition.name),
+        shard,
+        policies,
+        replicas: &replicas(node, shard),
+        queue,
+        rates,
+        sort_key: None,
+    }
+    .json();
+    let has_consumers = request.query.text("consumer_details") != Some("false");
+    let all = has_consumers.then(|| views::consumers_of(shard, name.as_bytes()));
+    let mut all: Vec<_> = all.into_iter().flatten().collect();
+    if has_consumers {
+        all.extend(streams::as_consumers(node, shard, Some(name.as_bytes())));
+    }
+    let tag = |is_it: fn(&&ConsumerView) -> bool| {
+        all.iter()
+            .map(|(one, _)| one)
+            .find(is_it)
+            .map(|one| text(&one.tag))
+    };
+    let details: Value = all
+        .iter()
+        .map(|one| consumers::json(request, shard, one.clone()))
+        .collect();
+    let more = json!({
+        "consumer_details": details,
+        "exclusive_consumer_tag": tag(|one| one.exclusive),
+        "single_active_consumer_tag": tag(|one| one.single_active == Some(true)),
+    });
+    extend(&mut object, more);
+    if let Some(owner) = queue.owner.and_then(|id| views::connection(node, id)) {
+        extend(
+            &mut object,
+            json!({ "owner_pid_details": connections::details(&owner) }),
+        );
+    }
+    request.query.one(object)
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct NewQueue {
+    /// Whether the queue survives a restart. Default: false.
+    #[serde(default)]
+    durable: Flag,
+    /// Whether the queue is deleted when its last consumer is cancelled.
+    #[serde(default)]
+    auto_delete: Flag,
+    /// Ignored, because there is no connection to own the queue.
+    #[serde(rename = "exclusive")]
+    #[serde(default)]
+    _exclusive: Flag,
+    /// Shorthand for the `x-queue-type` argument.
+    #[serde(rename = "type", alias = "queue_type")]
+    kind: Option<String>,
+    #[serde(default)]
+    arguments: Arguments,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// Declares a queue.
+#[cfg_attr(test, utoipa::path(put, path = "/api/queues/{vhost}/{name}", tag = "queues", request_body = NewQueue))]
+pub(crate) async fn declare(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    Body(body): Body<NewQueue>,
+) -> Reply {
+    name.check_new()?;
+    if name.as_bytes().starts_with(menzil_core::DIRECT_REPLY_TO) {
+        return Err(ApiError::bad_request("name: reserved for direct reply-to"));
+    }
+    let request = Request::QueueDeclare(QueueDeclare {
+        queue: name.name(),
+        passive: false,
+        durable: body.durable.0,
+        exclusive: false,
+        auto_delete: body.auto_delete.0,
+        nowait: false,
+        arguments: with_type(body.arguments.0, body.kind.as_deref()),
+        entropy: 0,
+    });
+    let is_new = find(&change.shard, &name).is_err();
+    change.ask(request).await?;
+    created(is_new)
+}
+
+fn with_type(arguments: Table, kind: Option<&str>) -> Table {
+    let Some(kind) =
+        kind.filter(|kind| !kind.is_empty() && arguments.find(TYPE.as_bytes()).is_none())
+    else {
+        return arguments;
+    };
+    let more = TableBuilder::new().field(TYPE, menzil_model::Value::LongString(kind.as_bytes()));
+    Table::copy_from(&[arguments.as_bytes(), more.build().as_bytes()].concat()).unwrap_or(arguments)
+}
+
+/// Deletes a queue and its messages.
+#[cfg_attr(test, utoipa::path(delete, path = "/api/queues/{vhost}/{name}", tag = "queues", params(
+    ("if-empty" = Option<bool>, Query, description = "Delete only if the queue has no ready messages"),
+    ("if-unused" = Option<bool>, Query, description = "Delete only if the queue has no consumers"),
+)))]
+pub(crate) async fn delete(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    query: Query,
+) -> Reply {
+    let request = Request::QueueDelete {
+        queue: find(&change.shard, &name)?.definition.name,
+        if_unused: query.condition("if-unused")?,
+        if_empty: query.condition("if-empty")?,
+        nowait: false,
+    };
+    change.ask(request).await
+}
+
+/// Purges the ready messages of a queue.
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/queues/{vhost}/{name}/contents", tag = "queues")
+)]
+pub(crate) async fn purge(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
+    let queue = find(&change.shard, &name)?.definition.name;
+    change
+        .ask(Request::QueuePurge {
+            queue,
+            nowait: false,
+        })
+        .await
+}
+
+pub(crate) fn find(shard: &ShardDriver, name: &Short) -> Result<QueueView, ApiError> {
+    found(shard.look(|shard| shard.view_queue(name.as_bytes())))
+}
+
+/// The fields of a virtual host's replicated queues. Null on a single node.
+fn replicas(node: &Node, shard: &ShardDriver) -> Value {
+    vhost_status(node, shard.name.as_bytes()).map_or(Value::Null, |(_, group)| {
+        json!({ "leader": host::node_name(), "members": group.members, "online": group.online })
+    })
+}
+
+struct Item<'a> {
+    name: &'a str,
+    shard: &'a ShardDriver,
+    policies: &'a PoliciesView,
+    replicas: &'a Value,
+    queue: &'a QueueView,
+    rates: &'a Rates<'a>,
+    /// The value of the field that the request sorts by.
+    sort_key: Option<&'a Value>,
+}
+
+impl Listed for Item<'_> {
+    fn name(&self) -> Cow<'_, str> {
+        self.name.into()
+    }
+
+    fn json(&self) -> Value {
+        let mut object: Value = PLAIN.iter().map(|(field, of)| (*field, of(self))).collect();
+        let applied = self.policies.of_queue(&self.queue.definition);
+        extend(
+            &mut object,
+            json!({ "effective_policy_definition": json_of(&applied.definition) }),
+        );
+        add_policies(&mut object, &applied);
+        if let Some(stream) = self.queue.stream {
+            let (first, next, lag) = (stream.first_offset, stream.next_offset, stream.lag_max);
+            extend(
+                &mut object,
+                json!({ "first_offset": first, "next_offset": next, "offset_lag": lag }),
+            );
+        }
+        if self.queue.definition.durable && !self.queue.definition.exclusive {
+            extend(&mut object, self.replicas.clone());
+        }
+        self.rates
+            .add(&mut object, Reading::of_queue(self.shard.id, self.queue));
+        object
+    }
+
+    fn known_sort_key(&self) -> Option<&Value> {
+        self.sort_key
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        match PLAIN.iter().find(|(field, _)| *field == path) {
+            Some((_, of)) => Some(of(self)),
+            None => self
+                .rates
+                .field(&Reading::of_queue(self.shard.id, self.queue), path),
+        }
+    }
+}
+
+fn capacity(item: &Item<'_>) -> Value {
+    item.queue
+        .consumer_capacity(item.rates.now_ms(item.shard))
+        .into()
+}
+
+type Field = (&'static str, fn(&Item<'_>) -> Value);
+
+/// One by one, for there may be 50,000 queues to sort by any of them.
+const PLAIN: [Field; 16] = [
+    ("name", |item| item.name.into()),
+    ("vhost", |item| text(&item.shard.name).into()),
+    ("node", |_| host::node_name().into()),
+    ("state", |_| "running".into()),
+    ("type", |item| item.queue.kind.into()),
+    ("durable", |item| item.queue.definition.durable.into()),
+    ("auto_delete", |item| {
+        item.queue.definition.auto_delete.into()
+    }),
+    ("exclusive", |item| item.queue.definition.exclusive.into()),
+    ("consumers", |item| item.queue.consumers.into()),
+    ("message_bytes_ready", |item| item.queue.ready_bytes.into()),
+    ("message_bytes_unacknowledged", |item| {
+        item.queue.unsettled_bytes.into()
+    }),
+    ("message_bytes", |Item { queue, .. }| {
+        (queue.ready_bytes + queue.unsettled_bytes).into()
+    }),
+    ("memory", |item| item.queue.memory_bytes.into()),
+    ("consumer_capacity", capacity),
+    ("consumer_utilisation", capacity),
+    ("arguments", |Item { queue, .. }| {
+        json_of(&with_type(
+            queue.definition.arguments.clone(),
+            Some(queue.kind),
+        ))
+    }),
+];
+
+const TYPE: &str = "x-queue-type";

@@ -1,0 +1,303 @@
+//! `/api/queues/{vhost}/{name}/stream`: the offsets and readers of a stream, and its truncation.
+
+pub(crate) mod clients;
+pub(crate) mod messages;
+pub(crate) mod super_streams;
+
+use std::collections::BTreeMap;
+
+use menzil_base::log::{self, timestamp};
+use menzil_core::{ReaderKind, ReaderView, Right, StreamView, Subject};
+use menzil_model::{Escaped, Name};
+use menzil_node::driver::shard_driver::{Batch, ShardDriver, Touched};
+use menzil_node::views;
+
+use crate::http::prelude::*;
+use crate::http::request::change::{Change, missing, missing_object};
+use crate::http::request::fields::Short;
+use crate::http::request::read_request::{ReadRequest, text};
+
+pub(crate) use clients::as_consumers;
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct StreamStatus {
+    /// The offset of the oldest message.
+    first_offset: u64,
+    /// The offset that the next message gets.
+    next_offset: u64,
+    /// When the oldest message was stored.
+    first_time: Option<String>,
+    /// The size that `x-max-length-bytes` limits.
+    bytes: u64,
+    /// AMQP consumers, and subscriptions of the stream protocol.
+    readers: Vec<StreamReader>,
+    stored_offsets: Vec<StoredOffset>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct StreamReader {
+    /// Null for another user's connection, without the `monitoring` tag.
+    connection: Option<String>,
+    consumer_tag: String,
+    /// The name under which an AMQP consumer stores its offset, or that of a subscription's group.
+    name: Option<String>,
+    /// False while another member of its group is the single active consumer.
+    active: bool,
+    /// The offset that it gets next.
+    next_offset: u64,
+    /// Messages that it has not been sent yet.
+    lag: u64,
+    delivered: u64,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct StoredOffset {
+    name: String,
+    /// The last offset that the consumer has processed.
+    offset: u64,
+    /// Messages after that offset.
+    lag: u64,
+}
+
+/// Returns the offsets of a stream, its readers and their lag.
+#[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/stream", tag = "streams",
+    responses((status = 200, body = StreamStatus))))]
+pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+    let StreamView {
+        summary,
+        readers,
+        offsets,
+        ..
+    } = committed_view(&request, &name).await?;
+    let stored = offsets.iter().map(|(name, offset)| StoredOffset {
+        name: text(name),
+        offset: *offset,
+        lag: summary.next_offset.saturating_sub(offset.saturating_add(1)),
+    });
+    ok(&StreamStatus {
+        first_offset: summary.first_offset,
+        next_offset: summary.next_offset,
+        first_time: summary.first_time_ms.map(timestamp),
+        bytes: summary.bytes,
+        readers: readers.iter().map(|one| reader(&request, one)).collect(),
+        stored_offsets: stored.collect(),
+    })
+}
+
+fn reader(request: &ReadRequest, view: &ReaderView) -> StreamReader {
+    let (connection, consumer_tag) = match &view.kind {
+        ReaderKind::Consumer { channel, tag } => (channel.connection, text(tag)),
+        ReaderKind::Subscription {
+            connection, number, ..
+        } => (*connection, subscription_tag(*number)),
+    };
+    let connection = views::connection(&request.node, connection).filter(|one| request.sees(one));
+    StreamReader {
+        connection: connection.map(|one| one.name()),
+        consumer_tag,
+        name: view.name.as_ref().map(text),
+        active: view.is_active,
+        next_offset: view.next_offset,
+        lag: view.lag,
+        delivered: view.delivered,
+    }
+}
+
+/// RabbitMQ's consumer tag for a subscription.
+fn subscription_tag(number: u8) -> String {
+    format!("stream.subid-{number}")
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct Tracking {
+    /// The stored offset of each named consumer.
+    offsets: BTreeMap<String, u64>,
+    /// The last publishing ID of each named publisher.
+    writers: BTreeMap<String, u64>,
+}
+
+/// Returns the stored offsets and publishing IDs of a stream.
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/{vhost}/{name}/tracking", tag = "streams",
+    responses((status = 200, body = Tracking))))]
+pub(crate) async fn tracking(
+    request: ReadRequest,
+    Path((_, name)): Path<(String, Short)>,
+) -> Reply {
+    let view = committed_view(&request, &name).await?;
+    let by_name = |all: &[(Name, u64)]| {
+        all.iter()
+            .map(|(name, number)| (text(name), *number))
+            .collect()
+    };
+    ok(&Tracking {
+        offsets: by_name(&view.offsets),
+        writers: by_name(&view.sequences),
+    })
+}
+
+/// Returns once the offsets in the view are on disk.
+async fn committed_view(request: &ReadRequest, name: &Short) -> Result<StreamView, ApiError> {
+    let shard = request.shard()?;
+    let view = shard.look(|shard| shard.view_stream(name.as_bytes()));
+    request.node.log.sync(&shard.marks).await?;
+    view.ok_or_else(|| no_stream(shard, name))
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Truncation {
+    /// The offset of the first message to keep.
+    before: u64,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct Truncated {
+    /// The number of messages that were removed.
+    removed: u64,
+}
+
+/// Removes the messages before an offset, and responds once that is on disk.
+///
+/// Needs configure permission on the stream. The other messages keep their offsets.
+#[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/stream/truncate", tag = "streams",
+    request_body = Truncation, responses((status = 200, body = Truncated))))]
+pub(crate) async fn truncate(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    Body(body): Body<Truncation>,
+) -> Reply {
+    check(&change, &name, Right::Configure).await?;
+    let removed = commit(&change, |batch, touched| {
+        let Some(end) = batch
+            .shard()
+            .view_queue(name.as_bytes())
+            .and_then(|queue| queue.stream)
+        else {
+            return Err(no_stream(&change.shard, &name));
+        };
+        if body.before > end.next_offset {
+            let end = end.next_offset;
+            return Err(ApiError::bad_request(format_args!(
+                "before: the stream ends at offset {end}; use {end} to remove every message"
+            )));
+        }
+        Ok(batch
+            .truncate_stream(name.as_bytes(), body.before, touched)
+            .unwrap_or(0))
+    });
+    let removed = removed.await??;
+    let (vhost, stream, user) = (&change.shard.name, &name.name(), &change.caller.name());
+    log::info(
+        "stream truncated",
+        &[
+            ("virtual_host", vhost),
+            ("stream", stream),
+            ("removed", &removed),
+            ("by", user),
+        ],
+    );
+    ok(&Truncated { removed })
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct NewOffset {
+    /// The last offset that counts as processed.
+    offset: u64,
+}
+
+/// Stores the offset of a named consumer, which takes effect when it next starts.
+///
+/// Needs read permission on the stream, and for the offset of a link also configure permission.
+#[cfg_attr(test, utoipa::path(put, path = "/api/queues/{vhost}/{name}/stream/offsets/{consumer}", tag = "streams",
+    request_body = NewOffset))]
+pub(crate) async fn set_offset(
+    change: Change,
+    Path((_, name, consumer)): Path<(String, Short, Short)>,
+    Body(body): Body<NewOffset>,
+) -> Reply {
+    store(&change, &name, consumer.name(), Some(body.offset)).await
+}
+
+/// Removes the stored offset of a named consumer.
+///
+/// Needs read permission on the stream, and for the offset of a link also configure permission.
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/queues/{vhost}/{name}/stream/offsets/{consumer}",
+        tag = "streams"
+    )
+)]
+pub(crate) async fn delete_offset(
+    change: Change,
+    Path((_, name, consumer)): Path<(String, Short, Short)>,
+) -> Reply {
+    store(&change, &name, consumer.name(), None).await
+}
+
+async fn store(change: &Change, name: &Short, consumer: Name, offset: Option<u64>) -> Reply {
+    check(change, name, Right::Read).await?;
+    if menzil_core::forwarding::is_link_name(consumer.as_bytes()) {
+        check(change, name, Right::Configure).await?;
+    }
+    let stored = commit(change, |batch, touched| {
+        let shard = batch.shard();
+        let id = shard
+            .stream_id(name.as_bytes())
+            .ok_or_else(|| no_stream(&change.shard, name))?;
+        if offset.is_none() && shard.stored_offset(id, &consumer).is_none() {
+            return Err(missing(&format!(
+                "the stream has no offset for consumer '{consumer}'"
+            )));
+        }
+        let end = shard.view_queue(name.as_bytes()).and_then(|one| one.stream);
+        let end = end.map_or(0, |one| one.next_offset);
+        if offset.is_some_and(|offset| offset >= end) {
+            return Err(ApiError::bad_request(format_args!(
+                "offset: it must be below the stream's next offset, {end}"
+            )));
+        }
+        let is_stored = batch.store_offset(id, consumer, offset, touched);
+        is_stored
+            .then_some(())
+            .ok_or_else(|| ApiError::unavailable("the disk is full"))
+    });
+    stored.await??;
+    no_content()
+}
+
+/// Runs `work` with the shard locked, and returns once its changes are on disk.
+async fn commit<T>(
+    change: &Change,
+    work: impl FnOnce(&mut Batch<'_>, &mut Touched) -> T,
+) -> Result<T, ApiError> {
+    let mut touched = Touched::new();
+    let done = work(&mut change.shard.batch(&change.node), &mut touched);
+    change.node.flush(&mut touched);
+    change.node.log.sync(&change.shard.marks).await?;
+    Ok(done)
+}
+
+/// 401 unless the caller has the permission.
+async fn check(change: &Change, stream: &Short, right: Right) -> Result<(), ApiError> {
+    if change.may(Subject::Queue(stream.as_bytes(), right)).await? {
+        return Ok(());
+    }
+    let (right, stream) = (right.name(), Escaped(stream.as_bytes()));
+    Err(ApiError::not_authorised(format_args!(
+        "this needs {right} permission on stream '{stream}'"
+    )))
+}
+
+fn no_stream(shard: &ShardDriver, name: &Short) -> ApiError {
+    missing_object("stream", name.as_bytes(), &text(&shard.name))
+}

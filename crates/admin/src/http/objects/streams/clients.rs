@@ -1,0 +1,329 @@
+//! `/api/stream`: the connections, publishers and consumers of the stream protocol.
+
+use std::net::IpAddr;
+use std::num::NonZeroU16;
+
+use axum::http::HeaderMap;
+use menzil_base::config::Protocol;
+use menzil_base::host;
+use menzil_core::{
+    ChannelKey, ConsumerProgress, ConsumerView, PublisherView, ReaderKind, ReaderView,
+};
+use menzil_model::{ChannelId, Name};
+use menzil_node::driver::connection_view::ConnectionView;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+
+use super::subscription_tag;
+use crate::definitions::json_of;
+use crate::http::clients::connections;
+use crate::http::prelude::*;
+use crate::http::request::fields::Short;
+use crate::http::request::read_request::{ReadRequest, found, text};
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct StreamPublisher {
+    #[serde(flatten)]
+    owner: StreamClient,
+    publisher_id: u8,
+    /// Its name for deduplication; empty without one.
+    reference: String,
+    published: u64,
+    confirmed: u64,
+    errored: u64,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct StreamConsumer {
+    #[serde(flatten)]
+    owner: StreamClient,
+    subscription_id: u8,
+    /// Chunks that it may be sent.
+    credits: u32,
+    /// Messages that it has been sent.
+    consumed: u64,
+    /// The offset before the one that it gets next.
+    offset: u64,
+    offset_lag: u64,
+    active: bool,
+    /// `up`, or in a group `single_active` or `waiting`.
+    activity_status: &'static str,
+    #[cfg_attr(test, schema(value_type = std::collections::BTreeMap<String, String>))]
+    properties: Value,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct StreamClient {
+    connection_details: StreamConnectionDetails,
+    queue: StreamName,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct StreamConnectionDetails {
+    name: String,
+    node: &'static str,
+    #[cfg_attr(test, schema(value_type = String))]
+    peer_host: IpAddr,
+    peer_port: u16,
+    user: String,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct StreamName {
+    name: String,
+    vhost: String,
+}
+
+/// Lists the connections of the stream protocol.
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/connections", tag = "streams",
+    responses((status = 200, body = Listing<schemas::Connection>))))]
+pub(crate) async fn list_connections(request: ReadRequest) -> Reply {
+    request
+        .answer(|request, rates| connections::listed(request, rates, seen(request).into_iter()))
+        .await
+}
+
+/// Lists those of a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/connections/{vhost}", tag = "streams",
+    responses((status = 200, body = Listing<schemas::Connection>))))]
+pub(crate) async fn list_connections_in(request: ReadRequest) -> Reply {
+    list_connections(request).await
+}
+
+/// Returns a connection of the stream protocol.
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/connections/{vhost}/{name}", tag = "streams",
+    responses((status = 200, body = schemas::Connection))))]
+pub(crate) async fn show_connection(
+    request: ReadRequest,
+    Path((_, name)): Path<(String, String)>,
+) -> Reply {
+    find(&request, &name)?;
+    connections::show(request, Path(name)).await
+}
+
+/// Closes a connection of the stream protocol.
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/stream/connections/{vhost}/{name}",
+        tag = "streams"
+    )
+)]
+pub(crate) async fn close_connection(
+    request: ReadRequest,
+    Path((_, name)): Path<(String, String)>,
+    headers: HeaderMap,
+) -> Reply {
+    find(&request, &name)?;
+    connections::close(request, Path(name), headers).await
+}
+
+/// Lists the publishers of a connection.
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/connections/{vhost}/{name}/publishers", tag = "streams",
+    responses((status = 200, body = Listing<StreamPublisher>))))]
+pub(crate) async fn publishers_of_connection(
+    request: ReadRequest,
+    Path((_, name)): Path<(String, String)>,
+) -> Reply {
+    request
+        .query
+        .list(publishers(&find(&request, &name)?, None))
+}
+
+/// Lists the consumers of a connection.
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/connections/{vhost}/{name}/consumers", tag = "streams",
+    responses((status = 200, body = Listing<StreamConsumer>))))]
+pub(crate) async fn consumers_of_connection(
+    request: ReadRequest,
+    Path((_, name)): Path<(String, String)>,
+) -> Reply {
+    request.query.list(consumers(&find(&request, &name)?))
+}
+
+/// Lists the publishers of the stream protocol.
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/publishers", tag = "streams",
+    responses((status = 200, body = Listing<StreamPublisher>))))]
+pub(crate) async fn list_publishers(request: ReadRequest) -> Reply {
+    list_all(request, |connection| publishers(connection, None)).await
+}
+
+/// Lists those of a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/publishers/{vhost}", tag = "streams",
+    responses((status = 200, body = Listing<StreamPublisher>))))]
+pub(crate) async fn list_publishers_in(request: ReadRequest) -> Reply {
+    list_publishers(request).await
+}
+
+/// Lists those of a stream.
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/publishers/{vhost}/{name}", tag = "streams",
+    responses((status = 200, body = Listing<StreamPublisher>))))]
+pub(crate) async fn publishers_of_stream(
+    request: ReadRequest,
+    Path((_, name)): Path<(String, Short)>,
+) -> Reply {
+    list_all(request, move |connection| {
+        publishers(connection, Some(&name.name()))
+    })
+    .await
+}
+
+/// Lists the consumers of the stream protocol.
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/consumers", tag = "streams",
+    responses((status = 200, body = Listing<StreamConsumer>))))]
+pub(crate) async fn list_consumers(request: ReadRequest) -> Reply {
+    list_all(request, consumers).await
+}
+
+/// Lists those of a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/consumers/{vhost}", tag = "streams",
+    responses((status = 200, body = Listing<StreamConsumer>))))]
+pub(crate) async fn list_consumers_in(request: ReadRequest) -> Reply {
+    list_consumers(request).await
+}
+
+async fn list_all(
+    request: ReadRequest,
+    of: impl Fn(&ConnectionView) -> Vec<Value> + Send + 'static,
+) -> Reply {
+    request
+        .answer(move |request, _| {
+            request
+                .query
+                .list(seen(request).iter().flat_map(of).collect())
+        })
+        .await
+}
+
+/// By name.
+fn seen(request: &ReadRequest) -> Vec<ConnectionView> {
+    let mut all: Vec<_> = connections::seen(request).filter(is_stream).collect();
+    all.sort_by_cached_key(ConnectionView::name);
+    all
+}
+
+fn find(request: &ReadRequest, name: &str) -> Result<ConnectionView, ApiError> {
+    found(Some(connections::find(request, name)?).filter(is_stream))
+}
+
+fn is_stream(connection: &ConnectionView) -> bool {
+    connection.link.protocol == Protocol::Stream
+}
+
+fn view(connection: &ConnectionView) -> (Vec<PublisherView>, Vec<ReaderView>) {
+    let found = (connection.shard).look(|shard| shard.view_stream_client(connection.link.id));
+    found.unwrap_or_default()
+}
+
+fn publishers(connection: &ConnectionView, stream: Option<&Name>) -> Vec<Value> {
+    let all = view(connection).0.into_iter();
+    let all = all.filter(|one| stream.is_none_or(|name| *name == one.stream));
+    let publisher = |one: PublisherView| StreamPublisher {
+        owner: client(connection, &one.stream),
+        publisher_id: one.number,
+        reference: text(&one.name),
+        published: one.confirmed + one.errored,
+        confirmed: one.confirmed,
+        errored: one.errored,
+    };
+    all.map(|one| json!(publisher(one))).collect()
+}
+
+fn consumers(connection: &ConnectionView) -> Vec<Value> {
+    let all = view(connection).1.into_iter().filter_map(|one| {
+        let ReaderKind::Subscription {
+            number,
+            credit,
+            is_grouped,
+            properties,
+            ..
+        } = &one.kind
+        else {
+            return None;
+        };
+        Some(json!(StreamConsumer {
+            owner: client(connection, &one.stream),
+            subscription_id: *number,
+            credits: *credit,
+            consumed: one.delivered,
+            offset: one.next_offset.saturating_sub(1),
+            offset_lag: one.lag,
+            active: one.is_active,
+            activity_status: match (is_grouped, one.is_active) {
+                (false, _) => "up",
+                (true, true) => "single_active",
+                (true, false) => "waiting",
+            },
+            properties: json_of(properties),
+        }))
+    });
+    all.collect()
+}
+
+fn client(connection: &ConnectionView, stream: &Name) -> StreamClient {
+    StreamClient {
+        connection_details: StreamConnectionDetails {
+            name: connection.name(),
+            node: host::node_name(),
+            peer_host: connection.link.peer.ip(),
+            peer_port: connection.link.peer.port(),
+            user: text(&connection.opened.user),
+        },
+        queue: StreamName {
+            name: text(stream),
+            vhost: text(&connection.shard.name),
+        },
+    }
+}
+
+/// The subscriptions of a virtual host, or of one stream, for the lists that RabbitMQ shows them in.
+/// Their channel means nothing.
+pub(crate) fn as_consumers(
+    node: &Node,
+    shard: &ShardDriver,
+    stream: Option<&[u8]>,
+) -> Vec<(ConsumerView, ConsumerProgress)> {
+    let readers: Vec<_> = if let Some(name) = stream {
+        let found = shard.look(|shard| shard.view_stream(name));
+        found.map(|stream| stream.readers).unwrap_or_default()
+    } else {
+        let all =
+            views::connections(node).filter(|one| is_stream(one) && one.shard.name == shard.name);
+        all.flat_map(|connection| view(&connection).1).collect()
+    };
+    let mut progress = ConsumerProgress::default();
+    progress.no_ack = true;
+    let consumers = readers.into_iter().filter_map(|one| {
+        let ReaderKind::Subscription {
+            connection,
+            number,
+            is_grouped,
+            properties,
+            ..
+        } = one.kind
+        else {
+            return None;
+        };
+        Some(ConsumerView {
+            channel: ChannelKey {
+                connection,
+                channel: ChannelId(NonZeroU16::MAX),
+            },
+            tag: Name::cut(subscription_tag(number).as_bytes()),
+            queue: one.stream,
+            no_ack: true,
+            exclusive: false,
+            single_active: is_grouped.then_some(one.is_active),
+            prefetch: 0,
+            is_blocked: false,
+            timeout_ms: None,
+            arguments: properties,
+        })
+    });
+    consumers.map(|view| (view, progress)).collect()
+}

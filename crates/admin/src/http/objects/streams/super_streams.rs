@@ -1,0 +1,133 @@
+//! `/api/stream/super-streams`: creates and deletes super streams.
+
+use std::collections::BTreeMap;
+
+use menzil_core::{StreamAction, StreamError, StreamOutcome, Subject};
+use menzil_model::{ConnectionId, text_of};
+use menzil_node::access::Guard;
+
+use super::commit;
+use crate::http::prelude::*;
+use crate::http::request::change::{Change, missing};
+use crate::http::request::fields::{Rest, Short};
+
+/// One more than the core allows, so that it gives its error.
+const PARTITIONS_MAX: u64 = 1001;
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct NewSuperStream {
+    /// The number of partitions, whose binding keys are 0, 1 and so on.
+    partitions: Option<u64>,
+    /// Instead: one binding key for each partition, separated by commas.
+    #[serde(rename = "binding-keys")]
+    binding_keys: Option<String>,
+    /// For every partition: `max-age` and `max-length-bytes`, with or without `x-`.
+    #[serde(default)]
+    arguments: BTreeMap<String, Value>,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// Creates a super stream: an exchange, and a stream `NAME-KEY` for each binding key.
+#[cfg_attr(test, utoipa::path(put, path = "/api/stream/super-streams/{vhost}/{name}", tag = "streams", request_body = NewSuperStream))]
+pub(crate) async fn create(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    Body(body): Body<NewSuperStream>,
+) -> Reply {
+    let keys: Vec<String> = match (body.partitions, &body.binding_keys) {
+        (Some(count @ 1..), None) => (0..count.min(PARTITIONS_MAX))
+            .map(|key| key.to_string())
+            .collect(),
+        (None, Some(keys)) => keys.split(',').map(|key| key.trim().to_owned()).collect(),
+        _ => {
+            return Err(ApiError::bad_request(
+                "give either partitions, at least 1, or binding-keys",
+            ));
+        }
+    };
+    if keys.iter().any(String::is_empty) {
+        return Err(ApiError::bad_request("binding-keys: a key is empty"));
+    }
+    let partitions: Vec<_> = keys
+        .iter()
+        .map(|key| [name.as_bytes(), b"-", key.as_bytes()].concat())
+        .collect();
+    let texts = body.arguments.values().map(|value| {
+        value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned)
+    });
+    let texts: Vec<_> = texts.collect();
+    let names = body
+        .arguments
+        .keys()
+        .map(|key| key.trim_start_matches("x-").as_bytes());
+    let action = StreamAction::CreateSuper {
+        name: name.as_bytes(),
+        partitions: partitions.iter().map(Vec::as_slice).collect(),
+        binding_keys: keys.iter().map(String::as_bytes).collect(),
+        arguments: names.zip(texts.iter().map(String::as_bytes)).collect(),
+    };
+    carry_out(&change, &action).await
+}
+
+/// Deletes a super stream with its partitions and their messages.
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/stream/super-streams/{vhost}/{name}",
+        tag = "streams"
+    )
+)]
+pub(crate) async fn delete(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
+    carry_out(
+        &change,
+        &StreamAction::DeleteSuper {
+            name: name.as_bytes(),
+        },
+    )
+    .await
+}
+
+/// Makes the request with the caller's permissions, as a connection that gets no reply.
+async fn carry_out(change: &Change, action: &StreamAction<'_>) -> Reply {
+    let (vhost, now_ms) = (&change.shard.name, change.node.clock.now_ms());
+    let mut guard = Guard::of(&change.caller.identity, vhost, None, now_ms);
+    loop {
+        let outcome = commit(change, |batch, touched| {
+            let may = &mut |subject: Subject<'_>| {
+                guard.as_mut().map_or(Some(true), |one| one.may(subject))
+            };
+            batch.stream_request((ConnectionId(0), 0, action), may, touched)
+        });
+        match (outcome.await?, &mut guard) {
+            (StreamOutcome::Deferred, Some(guard)) => guard.look_up().await,
+            (StreamOutcome::Failed(error), _) => return Err(api_error(error, vhost.as_bytes())),
+            (StreamOutcome::Done | StreamOutcome::Deferred, _) => return no_content(),
+        }
+    }
+}
+
+fn api_error(error: StreamError, vhost: &[u8]) -> ApiError {
+    match error {
+        StreamError::AccessRefused => ApiError::not_authorised(
+            "this needs configure and read permission on the exchange, and configure and write permission on every partition",
+        ),
+        StreamError::StreamExists => {
+            ApiError::bad_request("an exchange or queue of one of these names exists already")
+        }
+        StreamError::NoRoom => ApiError::unavailable("the disk is full"),
+        StreamError::Invalid(why) => ApiError::bad_request(why),
+        StreamError::Refused(refusal) => ApiError::bad_request(text_of(
+            &menzil_amqp::refusal::violation(&refusal, vhost).detail,
+        )),
+        StreamError::NoStream
+        | StreamError::NoPublisher
+        | StreamError::NoSubscription
+        | StreamError::SubscriptionExists
+        | StreamError::NoOffset => missing("there is no super stream of that name"),
+    }
+}

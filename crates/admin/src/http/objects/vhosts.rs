@@ -1,0 +1,248 @@
+//! `/api/vhosts`: lists, creates, updates and deletes virtual hosts.
+
+use menzil_base::host;
+use menzil_model::{Name, text_of};
+use menzil_node::catalog::{Permission, TagList};
+use menzil_node::changes::{self, ChangeError, Description, Draft};
+use menzil_node::driver::shard_driver::ShardDriver;
+
+use crate::definitions::export;
+use crate::http::cluster::dispatch::PATIENCE;
+use crate::http::diagnostics::overview::check_node;
+use crate::http::prelude::*;
+use crate::http::request::catalog::change;
+use crate::http::request::fields::{Flag, Rest};
+use crate::http::request::read_request::ReadRequest;
+use crate::http::response::rates::Rates;
+
+/// Lists the virtual hosts visible to the user.
+#[cfg_attr(test, utoipa::path(get, path = "/api/vhosts", tag = "virtual hosts",
+    responses((status = 200, body = Listing<schemas::VirtualHost>))))]
+pub(crate) async fn list(request: ReadRequest) -> Reply {
+    request
+        .answer(|request, rates| {
+            // The other fields visit every queue.
+            let wants_names = request.query.text("columns") == Some("name")
+                && request.query.text("sort").is_none();
+            let led = request.shards.iter().map(|shard| {
+                if wants_names {
+                    json!({ "name": text_of(shard.name.as_bytes()) })
+                } else {
+                    shown(&request.node, shard, rates)
+                }
+            });
+            let missing = request.query.part().map_or(&[][..], |part| &part.missing);
+            let missing = missing.iter().map(|name| described(&request.node, name));
+            request.query.list(led.chain(missing).collect())
+        })
+        .await
+}
+
+/// Returns a virtual host.
+#[cfg_attr(test, utoipa::path(get, path = "/api/vhosts/{vhost}", tag = "virtual hosts",
+    responses((status = 200, body = schemas::VirtualHost))))]
+pub(crate) async fn show(request: ReadRequest) -> Reply {
+    request
+        .answer(|request, rates| {
+            request
+                .query
+                .one(shown(&request.node, request.shard()?, rates))
+        })
+        .await
+}
+
+fn shown(node: &Node, shard: &ShardDriver, rates: &Rates<'_>) -> Value {
+    let mut object = described(node, &shard.name);
+    rates.add_of_virtual_host(&mut object, shard);
+    object
+}
+
+fn described(node: &Node, name: &Name) -> Value {
+    let catalog = node.catalog.read();
+    let vhost = catalog.vhost(name.as_bytes());
+    json!({
+        "name": text_of(name.as_bytes()),
+        "metadata": export::metadata(vhost),
+        "description": vhost.description,
+        "tags": vhost.tags,
+        "default_queue_type": vhost.default_queue_type(),
+        "protected_from_deletion": vhost.protected_from_deletion,
+        "tracing": vhost.tracing,
+        "cluster_state": cluster_state(node, name.as_bytes()),
+    })
+}
+
+/// Every node that reaches the leader serves a virtual host, with or without a replica.
+fn cluster_state(node: &Node, vhost: &[u8]) -> Value {
+    let Some(cluster) = &node.cluster else {
+        return json!({ host::node_name(): "running" });
+    };
+    let (view, has_leader) = (cluster.view(), cluster.leader_of(vhost).is_ok());
+    let state = |id| match (view.alive.contains(&id), has_leader) {
+        (false, _) => "nodedown",
+        (true, false) => "stopped",
+        (true, true) => "running",
+    };
+    let members = cluster.peers.members().into_iter();
+    members.map(|peer| (peer.name, state(peer.id))).collect()
+}
+
+/// Omitted fields keep their current values.
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct VirtualHostBody {
+    description: Option<String>,
+    /// A list or a comma-separated string.
+    #[cfg_attr(test, schema(value_type = Option<Vec<String>>))]
+    tags: Option<TagList>,
+    /// `classic` or `quorum`.
+    #[serde(alias = "defaultqueuetype")]
+    default_queue_type: Option<String>,
+    protected_from_deletion: Option<bool>,
+    #[cfg_attr(test, schema(value_type = Option<bool>))]
+    tracing: Option<Flag>,
+    /// The same fields, nested as in a `GET` response. Top-level fields take precedence.
+    #[cfg_attr(test, schema(value_type = Option<Object>))]
+    metadata: Option<Description>,
+    #[serde(flatten)]
+    _rest: Rest,
+}
+
+/// Creates or updates a virtual host. The user who creates it gets full permissions in it.
+#[cfg_attr(test, utoipa::path(
+    put,
+    path = "/api/vhosts/{vhost}",
+    tag = "virtual hosts",
+    request_body = VirtualHostBody
+))]
+pub(crate) async fn put(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+    Body(body): Body<VirtualHostBody>,
+) -> Reply {
+    let own_user = caller.identity.stamp.map(|_| caller.name());
+    let name = vhost.clone();
+    let is_new = change(Arc::clone(&node), caller, move |draft| {
+        let is_new = draft.add_vhost(&vhost)?;
+        body.enter(draft, &vhost)?;
+        if let Some(user) = own_user.filter(|_| is_new) {
+            draft.set_permission(&user, &vhost, Permission::everything())?;
+        }
+        Ok(is_new)
+    });
+    let is_new = is_new.await?;
+    if let Some(cluster) = node.cluster.as_ref().filter(|_| is_new) {
+        // It exists even if the election takes longer; its clients then wait themselves.
+        let elected = cluster.wait_for(PATIENCE, || cluster.leader_of(name.as_bytes()));
+        let _ = elected.await;
+    }
+    created(is_new)
+}
+
+/// Changes the given fields of an existing virtual host, and keeps the others.
+#[cfg_attr(test, utoipa::path(
+    patch,
+    path = "/api/vhosts/{vhost}",
+    tag = "virtual hosts",
+    request_body = VirtualHostBody
+))]
+pub(crate) async fn patch(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+    Body(body): Body<VirtualHostBody>,
+) -> Reply {
+    change(node, caller, move |draft| body.enter(draft, &vhost)).await?;
+    no_content()
+}
+
+impl VirtualHostBody {
+    fn enter(self, draft: &mut Draft<'_>, vhost: &str) -> Result<(), ChangeError> {
+        let said = Description {
+            description: self.description,
+            tags: self.tags,
+            default_queue_type: self.default_queue_type,
+            protected_from_deletion: self.protected_from_deletion,
+            tracing: self.tracing.map(|flag| flag.0),
+        };
+        draft.describe_vhost(vhost, &self.metadata.unwrap_or_default())?;
+        draft.describe_vhost(vhost, &said)
+    }
+}
+
+/// Deletes a virtual host with all its messages, and closes its connections.
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/vhosts/{vhost}", tag = "virtual hosts")
+)]
+pub(crate) async fn delete(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+) -> Reply {
+    blocking(move || Ok(changes::delete_vhost(&node, &caller.identity.name, &vhost)?)).await?;
+    no_content()
+}
+
+/// Protects a virtual host from deletion.
+#[cfg_attr(
+    test,
+    utoipa::path(
+        post,
+        path = "/api/vhosts/{vhost}/deletion/protection",
+        tag = "virtual hosts"
+    )
+)]
+pub(crate) async fn protect(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+) -> Reply {
+    set_protection(node, caller, vhost, true).await
+}
+
+/// Removes a virtual host's deletion protection.
+#[cfg_attr(
+    test,
+    utoipa::path(
+        delete,
+        path = "/api/vhosts/{vhost}/deletion/protection",
+        tag = "virtual hosts"
+    )
+)]
+pub(crate) async fn unprotect(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(vhost): Path<String>,
+) -> Reply {
+    set_protection(node, caller, vhost, false).await
+}
+
+async fn set_protection(
+    node: Arc<Node>,
+    caller: Caller,
+    vhost: String,
+    is_protected: bool,
+) -> Reply {
+    change(node, caller, move |draft| {
+        draft.change_vhost(&vhost, |vhost| vhost.protected_from_deletion = is_protected)
+    })
+    .await?;
+    no_content()
+}
+
+/// Has no effect, because a virtual host runs whenever its node does.
+#[cfg_attr(
+    test,
+    utoipa::path(post, path = "/api/vhosts/{vhost}/start/{node}", tag = "virtual hosts")
+)]
+pub(crate) async fn start(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, name)): Path<(String, String)>,
+) -> Reply {
+    caller.check_enters(&node, &vhost)?;
+    check_node(&caller, &name)?;
+    no_content()
+}

@@ -1,0 +1,77 @@
+//! Serves the web console's bundle, which `scripts/console build` makes from `console/`.
+//!
+//! Optimised builds embed the files. Debug builds read them from the source tree on each request.
+
+use std::collections::BTreeMap;
+use std::io::Write as _;
+
+use axum::http::{HeaderMap, header};
+use axum::response::IntoResponse as _;
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use parking_lot::Mutex;
+use rust_embed::EmbeddedFile;
+
+use crate::http::prelude::*;
+
+#[derive(rust_embed::Embed)]
+#[folder = "console"]
+struct Bundle;
+
+pub(crate) async fn page() -> Reply {
+    let file = Bundle::get("index.html").ok_or_else(ApiError::not_found)?;
+    let headers = [
+        (header::CONTENT_TYPE, "text/html; charset=utf-8"),
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+    ];
+    Ok((headers, file.data).into_response())
+}
+
+/// An asset's name contains a hash of its content, so browsers may keep it.
+pub(crate) async fn asset(Path(name): Path<String>, request: HeaderMap) -> Reply {
+    let path = format!("assets/{name}");
+    let is_listed = Bundle::iter().any(|listed| listed == path);
+    let file = is_listed.then(|| Bundle::get(&path)).flatten();
+    let file = file.ok_or_else(ApiError::not_found)?;
+    let content_type = match name.rsplit('.').next() {
+        Some("js") => "text/javascript; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        _ => "text/plain; charset=utf-8",
+    };
+    let headers = [
+        (header::CONTENT_TYPE, content_type),
+        (header::CACHE_CONTROL, "max-age=31536000, immutable"),
+        (header::VARY, "Accept-Encoding"),
+    ];
+    if !accepts_gzip(&request) {
+        return Ok((headers, file.data).into_response());
+    }
+    let compressed = blocking(move || compressed(path, &file)).await?;
+    Ok((headers, [(header::CONTENT_ENCODING, "gzip")], compressed).into_response())
+}
+
+fn accepts_gzip(request: &HeaderMap) -> bool {
+    let accepted = request.get(header::ACCEPT_ENCODING);
+    let accepted = accepted.and_then(|value| value.to_str().ok());
+    accepted.is_some_and(|all| all.split(',').any(|one| one.trim() == "gzip"))
+}
+
+/// Each file is compressed once, when it is first requested.
+fn compressed(path: String, file: &EmbeddedFile) -> Result<Bytes, ApiError> {
+    static COMPRESSED: Mutex<BTreeMap<String, Bytes>> = Mutex::new(BTreeMap::new());
+    let mut all = COMPRESSED.lock();
+    if let Some(known) = all.get(&path) {
+        return Ok(known.clone());
+    }
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+    encoder.write_all(&file.data).map_err(ApiError::internal)?;
+    let bytes = Bytes::from(encoder.finish().map_err(ApiError::internal)?);
+    all.insert(path, bytes.clone());
+    Ok(bytes)
+}
+
+/// No inline script or style, no other origin, and no markup from strings except Svelte's templates.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+    img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
+    frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types svelte-trusted-html";

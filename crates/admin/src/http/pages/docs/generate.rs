@@ -1,0 +1,174 @@
+//! Generates the OpenAPI document from the route table, and compares it with `openapi.json`.
+
+use axum::routing::MethodFilter;
+use serde_json::{Value, json};
+use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn};
+use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
+use utoipa::openapi::{Content, Info, OpenApi, Ref, RefOr, Required, Response};
+use utoipa::{PartialSchema as _, ToSchema as _};
+
+use super::{DOCUMENT, VERSION_PLACEHOLDER};
+use crate::http::response::error::ErrorBody;
+use crate::http::routes::ROUTES;
+
+#[test]
+fn openapi_document_is_current() {
+    let mut generated = generate();
+    if std::env::var_os("UPDATE_OPENAPI").is_some() {
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/src/http/pages/docs/openapi.json"
+        );
+        std::fs::write(path, format(&generated, 3) + "\n").unwrap();
+        return;
+    }
+    generated["info"]["version"] = env!("CARGO_PKG_VERSION").into();
+    assert!(
+        serde_json::from_str::<Value>(&DOCUMENT).unwrap() == generated,
+        "openapi.json is out of date; run `UPDATE_OPENAPI=1 cargo test -p menzil-admin --lib openapi`"
+    );
+}
+
+/// Panics if a handler's `utoipa::path` does not have exactly the method and path of its row.
+fn generate() -> Value {
+    let mut api = OpenApi::default();
+    for route in ROUTES {
+        let Some(describe) = route.describe else {
+            continue;
+        };
+        let one = describe();
+        assert_eq!(
+            operations(&one),
+            [(route.method, route.path)],
+            "a handler's `utoipa::path` differs from its row in the route table"
+        );
+        api.merge(one);
+    }
+    let documented = ROUTES.iter().filter(|route| route.describe.is_some());
+    assert_eq!(
+        operations(&api).len(),
+        documented.count(),
+        "a route has two rows"
+    );
+    let mut document = json!(completed(api));
+    open_tables(&mut document);
+    document
+}
+
+fn operations(api: &OpenApi) -> Vec<(MethodFilter, &str)> {
+    let mut all = Vec::new();
+    for (path, item) in &api.paths.paths {
+        for (method, operation) in [
+            (MethodFilter::GET, &item.get),
+            (MethodFilter::PUT, &item.put),
+            (MethodFilter::POST, &item.post),
+            (MethodFilter::PATCH, &item.patch),
+            (MethodFilter::DELETE, &item.delete),
+        ] {
+            if operation.is_some() {
+                all.push((method, path.as_str()));
+            }
+        }
+    }
+    all
+}
+
+/// Breaks lines in the outer `levels` of objects, so that each operation and schema has one line.
+fn format(value: &Value, levels: usize) -> String {
+    let Some(fields) = value.as_object().filter(|_| levels > 0) else {
+        return value.to_string();
+    };
+    let lines = fields
+        .iter()
+        .map(|(key, value)| format!("{}:{}", json!(key), format(value, levels - 1)));
+    format!("{{\n{}\n}}", lines.collect::<Vec<_>>().join(",\n"))
+}
+
+/// Marks objects without listed properties as free-form. Code generators treat them as empty otherwise.
+fn open_tables(value: &mut Value) {
+    if let Value::Object(fields) = value {
+        let kind = fields.get("type").map(|kind| kind.get(0).unwrap_or(kind));
+        if kind.is_some_and(|kind| kind == "object") && !fields.contains_key("properties") {
+            fields
+                .entry("additionalProperties")
+                .or_insert(Value::Bool(true));
+        }
+        fields.values_mut().for_each(open_tables);
+    } else if let Value::Array(items) = value {
+        items.iter_mut().for_each(open_tables);
+    }
+}
+
+/// Adds what is the same for all handlers, so that none has to say it.
+fn completed(mut api: OpenApi) -> OpenApi {
+    api.info = Info::new("Menzil HTTP API", VERSION_PLACEHOLDER);
+    for (name, scheme) in [
+        ("basic", HttpAuthScheme::Basic),
+        ("bearer", HttpAuthScheme::Bearer),
+    ] {
+        let components = api.components.get_or_insert_default();
+        components.add_security_scheme(name, SecurityScheme::Http(Http::new(scheme)));
+        let needed = SecurityRequirement::new(name, [""; 0]);
+        api.security.get_or_insert_default().push(needed);
+    }
+    let schemas = &mut api.components.get_or_insert_default().schemas;
+    schemas.insert(ErrorBody::name().into(), ErrorBody::schema());
+    for (path, item) in &mut api.paths.paths {
+        for (operation, usual) in [
+            (&mut item.get, &[("200", "OK")][..]),
+            (
+                &mut item.put,
+                &[("201", "Created"), ("204", "Already existed")],
+            ),
+            (&mut item.post, &[("2XX", "Success")]),
+            (&mut item.patch, &[("204", "Updated")]),
+            (&mut item.delete, &[("204", "Deleted")]),
+        ] {
+            if let Some(operation) = operation {
+                complete(operation, path, usual);
+            }
+        }
+    }
+    api
+}
+
+fn complete(operation: &mut Operation, path: &str, usual: &[(&str, &str)]) {
+    // They are the handlers' names, which repeat.
+    operation.operation_id = None;
+    let responses = &mut operation.responses.responses;
+    let usual = if responses.is_empty() { usual } else { &[] };
+    for (status, text) in usual {
+        responses.insert((*status).to_owned(), Response::new(*text).into());
+    }
+    for (status, response) in responses.iter_mut() {
+        if let RefOr::T(response) = response
+            && response.description.is_empty()
+        {
+            let is_success = status.starts_with('2');
+            response
+                .description
+                .push_str(if is_success { "OK" } else { "Failed" });
+        }
+    }
+    let mut rejected = Response::new("Request rejected; see `error` and `reason`");
+    let body = Content::new(Some(Ref::from_schema_name(ErrorBody::name())));
+    rejected
+        .content
+        .insert("application/json".to_owned(), body.into());
+    responses.insert("4XX".to_owned(), rejected.into());
+    super::parameters::add_common(operation);
+    let names = path
+        .split('/')
+        .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+    for name in names {
+        let parameter = ParameterBuilder::new()
+            .name(name)
+            .parameter_in(ParameterIn::Path)
+            .required(Required::True)
+            .schema(Some(String::schema()));
+        operation
+            .parameters
+            .get_or_insert_default()
+            .push(parameter.build().into());
+    }
+}

@@ -1,0 +1,70 @@
+//! Helpers for handlers that change the catalog: users, virtual hosts, permissions and parameters.
+
+use menzil_base::login::LoginRefused;
+use menzil_node::access::{Denial, Owner};
+use menzil_node::changes::{self, ChangeError, Draft};
+
+use super::change::missing;
+use crate::http::prelude::*;
+
+/// Changes the catalog in the caller's name; what it may change the handler has checked.
+pub(crate) async fn change<T: Send + 'static>(
+    node: Arc<Node>,
+    caller: Caller,
+    work: impl FnOnce(&mut Draft<'_>) -> Result<T, ChangeError> + Send + 'static,
+) -> Result<T, ApiError> {
+    blocking(move || Ok(changes::change(&node, &caller.identity.name, work)?)).await
+}
+
+/// Checks that the caller may have a link, an ingest rule or a capture, and returns the creator to
+/// store with it.
+pub(crate) async fn creator(
+    node: &Arc<Node>,
+    caller: &Caller,
+    check: impl FnOnce(&Node, &Owner) -> Result<(), Denial> + Send + 'static,
+) -> Result<Option<String>, ApiError> {
+    let (node, owner) = (
+        Arc::clone(node),
+        Owner::present(&node.users, &caller.identity),
+    );
+    let creator = owner.creator()?;
+    blocking(move || Ok(check(&node, &owner)?)).await?;
+    Ok(creator)
+}
+
+/// Of a removal: 404 unless it was there.
+pub(crate) fn removed(was_there: bool) -> Result<(), ChangeError> {
+    was_there.then_some(()).ok_or(ChangeError::Absent)
+}
+
+/// Where something is to be put into a virtual host that is not there.
+pub(crate) fn vhost_not_found() -> ApiError {
+    missing("vhost_not_found")
+}
+
+impl From<ChangeError> for ApiError {
+    fn from(error: ChangeError) -> Self {
+        match error {
+            ChangeError::Invalid(_) => Self::bad_request(error),
+            ChangeError::NoUser(_) | ChangeError::Absent => Self::not_found(),
+            ChangeError::NoVirtualHost(_) => vhost_not_found(),
+            ChangeError::Protected(_) | ChangeError::UserExists(_) => Self::new(
+                StatusCode::PRECONDITION_FAILED,
+                "precondition_failed",
+                error,
+            ),
+            ChangeError::NoRoom | ChangeError::Stopping | ChangeError::Unavailable(_) => {
+                Self::unavailable(error)
+            }
+        }
+    }
+}
+
+impl From<Denial> for ApiError {
+    fn from(denial: Denial) -> Self {
+        match denial {
+            Denial::Refused(why) => Self::not_authorised(why),
+            Denial::Unreachable => LoginRefused::Unreachable.into(),
+        }
+    }
+}

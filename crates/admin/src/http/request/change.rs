@@ -1,0 +1,126 @@
+//! Runs a request that modifies a virtual host through an in-process client, with the caller's
+//! permissions.
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use menzil_amqp::Code;
+use menzil_base::login::LoginRefused;
+use menzil_core::{Request, Subject};
+use menzil_model::{Escaped, text_of};
+use menzil_node::access::Ask;
+use menzil_node::changes::unknown_vhost;
+use menzil_node::client::{Client, Failure};
+use menzil_node::commit_log::NotLeader;
+use menzil_node::driver::shard_driver::ShardDriver;
+
+use super::read_request::{found, vhost_of};
+use crate::http::Admin;
+use crate::http::prelude::*;
+
+/// Who asks, in the path's `{vhost}`.
+pub(crate) struct Change {
+    pub(crate) node: Arc<Node>,
+    pub(crate) caller: Caller,
+    pub(crate) shard: Arc<ShardDriver>,
+}
+
+impl FromRequestParts<Admin> for Change {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
+        let caller = Caller::from_request_parts(parts, admin).await?;
+        let vhost = found(vhost_of(parts).await?)?;
+        if !parts.method.is_safe()
+            && parts.method != "DELETE"
+            && admin.node.shards.get(vhost.as_bytes()).is_none()
+        {
+            return Err(missing("vhost_not_found"));
+        }
+        let shard = caller.shard(&admin.node, &vhost)?;
+        Ok(Self {
+            node: Arc::clone(&admin.node),
+            caller,
+            shard,
+        })
+    }
+}
+
+impl Change {
+    /// Whether the caller has a permission in the virtual host.
+    pub(crate) async fn may(&self, subject: Subject<'_>) -> Result<bool, ApiError> {
+        let ask = Ask {
+            subject,
+            ..Ask::virtual_host(self.shard.name.as_bytes())
+        };
+        let answer = self.caller.identity.may(ask).await;
+        Ok(answer.ok_or(LoginRefused::Unreachable)?)
+    }
+
+    /// Makes one request, and answers 204.
+    pub(crate) async fn ask(self, request: Request) -> Reply {
+        let work = |mut client: Client| async move { client.ask(request).await };
+        self.carry_out(work).await?;
+        no_content()
+    }
+
+    /// Runs `work` with the caller's permissions, and returns once everything it did is on disk.
+    /// It runs to its end even if the HTTP client disconnects.
+    pub(crate) async fn carry_out<
+        T: Send + 'static,
+        F: Future<Output = Result<T, Failure>> + Send,
+    >(
+        self,
+        work: impl FnOnce(Client) -> F + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let task = tokio::spawn(async move {
+            let (node, marks) = (Arc::clone(&self.node), self.shard.marks.clone());
+            let done =
+                work(Client::open(self.node, self.shard, &self.caller.identity).await?).await;
+            node.log.sync(&marks).await?;
+            done
+        });
+        Ok(task.await.map_err(ApiError::internal)??)
+    }
+}
+
+/// 404 for what a request names beside its own object.
+pub(crate) fn missing(reason: &str) -> ApiError {
+    ApiError::new(StatusCode::NOT_FOUND, "not_found", reason)
+}
+
+/// The virtual host, or 404. The caller's access to it is not checked.
+pub(crate) fn existing_shard(node: &Node, vhost: &str) -> Result<Arc<ShardDriver>, ApiError> {
+    let shard = node.shards.get(vhost.as_bytes());
+    shard.ok_or_else(|| missing(&unknown_vhost(vhost)))
+}
+
+/// 404 for a queue or exchange.
+pub(crate) fn missing_object(kind: &str, name: &[u8], vhost: &str) -> ApiError {
+    let (name, vhost) = (Escaped(name), Escaped(vhost.as_bytes()));
+    missing(&format!(
+        "there is no {kind} '{name}' in virtual host '{vhost}'"
+    ))
+}
+
+impl From<NotLeader> for ApiError {
+    fn from(why: NotLeader) -> Self {
+        Self::unavailable(why)
+    }
+}
+
+impl From<Failure> for ApiError {
+    fn from(failure: Failure) -> Self {
+        let violation = match failure {
+            Failure::Refused(violation) => violation,
+            Failure::Unavailable(why) => return Self::unavailable(why),
+        };
+        let reason = text_of(&violation.detail);
+        if violation.code == Code::NotFound {
+            missing(&reason)
+        } else if violation.code == Code::AccessRefused {
+            Self::not_authorised(reason)
+        } else {
+            Self::bad_request(reason)
+        }
+    }
+}

@@ -1,0 +1,6 @@
+//! Success and error responses, lists and rates.
+
+pub(crate) mod error;
+pub(crate) mod list;
+pub(crate) mod rates;
+pub(crate) mod reply;

@@ -1,0 +1,137 @@
+//! Error responses in RabbitMQ's format: a status and `{"error": kind, "reason": text}`.
+
+use std::fmt::Display;
+
+use axum::Json;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use menzil_base::login::LoginRefused;
+use menzil_node::cluster::Unavailable;
+use serde::Serialize;
+
+/// Why a request was not carried out.
+#[derive(Debug)]
+pub(crate) struct ApiError {
+    status: StatusCode,
+    error: &'static str,
+    reason: String,
+    /// Browsers and some libraries send a password only when they are asked for it.
+    challenges: bool,
+    /// See [`ErrorBody::lag`].
+    lag: Option<u64>,
+}
+
+impl ApiError {
+    pub(crate) fn new(status: StatusCode, error: &'static str, reason: impl Display) -> Self {
+        Self {
+            status,
+            error,
+            reason: reason.to_string(),
+            challenges: false,
+            lag: None,
+        }
+    }
+
+    /// 400. The reason names the field.
+    pub(crate) fn bad_request(reason: impl Display) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, "bad_request", reason)
+    }
+
+    /// The same reason with the status 400.
+    pub(crate) fn into_bad_request(self) -> Self {
+        Self::bad_request(self.reason)
+    }
+
+    /// 404.
+    pub(crate) fn not_found() -> Self {
+        Self::new(StatusCode::NOT_FOUND, "Object Not Found", "Not Found")
+    }
+
+    /// 401: the user is known and lacks a right.
+    pub(crate) fn not_authorised(reason: impl Display) -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, "not_authorised", reason)
+    }
+
+    /// 401: the credentials are wrong. RabbitMQ spells this one with a z.
+    pub(crate) fn login_refused() -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, "not_authorized", "Not_Authorized")
+    }
+
+    /// 401: there are no credentials.
+    pub(crate) fn login_needed() -> Self {
+        Self {
+            challenges: true,
+            ..Self::login_refused()
+        }
+    }
+
+    /// 503: it may work later.
+    pub(crate) fn unavailable(reason: impl Display) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", reason)
+    }
+
+    /// 503: so many acknowledged messages are not in their collection yet.
+    pub(crate) fn lagging(messages: u64, reason: impl Display) -> Self {
+        Self {
+            lag: Some(messages),
+            ..Self::unavailable(reason)
+        }
+    }
+
+    pub(crate) fn reason(&self) -> &str {
+        &self.reason
+    }
+
+    /// 500: a bug.
+    pub(crate) fn internal(reason: impl Display) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, "internal_error", reason)
+    }
+}
+
+impl From<LoginRefused> for ApiError {
+    fn from(refused: LoginRefused) -> Self {
+        if refused.is_temporary() {
+            Self::unavailable(refused.retry_text())
+        } else if refused == LoginRefused::NotLoopback {
+            Self::not_authorised("User can only log in via localhost")
+        } else {
+            Self::login_refused()
+        }
+    }
+}
+
+impl From<Unavailable> for ApiError {
+    fn from(why: Unavailable) -> Self {
+        Self::unavailable(why)
+    }
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct ErrorBody {
+    /// The kind of error, such as `bad_request` or `not_authorised`.
+    error: &'static str,
+    reason: String,
+    /// Only in the 503 of a query: the acknowledged messages that are not in the collection yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lag: Option<u64>,
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let body = Json(ErrorBody {
+            error: self.error,
+            reason: self.reason,
+            lag: self.lag,
+        });
+        let mut response = (self.status, body).into_response();
+        if self.challenges {
+            let challenge = HeaderValue::from_static("Basic realm=\"RabbitMQ Management\"");
+            (response.headers_mut()).insert(header::WWW_AUTHENTICATE, challenge);
+        }
+        if self.lag.is_some() {
+            (response.headers_mut()).insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        response
+    }
+}

@@ -1,0 +1,341 @@
+//! Filtering, sorting, pagination and column selection for lists, as in RabbitMQ.
+//!
+//! An item is converted to JSON only when it is written, so a page costs little more than its
+//! items.
+
+mod parts;
+
+use std::borrow::Cow;
+use std::cell::Cell;
+use std::cmp::Ordering;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use axum::http::StatusCode;
+use menzil_core::Pattern;
+use serde::{Serialize, Serializer};
+use serde_json::{Map, Value};
+
+use super::error::ApiError;
+use super::reply::{Reply, ok};
+use crate::http::request::query::Query;
+pub(crate) use parts::Part;
+
+/// An item of a list.
+pub(crate) trait Listed {
+    /// What the option `name` looks at.
+    fn name(&self) -> Cow<'_, str>;
+
+    /// All of it.
+    fn json(&self) -> Value;
+
+    /// The field that is sorted by, where it can be had for less than all of it.
+    fn field(&self, _path: &str) -> Option<Value> {
+        None
+    }
+
+    /// The value at a path such as `message_stats.publish`; null if there is none.
+    fn sort_key(&self, path: &str) -> Value {
+        let value = self.field(path).or_else(|| take(&mut self.json(), path));
+        value.unwrap_or_default()
+    }
+
+    /// [`Listed::sort_key`] for the request's `sort` option, if it was computed earlier.
+    fn known_sort_key(&self) -> Option<&Value> {
+        None
+    }
+
+    /// The fields that the option `search` looks at besides the name. [`Listed::field`] must
+    /// provide them.
+    const SEARCHED: &'static [&'static str] = &[];
+}
+
+impl Listed for Value {
+    const SEARCHED: &'static [&'static str] = &[
+        "user",
+        "vhost",
+        "exchange",
+        "pattern",
+        "upstream",
+        "upstream_queue",
+    ];
+
+    fn name(&self) -> Cow<'_, str> {
+        let name = self.get("name").and_then(Self::as_str);
+        name.unwrap_or_default().into()
+    }
+
+    fn json(&self) -> Value {
+        self.clone()
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        path.split('.')
+            .try_fold(self, |at, key| at.get(key))
+            .cloned()
+    }
+}
+
+/// A name, and how to make the rest.
+pub(crate) struct Lazy<F>(pub(crate) String, pub(crate) F);
+
+impl<F: Fn() -> Value> Listed for Lazy<F> {
+    fn name(&self) -> Cow<'_, str> {
+        Cow::from(&self.0)
+    }
+
+    fn json(&self) -> Value {
+        self.1()
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        (path == "name").then(|| self.name().into())
+    }
+}
+
+impl Query {
+    /// One object, with the columns that are asked for.
+    pub(crate) fn one(&self, object: Value) -> Reply {
+        ok(&self.columns()?.of(object))
+    }
+
+    /// The items, which come in the order that they have unless another is asked for.
+    pub(crate) fn list<T: Listed>(&self, mut items: Vec<T>) -> Reply {
+        let columns = self.columns()?;
+        let total_count = items.len();
+        self.filter(&mut items, "search", T::SEARCHED)?;
+        if self.page()?.is_some() {
+            self.filter(&mut items, "name", &[])?;
+        }
+        let (counts, wanted) = ((total_count, items.len()), self.wanted()?);
+        if let Some(part) = self.part() {
+            let first = self.sorted(&items, 0..wanted.end).into_iter();
+            let mut rows = first.map(|item| {
+                let keys = part.keys(self, &|path| item.sort_key(path));
+                (keys, columns.of(item.json()))
+            });
+            return parts::reply(counts, &mut rows);
+        }
+        let shown = self.sorted(&items, wanted);
+        self.reply(counts, shown.len(), Items(columns, &shown))
+    }
+
+    /// The positions of the requested page, or all.
+    fn wanted(&self) -> Result<Range<usize>, ApiError> {
+        Ok(self.page()?.map_or(0..usize::MAX, |(page, size)| {
+            (page - 1).saturating_mul(size)..page.saturating_mul(size)
+        }))
+    }
+
+    /// The items as an array, or as the requested page.
+    fn reply(
+        &self,
+        (total_count, filtered_count): (usize, usize),
+        item_count: usize,
+        items: impl Serialize,
+    ) -> Reply {
+        let Some((page, page_size)) = self.page()? else {
+            return ok(&items);
+        };
+        if self.wanted()?.start > filtered_count {
+            let reason = format!(
+                "Page out of range, page: {page} page size: {page_size}, len: {filtered_count}"
+            );
+            return Err(ApiError::new(
+                StatusCode::BAD_REQUEST,
+                "page_out_of_range",
+                reason,
+            ));
+        }
+
+        ok(&Page {
+            filtered_count,
+            item_count,
+            items,
+            page,
+            page_count: filtered_count.div_ceil(page_size),
+            page_size,
+            total_count,
+        })
+    }
+
+    /// Number and size, neither 0.
+    fn page(&self) -> Result<Option<(usize, usize)>, ApiError> {
+        let Some(page) = self.text("page") else {
+            return Ok(None);
+        };
+        let size = self.text("page_size");
+        match (page.parse(), size.map_or(Ok(PAGE_SIZE), str::parse)) {
+            (Ok(page @ 1..), Ok(size @ 1..=PAGE_SIZE_MAX)) => Ok(Some((page, size))),
+            _ => Err(ApiError::new(
+                StatusCode::BAD_REQUEST,
+                "invalid_pagination_parameters",
+                format_args!(
+                    "Invalid pagination parameters: page number {page}, page size {}",
+                    size.unwrap_or("undefined")
+                ),
+            )),
+        }
+    }
+
+    /// Keeps the items whose name, or one of whose `fields`, matches the option.
+    fn filter<T: Listed>(
+        &self,
+        items: &mut Vec<T>,
+        option: &str,
+        fields: &[&str],
+    ) -> Result<(), ApiError> {
+        let Some(wanted) = self.text(option) else {
+            return Ok(());
+        };
+        let has = |item: &T, is_match: &dyn Fn(&str) -> bool| {
+            let mut others = fields.iter().filter_map(|path| item.field(path));
+            is_match(&item.name()) || others.any(|one| one.as_str().is_some_and(is_match))
+        };
+        if self.flag("use_regex") {
+            let pattern = Pattern::caseless(wanted.as_bytes())
+                .map_err(|error| ApiError::bad_request(format_args!("{option}: {error}")))?;
+            let began = Instant::now();
+            let is_over_limit = Cell::new(false);
+            let is_late = || is_over_limit.get() || began.elapsed() > MATCHING_MAX;
+            let is_match = |text: &str| {
+                let found = pattern.try_match(text.as_bytes());
+                is_over_limit.set(is_over_limit.get() || found.is_none());
+                found == Some(true)
+            };
+            items.retain(|item| !is_late() && has(item, &is_match));
+            if is_late() {
+                return Err(ApiError::bad_request(format_args!(
+                    "{option}: the pattern takes too long to match; use a simpler one"
+                )));
+            }
+        } else {
+            let part = wanted.to_lowercase();
+            items.retain(|item| has(item, &|text| text.to_lowercase().contains(&part)));
+        }
+        Ok(())
+    }
+
+    /// The items at these positions of the requested order. Equal items keep their order.
+    fn sorted<'i, T: Listed>(&self, items: &'i [T], wanted: Range<usize>) -> Vec<&'i T> {
+        let is_reversed = self.flag("sort_reverse");
+        let keys: Vec<_> = self.text("sort").map_or_else(Vec::new, |path| {
+            let key = |item: &'i T| {
+                (item.known_sort_key())
+                    .map_or_else(|| Cow::Owned(item.sort_key(path)), Cow::Borrowed)
+            };
+            items.iter().map(key).collect()
+        });
+        let by_key = |a: &usize, b: &usize| {
+            let both = keys.get(*a).zip(keys.get(*b));
+            let order = both.map_or(Ordering::Equal, |(a, b)| compare(a, b));
+            order.then(a.cmp(b))
+        };
+        let in_order = |a: &usize, b: &usize| {
+            if is_reversed {
+                by_key(b, a)
+            } else {
+                by_key(a, b)
+            }
+        };
+        let mut order: Vec<_> = (0..items.len()).collect();
+        if wanted.end < order.len() {
+            order.select_nth_unstable_by(wanted.end, in_order);
+            order.truncate(wanted.end);
+        }
+        order.sort_unstable_by(in_order);
+        let shown = order.iter().skip(wanted.start);
+        shown.filter_map(|index| items.get(*index)).collect()
+    }
+
+    fn columns(&self) -> Result<Columns<'_>, ApiError> {
+        let paths = self
+            .text("columns")
+            .into_iter()
+            .flat_map(|all| all.split(','));
+        let paths: Vec<_> = paths.collect();
+        if paths.len() > COLUMNS_MAX {
+            return Err(ApiError::bad_request(format_args!(
+                "columns: at most {COLUMNS_MAX} can be selected"
+            )));
+        }
+        Ok(Columns(paths))
+    }
+}
+
+/// Paths of fields; none means all.
+struct Columns<'a>(Vec<&'a str>);
+
+impl Columns<'_> {
+    fn of(&self, object: Value) -> Value {
+        if self.0.is_empty() {
+            object
+        } else {
+            only(object, &self.0)
+        }
+    }
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct Page<I> {
+    /// The number of items that match the filters, on all pages.
+    filtered_count: usize,
+    item_count: usize,
+    items: I,
+    page: usize,
+    page_count: usize,
+    page_size: usize,
+    total_count: usize,
+}
+
+struct Items<'a, T>(Columns<'a>, &'a [&'a T]);
+
+impl<T: Listed> Serialize for Items<'_, T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let whole = self.1.iter().map(|item| item.json());
+        serializer.collect_seq(whole.map(|item| self.0.of(item)))
+    }
+}
+
+/// The field at a path such as `message_stats.publish`.
+fn take(object: &mut Value, path: &str) -> Option<Value> {
+    let found = path.split('.').try_fold(object, |at, key| at.get_mut(key));
+    found.map(Value::take)
+}
+
+/// What of a value lies on those paths.
+fn only(value: Value, paths: &[&str]) -> Value {
+    if let Value::Array(items) = value {
+        return items.into_iter().map(|item| only(item, paths)).collect();
+    }
+    let Value::Object(fields) = value else {
+        return value;
+    };
+    let mut kept = Map::new();
+    for (key, value) in fields {
+        let below = paths
+            .iter()
+            .filter_map(|path| path.strip_prefix(&key)?.strip_prefix('.'));
+        let below: Vec<_> = below.collect();
+        if paths.contains(&key.as_str()) {
+            kept.insert(key, value);
+        } else if !below.is_empty() {
+            kept.insert(key, only(value, &below));
+        }
+    }
+    kept.into()
+}
+
+/// Numbers, among which what is missing is 0, then flags, then texts.
+fn compare(a: &Value, b: &Value) -> Ordering {
+    let number = |value: &Value| value.as_f64().unwrap_or(0.0);
+    let by_kind = (a.as_str(), a.as_bool()).cmp(&(b.as_str(), b.as_bool()));
+    by_kind.then_with(|| number(a).total_cmp(&number(b)))
+}
+
+const PAGE_SIZE: usize = 100;
+const PAGE_SIZE_MAX: usize = 500;
+const COLUMNS_MAX: usize = 100;
+/// For all names of a list.
+const MATCHING_MAX: Duration = Duration::from_secs(1);

@@ -1,0 +1,106 @@
+//! Success responses, and running blocking work for a handler.
+#![expect(clippy::unnecessary_wraps, reason = "each is a handler's last line")]
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use hyper::body::Frame;
+use rustix::time::{ClockId, clock_gettime};
+use serde::Serialize;
+
+use super::error::ApiError;
+
+/// What a handler returns.
+pub(crate) type Reply = Result<Response, ApiError>;
+
+/// 200 with that as JSON.
+pub(crate) fn ok(body: &impl Serialize) -> Reply {
+    let bytes = serde_json::to_vec(body).map_err(ApiError::internal)?;
+    Ok(([(header::CONTENT_TYPE, "application/json")], bytes).into_response())
+}
+
+/// Of a `PUT`: 201 for what is new, 204 for what was there.
+pub(crate) fn created(is_new: bool) -> Reply {
+    if is_new {
+        Ok(StatusCode::CREATED.into_response())
+    } else {
+        no_content()
+    }
+}
+
+/// 204.
+pub(crate) fn no_content() -> Reply {
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+/// 200 with a body that is sent as `poll` yields its chunks.
+pub(crate) fn streamed(
+    content_type: &'static str,
+    poll: impl FnMut(&mut Context<'_>) -> Poll<Option<Vec<u8>>> + Send + Unpin + 'static,
+) -> Reply {
+    let body = axum::body::Body::new(Chunks(poll));
+    Ok(([(header::CONTENT_TYPE, content_type)], body).into_response())
+}
+
+struct Chunks<F>(F);
+
+impl<F: FnMut(&mut Context<'_>) -> Poll<Option<Vec<u8>>> + Unpin> hyper::body::Body for Chunks<F> {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        self.0(cx).map(|chunk| Some(Ok(Frame::data(chunk?.into()))))
+    }
+}
+
+/// Runs what may wait for the disk or take long, away from the threads that serve connections.
+/// It runs to its end even if the client goes away.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    run_charged(Box::new(move || drop(sender.send(work())))).await;
+    receiver.await.map_err(|_| {
+        ApiError::internal("internal error while handling the request; please report this as a bug")
+    })?
+}
+
+/// Not generic, because each type of task adds to the build time.
+async fn run_charged(work: Box<dyn FnOnce() + Send>) {
+    let timed = || {
+        let began = thread_time();
+        work();
+        thread_time().saturating_sub(began)
+    };
+    if let Ok(used) = tokio::task::spawn_blocking(timed).await {
+        charge(used);
+    }
+}
+
+/// Adds processor time to what [`metered`] returns.
+pub(crate) fn charge(used: Duration) {
+    let _ = USED.try_with(|sum| sum.set(sum.get() + used));
+}
+
+/// Runs a request, and returns with its result the processor time that it used in [`blocking`].
+pub(crate) async fn metered<T>(request: impl Future<Output = T>) -> (T, Duration) {
+    let measured = async { (request.await, USED.with(Cell::get)) };
+    USED.scope(Cell::default(), measured).await
+}
+
+tokio::task_local! {
+    static USED: Cell<Duration>;
+}
+
+pub(crate) fn thread_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+}

@@ -1,0 +1,57 @@
+//! Builds the router from the route table.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::{Method, StatusCode};
+use axum::response::IntoResponse as _;
+use axum::routing::on;
+use tower_service::Service as _;
+
+use super::cluster::dispatch;
+use super::compatibility::unsupported;
+use super::diagnostics::live;
+use super::response::error::ApiError;
+use super::response::reply;
+use super::{Admin, routes};
+
+/// Returns the router of a node's API. A member of a cluster also starts to answer other nodes.
+pub fn router(admin: &Admin) -> Router {
+    // Building the routes takes time and memory, so it waits for the first request.
+    let (state, built) = (admin.clone(), Arc::new(tokio::sync::OnceCell::new()));
+    let router = Router::new().fallback(async move |request: axum::extract::Request| {
+        let build = || tokio::task::spawn_blocking(move || handlers(state));
+        match built.get_or_try_init(build).await {
+            Ok(handlers) => handlers.clone().call(request).await.into_response(),
+            Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+        }
+    });
+    let router = dispatch::around(admin, router);
+    let watchable = live::Watchable(router.clone());
+    router.layer(axum::Extension(watchable))
+}
+
+fn handlers(admin: Admin) -> Router {
+    let mut router = Router::new();
+    for route in routes::ROUTES {
+        let serve = move |State(admin), request| route.serve(admin, request);
+        router = router.route(route.path, on(route.method, serve));
+    }
+    unsupported::add_refusals(router)
+        .fallback(async || ApiError::not_found())
+        .method_not_allowed_fallback(other_method)
+        .with_state(admin)
+}
+
+/// The router adds the header `Allow`, which is all that `OPTIONS` asks for.
+async fn other_method(method: Method) -> reply::Reply {
+    if method == Method::OPTIONS {
+        return Ok(StatusCode::OK.into_response());
+    }
+    Err(ApiError::new(
+        StatusCode::METHOD_NOT_ALLOWED,
+        "method_not_allowed",
+        "the Allow header lists the methods that this path supports",
+    ))
+}

@@ -1,0 +1,8 @@
+//! Serves HTTP connections, and limits what each client may use.
+
+pub(crate) mod browser;
+mod client_io;
+pub(crate) mod quota;
+pub(crate) mod serve;
+pub(crate) mod slots;
+pub(crate) mod socket;

@@ -1,0 +1,130 @@
+//! Wraps a client's socket for hyper, and times out writes to a client that has stopped reading.
+//!
+//! HTTP lets a client close its sending side and still read the response, and only a write shows
+//! whether it has gone. A query may write nothing for a long time, so the connection of a query ends
+//! once its client has closed that side and nothing was written for [`HALF_CLOSED_MAX`].
+
+use std::io;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Sleep;
+
+const HALF_CLOSED_MAX: Duration = Duration::from_secs(2);
+
+/// Of any kind, so that hyper is compiled once.
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
+
+/// See the module.
+pub(crate) struct ClientIo<'s> {
+    inner: &'s mut dyn Duplex,
+    patience: Duration,
+    /// Runs while nothing can be written.
+    stalled: Option<Pin<Box<Sleep>>>,
+    /// Whether the latest request is a query.
+    is_query: &'s AtomicBool,
+    /// What was read while looking for the end of the input.
+    read_ahead: Option<u8>,
+    /// Runs from the end of the input, or from the last write after it.
+    half_closed: Option<Pin<Box<Sleep>>>,
+}
+
+impl<'s> ClientIo<'s> {
+    pub(crate) fn new(
+        inner: &'s mut dyn Duplex,
+        patience: Duration,
+        is_query: &'s AtomicBool,
+    ) -> Self {
+        Self {
+            inner,
+            patience,
+            stalled: None,
+            is_query,
+            read_ahead: None,
+            half_closed: None,
+        }
+    }
+
+    /// Whether the client of a query counts as gone. hyper does not read during a request.
+    fn has_left(&mut self, cx: &mut Context<'_>) -> bool {
+        if !self.is_query.load(Ordering::Relaxed) || self.read_ahead.is_some() {
+            return false;
+        }
+        if self.half_closed.is_none() {
+            let mut byte = [0];
+            let mut buffer = ReadBuf::new(&mut byte);
+            let read = Pin::new(&mut self.inner).poll_read(cx, &mut buffer);
+            if read.is_pending() {
+                return false;
+            }
+            self.read_ahead = buffer.filled().first().copied();
+            if self.read_ahead.is_some() {
+                // hyper may be waiting for this byte.
+                cx.waker().wake_by_ref();
+                return false;
+            }
+        }
+        let sleep = || Box::pin(tokio::time::sleep(HALF_CLOSED_MAX));
+        let sleep = self.half_closed.get_or_insert_with(sleep);
+        sleep.as_mut().poll(cx).is_ready()
+    }
+
+    fn in_time<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        poll: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if poll.is_ready() {
+            self.stalled = None;
+            return poll;
+        }
+        let sleep = || Box::pin(tokio::time::sleep(self.patience));
+        ready!(self.stalled.get_or_insert_with(sleep).as_mut().poll(cx));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
+}
+
+impl AsyncRead for ClientIo<'_> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if let Some(byte) = self.read_ahead.take_if(|_| buffer.remaining() > 0) {
+            buffer.put_slice(&[byte]);
+            return Poll::Ready(Ok(()));
+        }
+        Pin::new(&mut self.inner).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for ClientIo<'_> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.half_closed = None;
+        let poll = Pin::new(&mut self.inner).poll_write(cx, bytes);
+        self.in_time(cx, poll)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let poll = Pin::new(&mut self.inner).poll_flush(cx);
+        // hyper flushes whenever it is polled and has nothing left to write.
+        if poll.is_ready() && self.has_left(cx) {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        self.in_time(cx, poll)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let poll = Pin::new(&mut self.inner).poll_shutdown(cx);
+        self.in_time(cx, poll)
+    }
+}

@@ -1,0 +1,186 @@
+//! Serves HTTP/1.1 on one TCP, TLS or Unix socket connection.
+
+use std::convert::Infallible;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::{Method, Request, Uri};
+use axum::response::{IntoResponse as _, Response};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use menzil_node::driver::Node;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tower_service::Service as _;
+
+use super::browser;
+use super::client_io::ClientIo;
+use super::quota::Place;
+use super::slots::{Slot, Slots};
+use crate::http::request::body::Kept;
+
+/// Where requests come from.
+#[derive(Clone, Copy, Debug)]
+pub enum Peer {
+    /// The network.
+    Tcp(SocketAddr),
+    /// The socket in the data folder, which only its owner can open.
+    Owner,
+}
+
+/// What the connections of an HTTP listener have in common.
+#[derive(Clone)]
+pub struct Service {
+    router: Router,
+    slots: Arc<Slots>,
+}
+
+impl Service {
+    pub fn new(router: Router) -> Self {
+        let slots = Arc::default();
+        Self { router, slots }
+    }
+
+    /// To be held for a connection from its accept on. `None` where there are too many.
+    pub fn slot(&self, peer: IpAddr) -> Option<Arc<Slot>> {
+        self.slots.take(peer)
+    }
+
+    /// Answers requests until the client leaves or stalls, or the server stops.
+    ///
+    /// If the listener `has_mqtt`, any request may ask for MQTT over WebSocket (RFC 9110 §7.8), as
+    /// a proxy's pooled connection does. That request is returned unanswered, followed by the input
+    /// that was read after it.
+    pub async fn serve(
+        &self,
+        node: &Node,
+        stream: &mut (impl AsyncRead + AsyncWrite + Unpin + Send),
+        (peer, slot): (Peer, &Arc<Slot>),
+        has_mqtt: bool,
+    ) -> Option<Vec<u8>> {
+        let is_query = AtomicBool::new(false);
+        let lent = ClientIo::new(stream, 3 * patience(node), &is_query);
+        let upgrade = self
+            .converse(node, lent, (peer, Arc::clone(slot)), has_mqtt, &is_query)
+            .await;
+        if upgrade.is_none() {
+            // Closing with a refused body unread would take the refusal back.
+            let _ = timeout(DISCARD_MAX, tokio::io::copy(stream, &mut tokio::io::sink())).await;
+        }
+        upgrade
+    }
+
+    async fn converse(
+        &self,
+        node: &Node,
+        stream: ClientIo<'_>,
+        (peer, slot): (Peer, Arc<Slot>),
+        has_mqtt: bool,
+        is_query: &AtomicBool,
+    ) -> Option<Vec<u8>> {
+        let router = self.router.clone();
+        let (upgrade, mut upgrades) = mpsc::channel(1);
+        let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+            let (router, place) = (router.clone(), Place::new(&slot));
+            is_query.store(queries_documents(&request), Ordering::Relaxed);
+            let is_upgrade =
+                has_mqtt && is_mqtt(&request) && upgrade.try_send(head_of(&request)).is_ok();
+            async move {
+                if is_upgrade {
+                    std::future::pending::<()>().await;
+                }
+                answer(router, peer, place, request).await
+            }
+        });
+        let mut connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(patience(node))
+            .max_buf_size(HEAD_BYTES_MAX)
+            .half_close(true)
+            .serve_connection(TokioIo::new(stream), service);
+        let mut stopping = node.stopping.subscribe();
+        // What fails here is the client's own doing, and it was told where it can be.
+        tokio::select! {
+            _ = &mut connection => return None,
+            Some(mut head) = upgrades.recv() => {
+                head.extend_from_slice(&connection.into_parts().read_buf);
+                return Some(head);
+            }
+            _ = stopping.wait_for(|stopping| *stopping) => {}
+        }
+        Pin::new(&mut connection).graceful_shutdown();
+        tokio::select! {
+            _ = connection => None,
+            Some(_) = upgrades.recv() => None,
+        }
+    }
+}
+
+async fn answer(
+    mut router: Router,
+    peer: Peer,
+    place: Place,
+    mut request: Request<Incoming>,
+) -> Result<Response, Infallible> {
+    request.extensions_mut().insert(peer);
+    let kept = Kept::default();
+    request.extensions_mut().insert(place.clone());
+    request.extensions_mut().insert(kept.clone());
+    if let Some(uri) = without_last_slash(request.uri()) {
+        *request.uri_mut() = uri;
+    }
+    let mut response = match browser::refuse_forgery(request.method(), request.headers()) {
+        Ok(()) => router.call(request).await?,
+        Err(refused) => refused.into_response(),
+    };
+    browser::protect(response.headers_mut());
+    Ok(response.map(|answer| place.keep_for(answer)))
+}
+
+/// Clients ask for `/api/queues/` too.
+fn without_last_slash(uri: &Uri) -> Option<Uri> {
+    let path = uri
+        .path()
+        .strip_suffix('/')
+        .filter(|path| !path.is_empty())?;
+    format!("{path}?{}", uri.query().unwrap_or_default())
+        .parse()
+        .ok()
+}
+
+/// A query changes nothing, so it can end with its client.
+fn queries_documents(request: &Request<Incoming>) -> bool {
+    let path = request.uri().path();
+    request.method() == Method::POST
+        && (path.starts_with("/api/collections/") || path.starts_with("/api/sql/"))
+}
+
+fn is_mqtt(request: &Request<Incoming>) -> bool {
+    let path = request.uri().path();
+    request.method() == Method::GET && MQTT_PATHS.contains(&path.strip_suffix('/').unwrap_or(path))
+}
+
+/// The request line and headers, for the WebSocket handshake to parse.
+fn head_of(request: &Request<Incoming>) -> Vec<u8> {
+    let mut head = format!("GET {} {:?}\r\n", request.uri().path(), request.version()).into_bytes();
+    for (name, value) in request.headers() {
+        head.extend([name.as_str().as_bytes(), b":", value.as_bytes(), b"\r\n"].concat());
+    }
+    head.extend_from_slice(b"\r\n");
+    head
+}
+
+fn patience(node: &Node) -> Duration {
+    Duration::from_secs(node.settings.handshake_timeout_seconds)
+}
+
+/// The second is RabbitMQ's default.
+const MQTT_PATHS: [&str; 2] = ["/mqtt", "/ws"];
+const HEAD_BYTES_MAX: usize = 64 << 10;
+const DISCARD_MAX: Duration = Duration::from_secs(1);

@@ -1,0 +1,145 @@
+//! Serves the API on the Unix socket in the data directory, which only its owner can open.
+
+use std::fs::File;
+use std::io;
+use std::net::Ipv4Addr;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _, symlink};
+use std::os::unix::net::{self, SocketAddr, UnixStream};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_node::driver::Node;
+use tokio::net::UnixListener;
+
+use crate::http::{Peer, Service};
+
+/// The listening socket.
+pub struct Socket {
+    listener: UnixListener,
+    path: PathBuf,
+}
+
+impl Socket {
+    /// Binds it; a server without it is still a server. The folder is locked, so one that is
+    /// there was left by a crash.
+    pub fn bind(data_dir: &Path) -> Option<Self> {
+        let path = stats_socket(data_dir);
+        match listen(&path) {
+            Ok(listener) => Some(Self { listener, path }),
+            Err(error) => {
+                log::warn(
+                    "cannot create the control socket; `menzil ctl` and the other commands need --url",
+                    &[("path", &path.display()), ("why", &error)],
+                );
+                None
+            }
+        }
+    }
+
+    /// Creates a symbolic link to the socket at `link`, unless that path is empty.
+    pub fn link_at(&self, link: &Path) {
+        if !link.as_os_str().is_empty()
+            && let Err(error) = create_link(&self.path, link)
+        {
+            log::warn(
+                "cannot create socket_link; `menzil ctl` may need --data-dir",
+                &[("path", &link.display()), ("why", &error)],
+            );
+        }
+    }
+
+    /// Removes the socket at `path`, if there is one. Any other kind of file is not ours and stays.
+    pub fn remove(path: &Path) -> io::Result<()> {
+        match std::fs::symlink_metadata(path) {
+            Ok(metadata) if metadata.file_type().is_socket() => std::fs::remove_file(path),
+            Ok(_) => Err(io::Error::other(format!(
+                "{} is not a socket: move it away and restart",
+                path.display()
+            ))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub fn path(&self) -> PathBuf {
+        self.path.clone()
+    }
+
+    /// Answers, some at once, until the server stops.
+    pub async fn serve(self, node: Arc<Node>, api: axum::Router) {
+        let mut stopping = node.stopping.subscribe();
+        let api = Service::new(api);
+        loop {
+            let accepted = tokio::select! {
+                accepted = self.listener.accept() => accepted,
+                _ = stopping.wait_for(|stopping| *stopping) => return,
+            };
+            let Ok((mut stream, _)) = accepted else {
+                tokio::time::sleep(PAUSE_AFTER_ERROR).await;
+                continue;
+            };
+            let Some(slot) = api.slot(Ipv4Addr::LOCALHOST.into()) else {
+                continue;
+            };
+            let (node, api) = (Arc::clone(&node), api.clone());
+            tokio::spawn(async move {
+                let served = api.serve(&node, &mut stream, (Peer::Owner, &slot), false);
+                slot.hold(async { drop(served.await) }).await;
+            });
+        }
+    }
+}
+
+fn listen(path: &Path) -> io::Result<UnixListener> {
+    Socket::remove(path)?;
+    // Nobody finds it under its name before its mode is right.
+    let unfinished = path.with_extension("tmp");
+    Socket::remove(&unfinished)?;
+    let listener = by_short_path(&unfinished, |path| net::UnixListener::bind(path))?;
+    std::fs::set_permissions(&unfinished, std::fs::Permissions::from_mode(0o600))?;
+    // Under a wide umask anybody could connect until now, and would count as the owner.
+    listener.set_nonblocking(true)?;
+    while listener.accept().is_ok() {}
+    std::fs::rename(&unfinished, path)?;
+    UnixListener::from_std(listener)
+}
+
+/// Replaces only a link to the socket of a server that has stopped.
+fn create_link(socket: &Path, link: &Path) -> io::Result<()> {
+    let socket = socket.canonicalize()?;
+    if let Ok(old) = link.read_link()
+        && old.file_name() == socket.file_name()
+    {
+        if old == socket {
+            return Ok(());
+        }
+        if by_short_path(&old, |path| UnixStream::connect(path)).is_ok() {
+            return Err(io::Error::other("another server uses it"));
+        }
+        std::fs::remove_file(link)?;
+    }
+    symlink(socket, link)
+}
+
+/// A socket address holds about 100 bytes. Linux reaches a longer path through its open directory.
+fn by_short_path<T>(path: &Path, open: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+    if cfg!(target_os = "linux")
+        && SocketAddr::from_pathname(path).is_err()
+        && let Some((directory, name)) = path.parent().zip(path.file_name())
+    {
+        let directory = File::open(directory)?;
+        let short = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
+        return open(&short.join(name));
+    }
+    open(path)
+}
+
+const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
+
+/// The socket's path in a data directory.
+pub fn stats_socket(data_dir: &Path) -> PathBuf {
+    data_dir.join("menzil.sock")
+}
