@@ -27,7 +27,7 @@ pub(crate) struct Route {
     /// Whether a node that is cut off from the catalog's leader still serves the route, with the
     /// users and permissions that it last knew.
     pub(crate) is_diagnostic: bool,
-    /// Returns an OpenAPI document with only this route. `None` for an undocumented route.
+    /// Returns an API description with only this route. `None` for an undocumented route.
     #[cfg(test)]
     pub(crate) describe: Option<fn() -> utoipa::openapi::OpenApi>,
 }

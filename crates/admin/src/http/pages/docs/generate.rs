@@ -1,4 +1,4 @@
-//! Generates the OpenAPI document from the route table, and compares it with `openapi.json`.
+//! Generates the API description from the route table, and compares it with `openapi.json`.
 
 use axum::routing::MethodFilter;
 use serde_json::{Value, json};
