@@ -3,8 +3,8 @@
 
 use menzil_model::{DeliveryTag, QueueId};
 
-use super::Shard;
 use super::expire::EXPIRED_PER_CALL;
+use super::{Clients, Shard};
 use crate::api::{ChannelKey, Context, Output, Refusal};
 use crate::delivery::{Consumer, ConsumerId, Delivery, Mode, Settlement};
 
@@ -14,40 +14,23 @@ const SETTLED_LATE_MAX: usize = 65_536;
 impl Shard {
     /// Removes a consumer and its timer from the shard.
     pub(super) fn take_consumer(&mut self, id: ConsumerId) -> Option<Consumer> {
-        let consumer = self.consumers.remove(&id)?;
+        let consumer = self.clients.consumers.remove(&id)?;
         self.emit_consumer_event("consumer.deleted", &consumer);
         self.cancel_stream_consumer(consumer.queue, id);
         if let Some(at) = consumer.ack_timeout.as_ref().and_then(|watch| watch.timer) {
-            self.consumer_timers.remove(&(at, id));
+            self.clients.consumer_timers.remove(&(at, id));
         }
         Some(consumer)
     }
 
-    /// Starts the acknowledgement timers of consumers that got their first delivery in this call.
-    pub(super) fn start_ack_timers(&mut self) {
-        while let Some(id) = self.pending_ack_timers.pop() {
-            self.start_ack_timer(id);
-        }
-    }
-
-    fn start_ack_timer(&mut self, id: ConsumerId) {
-        let consumer = self.consumers.get_mut(&id);
-        let Some(watch) = consumer.and_then(|consumer| consumer.ack_timeout.as_mut()) else {
-            return;
-        };
-        watch.timer = watch.deadline();
-        watch.is_armed = watch.timer.is_some();
-        self.consumer_timers.extend(watch.timer.map(|at| (at, id)));
-    }
-
     /// Cancels a bounded number of consumers whose acknowledgement timeout has passed.
     pub(super) fn time_out_consumers(&mut self, cx: &mut Context<'_>) {
-        let due = (self.consumer_timers.iter()).take_while(|(at, _)| *at <= cx.now);
+        let due = (self.clients.consumer_timers.iter()).take_while(|(at, _)| *at <= cx.now);
         let due: Vec<(u64, ConsumerId)> = due.take(EXPIRED_PER_CALL).copied().collect();
         let mut late: Vec<(ChannelKey, ConsumerId)> = Vec::new();
         for (at, id) in due {
-            self.consumer_timers.remove(&(at, id));
-            let is_late = self.consumers.get_mut(&id).and_then(|consumer| {
+            self.clients.consumer_timers.remove(&(at, id));
+            let is_late = self.clients.consumers.get_mut(&id).and_then(|consumer| {
                 let watch = consumer.ack_timeout.as_mut()?;
                 watch.timer = None;
                 let deadline = watch.deadline().filter(|at| *at <= cx.now);
@@ -56,7 +39,7 @@ impl Shard {
             match is_late {
                 Some(channel) => late.push((channel, id)),
                 // The delivery that the timer was set for has been settled.
-                None => self.start_ack_timer(id),
+                None => self.clients.start_ack_timer(id),
             }
         }
         late.sort_unstable();
@@ -76,15 +59,17 @@ impl Shard {
             let recipient = delivery.consumer.map(|recipient| (key, recipient.consumer));
             recipient.is_some_and(|recipient| late.binary_search(&recipient).is_ok())
         };
-        self.counters.consumers_timed_out += late.len() as u64;
-        let can_notify = (self.connections.get(&key.connection)).is_some_and(|c| c.cancel_notify);
-        let Some(channel) = self.channels.get_mut(&key) else {
+        self.queues.counters.consumers_timed_out += late.len() as u64;
+        let can_notify =
+            (self.clients.connections.get(&key.connection)).is_some_and(|c| c.cancel_notify);
+        let Some(channel) = self.clients.channels.get_mut(&key) else {
             return;
         };
         let held = channel.deliveries.iter();
         let void = held.filter(|held| is_late(held) || held.is_void()).count();
         if !can_notify || void > SETTLED_LATE_MAX {
-            let watch = (self.consumers.get(&first)).and_then(|late| late.ack_timeout.as_ref());
+            let watch =
+                (self.clients.consumers.get(&first)).and_then(|late| late.ack_timeout.as_ref());
             let refusal = Refusal::ConsumerTimeout {
                 channel: key.channel,
                 timeout: watch.map_or(0, |watch| watch.limit()),
@@ -121,39 +106,41 @@ impl Shard {
         key: ChannelKey,
         (queue, tag): (QueueId, DeliveryTag),
     ) {
-        let limit = self.queues.get(&queue);
+        let limit = self.queues.by_id.get(&queue);
         let limit = limit.and_then(|queue| queue.settings.consumer_timeout);
         let Some(limit) = limit.filter(|limit| *limit > 0) else {
             return;
         };
-        let Some(channel) = self.channels.get_mut(&key) else {
+        let Some(channel) = self.clients.channels.get_mut(&key) else {
             return;
         };
         let gets = channel.get_timeouts.get_or_insert_default();
         gets.record_delivery(queue, limit, tag, now);
         if gets.timer.is_none() {
             gets.timer = gets.deadline().map(|(at, _)| at);
-            self.channel_timers.extend(gets.timer.map(|at| (at, key)));
+            self.clients
+                .channel_timers
+                .extend(gets.timer.map(|at| (at, key)));
         }
     }
 
     /// Closes a bounded number of channels whose `basic.get` deliveries have timed out, since there
     /// is no consumer to cancel.
     pub(super) fn time_out_gets(&mut self, cx: &mut Context<'_>) {
-        let due = (self.channel_timers.iter()).take_while(|(at, _)| *at <= cx.now);
+        let due = (self.clients.channel_timers.iter()).take_while(|(at, _)| *at <= cx.now);
         let due: Vec<(u64, ChannelKey)> = due.take(EXPIRED_PER_CALL).copied().collect();
         for (at, key) in due {
-            self.channel_timers.remove(&(at, key));
-            let channel = self.channels.get_mut(&key);
+            self.clients.channel_timers.remove(&(at, key));
+            let channel = self.clients.channels.get_mut(&key);
             let Some(gets) = channel.and_then(|channel| channel.get_timeouts.as_mut()) else {
                 continue;
             };
             gets.timer = None;
-            gets.retain(|queue| self.queues.contains_key(queue));
+            gets.retain(|queue| self.queues.by_id.contains_key(queue));
             match gets.deadline() {
                 None => {}
                 Some((at, timeout)) if at <= cx.now => {
-                    self.counters.consumers_timed_out += 1;
+                    self.queues.counters.consumers_timed_out += 1;
                     let channel = key.channel;
                     let refusal = Refusal::ConsumerTimeout { channel, timeout };
                     self.refuse(cx, key, refusal, NO_METHOD);
@@ -161,20 +148,39 @@ impl Shard {
                 // The delivery that the timer was set for has been settled.
                 Some((at, _)) => {
                     gets.timer = Some(at);
-                    self.channel_timers.insert((at, key));
+                    self.clients.channel_timers.insert((at, key));
                 }
             }
         }
     }
 
     fn cancel_and_notify(&mut self, cx: &mut Context<'_>, id: ConsumerId) {
-        let Some(consumer) = self.consumers.get(&id) else {
+        let Some(consumer) = self.clients.consumers.get(&id) else {
             return;
         };
         let consumer_tag = consumer.tag.clone();
         let output = Output::Cancelled { consumer_tag };
         cx.send(consumer.channel, self.topology_index, output);
         self.remove_consumer(cx, id);
+    }
+}
+
+impl Clients {
+    /// Starts the acknowledgement timers of consumers that got their first delivery in this call.
+    pub(super) fn start_ack_timers(&mut self) {
+        while let Some(id) = self.pending_ack_timers.pop() {
+            self.start_ack_timer(id);
+        }
+    }
+
+    fn start_ack_timer(&mut self, id: ConsumerId) {
+        let consumer = self.consumers.get_mut(&id);
+        let Some(watch) = consumer.and_then(|consumer| consumer.ack_timeout.as_mut()) else {
+            return;
+        };
+        watch.timer = watch.deadline();
+        watch.is_armed = watch.timer.is_some();
+        self.consumer_timers.extend(watch.timer.map(|at| (at, id)));
     }
 }
 

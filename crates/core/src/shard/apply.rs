@@ -6,7 +6,7 @@ use std::sync::Arc;
 use menzil_model::fact::{Origin, Packed, Published, QueueDefinition, Range, SeenKey, Why};
 use menzil_model::{Fact, Name, QueueId, Sequence};
 
-use super::Shard;
+use super::{Queues, Shard};
 use crate::memory::{RemovalCounter, SlotIndex};
 use crate::mqtt::group_filter;
 use crate::policy::settings_or_warn;
@@ -36,9 +36,9 @@ impl Shard {
     }
 
     fn reset(&mut self) {
-        let is_replicated = self.is_replicated;
+        let is_replicated = self.queues.is_replicated;
         *self = Self::new(self.settings.clone());
-        self.is_replicated = is_replicated;
+        self.queues.is_replicated = is_replicated;
     }
 
     pub(super) fn apply_part(&mut self, origin: Origin, fact: Fact) {
@@ -97,29 +97,31 @@ impl Shard {
             Fact::Page { queue, entries } | Fact::Copied { queue, entries } => {
                 self.apply_page(origin.index, queue, entries);
             }
-            Fact::Seen { queue, keys } => self.apply_seen(queue, &keys),
+            Fact::Seen { queue, keys } => self.queues.apply_seen(queue, &keys),
             Fact::Identity(identity) => self.forwarded.set_identity(identity),
             Fact::Forwarded { link, keep, ids } => {
                 self.forwarded.add(origin.index, link, keep, &ids);
             }
             Fact::Settled { queue, ranges, why } => self.apply_settled(queue, &ranges, why),
-            Fact::Delivering { queue, below } => self.apply_delivering(origin.index, queue, below),
+            Fact::Delivering { queue, below } => {
+                self.queues.apply_delivering(origin.index, queue, below);
+            }
             Fact::Returned { queue, entries } => {
-                if let Some(queue) = self.queues.get_mut(&queue) {
+                if let Some(queue) = self.queues.by_id.get_mut(&queue) {
                     for returned in &entries {
                         queue.apply_requeue(returned);
                     }
                 }
             }
             Fact::Dying { queue, why, ranges } => {
-                self.apply_pending_dead_letters(queue, why, &ranges);
+                self.queues.apply_pending_dead_letters(queue, why, &ranges);
             }
             Fact::Annotated {
                 queue,
                 sequence,
                 headers,
             } => {
-                if let Some(queue) = self.queues.get_mut(&queue) {
+                if let Some(queue) = self.queues.by_id.get_mut(&queue) {
                     queue.annotate(sequence, headers);
                 }
             }
@@ -133,7 +135,7 @@ impl Shard {
             }
             Fact::QueueState { queue, next, below } => {
                 self.ensure_store_exists(queue);
-                if let Some(queue) = self.queues.get_mut(&queue) {
+                if let Some(queue) = self.queues.by_id.get_mut(&queue) {
                     queue.next_sequence = next.0;
                     queue.mark.advance(below, 0);
                 }
@@ -143,7 +145,7 @@ impl Shard {
 
     fn apply_queue_declared(&mut self, mut definition: QueueDefinition) {
         let id = definition.id;
-        if self.queues.contains_key(&id) {
+        if self.queues.by_id.contains_key(&id) {
             return;
         }
         self.next_queue = self.next_queue.max(id.number() + 1);
@@ -151,10 +153,10 @@ impl Shard {
             self.ingest.declared(&definition);
             let (entries, shelf) = (
                 self.settings.index_page_entries,
-                Arc::clone(&self.page_budget),
+                Arc::clone(&self.queues.page_budget),
             );
             let queue = Queue::new(definition, Arc::default(), entries, shelf);
-            self.add_queue(queue);
+            self.queues.add_queue(queue);
             return;
         }
         let group = group_filter(&definition);
@@ -168,7 +170,7 @@ impl Shard {
         ));
         let (entries, shelf) = (
             self.settings.index_page_entries,
-            Arc::clone(&self.page_budget),
+            Arc::clone(&self.queues.page_budget),
         );
         if let Some(filter) = group {
             let queue = Queue::of_group(definition, settings, filter.clone(), entries, shelf);
@@ -178,14 +180,14 @@ impl Shard {
         self.topology
             .declare_queue_name(definition.name.clone(), id);
         let queue = Queue::new(definition, settings, entries, shelf);
-        self.add_queue(queue);
+        self.queues.add_queue(queue);
     }
 
     pub(super) fn apply_queue_deleted(&mut self, id: QueueId) {
-        if let Some((slot, queue)) = self.queues.get_indexed(&id) {
+        if let Some((slot, queue)) = self.queues.by_id.get_indexed(&id) {
             self.watch.deleted_at(slot).add_queue(queue);
         }
-        let Some(mut queue) = self.queues.remove(&id) else {
+        let Some(mut queue) = self.queues.by_id.remove(&id) else {
             return;
         };
         self.topology.delete_queue(id);
@@ -198,16 +200,17 @@ impl Shard {
                 self.settle_in_group(link, Why::Purged);
             }
         }
-        self.over_limit.forget(id);
+        self.queues.over_limit.forget(id);
         self.watch.forget_queue(id);
         if let Some(at) = queue.timer {
-            self.timers.remove(&(at, id));
+            self.queues.timers.remove(&(at, id));
         }
-        self.content
-            .remove_queue(queue.content, |id| self.queues.contains_key(id));
+        self.queues
+            .content
+            .remove_queue(queue.content, |id| self.queues.by_id.contains_key(id));
         queue.index.clear(&mut RemovalCounter {
             count: 0,
-            releases: &mut self.releases,
+            releases: &mut self.queues.releases,
         });
     }
 
@@ -226,11 +229,11 @@ impl Shard {
             if entry.queue.is_store() {
                 self.ensure_store_exists(entry.queue);
             }
-            let Some(queue) = self.queues.get_mut(&entry.queue) else {
-                self.releases.entry(&item);
+            let Some(queue) = self.queues.by_id.get_mut(&entry.queue) else {
+                self.queues.releases.entry(&item);
                 continue;
             };
-            if self.is_replicated {
+            if self.queues.is_replicated {
                 queue.keep_transient(&mut item);
             }
             let key = keys.as_deref().and_then(|keys| keys.in_queue(entry.queue));
@@ -252,7 +255,8 @@ impl Shard {
             let reach = if queue.delays() && item.is_stored() {
                 queue.resident_limit_for_delayed(item.sequence)
             } else {
-                self.content
+                self.queues
+                    .content
                     .resident_limit_for(queue, &item, queue.has_recipient())
             };
             if let Some(session) = queue.role.session_mut() {
@@ -261,7 +265,9 @@ impl Shard {
             if queue.has_replay_readers()
                 && let Some(message) = &content
             {
-                self.arrived.push((entry.queue, item, Arc::clone(message)));
+                self.queues
+                    .arrived
+                    .push((entry.queue, item, Arc::clone(message)));
             }
             queue.index.insert(item, content, reach);
             if let Some(groups) = &mut queue.groups {
@@ -270,21 +276,12 @@ impl Shard {
         }
     }
 
-    fn apply_seen(&mut self, queue: QueueId, keys: &[SeenKey]) {
-        let Some(queue) = self.queues.get_mut(&queue) else {
-            return;
-        };
-        for &SeenKey { key, at } in keys {
-            queue.record_key(WindowEntry { key, at, index: 0 }, true);
-        }
-    }
-
     fn apply_page(&mut self, index: u64, queue: QueueId, entries: Packed) {
         self.ensure_store_exists(queue);
-        let Some(queue) = self.queues.get_mut(&queue) else {
+        let Some(queue) = self.queues.by_id.get_mut(&queue) else {
             return;
         };
-        if self.is_replicated {
+        if self.queues.is_replicated {
             queue.moved.record_copy(index);
         }
         let summary = entries.summary();
@@ -307,12 +304,12 @@ impl Shard {
     }
 
     fn apply_settled(&mut self, queue: QueueId, ranges: &[Range], why: Why) {
-        let Some(queue) = self.queues.get_mut(&queue) else {
+        let Some(queue) = self.queues.by_id.get_mut(&queue) else {
             return;
         };
         let mut gone = RemovalCounter {
             count: 0,
-            releases: &mut self.releases,
+            releases: &mut self.queues.releases,
         };
         queue.index.remove_ranges(ranges, &mut gone);
         let mut count = gone.count;
@@ -339,7 +336,7 @@ impl Shard {
         }
         let is_session_limit =
             why == Why::Overflow && (lent.is_some() || queue.role.shared_filter().is_some());
-        let (queue, shard) = (&mut queue.counters, &mut self.counters);
+        let (queue, shard) = (&mut queue.counters, &mut self.queues.counters);
         let (of_queue, of_shard) = match why {
             Why::Acknowledged => (&mut queue.acknowledged, &mut shard.acknowledged),
             Why::Rejected => (&mut queue.rejected, &mut shard.rejected),
@@ -360,6 +357,17 @@ impl Shard {
             self.settle_assigned(id, sequence, why);
         }
     }
+}
+
+impl Queues {
+    fn apply_seen(&mut self, queue: QueueId, keys: &[SeenKey]) {
+        let Some(queue) = self.by_id.get_mut(&queue) else {
+            return;
+        };
+        for &SeenKey { key, at } in keys {
+            queue.record_key(WindowEntry { key, at, index: 0 }, true);
+        }
+    }
 
     /// Settles one unacknowledged entry at a client's request. The change is applied immediately
     /// and written in a batch before the next fact.
@@ -378,7 +386,7 @@ impl Shard {
 
     /// Removes an unacknowledged entry. Returns whether the removal must be written to the journal.
     fn settle_entry(&mut self, at: (QueueId, SlotIndex), sequence: Sequence, why: Why) -> bool {
-        let Some(queue) = self.queues.at_mut(at.1, at.0) else {
+        let Some(queue) = self.by_id.at_mut(at.1, at.0) else {
             return false;
         };
         let Some(durable) = queue
@@ -410,7 +418,7 @@ impl Shard {
     }
 
     fn apply_delivering(&mut self, index: u64, queue: QueueId, below: Sequence) {
-        let Some(queue) = self.queues.get_mut(&queue) else {
+        let Some(queue) = self.by_id.get_mut(&queue) else {
             return;
         };
         queue.mark.advance(below, index);

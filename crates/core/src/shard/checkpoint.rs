@@ -10,8 +10,8 @@ use menzil_model::fact::{
 };
 use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Sequence, Set};
 
-use super::Shard;
 use super::forwarded::FrozenForwarded;
+use super::{Queues, Shard};
 use crate::api::Log;
 use crate::memory::without_paged;
 use crate::mqtt::{RetainedPage, RetainedTopics, SessionSnapshot, session_bytes};
@@ -253,13 +253,13 @@ const REQUEUED_PER_FACT: usize = 1000;
 impl Shard {
     /// Takes a snapshot of the durable state at the log's last index. Call [`Shard::finish`] first.
     pub fn freeze(&self) -> Frozen {
-        self.build_snapshot(self.queues.values().map(FrozenQueue::of).collect())
+        self.build_snapshot(self.queues.by_id.values().map(FrozenQueue::of).collect())
     }
 
     /// Begins an incremental checkpoint. Call [`Shard::copy_queues`] while it returns true, with
     /// other work in between, and then [`Shard::freeze_draft`].
     pub fn draft(&mut self) -> Draft {
-        self.queues.track_changes();
+        self.queues.by_id.track_changes();
         Draft::default()
     }
 
@@ -267,32 +267,20 @@ impl Shard {
     /// snapshot.
     pub fn copy_queues(&mut self, draft: &mut Draft) -> bool {
         for _ in 0..QUEUES_PER_COPY {
-            if !self.copy_queue(draft) {
+            if !self.queues.copy_queue(draft) {
                 return false;
             }
         }
         draft.batches += 1;
         // Queues may change as fast as they are copied.
-        let turns_max = 2 * self.queues.slot_count() / QUEUES_PER_COPY;
-        self.queues.uncopied_count() > QUEUES_PER_COPY && draft.batches <= turns_max
-    }
-
-    fn copy_queue(&mut self, draft: &mut Draft) -> bool {
-        let Some((at, queue)) = self.queues.next_uncopied() else {
-            return false;
-        };
-        let copy = queue.and_then(FrozenQueue::of);
-        match draft.queues.get_mut(at) {
-            Some(place) => *place = copy,
-            None => draft.queues.push(copy),
-        }
-        true
+        let turns_max = 2 * self.queues.by_id.slot_count() / QUEUES_PER_COPY;
+        self.queues.by_id.uncopied_count() > QUEUES_PER_COPY && draft.batches <= turns_max
     }
 
     /// Like [`Shard::freeze`], but copies only the queues that `draft` lacks or that have changed.
     pub fn freeze_draft(&mut self, mut draft: Draft) -> Frozen {
-        while self.copy_queue(&mut draft) {}
-        self.queues.stop_tracking();
+        while self.queues.copy_queue(&mut draft) {}
+        self.queues.by_id.stop_tracking();
         self.build_snapshot(draft.queues)
     }
 
@@ -319,23 +307,12 @@ impl Shard {
     /// up. This initializes the journal's reference counts after recovery, before [`Shard::start`];
     /// from then on, releases keep them current.
     pub fn needs(&self, each: &mut dyn FnMut(u64, u64, u32)) {
-        for queue in self.queues.values() {
+        for queue in self.queues.by_id.values() {
             queue
                 .index
                 .referenced_records(&mut |first, count| each(first, count, 1));
         }
         self.for_each_retained_record(&mut |first, count| each(first, count, 1));
-    }
-
-    pub(super) fn durable_queues(&self) -> Vec<QueueId> {
-        let mut queues: Vec<_> = self
-            .queues
-            .iter()
-            .filter(|(_, queue)| queue.definition.durable)
-            .map(|(id, _)| *id)
-            .collect();
-        queues.sort_unstable();
-        queues
     }
 
     /// Estimates the size of a checkpoint in bytes, erring on the high side.
@@ -352,7 +329,7 @@ impl Shard {
     /// The part of [`Shard::checkpoint_bytes`] for [`QUEUES_PER_SCAN`] queue slots starting at
     /// `from`. Returns `None` past the last slot.
     pub fn checkpoint_bytes_of_queues(&self, from: usize) -> Option<u64> {
-        let some = self.queues.range(from, QUEUES_PER_SCAN)?;
+        let some = self.queues.by_id.range(from, QUEUES_PER_SCAN)?;
         let bytes = some.map(|queue| {
             let arguments = queue.definition.arguments.as_bytes().len() as u64;
             let noted = DEDUPLICATION_KEY_BYTES * queue.keys_remembered()
@@ -371,7 +348,7 @@ impl Shard {
 
     /// The part of [`Shard::checkpoint_bytes`] that is computed without iterating over the queues.
     pub fn checkpoint_bytes_of_topology(&self) -> u64 {
-        let objects = self.queues.len() + self.topology.exchange_count();
+        let objects = self.queues.by_id.len() + self.topology.exchange_count();
         let objects = objects as u64 + self.topology.binding_count() as u64;
         let policies: usize = self
             .policies
@@ -386,22 +363,51 @@ impl Shard {
     /// delivered are not flagged as redelivered after the restart.
     pub fn stop(&mut self, log: &mut dyn Log) {
         self.finish_all_requeues();
-        self.record_pending_dead_letters();
+        self.queues.record_pending_dead_letters();
         self.finish(log);
-        for id in self.durable_queues() {
+        for id in self.queues.durable_queues() {
             self.write_exact_marks(id, log);
         }
     }
 
     /// Lowers a queue's delivery marks to exclude entries that were reserved but not delivered.
     pub(super) fn write_exact_marks(&mut self, id: QueueId, log: &mut dyn Log) {
-        let queue = self.queues.get(&id).filter(|one| one.definition.durable);
+        let queue = self
+            .queues
+            .by_id
+            .get(&id)
+            .filter(|one| one.definition.durable);
         let exact = queue.map(|queue| queue.mark.exact().collect::<Vec<_>>());
         for below in exact.unwrap_or_default() {
             let fact = Fact::Delivering { queue: id, below };
             let index = log.append_lazy(&fact);
             self.apply(index, fact);
         }
+    }
+}
+
+impl Queues {
+    fn copy_queue(&mut self, draft: &mut Draft) -> bool {
+        let Some((at, queue)) = self.by_id.next_uncopied() else {
+            return false;
+        };
+        let copy = queue.and_then(FrozenQueue::of);
+        match draft.queues.get_mut(at) {
+            Some(place) => *place = copy,
+            None => draft.queues.push(copy),
+        }
+        true
+    }
+
+    pub(super) fn durable_queues(&self) -> Vec<QueueId> {
+        let mut queues: Vec<_> = self
+            .by_id
+            .iter()
+            .filter(|(_, queue)| queue.definition.durable)
+            .map(|(id, _)| *id)
+            .collect();
+        queues.sort_unstable();
+        queues
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use menzil_model::{ConnectionId, Name};
 
-use super::{Connection, Shard};
+use super::{Clients, Connection, Shard};
 use crate::api::{ChannelKey, ConnectionOutput, Context, Log, Reply, Request};
 use crate::delivery::{Channel, Mode, Settlement};
 
@@ -28,7 +28,7 @@ impl Shard {
             owned: BTreeSet::new(),
             session: None,
         };
-        self.connections.insert(connection, state);
+        self.clients.connections.insert(connection, state);
     }
 
     /// Marks a connection as about to close because of a node, not because of its client. Closing
@@ -36,7 +36,7 @@ impl Shard {
     /// auto-delete queue is deleted, and its will is stored in durable queues.
     #[doc(hidden)]
     pub fn interrupt(&mut self, connection: ConnectionId) {
-        if let Some(connection) = self.connections.get_mut(&connection) {
+        if let Some(connection) = self.clients.connections.get_mut(&connection) {
             connection.is_interrupted = true;
         }
     }
@@ -45,7 +45,7 @@ impl Shard {
     /// delivered.
     #[doc(hidden)]
     pub fn interrupt_all(&mut self, log: &mut dyn Log) {
-        for connection in self.connections.keys().copied().collect::<Vec<_>>() {
+        for connection in self.clients.connections.keys().copied().collect::<Vec<_>>() {
             self.interrupt(connection);
         }
         self.record_undelivered(log);
@@ -55,20 +55,16 @@ impl Shard {
     /// does not flag them as redelivered.
     #[doc(hidden)]
     pub fn record_undelivered(&mut self, log: &mut dyn Log) {
-        for queue in self.durable_queues() {
+        for queue in self.queues.durable_queues() {
             if log.has_room(0) {
                 self.write_exact_marks(queue, log);
             }
         }
     }
 
-    pub(super) fn is_interrupted(&self, connection: ConnectionId) -> bool {
-        (self.connections.get(&connection)).is_some_and(|connection| connection.is_interrupted)
-    }
-
     /// Removes the connection's state and sends `Closed`, even if the connection is unknown.
     pub(super) fn close_connection(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
-        let channels = self.connections.get(&connection);
+        let channels = self.clients.connections.get(&connection);
         for channel in channels.map_or_else(BTreeSet::new, |state| state.channels.clone()) {
             let key = ChannelKey {
                 connection,
@@ -83,10 +79,15 @@ impl Shard {
     /// Unparks a channel that is being closed and executes its queued requests. Pending gets are
     /// dropped, but a replay continues.
     pub(super) fn flush_parked_requests(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
-        let Some(parked) = self.channels.get_mut(&key).and_then(|c| c.blocked.take()) else {
+        let Some(parked) = self
+            .clients
+            .channels
+            .get_mut(&key)
+            .and_then(|c| c.blocked.take())
+        else {
             return;
         };
-        self.parked.retain(|other| *other != key);
+        self.clients.parked.retain(|other| *other != key);
         self.detach_from_replay(&parked);
         for request in parked.queued {
             if !matches!(request, Request::Get { .. }) {
@@ -98,7 +99,7 @@ impl Shard {
     /// Cancels the connection's consumers, requeues its unacknowledged deliveries and deletes its
     /// exclusive queues, in that order.
     pub(super) fn drop_connection(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
-        let Some(state) = self.connections.get(&connection) else {
+        let Some(state) = self.clients.connections.get(&connection) else {
             return;
         };
         for channel in state.channels.clone() {
@@ -110,7 +111,7 @@ impl Shard {
                 },
             );
         }
-        let Some(state) = self.connections.remove(&connection) else {
+        let Some(state) = self.clients.connections.remove(&connection) else {
             return;
         };
         self.close_stream_client(cx, connection);
@@ -121,50 +122,50 @@ impl Shard {
 
     pub(super) fn open_channel(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
         self.close_channel(cx, key);
-        let Some(connection) = self.connections.get_mut(&key.connection) else {
+        let Some(connection) = self.clients.connections.get_mut(&key.connection) else {
             return;
         };
         connection.channels.insert(key.channel);
-        self.counters.channels_opened += 1;
-        self.last_channel = None;
-        self.channels.insert(key, Channel::default());
+        self.queues.counters.channels_opened += 1;
+        self.clients.last_channel = None;
+        self.clients.channels.insert(key, Channel::default());
         cx.reply(key, false, 0, Reply::ChannelOpened);
         self.emit_channel_event("channel.created", key);
     }
 
     pub(super) fn close_channel(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
-        let Some(channel) = self.channels.get_mut(&key) else {
+        let Some(channel) = self.clients.channels.get_mut(&key) else {
             return;
         };
         let consumers: Vec<_> = channel.consumers.values().copied().collect();
         for consumer in consumers {
             self.remove_consumer(cx, consumer);
         }
-        if let Some((slot, channel)) = self.channels.get_indexed(&key) {
+        if let Some((slot, channel)) = self.clients.channels.get_indexed(&key) {
             self.watch.deleted_at(slot).add_channel(channel);
         }
-        let Some(channel) = self.channels.remove(&key) else {
+        let Some(channel) = self.clients.channels.remove(&key) else {
             return;
         };
-        if let Some(connection) = self.connections.get_mut(&key.connection) {
+        if let Some(connection) = self.clients.connections.get_mut(&key.connection) {
             connection.channels.remove(&key.channel);
         }
-        self.parked.retain(|parked| *parked != key);
-        self.counters.channels_closed += 1;
+        self.clients.parked.retain(|parked| *parked != key);
+        self.queues.counters.channels_closed += 1;
         self.dead_letter_state.forget(key);
         self.emit_channel_event("channel.closed", key);
         if let Some(at) = channel.get_timeouts.as_ref().and_then(|gets| gets.timer) {
-            self.channel_timers.remove(&(at, key));
+            self.clients.channel_timers.remove(&(at, key));
         }
         if let Some(replies) = &channel.replies {
-            self.reply_consumers.remove(&replies.name);
+            self.clients.reply_consumers.remove(&replies.name);
         }
         if let Some(parked) = &channel.blocked {
             self.detach_from_replay(parked);
         }
         let releases = channel.forwards
             || channel.link.as_ref().is_some_and(|link| link.releases)
-            || self.is_interrupted(key.connection);
+            || self.clients.is_interrupted(key.connection);
         let verdict = if releases {
             Settlement::Requeue
         } else {
@@ -181,5 +182,11 @@ impl Shard {
                 self.apply_verdict(cx, &held.delivery, verdict);
             }
         }
+    }
+}
+
+impl Clients {
+    pub(super) fn is_interrupted(&self, connection: ConnectionId) -> bool {
+        (self.connections.get(&connection)).is_some_and(|connection| connection.is_interrupted)
     }
 }

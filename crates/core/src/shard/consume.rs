@@ -18,10 +18,10 @@ impl Shard {
         key: ChannelKey,
         consume: Consume,
     ) -> Result<(), Refusal> {
-        let Some(channel) = self.channels.get(&key) else {
+        let Some(channel) = self.clients.channels.get(&key) else {
             return Ok(());
         };
-        let queue = self.queue_name(key, &consume.queue)?;
+        let queue = self.clients.queue_name(key, &consume.queue)?;
         let consumer_tag = &consume.consumer_tag;
         if !consumer_tag.is_empty() && channel.consumers.contains_key(consumer_tag) {
             return Err(Refusal::ConsumerTagInUse(consumer_tag.clone()));
@@ -36,7 +36,7 @@ impl Shard {
         if queue.as_bytes() == DIRECT_REPLY_TO {
             return self.consume_replies(cx, key, consume);
         }
-        if self.has_reply_consumer(&queue) {
+        if self.clients.has_reply_consumer(&queue) {
             return Err(Refusal::ReplyQueueConsumer(queue));
         }
         self.consume_queue(cx, key, &queue, consume)
@@ -58,7 +58,7 @@ impl Shard {
             arguments,
             ..
         } = consume;
-        let Some(channel) = self.channels.get(&key) else {
+        let Some(channel) = self.clients.channels.get(&key) else {
             return Ok(());
         };
         let (id, name) = self.queue_for(key, queue)?;
@@ -68,7 +68,7 @@ impl Shard {
             consumer_tag
         };
         let prefetch = channel.prefetch_next;
-        let Some(queue) = self.queues.get(&id) else {
+        let Some(queue) = self.queues.by_id.get(&id) else {
             return Ok(());
         };
         let asked = ConsumeArguments::parse(&name, &arguments, queue.type_name())?;
@@ -82,13 +82,13 @@ impl Shard {
         }
         let timeout = asked.timeout.or(queue.settings.consumer_timeout);
         let timeout = timeout.filter(|timeout| *timeout > 0 && !no_ack);
-        let consumer_id = ConsumerId(self.next_consumer);
-        self.next_consumer += 1;
+        let consumer_id = ConsumerId(self.clients.next_consumer);
+        self.clients.next_consumer += 1;
         let durable = queue.definition.durable;
         let head = queue.next_delivery_sequence();
         let (Some(channel_place), Some(connection_place)) = (
-            self.channels.slot_of(&key),
-            self.connections.slot_of(&key.connection),
+            self.clients.channels.slot_of(&key),
+            self.clients.connections.slot_of(&key.connection),
         ) else {
             return Ok(());
         };
@@ -113,16 +113,16 @@ impl Shard {
             arguments,
         };
         self.emit_consumer_event("consumer.created", &consumer);
-        let place = self.consumers.insert(consumer_id, consumer);
+        let place = self.clients.consumers.insert(consumer_id, consumer);
         let recipient = ConsumerRef {
             consumer: consumer_id,
             slot: place,
         };
-        if let Some(queue) = self.queues.get_mut(&id) {
+        if let Some(queue) = self.queues.by_id.get_mut(&id) {
             queue.consumers.add(recipient, asked.priority);
             queue.exclusive_consumer = exclusive;
         }
-        if let Some(channel) = self.channels.get_mut(&key) {
+        if let Some(channel) = self.clients.channels.get_mut(&key) {
             channel.consumers.insert(tag.clone(), consumer_id);
             channel.forwards |= has_ids;
             channel.reads_streams |= reading.is_some();
@@ -138,7 +138,7 @@ impl Shard {
             self.topology_index,
             Reply::ConsumeOk { consumer_tag: tag },
         );
-        self.schedule_queue(id);
+        self.queues.schedule_queue(id);
         Ok(())
     }
 
@@ -149,9 +149,9 @@ impl Shard {
         consumer_tag: Name,
         nowait: bool,
     ) {
-        let channel = self.channels.get(&key);
+        let channel = self.clients.channels.get(&key);
         let consumer = channel.and_then(|c| c.consumers.get(&consumer_tag).copied());
-        if !self.cancel_replies(key, &consumer_tag)
+        if !self.clients.cancel_replies(key, &consumer_tag)
             && let Some(consumer) = consumer
         {
             self.remove_consumer(cx, consumer);
@@ -169,11 +169,11 @@ impl Shard {
         let Some(consumer) = self.take_consumer(id) else {
             return;
         };
-        if let Some(channel) = self.channels.get_mut(&consumer.channel) {
+        if let Some(channel) = self.clients.channels.get_mut(&consumer.channel) {
             channel.consumers.remove(&consumer.tag);
         }
-        let is_interrupted = self.is_interrupted(consumer.channel.connection);
-        let Some(queue) = self.queues.get_mut(&consumer.queue) else {
+        let is_interrupted = self.clients.is_interrupted(consumer.channel.connection);
+        let Some(queue) = self.queues.by_id.get_mut(&consumer.queue) else {
             return;
         };
         queue.consumers.remove(id);
@@ -193,13 +193,13 @@ impl Shard {
                 self.write_exact_marks(consumer.queue, cx.log);
             }
         }
-        self.schedule_queue(consumer.queue);
+        self.queues.schedule_queue(consumer.queue);
     }
 
     /// Removes the consumers of a queue that is about to be deleted. Returns the consumers whose
     /// connections support `basic.cancel` notifications.
     pub(super) fn take_consumers(&mut self, id: QueueId) -> Vec<Consumer> {
-        let queue = self.queues.get_mut(&id);
+        let queue = self.queues.by_id.get_mut(&id);
         let mut cancelled = Vec::new();
         for recipient in queue
             .map(|queue| queue.consumers.take_all())
@@ -209,11 +209,11 @@ impl Shard {
                 continue;
             };
             let key = consumer.channel;
-            let Some(channel) = self.channels.get_mut(&key) else {
+            let Some(channel) = self.clients.channels.get_mut(&key) else {
                 continue;
             };
             channel.consumers.remove(&consumer.tag);
-            if (self.connections.get(&key.connection)).is_some_and(|c| c.cancel_notify) {
+            if (self.clients.connections.get(&key.connection)).is_some_and(|c| c.cancel_notify) {
                 cancelled.push(consumer);
             }
         }
@@ -240,7 +240,7 @@ impl Shard {
         if prefetch_size != 0 {
             return Err(Refusal::PrefetchSize(prefetch_size));
         }
-        let Some(channel) = self.channels.get_mut(&key) else {
+        let Some(channel) = self.clients.channels.get_mut(&key) else {
             return Ok(());
         };
         if global {
@@ -261,9 +261,9 @@ impl Shard {
     /// Raises the limits of a channel's running consumers. Celery relies on this to receive more
     /// tasks while it holds some for later.
     fn raise_prefetch(&mut self, key: ChannelKey, prefetch: u64) {
-        let channel = self.channels.get(&key).into_iter();
+        let channel = self.clients.channels.get(&key).into_iter();
         for id in channel.flat_map(|channel| channel.consumers.values()) {
-            if let Some(consumer) = self.consumers.get_mut(id)
+            if let Some(consumer) = self.clients.consumers.get_mut(id)
                 && is_higher(prefetch, consumer.prefetch)
             {
                 consumer.prefetch = prefetch;

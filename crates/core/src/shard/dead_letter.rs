@@ -15,7 +15,7 @@ use menzil_model::{Fact, Message, QueueId, Sequence};
 use super::publish::{Admission, Pending};
 use super::reroute::moved_properties;
 use super::route::is_atomic;
-use super::{DiscardReason, Shard};
+use super::{DiscardReason, Queues, Shard};
 use crate::api::{ChannelKey, Context};
 use crate::delivery::{HeldPublish, ranges_of};
 use crate::headers::{Death, Notes, Reason, death, delay_of};
@@ -141,7 +141,7 @@ enum MoveResult {
 impl Shard {
     /// Resets the work budgets for a new call into the shard.
     pub(super) fn reset_call_budgets(&mut self) {
-        self.over_limit.reset_budget();
+        self.queues.over_limit.reset_budget();
         self.dead_letter_state.moves = MOVES_PER_CALL;
         self.dead_letter_state.bytes = MOVED_BYTES_PER_CALL;
     }
@@ -150,7 +150,7 @@ impl Shard {
     pub(super) fn resume_moves(&mut self, cx: &mut Context<'_>) {
         for queue in std::mem::take(&mut self.dead_letter_state.unfinished) {
             self.resume_parked(cx, queue);
-            self.schedule_queue(queue);
+            self.queues.schedule_queue(queue);
         }
     }
 
@@ -159,122 +159,6 @@ impl Shard {
         if !self.dead_letter_state.unfinished.contains(&id) {
             self.dead_letter_state.unfinished.push(id);
         }
-    }
-
-    /// Marks an unacknowledged entry for dead-lettering.
-    pub(super) fn mark_for_dead_letter(
-        &mut self,
-        (id, place): (QueueId, SlotIndex),
-        sequence: Sequence,
-        why: Reason,
-    ) {
-        let Some(queue) = self.queues.at_mut(place, id) else {
-            return;
-        };
-        queue
-            .pending_dead_letters
-            .get_or_insert_default()
-            .push(sequence, why);
-        queue.settled(sequence);
-        self.schedule_queue_at(id, place);
-    }
-
-    /// Marks ready entries for dead-lettering. The caller respects the limit on pending dead
-    /// letters.
-    pub(super) fn mark_ready_for_dead_letter(
-        &mut self,
-        id: QueueId,
-        mut sequences: Vec<Sequence>,
-        why: Reason,
-    ) {
-        let Some(queue) = self.queues.get_mut(&id) else {
-            return;
-        };
-        sequences.sort_unstable();
-        let dying = queue.pending_dead_letters.get_or_insert_default();
-        for sequence in &sequences {
-            dying.push(*sequence, why);
-        }
-        let ranges = ranges_of(sequences);
-        queue.index.take_for_dead_letter(&ranges);
-        if let Some(groups) = &mut queue.groups {
-            groups.remove_ranges(&ranges);
-        }
-    }
-
-    /// Applies a `PendingDeadLetters` fact, which marks entries for dead-lettering.
-    pub(super) fn apply_pending_dead_letters(&mut self, id: QueueId, why: Why, ranges: &[Range]) {
-        let (Some(queue), Some(reason)) = (self.queues.get_mut(&id), Reason::of(why)) else {
-            return;
-        };
-        let sequences = queue.index.take_for_dead_letter(ranges);
-        if let Some(groups) = &mut queue.groups {
-            groups.remove_ranges(ranges);
-        }
-        let dying = queue.pending_dead_letters.get_or_insert_default();
-        for sequence in sequences {
-            dying.push_recorded(sequence, reason);
-        }
-    }
-
-    /// Records, once per entry, which dead letters could not be moved immediately.
-    fn record_waiting_dead_letters(&mut self, id: QueueId, place: SlotIndex) {
-        let queue = self.queues.at_mut(place, id);
-        if let Some(queue) = queue
-            && let Some(dying) = queue.pending_dead_letters.as_deref_mut()
-        {
-            for (sequence, reason) in dying.take_unrecorded_if_blocked() {
-                if queue.index.is_durable(sequence) {
-                    self.settle_batch
-                        .add_dead_letter(id, sequence, reason.why());
-                }
-            }
-        }
-    }
-
-    /// Records all pending dead letters before a clean shutdown, so that they are not redelivered.
-    pub(super) fn record_pending_dead_letters(&mut self) {
-        for id in self.durable_queues() {
-            if let Some(queue) = self.queues.get_mut(&id)
-                && let Some(dying) = queue.pending_dead_letters.as_deref_mut()
-            {
-                for (sequence, reason) in dying.take_unrecorded() {
-                    if queue.index.is_durable(sequence) {
-                        self.settle_batch
-                            .add_dead_letter(id, sequence, reason.why());
-                    }
-                }
-            }
-        }
-    }
-
-    /// Marks entries at the head of a queue for dead-lettering while the queue exceeds its length
-    /// limit. Returns true if any were marked, so that the head has changed.
-    pub(super) fn dead_letter_overflow(&mut self, id: QueueId, place: SlotIndex) -> bool {
-        let Some(queue) = self.queues.at(place, id) else {
-            return false;
-        };
-        let room = queue.dead_letter_capacity();
-        if room == 0
-            || !queue.has_dead_letter_exchange()
-            || !queue.drops_head()
-            || !queue.would_exceed_limit(0, 0)
-        {
-            return false;
-        }
-        let (mut count, mut bytes) = (queue.index.ready_count(), queue.ready_weight());
-        let mut gone = Vec::new();
-        for item in queue.index.ready().take(room) {
-            if !queue.settings.exceeds_limit(count, bytes) {
-                break;
-            }
-            gone.push(item.sequence);
-            count -= 1;
-            bytes -= queue.weight_of_item(&item);
-        }
-        let sheds = !gone.is_empty();
-        self.mark_ready_for_dead_letter(id, gone, Reason::MaxLength);
-        sheds
     }
 
     /// Moves the dead letters that can be moved now. Returns true if the queue must be processed
@@ -286,17 +170,17 @@ impl Shard {
         place: SlotIndex,
     ) -> bool {
         let has_moved = self.move_dead_letters(cx, id, place);
-        self.record_waiting_dead_letters(id, place);
+        self.queues.record_waiting_dead_letters(id, place);
         has_moved
     }
 
     fn move_dead_letters(&mut self, cx: &mut Context<'_>, id: QueueId, place: SlotIndex) -> bool {
-        let mut moved = self.dead_letter_overflow(id, place);
-        if let Some(dying) = self.pending_dead_letters_mut(id, place) {
+        let mut moved = self.queues.dead_letter_overflow(id, place);
+        if let Some(dying) = self.queues.pending_dead_letters_mut(id, place) {
             dying.read_completed();
         }
         loop {
-            let Some(queue) = self.queues.at_mut(place, id) else {
+            let Some(queue) = self.queues.by_id.at_mut(place, id) else {
                 return false;
             };
             queue.pending_dead_letters.take_if(|dying| dying.len() == 0);
@@ -315,7 +199,8 @@ impl Shard {
                 remains @ (DeadLetterContent::Loading | DeadLetterContent::OnDisk) => {
                     let continues = dying.await_read(attempt, cx.now + RETRY_AFTER);
                     if matches!(remains, DeadLetterContent::OnDisk) {
-                        self.fetch_pending_dead_letters(cx, (id, place), attempt);
+                        self.queues
+                            .fetch_pending_dead_letters(cx, (id, place), attempt);
                     }
                     if !continues {
                         return moved;
@@ -324,11 +209,15 @@ impl Shard {
                 DeadLetterContent::InMemory(message) => {
                     self.dead_letter_state.spend(&message);
                     match self.dead_letter_entry(cx, (id, place), attempt, &message) {
-                        MoveResult::Done => self.remove_pending_dead_letter((id, place), attempt),
+                        MoveResult::Done => {
+                            self.queues.remove_pending_dead_letter((id, place), attempt);
+                        }
                         MoveResult::Refused(by) => {
-                            self.postpone_dead_letter(cx, (id, place), attempt, &by);
+                            self.queues
+                                .postpone_dead_letter(cx, (id, place), attempt, &by);
                             for by in by {
-                                let weight = self.queues.get(&by).map(|by| by.weight_of(&message));
+                                let weight =
+                                    self.queues.by_id.get(&by).map(|by| by.weight_of(&message));
                                 self.wait_for_capacity(by, id, weight.unwrap_or_default());
                             }
                         }
@@ -336,45 +225,6 @@ impl Shard {
                     moved = true;
                 }
             }
-        }
-    }
-
-    fn remove_pending_dead_letter(&mut self, (id, place): (QueueId, SlotIndex), attempt: Attempt) {
-        if let Some(dying) = self.pending_dead_letters_mut(id, place) {
-            dying.remove(attempt);
-        }
-    }
-
-    fn pending_dead_letters_mut(
-        &mut self,
-        id: QueueId,
-        place: SlotIndex,
-    ) -> Option<&mut PendingDeadLetters> {
-        self.queues
-            .at_mut(place, id)?
-            .pending_dead_letters
-            .as_deref_mut()
-    }
-
-    /// Postpones a refused dead letter; the entry stays in its queue until the retry.
-    fn postpone_dead_letter(
-        &mut self,
-        cx: &Context<'_>,
-        (id, place): (QueueId, SlotIndex),
-        attempt: Attempt,
-        by: &[QueueId],
-    ) {
-        let Some(queue) = self.queues.at_mut(place, id) else {
-            return;
-        };
-        let Some(dying) = queue.pending_dead_letters.as_deref_mut() else {
-            return;
-        };
-        if dying.is_unrecorded(attempt) && queue.index.is_durable(attempt.sequence) {
-            (self.settle_batch).add_dead_letter(id, attempt.sequence, attempt.reason.why());
-        }
-        for sequence in dying.postpone(attempt, by, cx.now + RETRY_AFTER) {
-            queue.index.evict_dead_letter(sequence);
         }
     }
 
@@ -391,13 +241,13 @@ impl Shard {
 
     /// If the queue has room now, wakes the source queues whose messages it refused.
     pub(super) fn wake_blocked_sources(&mut self, id: QueueId) {
-        let queue = self.queues.get(&id);
+        let queue = self.queues.by_id.get(&id);
         let fits = |bytes| queue.is_none_or(|queue| !queue.would_exceed_limit(1, bytes));
         let woken =
             (self.dead_letter_state.waiting).extract_if(.., |one| one.by == id && fits(one.weight));
         let woken: Vec<QueueId> = woken.map(|one| one.source).collect();
         for source in woken {
-            let Some(queue) = self.queues.get_mut(&source) else {
+            let Some(queue) = self.queues.by_id.get_mut(&source) else {
                 continue;
             };
             if let Some(dying) = queue.pending_dead_letters.as_deref_mut() {
@@ -406,37 +256,13 @@ impl Shard {
             if let Some(overdue) = queue.overdue.as_deref_mut() {
                 overdue.wake(id);
             }
-            self.schedule_queue(source);
+            self.queues.schedule_queue(source);
         }
     }
 
     /// Whether any source queue waits for room in a queue that refused its messages.
     pub(super) fn has_blocked_sources(&self) -> bool {
         !self.dead_letter_state.waiting.is_empty()
-    }
-
-    /// Requests a disk read of the messages that wait to be dead-lettered.
-    fn fetch_pending_dead_letters(
-        &mut self,
-        cx: &mut Context<'_>,
-        (id, place): (QueueId, SlotIndex),
-        attempt: Attempt,
-    ) {
-        let max = ReadLimits {
-            messages: RUN_MESSAGES_MAX,
-            bytes: self.content.read_batch_bytes(),
-            below: Sequence(u64::MAX),
-        };
-        let Some(queue) = self.queues.at_mut(place, id) else {
-            return;
-        };
-        let Some(dying) = queue.pending_dead_letters.as_deref() else {
-            return;
-        };
-        let wanted = queue
-            .index
-            .request_dead_letter_reads(dying.read_batch(attempt).into_iter(), max);
-        self.fetch(cx, id, wanted);
     }
 
     /// Dead-letters one entry.
@@ -448,7 +274,7 @@ impl Shard {
         message: &Message,
     ) -> MoveResult {
         let (sequence, reason) = (attempt.sequence, attempt.reason);
-        let Some(queue) = self.queues.at(place, id) else {
+        let Some(queue) = self.queues.by_id.at(place, id) else {
             return MoveResult::Done;
         };
         let annotated = super::requeue::annotated(queue, sequence, message);
@@ -460,7 +286,7 @@ impl Shard {
             .unacked_item(sequence)
             .filter(|item| item.is_stored());
         let chunks = item
-            .map(|item| self.chunks_to_share(item))
+            .map(|item| self.queues.chunks_to_share(item))
             .unwrap_or_default();
         let letters = queue.settings.dead_letters.as_deref();
         // An entry dropped by a length limit cannot wait in its queue.
@@ -479,7 +305,10 @@ impl Shard {
         let (held, intake, pending) =
             match self.route_dead_letter(cx, id, reason, (message, is_durable)) {
                 DeadLetterRoute::Queues { held, atomic } => {
-                    let dying = self.pending_dead_letters_mut(id, place).filter(|_| waits);
+                    let dying = self
+                        .queues
+                        .pending_dead_letters_mut(id, place)
+                        .filter(|_| waits);
                     let by = dying.map(|dying| dying.blocked_by(attempt, &held.targets));
                     if let Some(by) = by.filter(|by| !by.is_empty()) {
                         return MoveResult::Refused(by);
@@ -507,7 +336,7 @@ impl Shard {
             if waits {
                 return MoveResult::Refused(intake.refused_by.clone());
             }
-            self.counters.dead_letters_refused += 1;
+            self.queues.counters.dead_letters_refused += 1;
             self.record_discard(id, DiscardReason::DeadLetterRefused, 1);
         }
         self.schedule_refused_move(&intake, &held, None);
@@ -520,22 +349,22 @@ impl Shard {
     /// requeued in this call, and removes those that have expired or exceed the limit.
     pub(super) fn make_room(&mut self, cx: &mut Context<'_>, targets: &[QueueId]) {
         for id in targets {
-            let Some(place) = self.queues.slot_of(id) else {
+            let Some(place) = self.queues.by_id.slot_of(id) else {
                 continue;
             };
-            let queue = self.queues.at(place, *id);
+            let queue = self.queues.by_id.at(place, *id);
             let waits =
                 queue.is_some_and(|queue| queue.is_limited() && queue.index.ready_count() > 0);
             if waits {
-                if self.over_limit.is_suspended(*id) {
+                if self.queues.over_limit.is_suspended(*id) {
                     self.trim(cx, *id, place);
                     // Any resulting dead letters are moved when the queue is next processed.
-                    self.schedule_queue_at(*id, place);
+                    self.queues.schedule_queue_at(*id, place);
                 }
                 self.dispatch(cx, *id, place);
                 self.expire_now(cx, *id);
-                if self.dead_letter_overflow(*id, place) {
-                    self.schedule_queue_at(*id, place);
+                if self.queues.dead_letter_overflow(*id, place) {
+                    self.queues.schedule_queue_at(*id, place);
                 }
             }
         }
@@ -564,7 +393,7 @@ impl Shard {
             let letters = &mut self.dead_letter_state;
             let bytes = letters.refused_bytes + message.total_bytes();
             if letters.refused.len() >= REFUSED_MAX || bytes > REFUSED_BYTES_MAX {
-                self.counters.dead_letters_dropped += 1;
+                self.queues.counters.dead_letters_dropped += 1;
                 self.record_discard(*by, DiscardReason::DeadLetterBacklog, 1);
                 continue;
             }
@@ -620,7 +449,8 @@ impl Shard {
         if held.copies_left == 0
             && let Some(held) = self.dead_letter_state.held_nacks.remove(&id)
         {
-            self.confirm(cx, held.channel, Some(held.sequence), held.after, false);
+            self.queues
+                .confirm(cx, held.channel, Some(held.sequence), held.after, false);
         }
     }
 
@@ -652,7 +482,7 @@ impl Shard {
         self.make_room(cx, &held.targets);
         let intake = self.check_admission(cx, &held, atomic, &mut pending);
         if !intake.refused_by.is_empty() {
-            self.counters.dead_letters_refused += 1;
+            self.queues.counters.dead_letters_refused += 1;
             self.record_discard(id, DiscardReason::DeadLetterRefused, 1);
         }
         self.schedule_refused_move(&intake, &held, refused.nack_id);
@@ -662,7 +492,7 @@ impl Shard {
 
     /// Counts and reports a dead letter that has no queue to go to.
     fn drop_dead_letter(&mut self, source: QueueId, address: &DeadLetterRoute) {
-        self.counters.dead_letters_dropped += 1;
+        self.queues.counters.dead_letters_dropped += 1;
         let reason = match address {
             DeadLetterRoute::Cycle => DiscardReason::DeadLetterCycle,
             DeadLetterRoute::Unroutable | DeadLetterRoute::Queues { .. } => {
@@ -683,8 +513,8 @@ impl Shard {
         also: (Vec<Fact>, bool),
     ) -> u64 {
         if !intake.entries.is_empty() {
-            self.counters.dead_lettered += 1;
-            if let Some(queue) = self.queues.get_mut(&source) {
+            self.queues.counters.dead_lettered += 1;
+            if let Some(queue) = self.queues.by_id.get_mut(&source) {
                 queue.counters.dead_lettered += 1;
             }
         }
@@ -701,7 +531,7 @@ impl Shard {
         message: (&Message, bool),
     ) -> DeadLetterRoute {
         let mut targets = std::mem::take(&mut self.targets);
-        let queue = self.queues.get(&id);
+        let queue = self.queues.by_id.get(&id);
         let address = queue
             .map(|queue| self.find_dead_letter_route(cx, queue, (reason, message), &mut targets));
         self.targets = targets;
@@ -747,7 +577,11 @@ impl Shard {
                 return DeadLetterRoute::Cycle;
             }
             let is_onward = |id: &QueueId| {
-                let name = self.queues.get(id).map(|queue| &queue.definition.name);
+                let name = self
+                    .queues
+                    .by_id
+                    .get(id)
+                    .map(|queue| &queue.definition.name);
                 id.is_store()
                     || id.is_backlog()
                     || name.is_some_and(|name| !death::is_cycle(&properties, name))
@@ -763,5 +597,186 @@ impl Shard {
         held.targets.extend_from_slice(targets.stores());
         let atomic = is_atomic(&definition.arguments);
         DeadLetterRoute::Queues { held, atomic }
+    }
+}
+
+impl Queues {
+    /// Marks an unacknowledged entry for dead-lettering.
+    pub(super) fn mark_for_dead_letter(
+        &mut self,
+        (id, place): (QueueId, SlotIndex),
+        sequence: Sequence,
+        why: Reason,
+    ) {
+        let Some(queue) = self.by_id.at_mut(place, id) else {
+            return;
+        };
+        queue
+            .pending_dead_letters
+            .get_or_insert_default()
+            .push(sequence, why);
+        queue.settled(sequence);
+        self.schedule_queue_at(id, place);
+    }
+
+    /// Marks ready entries for dead-lettering. The caller respects the limit on pending dead
+    /// letters.
+    pub(super) fn mark_ready_for_dead_letter(
+        &mut self,
+        id: QueueId,
+        mut sequences: Vec<Sequence>,
+        why: Reason,
+    ) {
+        let Some(queue) = self.by_id.get_mut(&id) else {
+            return;
+        };
+        sequences.sort_unstable();
+        let dying = queue.pending_dead_letters.get_or_insert_default();
+        for sequence in &sequences {
+            dying.push(*sequence, why);
+        }
+        let ranges = ranges_of(sequences);
+        queue.index.take_for_dead_letter(&ranges);
+        if let Some(groups) = &mut queue.groups {
+            groups.remove_ranges(&ranges);
+        }
+    }
+
+    /// Applies a `PendingDeadLetters` fact, which marks entries for dead-lettering.
+    pub(super) fn apply_pending_dead_letters(&mut self, id: QueueId, why: Why, ranges: &[Range]) {
+        let (Some(queue), Some(reason)) = (self.by_id.get_mut(&id), Reason::of(why)) else {
+            return;
+        };
+        let sequences = queue.index.take_for_dead_letter(ranges);
+        if let Some(groups) = &mut queue.groups {
+            groups.remove_ranges(ranges);
+        }
+        let dying = queue.pending_dead_letters.get_or_insert_default();
+        for sequence in sequences {
+            dying.push_recorded(sequence, reason);
+        }
+    }
+
+    /// Records, once per entry, which dead letters could not be moved immediately.
+    fn record_waiting_dead_letters(&mut self, id: QueueId, place: SlotIndex) {
+        let queue = self.by_id.at_mut(place, id);
+        if let Some(queue) = queue
+            && let Some(dying) = queue.pending_dead_letters.as_deref_mut()
+        {
+            for (sequence, reason) in dying.take_unrecorded_if_blocked() {
+                if queue.index.is_durable(sequence) {
+                    self.settle_batch
+                        .add_dead_letter(id, sequence, reason.why());
+                }
+            }
+        }
+    }
+
+    /// Records all pending dead letters before a clean shutdown, so that they are not redelivered.
+    pub(super) fn record_pending_dead_letters(&mut self) {
+        for id in self.durable_queues() {
+            if let Some(queue) = self.by_id.get_mut(&id)
+                && let Some(dying) = queue.pending_dead_letters.as_deref_mut()
+            {
+                for (sequence, reason) in dying.take_unrecorded() {
+                    if queue.index.is_durable(sequence) {
+                        self.settle_batch
+                            .add_dead_letter(id, sequence, reason.why());
+                    }
+                }
+            }
+        }
+    }
+
+    /// Marks entries at the head of a queue for dead-lettering while the queue exceeds its length
+    /// limit. Returns true if any were marked, so that the head has changed.
+    pub(super) fn dead_letter_overflow(&mut self, id: QueueId, place: SlotIndex) -> bool {
+        let Some(queue) = self.by_id.at(place, id) else {
+            return false;
+        };
+        let room = queue.dead_letter_capacity();
+        if room == 0
+            || !queue.has_dead_letter_exchange()
+            || !queue.drops_head()
+            || !queue.would_exceed_limit(0, 0)
+        {
+            return false;
+        }
+        let (mut count, mut bytes) = (queue.index.ready_count(), queue.ready_weight());
+        let mut gone = Vec::new();
+        for item in queue.index.ready().take(room) {
+            if !queue.settings.exceeds_limit(count, bytes) {
+                break;
+            }
+            gone.push(item.sequence);
+            count -= 1;
+            bytes -= queue.weight_of_item(&item);
+        }
+        let sheds = !gone.is_empty();
+        self.mark_ready_for_dead_letter(id, gone, Reason::MaxLength);
+        sheds
+    }
+
+    fn remove_pending_dead_letter(&mut self, (id, place): (QueueId, SlotIndex), attempt: Attempt) {
+        if let Some(dying) = self.pending_dead_letters_mut(id, place) {
+            dying.remove(attempt);
+        }
+    }
+
+    fn pending_dead_letters_mut(
+        &mut self,
+        id: QueueId,
+        place: SlotIndex,
+    ) -> Option<&mut PendingDeadLetters> {
+        self.by_id
+            .at_mut(place, id)?
+            .pending_dead_letters
+            .as_deref_mut()
+    }
+
+    /// Postpones a refused dead letter; the entry stays in its queue until the retry.
+    fn postpone_dead_letter(
+        &mut self,
+        cx: &Context<'_>,
+        (id, place): (QueueId, SlotIndex),
+        attempt: Attempt,
+        by: &[QueueId],
+    ) {
+        let Some(queue) = self.by_id.at_mut(place, id) else {
+            return;
+        };
+        let Some(dying) = queue.pending_dead_letters.as_deref_mut() else {
+            return;
+        };
+        if dying.is_unrecorded(attempt) && queue.index.is_durable(attempt.sequence) {
+            (self.settle_batch).add_dead_letter(id, attempt.sequence, attempt.reason.why());
+        }
+        for sequence in dying.postpone(attempt, by, cx.now + RETRY_AFTER) {
+            queue.index.evict_dead_letter(sequence);
+        }
+    }
+
+    /// Requests a disk read of the messages that wait to be dead-lettered.
+    fn fetch_pending_dead_letters(
+        &mut self,
+        cx: &mut Context<'_>,
+        (id, place): (QueueId, SlotIndex),
+        attempt: Attempt,
+    ) {
+        let max = ReadLimits {
+            messages: RUN_MESSAGES_MAX,
+            bytes: self.content.read_batch_bytes(),
+            below: Sequence(u64::MAX),
+        };
+        let Some(queue) = self.by_id.at_mut(place, id) else {
+            return;
+        };
+        let Some(dying) = queue.pending_dead_letters.as_deref() else {
+            return;
+        };
+        let wanted = queue
+            .index
+            .request_dead_letter_reads(dying.read_batch(attempt).into_iter(), max);
+        self.fetch(cx, id, wanted);
     }
 }

@@ -5,7 +5,7 @@ use menzil_model::fact::{Keys, MessageKey};
 use menzil_model::{Map, QueueId};
 use smallvec::SmallVec;
 
-use super::Shard;
+use super::Queues;
 use crate::delivery::HeldPublish;
 use crate::queue::key_of;
 
@@ -47,14 +47,14 @@ impl PendingKeys {
     }
 }
 
-impl Shard {
+impl Queues {
     /// Returns the message's deduplication key in a queue, if the queue deduplicates.
     pub(super) fn deduplication_key(
         &self,
         queue: QueueId,
         held: &HeldPublish,
     ) -> Option<MessageKey> {
-        let rule = self.queues.get(&queue)?.settings.deduplication.as_deref()?;
+        let rule = self.by_id.get(&queue)?.settings.deduplication.as_deref()?;
         if held.is_moved {
             return None;
         }
@@ -71,7 +71,7 @@ impl Shard {
         durable: bool,
         pending: &PendingKeys,
     ) -> Option<u64> {
-        let queue = self.queues.get(&id)?;
+        let queue = self.by_id.get(&id)?;
         let rule = queue.settings.deduplication.as_deref()?;
         let among = |is_durable| {
             let pending = pending.0.get(&(id, is_durable));
@@ -91,7 +91,7 @@ impl Shard {
     pub(super) fn count_duplicates(&mut self, duplicates: &Duplicates) {
         for id in &duplicates.queues {
             self.counters.deduplicated += 1;
-            if let Some(queue) = self.queues.get_mut(id) {
+            if let Some(queue) = self.by_id.get_mut(id) {
                 queue.counters.deduplicated += 1;
             }
         }

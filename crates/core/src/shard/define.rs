@@ -319,7 +319,7 @@ impl Shard {
         (declare, before): (&QueueDeclare, Option<&QueueDeclare>),
     ) -> Result<(), Refusal> {
         let id = self.topology.queue(declare.queue.as_bytes());
-        if let Some(queue) = id.and_then(|id| self.queues.get(&id)) {
+        if let Some(queue) = id.and_then(|id| self.queues.by_id.get(&id)) {
             if queue.owner.is_some() {
                 return Err(Refusal::Locked(declare.queue.clone()));
             }

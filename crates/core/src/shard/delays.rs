@@ -8,8 +8,8 @@ use std::sync::Arc;
 use menzil_model::fact::{Entries, ExchangeDefinition, Origin, Why};
 use menzil_model::{Name, QueueId, Sequence, StorePurpose};
 
-use super::Shard;
 use super::due::settled;
+use super::{Queues, Shard};
 use crate::api::{Context, Effects, Log};
 use crate::queue::{Item, Queue, Role, time_of};
 
@@ -70,27 +70,14 @@ impl Shard {
     /// Creates the delay store of an exchange that supports delayed messages.
     pub(super) fn apply_delays_declared(&mut self, exchange: &ExchangeDefinition) {
         let id = QueueId::store_of(exchange.id, StorePurpose::Delay);
-        if exchange.delays() && !self.queues.contains_key(&id) {
+        if exchange.delays() && !self.queues.by_id.contains_key(&id) {
             let (entries, shelf) = (
                 self.settings.index_page_entries,
-                Arc::clone(&self.page_budget),
+                Arc::clone(&self.queues.page_budget),
             );
             let queue = Queue::delay_store(exchange, entries, shelf);
-            self.add_queue(queue);
+            self.queues.add_queue(queue);
         }
-    }
-
-    /// Counts the entries that are added to delay stores.
-    pub(super) fn count_delayed(&mut self, entries: &Entries) {
-        for entry in entries.iter().filter(|entry| entry.queue.is_store()) {
-            let delays = self.queues.get(&entry.queue).is_some_and(Queue::delays);
-            self.counters.delayed += u64::from(delays);
-        }
-    }
-
-    pub(super) fn exchange_of_store(&self, id: QueueId) -> Name {
-        let queue = self.queues.get(&id);
-        queue.map_or_else(Name::empty, |queue| queue.definition.name.clone())
     }
 
     /// Takes a bounded sample of the delayed messages that were unroutable or refused since the
@@ -101,7 +88,7 @@ impl Shard {
 
     /// Returns the statistics of each delay store, sorted by exchange name.
     pub fn delays(&self) -> Vec<DelaySummary> {
-        let stores = self.queues.values().filter(|queue| queue.delays());
+        let stores = self.queues.by_id.values().filter(|queue| queue.delays());
         let mut all: Vec<_> = stores
             .map(|queue| DelaySummary {
                 exchange: queue.definition.name.clone(),
@@ -118,7 +105,7 @@ impl Shard {
     fn delay_store(&self, exchange: &[u8]) -> Option<(QueueId, &Queue)> {
         let exchange = self.topology.exchange(exchange)?;
         let id = QueueId::store_of(exchange.id, StorePurpose::Delay);
-        Some((id, self.queues.get(&id)?))
+        Some((id, self.queues.by_id.get(&id)?))
     }
 
     /// Lists up to `count` delayed messages with a sequence above `after`, in order of due time.
@@ -168,12 +155,27 @@ impl Shard {
             return false;
         }
         let durable = queue.is_durable();
-        self.counters.delays_cancelled += 1;
+        self.queues.counters.delays_cancelled += 1;
         self.record_lazy(cx.log, settled(id, number, Why::Purged), durable);
-        self.schedule_queue(id);
+        self.queues.schedule_queue(id);
         self.process_pending(&mut cx);
         self.finish(cx.log);
         true
+    }
+}
+
+impl Queues {
+    /// Counts the entries that are added to delay stores.
+    pub(super) fn count_delayed(&mut self, entries: &Entries) {
+        for entry in entries.iter().filter(|entry| entry.queue.is_store()) {
+            let delays = self.by_id.get(&entry.queue).is_some_and(Queue::delays);
+            self.counters.delayed += u64::from(delays);
+        }
+    }
+
+    pub(super) fn exchange_of_store(&self, id: QueueId) -> Name {
+        let queue = self.by_id.get(&id);
+        queue.map_or_else(Name::empty, |queue| queue.definition.name.clone())
     }
 }
 

@@ -6,7 +6,7 @@ use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
 use super::requeue::delivered_properties;
 use super::watch::Watch;
-use super::{Connection, Shard};
+use super::{Clients, Connection, Shard};
 use crate::api::forwarding::SYNC_PERIOD;
 use crate::api::{ChannelKey, Context, Delivering, DeliveryContent, credit_bytes};
 use crate::delivery::{Channel, Consumer, ConsumerId, ConsumerRef, Delivery};
@@ -217,22 +217,9 @@ impl<'a> DeliveryTarget<'a> {
 }
 
 impl Shard {
-    /// Whether the consumer has capacity for another delivery.
-    pub(super) fn can_take(&self, consumer: &Consumer) -> bool {
-        self.consumer_lookup().can_take(consumer)
-    }
-
-    pub(super) fn consumer_lookup(&self) -> ConsumerLookup<'_, '_> {
-        ConsumerLookup {
-            consumers: &self.consumers,
-            connections: &self.connections,
-            channels: &self.channels,
-        }
-    }
-
     /// Delivers until the queue is empty, no consumer has capacity, or the head is not in memory.
     pub(super) fn dispatch(&mut self, cx: &mut Context<'_>, id: QueueId, place: SlotIndex) {
-        if self.over_limit.is_suspended(id) {
+        if self.queues.over_limit.is_suspended(id) {
             return;
         }
         loop {
@@ -246,7 +233,7 @@ impl Shard {
                 }
                 DispatchStop::AdvanceMark(sequence) => self.advance_delivery_mark(cx, id, sequence),
                 DispatchStop::Fetch { waits } => {
-                    self.fetch_next_messages(cx, id);
+                    self.queues.fetch_next_messages(cx, id);
                     if waits {
                         return self.reserve_for_head(id, place);
                     }
@@ -257,9 +244,9 @@ impl Shard {
 
     /// Reserves capacity for the next consumer while the head's message is read from disk.
     fn reserve_for_head(&mut self, id: QueueId, place: SlotIndex) {
-        if let Some(queue) = self.queues.at(place, id)
+        if let Some(queue) = self.queues.by_id.at(place, id)
             && let Some((head, ContentState::Loading)) = queue.index.next()
-            && let Some((_, taker, _)) = self.consumer_lookup().find(queue)
+            && let Some((_, taker, _)) = self.clients.consumer_lookup().find(queue)
         {
             self.reserve_for_consumer(taker, head.extent.total_bytes);
         }
@@ -275,13 +262,14 @@ impl Shard {
     ) -> DispatchStop {
         let Some(queue) = self
             .queues
+            .by_id
             .at_mut(place, id)
             .filter(|one| !one.role.is_stream())
         else {
             return DispatchStop::End;
         };
         if queue.consumers.has_dispatch_rules() {
-            let consumers = &self.consumers;
+            let consumers = &self.clients.consumers;
             queue.consumers.elect(|taker| {
                 let consumer = consumers.at(taker.slot, taker.consumer);
                 consumer.is_some_and(|consumer| consumer.unsettled > 0)
@@ -296,9 +284,9 @@ impl Shard {
                 return halt.unwrap_or(DispatchStop::End);
             }
             let takers = ConsumerLookup {
-                consumers: &self.consumers,
-                connections: &self.connections,
-                channels: &self.channels,
+                consumers: &self.clients.consumers,
+                connections: &self.clients.connections,
+                channels: &self.clients.channels,
             };
             let Some((at, taker, _)) = takers.find(queue) else {
                 return DispatchStop::End;
@@ -312,20 +300,20 @@ impl Shard {
             let is_alone = queue.consumers.eligible().len() == 1;
             let Some(mut receiver) = DeliveryTarget::find(
                 taker,
-                &mut self.consumers,
-                &mut self.connections,
-                &mut self.channels,
+                &mut self.clients.consumers,
+                &mut self.clients.connections,
+                &mut self.clients.channels,
             ) else {
                 return DispatchStop::End;
             };
             let mut outcome = DeliveryContext {
-                counters: &mut self.counters,
-                unarmed: &mut self.pending_ack_timers,
+                counters: &mut self.queues.counters,
+                unarmed: &mut self.clients.pending_ack_timers,
                 watch: &mut self.watch,
                 settled: SettleContext {
-                    releases: &mut self.releases,
-                    pool: &mut self.pool,
-                    settle_batch: &mut self.settle_batch,
+                    releases: &mut self.queues.releases,
+                    pool: &mut self.queues.pool,
+                    settle_batch: &mut self.queues.settle_batch,
                 },
             };
             loop {
@@ -351,13 +339,13 @@ impl Shard {
     ) -> bool {
         let Some(mut receiver) = DeliveryTarget::find(
             taker,
-            &mut self.consumers,
-            &mut self.connections,
-            &mut self.channels,
+            &mut self.clients.consumers,
+            &mut self.clients.connections,
+            &mut self.clients.channels,
         ) else {
             return false;
         };
-        let Some(queue) = self.queues.at_mut(place, id) else {
+        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
             return false;
         };
         let Some(taken) = queue.index.take_for_delivery(sequence) else {
@@ -368,13 +356,13 @@ impl Shard {
             groups.record_delivery(sequence, group, holder);
         }
         let mut outcome = DeliveryContext {
-            counters: &mut self.counters,
-            unarmed: &mut self.pending_ack_timers,
+            counters: &mut self.queues.counters,
+            unarmed: &mut self.clients.pending_ack_timers,
             watch: &mut self.watch,
             settled: SettleContext {
-                releases: &mut self.releases,
-                pool: &mut self.pool,
-                settle_batch: &mut self.settle_batch,
+                releases: &mut self.queues.releases,
+                pool: &mut self.queues.pool,
+                settle_batch: &mut self.queues.settle_batch,
             },
         };
         receiver.send_delivery(cx, (queue, place), &mut outcome, taken);
@@ -383,25 +371,19 @@ impl Shard {
 
     /// Registers a delivery as unacknowledged by its consumer.
     pub(super) fn track_unacked(&mut self, now: u64, taker: ConsumerRef, delivery: Delivery) {
-        let Some(consumer) = self.consumers.at_mut(taker.slot, taker.consumer) else {
+        let Some(consumer) = self.clients.consumers.at_mut(taker.slot, taker.consumer) else {
             return;
         };
         let is_unarmed = consumer.record_delivery(delivery.tag, now);
         let (place, key) = (consumer.channel_slot, consumer.channel);
         if is_unarmed {
-            self.pending_ack_timers.push(taker.consumer);
-            self.schedule_queue_at(delivery.queue, delivery.queue_slot);
+            self.clients.pending_ack_timers.push(taker.consumer);
+            self.queues
+                .schedule_queue_at(delivery.queue, delivery.queue_slot);
         }
-        if let Some(channel) = self.channels.at_mut(place, key) {
+        if let Some(channel) = self.clients.channels.at_mut(place, key) {
             channel.consumer_unacked += 1;
             channel.deliveries.insert(delivery);
-        }
-    }
-
-    /// Charges a message against the connection's credit.
-    pub(super) fn charge_credit(&mut self, connection: ConnectionId, message: &Message) {
-        if let Some(connection) = self.connections.get_mut(&connection) {
-            connection.spend(credit_bytes(message));
         }
     }
 
@@ -414,7 +396,7 @@ impl Shard {
         (id, place): (QueueId, SlotIndex),
         which: Option<(Sequence, Group)>,
     ) -> Option<(Item, u64, Option<Arc<Message>>)> {
-        let queue = self.queues.at_mut(place, id)?;
+        let queue = self.queues.by_id.at_mut(place, id)?;
         let item = match which {
             None => queue.index.head().copied(),
             Some((sequence, _)) => queue.index.entry(sequence).map(|(item, ..)| item),
@@ -423,7 +405,7 @@ impl Shard {
         if durable && queue.mark.due(sequence).is_some() {
             self.advance_delivery_mark(cx, id, sequence);
         }
-        let queue = self.queues.at_mut(place, id)?;
+        let queue = self.queues.by_id.at_mut(place, id)?;
         let (item, content) = match which {
             None => queue.index.take_head()?,
             Some(_) => queue.index.take_for_delivery(sequence)?,
@@ -431,7 +413,7 @@ impl Shard {
         if let (Some((_, group)), Some(groups)) = (which, &mut queue.groups) {
             groups.record_delivery(sequence, group, None);
         }
-        queue.count_delivery(&item, &mut self.counters);
+        queue.count_delivery(&item, &mut self.queues.counters);
         Some((item, queue.delivered(&item), content))
     }
 
@@ -442,7 +424,7 @@ impl Shard {
         id: QueueId,
         sequence: Sequence,
     ) {
-        let Some(queue) = self.queues.get_mut(&id) else {
+        let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return;
         };
         // Consumers that keep up must not wait for a sync before each of their first messages.
@@ -451,6 +433,28 @@ impl Shard {
         }
         if let Some(below) = queue.mark.due(sequence) {
             self.record(cx, Fact::Delivering { queue: id, below }, true);
+        }
+    }
+}
+
+impl Clients {
+    /// Whether the consumer has capacity for another delivery.
+    pub(super) fn can_take(&self, consumer: &Consumer) -> bool {
+        self.consumer_lookup().can_take(consumer)
+    }
+
+    pub(super) fn consumer_lookup(&self) -> ConsumerLookup<'_, '_> {
+        ConsumerLookup {
+            consumers: &self.consumers,
+            connections: &self.connections,
+            channels: &self.channels,
+        }
+    }
+
+    /// Charges a message against the connection's credit.
+    pub(super) fn charge_credit(&mut self, connection: ConnectionId, message: &Message) {
+        if let Some(connection) = self.connections.get_mut(&connection) {
+            connection.spend(credit_bytes(message));
         }
     }
 }

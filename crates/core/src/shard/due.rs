@@ -16,12 +16,12 @@ use std::sync::Arc;
 use menzil_model::fact::{Entry, Published, Range, Ranges, Why};
 use menzil_model::{Fact, Message, Name, QueueId, Sequence};
 
-use super::Shard;
 use super::delays::UnroutableDelayed;
 use super::publish::{Admission, Pending, extent_of};
 use super::reroute::moved_properties;
 use super::route::is_atomic;
 use super::session::{Subscribers, with_topic_notes};
+use super::{Queues, Shard};
 use crate::api::Context;
 use crate::arguments::parse_expiration;
 use crate::delivery::HeldPublish;
@@ -122,7 +122,7 @@ impl Shard {
             messages: SENT_PER_CALL,
             bytes: SENT_BYTES_PER_CALL,
         };
-        let queue = self.queues.get(&id);
+        let queue = self.queues.by_id.get(&id);
         if queue.is_some_and(|queue| queue.unused_since <= cx.now)
             && self.send_overdue(cx, id, &mut room)
         {
@@ -133,7 +133,7 @@ impl Shard {
     /// Retries refused messages. Returns false if retries remain that must precede newer messages.
     fn send_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, room: &mut SendBudget) -> bool {
         loop {
-            let Some(queue) = self.queues.get_mut(&id) else {
+            let Some(queue) = self.queues.by_id.get_mut(&id) else {
                 return false;
             };
             let Some(overdue) = queue.overdue.as_deref_mut() else {
@@ -153,7 +153,7 @@ impl Shard {
                 }
                 DeadLetterContent::OnDisk => {
                     overdue.await_read(by, cx.now + RETRY_AFTER);
-                    self.fetch_overdue(cx, id, by);
+                    self.queues.fetch_overdue(cx, id, by);
                     continue;
                 }
                 // The message was cancelled.
@@ -170,48 +170,27 @@ impl Shard {
             }
             match self.route_due_message(cx, id, item, &message) {
                 SendResult::Removed => {
-                    if let Some(overdue) = self.overdue_mut(id) {
+                    if let Some(overdue) = self.queues.overdue_mut(id) {
                         overdue.set(sequence, &[], 0);
                     }
                 }
                 SendResult::Refused(left) => {
                     self.mark_overdue(cx, id, sequence, &left);
                     if left.contains(&by) {
-                        self.postpone_overdue(cx, id, by);
+                        self.queues.postpone_overdue(cx, id, by);
                     }
                 }
                 SendResult::DiskFull => {
-                    self.wait_for_disk(cx, id);
+                    self.queues.wait_for_disk(cx, id);
                     return false;
                 }
             }
         }
     }
 
-    fn overdue_mut(&mut self, id: QueueId) -> Option<&mut Overdue> {
-        self.queues.get_mut(&id)?.overdue.as_deref_mut()
-    }
-
-    /// Postpones the messages that wait for the queue `by`, which refused the first one again.
-    fn postpone_overdue(&mut self, cx: &Context<'_>, id: QueueId, by: QueueId) {
-        if let Some(queue) = self.queues.get_mut(&id)
-            && let Some(overdue) = queue.overdue.as_deref_mut()
-        {
-            for sequence in overdue.postpone(by, cx.now + RETRY_AFTER) {
-                queue.index.evict_dead_letter(sequence);
-            }
-        }
-    }
-
-    fn wait_for_disk(&mut self, cx: &Context<'_>, id: QueueId) {
-        if let Some(queue) = self.queues.get_mut(&id) {
-            queue.unused_since = cx.now + RETRY_AFTER;
-        }
-    }
-
     fn send_ready(&mut self, cx: &mut Context<'_>, id: QueueId, room: &mut SendBudget) {
         loop {
-            let Some(queue) = self.queues.get(&id) else {
+            let Some(queue) = self.queues.by_id.get(&id) else {
                 return;
             };
             if queue.overdue.as_deref().is_some_and(Overdue::is_full) {
@@ -225,16 +204,20 @@ impl Shard {
                 ContentState::Loading => return,
                 ContentState::OnDisk => {
                     if due_at <= cx.now.saturating_add(READ_AHEAD) {
-                        self.fetch_next_messages(cx, id);
+                        self.queues.fetch_next_messages(cx, id);
                     }
                     return;
                 }
                 ContentState::InMemory => {}
             }
             if queue.index.needs_read_ahead() {
-                self.fetch_next_messages(cx, id);
+                self.queues.fetch_next_messages(cx, id);
             }
-            let content = self.queues.get(&id).and_then(|queue| queue.index.content());
+            let content = self
+                .queues
+                .by_id
+                .get(&id)
+                .and_then(|queue| queue.index.content());
             let Some(message) = content.filter(|_| due_at <= cx.now).cloned() else {
                 return;
             };
@@ -250,30 +233,11 @@ impl Shard {
                     self.mark_overdue(cx, id, item.sequence, &left);
                 }
                 SendResult::DiskFull => {
-                    self.wait_for_disk(cx, id);
+                    self.queues.wait_for_disk(cx, id);
                     return;
                 }
             }
         }
-    }
-
-    /// Requests a disk read of the next messages that wait for the queue `by`.
-    fn fetch_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, by: QueueId) {
-        let max = ReadLimits {
-            messages: SENT_PER_CALL,
-            bytes: self.content.read_batch_bytes(),
-            below: Sequence(u64::MAX),
-        };
-        let Some(queue) = self.queues.get_mut(&id) else {
-            return;
-        };
-        let run = queue
-            .overdue
-            .as_deref()
-            .map(|overdue| overdue.read_batch(by));
-        let run = run.unwrap_or_default().into_iter();
-        let wanted = queue.index.request_dead_letter_reads(run, max);
-        self.fetch(cx, id, wanted);
     }
 
     /// Moves a refused message out of the ready entries, so that it does not block later ones.
@@ -284,7 +248,7 @@ impl Shard {
         sequence: Sequence,
         left: &[QueueId],
     ) {
-        let Some(queue) = self.queues.get_mut(&id) else {
+        let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return;
         };
         if !queue.index.is_unacked(sequence) {
@@ -310,11 +274,11 @@ impl Shard {
             self.drop_unroutable_delayed(cx, id, item, message);
             return SendResult::Removed;
         };
-        if self.is_persistent(&route.held) && !cx.log.has_room(message.total_bytes()) {
+        if self.queues.is_persistent(&route.held) && !cx.log.has_room(message.total_bytes()) {
             return SendResult::DiskFull;
         }
         let target_count = route.held.targets.len();
-        let mut left = self.take_blocked(id, item.sequence, &mut route);
+        let mut left = self.queues.take_blocked(id, item.sequence, &mut route);
         if !left.is_empty() && (route.atomic || route.held.targets.is_empty()) {
             return SendResult::Refused(left);
         }
@@ -322,7 +286,7 @@ impl Shard {
         let mut pending = Pending::default();
         self.make_room(cx, &held.targets);
         let intake = self.check_admission(cx, held, route.atomic, &mut pending);
-        left.extend(self.remaining_queues(&intake, route.atomic));
+        left.extend(self.queues.remaining_queues(&intake, route.atomic));
         let notes = Notes::of(&held.message).with_pending_queues(&left);
         let stays = route.atomic
             || left.len() == target_count
@@ -331,20 +295,20 @@ impl Shard {
         if !left.is_empty() && stays {
             return SendResult::Refused(left);
         }
-        self.counters.routed += u64::from(!route.is_remainder && intake.reaches_a_queue());
+        self.queues.counters.routed += u64::from(!route.is_remainder && intake.reaches_a_queue());
         self.record_if_captured(cx.now, None, held);
-        pending.chunks = self.chunks_to_share(&item);
+        pending.chunks = self.queues.chunks_to_share(&item);
         self.schedule_refused_move(&intake, held, None);
         let gone = settled(id, item.sequence, Why::Acknowledged);
         let also = if left.is_empty() {
-            self.counters.undelayed += 1;
+            self.queues.counters.undelayed += 1;
             (vec![gone], item.durable)
         } else {
             if item.durable {
                 self.persist_queue_ids(cx, &left);
             }
             let rest = route.held.message.as_ref().clone().with_notes(&notes);
-            let (rest, durable) = self.remainder_fact(cx, (id, item), rest);
+            let (rest, durable) = self.queues.remainder_fact(cx, (id, item), rest);
             (vec![gone, rest], item.durable || durable)
         };
         self.enqueue_message(cx, route.held.message, intake, &pending, also);
@@ -355,69 +319,17 @@ impl Shard {
         }
     }
 
-    /// Removes and returns the target queues for which an earlier message is still waiting.
-    fn take_blocked(&self, id: QueueId, sequence: Sequence, route: &mut DueRoute) -> Vec<QueueId> {
-        let queue = self.queues.get(&id);
-        let Some(overdue) = queue.and_then(|queue| queue.overdue.as_deref()) else {
-            return Vec::new();
-        };
-        let targets = &mut route.held.targets;
-        if route.atomic {
-            return overdue.blocking_targets(sequence, targets);
-        }
-        (targets.extract_if(.., |by| overdue.has_earlier_message(*by, sequence))).collect()
-    }
-
     /// Persists the id counters if a queue in `ids` is transient. Notes refer to queues by id, and
     /// a transient queue's id would otherwise be reused after a crash.
     fn persist_queue_ids(&mut self, cx: &mut Context<'_>, ids: &[QueueId]) {
         if !ids
             .iter()
-            .filter_map(|id| self.queues.get(id))
+            .filter_map(|id| self.queues.by_id.get(id))
             .all(Queue::is_durable)
         {
             let (exchange, queue) = (self.next_exchange, self.next_queue);
             self.record(cx, Fact::Numbering { exchange, queue }, true);
         }
-    }
-
-    /// Returns the queues that must still get the message. A queue that refused it and dead-letters
-    /// it is excluded, unless routing is atomic.
-    fn remaining_queues(&self, intake: &Admission, atomic: bool) -> Vec<QueueId> {
-        let refused = intake.refused_by.iter().copied();
-        let is_left = |id: &QueueId| {
-            let queue = self.queues.get(id);
-            let dies = intake.dead_letters.contains(id)
-                && queue.is_some_and(Queue::has_dead_letter_exchange);
-            queue.is_some() && (atomic || !dies)
-        };
-        refused.filter(is_left).collect()
-    }
-
-    /// Builds the fact that keeps the message at its sequence in the store for the remaining
-    /// queues. Also returns whether the fact is durable.
-    fn remainder_fact(
-        &self,
-        cx: &mut Context<'_>,
-        (id, item): (QueueId, Item),
-        message: Message,
-    ) -> (Fact, bool) {
-        let queue = self.queues.get(&id);
-        let durable = queue.is_some_and(Queue::is_durable);
-        let extent = extent_of(cx, &message, self.chunks_to_share(&item), durable.into());
-        let entry = Entry {
-            queue: id,
-            sequence: item.sequence,
-            expires_at: None,
-            durable,
-        };
-        let published = Published {
-            message: Some(Arc::new(message)),
-            extent,
-            entries: std::iter::once(entry).collect(),
-            keys: None,
-        };
-        (Fact::Published(published), durable)
     }
 
     /// Rewrites and routes a due message. Returns `None` if no queue or store matches.
@@ -438,7 +350,9 @@ impl Shard {
         let mut found = Subscribers::default();
         let queues = if is_rest {
             let queues = notes.pending_queues();
-            queues.filter(|id| self.queues.contains_key(id)).collect()
+            queues
+                .filter(|id| self.queues.by_id.contains_key(id))
+                .collect()
         } else {
             let keys = RoutingKeys::new(message.routing_key(), &properties).ok()?;
             let keys = keys.and(notes.keys());
@@ -499,12 +413,12 @@ impl Shard {
         item: Item,
         message: &Message,
     ) {
-        self.counters.undelayed += 1;
+        self.queues.counters.undelayed += 1;
         // A message that some queues accepted is not unroutable: its remaining queues were deleted.
         if Notes::of(message).pending_queues().next().is_none() {
-            self.counters.unroutable_delayed += 1;
+            self.queues.counters.unroutable_delayed += 1;
             self.sample_unroutable_delayed(id, item, message, false);
-            let exchange = self.exchange_of_store(id);
+            let exchange = self.queues.exchange_of_store(id);
             self.record_unroutable_delayed(cx.now, &exchange, message);
             let source = super::DiscardSource::Exchange(exchange);
             self.record_discard_from(source, super::DiscardReason::DelayedUnroutable, 1);
@@ -514,7 +428,7 @@ impl Shard {
     }
 
     fn count_refused(&mut self, id: QueueId, item: Item, message: &Message) {
-        self.counters.delays_refused += 1;
+        self.queues.counters.delays_refused += 1;
         self.sample_unroutable_delayed(id, item, message, true);
     }
 
@@ -527,13 +441,107 @@ impl Shard {
     ) {
         if self.unroutable_delayed.len() < UNROUTABLE_DELAYED_MAX {
             self.unroutable_delayed.push(UnroutableDelayed {
-                exchange: self.exchange_of_store(id),
+                exchange: self.queues.exchange_of_store(id),
                 routing_key: Name::cut(message.routing_key()),
                 due_at: time_of(item.sequence),
                 body_bytes: item.extent.body_bytes,
                 refused,
             });
         }
+    }
+}
+
+impl Queues {
+    fn overdue_mut(&mut self, id: QueueId) -> Option<&mut Overdue> {
+        self.by_id.get_mut(&id)?.overdue.as_deref_mut()
+    }
+
+    /// Postpones the messages that wait for the queue `by`, which refused the first one again.
+    fn postpone_overdue(&mut self, cx: &Context<'_>, id: QueueId, by: QueueId) {
+        if let Some(queue) = self.by_id.get_mut(&id)
+            && let Some(overdue) = queue.overdue.as_deref_mut()
+        {
+            for sequence in overdue.postpone(by, cx.now + RETRY_AFTER) {
+                queue.index.evict_dead_letter(sequence);
+            }
+        }
+    }
+
+    fn wait_for_disk(&mut self, cx: &Context<'_>, id: QueueId) {
+        if let Some(queue) = self.by_id.get_mut(&id) {
+            queue.unused_since = cx.now + RETRY_AFTER;
+        }
+    }
+
+    /// Requests a disk read of the next messages that wait for the queue `by`.
+    fn fetch_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, by: QueueId) {
+        let max = ReadLimits {
+            messages: SENT_PER_CALL,
+            bytes: self.content.read_batch_bytes(),
+            below: Sequence(u64::MAX),
+        };
+        let Some(queue) = self.by_id.get_mut(&id) else {
+            return;
+        };
+        let run = queue
+            .overdue
+            .as_deref()
+            .map(|overdue| overdue.read_batch(by));
+        let run = run.unwrap_or_default().into_iter();
+        let wanted = queue.index.request_dead_letter_reads(run, max);
+        self.fetch(cx, id, wanted);
+    }
+
+    /// Removes and returns the target queues for which an earlier message is still waiting.
+    fn take_blocked(&self, id: QueueId, sequence: Sequence, route: &mut DueRoute) -> Vec<QueueId> {
+        let queue = self.by_id.get(&id);
+        let Some(overdue) = queue.and_then(|queue| queue.overdue.as_deref()) else {
+            return Vec::new();
+        };
+        let targets = &mut route.held.targets;
+        if route.atomic {
+            return overdue.blocking_targets(sequence, targets);
+        }
+        (targets.extract_if(.., |by| overdue.has_earlier_message(*by, sequence))).collect()
+    }
+
+    /// Returns the queues that must still get the message. A queue that refused it and dead-letters
+    /// it is excluded, unless routing is atomic.
+    fn remaining_queues(&self, intake: &Admission, atomic: bool) -> Vec<QueueId> {
+        let refused = intake.refused_by.iter().copied();
+        let is_left = |id: &QueueId| {
+            let queue = self.by_id.get(id);
+            let dies = intake.dead_letters.contains(id)
+                && queue.is_some_and(Queue::has_dead_letter_exchange);
+            queue.is_some() && (atomic || !dies)
+        };
+        refused.filter(is_left).collect()
+    }
+
+    /// Builds the fact that keeps the message at its sequence in the store for the remaining
+    /// queues. Also returns whether the fact is durable.
+    fn remainder_fact(
+        &self,
+        cx: &mut Context<'_>,
+        (id, item): (QueueId, Item),
+        message: Message,
+    ) -> (Fact, bool) {
+        let queue = self.by_id.get(&id);
+        let durable = queue.is_some_and(Queue::is_durable);
+        let extent = extent_of(cx, &message, self.chunks_to_share(&item), durable.into());
+        let entry = Entry {
+            queue: id,
+            sequence: item.sequence,
+            expires_at: None,
+            durable,
+        };
+        let published = Published {
+            message: Some(Arc::new(message)),
+            extent,
+            entries: std::iter::once(entry).collect(),
+            keys: None,
+        };
+        (Fact::Published(published), durable)
     }
 }
 

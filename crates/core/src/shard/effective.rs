@@ -101,7 +101,7 @@ impl Shard {
 
     fn effective_of_queue(&self, name: &Name) -> Option<Vec<Setting>> {
         let id = self.queue_id(name.as_bytes())?;
-        let definition = &self.queues.get(&id)?.definition;
+        let definition = &self.queues.by_id.get(&id)?.definition;
         let subject = ObjectKind::of_queue(definition);
         let given = self.policies.effective_values(subject, name.as_bytes());
         let wins = |given: &EffectiveValue<'_>| {

@@ -35,10 +35,10 @@ impl Shard {
     /// [`Shard::needs`].
     pub fn start(&mut self, now: u64, name: &Name, log: &mut dyn Log) {
         // Facts applied during recovery were already counted when they first happened.
-        self.counters = Counters::default();
+        self.queues.counters = Counters::default();
         self.watch.deleted.clear();
         self.take_discards();
-        self.releases.start();
+        self.queues.releases.start();
         self.targets.seed(now);
         let mut effects = Vec::new();
         let mut cx = Context {
@@ -74,22 +74,22 @@ impl Shard {
         self.begin_epoch(&mut cx);
         self.start_ingest(&mut cx);
         self.recover_policies(now);
-        let mut ids: Vec<_> = self.queues.keys().copied().collect();
+        let mut ids: Vec<_> = self.queues.by_id.keys().copied().collect();
         ids.sort_unstable();
         for id in ids {
-            if let Some(queue) = self.queues.get_mut(&id) {
+            if let Some(queue) = self.queues.by_id.get_mut(&id) {
                 queue.reset_counters();
                 if queue.delays() {
                     // Leave disk reads to the timer, because effects are discarded during startup.
-                    self.reset_timer(id);
+                    self.queues.reset_timer(id);
                     continue;
                 }
                 queue.recovered(now);
             }
-            if let Some(place) = self.queues.slot_of(&id) {
-                self.suspend_if_over_limit(id, place);
+            if let Some(place) = self.queues.by_id.slot_of(&id) {
+                self.queues.suspend_if_over_limit(id, place);
             }
-            self.schedule_queue(id);
+            self.queues.schedule_queue(id);
         }
         self.recover_sessions(&mut cx);
         // Disk reads are not possible yet, so dead-lettering waits for the first call after

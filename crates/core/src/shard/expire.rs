@@ -3,7 +3,7 @@
 use menzil_model::fact::Why;
 use menzil_model::{Fact, QueueId};
 
-use super::Shard;
+use super::{Queues, Shard};
 use crate::api::{Context, Effects, Log};
 use crate::delivery::ranges_of;
 use crate::headers::Reason;
@@ -24,28 +24,28 @@ impl Item {
 impl Shard {
     /// Returns when [`Shard::expire`] must next be called, in milliseconds since 1970.
     pub fn deadline(&self) -> Option<u64> {
-        if self.releases.has_pending()
+        if self.queues.releases.has_pending()
             || self.dead_letter_state.has_pending_work()
             || self.topology.has_pending_cleanup()
-            || !self.grown.is_empty()
+            || !self.queues.grown.is_empty()
             || !self.streams.unfinished.is_empty()
             || self.has_replay_to_advance()
             || self.is_applying_policies()
         {
             return Some(0);
         }
-        let of_consumers = self.consumer_timers.first().map(|(at, _)| *at);
-        let of_queues = self.timers.first().map(|(at, _)| *at);
-        let of_channels = self.channel_timers.first().map(|(at, _)| *at);
+        let of_consumers = self.clients.consumer_timers.first().map(|(at, _)| *at);
+        let of_queues = self.queues.timers.first().map(|(at, _)| *at);
+        let of_channels = self.clients.channel_timers.first().map(|(at, _)| *at);
         let all = of_queues.into_iter().chain(of_consumers);
-        let all = all.chain(of_channels).chain(self.content.retry_at());
+        let all = all.chain(of_channels).chain(self.queues.content.retry_at());
         all.chain(self.retained_deadline()).min()
     }
 
     /// Whether any recovered message or deduplication key would live longer if the clock went back.
     pub fn depends_on_time(&self) -> bool {
         self.retained_deadline().is_some()
-            || self.queues.values().any(|queue| {
+            || self.queues.by_id.values().any(|queue| {
                 queue.index.next_expiry().is_some() && !queue.role.is_backlog()
                     || queue.index.delayed_count() > 0
                     || queue.keys_remembered() > 0
@@ -70,6 +70,7 @@ impl Shard {
         self.topology.run_cleanup();
         self.apply_policies(&mut cx);
         let due: Vec<QueueId> = self
+            .queues
             .timers
             .iter()
             .take_while(|(at, _)| *at <= now)
@@ -79,49 +80,33 @@ impl Shard {
         for queue in due {
             self.handle_session_timer(&mut cx, queue);
             self.drop_over_age(&mut cx, queue);
-            if self.expire_now(&mut cx, queue) || self.has_pending_moves(queue) {
-                self.schedule_queue(queue);
+            if self.expire_now(&mut cx, queue) || self.queues.has_pending_moves(queue) {
+                self.queues.schedule_queue(queue);
             }
-            if self.is_queue_expired(queue, now) {
+            if self.queues.is_queue_expired(queue, now) {
                 self.delete_queue(&mut cx, queue);
             } else {
-                self.reset_timer(queue);
+                self.queues.reset_timer(queue);
             }
         }
         for stream in self.streams.take_unfinished() {
-            self.schedule_queue(stream);
+            self.queues.schedule_queue(stream);
         }
         self.time_out_consumers(&mut cx);
         self.time_out_gets(&mut cx);
         self.expire_retained(&mut cx);
         self.resume_retained_searches(&mut cx);
         self.resume_moves(&mut cx);
-        self.retry_paging(now);
+        self.queues.retry_paging(now);
         self.advance_replays(&mut cx);
         self.process_pending(&mut cx);
         self.finish(cx.log);
     }
 
-    fn has_pending_moves(&self, id: QueueId) -> bool {
-        let queue = self.queues.get(&id);
-        queue.is_some_and(|queue| queue.pending_dead_letters.is_some() || queue.index.has_delayed())
-    }
-
-    fn is_queue_expired(&self, id: QueueId, now: u64) -> bool {
-        self.queues.get(&id).is_some_and(|queue| {
-            queue.consumers.is_unused()
-                && queue.role.shared_filter().is_none()
-                && queue
-                    .settings
-                    .expires
-                    .is_some_and(|time| queue.unused_since + time <= now)
-        })
-    }
-
     /// Expires ready entries whose TTL has passed. Returns true if any did, since the new head may
     /// be deliverable.
     pub(super) fn expire_now(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
-        if id.is_store() && self.queues.get(&id).is_some_and(Queue::delays) {
+        if id.is_store() && self.queues.by_id.get(&id).is_some_and(Queue::delays) {
             self.send_due(cx, id);
             return false;
         }
@@ -130,7 +115,7 @@ impl Shard {
     }
 
     fn expire_ready(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
-        let Some(queue) = self.queues.get_mut(&id) else {
+        let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return false;
         };
         if queue.next_expiry().is_none_or(|at| at > cx.now) {
@@ -149,7 +134,8 @@ impl Shard {
             return false;
         }
         if queue.has_dead_letter_exchange() {
-            self.mark_ready_for_dead_letter(id, expired, Reason::Expired);
+            self.queues
+                .mark_ready_for_dead_letter(id, expired, Reason::Expired);
             return true;
         }
         let durable = queue.definition.durable;
@@ -169,15 +155,33 @@ impl Shard {
     /// Like [`Shard::record`], for settles, whose commit no reply waits for.
     pub(super) fn record_lazy(&mut self, log: &mut dyn Log, fact: Fact, durable: bool) {
         if durable {
-            self.settle_batch.write(log);
+            self.queues.settle_batch.write(log);
             log.append_lazy(&fact);
         }
         self.apply(0, fact);
     }
+}
+
+impl Queues {
+    fn has_pending_moves(&self, id: QueueId) -> bool {
+        let queue = self.by_id.get(&id);
+        queue.is_some_and(|queue| queue.pending_dead_letters.is_some() || queue.index.has_delayed())
+    }
+
+    fn is_queue_expired(&self, id: QueueId, now: u64) -> bool {
+        self.by_id.get(&id).is_some_and(|queue| {
+            queue.consumers.is_unused()
+                && queue.role.shared_filter().is_none()
+                && queue
+                    .settings
+                    .expires
+                    .is_some_and(|time| queue.unused_since + time <= now)
+        })
+    }
 
     /// Updates the queue's deadline in the shard's timers.
     pub(super) fn reset_timer(&mut self, id: QueueId) {
-        let Some(queue) = self.queues.get_mut(&id) else {
+        let Some(queue) = self.by_id.get_mut(&id) else {
             return;
         };
         let deadline = queue.deadline();

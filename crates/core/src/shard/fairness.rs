@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 use menzil_model::{ConnectionId, QueueId};
 use smallvec::SmallVec;
 
-use super::Shard;
+use super::{Clients, Queues, Shard};
 use crate::api::{ChannelKey, Context, DELIVERY_OVERHEAD_BYTES};
 use crate::delivery::{Consumer, ConsumerRef};
 
@@ -30,7 +30,7 @@ impl Shard {
     }
 
     fn add_credit(&mut self, cx: &mut Context<'_>, id: ConnectionId, bytes: i64) {
-        let Some(connection) = self.connections.get_mut(&id) else {
+        let Some(connection) = self.clients.connections.get_mut(&id) else {
             return;
         };
         let was_blocked = connection.credit <= 0;
@@ -40,28 +40,114 @@ impl Shard {
             return;
         }
         if let Some((session, place)) = connection.session {
-            self.schedule_queue_at(session, place);
+            self.queues.schedule_queue_at(session, place);
         }
-        self.schedule_in_order(service_order(self.consumers_of_connection(id)));
+        self.queues
+            .schedule_in_order(service_order(self.clients.consumers_of_connection(id)));
         self.touch_subscriptions(id);
         self.resume_connection(cx, id);
     }
 
     /// Schedules every queue that the channel consumes from, the least recently served first.
     pub(super) fn schedule_channel_queues(&mut self, key: ChannelKey) {
-        self.schedule_in_order(service_order(self.consumers_of_channel(key)));
+        self.queues
+            .schedule_in_order(service_order(self.clients.consumers_of_channel(key)));
     }
 
+    /// Reserves capacity for a consumer whose next message, of `next_bytes`, is being read from
+    /// disk.
+    pub(super) fn reserve_for_consumer(&mut self, recipient: ConsumerRef, next_bytes: u64) {
+        let Some(consumer) = self
+            .clients
+            .consumers
+            .at(recipient.slot, recipient.consumer)
+        else {
+            return;
+        };
+        let (id, key) = (consumer.queue, consumer.channel);
+        if self.reserve_credit(id, key, next_bytes)
+            && let Some(channel) = self.clients.channels.get_mut(&key)
+            && channel.prefetch_channel != 0
+        {
+            channel.reserved.push(id);
+        }
+    }
+
+    /// Reserves credit for one read of the queue. Returns false if the queue already has a
+    /// reservation, or no other queue competes for the connection.
+    pub(super) fn reserve_credit(&mut self, id: QueueId, key: ChannelKey, next_bytes: u64) -> bool {
+        let is_shared =
+            (self.clients.consumers_of_connection(key.connection)).any(|one| one.queue != id);
+        if !is_shared || self.clients.reservations.contains_key(&id) {
+            return false;
+        }
+        let connection = self.clients.connections.get_mut(&key.connection);
+        let (Some(connection), Some(queue)) = (connection, self.queues.by_id.get(&id)) else {
+            return false;
+        };
+        let index = &queue.index;
+        let ready_bytes = index.ready_total_bytes() + index.ready_count() * DELIVERY_OVERHEAD_BYTES;
+        let credit_bytes = (self.queues.content.read_batch_bytes().min(ready_bytes))
+            .min(u64::try_from(connection.credit).unwrap_or(0))
+            .max(next_bytes + DELIVERY_OVERHEAD_BYTES);
+        connection.spend(credit_bytes);
+        let reservation = Reservation {
+            channel: key,
+            credit_bytes,
+        };
+        self.clients.reservations.insert(id, reservation);
+        true
+    }
+
+    /// After a disk read, lets the queue use its reservation and releases the rest to other queues.
+    pub(super) fn use_reservation(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        if !self.queues.by_id.contains_key(&id) {
+            // The queue was deleted during the read, and a `basic.get` may still wait for it.
+            self.resume_parked(cx, id);
+        }
+        let Some(reservation) = self.clients.reservations.remove(&id) else {
+            return;
+        };
+        let key = reservation.channel;
+        let Some(connection) = self.clients.connections.get_mut(&key.connection) else {
+            return;
+        };
+        // Other queues may have overdrawn the credit since, so dispatch with the reserved part
+        // only.
+        let rest = std::mem::replace(&mut connection.credit, signed(reservation.credit_bytes));
+        let channel = self.clients.channels.get_mut(&key);
+        let was_full = channel.is_some_and(|channel| {
+            let was_full = !channel.has_room();
+            channel.reserved.retain(|queue| *queue != id);
+            was_full
+        });
+        if let Some(place) = self.queues.by_id.slot_of(&id) {
+            self.dispatch(cx, id, place);
+        }
+        self.resume_parked(cx, id);
+        if was_full {
+            self.schedule_channel_queues(key);
+        }
+        if let Some(connection) = self.clients.connections.get_mut(&key.connection) {
+            let unused = std::mem::replace(&mut connection.credit, rest);
+            self.add_credit(cx, key.connection, unused);
+        }
+    }
+}
+
+impl Queues {
     /// Schedules the queues ahead of those already scheduled, which would otherwise use the
     /// capacity.
     fn schedule_in_order(&mut self, turns: ServiceOrder) {
         for (id, _) in turns.into_iter().rev() {
-            if let Some(place) = self.queues.slot_of(&id) {
+            if let Some(place) = self.by_id.slot_of(&id) {
                 self.scheduled_queues.push_front((id, place));
             }
         }
     }
+}
 
+impl Clients {
     fn consumers_of_channel(&self, key: ChannelKey) -> impl Iterator<Item = &Consumer> {
         let channel = self.channels.get(&key).into_iter();
         let ids = channel.flat_map(|channel| channel.consumers.values());
@@ -77,81 +163,6 @@ impl Shard {
                 channel,
             })
         })
-    }
-
-    /// Reserves capacity for a consumer whose next message, of `next_bytes`, is being read from
-    /// disk.
-    pub(super) fn reserve_for_consumer(&mut self, recipient: ConsumerRef, next_bytes: u64) {
-        let Some(consumer) = self.consumers.at(recipient.slot, recipient.consumer) else {
-            return;
-        };
-        let (id, key) = (consumer.queue, consumer.channel);
-        if self.reserve_credit(id, key, next_bytes)
-            && let Some(channel) = self.channels.get_mut(&key)
-            && channel.prefetch_channel != 0
-        {
-            channel.reserved.push(id);
-        }
-    }
-
-    /// Reserves credit for one read of the queue. Returns false if the queue already has a
-    /// reservation, or no other queue competes for the connection.
-    pub(super) fn reserve_credit(&mut self, id: QueueId, key: ChannelKey, next_bytes: u64) -> bool {
-        let is_shared = (self.consumers_of_connection(key.connection)).any(|one| one.queue != id);
-        if !is_shared || self.reservations.contains_key(&id) {
-            return false;
-        }
-        let connection = self.connections.get_mut(&key.connection);
-        let (Some(connection), Some(queue)) = (connection, self.queues.get(&id)) else {
-            return false;
-        };
-        let index = &queue.index;
-        let ready_bytes = index.ready_total_bytes() + index.ready_count() * DELIVERY_OVERHEAD_BYTES;
-        let credit_bytes = (self.content.read_batch_bytes().min(ready_bytes))
-            .min(u64::try_from(connection.credit).unwrap_or(0))
-            .max(next_bytes + DELIVERY_OVERHEAD_BYTES);
-        connection.spend(credit_bytes);
-        let reservation = Reservation {
-            channel: key,
-            credit_bytes,
-        };
-        self.reservations.insert(id, reservation);
-        true
-    }
-
-    /// After a disk read, lets the queue use its reservation and releases the rest to other queues.
-    pub(super) fn use_reservation(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        if !self.queues.contains_key(&id) {
-            // The queue was deleted during the read, and a `basic.get` may still wait for it.
-            self.resume_parked(cx, id);
-        }
-        let Some(reservation) = self.reservations.remove(&id) else {
-            return;
-        };
-        let key = reservation.channel;
-        let Some(connection) = self.connections.get_mut(&key.connection) else {
-            return;
-        };
-        // Other queues may have overdrawn the credit since, so dispatch with the reserved part
-        // only.
-        let rest = std::mem::replace(&mut connection.credit, signed(reservation.credit_bytes));
-        let channel = self.channels.get_mut(&key);
-        let was_full = channel.is_some_and(|channel| {
-            let was_full = !channel.has_room();
-            channel.reserved.retain(|queue| *queue != id);
-            was_full
-        });
-        if let Some(place) = self.queues.slot_of(&id) {
-            self.dispatch(cx, id, place);
-        }
-        self.resume_parked(cx, id);
-        if was_full {
-            self.schedule_channel_queues(key);
-        }
-        if let Some(connection) = self.connections.get_mut(&key.connection) {
-            let unused = std::mem::replace(&mut connection.credit, rest);
-            self.add_credit(cx, key.connection, unused);
-        }
     }
 }
 

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use menzil_model::fact::{Chunks, Entries, Entry, Extent, Origin, PublishedRef};
 use menzil_model::{DeliveryTag, Message, QueueId, Sequence};
 
-use super::Shard;
 use super::deliver::ConsumerLookup;
+use super::{Queues, Shard};
 use crate::api::{
     Body, ChannelKey, Context, DELIVERY_OVERHEAD_BYTES, Delivering, DeliveryContent, PublishRef,
 };
@@ -82,7 +82,7 @@ impl Shard {
         publish: &PublishRef<'_>,
     ) -> bool {
         let generation = self.topology.generation();
-        let Some(open) = self.channels.at_mut(place, key) else {
+        let Some(open) = self.clients.channels.at_mut(place, key) else {
             return false;
         };
         let confirm = match &open.mode {
@@ -116,8 +116,8 @@ impl Shard {
             return false;
         };
         let is_published = self.publish_fast(cx, key, publish, &route, confirm);
-        self.counters.published += u64::from(is_published);
-        if let Some(open) = self.channels.at_mut(place, key) {
+        self.queues.counters.published += u64::from(is_published);
+        if let Some(open) = self.clients.channels.at_mut(place, key) {
             if is_published {
                 let copies = route.targets.len() - route.stores;
                 open.publishes.count(copies, false);
@@ -145,17 +145,176 @@ impl Shard {
         let Some(mut fast) = FastPublish::of(publish, route, self.settings.chunk_bytes) else {
             return false;
         };
-        if route.is_durable && !self.append_fast_publish(cx, &mut fast, confirm.is_some()) {
+        if route.is_durable
+            && !self
+                .queues
+                .append_fast_publish(cx, &mut fast, confirm.is_some())
+        {
             return false;
         }
-        self.confirm(cx, key, confirm, fast.origin.index, true);
-        self.counters.routed += u64::from(!route.is_unroutable());
+        self.queues
+            .confirm(cx, key, confirm, fast.origin.index, true);
+        self.queues.counters.routed += u64::from(!route.is_unroutable());
         for target in &route.targets {
             self.deliver_or_enqueue(cx, &mut fast, *target);
         }
         true
     }
 
+    /// Delivers or enqueues the message for one target queue.
+    #[inline]
+    fn deliver_or_enqueue(
+        &mut self,
+        cx: &mut Context<'_>,
+        fast: &mut FastPublish<'_>,
+        target: (QueueId, SlotIndex),
+    ) {
+        if !self.deliver_directly(cx, fast, target)
+            && let Some(entry) = self.queues.entry_for(cx, target, fast.route)
+        {
+            self.queues.enqueue_fast(fast, target, &entry);
+        }
+    }
+
+    /// Delivers the message directly to the next consumer if the queue is empty. Returns whether it
+    /// did.
+    fn deliver_directly(
+        &mut self,
+        cx: &mut Context<'_>,
+        fast: &mut FastPublish<'_>,
+        (id, place): (QueueId, SlotIndex),
+    ) -> bool {
+        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
+            return false;
+        };
+        if queue.index.ready_count() > 0 || queue.consumers.eligible().is_empty() {
+            return false;
+        }
+        let sequence = if fast.route.has_ttl_or_order {
+            queue.sequence_for(fast.route.priority, cx.now, 0)
+        } else {
+            Sequence(queue.next_sequence)
+        };
+        let durable = fast.origin.index != 0 && queue.is_durable();
+        // If the delivery mark must be advanced first, enqueue the message and dispatch it
+        // normally.
+        if durable && queue.mark.due(sequence).is_some() {
+            return false;
+        }
+        let takers = ConsumerLookup {
+            consumers: &self.clients.consumers,
+            connections: &self.clients.connections,
+            channels: &self.clients.channels,
+        };
+        let Some((at, recipient, consumer)) = takers.find(queue) else {
+            return false;
+        };
+        if consumer.ids.is_some() {
+            return false;
+        }
+        queue.consumers.rotate_past(at);
+        let to = consumer.channel;
+        let Some(channel) = self.clients.channels.at_mut(consumer.channel_slot, to) else {
+            return false;
+        };
+        let delivery_tag = channel.next_tag();
+        let mut after = if durable {
+            queue.mark.deliver(sequence)
+        } else {
+            0
+        };
+        if self.queues.is_replicated {
+            after = after.max(fast.origin.index);
+        }
+        queue.next_sequence += 1;
+        queue.counters.entered += 1;
+        queue.counters.delivered += 1;
+        self.queues.counters.delivered += 1;
+        let connection = consumer.connection_slot;
+        if let Some(connection) = self.clients.connections.at_mut(connection, to.connection) {
+            connection.spend(fast.extent.total_bytes + DELIVERY_OVERHEAD_BYTES);
+        }
+        if self.watch.is_tracing {
+            let message = fast.publish.message(self.settings.chunk_bytes);
+            self.watch
+                .trace_delivery(to, &queue.definition.name, &message, false);
+        }
+        cx.effects.deliver(&Delivering {
+            to,
+            after,
+            consumer_tag: &consumer.tag,
+            delivery_tag,
+            redelivered: false,
+            properties: None,
+            content: DeliveryContent::Passing {
+                publish: fast.publish,
+                envelope: fast.route.number,
+            },
+        });
+        if consumer.no_ack {
+            queue.counters.acknowledged += 1;
+            self.queues.counters.acknowledged += 1;
+            queue.delivery_counters.no_ack += 1;
+            channel.delivery_counters.no_ack += 1;
+            self.queues.counters.manners.no_ack += 1;
+            if fast.origin.index == 0 {
+                return true;
+            }
+        }
+        let entry = Entry {
+            queue: id,
+            sequence,
+            expires_at: queue.expires_at(cx.now, fast.route.ttl),
+            durable,
+        };
+        if consumer.no_ack {
+            self.queues.releases.entry(&fast.item(&entry));
+            if durable {
+                self.queues.settle_batch.add_auto_ack(id, sequence);
+            }
+        } else {
+            self.track_direct_delivery(
+                cx.now,
+                fast,
+                (id, place),
+                &entry,
+                (recipient, delivery_tag),
+            );
+        }
+        true
+    }
+
+    /// Registers a directly delivered entry as unacknowledged.
+    #[inline]
+    fn track_direct_delivery(
+        &mut self,
+        now: u64,
+        fast: &mut FastPublish<'_>,
+        (id, place): (QueueId, SlotIndex),
+        entry: &Entry,
+        (recipient, tag): (ConsumerRef, DeliveryTag),
+    ) {
+        let item = fast.item(entry);
+        let message = (!item.is_stored()).then(|| fast.message(&mut self.queues.pool));
+        if let Some(queue) = self.queues.by_id.at_mut(place, id) {
+            queue.content.mark_used();
+            queue.index.insert_unacked(item, message);
+            if queue.content.is_outdated(&queue.index) {
+                self.queues.update_content_memory(id, place);
+            }
+        }
+        let delivery = Delivery {
+            tag,
+            queue: id,
+            queue_slot: place,
+            sequence: entry.sequence,
+            consumer: Some(recipient),
+        };
+        self.track_unacked(now, recipient, delivery);
+    }
+}
+
+impl Queues {
     /// Writes the message to the journal. Returns false if the disk is full.
     fn append_fast_publish(
         &mut self,
@@ -191,21 +350,6 @@ impl Shard {
         true
     }
 
-    /// Delivers or enqueues the message for one target queue.
-    #[inline]
-    fn deliver_or_enqueue(
-        &mut self,
-        cx: &mut Context<'_>,
-        fast: &mut FastPublish<'_>,
-        target: (QueueId, SlotIndex),
-    ) {
-        if !self.deliver_directly(cx, fast, target)
-            && let Some(entry) = self.entry_for(cx, target, fast.route)
-        {
-            self.enqueue_fast(fast, target, &entry);
-        }
-    }
-
     /// Enqueues the message.
     fn enqueue_fast(
         &mut self,
@@ -213,7 +357,7 @@ impl Shard {
         (id, place): (QueueId, SlotIndex),
         entry: &Entry,
     ) {
-        let Some(queue) = self.queues.at_mut(place, id) else {
+        let Some(queue) = self.by_id.at_mut(place, id) else {
             return;
         };
         let had_ready = queue.index.ready_count() > 0;
@@ -254,7 +398,7 @@ impl Shard {
         (id, place): (QueueId, SlotIndex),
         route: &Route,
     ) -> Option<Entry> {
-        let queue = self.queues.at(place, id)?;
+        let queue = self.by_id.at(place, id)?;
         let (sequence, expires_at) = if route.has_ttl_or_order {
             let expires_at = queue.expires_at(cx.now, route.ttl);
             (queue.sequence_for(route.priority, cx.now, 0), expires_at)
@@ -267,142 +411,5 @@ impl Shard {
             expires_at,
             durable: route.is_durable && queue.is_durable(),
         })
-    }
-
-    /// Delivers the message directly to the next consumer if the queue is empty. Returns whether it
-    /// did.
-    fn deliver_directly(
-        &mut self,
-        cx: &mut Context<'_>,
-        fast: &mut FastPublish<'_>,
-        (id, place): (QueueId, SlotIndex),
-    ) -> bool {
-        let Some(queue) = self.queues.at_mut(place, id) else {
-            return false;
-        };
-        if queue.index.ready_count() > 0 || queue.consumers.eligible().is_empty() {
-            return false;
-        }
-        let sequence = if fast.route.has_ttl_or_order {
-            queue.sequence_for(fast.route.priority, cx.now, 0)
-        } else {
-            Sequence(queue.next_sequence)
-        };
-        let durable = fast.origin.index != 0 && queue.is_durable();
-        // If the delivery mark must be advanced first, enqueue the message and dispatch it
-        // normally.
-        if durable && queue.mark.due(sequence).is_some() {
-            return false;
-        }
-        let takers = ConsumerLookup {
-            consumers: &self.consumers,
-            connections: &self.connections,
-            channels: &self.channels,
-        };
-        let Some((at, recipient, consumer)) = takers.find(queue) else {
-            return false;
-        };
-        if consumer.ids.is_some() {
-            return false;
-        }
-        queue.consumers.rotate_past(at);
-        let to = consumer.channel;
-        let Some(channel) = self.channels.at_mut(consumer.channel_slot, to) else {
-            return false;
-        };
-        let delivery_tag = channel.next_tag();
-        let mut after = if durable {
-            queue.mark.deliver(sequence)
-        } else {
-            0
-        };
-        if self.is_replicated {
-            after = after.max(fast.origin.index);
-        }
-        queue.next_sequence += 1;
-        queue.counters.entered += 1;
-        queue.counters.delivered += 1;
-        self.counters.delivered += 1;
-        let connection = consumer.connection_slot;
-        if let Some(connection) = self.connections.at_mut(connection, to.connection) {
-            connection.spend(fast.extent.total_bytes + DELIVERY_OVERHEAD_BYTES);
-        }
-        if self.watch.is_tracing {
-            let message = fast.publish.message(self.settings.chunk_bytes);
-            self.watch
-                .trace_delivery(to, &queue.definition.name, &message, false);
-        }
-        cx.effects.deliver(&Delivering {
-            to,
-            after,
-            consumer_tag: &consumer.tag,
-            delivery_tag,
-            redelivered: false,
-            properties: None,
-            content: DeliveryContent::Passing {
-                publish: fast.publish,
-                envelope: fast.route.number,
-            },
-        });
-        if consumer.no_ack {
-            queue.counters.acknowledged += 1;
-            self.counters.acknowledged += 1;
-            queue.delivery_counters.no_ack += 1;
-            channel.delivery_counters.no_ack += 1;
-            self.counters.manners.no_ack += 1;
-            if fast.origin.index == 0 {
-                return true;
-            }
-        }
-        let entry = Entry {
-            queue: id,
-            sequence,
-            expires_at: queue.expires_at(cx.now, fast.route.ttl),
-            durable,
-        };
-        if consumer.no_ack {
-            self.releases.entry(&fast.item(&entry));
-            if durable {
-                self.settle_batch.add_auto_ack(id, sequence);
-            }
-        } else {
-            self.track_direct_delivery(
-                cx.now,
-                fast,
-                (id, place),
-                &entry,
-                (recipient, delivery_tag),
-            );
-        }
-        true
-    }
-
-    /// Registers a directly delivered entry as unacknowledged.
-    #[inline]
-    fn track_direct_delivery(
-        &mut self,
-        now: u64,
-        fast: &mut FastPublish<'_>,
-        (id, place): (QueueId, SlotIndex),
-        entry: &Entry,
-        (recipient, tag): (ConsumerRef, DeliveryTag),
-    ) {
-        let item = fast.item(entry);
-        let message = (!item.is_stored()).then(|| fast.message(&mut self.pool));
-        if let Some(queue) = self.queues.at_mut(place, id) {
-            queue.content.mark_used();
-            queue.index.insert_unacked(item, message);
-            if queue.content.is_outdated(&queue.index) {
-                self.update_content_memory(id, place);
-            }
-        }
-        let delivery = Delivery {
-            tag,
-            queue: id,
-            queue_slot: place,
-            sequence: entry.sequence,
-            consumer: Some(recipient),
-        };
-        self.track_unacked(now, recipient, delivery);
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use menzil_model::fact::{Range, Ranges, Why};
 use menzil_model::{Fact, Message, QueueId, Sequence, StorePurpose};
 
-use super::Shard;
 use super::due::read_ahead_limit;
+use super::{Queues, Shard};
 use crate::api::{Context, Effect, FetchRequest};
 use crate::memory::SlotIndex;
 use crate::queue::{ContentState, Queue, ReadLimits};
@@ -23,6 +23,84 @@ const RUN_MESSAGES_MIN: usize = 32;
 const PAGE_OUT_BYTES_MIN: u64 = 64 << 10;
 
 impl Shard {
+    /// Stores the messages of a completed disk read in their entries.
+    pub(super) fn fetched(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        messages: Vec<(Sequence, Option<Arc<Message>>)>,
+    ) {
+        self.queues.counters.fetched += messages.len() as u64;
+        if matches!(id.store(), Some((_, StorePurpose::Retention))) {
+            self.fetched_for_replay(cx, id, &messages);
+            self.advance_replays(cx);
+            return;
+        }
+        let Some(queue) = self.queues.by_id.get_mut(&id) else {
+            return;
+        };
+        if queue.role.is_stream() {
+            return self.fetched_for_stream(cx, id, &messages);
+        }
+        queue.index.read_completed();
+        if let Some(overdue) = queue.overdue.as_deref_mut() {
+            overdue.read_completed();
+        }
+        let mut damaged = Vec::new();
+        for (sequence, message) in messages {
+            let is_lost = message.is_none();
+            if queue.index.provide(sequence, message) && is_lost {
+                damaged.push(sequence);
+            }
+        }
+        damaged.sort_unstable();
+        for sequence in damaged {
+            self.drop_damaged(cx, id, sequence);
+        }
+        self.queues.schedule_queue(id);
+        self.resume_parked(cx, id);
+    }
+
+    /// Drops and counts an entry whose record cannot be read. Other queues drop their entries for
+    /// the same message when they try to read it.
+    pub(super) fn drop_damaged(
+        &mut self,
+        cx: &mut Context<'_>,
+        queue: QueueId,
+        sequence: Sequence,
+    ) {
+        let durable = self
+            .queues
+            .by_id
+            .get(&queue)
+            .is_some_and(|queue| queue.definition.durable);
+        let range = Range {
+            first: sequence,
+            last: sequence,
+        };
+        let fact = Fact::Settled {
+            queue,
+            ranges: Ranges::from_slice(&[range]),
+            why: Why::Damaged,
+        };
+        self.record(cx, fact, durable);
+    }
+
+    /// Bytes of the queued messages in memory that count against the limit.
+    pub fn content_bytes(&self) -> u64 {
+        self.queues.content.bytes()
+    }
+
+    /// Replaces [`super::ShardSettings::content_bytes_max`], and frees what is over the new limit.
+    pub fn set_content_bytes_max(&mut self, bytes_max: u64) {
+        if self.queues.content.set_bytes_max(bytes_max) {
+            // No queue has this id, so none is exempt from eviction.
+            self.queues.evict(QueueId(0));
+        }
+    }
+}
+
+impl Queues {
     /// Whether the head's message is in memory. Requests a disk read if it is not, or if few
     /// prefetched messages remain.
     #[inline]
@@ -32,7 +110,7 @@ impl Shard {
         id: QueueId,
         place: SlotIndex,
     ) -> bool {
-        let Some(queue) = self.queues.at(place, id) else {
+        let Some(queue) = self.by_id.at(place, id) else {
             return false;
         };
         match queue.index.next().map(|(_, body)| body) {
@@ -62,7 +140,7 @@ impl Shard {
                 Sequence(u64::MAX)
             },
         };
-        let Some(queue) = self.queues.get_mut(&id) else {
+        let Some(queue) = self.by_id.get_mut(&id) else {
             return;
         };
         let wanted = queue.index.request_reads(max);
@@ -81,90 +159,15 @@ impl Shard {
         }
     }
 
-    /// Stores the messages of a completed disk read in their entries.
-    pub(super) fn fetched(
-        &mut self,
-        cx: &mut Context<'_>,
-        id: QueueId,
-        messages: Vec<(Sequence, Option<Arc<Message>>)>,
-    ) {
-        self.counters.fetched += messages.len() as u64;
-        if matches!(id.store(), Some((_, StorePurpose::Retention))) {
-            self.fetched_for_replay(cx, id, &messages);
-            self.advance_replays(cx);
-            return;
-        }
-        let Some(queue) = self.queues.get_mut(&id) else {
-            return;
-        };
-        if queue.role.is_stream() {
-            return self.fetched_for_stream(cx, id, &messages);
-        }
-        queue.index.read_completed();
-        if let Some(overdue) = queue.overdue.as_deref_mut() {
-            overdue.read_completed();
-        }
-        let mut damaged = Vec::new();
-        for (sequence, message) in messages {
-            let is_lost = message.is_none();
-            if queue.index.provide(sequence, message) && is_lost {
-                damaged.push(sequence);
-            }
-        }
-        damaged.sort_unstable();
-        for sequence in damaged {
-            self.drop_damaged(cx, id, sequence);
-        }
-        self.schedule_queue(id);
-        self.resume_parked(cx, id);
-    }
-
-    /// Drops and counts an entry whose record cannot be read. Other queues drop their entries for
-    /// the same message when they try to read it.
-    pub(super) fn drop_damaged(
-        &mut self,
-        cx: &mut Context<'_>,
-        queue: QueueId,
-        sequence: Sequence,
-    ) {
-        let durable = self
-            .queues
-            .get(&queue)
-            .is_some_and(|queue| queue.definition.durable);
-        let range = Range {
-            first: sequence,
-            last: sequence,
-        };
-        let fact = Fact::Settled {
-            queue,
-            ranges: Ranges::from_slice(&[range]),
-            why: Why::Damaged,
-        };
-        self.record(cx, fact, durable);
-    }
-
     /// Updates the queue's memory accounting, and evicts messages if the shard exceeds its limit.
     #[inline]
     pub(super) fn update_content_memory(&mut self, id: QueueId, place: SlotIndex) {
-        if let Some(queue) = self.queues.at_mut(place, id) {
+        if let Some(queue) = self.by_id.at_mut(place, id) {
             let bytes = queue.content.measure(&queue.index);
             self.content.record_usage(id, &mut queue.content, bytes);
         }
         if self.content.is_over_limit() {
             self.evict(id);
-        }
-    }
-
-    /// Bytes of the queued messages in memory that count against the limit.
-    pub fn content_bytes(&self) -> u64 {
-        self.content.bytes()
-    }
-
-    /// Replaces [`super::ShardSettings::content_bytes_max`], and frees what is over the new limit.
-    pub fn set_content_bytes_max(&mut self, bytes_max: u64) {
-        if self.content.set_bytes_max(bytes_max) {
-            // No queue has this id, so none is exempt from eviction.
-            self.evict(QueueId(0));
         }
     }
 
@@ -178,7 +181,7 @@ impl Shard {
             let Some(next) = self.content.next() else {
                 return;
             };
-            let Some(queue) = self.queues.get_mut(&next) else {
+            let Some(queue) = self.by_id.get_mut(&next) else {
                 self.content.record_deleted_popped();
                 continue;
             };
@@ -198,14 +201,14 @@ impl Shard {
             queue.content.has_pageable(&queue.index)
                 && queue.index.pageable_bytes() > PAGE_OUT_BYTES_MIN
         };
-        if self.content.is_over_limit() && self.queues.get(&id).is_some_and(is_large) {
+        if self.content.is_over_limit() && self.by_id.get(&id).is_some_and(is_large) {
             self.page_out(id);
         }
     }
 
     /// Pages out the messages of a queue, except one that a consumer is about to take.
     fn page_out(&mut self, id: QueueId) {
-        if let Some(queue) = self.queues.get_mut(&id) {
+        if let Some(queue) = self.by_id.get_mut(&id) {
             self.content.page_out(id, queue, queue.has_recipient());
             let bytes = queue.content.measure(&queue.index);
             self.content.record_usage(id, &mut queue.content, bytes);

@@ -7,14 +7,14 @@
 use menzil_model::fact::{Chunks, Origin};
 use menzil_model::{Fact, QueueId};
 
-use super::Shard;
+use super::{Queues, Shard};
 use crate::api::Log;
 
 impl Shard {
     /// Makes a recovered shard a follower. Call it once, after the last [`Shard::apply`] and after
     /// [`Shard::needs`]. [`Shard::start`] promotes it.
     pub fn start_following(&mut self) {
-        self.releases.start();
+        self.queues.releases.start();
     }
 
     /// Applies a committed fact and reports the record references that it creates to `log`. Appends
@@ -37,7 +37,7 @@ impl Shard {
             }
         } else if let Fact::Copied { queue, entries } | Fact::Page { queue, entries } = &fact {
             self.ensure_store_exists(*queue);
-            if self.queues.contains_key(queue) {
+            if self.queues.by_id.contains_key(queue) {
                 entries.needs(&mut |first, count| log.retain_run(first, count));
             }
         } else if let Fact::Retained {
@@ -47,7 +47,7 @@ impl Shard {
             let earlier = Some(kept.origin.index).filter(|index| *index != 0);
             retain_message(log, earlier.unwrap_or(origin.index), kept.extent.chunks, 1);
         } else if let Fact::Returned { queue, .. } | Fact::Dying { queue, .. } = &fact {
-            self.compact(*queue);
+            self.queues.compact(*queue);
         } else if self.is_reset_by(&fact) {
             self.needs(&mut |first, count, _| log.release_run(first, count));
             while self.finish_following(log) {}
@@ -58,29 +58,17 @@ impl Shard {
         self.apply_part(origin, fact);
     }
 
-    /// Frees the memory that earlier `Returned` and `PendingDeadLetters` facts left behind in a queue. A leader
-    /// does that when it delivers from the queue.
-    fn compact(&mut self, id: QueueId) {
-        let Some(queue) = self.queues.get_mut(&id) else {
-            return;
-        };
-        queue.prune_settled_dead_letters();
-        if queue.groups.is_none() {
-            queue.index.pack_requeued();
-        }
-    }
-
     /// Reports a bounded number of released references to `log`, and does a follower's
     /// housekeeping. Call it after each run of [`Shard::follow`], and again while it returns true.
     pub fn finish_following(&mut self, log: &mut dyn Log) -> bool {
         self.topology.run_cleanup();
         self.follow_policies();
         // `start` processes every queue, so a follower need not track which ones changed.
-        self.scheduled_queues.clear();
+        self.queues.scheduled_queues.clear();
         self.take_discards();
         self.take_warnings();
-        self.releases.write(log, &self.page_budget);
-        self.releases.has_pending()
+        self.queues.releases.write(log, &self.queues.page_budget);
+        self.queues.releases.has_pending()
             || self.topology.has_pending_cleanup()
             || !self.sweep.is_up_to_date()
     }
@@ -89,6 +77,20 @@ impl Shard {
     /// freed at once; its index pages are freed unless a [`super::Frozen`] still shares them.
     pub fn discard(self) {
         drop(self);
+    }
+}
+
+impl Queues {
+    /// Frees the memory that earlier `Returned` and `PendingDeadLetters` facts left behind in a queue. A leader
+    /// does that when it delivers from the queue.
+    fn compact(&mut self, id: QueueId) {
+        let Some(queue) = self.by_id.get_mut(&id) else {
+            return;
+        };
+        queue.prune_settled_dead_letters();
+        if queue.groups.is_none() {
+            queue.index.pack_requeued();
+        }
     }
 }
 

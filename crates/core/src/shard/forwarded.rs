@@ -7,7 +7,7 @@ use std::sync::Arc;
 use menzil_model::{Fact, Map, Name, QueueId, Set};
 use smallvec::smallvec;
 
-use super::Shard;
+use super::{Clients, Shard};
 use crate::api::forwarding::{IDS_MAX, Identify, RESENT, hash, repeated_max};
 use crate::api::{ChannelKey, Context, Refusal};
 use crate::delivery::{Epoch, IdSource, PendingPublishIds, PublishId};
@@ -214,7 +214,9 @@ impl Shard {
             epochs: self.forwarded.epochs.as_slice().into(),
         }
     }
+}
 
+impl Clients {
     pub(super) fn identify(&mut self, key: ChannelKey, identify: Identify) -> Result<(), Refusal> {
         if identify.ids.len() > IDS_MAX {
             return Err(Refusal::LimitReached {

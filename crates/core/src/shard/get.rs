@@ -5,9 +5,9 @@
 use bytes::Bytes;
 use menzil_model::{ConnectionId, Name, QueueId};
 
-use super::Shard;
 use super::groups::GroupSearch;
 use super::requeue::delivered_properties;
+use super::{Clients, Queues, Shard};
 use crate::api::{ChannelKey, Context, Output, Refusal, Reply};
 use crate::delivery::{BlockedOn, BlockedRequests, Delivery};
 use crate::queue::ContentState;
@@ -21,11 +21,11 @@ impl Shard {
         queue: &Name,
         no_ack: bool,
     ) -> Result<(), Refusal> {
-        if self.has_reply_consumer(queue) {
+        if self.clients.has_reply_consumer(queue) {
             return Err(Refusal::ReplyQueueGet(queue.clone()));
         }
         let (id, name) = self.queue_for(key, queue)?;
-        if let Some(queue) = self.queues.get_mut(&id) {
+        if let Some(queue) = self.queues.by_id.get_mut(&id) {
             if queue.role.is_stream() {
                 return Err(Refusal::StreamGet(name));
             }
@@ -35,20 +35,21 @@ impl Shard {
             queue.unused_since = cx.now;
         }
         self.expire_now(cx, id);
-        self.schedule_queue(id);
+        self.queues.schedule_queue(id);
         self.answer_get(cx, key, id, no_ack);
         Ok(())
     }
 
     fn answer_get(&mut self, cx: &mut Context<'_>, key: ChannelKey, id: QueueId, no_ack: bool) {
-        if let Some(place) = self.queues.slot_of(&id)
+        if let Some(place) = self.queues.by_id.slot_of(&id)
             && !self.trim(cx, id, place)
         {
-            self.park(key, BlockedOn::Get { queue: id, no_ack });
+            self.clients.park(key, BlockedOn::Get { queue: id, no_ack });
             return;
         }
         let has_head = self
             .queues
+            .by_id
             .get(&id)
             .is_some_and(|queue| queue.index.head().is_some());
         if !has_head {
@@ -56,30 +57,32 @@ impl Shard {
             return;
         }
         // An expired head that cannot be dead-lettered yet must not be delivered.
-        match self.expiry_blocked(cx.now, id) {
+        match self.queues.expiry_blocked(cx.now, id) {
             Some(true) => {
                 self.answer_empty(cx, key, id);
                 return;
             }
             Some(false) => {
-                self.park(key, BlockedOn::Get { queue: id, no_ack });
+                self.clients.park(key, BlockedOn::Get { queue: id, no_ack });
                 return;
             }
             None => {}
         }
         // A small request returns a whole message, so gets use connection credit as deliveries do.
         let has_credit = self
+            .clients
             .connections
             .get(&key.connection)
             .is_some_and(|c| c.credit > 0);
         if !has_credit {
-            self.park(key, BlockedOn::Get { queue: id, no_ack });
+            self.clients.park(key, BlockedOn::Get { queue: id, no_ack });
             return;
         }
-        let Some(place) = self.queues.slot_of(&id) else {
+        let Some(place) = self.queues.by_id.slot_of(&id) else {
             return;
         };
-        let is_grouped = (self.queues.at(place, id)).is_some_and(|queue| queue.groups.is_some());
+        let is_grouped =
+            (self.queues.by_id.at(place, id)).is_some_and(|queue| queue.groups.is_some());
         let which = if is_grouped {
             match self.find_unheld_entry(cx, id, place) {
                 GroupSearch::Nothing => {
@@ -87,28 +90,29 @@ impl Shard {
                     return;
                 }
                 GroupSearch::Pending => {
-                    self.park(key, BlockedOn::Get { queue: id, no_ack });
+                    self.clients.park(key, BlockedOn::Get { queue: id, no_ack });
                     return;
                 }
                 GroupSearch::Entry(sequence, group) => Some((sequence, group)),
             }
-        } else if self.ensure_head_loaded(cx, id, place) {
+        } else if self.queues.ensure_head_loaded(cx, id, place) {
             None
         } else {
             let head = self
                 .queues
+                .by_id
                 .at(place, id)
                 .and_then(|queue| queue.index.next());
             if let Some((head, ContentState::Loading)) = head {
                 self.reserve_credit(id, key, head.extent.total_bytes);
             }
-            self.park(key, BlockedOn::Get { queue: id, no_ack });
+            self.clients.park(key, BlockedOn::Get { queue: id, no_ack });
             return;
         };
         let Some((item, after, content)) = self.take_for_delivery(cx, (id, place), which) else {
             return;
         };
-        let Some(queue) = self.queues.at(place, id) else {
+        let Some(queue) = self.queues.by_id.at(place, id) else {
             return;
         };
         let held = || queue.index.unacked_content(item.sequence).cloned();
@@ -120,8 +124,8 @@ impl Shard {
                 .trace_delivery(key, &queue.definition.name, &message, item.redelivered);
         }
         let ready = queue.index.ready_count();
-        self.charge_credit(key.connection, &message);
-        let Some(channel) = self.channels.get_mut(&key) else {
+        self.clients.charge_credit(key.connection, &message);
+        let Some(channel) = self.clients.channels.get_mut(&key) else {
             return;
         };
         let delivery_tag = channel.next_tag();
@@ -140,14 +144,14 @@ impl Shard {
             delivery_tag,
             redelivered: item.redelivered,
             message_count: u32::try_from(ready).unwrap_or(u32::MAX),
-            properties: (self.queues.get(&id))
+            properties: (self.queues.by_id.get(&id))
                 .and_then(|queue| delivered_properties(queue, &item, &message))
                 .map(Bytes::from),
             message,
         };
         cx.send(key, after, output);
         if no_ack {
-            self.settle_auto_acked((id, place), item.sequence);
+            self.queues.settle_auto_acked((id, place), item.sequence);
             self.count_get(key, id, |manners| manners.get_no_ack += 1);
         } else {
             self.count_get(key, id, |manners| manners.get += 1);
@@ -160,47 +164,23 @@ impl Shard {
     }
 
     fn count_get(&mut self, key: ChannelKey, id: QueueId, count: fn(&mut DeliveryCounters)) {
-        count(&mut self.counters.manners);
-        if let Some(queue) = self.queues.get_mut(&id) {
+        count(&mut self.queues.counters.manners);
+        if let Some(queue) = self.queues.by_id.get_mut(&id) {
             count(&mut queue.delivery_counters);
         }
-        if let Some(channel) = self.channels.get_mut(&key) {
+        if let Some(channel) = self.clients.channels.get_mut(&key) {
             count(&mut channel.delivery_counters);
         }
-    }
-
-    /// Returns `Some` if the head has expired but the pending dead letters are at their limit. The
-    /// value is true if they are blocked, so that the wait may be long.
-    fn expiry_blocked(&self, now: u64, id: QueueId) -> Option<bool> {
-        let queue = self.queues.get(&id)?;
-        let is_over = |at: u64| at <= now;
-        let dying = queue
-            .pending_dead_letters
-            .as_deref()
-            .filter(|dying| dying.room() == 0)?;
-        let is_expired = queue.index.head()?.expires_at.is_some_and(is_over);
-        is_expired.then(|| dying.is_stuck())
-    }
-
-    pub(super) fn park(&mut self, key: ChannelKey, waiting: BlockedOn) {
-        let Some(channel) = self.channels.get_mut(&key) else {
-            return;
-        };
-        channel.blocked = Some(BlockedRequests {
-            waiting,
-            queued: std::collections::VecDeque::new(),
-            queued_bytes: 0,
-        });
-        self.parked.push(key);
     }
 
     /// If the connection has parked channels, returns the bytes of the publishes queued on them.
     /// The driver stops reading from the connection meanwhile.
     pub fn parked_bytes(&self, connection: ConnectionId) -> Option<u64> {
-        self.parked
+        self.clients
+            .parked
             .iter()
             .filter(|key| key.connection == connection)
-            .filter_map(|key| self.channels.get(key)?.blocked.as_ref())
+            .filter_map(|key| self.clients.channels.get(key)?.blocked.as_ref())
             .map(|parked| parked.queued_bytes)
             .reduce(|sum, bytes| sum + bytes)
     }
@@ -227,14 +207,25 @@ impl Shard {
         goes_on: impl Fn(&ChannelKey, &BlockedOn) -> bool,
     ) {
         let goes_on = |key: &&ChannelKey| {
-            let channel = self.channels.get(key);
+            let channel = self.clients.channels.get(key);
             let parked = channel.and_then(|channel| channel.blocked.as_ref());
             parked.is_some_and(|parked| goes_on(key, &parked.waiting))
         };
-        let keys: Vec<ChannelKey> = self.parked.iter().filter(goes_on).copied().collect();
+        let keys: Vec<ChannelKey> = self
+            .clients
+            .parked
+            .iter()
+            .filter(goes_on)
+            .copied()
+            .collect();
         for key in keys {
-            self.parked.retain(|parked| *parked != key);
-            let Some(parked) = self.channels.get_mut(&key).and_then(|c| c.blocked.take()) else {
+            self.clients.parked.retain(|parked| *parked != key);
+            let Some(parked) = self
+                .clients
+                .channels
+                .get_mut(&key)
+                .and_then(|c| c.blocked.take())
+            else {
                 continue;
             };
             if let BlockedOn::Get { queue, no_ack } = parked.waiting {
@@ -244,5 +235,34 @@ impl Shard {
                 self.request(cx, key, request);
             }
         }
+    }
+}
+
+impl Queues {
+    /// Returns `Some` if the head has expired but the pending dead letters are at their limit. The
+    /// value is true if they are blocked, so that the wait may be long.
+    fn expiry_blocked(&self, now: u64, id: QueueId) -> Option<bool> {
+        let queue = self.by_id.get(&id)?;
+        let is_over = |at: u64| at <= now;
+        let dying = queue
+            .pending_dead_letters
+            .as_deref()
+            .filter(|dying| dying.room() == 0)?;
+        let is_expired = queue.index.head()?.expires_at.is_some_and(is_over);
+        is_expired.then(|| dying.is_stuck())
+    }
+}
+
+impl Clients {
+    pub(super) fn park(&mut self, key: ChannelKey, waiting: BlockedOn) {
+        let Some(channel) = self.channels.get_mut(&key) else {
+            return;
+        };
+        channel.blocked = Some(BlockedRequests {
+            waiting,
+            queued: std::collections::VecDeque::new(),
+            queued_bytes: 0,
+        });
+        self.parked.push(key);
     }
 }

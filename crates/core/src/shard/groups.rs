@@ -4,9 +4,9 @@
 use menzil_model::fact::Range;
 use menzil_model::{QueueId, Sequence};
 
-use super::Shard;
 use super::deliver::ConsumerLookup;
 use super::fetch::RUN_MESSAGES_MAX;
+use super::{Queues, Shard};
 use crate::api::Context;
 use crate::delivery::{ConsumerId, ConsumerRef};
 use crate::memory::SlotIndex;
@@ -35,7 +35,7 @@ impl Shard {
         let at = (id, place);
         let next = |shard: &Self| shard.next_group_step(id, place);
         while let (GroupSearch::Entry(sequence, group), holder) = self.find_entry(cx, at, next) {
-            let continues = if self.has_expired(cx.now, id, place, sequence) {
+            let continues = if self.queues.has_expired(cx.now, id, place, sequence) {
                 self.expire_now(cx, id)
             } else if self.prepare_grouped_entry(cx, at, sequence, group) {
                 let recipient = self.recipient_for(id, place, holder);
@@ -59,7 +59,17 @@ impl Shard {
         id: QueueId,
         place: SlotIndex,
     ) -> GroupSearch {
-        let next = |shard: &Self| Some(shard.queues.at(place, id)?.groups.as_deref()?.next_free());
+        let next = |shard: &Self| {
+            Some(
+                shard
+                    .queues
+                    .by_id
+                    .at(place, id)?
+                    .groups
+                    .as_deref()?
+                    .next_free(),
+            )
+        };
         match self.find_entry(cx, (id, place), next).0 {
             GroupSearch::Entry(sequence, group)
                 if !self.prepare_grouped_entry(cx, (id, place), sequence, group) =>
@@ -102,8 +112,8 @@ impl Shard {
 
     /// Returns the next step of the search, or `None` if no consumer has capacity.
     fn next_group_step(&self, id: QueueId, place: SlotIndex) -> Option<GroupStep> {
-        let queue = self.queues.at(place, id)?;
-        let takers = self.consumer_lookup();
+        let queue = self.queues.by_id.at(place, id)?;
+        let takers = self.clients.consumer_lookup();
         takers.find(queue)?;
         let is_in_line = |consumer| {
             let mut line = queue.consumers.eligible().iter();
@@ -112,15 +122,9 @@ impl Shard {
         };
         let groups = queue.groups.as_deref()?;
         Some(groups.next(|consumer| {
-            let state = self.consumers.get(&consumer);
+            let state = self.clients.consumers.get(&consumer);
             state.is_some_and(|state| takers.can_take(state)) && is_in_line(consumer)
         }))
-    }
-
-    fn has_expired(&mut self, now: u64, id: QueueId, place: SlotIndex, sequence: Sequence) -> bool {
-        let queue = self.queues.at_mut(place, id);
-        let entry = queue.and_then(|queue| queue.index.entry(sequence));
-        entry.is_some_and(|(item, ..)| item.has_expired(now))
     }
 
     /// Chooses the consumer for an entry: the holder of its group, or else the next with capacity.
@@ -131,17 +135,17 @@ impl Shard {
         holder: Option<ConsumerId>,
     ) -> Option<ConsumerRef> {
         if let Some(consumer) = holder {
-            let place = self.consumers.slot_of(&consumer)?;
+            let place = self.clients.consumers.slot_of(&consumer)?;
             return Some(ConsumerRef {
                 consumer,
                 slot: place,
             });
         }
-        let queue = self.queues.at_mut(place, id)?;
+        let queue = self.queues.by_id.at_mut(place, id)?;
         let takers = ConsumerLookup {
-            consumers: &self.consumers,
-            connections: &self.connections,
-            channels: &self.channels,
+            consumers: &self.clients.consumers,
+            connections: &self.clients.connections,
+            channels: &self.clients.channels,
         };
         let (at, recipient, _) = takers.find(queue)?;
         queue.consumers.rotate_past(at);
@@ -155,7 +159,7 @@ impl Shard {
         sequence: Sequence,
         holder: Option<ConsumerId>,
     ) {
-        let queue = self.queues.at_mut(place, id);
+        let queue = self.queues.by_id.at_mut(place, id);
         let Some((item, _, ContentState::Loading)) =
             queue.and_then(|queue| queue.index.entry(sequence))
         else {
@@ -163,8 +167,8 @@ impl Shard {
         };
         let recipient = match holder {
             Some(_) => self.recipient_for(id, place, holder),
-            None => (self.queues.at(place, id))
-                .and_then(|queue| Some(self.consumer_lookup().find(queue)?.1)),
+            None => (self.queues.by_id.at(place, id))
+                .and_then(|queue| Some(self.clients.consumer_lookup().find(queue)?.1)),
         };
         if let Some(recipient) = recipient {
             self.reserve_for_consumer(recipient, item.extent.total_bytes);
@@ -179,8 +183,8 @@ impl Shard {
         at: (QueueId, SlotIndex),
         range: Range,
     ) -> Option<GroupSearch> {
-        let reach = self.content.resident_limit(true);
-        let Some(queue) = self.queues.at_mut(at.1, at.0) else {
+        let reach = self.queues.content.resident_limit(true);
+        let Some(queue) = self.queues.by_id.at_mut(at.1, at.0) else {
             return Some(GroupSearch::Nothing);
         };
         queue.index.limit_unpacked();
@@ -197,7 +201,7 @@ impl Shard {
         }
         if let ContentState::OnDisk = body {
             let run = queue.index.ready_in_ranges(&[range], RUN_MESSAGES_MAX);
-            self.fetch_sequences(cx, at.0, at.1, &run);
+            self.queues.fetch_sequences(cx, at.0, at.1, &run);
         }
         self.reserve_for_grouped_entry(at, item.sequence, None);
         Some(GroupSearch::Pending)
@@ -211,8 +215,8 @@ impl Shard {
         range: Range,
         (group, holder): (Group, Option<ConsumerId>),
     ) -> Option<GroupSearch> {
-        let reach = self.content.resident_limit(true);
-        let Some(queue) = self.queues.at_mut(at.1, at.0) else {
+        let reach = self.queues.content.resident_limit(true);
+        let Some(queue) = self.queues.by_id.at_mut(at.1, at.0) else {
             return Some(GroupSearch::Nothing);
         };
         let Some(groups) = &mut queue.groups else {
@@ -235,7 +239,7 @@ impl Shard {
         if let ContentState::OnDisk = body {
             let ranges = groups.ranges_of(group, GROUP_RUN_MAX);
             let run = queue.index.ready_in_ranges(&ranges, GROUP_RUN_MAX);
-            self.fetch_sequences(cx, at.0, at.1, &run);
+            self.queues.fetch_sequences(cx, at.0, at.1, &run);
         }
         self.reserve_for_grouped_entry(at, item.sequence, holder);
         Some(GroupSearch::Pending)
@@ -249,7 +253,7 @@ impl Shard {
         sequence: Sequence,
         group: Group,
     ) -> bool {
-        let Some(queue) = self.queues.at_mut(place, id) else {
+        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
             return false;
         };
         let Some((item, _, body)) = queue.index.entry(sequence) else {
@@ -261,7 +265,8 @@ impl Shard {
             ContentState::OnDisk => {
                 let groups = queue.groups.as_deref();
                 let run = groups.map(|groups| groups.waiting_from(sequence, group, GROUP_RUN_MAX));
-                self.fetch_sequences(cx, id, place, &run.unwrap_or_default());
+                self.queues
+                    .fetch_sequences(cx, id, place, &run.unwrap_or_default());
                 return false;
             }
         }
@@ -269,6 +274,14 @@ impl Shard {
             self.advance_delivery_mark(cx, id, sequence);
         }
         true
+    }
+}
+
+impl Queues {
+    fn has_expired(&mut self, now: u64, id: QueueId, place: SlotIndex, sequence: Sequence) -> bool {
+        let queue = self.by_id.at_mut(place, id);
+        let entry = queue.and_then(|queue| queue.index.entry(sequence));
+        entry.is_some_and(|(item, ..)| item.has_expired(now))
     }
 
     fn fetch_sequences(
@@ -283,7 +296,7 @@ impl Shard {
             bytes: self.content.read_batch_bytes(),
             below: Sequence(u64::MAX),
         };
-        let queue = self.queues.at_mut(place, id);
+        let queue = self.by_id.at_mut(place, id);
         let wanted = queue.map(|queue| queue.index.request_reads_for(run, max));
         self.fetch(cx, id, wanted.unwrap_or_default());
     }

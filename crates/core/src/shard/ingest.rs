@@ -202,7 +202,11 @@ impl Shard {
     pub(super) fn start_ingest(&mut self, cx: &mut Context<'_>) {
         self.ingest.is_started = true;
         for (id, backlog) in &mut self.ingest.backlogs {
-            let next = self.queues.get(id).map_or(1, |queue| queue.next_sequence);
+            let next = self
+                .queues
+                .by_id
+                .get(id)
+                .map_or(1, |queue| queue.next_sequence);
             backlog.recovered = Sequence(next - 1);
         }
         self.apply_ingest_rules(cx);
@@ -259,7 +263,7 @@ impl Shard {
     ) {
         let received_at = self.to_wall_clock(cx.now);
         // A transaction or a delayed message may have been routed before its rule was deleted.
-        let (Some(rules), Some(queue)) = (self.ingest.rules_of(id), self.queues.get_mut(&id))
+        let (Some(rules), Some(queue)) = (self.ingest.rules_of(id), self.queues.by_id.get_mut(&id))
         else {
             return;
         };
@@ -320,7 +324,7 @@ impl Shard {
     /// The backlogs of all collections.
     pub fn backlogs(&self) -> Vec<BacklogView> {
         let views = self.ingest.backlogs.iter().filter_map(|(id, backlog)| {
-            let queue = self.queues.get(id)?;
+            let queue = self.queues.by_id.get(id)?;
             Some(BacklogView {
                 id: *id,
                 collection: backlog.collection.clone(),
@@ -364,7 +368,7 @@ impl Shard {
         );
         self.record_lazy(cx.log, Fact::Settled { queue, ranges, why }, true);
         // Dead letters and delayed messages may be waiting for room in the backlog.
-        self.schedule_queue(queue);
+        self.queues.schedule_queue(queue);
         self.process_pending(&mut cx);
     }
 

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use menzil_model::fact::Why;
 use menzil_model::{Fact, QueueId};
 
-use super::Shard;
 use super::policy::DROPPED_PER_CALL;
 use super::publish::Pending;
+use super::{Queues, Shard};
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::queue::{PendingDeadLetters, Queue};
@@ -77,18 +77,10 @@ impl OverLimit {
 }
 
 impl Shard {
-    /// Suspends the queue's deliveries if requeued entries have pushed it over its limit.
-    pub(super) fn suspend_if_over_limit(&mut self, id: QueueId, place: SlotIndex) {
-        let queue = self.queues.at(place, id);
-        if queue.is_some_and(|queue| queue.drops_head() && queue.would_exceed_limit(0, 0)) {
-            self.over_limit.suspend(id);
-        }
-    }
-
     /// Continues requeueing, then removes a batch of excess entries from the head of the queue.
     /// Returns false if work remains for later.
     pub(super) fn trim(&mut self, cx: &mut Context<'_>, id: QueueId, place: SlotIndex) -> bool {
-        if !self.over_limit.is_suspended(id) {
+        if !self.queues.over_limit.is_suspended(id) {
             return true;
         }
         if !self.continue_requeues(id, place) {
@@ -96,24 +88,27 @@ impl Shard {
             return false;
         }
         self.expire_now(cx, id);
-        let Some(queue) = self.queues.at(place, id) else {
+        let Some(queue) = self.queues.by_id.at(place, id) else {
             return true;
         };
         if queue.has_dead_letter_exchange() {
-            self.dead_letter_overflow(id, place);
+            self.queues.dead_letter_overflow(id, place);
         } else {
             let before = queue.index.ready_count();
-            self.drop_overflow(cx, id, self.over_limit.drops);
-            let queue = self.queues.at(place, id);
+            self.drop_overflow(cx, id, self.queues.over_limit.drops);
+            let queue = self.queues.by_id.at(place, id);
             let left = queue.map_or(0, |queue| queue.index.ready_count());
             let dropped = usize::try_from(before - left).unwrap_or(usize::MAX);
-            self.over_limit.drops = self.over_limit.drops.saturating_sub(dropped);
+            self.queues.over_limit.drops = self.queues.over_limit.drops.saturating_sub(dropped);
         }
-        let queue = self.queues.at(place, id);
+        let queue = self.queues.by_id.at(place, id);
         let is_done = queue.is_none_or(|queue| !queue.needs_trim());
         if is_done {
-            self.over_limit.queues.insert(id, LimitState::Trimmed);
-        } else if !self.dead_letters((id, place)) {
+            self.queues
+                .over_limit
+                .queues
+                .insert(id, LimitState::Trimmed);
+        } else if !self.queues.dead_letters((id, place)) {
             self.resume_in_next_call(id);
         }
         is_done
@@ -128,6 +123,16 @@ impl Shard {
                 why: Why::Overflow,
             };
             self.record(cx, fact, durable);
+        }
+    }
+}
+
+impl Queues {
+    /// Suspends the queue's deliveries if requeued entries have pushed it over its limit.
+    pub(super) fn suspend_if_over_limit(&mut self, id: QueueId, place: SlotIndex) {
+        let queue = self.by_id.at(place, id);
+        if queue.is_some_and(|queue| queue.drops_head() && queue.would_exceed_limit(0, 0)) {
+            self.over_limit.suspend(id);
         }
     }
 }

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use menzil_amqp1_codec::Selector;
 use menzil_model::{Map, Name, QueueId, Table};
 
-use super::Shard;
 use super::publish::Admission;
+use super::{Clients, Shard};
 use crate::api::{
     ChannelKey, Consume, Context, LinkOutput, LinkRequest, Object, QueueDeclare, QueueInfo,
     Refusal, Terminus,
@@ -59,17 +59,11 @@ impl Shard {
     /// that number plus one as its sequence; without one it is not confirmed.
     #[inline]
     pub fn expect_transfer(&mut self, key: ChannelKey, delivery: Option<u32>) {
-        if let Some(channel) = self.channel_mut(key) {
+        if let Some(channel) = self.clients.channel_mut(key) {
             channel.mode = delivery.map_or(Mode::Plain, |number| Mode::Confirm {
                 last: number.into(),
             });
         }
-    }
-
-    pub(super) fn is_link(&self, key: ChannelKey) -> bool {
-        self.channels
-            .get(&key)
-            .is_some_and(|channel| channel.link.is_some())
     }
 
     pub(super) fn link_request(
@@ -99,14 +93,14 @@ impl Shard {
                 headers,
             } => return self.annotate(cx, key, delivery_tag, &headers),
             LinkRequest::Release => {
-                if let Some(link) = self.link_mut(key) {
+                if let Some(link) = self.clients.link_mut(key) {
                     link.releases = true;
                 }
                 return Ok(());
             }
             LinkRequest::Sync => {
-                self.settle_batch.write(cx.log);
-                (self.settle_batch.written, LinkOutput::Synced)
+                self.queues.settle_batch.write(cx.log);
+                (self.queues.settle_batch.written, LinkOutput::Synced)
             }
             LinkRequest::DeclareQueue(declare) => {
                 let info = self.declare_and_describe(cx, key, *declare)?;
@@ -132,7 +126,7 @@ impl Shard {
         terminus: Terminus,
         is_temporary: bool,
     ) -> Result<LinkOutput, Refusal> {
-        if let Some(channel) = self.channels.get_mut(&key) {
+        if let Some(channel) = self.clients.channels.get_mut(&key) {
             channel.link = Some(Box::new(Link {
                 is_temporary,
                 ..Link::default()
@@ -146,7 +140,7 @@ impl Shard {
                 Some(exchange) if exchange.internal => return Err(Refusal::InternalExchange(name)),
                 Some(_) => {}
             },
-            Terminus::Queue(name) if self.has_reply_consumer(&name) => {}
+            Terminus::Queue(name) if self.clients.has_reply_consumer(&name) => {}
             Terminus::Queue(name) => {
                 is_stream = self
                     .attach_to_queue(cx, key, &name, is_temporary)?
@@ -170,6 +164,7 @@ impl Shard {
             }
         }
         let replies = self
+            .clients
             .channels
             .get(&key)
             .and_then(|channel| channel.replies.as_ref());
@@ -192,12 +187,12 @@ impl Shard {
         } else {
             self.queue_id(name.as_bytes())
         };
-        let Some((id, link)) = found.zip(self.link_mut(key)) else {
+        let Some((id, link)) = found.zip(self.clients.link_mut(key)) else {
             return Ok(None);
         };
         link.queue = Some((id, name.clone()));
         self.links.attached.entry(id).or_default().insert(key);
-        Ok(self.queues.get(&id))
+        Ok(self.queues.by_id.get(&id))
     }
 
     fn attach_consumer(
@@ -209,10 +204,14 @@ impl Shard {
     ) -> Result<(), Refusal> {
         self.consume(cx, key, consume)?;
         let id = self
+            .clients
             .channels
             .get(&key)
             .and_then(|channel| channel.consumers.values().next());
-        let reader = id.and_then(|id| self.streams.get_mut(self.consumers.get(id)?.queue, *id));
+        let reader = id.and_then(|id| {
+            self.streams
+                .get_mut(self.clients.consumers.get(id)?.queue, *id)
+        });
         if let Some(Role::Consumer {
             selector: place, ..
         }) = reader.map(|reader| &mut reader.role)
@@ -220,10 +219,6 @@ impl Shard {
             *place = selector;
         }
         Ok(())
-    }
-
-    fn link_mut(&mut self, key: ChannelKey) -> Option<&mut Link> {
-        self.channel_mut(key)?.link.as_deref_mut()
     }
 
     /// Detaches a link whose channel was closed, and deletes its temporary queue.
@@ -247,7 +242,7 @@ impl Shard {
             link: Some(link),
             last_tag,
             ..
-        }) = self.channel_mut(key)
+        }) = self.clients.channel_mut(key)
         else {
             return;
         };
@@ -261,12 +256,13 @@ impl Shard {
             || echoes
             || self
                 .queues
+                .by_id
                 .get(&id)
                 .is_some_and(|queue| queue.consumers.is_single_active())
         {
             self.links.waiting.entry(id).or_default().insert(key);
         }
-        self.schedule_queue(id);
+        self.queues.schedule_queue(id);
     }
 
     /// Notifies a queue's waiting links after the queue has dispatched or been deleted.
@@ -276,10 +272,14 @@ impl Shard {
             return;
         };
         keys.retain(|key| {
-            if self.queues.contains_key(&id) {
+            if self.queues.by_id.contains_key(&id) {
                 return self.send_flow_state(cx, *key);
             }
-            if let Some((_, name)) = self.link_mut(*key).and_then(|link| link.queue.take()) {
+            if let Some((_, name)) = self
+                .clients
+                .link_mut(*key)
+                .and_then(|link| link.queue.take())
+            {
                 self.refuse(cx, *key, Refusal::NotFound(Object::Queue(name)), (0, 0));
             }
             false
@@ -296,7 +296,7 @@ impl Shard {
             link: Some(link),
             last_tag,
             ..
-        }) = self.channel_mut(key)
+        }) = self.clients.channel_mut(key)
         else {
             return false;
         };
@@ -323,9 +323,9 @@ impl Shard {
     }
 
     fn link_availability(&self, key: ChannelKey) -> Option<Availability> {
-        let id = *self.channels.get(&key)?.consumers.values().next()?;
-        let consumer = self.consumers.get(&id)?;
-        let queue = self.queues.get(&consumer.queue)?;
+        let id = *self.clients.channels.get(&key)?.consumers.values().next()?;
+        let consumer = self.clients.consumers.get(&id)?;
+        let queue = self.queues.by_id.get(&consumer.queue)?;
         let readers = self.streams.readers.get(&consumer.queue);
         if let Some(reader) = readers.and_then(|readers| readers.get(&id)) {
             let available = queue.end_offset().saturating_sub(reader.cursor.next);
@@ -348,9 +348,9 @@ impl Shard {
         };
         // Ready messages of groups that other consumers hold are not for this one.
         let is_held = queue.groups.is_some()
-            && self.can_take(consumer)
+            && self.clients.can_take(consumer)
             && !(queue.index.is_reading()
-                || self.over_limit.is_suspended(consumer.queue)
+                || self.queues.over_limit.is_suspended(consumer.queue)
                 || self.dead_letter_state.is_scheduled(consumer.queue));
         Some(Availability {
             available,
@@ -367,8 +367,11 @@ impl Shard {
         confirm: Option<u64>,
         intake: &Admission,
     ) {
-        if let Some(sequence) = confirm.filter(|_| self.is_link(key)) {
-            let first = intake.refused_by.first().and_then(|id| self.queues.get(id));
+        if let Some(sequence) = confirm.filter(|_| self.clients.is_link(key)) {
+            let first = intake
+                .refused_by
+                .first()
+                .and_then(|id| self.queues.by_id.get(id));
             let queue = first.map_or_else(Name::empty, |queue| queue.definition.name.clone());
             cx.send_link(
                 key,
@@ -394,7 +397,7 @@ impl Shard {
             self.declare_queue(cx, key, declare)?;
         }
         let view = self.view_queue(name.as_bytes());
-        if view.is_none() && !self.has_reply_consumer(&name) {
+        if view.is_none() && !self.clients.has_reply_consumer(&name) {
             return Err(Refusal::NotFound(Object::Queue(name)));
         }
         let view = view.as_ref();
@@ -420,6 +423,18 @@ impl Shard {
             .flatten()
             .filter(|binding| binding.source == *source && binding.key == *key);
         found.map(|binding| binding.arguments).collect()
+    }
+}
+
+impl Clients {
+    pub(super) fn is_link(&self, key: ChannelKey) -> bool {
+        self.channels
+            .get(&key)
+            .is_some_and(|channel| channel.link.is_some())
+    }
+
+    fn link_mut(&mut self, key: ChannelKey) -> Option<&mut Link> {
+        self.channel_mut(key)?.link.as_deref_mut()
     }
 }
 

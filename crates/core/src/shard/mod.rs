@@ -11,6 +11,7 @@ mod ack_timeout;
 mod apply;
 mod auto_delete;
 mod checkpoint;
+mod clients;
 mod close;
 mod consume;
 mod dead_letter;
@@ -39,6 +40,7 @@ mod permit;
 mod policy;
 mod publish;
 mod queue;
+mod queues;
 mod replay;
 mod replicated;
 mod reply;
@@ -55,26 +57,25 @@ mod transaction;
 mod view;
 mod watch;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
 use std::sync::Arc;
 
-use menzil_model::{
-    ChannelId, ConnectionId, DeliveryTag, ExchangeId, Fact, Map, Message, Name, QueueId,
-};
+use menzil_model::{DeliveryTag, ExchangeId, Fact, Name, QueueId};
 
+use self::clients::{Clients, Connection};
+use self::queues::Queues;
 use crate::api::{
     ChannelKey, Command, Context, Effects, LinkOutput, Log, Output, PublishRef, Refusal, Reply,
     Request,
 };
 use crate::budget::Budget;
-use crate::delivery::{Channel, Consumer, ConsumerId, Mode, SettleBatch};
-use crate::memory::{ContentMemory, MessagePool, PageBudget, Releases, Scratch, SlotIndex, Slots};
+use crate::delivery::{Channel, Mode};
+use crate::memory::{Scratch, SlotIndex};
 use crate::policy::Policies;
-use crate::queue::{Item, Queue};
+use crate::queue::Queue;
 use crate::retention::Replay;
 use crate::routing::RouteCache;
-use crate::statistics::Counters;
 use crate::stream::Streams;
 use crate::topology::{Targets, Topology};
 
@@ -161,36 +162,6 @@ impl Default for ShardSettings {
     }
 }
 
-/// A shard's state for one connection.
-#[derive(Debug)]
-struct Connection {
-    user: Name,
-    /// Whether the `user_id` property of its publishes may name any user.
-    is_impersonator: bool,
-    cancel_notify: bool,
-    /// Whether a node, not the client, is closing the connection; see [`Shard::interrupt`].
-    is_interrupted: bool,
-    /// The cluster node that the client is connected to.
-    node: u64,
-    /// Bytes that deliveries may still add to its outbox; deliveries stop at zero or below.
-    credit: i64,
-    /// Advances each time one of the connection's consumers is served; used for fairness.
-    dispatch_count: u64,
-    channels: BTreeSet<ChannelId>,
-    /// The exclusive queues, which are deleted when the connection closes.
-    owned: BTreeSet<QueueId>,
-    /// The MQTT session that the connection is attached to.
-    session: Option<(QueueId, SlotIndex)>,
-}
-
-impl Connection {
-    /// Charges outgoing bytes against the connection's credit.
-    fn spend(&mut self, bytes: u64) {
-        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
-        self.credit = self.credit.saturating_sub(bytes);
-    }
-}
-
 /// The state machine of one virtual host: its exchanges, queues, sessions and connections.
 #[derive(Debug)]
 pub struct Shard {
@@ -198,53 +169,22 @@ pub struct Shard {
     name: Name,
     terms: VirtualHostOptions,
     topology: Topology,
-    queues: Slots<QueueId, Queue>,
-    content: ContentMemory,
-    releases: Releases,
-    page_budget: Arc<PageBudget>,
-    connections: Slots<ConnectionId, Connection>,
-    channels: Slots<ChannelKey, Channel>,
-    /// The slot of the last channel looked up. Most commands in a batch use the same channel.
-    last_channel: Option<(ChannelKey, SlotIndex)>,
-    consumers: Slots<ConsumerId, Consumer>,
+    queues: Queues,
+    clients: Clients,
     next_exchange: u64,
     next_queue: u64,
-    next_consumer: u64,
     next_route: u64,
     route_cache: RouteCache,
-    settle_batch: SettleBatch,
     replays: BTreeMap<u64, Replay>,
-    /// Messages added in this call to stores that replays are reading.
-    arrived: Vec<(QueueId, Item, Arc<Message>)>,
     next_replay: u64,
-    pool: MessagePool,
-    /// Queues to process because their entries, consumers or deadlines changed in this call.
-    scheduled_queues: VecDeque<(QueueId, SlotIndex)>,
-    /// Stores and streams that received messages since the last [`Shard::finish`].
-    grown: Vec<QueueId>,
     /// Unroutable or refused delayed messages, kept for reporting.
     unroutable_delayed: Vec<UnroutableDelayed>,
-    /// The channels that consume direct replies, by reply-to name.
-    reply_consumers: Map<Name, ChannelKey>,
-    /// Channels that wait for a `basic.get` or a replay to complete.
-    parked: Vec<ChannelKey>,
-    /// Connection credit that queues have reserved while their messages are read from disk.
-    reservations: Map<QueueId, fairness::Reservation>,
-    timers: BTreeSet<(u64, QueueId)>,
-    /// The deadlines of consumers that have an acknowledgement timeout.
-    consumer_timers: BTreeSet<(u64, ConsumerId)>,
-    /// The acknowledgement deadlines of channels, for messages fetched with `basic.get`.
-    channel_timers: BTreeSet<(u64, ChannelKey)>,
-    /// Consumers to add to `consumer_timers` at the end of the call.
-    pending_ack_timers: Vec<ConsumerId>,
     policies: Policies,
     sweep: policy::Sweep,
     watch: watch::Watch,
     dead_letter_state: dead_letter::DeadLetterState,
-    over_limit: limit::OverLimit,
     /// The index of the last topology fact. Replies that reveal topology wait for its commit.
     topology_index: u64,
-    counters: Counters,
     targets: Targets,
     sessions: session::Sessions,
     ingest: ingest::Ingest,
@@ -253,8 +193,6 @@ pub struct Shard {
     budget: Budget,
     links: link::Links,
     forwarded: forwarded::Forwarded,
-    /// Whether the shard leads a replicated group; see [`Shard::set_replicated`].
-    is_replicated: bool,
     /// See [`Shard::users_deleted_through`].
     users_deleted_through: u64,
     /// Durable auto-delete exchanges that have had a transient binding.
@@ -264,48 +202,25 @@ pub struct Shard {
 impl Shard {
     /// Creates an empty shard, ready for recovery.
     pub fn new(settings: ShardSettings) -> Self {
-        let content = ContentMemory::new(settings.content_bytes_max);
-        let shelf = PageBudget::new(settings.scratch.clone(), settings.index_bytes_max);
         Self {
+            queues: Queues::new(&settings),
             settings,
             name: Name::empty(),
             terms: VirtualHostOptions::default(),
             topology: Topology::default(),
-            queues: Slots::default(),
-            content,
-            releases: Releases::default(),
-            page_budget: shelf,
-            connections: Slots::default(),
-            channels: Slots::default(),
-            last_channel: None,
-            consumers: Slots::default(),
+            clients: Clients::new(),
             next_exchange: 1,
             next_queue: 1,
-            next_consumer: 1,
             next_route: 0,
             route_cache: RouteCache::default(),
-            settle_batch: SettleBatch::default(),
             replays: BTreeMap::new(),
-            arrived: Vec::new(),
             next_replay: 1,
-            pool: MessagePool::default(),
-            scheduled_queues: VecDeque::new(),
-            grown: Vec::new(),
             unroutable_delayed: Vec::new(),
-            reply_consumers: Map::default(),
-            parked: Vec::new(),
-            reservations: Map::default(),
-            timers: BTreeSet::new(),
-            consumer_timers: BTreeSet::new(),
-            channel_timers: BTreeSet::new(),
-            pending_ack_timers: Vec::new(),
             policies: Policies::default(),
             sweep: policy::Sweep::default(),
             watch: watch::Watch::default(),
             dead_letter_state: dead_letter::DeadLetterState::default(),
-            over_limit: limit::OverLimit::default(),
             topology_index: 0,
-            counters: Counters::default(),
             targets: Targets::default(),
             sessions: session::Sessions::default(),
             ingest: ingest::Ingest::default(),
@@ -313,7 +228,6 @@ impl Shard {
             budget: Budget::default(),
             links: link::Links::default(),
             forwarded: forwarded::Forwarded::default(),
-            is_replicated: false,
             users_deleted_through: 0,
             transiently_bound: BTreeSet::new(),
         }
@@ -375,7 +289,7 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
-        if let Some(place) = self.channel_slot(channel)
+        if let Some(place) = self.clients.channel_slot(channel)
             && (self.watch.observes_publishes()
                 || !self.publish_fast_cached(&mut cx, (channel, place), publish))
         {
@@ -392,7 +306,7 @@ impl Shard {
         (key, place): (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
     ) {
-        match self.channels.at(place, key) {
+        match self.clients.channels.at(place, key) {
             None => {}
             Some(open) if open.blocked.is_some() => {
                 self.request(cx, key, Request::Publish(publish.to_owned()));
@@ -416,7 +330,7 @@ impl Shard {
     pub fn prefetch_routes(&self, keys: &[(&[u8], &[u8])]) {
         let mut sum = 0;
         self.route_cache.prefetch(keys, |cached| {
-            let queue = self.queues.at(cached.slot, cached.queue);
+            let queue = self.queues.by_id.at(cached.slot, cached.queue);
             sum ^= queue.map_or(0, Queue::prefetch);
         });
         black_box(sum);
@@ -433,7 +347,7 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
-        match self.channel_mut(channel) {
+        match self.clients.channel_mut(channel) {
             None => {}
             Some(open) if open.blocked.is_some() => {
                 for delivery_tag in delivery_tags {
@@ -459,8 +373,8 @@ impl Shard {
     pub fn finish(&mut self, log: &mut dyn Log) {
         self.drop_over_limits(log);
         self.limit_qos0(log);
-        self.settle_batch.write(log);
-        self.releases.write(log, &self.page_budget);
+        self.queues.settle_batch.write(log);
+        self.queues.releases.write(log, &self.queues.page_budget);
         self.streams.decompressed.end_batch();
         self.budget = Budget::default();
     }
@@ -473,7 +387,7 @@ impl Shard {
     }
 
     fn request(&mut self, cx: &mut Context<'_>, key: ChannelKey, request: Request) {
-        let Some(channel) = self.channel_mut(key) else {
+        let Some(channel) = self.clients.channel_mut(key) else {
             // The channel was closed by an error. Drop requests that the client sent before it
             // knew.
             return;
@@ -501,7 +415,7 @@ impl Shard {
         request: Request,
     ) -> Result<(), Refusal> {
         match request {
-            Request::Publish(publish) => match self.channel_slot(key) {
+            Request::Publish(publish) => match self.clients.channel_slot(key) {
                 None => Ok(()),
                 Some(place) => self.publish(cx, (key, place), &publish.borrowed()),
             },
@@ -548,12 +462,12 @@ impl Shard {
                 if_empty,
                 nowait,
             } => self.delete_queue_by_name(cx, key, &queue, if_unused, if_empty, nowait),
-            Request::ConfirmSelect { nowait } => self.select_confirm(cx, key, nowait),
-            Request::TxSelect => self.select_transaction(cx, key),
+            Request::ConfirmSelect { nowait } => self.clients.select_confirm(cx, key, nowait),
+            Request::TxSelect => self.clients.select_transaction(cx, key),
             Request::TxCommit => self.commit_transaction(cx, key),
-            Request::TxRollback => self.roll_back_transaction(cx, key),
+            Request::TxRollback => self.clients.roll_back_transaction(cx, key),
             Request::Link(request) => self.link_request(cx, key, request),
-            Request::Identify(identify) => self.identify(key, identify),
+            Request::Identify(identify) => self.clients.identify(key, identify),
         }
     }
 
@@ -562,7 +476,7 @@ impl Shard {
     fn record(&mut self, cx: &mut Context<'_>, fact: Fact, durable: bool) -> u64 {
         retain(cx.log, &fact);
         let index = if durable {
-            self.settle_batch.write(cx.log);
+            self.queues.settle_batch.write(cx.log);
             cx.log.append(&fact, references(&fact))
         } else {
             0
@@ -578,27 +492,13 @@ impl Shard {
         index
     }
 
-    /// Schedules a queue for processing at the end of the call.
-    fn schedule_queue(&mut self, queue: QueueId) {
-        if let Some(place) = self.queues.slot_of(&queue) {
-            self.schedule_queue_at(queue, place);
-        }
-    }
-
-    /// Like [`Shard::schedule_queue`], for a queue whose slot is known.
-    fn schedule_queue_at(&mut self, queue: QueueId, place: SlotIndex) {
-        if self.scheduled_queues.back() != Some(&(queue, place)) {
-            self.scheduled_queues.push_back((queue, place));
-        }
-    }
-
     /// Processes the scheduled queues: delivers, expires and dead-letters until no work is due.
     #[inline]
     fn process_pending(&mut self, cx: &mut Context<'_>) {
         self.reset_call_budgets();
         // Usually there is no work: a message delivered on the fast path schedules no queue.
-        if !self.scheduled_queues.is_empty()
-            || !self.arrived.is_empty()
+        if !self.queues.scheduled_queues.is_empty()
+            || !self.queues.arrived.is_empty()
             || self.dead_letter_state.has_pending_work()
         {
             self.match_arrivals(cx);
@@ -608,29 +508,29 @@ impl Shard {
 
     fn process_scheduled_queues(&mut self, cx: &mut Context<'_>) {
         loop {
-            while let Some((id, place)) = self.scheduled_queues.pop_front() {
+            while let Some((id, place)) = self.queues.scheduled_queues.pop_front() {
                 self.process_queue(cx, id, place);
                 if self.links.are_waiting() {
                     self.notify_links(cx, id);
                 }
             }
             self.disconnect_over_limit(cx);
-            if !self.dead_letter_next_refused(cx) && self.scheduled_queues.is_empty() {
+            if !self.dead_letter_next_refused(cx) && self.queues.scheduled_queues.is_empty() {
                 return;
             }
         }
     }
 
     fn process_queue(&mut self, cx: &mut Context<'_>, id: QueueId, place: SlotIndex) {
-        self.end_retry_delays(cx.now, id, place);
-        if self.over_limit.is_tracked(id) && self.trim(cx, id, place) {
-            self.over_limit.forget(id);
+        self.queues.end_retry_delays(cx.now, id, place);
+        if self.queues.over_limit.is_tracked(id) && self.trim(cx, id, place) {
+            self.queues.over_limit.forget(id);
             self.resume_parked(cx, id);
         }
         self.dispatch(cx, id, place);
         self.dispatch_group(cx, id, place);
         self.dispatch_session(cx, id, place);
-        let Some(queue) = self.queues.at_mut(place, id) else {
+        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
             return self.end_stream_clients(cx, id);
         };
         if queue.role.is_stream() {
@@ -642,29 +542,29 @@ impl Shard {
             queue.index.pack_requeued();
         }
         queue.record_lag(cx.now);
-        if queue.role.is_exchange_store() && self.grown.last() != Some(&id) {
-            self.grown.push(id);
+        if queue.role.is_exchange_store() && self.queues.grown.last() != Some(&id) {
+            self.queues.grown.push(id);
         }
         if queue.has_deadlines() || queue.has_dead_letter_exchange() {
             if self.expire_now(cx, id) {
                 self.dispatch(cx, id, place);
                 self.dispatch_group(cx, id, place);
                 self.dispatch_session(cx, id, place);
-                if let Some(queue) = self.queues.at_mut(place, id) {
+                if let Some(queue) = self.queues.by_id.at_mut(place, id) {
                     queue.record_lag(cx.now);
                 }
             }
             if self.process_dead_letters(cx, id, place) {
                 self.resume_parked(cx, id);
-                self.schedule_queue_at(id, place);
+                self.queues.schedule_queue_at(id, place);
             }
-            self.reset_timer(id);
+            self.queues.reset_timer(id);
         }
-        self.update_content_memory(id, place);
+        self.queues.update_content_memory(id, place);
         if self.has_blocked_sources() {
             self.wake_blocked_sources(id);
         }
-        self.start_ack_timers();
+        self.clients.start_ack_timers();
     }
 
     /// Reports a failed request and closes the channel, or the connection for a hard error.
@@ -675,8 +575,8 @@ impl Shard {
         refusal: Refusal,
         method: (u16, u16),
     ) {
-        self.counters.refusals += 1;
-        let is_link = self.is_link(key);
+        self.queues.counters.refusals += 1;
+        let is_link = self.clients.is_link(key);
         if is_link && method == PUBLISH {
             return cx.send_link(
                 key,
@@ -696,7 +596,25 @@ impl Shard {
             self.close_channel(cx, key);
         }
     }
+}
 
+impl Queues {
+    /// Schedules a queue for processing at the end of the call.
+    fn schedule_queue(&mut self, queue: QueueId) {
+        if let Some(place) = self.by_id.slot_of(&queue) {
+            self.schedule_queue_at(queue, place);
+        }
+    }
+
+    /// Like `Queues::schedule_queue`, for a queue whose slot is known.
+    fn schedule_queue_at(&mut self, queue: QueueId, place: SlotIndex) {
+        if self.scheduled_queues.back() != Some(&(queue, place)) {
+            self.scheduled_queues.push_back((queue, place));
+        }
+    }
+}
+
+impl Clients {
     fn channel(&mut self, key: ChannelKey) -> Option<&mut Channel> {
         self.channels.get_mut(&key)
     }

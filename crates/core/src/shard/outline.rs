@@ -63,7 +63,7 @@ impl Shard {
 
     /// Adds the next batch of queues to the export. Returns false if none were left.
     pub fn outline_queues(&self, outline: &mut Outline) -> bool {
-        let Some(some) = self.queues.range(outline.next_slot, QUEUES_PER_SCAN) else {
+        let Some(some) = self.queues.by_id.range(outline.next_slot, QUEUES_PER_SCAN) else {
             return false;
         };
         let shared = some.map(|queue| &queue.definition).filter(|queue| {

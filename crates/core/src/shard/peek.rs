@@ -173,6 +173,7 @@ impl Shard {
     ) -> Option<QueueSlice> {
         let queue = self
             .queues
+            .by_id
             .get(&queue)
             .filter(|one| !one.role.is_stream())?;
         Some(QueueSlice {
@@ -183,7 +184,7 @@ impl Shard {
 
     /// The [`PeekedEntry::arrival`] of the next message that enters a queue.
     pub fn next_arrival(&self, queue: QueueId) -> Option<u64> {
-        Some(self.queues.get(&queue)?.next_sequence)
+        Some(self.queues.by_id.get(&queue)?.next_sequence)
     }
 
     /// Finds the holders of the entries in the ascending list `sequences`, in a batch of channels
@@ -198,7 +199,7 @@ impl Shard {
         let (mut holders, mut next, mut seen) = (Vec::new(), from, 0);
         while next < from + VIEW_PAGE_SLOTS
             && seen < DELIVERIES_PER_SCAN
-            && let Some(slot) = self.channels.range_with_keys(next, 1)
+            && let Some(slot) = self.clients.channels.range_with_keys(next, 1)
         {
             for (key, channel) in slot {
                 seen += channel.deliveries.len();
@@ -207,7 +208,9 @@ impl Shard {
                     .filter(|one| one.queue == queue)
                     .filter(|one| sequences.binary_search(&one.sequence).is_ok());
                 holders.extend(wanted.map(|one| {
-                    let consumer = one.consumer.and_then(|by| self.consumers.get(&by.consumer));
+                    let consumer = one
+                        .consumer
+                        .and_then(|by| self.clients.consumers.get(&by.consumer));
                     Holder {
                         sequence: one.sequence,
                         channel: key,
@@ -222,7 +225,7 @@ impl Shard {
 
     /// Returns the heads of a batch of queues, paginated like [`Shard::view_queues`].
     pub fn view_heads(&self, from: usize) -> Option<Vec<QueueHead>> {
-        let some = self.queues.range(from, VIEW_PAGE_SLOTS)?;
+        let some = self.queues.by_id.range(from, VIEW_PAGE_SLOTS)?;
         let heads = some
             .filter(|queue| queue.role.is_named() && !queue.role.is_stream())
             .map(|queue| {

@@ -64,7 +64,7 @@ impl Shard {
     ) {
         let mut cx = Context { now, log, effects };
         self.flush_parked_requests(&mut cx, key);
-        if self.channels.contains_key(&key) {
+        if self.clients.channels.contains_key(&key) {
             self.refuse(&mut cx, key, refusal, request.map_or(PUBLISH, method_of));
         }
         self.process_pending(&mut cx);
@@ -80,7 +80,7 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let Some(state) = self.connections.get_mut(&connection) else {
+        let Some(state) = self.clients.connections.get_mut(&connection) else {
             return;
         };
         state.is_impersonator = is_impersonator;
@@ -108,16 +108,17 @@ impl Shard {
         cancel_notify: bool,
         may: PermissionFn<'_>,
     ) {
-        let Some(channel) = self.channels.get_mut(&key) else {
+        let Some(channel) = self.clients.channels.get_mut(&key) else {
             return;
         };
         // The cached route includes the result of the `user_id` check.
         channel.route = None;
         for (consumer_tag, id) in channel.consumers.clone() {
             let queue = self
+                .clients
                 .consumers
                 .get(&id)
-                .and_then(|one| self.queues.get(&one.queue));
+                .and_then(|one| self.queues.by_id.get(&one.queue));
             let mut asker = PermissionChecker {
                 shard: self,
                 key,
@@ -328,6 +329,7 @@ impl PermissionChecker<'_> {
     fn resolve_queue_name(&self, name: &Name) -> Result<Name, Refusal> {
         let channel = self
             .shard
+            .clients
             .channels
             .get(&self.key)
             .filter(|_| name.is_empty());
@@ -337,11 +339,12 @@ impl PermissionChecker<'_> {
                 return declared_name(declare);
             }
         }
-        self.shard.queue_name(self.key, name)
+        self.shard.clients.queue_name(self.key, name)
     }
 
     fn is_parked(&self) -> bool {
         self.shard
+            .clients
             .channels
             .get(&self.key)
             .is_some_and(|channel| channel.blocked.is_some())
@@ -388,7 +391,7 @@ impl PermissionChecker<'_> {
     }
 
     fn refusal(&self, right: Right, object: Object, topic: Option<Name>) -> Refusal {
-        let connection = self.shard.connections.get(&self.key.connection);
+        let connection = self.shard.clients.connections.get(&self.key.connection);
         let user = connection.map_or_else(Name::empty, |one| one.user.clone());
         Refusal::Access {
             right,

@@ -112,6 +112,7 @@ impl Shard {
         let exchanges = exchanges.map(Destination::Exchange);
         let queues = self
             .queues
+            .by_id
             .iter()
             .filter(|(_, queue)| queue.role.is_named());
         let queues = queues.map(|(id, _)| Destination::Queue(*id));
@@ -181,7 +182,7 @@ impl Shard {
         self.refresh_objects(now, usize::MAX);
         // Unacknowledged entries are ready again, and a crash may have preceded the enforcement of
         // a limit.
-        let over = self.queues.iter().filter(|(_, queue)| {
+        let over = self.queues.by_id.iter().filter(|(_, queue)| {
             !queue.role.is_exchange_store()
                 && queue.settings.overflow == Overflow::DropHead
                 && queue.would_exceed_limit(0, 0)
@@ -220,7 +221,7 @@ impl Shard {
 
     /// Recomputes a queue's settings. Returns true if they changed.
     fn refresh_queue(&mut self, now: u64, id: QueueId) -> bool {
-        let Some(queue) = self.queues.get_mut(&id) else {
+        let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return false;
         };
         let settings =
@@ -233,7 +234,7 @@ impl Shard {
             queue.unused_since = now;
         }
         queue.settings = settings.into();
-        self.schedule_queue(id);
+        self.queues.schedule_queue(id);
         true
     }
 

@@ -7,10 +7,10 @@ use menzil_model::fact::{Chunks, Entries, Entry, Extent, Keys, Published, Ranges
 use menzil_model::{Fact, Map, Message, QueueId, Sequence};
 use smallvec::SmallVec;
 
-use super::Shard;
 use super::deduplicate::{Duplicates, PendingKeys, keys_of};
 use super::policy::DROPPED_PER_CALL;
 use super::session::with_topic_notes;
+use super::{Queues, Shard};
 use crate::api::{ChannelKey, Context, Output, PublishRef, Refusal};
 use crate::delivery::{ConsumerRef, HeldPublish, Mode, PendingPublishIds, PublishId, ranges_of};
 use crate::headers::notes_of_bcc;
@@ -163,12 +163,12 @@ impl Shard {
         publish: &PublishRef<'_>,
     ) -> Result<(), Refusal> {
         let route = self.route_of(channel, publish)?;
-        self.counters.published += 1;
+        self.queues.counters.published += 1;
         if self.watch.observes_publishes() {
             self.observe_publish(channel.0, publish, &route);
         }
         let done = self.publish_routed(cx, channel, publish, &route);
-        self.keep_route(channel, route);
+        self.clients.keep_route(channel, route);
         done
     }
 
@@ -179,7 +179,7 @@ impl Shard {
         publish: &PublishRef<'_>,
         route: &Route,
     ) -> Result<(), Refusal> {
-        let Some(channel) = self.channels.at_mut(place, key) else {
+        let Some(channel) = self.clients.channels.at_mut(place, key) else {
             return Ok(());
         };
         // A retained message does not count as dropped, but a mandatory one is still returned.
@@ -202,8 +202,8 @@ impl Shard {
             .and_then(PendingPublishIds::next);
         let allows_fast_path = !transactional && id.is_none();
         if let Some(after) = id.and_then(|id| self.forwarded.find_original(id)) {
-            self.counters.deduplicated += 1;
-            self.confirm(cx, key, confirm, after, true);
+            self.queues.counters.deduplicated += 1;
+            self.queues.confirm(cx, key, confirm, after, true);
             return Ok(());
         }
         if allows_fast_path
@@ -227,27 +227,27 @@ impl Shard {
         let is_answered = is_reply && (transactional || self.send_routed_replies(cx, kept, route));
         let unroutable = route.is_unroutable() && !is_answered;
         if unroutable && !is_kept {
-            self.counters.unroutable_dropped += u64::from(!publish.mandatory);
+            self.queues.counters.unroutable_dropped += u64::from(!publish.mandatory);
             self.record_unroutable(cx.now, key, publish);
         }
         if unroutable && publish.mandatory && !transactional {
-            self.counters.unroutable_returned += 1;
+            self.queues.counters.unroutable_returned += 1;
             let message = Arc::new(publish.message(self.settings.chunk_bytes));
             cx.send(key, 0, Output::Return { message });
             // A return does not identify its publish, so the link needs a nack to know which to
             // resend.
             if id.is_some() {
-                self.confirm(cx, key, confirm, 0, false);
+                self.queues.confirm(cx, key, confirm, 0, false);
                 return Ok(());
             }
         }
         let is_held = transactional && (publish.mandatory || !unroutable);
         if route.targets.is_empty() && route.notes.is_empty() && !is_held {
-            self.counters.routed += u64::from(is_answered);
+            self.queues.counters.routed += u64::from(is_answered);
             if let Some(id) = id {
                 self.forwarded.remember(id, false, 0);
             }
-            self.confirm(cx, key, confirm, 0, true);
+            self.queues.confirm(cx, key, confirm, 0, true);
             return Ok(());
         }
         let is_alike =
@@ -298,7 +298,7 @@ impl Shard {
         if confirm.is_some() && intake.is_refused() {
             intake.withdraw_from_backlogs();
         }
-        self.counters.routed += u64::from(intake.reaches_a_queue());
+        self.queues.counters.routed += u64::from(intake.reaches_a_queue());
         let nothing = (Vec::new(), false);
         if !intake.is_refused() {
             let is_written = intake.is_written();
@@ -309,12 +309,12 @@ impl Shard {
             if let Some(id) = id {
                 self.forwarded.remember(id, is_written, index);
             }
-            return self.confirm(cx, key, confirm, index, true);
+            return self.queues.confirm(cx, key, confirm, index, true);
         }
-        self.counters.refused += 1;
+        self.queues.counters.refused += 1;
         if id.is_some() && !intake.is_disk_full {
             for queue in &intake.refused_by {
-                if let Some(queue) = self.queues.get_mut(queue) {
+                if let Some(queue) = self.queues.by_id.get_mut(queue) {
                     queue.counters.refused_of_links += 1;
                 }
             }
@@ -337,32 +337,6 @@ impl Shard {
         with_topic_notes(message, &route.notes)
     }
 
-    #[inline]
-    pub(super) fn confirm(
-        &mut self,
-        cx: &mut Context<'_>,
-        key: ChannelKey,
-        sequence: Option<u64>,
-        after: u64,
-        accepted: bool,
-    ) {
-        let Some(sequence) = sequence else { return };
-        if accepted {
-            self.counters.confirmed += 1;
-        } else {
-            self.counters.nacked += 1;
-        }
-        cx.effects.confirm(key, after, sequence, accepted);
-    }
-
-    /// Whether durable queues write the message to the journal. A message that reaches a quorum
-    /// queue or a stream is persistent in all of its queues, so that after a crash all have it or
-    /// none does.
-    pub(super) fn is_persistent(&self, held: &HeldPublish) -> bool {
-        let mut queues = held.targets.iter().filter_map(|id| self.queues.get(id));
-        held.persistent || queues.any(|queue| queue.settings.persists_all())
-    }
-
     /// Checks which targets accept the message. No entry is enqueued yet.
     pub(super) fn check_admission(
         &mut self,
@@ -374,13 +348,13 @@ impl Shard {
         let mut intake = Admission::default();
         let mut keys = SmallVec::new();
         let bytes = pending.durable_bytes + held.message.total_bytes();
-        let persistent = self.is_persistent(held);
+        let persistent = self.queues.is_persistent(held);
         for id in &held.targets {
             if id.is_backlog() {
                 self.check_backlog(cx, (*id, held), (pending, bytes), &mut intake);
                 continue;
             }
-            let Some(queue) = self.queues.get(id) else {
+            let Some(queue) = self.queues.by_id.get(id) else {
                 // The queue was deleted before the transaction's commit. Refuse, so that the loss
                 // is not silent.
                 if !id.is_store() {
@@ -390,9 +364,11 @@ impl Shard {
             };
             // A delayed message is stored on disk regardless of its delivery mode.
             let durable = (persistent || queue.delays()) && queue.definition.durable;
-            let key = self.deduplication_key(*id, held);
-            let original =
-                key.and_then(|key| self.find_original(cx.now, (*id, key), durable, &pending.keys));
+            let key = self.queues.deduplication_key(*id, held);
+            let original = key.and_then(|key| {
+                self.queues
+                    .find_original(cx.now, (*id, key), durable, &pending.keys)
+            });
             if let Some(after) = original {
                 // Checked before the limits: a duplicate was already accepted and must not be
                 // refused.
@@ -409,13 +385,13 @@ impl Shard {
                 if is_full && overflow == Overflow::RejectPublishDeadLetter {
                     intake.dead_letters.push(*id);
                 }
-                if let Some(queue) = self.queues.get_mut(id) {
+                if let Some(queue) = self.queues.by_id.get_mut(id) {
                     queue.counters.refused += 1;
                     queue.counters.refused_for_disk += u64::from(is_disk_full);
                 }
                 continue;
             }
-            let Some(queue) = self.queues.get(id) else {
+            let Some(queue) = self.queues.by_id.get(id) else {
                 continue;
             };
             // The TTL of a delayed message starts when it is due.
@@ -449,7 +425,7 @@ impl Shard {
             pending.durable_bytes = bytes;
         }
         for entry in &intake.entries {
-            if let Some(queue) = self.queues.get(&entry.queue)
+            if let Some(queue) = self.queues.by_id.get(&entry.queue)
                 && (pending.is_transaction || queue.is_limited())
             {
                 let weight = queue.weight_of(&held.message);
@@ -462,7 +438,7 @@ impl Shard {
 
     /// Whether the message would exceed the queue's limit and no consumer can take it immediately.
     pub(super) fn is_full(&self, id: QueueId, pending: &Pending, message: &Message) -> bool {
-        let Some(queue) = self.queues.get(&id) else {
+        let Some(queue) = self.queues.by_id.get(&id) else {
             return false;
         };
         let (count, bytes) = pending.load_of(id);
@@ -481,18 +457,19 @@ impl Shard {
         pending: &Pending,
         (also, is_also_durable): (Vec<Fact>, bool),
     ) -> u64 {
-        self.count_duplicates(&intake.duplicates);
+        self.queues.count_duplicates(&intake.duplicates);
         let after = intake.duplicates.after;
         if !intake.is_accepted() {
             return self.record_together(cx, also, is_also_durable).max(after);
         }
         let entries = &intake.entries;
         for entry in entries {
-            self.schedule_queue(entry.queue);
+            self.queues.schedule_queue(entry.queue);
         }
-        self.count_delayed(entries);
+        self.queues.count_delayed(entries);
         let durable = intake.is_written();
-        let moved = (!also.is_empty()).then(|| (entries.clone(), self.prior_move_index(&also)));
+        let moved =
+            (!also.is_empty()).then(|| (entries.clone(), self.queues.prior_move_index(&also)));
         let dropped = self.overflow_facts(pending);
         let (published, companions) = intake.into_facts(cx, message, pending.chunks, 0);
         if dropped.is_empty() && also.is_empty() && companions.is_empty() {
@@ -506,7 +483,7 @@ impl Shard {
             for (fact, is_durable) in dropped {
                 last = self.record(cx, fact, is_durable).max(last);
             }
-            self.record_move_index(moved, last);
+            self.queues.record_move_index(moved, last);
             return after;
         }
         let mut group = Vec::with_capacity(1 + companions.len() + also.len() + dropped.len());
@@ -515,7 +492,7 @@ impl Shard {
         group.extend(also);
         group.extend(dropped.into_iter().map(|(fact, _)| fact));
         let index = self.record(cx, Fact::Group(group), true);
-        self.record_move_index(moved, index);
+        self.queues.record_move_index(moved, index);
         index
     }
 
@@ -528,30 +505,6 @@ impl Shard {
             Some((Fact::Settled { queue, ranges, why }, durable))
         });
         dropped.collect()
-    }
-
-    /// Returns the journal index that the transient entries settled by `facts` wait for, since they
-    /// may themselves have arrived by an earlier move.
-    fn prior_move_index(&self, facts: &[Fact]) -> u64 {
-        let earlier = facts.iter().filter_map(|fact| {
-            let Fact::Settled { queue, .. } = fact else {
-                return None;
-            };
-            Some(self.queues.get(queue)?.moved.transient())
-        });
-        earlier.max().unwrap_or_default()
-    }
-
-    /// Makes deliveries of moved entries wait for the move's record at `index`, which may be 0.
-    fn record_move_index(&mut self, moved: Option<(Entries, u64)>, index: u64) {
-        let Some((entries, earlier)) = moved else {
-            return;
-        };
-        for entry in entries {
-            if let Some(queue) = self.queues.get_mut(&entry.queue) {
-                queue.moved.record(entry.durable, index.max(earlier));
-            }
-        }
     }
 
     /// Records facts atomically. A single fact is a settle, whose commit no reply waits for.
@@ -584,7 +537,7 @@ impl Shard {
         pending: &Pending,
         at_once: usize,
     ) -> Option<(Ranges, bool)> {
-        let queue = self.queues.get(&id)?;
+        let queue = self.queues.by_id.get(&id)?;
         let added = pending.of(id);
         let at_once = at_once.saturating_add(added.len());
         let (_, added_bytes) = pending.load_of(id);
@@ -632,15 +585,23 @@ impl Shard {
 
     /// Returns how many entries the queue's consumers could take now, or 0 if it has ready entries.
     fn immediate_capacity(&self, id: QueueId) -> u64 {
-        let Some(queue) = self.queues.get(&id).filter(|q| q.index.ready_count() == 0) else {
+        let Some(queue) = self
+            .queues
+            .by_id
+            .get(&id)
+            .filter(|q| q.index.ready_count() == 0)
+        else {
             return 0;
         };
         let room = |recipient: &ConsumerRef| {
-            let consumer = self.consumers.at(recipient.slot, recipient.consumer)?;
-            if !self.can_take(consumer) {
+            let consumer = self
+                .clients
+                .consumers
+                .at(recipient.slot, recipient.consumer)?;
+            if !self.clients.can_take(consumer) {
                 return Some(0);
             }
-            let channel = self.channels.get(&consumer.channel)?;
+            let channel = self.clients.channels.get(&consumer.channel)?;
             let own = match consumer.prefetch {
                 0 => u64::MAX,
                 limit => limit.saturating_sub(consumer.unsettled),
@@ -653,6 +614,58 @@ impl Shard {
             .iter()
             .filter_map(room)
             .fold(0, u64::saturating_add)
+    }
+}
+
+impl Queues {
+    #[inline]
+    pub(super) fn confirm(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        sequence: Option<u64>,
+        after: u64,
+        accepted: bool,
+    ) {
+        let Some(sequence) = sequence else { return };
+        if accepted {
+            self.counters.confirmed += 1;
+        } else {
+            self.counters.nacked += 1;
+        }
+        cx.effects.confirm(key, after, sequence, accepted);
+    }
+
+    /// Whether durable queues write the message to the journal. A message that reaches a quorum
+    /// queue or a stream is persistent in all of its queues, so that after a crash all have it or
+    /// none does.
+    pub(super) fn is_persistent(&self, held: &HeldPublish) -> bool {
+        let mut queues = held.targets.iter().filter_map(|id| self.by_id.get(id));
+        held.persistent || queues.any(|queue| queue.settings.persists_all())
+    }
+
+    /// Returns the journal index that the transient entries settled by `facts` wait for, since they
+    /// may themselves have arrived by an earlier move.
+    fn prior_move_index(&self, facts: &[Fact]) -> u64 {
+        let earlier = facts.iter().filter_map(|fact| {
+            let Fact::Settled { queue, .. } = fact else {
+                return None;
+            };
+            Some(self.by_id.get(queue)?.moved.transient())
+        });
+        earlier.max().unwrap_or_default()
+    }
+
+    /// Makes deliveries of moved entries wait for the move's record at `index`, which may be 0.
+    fn record_move_index(&mut self, moved: Option<(Entries, u64)>, index: u64) {
+        let Some((entries, earlier)) = moved else {
+            return;
+        };
+        for entry in entries {
+            if let Some(queue) = self.by_id.get_mut(&entry.queue) {
+                queue.moved.record(entry.durable, index.max(earlier));
+            }
+        }
     }
 }
 

@@ -3,9 +3,9 @@
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, QueueDefinition, Why};
 use menzil_model::{Fact, Name, QueueId, Table, Value};
 
-use super::Shard;
 use super::exchange::{DeletedObject, ensure_disk_space};
 use super::reply::is_reply_name;
+use super::{Clients, Shard};
 use crate::api::{
     ChannelKey, Context, DIRECT_REPLY_TO, Object, QueueBind, QueueDeclare, Refusal, Reply,
     generated_name,
@@ -20,24 +20,13 @@ use crate::retention::Requester;
 use crate::topology::check_binding;
 
 impl Shard {
-    /// Resolves a queue name. An empty name means the last queue declared on the channel.
-    pub(super) fn queue_name(&self, key: ChannelKey, name: &Name) -> Result<Name, Refusal> {
-        if !name.is_empty() {
-            return Ok(name.clone());
-        }
-        self.channels
-            .get(&key)
-            .and_then(|channel| channel.last_queue.clone())
-            .ok_or(Refusal::NoQueueDeclared)
-    }
-
     /// Looks up a queue and checks that it is not exclusive to another connection.
     pub(super) fn queue_for(
         &self,
         key: ChannelKey,
         name: &Name,
     ) -> Result<(QueueId, Name), Refusal> {
-        self.queue_named(key, self.queue_name(key, name)?)
+        self.queue_named(key, self.clients.queue_name(key, name)?)
     }
 
     /// Like [`Shard::queue_for`], but an empty name is taken literally and matches no queue.
@@ -45,7 +34,7 @@ impl Shard {
         let Some(id) = self.queue_id(name.as_bytes()) else {
             return Err(Refusal::NotFound(Object::Queue(name)));
         };
-        match self.queues.get(&id).and_then(|queue| queue.owner) {
+        match self.queues.by_id.get(&id).and_then(|queue| queue.owner) {
             Some(owner) if owner != key.connection => Err(Refusal::Locked(name)),
             _ => Ok((id, name)),
         }
@@ -73,16 +62,16 @@ impl Shard {
         } else {
             self.declare_actively(cx, key, declare)?
         };
-        self.counters.queues_declared += 1;
+        self.queues.counters.queues_declared += 1;
         let backlog = self.link_backlog(key, id);
-        let counts = self.queues.get_mut(&id).map(|queue| {
+        let counts = self.queues.by_id.get_mut(&id).map(|queue| {
             // Every declaration renews `x-expires`, a passive one too.
             queue.unused_since = cx.now;
             let consumers = queue.consumers.count() as u64;
             let messages = backlog.unwrap_or_else(|| queue.message_count());
             (count(messages), count(consumers))
         });
-        self.schedule_queue(id);
+        self.queues.schedule_queue(id);
         self.answer_declare(cx, key, nowait, (name, counts));
         Ok(())
     }
@@ -95,7 +84,7 @@ impl Shard {
         nowait: bool,
         (queue, counts): (Name, Option<(u32, u32)>),
     ) {
-        if let Some(channel) = self.channels.get_mut(&key) {
+        if let Some(channel) = self.clients.channels.get_mut(&key) {
             channel.last_queue = Some(queue.clone());
         }
         if let Some((message_count, consumer_count)) = counts {
@@ -117,7 +106,7 @@ impl Shard {
         name: Name,
         nowait: bool,
     ) -> Result<(), Refusal> {
-        if name.as_bytes() != DIRECT_REPLY_TO && !self.has_reply_consumer(&name) {
+        if name.as_bytes() != DIRECT_REPLY_TO && !self.clients.has_reply_consumer(&name) {
             return Err(Refusal::NotFound(Object::Queue(name)));
         }
         self.answer_declare(cx, key, nowait, (name, Some((0, 1))));
@@ -143,7 +132,7 @@ impl Shard {
             let id = self.create_queue(cx, key, &declare)?;
             return Ok((id, name));
         };
-        if let Some(queue) = self.queues.get(&id) {
+        if let Some(queue) = self.queues.by_id.get(&id) {
             check_equivalent(queue, key, &declare)?;
         }
         Ok((id, name))
@@ -161,10 +150,10 @@ impl Shard {
             .check_queue_limit(self.counted_queues(), &declare.queue)?;
         let id = self.new_queue(cx, declare)?;
         if declare.exclusive
-            && let Some(queue) = self.queues.get_mut(&id)
+            && let Some(queue) = self.queues.by_id.get_mut(&id)
         {
             queue.owner = Some(key.connection);
-            if let Some(connection) = self.connections.get_mut(&key.connection) {
+            if let Some(connection) = self.clients.connections.get_mut(&key.connection) {
                 connection.owned.insert(id);
             }
         }
@@ -183,11 +172,11 @@ impl Shard {
         let durable = definition.durable;
         ensure_disk_space(cx, durable, &declare.arguments)?;
         self.record(cx, Fact::QueueDeclared(definition), durable);
-        self.counters.queues_created += 1;
-        if let Some(queue) = self.queues.get_mut(&id) {
+        self.queues.counters.queues_created += 1;
+        if let Some(queue) = self.queues.by_id.get_mut(&id) {
             queue.unused_since = cx.now;
         }
-        self.schedule_queue(id);
+        self.queues.schedule_queue(id);
         Ok(id)
     }
 
@@ -202,7 +191,7 @@ impl Shard {
     ) -> Result<(), Refusal> {
         let (message_count, cancelled) = match self.queue_for(key, name) {
             Ok((id, name)) => {
-                let Some(queue) = self.queues.get(&id) else {
+                let Some(queue) = self.queues.by_id.get(&id) else {
                     return Ok(());
                 };
                 if self.group_has_members(id) {
@@ -238,21 +227,21 @@ impl Shard {
     /// Deletes a queue with its bindings, its entries, and the auto-delete exchanges that it
     /// leaves without bindings. Returns the consumers that are to get a `basic.cancel`.
     fn remove_queue(&mut self, cx: &mut Context<'_>, id: QueueId) -> Vec<Consumer> {
-        let Some(queue) = self.queues.get(&id) else {
+        let Some(queue) = self.queues.by_id.get(&id) else {
             return Vec::new();
         };
-        self.counters.queues_deleted += u64::from(queue.role.is_named());
+        self.queues.counters.queues_deleted += u64::from(queue.role.is_named());
         let durable = queue.definition.durable;
         if let Some(connection) = queue
             .owner
-            .and_then(|owner| self.connections.get_mut(&owner))
+            .and_then(|owner| self.clients.connections.get_mut(&owner))
         {
             connection.owned.remove(&id);
         }
         if self.links.on_queue_deleted(id) || queue.role.is_stream() {
             // The queue's links and stream clients are notified at the end of the call, after the
             // reply.
-            self.schedule_queue(id);
+            self.queues.schedule_queue(id);
         }
         let gone = self.cascade_deleted_exchanges(DeletedObject::Queue(id));
         let cancelled = self.take_consumers(id);
@@ -267,14 +256,14 @@ impl Shard {
         name: &Name,
         nowait: bool,
     ) -> Result<(), Refusal> {
-        if self.has_reply_consumer(name) {
+        if self.clients.has_reply_consumer(name) {
             let reply = Reply::QueuePurgeOk { message_count: 0 };
             cx.reply(key, nowait, 0, reply);
             return Ok(());
         }
         let (id, name) = self.queue_for(key, name)?;
         self.finish_requeues(id);
-        let Some(queue) = self.queues.get(&id) else {
+        let Some(queue) = self.queues.by_id.get(&id) else {
             return Ok(());
         };
         if queue.role.is_stream() {
@@ -291,7 +280,7 @@ impl Shard {
             };
             after = after.max(self.record(cx, fact, durable));
         }
-        self.schedule_queue(id);
+        self.queues.schedule_queue(id);
         cx.reply(
             key,
             nowait,
@@ -301,19 +290,6 @@ impl Shard {
             },
         );
         Ok(())
-    }
-
-    /// Resolves the queue name of a bind or unbind. Refuses reply-to names and the default
-    /// exchange.
-    fn bound_queue_name(&self, key: ChannelKey, bind: &QueueBind) -> Result<Name, Refusal> {
-        let name = self.queue_name(key, &bind.queue)?;
-        if is_reply_name(name.as_bytes()) {
-            return Err(Refusal::ReplyQueueBinding);
-        }
-        if bind.exchange.is_empty() {
-            return Err(Refusal::DefaultExchange);
-        }
-        Ok(name)
     }
 
     pub(super) fn binding_of(
@@ -338,6 +314,7 @@ impl Shard {
         };
         let is_durable = self
             .queues
+            .by_id
             .get(&id)
             .is_some_and(|queue| queue.definition.durable);
         Ok((binding, exchange, exchange.durable && is_durable))
@@ -349,13 +326,14 @@ impl Shard {
         key: ChannelKey,
         bind: &QueueBind,
     ) -> Result<(), Refusal> {
-        let name = self.bound_queue_name(key, bind)?;
+        let name = self.clients.bound_queue_name(key, bind)?;
         if self.topology.exchange(bind.exchange.as_bytes()).is_none() {
             return Err(Refusal::NotFound(Object::Exchange(bind.exchange.clone())));
         }
         let queue = self.queue_named(key, name)?;
         if self
             .queues
+            .by_id
             .get(&queue.0)
             .is_some_and(|q| q.role.shared_filter().is_some())
         {
@@ -381,7 +359,7 @@ impl Shard {
         key: ChannelKey,
         bind: &QueueBind,
     ) -> Result<(), Refusal> {
-        let name = self.bound_queue_name(key, bind)?;
+        let name = self.clients.bound_queue_name(key, bind)?;
         // As in RabbitMQ, unbinding what does not exist succeeds even if another connection owns
         // the queue. Only the owner may remove a binding that exists.
         if let Some(id) = self.topology.queue(name.as_bytes())
@@ -393,6 +371,32 @@ impl Shard {
         }
         cx.reply(key, false, self.topology_index, Reply::QueueUnbindOk);
         Ok(())
+    }
+}
+
+impl Clients {
+    /// Resolves a queue name. An empty name means the last queue declared on the channel.
+    pub(super) fn queue_name(&self, key: ChannelKey, name: &Name) -> Result<Name, Refusal> {
+        if !name.is_empty() {
+            return Ok(name.clone());
+        }
+        self.channels
+            .get(&key)
+            .and_then(|channel| channel.last_queue.clone())
+            .ok_or(Refusal::NoQueueDeclared)
+    }
+
+    /// Resolves the queue name of a bind or unbind. Refuses reply-to names and the default
+    /// exchange.
+    fn bound_queue_name(&self, key: ChannelKey, bind: &QueueBind) -> Result<Name, Refusal> {
+        let name = self.queue_name(key, &bind.queue)?;
+        if is_reply_name(name.as_bytes()) {
+            return Err(Refusal::ReplyQueueBinding);
+        }
+        if bind.exchange.is_empty() {
+            return Err(Refusal::DefaultExchange);
+        }
+        Ok(name)
     }
 }
 

@@ -8,8 +8,8 @@ use menzil_model::fact::{
 };
 use menzil_model::{Fact, Message, Name, Properties, QueueId, Sequence, StorePurpose};
 
-use super::Shard;
 use super::publish::extent_of;
+use super::{Queues, Shard};
 use crate::api::{Context, Effect, FetchRequest, Object, Refusal};
 use crate::delivery::{BlockedOn, BlockedRequests};
 use crate::memory::READ_BATCH_BYTES_MAX;
@@ -67,12 +67,12 @@ impl Shard {
             || match binding.destination {
                 Destination::Exchange(_) => true,
                 Destination::Queue(id) => {
-                    let queue = self.queues.get(&id);
+                    let queue = self.queues.by_id.get(&id);
                     queue.is_some_and(|queue| matches!(queue.order, Order::Priority(_)))
                 }
             };
-        let first = self.first_retained(store, cx.now);
-        let Some(queue) = self.queues.get_mut(&store) else {
+        let first = self.queues.first_retained(store, cx.now);
+        let Some(queue) = self.queues.by_id.get_mut(&store) else {
             return;
         };
         let end = queue.sequence_for(0, 0, 0);
@@ -102,7 +102,7 @@ impl Shard {
         self.replays.insert(id, replay);
         self.advance_replay(cx, id);
         if let Some(key) = channel.filter(|_| self.replays.contains_key(&id)) {
-            self.park(key, BlockedOn::Replay(id));
+            self.clients.park(key, BlockedOn::Replay(id));
         }
     }
 
@@ -115,7 +115,7 @@ impl Shard {
     fn object_of(&self, destination: Destination) -> Object {
         match destination {
             Destination::Queue(id) => {
-                let queue = self.queues.get(&id);
+                let queue = self.queues.by_id.get(&id);
                 Object::Queue(queue.map_or_else(Name::empty, |queue| queue.definition.name.clone()))
             }
             Destination::Exchange(id) => {
@@ -154,10 +154,10 @@ impl Shard {
 
     /// Matches newly retained messages against the running replays of their stores.
     pub(super) fn match_arrivals(&mut self, cx: &Context<'_>) {
-        if self.arrived.is_empty() {
+        if self.queues.arrived.is_empty() {
             return;
         }
-        for (store, item, message) in std::mem::take(&mut self.arrived) {
+        for (store, item, message) in std::mem::take(&mut self.queues.arrived) {
             let ids: Vec<u64> = self.replays.keys().copied().collect();
             for id in ids {
                 let Some(mut replay) = self.replays.remove(&id) else {
@@ -184,7 +184,7 @@ impl Shard {
         };
         let mut left = ENTRIES_PER_CALL;
         while replay.waits_for.is_none() {
-            let Some(queue) = self.queues.get(&replay.store) else {
+            let Some(queue) = self.queues.by_id.get(&replay.store) else {
                 self.answer_bind(
                     cx,
                     &replay.requester,
@@ -214,7 +214,9 @@ impl Shard {
 
     /// Matches the entries against the binding, or first requests the messages needed for that.
     fn match_or_fetch(&mut self, cx: &mut Context<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
-        let has_copies = entries.iter().any(|entry| self.must_copy(&entry.item));
+        let has_copies = entries
+            .iter()
+            .any(|entry| self.queues.must_copy(&entry.item));
         let is_away = |entry: &Scanned| entry.content.is_none();
         if !(replay.needs_content || has_copies) || !entries.iter().any(is_away) {
             self.match_entries(cx, replay, entries);
@@ -224,7 +226,7 @@ impl Shard {
         let run_bytes = if has_copies {
             READ_BATCH_BYTES_MAX
         } else {
-            self.content.read_batch_bytes()
+            self.queues.content.read_batch_bytes()
         };
         let entries = truncate_to_read_size(entries, run_bytes, replay.backward_scan.is_some());
         let wanted: Vec<FetchRequest> = (entries.iter().filter(|entry| is_away(entry)))
@@ -238,7 +240,7 @@ impl Shard {
             self.match_entries(cx, replay, entries);
             return;
         }
-        let spare = self.pool.take(wanted.len());
+        let spare = self.queues.pool.take(wanted.len());
         cx.effects.effect(Effect::Fetch {
             queue: replay.store,
             wanted,
@@ -275,7 +277,7 @@ impl Shard {
 
     /// Drops the entries whose records cannot be read, unless another replay is using the store.
     fn drop_unreadable(&mut self, cx: &mut Context<'_>, replay: &Replay, entries: &[Scanned]) {
-        let store = self.queues.get(&replay.store);
+        let store = self.queues.by_id.get(&replay.store);
         let readers = store.and_then(|queue| Some(queue.role.store()?.readers));
         if readers != Some(1) {
             return;
@@ -313,14 +315,14 @@ impl Shard {
         side: InsertPosition,
         entry: &Scanned,
     ) -> bool {
-        let Some(expires_at) = self.expiry_of(replay.store, &entry.item, cx.now) else {
+        let Some(expires_at) = self.queues.expiry_of(replay.store, &entry.item, cx.now) else {
             return false;
         };
         let mut item = Item {
             expires_at,
             ..entry.item
         };
-        let must_copy = self.must_copy(&item);
+        let must_copy = self.queues.must_copy(&item);
         if must_copy {
             (item.origin, item.extent.chunks) = (Origin::default(), Chunks::default());
         }
@@ -334,7 +336,7 @@ impl Shard {
             },
         };
         for queue in &targets {
-            let Some(of_queue) = self.queues.get_mut(queue) else {
+            let Some(of_queue) = self.queues.by_id.get_mut(queue) else {
                 continue;
             };
             if must_copy && entry.item.is_journaled() {
@@ -359,26 +361,11 @@ impl Shard {
             found.add(item, entry.content.clone(), before);
             found.seal_pages(
                 self.settings.index_page_entries.max(1),
-                &self.page_budget,
+                &self.queues.page_budget,
                 before,
             );
         }
         !targets.is_empty()
-    }
-
-    /// Returns the expiry time of a replayed entry: `None` if it has expired, `Some(None)` if it
-    /// never expires. A recent-history exchange restarts the TTL.
-    #[expect(clippy::option_option, reason = "no expiry is not expired")]
-    fn expiry_of(&self, store: QueueId, item: &Item, now: u64) -> Option<Option<u64>> {
-        let Some(at) = item.expires_at else {
-            return Some(None);
-        };
-        let store = self.queues.get(&store).and_then(|queue| queue.role.store());
-        if store.is_some_and(|store| store.retention.is_history) {
-            let lives = at.saturating_sub(time_of(item.sequence));
-            return Some(Some(now.saturating_add(lives)));
-        }
-        (at > now).then_some(Some(at))
     }
 
     fn targets_of(&mut self, replay: &mut Replay, message: &Message) -> Vec<QueueId> {
@@ -406,14 +393,14 @@ impl Shard {
         let page = self.settings.index_page_entries.max(1);
         let before = replay.backward_scan.is_some();
         for found in replay.found.values_mut() {
-            found.seal(page, &self.page_budget, before);
+            found.seal(page, &self.queues.page_budget, before);
         }
         for (place, mut found) in std::mem::take(&mut replay.live) {
-            found.seal(page, &self.page_budget, false);
+            found.seal(page, &self.queues.page_budget, false);
             replay.found.entry(place).or_default().append(found);
         }
         let done = self.enqueue_replayed(cx, &mut replay);
-        if let Some(queue) = self.queues.get_mut(&replay.store)
+        if let Some(queue) = self.queues.by_id.get_mut(&replay.store)
             && let Some(store) = queue.role.store_mut()
         {
             store.readers -= 1;
@@ -421,7 +408,7 @@ impl Shard {
                 queue.index.evict_all();
             }
         }
-        self.schedule_queue(replay.store);
+        self.queues.schedule_queue(replay.store);
         self.answer_bind(cx, &replay.requester, done);
     }
 
@@ -445,7 +432,7 @@ impl Shard {
     ) -> Result<(), Refusal> {
         let binding = replay.binding.clone();
         let is_there = match binding.destination {
-            Destination::Queue(id) => self.queues.contains_key(&id),
+            Destination::Queue(id) => self.queues.by_id.contains_key(&id),
             Destination::Exchange(id) => self.topology.exchange_by_id(id).is_some(),
         };
         if !is_there {
@@ -474,7 +461,9 @@ impl Shard {
         for ((queue, class), found) in found.into_iter().rev() {
             ahead = ahead.of(queue);
             let facts = (&mut written, &mut volatile);
-            bytes += self.replay_facts(cx.now, (&mut ahead, class), found, facts);
+            bytes += self
+                .queues
+                .replay_facts(cx.now, (&mut ahead, class), found, facts);
         }
         if (!written.is_empty() || bytes > 0) && !cx.log.has_room(bytes) {
             return Err(Refusal::NoRoom);
@@ -511,6 +500,50 @@ impl Shard {
         self.topology_index = self.topology_index.max(index);
     }
 
+    /// Dispatches replayed entries to consumers before the length limit drops the excess.
+    fn dispatch_replayed(&mut self, cx: &mut Context<'_>, queue: QueueId) {
+        if let Some(place) = self.queues.by_id.slot_of(&queue) {
+            self.dispatch(cx, queue, place);
+            self.queues.suspend_if_over_limit(queue, place);
+        }
+        self.queues.schedule_queue(queue);
+    }
+
+    /// Detaches a closed channel from its replay, which then completes without a reply.
+    pub(super) fn detach_from_replay(&mut self, parked: &BlockedRequests) {
+        if let BlockedOn::Replay(id) = parked.waiting
+            && let Some(replay) = self.replays.get_mut(&id)
+        {
+            replay.requester.channel = None;
+        }
+    }
+
+    /// Checks that each store's reader count equals its number of replays; for tests.
+    pub(super) fn check_replays(&self) {
+        for (id, queue) in self.queues.by_id.iter() {
+            let readers = self.replays.values().filter(|replay| replay.store == *id);
+            let known = queue.role.store().map_or(0, |store| store.readers);
+            assert_eq!(known, readers.count(), "readers of a store are off");
+        }
+    }
+}
+
+impl Queues {
+    /// Returns the expiry time of a replayed entry: `None` if it has expired, `Some(None)` if it
+    /// never expires. A recent-history exchange restarts the TTL.
+    #[expect(clippy::option_option, reason = "no expiry is not expired")]
+    fn expiry_of(&self, store: QueueId, item: &Item, now: u64) -> Option<Option<u64>> {
+        let Some(at) = item.expires_at else {
+            return Some(None);
+        };
+        let store = self.by_id.get(&store).and_then(|queue| queue.role.store());
+        if store.is_some_and(|store| store.retention.is_history) {
+            let lives = at.saturating_sub(time_of(item.sequence));
+            return Some(Some(now.saturating_add(lives)));
+        }
+        (at > now).then_some(Some(at))
+    }
+
     /// Builds the facts that enqueue one queue's replayed entries. Returns the bytes to be written.
     fn replay_facts(
         &mut self,
@@ -520,7 +553,7 @@ impl Shard {
         (written, volatile): (&mut Vec<Fact>, &mut Vec<Fact>),
     ) -> u64 {
         let id = ahead.queue;
-        let Some(queue) = self.queues.get_mut(&id) else {
+        let Some(queue) = self.by_id.get_mut(&id) else {
             return 0;
         };
         if queue.settings.overflow != Overflow::DropHead {
@@ -572,33 +605,6 @@ impl Shard {
             }
         }
         bytes
-    }
-
-    /// Dispatches replayed entries to consumers before the length limit drops the excess.
-    fn dispatch_replayed(&mut self, cx: &mut Context<'_>, queue: QueueId) {
-        if let Some(place) = self.queues.slot_of(&queue) {
-            self.dispatch(cx, queue, place);
-            self.suspend_if_over_limit(queue, place);
-        }
-        self.schedule_queue(queue);
-    }
-
-    /// Detaches a closed channel from its replay, which then completes without a reply.
-    pub(super) fn detach_from_replay(&mut self, parked: &BlockedRequests) {
-        if let BlockedOn::Replay(id) = parked.waiting
-            && let Some(replay) = self.replays.get_mut(&id)
-        {
-            replay.requester.channel = None;
-        }
-    }
-
-    /// Checks that each store's reader count equals its number of replays; for tests.
-    pub(super) fn check_replays(&self) {
-        for (id, queue) in self.queues.iter() {
-            let readers = self.replays.values().filter(|replay| replay.store == *id);
-            let known = queue.role.store().map_or(0, |store| store.readers);
-            assert_eq!(known, readers.count(), "readers of a store are off");
-        }
     }
 }
 

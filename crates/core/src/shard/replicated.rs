@@ -3,7 +3,7 @@
 use menzil_model::fact::Chunks;
 use menzil_model::{ConnectionId, ExchangeId, Properties, QueueId};
 
-use super::Shard;
+use super::{Queues, Shard};
 use crate::queue::{Item, Queue};
 use crate::topology::{IsLocal, Routed, RoutingKeys, Targets};
 
@@ -14,10 +14,10 @@ impl Shard {
     /// records that are not committed. Facts name only records that followers keep too, and
     /// `x-local-random` prefers queues with a consumer on the publisher's node.
     pub fn set_replicated(&mut self) {
-        self.is_replicated = true;
-        let ids: Vec<_> = self.queues.keys().copied().collect();
+        self.queues.is_replicated = true;
+        let ids: Vec<_> = self.queues.by_id.keys().copied().collect();
         for id in ids {
-            if let Some(queue) = self.queues.get_mut(&id) {
+            if let Some(queue) = self.queues.by_id.get_mut(&id) {
                 queue.moved.wait_for_all();
             }
         }
@@ -25,11 +25,47 @@ impl Shard {
 
     /// Sets the node that the client of an open connection is connected to. The default is 0.
     pub fn set_connection_node(&mut self, connection: ConnectionId, node: u64) {
-        if let Some(connection) = self.connections.get_mut(&connection) {
+        if let Some(connection) = self.clients.connections.get_mut(&connection) {
             connection.node = node;
         }
     }
 
+    /// Returns a predicate for whether a queue has a consumer on the publisher's node.
+    fn local_to(&self, publisher: Option<ConnectionId>) -> impl Fn(QueueId) -> bool {
+        let node_of = |connection| Some(self.clients.connections.get(&connection)?.node);
+        move |queue| {
+            let (Some(node), Some(queue)) =
+                (publisher.and_then(node_of), self.queues.by_id.get(&queue))
+            else {
+                return false;
+            };
+            let takers = queue.consumers.iter_all();
+            let mut consumers =
+                takers.filter_map(|one| self.clients.consumers.at(one.slot, one.consumer));
+            consumers.any(|consumer| node_of(consumer.channel.connection) == Some(node))
+        }
+    }
+
+    /// Routes a publisher's message. If `is_delayed`, routing stops at exchanges that delay
+    /// messages.
+    pub(super) fn route_from(
+        &self,
+        publisher: Option<ConnectionId>,
+        request: (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
+        is_delayed: bool,
+        targets: &mut Targets,
+    ) -> Routed {
+        let is_local = self.local_to(publisher);
+        let is_local = self
+            .queues
+            .is_replicated
+            .then_some::<IsLocal<'_>>(&is_local);
+        self.topology
+            .route_published(request, is_delayed, is_local, targets)
+    }
+}
+
+impl Queues {
     /// Whether a fact must carry the entry's message instead of referring to its record: the
     /// message is paged, or the entry is transient and so keeps no record on a follower.
     pub(super) fn must_copy(&self, item: &Item) -> bool {
@@ -45,40 +81,11 @@ impl Shard {
         }
     }
 
-    /// Returns a predicate for whether a queue has a consumer on the publisher's node.
-    fn local_to(&self, publisher: Option<ConnectionId>) -> impl Fn(QueueId) -> bool {
-        let node_of = |connection| Some(self.connections.get(&connection)?.node);
-        move |queue| {
-            let (Some(node), Some(queue)) = (publisher.and_then(node_of), self.queues.get(&queue))
-            else {
-                return false;
-            };
-            let takers = queue.consumers.iter_all();
-            let mut consumers = takers.filter_map(|one| self.consumers.at(one.slot, one.consumer));
-            consumers.any(|consumer| node_of(consumer.channel.connection) == Some(node))
-        }
-    }
-
-    /// Routes a publisher's message. If `is_delayed`, routing stops at exchanges that delay
-    /// messages.
-    pub(super) fn route_from(
-        &self,
-        publisher: Option<ConnectionId>,
-        request: (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
-        is_delayed: bool,
-        targets: &mut Targets,
-    ) -> Routed {
-        let is_local = self.local_to(publisher);
-        let is_local = self.is_replicated.then_some::<IsLocal<'_>>(&is_local);
-        self.topology
-            .route_published(request, is_delayed, is_local, targets)
-    }
-
     /// Adds a new queue of any kind.
     pub(super) fn add_queue(&mut self, mut queue: Queue) {
         if self.is_replicated {
             queue.moved.wait_for_all();
         }
-        self.queues.insert(queue.definition.id, queue);
+        self.by_id.insert(queue.definition.id, queue);
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use menzil_model::{Name, Properties};
 
-use super::{DiscardReason, DiscardSource, Shard};
+use super::{Clients, DiscardReason, DiscardSource, Shard};
 use crate::api::{
     Body, ChannelKey, Consume, Context, DIRECT_REPLY_TO, Delivering, DeliveryContent, PublishRef,
     Refusal, Reply, generated_name,
@@ -32,7 +32,7 @@ impl Shard {
         key: ChannelKey,
         consume: Consume,
     ) -> Result<(), Refusal> {
-        let Some(channel) = self.channels.get_mut(&key) else {
+        let Some(channel) = self.clients.channels.get_mut(&key) else {
             return Ok(());
         };
         if !consume.no_ack {
@@ -47,7 +47,7 @@ impl Shard {
             consume.consumer_tag
         };
         let name = generated_name(PREFIX, consume.reply_entropy);
-        self.reply_consumers.insert(name.clone(), key);
+        self.clients.reply_consumers.insert(name.clone(), key);
         channel.replies = Some(Box::new(ReplyConsumer {
             consumer_tag: consumer_tag.clone(),
             name,
@@ -57,6 +57,91 @@ impl Shard {
         Ok(())
     }
 
+    /// Like [`Shard::send_replies`], for a borrowed publish and the reply consumers in its route.
+    pub(super) fn send_routed_replies(
+        &mut self,
+        cx: &mut Context<'_>,
+        publish: &PublishRef<'_>,
+        route: &Route,
+    ) -> bool {
+        let publish = PublishRef {
+            properties: route
+                .stored_properties
+                .as_deref()
+                .unwrap_or(publish.properties),
+            ..*publish
+        };
+        let message;
+        let content = match publish.body {
+            Body::Whole(_) => DeliveryContent::Passing {
+                publish: &publish,
+                envelope: route.number,
+            },
+            Body::Parts(_) => {
+                message = Arc::new(publish.message(self.settings.chunk_bytes));
+                DeliveryContent::Stored(&message)
+            }
+        };
+        self.send_replies(cx, &route.replies, content)
+    }
+
+    /// Sends a message to the named reply consumers. Returns false if none received it.
+    pub(super) fn send_replies(
+        &mut self,
+        cx: &mut Context<'_>,
+        names: &[Name],
+        content: DeliveryContent<'_>,
+    ) -> bool {
+        let mut is_sent = false;
+        for name in names {
+            is_sent |= self.send_reply(cx, name, content).is_some();
+        }
+        is_sent
+    }
+
+    fn send_reply(
+        &mut self,
+        cx: &mut Context<'_>,
+        name: &Name,
+        content: DeliveryContent<'_>,
+    ) -> Option<()> {
+        let to = *self.clients.reply_consumers.get(name)?;
+        let connection = self.clients.connections.get_mut(&to.connection)?;
+        // Replies have no flow control, so the bytes of unread replies must be limited.
+        let reply_bytes_max = i64::try_from(self.settings.reply_bytes_max).unwrap_or(i64::MAX);
+        let has_no_credit = self
+            .clients
+            .channels
+            .get(&to)
+            .is_some_and(|one| one.link.is_some() && !one.has_room());
+        if connection.credit <= -reply_bytes_max || has_no_credit {
+            let source = DiscardSource::Queue(name.clone());
+            self.record_discard_from(source, DiscardReason::ReplyBacklog, 1);
+            return None;
+        }
+        let channel = self.clients.channels.get_mut(&to)?;
+        let delivery_tag = channel.next_tag();
+        let replies = channel.replies.as_deref()?;
+        let delivering = Delivering {
+            to,
+            after: 0,
+            consumer_tag: &replies.consumer_tag,
+            delivery_tag,
+            redelivered: false,
+            properties: None,
+            content,
+        };
+        connection.spend(delivering.credit_bytes());
+        cx.effects.deliver(&delivering);
+        channel.delivery_counters.no_ack += 1;
+        self.queues.counters.manners.no_ack += 1;
+        self.queues.counters.delivered += 1;
+        self.queues.counters.acknowledged += 1;
+        Some(())
+    }
+}
+
+impl Clients {
     /// Cancels the channel's reply consumer if it has that tag. Returns whether it did.
     pub(super) fn cancel_replies(&mut self, key: ChannelKey, consumer_tag: &Name) -> bool {
         let Some(channel) = self.channels.get_mut(&key) else {
@@ -108,87 +193,5 @@ impl Shard {
                 route.replies.push(name);
             }
         }
-    }
-
-    /// Like [`Shard::send_replies`], for a borrowed publish and the reply consumers in its route.
-    pub(super) fn send_routed_replies(
-        &mut self,
-        cx: &mut Context<'_>,
-        publish: &PublishRef<'_>,
-        route: &Route,
-    ) -> bool {
-        let publish = PublishRef {
-            properties: route
-                .stored_properties
-                .as_deref()
-                .unwrap_or(publish.properties),
-            ..*publish
-        };
-        let message;
-        let content = match publish.body {
-            Body::Whole(_) => DeliveryContent::Passing {
-                publish: &publish,
-                envelope: route.number,
-            },
-            Body::Parts(_) => {
-                message = Arc::new(publish.message(self.settings.chunk_bytes));
-                DeliveryContent::Stored(&message)
-            }
-        };
-        self.send_replies(cx, &route.replies, content)
-    }
-
-    /// Sends a message to the named reply consumers. Returns false if none received it.
-    pub(super) fn send_replies(
-        &mut self,
-        cx: &mut Context<'_>,
-        names: &[Name],
-        content: DeliveryContent<'_>,
-    ) -> bool {
-        let mut is_sent = false;
-        for name in names {
-            is_sent |= self.send_reply(cx, name, content).is_some();
-        }
-        is_sent
-    }
-
-    fn send_reply(
-        &mut self,
-        cx: &mut Context<'_>,
-        name: &Name,
-        content: DeliveryContent<'_>,
-    ) -> Option<()> {
-        let to = *self.reply_consumers.get(name)?;
-        let connection = self.connections.get_mut(&to.connection)?;
-        // Replies have no flow control, so the bytes of unread replies must be limited.
-        let reply_bytes_max = i64::try_from(self.settings.reply_bytes_max).unwrap_or(i64::MAX);
-        let has_no_credit = self
-            .channels
-            .get(&to)
-            .is_some_and(|one| one.link.is_some() && !one.has_room());
-        if connection.credit <= -reply_bytes_max || has_no_credit {
-            let source = DiscardSource::Queue(name.clone());
-            self.record_discard_from(source, DiscardReason::ReplyBacklog, 1);
-            return None;
-        }
-        let channel = self.channels.get_mut(&to)?;
-        let delivery_tag = channel.next_tag();
-        let replies = channel.replies.as_deref()?;
-        let delivering = Delivering {
-            to,
-            after: 0,
-            consumer_tag: &replies.consumer_tag,
-            delivery_tag,
-            redelivered: false,
-            properties: None,
-            content,
-        };
-        connection.spend(delivering.credit_bytes());
-        cx.effects.deliver(&delivering);
-        channel.delivery_counters.no_ack += 1;
-        self.counters.manners.no_ack += 1;
-        self.counters.delivered += 1;
-        self.counters.acknowledged += 1;
-        Some(())
     }
 }

@@ -6,7 +6,7 @@ use menzil_model::table::write_value;
 use menzil_model::wire::Writer;
 use menzil_model::{DeliveryTag, Fact, Message, QueueId, Sequence, Table, Value};
 
-use super::{DiscardReason, Shard};
+use super::{DiscardReason, Queues, Shard};
 use crate::api::{ChannelKey, Context, Refusal};
 use crate::delivery::Delivery;
 use crate::headers::{Reason, death};
@@ -39,7 +39,7 @@ impl Shard {
     /// Requeues a delivery, or defers that if this call's requeue budget is used up.
     pub(super) fn requeue(&mut self, now: u64, delivery: &Delivery, has_failed: bool) {
         let (id, place) = (delivery.queue, delivery.queue_slot);
-        let Some(queue) = self.queues.at_mut(place, id) else {
+        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
             return;
         };
         let one = DeferredRequeue {
@@ -50,22 +50,22 @@ impl Shard {
             queue.defer_requeue(one, now);
             return;
         }
-        if self.over_limit.try_charge_requeue() {
+        if self.queues.over_limit.try_charge_requeue() {
             self.requeue_entry(now, (id, place), one);
         } else {
             queue.defer_requeue(one, now);
-            self.over_limit.suspend(id);
+            self.queues.over_limit.suspend(id);
         }
-        self.schedule_queue_at(id, place);
+        self.queues.schedule_queue_at(id, place);
     }
 
     /// Continues a queue's deferred requeues within this call's budget. Returns false if more
     /// remain.
     pub(super) fn continue_requeues(&mut self, id: QueueId, place: SlotIndex) -> bool {
-        while let Some(queue) = self.queues.at_mut(place, id)
+        while let Some(queue) = self.queues.by_id.at_mut(place, id)
             && queue.requeuing.is_some()
         {
-            if !self.over_limit.try_charge_requeue() {
+            if !self.queues.over_limit.try_charge_requeue() {
                 queue.index.pack_requeued();
                 return false;
             }
@@ -78,10 +78,10 @@ impl Shard {
 
     /// Completes all deferred requeues of a queue.
     pub(super) fn finish_requeues(&mut self, id: QueueId) {
-        let Some(place) = self.queues.slot_of(&id) else {
+        let Some(place) = self.queues.by_id.slot_of(&id) else {
             return;
         };
-        while let Some(queue) = self.queues.at_mut(place, id)
+        while let Some(queue) = self.queues.by_id.at_mut(place, id)
             && let Some((one, at)) = queue.next_requeue()
         {
             queue.index.pack_requeued();
@@ -92,13 +92,13 @@ impl Shard {
     /// Completes all deferred requeues before a clean shutdown, so that delivery counts are
     /// written.
     pub(super) fn finish_all_requeues(&mut self) {
-        for id in self.over_limit.suspended() {
+        for id in self.queues.over_limit.suspended() {
             self.finish_requeues(id);
         }
     }
 
     fn requeue_entry(&mut self, now: u64, (id, place): (QueueId, SlotIndex), one: DeferredRequeue) {
-        let Some(queue) = self.queues.at_mut(place, id) else {
+        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
             return;
         };
         let is_back = if queue.settings.counts_requeues {
@@ -107,11 +107,11 @@ impl Shard {
             queue.requeue(one.sequence)
         };
         if is_back {
-            if let Some(queue) = self.queues.at_mut(place, id) {
+            if let Some(queue) = self.queues.by_id.at_mut(place, id) {
                 queue.counters.requeued += 1;
             }
-            self.counters.requeued += 1;
-            self.suspend_if_over_limit(id, place);
+            self.queues.counters.requeued += 1;
+            self.queues.suspend_if_over_limit(id, place);
         }
     }
 
@@ -124,7 +124,7 @@ impl Shard {
         sequence: Sequence,
         has_failed: bool,
     ) -> bool {
-        let Some(queue) = self.queues.at_mut(place, id) else {
+        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
             return false;
         };
         let Some(item) = queue.index.unacked_item(sequence) else {
@@ -134,9 +134,11 @@ impl Shard {
         let limit = queue.settings.delivery_limit;
         if limit.is_some_and(|limit| u64::from(failed) > limit) {
             if queue.has_dead_letter_exchange() {
-                self.mark_for_dead_letter((id, place), sequence, Reason::DeliveryLimit);
+                self.queues
+                    .mark_for_dead_letter((id, place), sequence, Reason::DeliveryLimit);
             } else {
-                self.settle((id, place), sequence, Why::DeliveryLimit);
+                self.queues
+                    .settle((id, place), sequence, Why::DeliveryLimit);
                 self.record_discard(id, DiscardReason::DeliveryLimit, 1);
             }
             return false;
@@ -153,7 +155,7 @@ impl Shard {
             },
         };
         if item.durable {
-            self.settle_batch.add_requeued(id, returned);
+            self.queues.settle_batch.add_requeued(id, returned);
         }
         queue.apply_requeue(&returned)
     }
@@ -167,6 +169,7 @@ impl Shard {
         headers: &Table,
     ) -> Result<(), Refusal> {
         let delivery = self
+            .clients
             .channels
             .get(&key)
             .and_then(|channel| channel.deliveries.get(tag));
@@ -177,6 +180,7 @@ impl Shard {
         } = delivery.ok_or(Refusal::UnknownDeliveryTag(tag))?;
         let Some(queue) = self
             .queues
+            .by_id
             .get_mut(&id)
             .filter(|queue| queue.type_name() == "quorum")
         else {
@@ -216,10 +220,12 @@ impl Shard {
         );
         Ok(())
     }
+}
 
+impl Queues {
     /// Makes entries ready whose retry delay has ended.
     pub(super) fn end_retry_delays(&mut self, now: u64, id: QueueId, place: SlotIndex) {
-        if let Some(queue) = self.queues.at_mut(place, id)
+        if let Some(queue) = self.by_id.at_mut(place, id)
             && queue.index.has_delayed()
         {
             let before = queue.index.ready_count();

@@ -49,14 +49,17 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> Result<(), MoveError> {
         let mut cx = Context { now, log, effects };
-        let place = self.channel_slot(key);
-        let delivery = self.channel(key).and_then(|open| open.deliveries.take(tag));
+        let place = self.clients.channel_slot(key);
+        let delivery = self
+            .clients
+            .channel(key)
+            .and_then(|open| open.deliveries.take(tag));
         let (place, delivery) = place.zip(delivery).ok_or(MoveError::Unroutable)?;
         let moved = self.reroute_delivery(&mut cx, &delivery, message);
         if moved.is_ok() {
             self.release_prefetch((key, place), &delivery);
-            self.schedule_queue(delivery.queue);
-        } else if let Some(open) = self.channel(key) {
+            self.queues.schedule_queue(delivery.queue);
+        } else if let Some(open) = self.clients.channel(key) {
             open.deliveries.insert(delivery);
         }
         self.process_pending(&mut cx);
@@ -77,6 +80,7 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         let queue = self
             .queues
+            .by_id
             .get(&source)
             .filter(|one| !one.role.is_stream())?;
         let item = queue.index.find_ready(sequence);
@@ -93,7 +97,7 @@ impl Shard {
             }
             self.move_entry(&mut cx, (source, &item), held)
         });
-        self.schedule_queue(source);
+        self.queues.schedule_queue(source);
         self.process_pending(&mut cx);
         Some(moved)
     }
@@ -104,7 +108,7 @@ impl Shard {
         delivery: &Delivery,
         message: &Arc<Message>,
     ) -> Result<(), MoveError> {
-        let queue = self.queues.get(&delivery.queue);
+        let queue = self.queues.by_id.get(&delivery.queue);
         let item = queue.and_then(|queue| queue.index.unacked_item(delivery.sequence).copied());
         let item = item.ok_or(MoveError::Unroutable)?;
         let held = self.route_via_exchange(message, &item)?;
@@ -153,7 +157,7 @@ impl Shard {
             .and_then(|text| parse_expiration(text).ok());
         let mut pending = Pending::default();
         if item.is_stored() {
-            pending.chunks = self.chunks_to_share(item);
+            pending.chunks = self.queues.chunks_to_share(item);
         }
         let intake = self.check_admission(cx, &held, true, &mut pending);
         if intake.is_refused() {

@@ -3,7 +3,7 @@
 use menzil_model::{ExchangeId, Name, Properties, QueueId};
 use smallvec::SmallVec;
 
-use super::Shard;
+use super::{Clients, Queues, Shard};
 use crate::api::{ChannelKey, Object, PublishRef, Refusal};
 use crate::arguments::parse_expiration;
 use crate::headers::delay_of;
@@ -20,7 +20,7 @@ impl Shard {
         (key, place): (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
     ) -> Result<Box<Route>, Refusal> {
-        let open = self.channels.at_mut(place, key);
+        let open = self.clients.channels.at_mut(place, key);
         let generation = self.topology.generation();
         let mut route = match open.and_then(|open| open.route.take()) {
             Some(route) if route.is_for(generation, publish) => return Ok(route),
@@ -43,15 +43,6 @@ impl Shard {
         cached.map(|cached| route.fill_from(cached)).is_some()
     }
 
-    /// Stores the route in the channel for its next publish.
-    pub(super) fn keep_route(&mut self, (key, place): (ChannelKey, SlotIndex), route: Box<Route>) {
-        if let Some(channel) = self.channels.at_mut(place, key)
-            && route.is_worth_keeping()
-        {
-            channel.route = Some(route);
-        }
-    }
-
     fn find_route(
         &mut self,
         key: ChannelKey,
@@ -69,20 +60,20 @@ impl Shard {
         route.atomic = is_atomic(&exchange.arguments);
         let exchange = exchange.id;
         let properties = Properties::of_stored(publish.properties);
-        let named = self.with_reply_name(key, &properties)?;
+        let named = self.clients.with_reply_name(key, &properties)?;
         route.ttl = properties.expiration.map(parse_expiration).transpose()?;
         route.persistent = properties.is_persistent();
         route.priority = properties.priority.unwrap_or_default();
         route.is_plain = properties.headers.is_none();
         let keys = RoutingKeys::new(publish.routing_key, &properties)?;
         if let Some(given) = properties.user_id {
-            self.check_user(key, given)?;
+            self.clients.check_user(key, given)?;
         }
         let as_named = named.as_deref().unwrap_or(publish.properties);
         route.stored_properties = properties.headers.and_then(|_| strip_bcc(as_named));
         route.reply_to_properties = named;
         if publish.exchange.is_empty() {
-            self.find_reply_consumers(keys.iter(), route);
+            self.clients.find_reply_consumers(keys.iter(), route);
         }
         if route.is_plain && self.find_cached_route(publish, route) {
             return Ok(());
@@ -94,7 +85,7 @@ impl Shard {
         });
         self.find_subscribers(&targets, (&keys, &properties), route);
         self.targets = targets;
-        let known = self.summarize_targets(route);
+        let known = self.queues.summarize_targets(route);
         route.is_unlimited = known.is_unlimited;
         route.is_durable = known.persists(route.persistent);
         route.has_ttl_or_order = known.has_ttl_or_order || route.ttl.is_some();
@@ -150,7 +141,9 @@ impl Shard {
         // The result depends on `mandatory`, which is not part of a route, so it cannot be cached.
         RouteDependency::Chance
     }
+}
 
+impl Queues {
     /// Resolves the target queues' slots and summarizes their settings. With a single target, the
     /// result can be stored in the route cache.
     fn summarize_targets(&self, route: &mut Route) -> CachedRoute {
@@ -165,10 +158,10 @@ impl Shard {
             atomic: route.atomic,
         };
         for (id, at) in &mut route.targets {
-            let place = self.queues.slot_of(id);
+            let place = self.by_id.slot_of(id);
             *at = place.unwrap_or_default();
             (known.queue, known.slot) = (*id, *at);
-            let Some(queue) = place.and_then(|place| self.queues.at(place, *id)) else {
+            let Some(queue) = place.and_then(|place| self.by_id.at(place, *id)) else {
                 known.is_unlimited = false;
                 continue;
             };
@@ -182,6 +175,17 @@ impl Shard {
             known.has_ttl_or_order |= queue.order != Order::Arrival;
         }
         known
+    }
+}
+
+impl Clients {
+    /// Stores the route in the channel for its next publish.
+    pub(super) fn keep_route(&mut self, (key, place): (ChannelKey, SlotIndex), route: Box<Route>) {
+        if let Some(channel) = self.channels.at_mut(place, key)
+            && route.is_worth_keeping()
+        {
+            channel.route = Some(route);
+        }
     }
 
     /// Checks that the `user_id` property names the connection's user, unless it may impersonate.

@@ -3,7 +3,7 @@
 use menzil_model::fact::Why;
 use menzil_model::{DeliveryTag, QueueId};
 
-use super::Shard;
+use super::{Queues, Shard};
 use crate::api::{ChannelKey, Context, Refusal, Rejection, Reply};
 use crate::delivery::{Channel, Delivery, HeldSettle, Mode, Settlement};
 use crate::headers::Reason;
@@ -29,10 +29,10 @@ impl Shard {
         key: ChannelKey,
         tags: &[DeliveryTag],
     ) -> Result<(), Refusal> {
-        let Some(place) = self.channel_slot(key) else {
+        let Some(place) = self.clients.channel_slot(key) else {
             return Ok(());
         };
-        let Some(channel) = self.channels.at_mut(place, key) else {
+        let Some(channel) = self.clients.channels.at_mut(place, key) else {
             return Ok(());
         };
         if channel.prefetch_channel != 0
@@ -47,17 +47,20 @@ impl Shard {
         let mut rest = tags.iter();
         let mut next = take_next(channel, &mut rest)?;
         while let Some(first) = next {
-            let Some(channel) = self.channels.at_mut(place, key) else {
+            let Some(channel) = self.clients.channels.at_mut(place, key) else {
                 return Ok(());
             };
-            let mut queue = self.queues.at_mut(first.queue_slot, first.queue);
+            let mut queue = self.queues.by_id.at_mut(first.queue_slot, first.queue);
             let recipient = first.consumer;
-            let mut consumer = recipient
-                .and_then(|recipient| self.consumers.at_mut(recipient.slot, recipient.consumer));
+            let mut consumer = recipient.and_then(|recipient| {
+                self.clients
+                    .consumers
+                    .at_mut(recipient.slot, recipient.consumer)
+            });
             let mut settled = SettleContext {
-                releases: &mut self.releases,
-                pool: &mut self.pool,
-                settle_batch: &mut self.settle_batch,
+                releases: &mut self.queues.releases,
+                pool: &mut self.queues.pool,
+                settle_batch: &mut self.queues.settle_batch,
             };
             let mut delivery = first;
             let refusal = loop {
@@ -73,7 +76,7 @@ impl Shard {
                 if let Some(queue) = &mut queue
                     && queue.acknowledge(delivery.sequence, &mut settled)
                 {
-                    self.counters.acknowledged += 1;
+                    self.queues.counters.acknowledged += 1;
                 }
                 match take_next(channel, &mut rest) {
                     Ok(Some(other)) if first.has_same_queue_and_consumer(&other) => {
@@ -88,7 +91,7 @@ impl Shard {
             };
             let frees_group = queue.is_some_and(|queue| queue.groups.is_some());
             if consumer.is_some() || frees_group {
-                self.schedule_queue_at(first.queue, first.queue_slot);
+                self.queues.schedule_queue_at(first.queue, first.queue_slot);
             }
             if let Some(refusal) = refusal {
                 return Err(refusal);
@@ -122,10 +125,10 @@ impl Shard {
         multiple: bool,
         verdict: Settlement,
     ) -> Result<(), Refusal> {
-        let Some(place) = self.channel_slot(key) else {
+        let Some(place) = self.clients.channel_slot(key) else {
             return Ok(());
         };
-        let Some(channel) = self.channels.at_mut(place, key) else {
+        let Some(channel) = self.clients.channels.at_mut(place, key) else {
             return Ok(());
         };
         let unknown = Refusal::UnknownDeliveryTag(tag);
@@ -157,7 +160,7 @@ impl Shard {
         delivery: &Delivery,
         verdict: Settlement,
     ) {
-        let Some(channel) = self.channels.at_mut(place, key) else {
+        let Some(channel) = self.clients.channels.at_mut(place, key) else {
             return;
         };
         channel.acknowledged += u64::from(verdict == Settlement::Acknowledge);
@@ -179,7 +182,7 @@ impl Shard {
         (key, place): (ChannelKey, SlotIndex),
         delivery: &Delivery,
     ) {
-        let Some(channel) = self.channels.at_mut(place, key) else {
+        let Some(channel) = self.clients.channels.at_mut(place, key) else {
             return;
         };
         let Some(recipient) = delivery.consumer else {
@@ -193,9 +196,14 @@ impl Shard {
         if was_full {
             self.schedule_channel_queues(key);
         }
-        if let Some(consumer) = self.consumers.at_mut(recipient.slot, recipient.consumer) {
+        if let Some(consumer) = self
+            .clients
+            .consumers
+            .at_mut(recipient.slot, recipient.consumer)
+        {
             consumer.record_settlement(delivery.tag);
-            self.schedule_queue_at(delivery.queue, delivery.queue_slot);
+            self.queues
+                .schedule_queue_at(delivery.queue, delivery.queue_slot);
         }
     }
 
@@ -212,19 +220,18 @@ impl Shard {
         }
         let place = (delivery.queue, delivery.queue_slot);
         match verdict {
-            Settlement::Acknowledge => self.settle(place, delivery.sequence, Why::Acknowledged),
-            Settlement::Reject if self.dead_letters(place) => {
-                self.mark_for_dead_letter(place, delivery.sequence, Reason::Rejected);
+            Settlement::Acknowledge => {
+                self.queues
+                    .settle(place, delivery.sequence, Why::Acknowledged);
             }
-            Settlement::Reject => self.settle(place, delivery.sequence, Why::Rejected),
+            Settlement::Reject if self.queues.dead_letters(place) => {
+                self.queues
+                    .mark_for_dead_letter(place, delivery.sequence, Reason::Rejected);
+            }
+            Settlement::Reject => self.queues.settle(place, delivery.sequence, Why::Rejected),
             Settlement::Requeue => self.requeue(cx.now, delivery, false),
             Settlement::Fail => self.requeue(cx.now, delivery, true),
         }
-    }
-
-    pub(super) fn dead_letters(&self, (id, place): (QueueId, SlotIndex)) -> bool {
-        let queue = self.queues.at(place, id);
-        queue.is_some_and(Queue::has_dead_letter_exchange)
     }
 
     pub(super) fn recover(
@@ -237,10 +244,10 @@ impl Shard {
         if !requeue {
             return Err(Refusal::RecoverWithoutRequeue);
         }
-        let Some(place) = self.channel_slot(key) else {
+        let Some(place) = self.clients.channel_slot(key) else {
             return Ok(());
         };
-        let Some(channel) = self.channels.at_mut(place, key) else {
+        let Some(channel) = self.clients.channels.at_mut(place, key) else {
             return Ok(());
         };
         for delivery in channel.deliveries.take_all() {
@@ -249,6 +256,13 @@ impl Shard {
         }
         cx.reply(key, !reply, 0, Reply::RecoverOk);
         Ok(())
+    }
+}
+
+impl Queues {
+    pub(super) fn dead_letters(&self, (id, place): (QueueId, SlotIndex)) -> bool {
+        let queue = self.by_id.at(place, id);
+        queue.is_some_and(Queue::has_dead_letter_exchange)
     }
 }
 

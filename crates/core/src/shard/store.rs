@@ -5,7 +5,7 @@ use std::sync::Arc;
 use menzil_model::fact::{ExchangeDefinition, Range, Ranges, Why};
 use menzil_model::{ExchangeId, Fact, QueueId, Sequence, StorePurpose};
 
-use super::Shard;
+use super::{Queues, Shard};
 use crate::api::Log;
 use crate::queue::{Queue, sequence_at};
 use crate::retention::Retention;
@@ -24,15 +24,15 @@ impl Shard {
 
     fn make_store(&mut self, exchange: &ExchangeDefinition, retention: Retention) {
         let id = QueueId::store_of(exchange.id, StorePurpose::Retention);
-        if self.queues.contains_key(&id) {
+        if self.queues.by_id.contains_key(&id) {
             return;
         }
         let (entries, shelf) = (
             self.settings.index_page_entries,
-            Arc::clone(&self.page_budget),
+            Arc::clone(&self.queues.page_budget),
         );
         let queue = Queue::store(exchange, retention, entries, shelf);
-        self.add_queue(queue);
+        self.queues.add_queue(queue);
     }
 
     /// Creates a missing retention store that a fact refers to. A policy created it and may have
@@ -41,7 +41,7 @@ impl Shard {
         let Some((exchange, StorePurpose::Retention)) = id.store() else {
             return;
         };
-        if self.queues.contains_key(&id) {
+        if self.queues.by_id.contains_key(&id) {
             return;
         }
         if let Some(exchange) = self.topology.exchange_by_id(exchange).cloned() {
@@ -58,7 +58,7 @@ impl Shard {
         retention: Option<Retention>,
     ) {
         let id = QueueId::store_of(exchange.id, StorePurpose::Retention);
-        match (self.queues.get_mut(&id), retention) {
+        match (self.queues.by_id.get_mut(&id), retention) {
             (None, None) => {}
             (None, Some(retention)) => self.make_store(exchange, retention),
             (Some(queue), retention) => {
@@ -67,7 +67,7 @@ impl Shard {
                     && store.retention != retention
                 {
                     store.retention = retention;
-                    self.schedule_queue(id);
+                    self.queues.schedule_queue(id);
                 }
             }
         }
@@ -86,18 +86,19 @@ impl Shard {
     /// once per batch of commands.
     pub(super) fn drop_over_limits(&mut self, log: &mut dyn Log) {
         let mut left = Vec::new();
-        for id in std::mem::take(&mut self.grown) {
+        for id in std::mem::take(&mut self.queues.grown) {
             if self.drop_over_limit(log, id) || self.drop_over_size(log, id) {
                 left.push(id);
             }
         }
-        self.grown = left;
+        self.queues.grown = left;
     }
 
     /// Drops a batch of entries that exceed a store's limits. Returns true if more remain.
     fn drop_over_limit(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
         let Some(queue) = self
             .queues
+            .by_id
             .get(&id)
             .filter(|queue| !queue.has_replay_readers())
         else {
@@ -107,7 +108,7 @@ impl Shard {
             return false;
         };
         self.drop_up_to(log, id, last, Why::Overflow);
-        let queue = self.queues.get(&id);
+        let queue = self.queues.by_id.get(&id);
         queue.is_some_and(|queue| last_over_limit(queue, 1).is_some())
     }
 
@@ -115,6 +116,7 @@ impl Shard {
     pub(super) fn drop_aged(&mut self, log: &mut dyn Log, id: QueueId, now: u64) -> bool {
         let Some(queue) = self
             .queues
+            .by_id
             .get(&id)
             .filter(|queue| !queue.has_replay_readers())
         else {
@@ -130,16 +132,6 @@ impl Shard {
         has_aged
     }
 
-    /// Returns the first sequence that is within the store's retention limits.
-    pub(super) fn first_retained(&self, id: QueueId, now: u64) -> Sequence {
-        let Some(queue) = self.queues.get(&id) else {
-            return Sequence(0);
-        };
-        let over = last_over_limit(queue, usize::MAX).map(|last| Sequence(last.0 + 1));
-        let young = first_within_age(queue, now);
-        over.max(young).unwrap_or(Sequence(0))
-    }
-
     fn drop_up_to(&mut self, log: &mut dyn Log, id: QueueId, last: Sequence, why: Why) {
         let range = Range {
             first: Sequence(0),
@@ -150,8 +142,20 @@ impl Shard {
             ranges: Ranges::from_slice(&[range]),
             why,
         };
-        let durable = self.queues.get(&id).is_some_and(Queue::is_durable);
+        let durable = self.queues.by_id.get(&id).is_some_and(Queue::is_durable);
         self.record_lazy(log, fact, durable);
+    }
+}
+
+impl Queues {
+    /// Returns the first sequence that is within the store's retention limits.
+    pub(super) fn first_retained(&self, id: QueueId, now: u64) -> Sequence {
+        let Some(queue) = self.by_id.get(&id) else {
+            return Sequence(0);
+        };
+        let over = last_over_limit(queue, usize::MAX).map(|last| Sequence(last.0 + 1));
+        let young = first_within_age(queue, now);
+        over.max(young).unwrap_or(Sequence(0))
     }
 }
 

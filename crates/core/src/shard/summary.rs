@@ -73,7 +73,7 @@ pub struct QueueSummary {
 impl Shard {
     /// Counters since the process started.
     pub fn counters(&self) -> Counters {
-        self.counters
+        self.queues.counters
     }
 
     /// Counts the shard's objects and messages.
@@ -91,14 +91,14 @@ impl Shard {
         Summary {
             exchanges: self.topology.exchange_count() as u64,
             bindings: self.topology.binding_count() as u64,
-            connections: self.connections.len() as u64,
-            channels: self.channels.len() as u64,
-            consumers: self.consumers.len() as u64,
+            connections: self.clients.connections.len() as u64,
+            channels: self.clients.channels.len() as u64,
+            consumers: self.clients.consumers.len() as u64,
             subscriptions: self.subscription_count(),
             retained_topics: self.retained_count(),
-            content_bytes: self.content.bytes(),
-            index_bytes: self.page_budget.bytes_in_memory(),
-            index_scratch_bytes: self.page_budget.bytes_in_scratch(),
+            content_bytes: self.queues.content.bytes(),
+            index_bytes: self.queues.page_budget.bytes_in_memory(),
+            index_scratch_bytes: self.queues.page_budget.bytes_in_scratch(),
             ..Summary::default()
         }
     }
@@ -112,7 +112,7 @@ impl Shard {
         summary: &mut Summary,
         queues: &mut Vec<QueueSummary>,
     ) -> bool {
-        let Some(some) = self.queues.range(from, QUEUES_COUNTED) else {
+        let Some(some) = self.queues.by_id.range(from, QUEUES_COUNTED) else {
             return false;
         };
         for queue in some {
@@ -140,7 +140,10 @@ impl Shard {
     /// Returns the statistics of the named queue.
     pub fn queue_summary(&self, name: &[u8]) -> Option<QueueSummary> {
         let id = self.queue_id(name)?;
-        self.queues.get(&id).map(|queue| self.summary_of(queue))
+        self.queues
+            .by_id
+            .get(&id)
+            .map(|queue| self.summary_of(queue))
     }
 
     /// Returns the shard's exchanges, queue names and bindings.
@@ -165,23 +168,32 @@ impl Shard {
     /// If an invariant is violated.
     pub fn check_invariants(&self) {
         self.topology.check_invariants();
-        for queue in self.queues.values() {
+        for queue in self.queues.by_id.values() {
             queue.check_invariants();
         }
-        self.content
-            .check_invariants(self.queues.values().map(|queue| queue.content));
+        self.queues
+            .content
+            .check_invariants(self.queues.by_id.values().map(|queue| queue.content));
         self.check_deliveries();
         self.check_replays();
         self.check_sessions();
         self.check_consumers();
         if !self.policies.is_empty() && self.sweep.is_up_to_date() {
-            for queue in self.queues.values().filter(|queue| queue.role.is_named()) {
+            for queue in self
+                .queues
+                .by_id
+                .values()
+                .filter(|queue| queue.role.is_named())
+            {
                 let settings = settings_of(&queue.definition, &self.policies);
                 assert_eq!(*queue.settings, settings, "a policy did not reach a queue");
             }
         }
-        for (at, id) in &self.timers {
-            assert_eq!(self.queues.get(id).and_then(|queue| queue.timer), Some(*at));
+        for (at, id) in &self.queues.timers {
+            assert_eq!(
+                self.queues.by_id.get(id).and_then(|queue| queue.timer),
+                Some(*at)
+            );
         }
     }
 
@@ -189,7 +201,7 @@ impl Shard {
     fn check_deliveries(&self) {
         use crate::delivery::Mode;
         let mut out = Set::default();
-        for channel in self.channels.values() {
+        for channel in self.clients.channels.values() {
             let mut deliveries: Vec<_> = channel.deliveries.iter().copied().collect();
             if let Mode::Transaction(transaction) = &channel.mode {
                 deliveries.extend(transaction.settles.iter().map(|held| held.delivery));
@@ -198,6 +210,7 @@ impl Shard {
             assert_eq!(channel.consumer_unacked, consumed, "prefetch is off");
             for delivery in deliveries.iter().filter(|d| {
                 self.queues
+                    .by_id
                     .get(&d.queue)
                     .is_some_and(|q| !q.role.is_stream())
             }) {
@@ -207,6 +220,7 @@ impl Shard {
         }
         let unsettled: u64 = self
             .queues
+            .by_id
             .values()
             .filter(|queue| !queue.delays() && queue.role.session().is_none())
             .map(|q| {
@@ -219,13 +233,13 @@ impl Shard {
 
     fn check_consumers(&self) {
         let mut by_queue: Map<_, u64> = Map::default();
-        for (id, consumer) in self.consumers.iter() {
-            let channel = self.channels.get(&consumer.channel);
+        for (id, consumer) in self.clients.consumers.iter() {
+            let channel = self.clients.channels.get(&consumer.channel);
             let listed = channel.and_then(|channel| channel.consumers.get(&consumer.tag));
             assert_eq!(listed, Some(id), "a consumer is on no channel");
             *by_queue.entry(consumer.queue).or_default() += 1;
         }
-        for (id, queue) in self.queues.iter() {
+        for (id, queue) in self.queues.by_id.iter() {
             let expected = by_queue.get(id).copied().unwrap_or_default();
             assert_eq!(
                 queue.consumers.count() as u64,
@@ -234,14 +248,17 @@ impl Shard {
             );
             assert_eq!(queue.consumers.iter_all().count(), queue.consumers.count());
             queue.consumers.check_invariants(|recipient| {
-                let consumer = self.consumers.at(recipient.slot, recipient.consumer);
+                let consumer = self
+                    .clients
+                    .consumers
+                    .at(recipient.slot, recipient.consumer);
                 consumer.map_or(i64::MIN, |consumer| consumer.priority)
             });
         }
-        if !self.scheduled_queues.is_empty() {
+        if !self.queues.scheduled_queues.is_empty() {
             return;
         }
-        for queue in self.queues.values() {
+        for queue in self.queues.by_id.values() {
             let stuck = queue.groups.is_none()
                 && matches!(
                     queue.index.next(),
@@ -251,8 +268,8 @@ impl Shard {
                     .consumers
                     .eligible()
                     .iter()
-                    .filter_map(|recipient| self.consumers.get(&recipient.consumer))
-                    .any(|consumer| self.can_take(consumer));
+                    .filter_map(|recipient| self.clients.consumers.get(&recipient.consumer))
+                    .any(|consumer| self.clients.can_take(consumer));
             assert!(
                 !stuck,
                 "queue {} has an entry and a taker",

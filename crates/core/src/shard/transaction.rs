@@ -6,8 +6,8 @@ use std::sync::Arc;
 use menzil_model::fact::{Chunks, Ranges, Why};
 use menzil_model::{ConnectionId, Fact, Map, QueueId, Sequence};
 
-use super::Shard;
 use super::publish::{Admission, Pending};
+use super::{Clients, Queues, Shard};
 use crate::api::{ChannelKey, Context, DeliveryContent, Output, Refusal, Reply};
 use crate::delivery::{HeldPublish, HeldSettle, Mode, Settlement, Transaction, ranges_of};
 
@@ -28,6 +28,221 @@ fn record_bytes_max(transaction: &Transaction, intakes: &[Admission]) -> Option<
 }
 
 impl Shard {
+    pub(super) fn commit_transaction(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+    ) -> Result<(), Refusal> {
+        let transaction = self.clients.take_transaction(key)?;
+        let mut pending = Pending::of_transaction();
+        let mut intakes = Vec::new();
+        for held in &transaction.publishes {
+            let intake = self.check_admission(cx, held, false, &mut pending);
+            if intake.is_refused() {
+                self.queues.counters.refused += 1;
+                self.clients.restore_settles(key, &transaction);
+                return Err(Refusal::TransactionRefused);
+            }
+            intakes.push(intake);
+        }
+        let bytes = record_bytes_max(&transaction, &intakes);
+        if bytes.is_some_and(|bytes| !cx.log.has_room_for_record(bytes)) {
+            self.queues.counters.refused += 1;
+            self.clients.restore_settles(key, &transaction);
+            return Err(Refusal::TransactionRefused);
+        }
+        let index = self.record_transaction(cx, &transaction, intakes, &pending);
+        for held in transaction.publishes.iter().filter(|held| held.unroutable) {
+            self.queues.counters.unroutable_returned += 1;
+            cx.send(
+                key,
+                0,
+                Output::Return {
+                    message: Arc::clone(&held.message),
+                },
+            );
+        }
+        for held in &transaction.publishes {
+            self.send_replies(cx, &held.replies, DeliveryContent::Stored(&held.message));
+        }
+        for held in &transaction.settles {
+            if let Some(place) = self.clients.channel_slot(key) {
+                self.release_prefetch((key, place), &held.delivery);
+            }
+            self.queues.schedule_queue(held.delivery.queue);
+            if !self.queues.is_recorded(held) {
+                self.apply_verdict(cx, &held.delivery, held.verdict);
+            }
+        }
+        cx.reply(key, false, index, Reply::TxCommitOk);
+        Ok(())
+    }
+
+    /// Writes the transaction's durable facts as one record, and applies its transient facts
+    /// separately.
+    fn record_transaction(
+        &mut self,
+        cx: &mut Context<'_>,
+        transaction: &Transaction,
+        intakes: Vec<Admission>,
+        pending: &Pending,
+    ) -> u64 {
+        let mut durable = Vec::new();
+        let mut volatile = Vec::new();
+        let mut after = 0;
+        for (held, intake) in transaction.publishes.iter().zip(intakes) {
+            self.queues.counters.routed += u64::from(intake.reaches_a_queue());
+            self.queues.count_duplicates(&intake.duplicates);
+            after = after.max(intake.duplicates.after);
+            if !intake.is_accepted() {
+                continue;
+            }
+            for entry in &intake.entries {
+                self.queues.schedule_queue(entry.queue);
+            }
+            self.queues.count_delayed(&intake.entries);
+            let is_written = intake.is_written();
+            let message = Arc::clone(&held.message);
+            let (fact, companions) =
+                intake.into_facts(cx, message, Chunks::default(), durable.len());
+            if is_written {
+                durable.push(fact);
+                durable.extend(companions);
+            } else {
+                volatile.push(fact);
+            }
+        }
+        self.queues
+            .build_settle_facts(transaction, &mut durable, &mut volatile);
+        // Entries dropped by a length limit go in the same record as the messages that displace
+        // them.
+        let mut dropped = Vec::new();
+        for (fact, is_durable) in self.overflow_facts(pending) {
+            if is_durable {
+                durable.push(fact);
+            } else {
+                dropped.push(fact);
+            }
+        }
+        // Apply only now: an entry that is both applied and pending would count twice against a
+        // limit.
+        for fact in volatile {
+            self.record(cx, fact, false);
+        }
+        let mut index = after;
+        if !durable.is_empty() {
+            index = self.record(cx, Fact::Group(durable), true);
+        }
+        for fact in dropped {
+            self.record(cx, fact, false);
+        }
+        index
+    }
+
+    /// Bytes of the messages that the open transactions of a connection hold in memory.
+    pub fn transaction_bytes(&self, connection: ConnectionId) -> u64 {
+        let open = self.clients.connections.get(&connection);
+        let channels = open.into_iter().flat_map(|open| &open.channels);
+        let held = channels.filter_map(|&channel| {
+            let key = ChannelKey {
+                connection,
+                channel,
+            };
+            match &self.clients.channels.get(&key)?.mode {
+                Mode::Transaction(transaction) => Some(transaction.bytes),
+                Mode::Plain | Mode::Confirm { .. } => None,
+            }
+        });
+        held.sum()
+    }
+
+    /// Buffers a routed publish until the commit.
+    pub(super) fn hold_publish(
+        &mut self,
+        key: ChannelKey,
+        publish: HeldPublish,
+    ) -> Result<(), Refusal> {
+        let bytes_max = self.settings.transaction_bytes_max;
+        let Some(Mode::Transaction(transaction)) = self.clients.channel(key).map(|c| &mut c.mode)
+        else {
+            return Ok(());
+        };
+        // Each future entry takes some memory and some space in the record.
+        let places = publish.targets.len() + publish.sessions.len() + publish.groups.len();
+        let places = places as u64 * HELD_ENTRY_BYTES;
+        transaction.bytes += publish.message.total_bytes() + places;
+        if transaction.bytes > bytes_max {
+            return Err(Refusal::TransactionTooLarge {
+                bytes: transaction.bytes,
+                bytes_max,
+            });
+        }
+        transaction.publishes.push(publish);
+        Ok(())
+    }
+}
+
+impl Queues {
+    /// Builds the transaction's settle facts, one for each queue and reason.
+    fn build_settle_facts(
+        &mut self,
+        transaction: &Transaction,
+        durable: &mut Vec<Fact>,
+        volatile: &mut Vec<Fact>,
+    ) {
+        let mut runs: Map<(QueueId, Settlement, bool), Vec<Sequence>> = Map::default();
+        let mut order = Vec::new();
+        for held in transaction
+            .settles
+            .iter()
+            .filter(|held| self.is_recorded(held))
+        {
+            let delivery = held.delivery;
+            let Some(queue) = self.by_id.get(&delivery.queue) else {
+                continue;
+            };
+            let run = (
+                delivery.queue,
+                held.verdict,
+                queue.index.is_durable(delivery.sequence),
+            );
+            let sequences = runs.entry(run).or_insert_with(|| {
+                order.push(run);
+                Vec::new()
+            });
+            sequences.push(delivery.sequence);
+        }
+        for run in order {
+            let (queue, verdict, is_durable) = run;
+            let why = match verdict {
+                Settlement::Acknowledge => Why::Acknowledged,
+                Settlement::Reject | Settlement::Requeue | Settlement::Fail => Why::Rejected,
+            };
+            let ranges: Ranges = ranges_of(runs.remove(&run).unwrap_or_default());
+            let fact = Fact::Settled { queue, ranges, why };
+            if is_durable {
+                durable.push(fact);
+            } else {
+                volatile.push(fact);
+            }
+        }
+    }
+
+    /// Whether the settle is part of the transaction's record. Dead-lettering happens later, once
+    /// the message is in memory; requeues and stream settles produce no fact here.
+    fn is_recorded(&self, held: &HeldSettle) -> bool {
+        let delivery = &held.delivery;
+        let queue = self.by_id.at(delivery.queue_slot, delivery.queue);
+        match held.verdict {
+            _ if queue.is_some_and(|queue| queue.role.is_stream()) => false,
+            Settlement::Acknowledge => true,
+            Settlement::Reject => !self.dead_letters((delivery.queue, delivery.queue_slot)),
+            Settlement::Requeue | Settlement::Fail => false,
+        }
+    }
+}
+
+impl Clients {
     pub(super) fn select_transaction(
         &mut self,
         cx: &mut Context<'_>,
@@ -71,215 +286,6 @@ impl Shard {
         let transaction = self.take_transaction(key)?;
         self.restore_settles(key, &transaction);
         cx.reply(key, false, 0, Reply::TxRollbackOk);
-        Ok(())
-    }
-
-    pub(super) fn commit_transaction(
-        &mut self,
-        cx: &mut Context<'_>,
-        key: ChannelKey,
-    ) -> Result<(), Refusal> {
-        let transaction = self.take_transaction(key)?;
-        let mut pending = Pending::of_transaction();
-        let mut intakes = Vec::new();
-        for held in &transaction.publishes {
-            let intake = self.check_admission(cx, held, false, &mut pending);
-            if intake.is_refused() {
-                self.counters.refused += 1;
-                self.restore_settles(key, &transaction);
-                return Err(Refusal::TransactionRefused);
-            }
-            intakes.push(intake);
-        }
-        let bytes = record_bytes_max(&transaction, &intakes);
-        if bytes.is_some_and(|bytes| !cx.log.has_room_for_record(bytes)) {
-            self.counters.refused += 1;
-            self.restore_settles(key, &transaction);
-            return Err(Refusal::TransactionRefused);
-        }
-        let index = self.record_transaction(cx, &transaction, intakes, &pending);
-        for held in transaction.publishes.iter().filter(|held| held.unroutable) {
-            self.counters.unroutable_returned += 1;
-            cx.send(
-                key,
-                0,
-                Output::Return {
-                    message: Arc::clone(&held.message),
-                },
-            );
-        }
-        for held in &transaction.publishes {
-            self.send_replies(cx, &held.replies, DeliveryContent::Stored(&held.message));
-        }
-        for held in &transaction.settles {
-            if let Some(place) = self.channel_slot(key) {
-                self.release_prefetch((key, place), &held.delivery);
-            }
-            self.schedule_queue(held.delivery.queue);
-            if !self.is_recorded(held) {
-                self.apply_verdict(cx, &held.delivery, held.verdict);
-            }
-        }
-        cx.reply(key, false, index, Reply::TxCommitOk);
-        Ok(())
-    }
-
-    /// Writes the transaction's durable facts as one record, and applies its transient facts
-    /// separately.
-    fn record_transaction(
-        &mut self,
-        cx: &mut Context<'_>,
-        transaction: &Transaction,
-        intakes: Vec<Admission>,
-        pending: &Pending,
-    ) -> u64 {
-        let mut durable = Vec::new();
-        let mut volatile = Vec::new();
-        let mut after = 0;
-        for (held, intake) in transaction.publishes.iter().zip(intakes) {
-            self.counters.routed += u64::from(intake.reaches_a_queue());
-            self.count_duplicates(&intake.duplicates);
-            after = after.max(intake.duplicates.after);
-            if !intake.is_accepted() {
-                continue;
-            }
-            for entry in &intake.entries {
-                self.schedule_queue(entry.queue);
-            }
-            self.count_delayed(&intake.entries);
-            let is_written = intake.is_written();
-            let message = Arc::clone(&held.message);
-            let (fact, companions) =
-                intake.into_facts(cx, message, Chunks::default(), durable.len());
-            if is_written {
-                durable.push(fact);
-                durable.extend(companions);
-            } else {
-                volatile.push(fact);
-            }
-        }
-        self.build_settle_facts(transaction, &mut durable, &mut volatile);
-        // Entries dropped by a length limit go in the same record as the messages that displace
-        // them.
-        let mut dropped = Vec::new();
-        for (fact, is_durable) in self.overflow_facts(pending) {
-            if is_durable {
-                durable.push(fact);
-            } else {
-                dropped.push(fact);
-            }
-        }
-        // Apply only now: an entry that is both applied and pending would count twice against a
-        // limit.
-        for fact in volatile {
-            self.record(cx, fact, false);
-        }
-        let mut index = after;
-        if !durable.is_empty() {
-            index = self.record(cx, Fact::Group(durable), true);
-        }
-        for fact in dropped {
-            self.record(cx, fact, false);
-        }
-        index
-    }
-
-    /// Builds the transaction's settle facts, one for each queue and reason.
-    fn build_settle_facts(
-        &mut self,
-        transaction: &Transaction,
-        durable: &mut Vec<Fact>,
-        volatile: &mut Vec<Fact>,
-    ) {
-        let mut runs: Map<(QueueId, Settlement, bool), Vec<Sequence>> = Map::default();
-        let mut order = Vec::new();
-        for held in transaction
-            .settles
-            .iter()
-            .filter(|held| self.is_recorded(held))
-        {
-            let delivery = held.delivery;
-            let Some(queue) = self.queues.get(&delivery.queue) else {
-                continue;
-            };
-            let run = (
-                delivery.queue,
-                held.verdict,
-                queue.index.is_durable(delivery.sequence),
-            );
-            let sequences = runs.entry(run).or_insert_with(|| {
-                order.push(run);
-                Vec::new()
-            });
-            sequences.push(delivery.sequence);
-        }
-        for run in order {
-            let (queue, verdict, is_durable) = run;
-            let why = match verdict {
-                Settlement::Acknowledge => Why::Acknowledged,
-                Settlement::Reject | Settlement::Requeue | Settlement::Fail => Why::Rejected,
-            };
-            let ranges: Ranges = ranges_of(runs.remove(&run).unwrap_or_default());
-            let fact = Fact::Settled { queue, ranges, why };
-            if is_durable {
-                durable.push(fact);
-            } else {
-                volatile.push(fact);
-            }
-        }
-    }
-
-    /// Whether the settle is part of the transaction's record. Dead-lettering happens later, once
-    /// the message is in memory; requeues and stream settles produce no fact here.
-    fn is_recorded(&self, held: &HeldSettle) -> bool {
-        let delivery = &held.delivery;
-        let queue = self.queues.at(delivery.queue_slot, delivery.queue);
-        match held.verdict {
-            _ if queue.is_some_and(|queue| queue.role.is_stream()) => false,
-            Settlement::Acknowledge => true,
-            Settlement::Reject => !self.dead_letters((delivery.queue, delivery.queue_slot)),
-            Settlement::Requeue | Settlement::Fail => false,
-        }
-    }
-
-    /// Bytes of the messages that the open transactions of a connection hold in memory.
-    pub fn transaction_bytes(&self, connection: ConnectionId) -> u64 {
-        let open = self.connections.get(&connection);
-        let channels = open.into_iter().flat_map(|open| &open.channels);
-        let held = channels.filter_map(|&channel| {
-            let key = ChannelKey {
-                connection,
-                channel,
-            };
-            match &self.channels.get(&key)?.mode {
-                Mode::Transaction(transaction) => Some(transaction.bytes),
-                Mode::Plain | Mode::Confirm { .. } => None,
-            }
-        });
-        held.sum()
-    }
-
-    /// Buffers a routed publish until the commit.
-    pub(super) fn hold_publish(
-        &mut self,
-        key: ChannelKey,
-        publish: HeldPublish,
-    ) -> Result<(), Refusal> {
-        let bytes_max = self.settings.transaction_bytes_max;
-        let Some(Mode::Transaction(transaction)) = self.channel(key).map(|c| &mut c.mode) else {
-            return Ok(());
-        };
-        // Each future entry takes some memory and some space in the record.
-        let places = publish.targets.len() + publish.sessions.len() + publish.groups.len();
-        let places = places as u64 * HELD_ENTRY_BYTES;
-        transaction.bytes += publish.message.total_bytes() + places;
-        if transaction.bytes > bytes_max {
-            return Err(Refusal::TransactionTooLarge {
-                bytes: transaction.bytes,
-                bytes_max,
-            });
-        }
-        transaction.publishes.push(publish);
         Ok(())
     }
 }

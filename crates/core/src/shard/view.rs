@@ -125,6 +125,7 @@ impl Shard {
     /// Returns a snapshot of the named queue.
     pub fn view_queue(&self, name: &[u8]) -> Option<QueueView> {
         self.queues
+            .by_id
             .get(&self.queue_id(name)?)
             .map(|queue| self.queue_view(queue))
     }
@@ -132,17 +133,23 @@ impl Shard {
     /// Whether the queue is empty while a consumer waits. Consumers with a negative priority do not
     /// count: they are federation links.
     pub fn has_idle_consumer(&self, name: &[u8]) -> bool {
-        let Some(queue) = self.queue_id(name).and_then(|id| self.queues.get(&id)) else {
+        let Some(queue) = self
+            .queue_id(name)
+            .and_then(|id| self.queues.by_id.get(&id))
+        else {
             return false;
         };
         let takers = queue.consumers.eligible().iter();
-        let mut consumers = takers.filter_map(|recipient| self.consumers.get(&recipient.consumer));
-        queue.message_count() == 0 && consumers.any(|one| one.priority >= 0 && self.can_take(one))
+        let mut consumers =
+            takers.filter_map(|recipient| self.clients.consumers.get(&recipient.consumer));
+        queue.message_count() == 0
+            && consumers.any(|one| one.priority >= 0 && self.clients.can_take(one))
     }
 
     /// Returns a snapshot of the queue with that identifier.
     pub fn view_queue_by_id(&self, id: QueueId) -> Option<QueueView> {
         self.queues
+            .by_id
             .get(&id)
             .filter(|queue| queue.role.is_named())
             .map(|queue| self.queue_view(queue))
@@ -151,8 +158,8 @@ impl Shard {
     /// Returns the queues in [`VIEW_PAGE_SLOTS`] slots starting at `from`, in no particular order.
     /// Returns `None` past the last slot.
     pub fn view_queues(&self, from: usize) -> Option<Vec<QueueView>> {
-        let some = self.queues.range(from, VIEW_PAGE_SLOTS)?;
-        let mut views = Vec::with_capacity(self.queues.len().min(VIEW_PAGE_SLOTS));
+        let some = self.queues.by_id.range(from, VIEW_PAGE_SLOTS)?;
+        let mut views = Vec::with_capacity(self.queues.by_id.len().min(VIEW_PAGE_SLOTS));
         views.extend(
             some.filter(|queue| queue.role.is_named())
                 .map(|queue| self.queue_view(queue)),
@@ -162,7 +169,10 @@ impl Shard {
 
     /// Returns a batch of channels, paginated like [`Shard::view_queues`].
     pub fn view_channels(&self, from: usize) -> Option<Vec<ChannelView>> {
-        let some = self.channels.range_with_keys(from, VIEW_PAGE_SLOTS)?;
+        let some = self
+            .clients
+            .channels
+            .range_with_keys(from, VIEW_PAGE_SLOTS)?;
         Some(
             some.map(|(key, channel)| channel_view(key, channel))
                 .collect(),
@@ -171,7 +181,10 @@ impl Shard {
 
     /// Returns a batch of consumers, paginated like [`Shard::view_queues`].
     pub fn view_consumers(&self, from: usize) -> Option<Vec<ConsumerView>> {
-        let some = self.consumers.range_with_keys(from, VIEW_PAGE_SLOTS)?;
+        let some = self
+            .clients
+            .consumers
+            .range_with_keys(from, VIEW_PAGE_SLOTS)?;
         Some(
             some.filter_map(|(id, one)| self.consumer_view(id, one))
                 .collect(),
@@ -180,7 +193,7 @@ impl Shard {
 
     /// Returns a batch of one queue's consumers, starting at position `from`.
     pub fn view_consumers_of(&self, queue: &[u8], from: usize) -> Option<Vec<ConsumerView>> {
-        let line = &self.queues.get(&self.queue_id(queue)?)?.consumers;
+        let line = &self.queues.by_id.get(&self.queue_id(queue)?)?.consumers;
         // Sort by id, because the round-robin order changes with every delivery.
         let mut ids: Vec<_> = line
             .iter_all()
@@ -189,14 +202,15 @@ impl Shard {
         ids.sort_unstable();
         let some = ids.get(from..)?.iter().take(VIEW_PAGE_SLOTS);
         Some(
-            some.filter_map(|id| self.consumer_view(*id, self.consumers.get(id)?))
+            some.filter_map(|id| self.consumer_view(*id, self.clients.consumers.get(id)?))
                 .collect(),
         )
     }
 
     /// How many channels a connection has open.
     pub fn channel_count(&self, connection: ConnectionId) -> usize {
-        self.connections
+        self.clients
+            .connections
             .get(&connection)
             .map_or(0, |one| one.channels.len())
     }
@@ -207,7 +221,7 @@ impl Shard {
     }
 
     fn consumer_view(&self, id: ConsumerId, consumer: &Consumer) -> Option<ConsumerView> {
-        let queue = self.queues.get(&consumer.queue)?;
+        let queue = self.queues.by_id.get(&consumer.queue)?;
         let is_first = queue
             .consumers
             .eligible()
@@ -221,7 +235,7 @@ impl Shard {
             exclusive: consumer.exclusive,
             single_active: queue.consumers.is_single_active().then_some(is_first),
             prefetch: consumer.prefetch,
-            is_blocked: !self.can_take(consumer),
+            is_blocked: !self.clients.can_take(consumer),
             timeout_ms: consumer.ack_timeout.as_ref().map(|watch| watch.limit()),
             arguments: consumer.arguments.clone(),
         })

@@ -89,7 +89,7 @@ impl Shard {
 
     /// Returns the number of index pages written to and read from scratch space.
     pub fn index_pages_moved(&self) -> (u64, u64) {
-        self.page_budget.pages_moved()
+        self.queues.page_budget.pages_moved()
     }
 
     #[cold]

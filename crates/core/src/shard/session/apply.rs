@@ -101,11 +101,11 @@ impl Shard {
     }
 
     pub(super) fn session_by_id(&mut self, id: QueueId) -> Option<&mut Session> {
-        self.queues.get_mut(&id)?.role.session_mut()
+        self.queues.by_id.get_mut(&id)?.role.session_mut()
     }
 
     fn apply_opened(&mut self, id: QueueId, (client_id, user): (Bytes, Name), durable: bool) {
-        if let Some(queue) = self.queues.get_mut(&id) {
+        if let Some(queue) = self.queues.by_id.get_mut(&id) {
             if let Some(session) = queue.role.session_mut() {
                 session.user = user;
             }
@@ -137,10 +137,10 @@ impl Shard {
         let session = Session::new(client_id.clone(), user);
         let (entries, shelf) = (
             self.settings.index_page_entries,
-            Arc::clone(&self.page_budget),
+            Arc::clone(&self.queues.page_budget),
         );
         let queue = Queue::of_session(definition, settings, session, entries, shelf);
-        self.add_queue(queue);
+        self.queues.add_queue(queue);
         self.sessions.clients.insert(client_id, id);
     }
 
@@ -161,10 +161,10 @@ impl Shard {
     }
 
     fn apply_subscribed(&mut self, id: QueueId, filter: &Bytes, subscribed: Subscribed) {
-        let Some(place) = self.queues.slot_of(&id) else {
+        let Some(place) = self.queues.by_id.slot_of(&id) else {
             return;
         };
-        let Some(queue) = self.queues.at_mut(place, id) else {
+        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
             return;
         };
         let end = queue.sequence_for(0, 0, 0);
@@ -233,7 +233,7 @@ impl Shard {
             if let Some(at) = ends {
                 self.sessions.retained_expiry.remove(&(at, topic.clone()));
             }
-            self.releases.entry(&retained_item(&before));
+            self.queues.releases.entry(&retained_item(&before));
         }
     }
 }

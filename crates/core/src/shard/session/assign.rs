@@ -51,12 +51,15 @@ impl Shard {
     ) {
         let filter = self
             .queues
+            .by_id
             .at(place, id)
             .and_then(|queue| queue.role.shared_filter().cloned());
         let Some(filter) = filter else {
             return;
         };
-        while !self.over_limit.is_suspended(id) && self.assign_batch(cx, (id, place), &filter) {}
+        while !self.queues.over_limit.is_suspended(id)
+            && self.assign_batch(cx, (id, place), &filter)
+        {}
     }
 
     /// Assigns one record's worth of entries. Returns true if there may be more to assign.
@@ -71,6 +74,7 @@ impl Shard {
         while count < ASSIGN_BATCH_MAX {
             let head = self
                 .queues
+                .by_id
                 .at(place, id)
                 .and_then(|queue| queue.index.head().copied());
             let Some(head) = head else {
@@ -104,10 +108,10 @@ impl Shard {
         (id, place): (QueueId, SlotIndex),
         filter: &Bytes,
     ) -> bool {
-        let queue = self.queues.at(place, id);
+        let queue = self.queues.by_id.at(place, id);
         let head = queue.and_then(|queue| queue.index.head());
         let living = head.filter(|head| !head.has_expired(now));
-        !self.over_limit.is_suspended(id)
+        !self.queues.over_limit.is_suspended(id)
             && living.is_some_and(|head| {
                 self.next_member(filter, head, &Assignments::new())
                     .is_some()
@@ -133,7 +137,7 @@ impl Shard {
             SharedStrategy::LeastInFlight => {
                 let compared = line.filter(has_room).take(COMPARED_MAX);
                 compared.min_by_key(|(_, (id, member))| {
-                    let queue = self.queues.at(member.slot, *id);
+                    let queue = self.queues.by_id.at(member.slot, *id);
                     queue.map_or(0, |queue| queue.index.len()) + pending(id).len() as u64
                 })
             }
@@ -148,7 +152,7 @@ impl Shard {
         head: &Item,
         pending: &[Assignment],
     ) -> bool {
-        let Some(queue) = self.queues.at(place, id) else {
+        let Some(queue) = self.queues.by_id.at(place, id) else {
             return false;
         };
         let Some(session) = queue.role.session() else {
@@ -157,7 +161,7 @@ impl Shard {
         let Some(link) = session.connection else {
             return false;
         };
-        let connection = self.connections.at(link.slot, link.connection);
+        let connection = self.clients.connections.at(link.slot, link.connection);
         let bytes: u64 = pending
             .iter()
             .map(|loan| loan.entry.extent.total_bytes)
@@ -184,7 +188,7 @@ impl Shard {
         (session, member): (QueueId, Member),
         loans: Option<&mut Assignments>,
     ) -> Option<Sequence> {
-        let queue = self.queues.at_mut(place, id)?;
+        let queue = self.queues.by_id.at_mut(place, id)?;
         let (item, content) = queue.index.take_head()?;
         if is_droppable(&item, member.options.qos() == 0) {
             self.sessions.qos0.remove(id, &item);
@@ -201,7 +205,7 @@ impl Shard {
         };
         let pending = loans.as_ref().and_then(|loans| loans.get(&session));
         let pending = pending.map_or(0, |loans| loans.len() as u64);
-        let target = self.queues.at_mut(member.slot, session)?;
+        let target = self.queues.by_id.at_mut(member.slot, session)?;
         if let Some(session) = target.role.session_mut() {
             session.last_group = id;
         }
@@ -233,7 +237,7 @@ impl Shard {
         loan: Assignment,
     ) {
         let there = loan.group_sequence;
-        let queue = self.queues.get(&group);
+        let queue = self.queues.by_id.get(&group);
         let due = queue.and_then(|queue| queue.mark.due(there));
         // With QoS 0 or 2, the entry leaves the group's queue before it is sent.
         let may_come_again = is_durable && DeliveryFlags::of(loan.entry.sequence).qos == 1;
@@ -250,13 +254,13 @@ impl Shard {
         };
         let mut item = Item::unpacked(loan.entry, false);
         records_of(&item, &mut |first, count| cx.log.retain_run(first, count));
-        if let Some(pager) = self.page_budget.pager().filter(|_| item.is_paged()) {
+        if let Some(pager) = self.queues.page_budget.pager().filter(|_| item.is_paged()) {
             pager.retain(item.origin);
         }
-        let Some(queue) = self.queues.at_mut(place, session) else {
+        let Some(queue) = self.queues.by_id.at_mut(place, session) else {
             return;
         };
-        if self.is_replicated {
+        if self.queues.is_replicated {
             queue.keep_transient(&mut item);
         }
         if is_droppable(&item, false) {
@@ -275,7 +279,7 @@ impl Shard {
             session.assigned.insert(item.sequence, link);
             session.record_enqueued(item.sequence);
         }
-        self.schedule_queue_at(session, place);
+        self.queues.schedule_queue_at(session, place);
     }
 
     /// Writes all durable assignments as one record.
@@ -303,14 +307,14 @@ impl Shard {
         }
         self.record(cx, Fact::Group(facts), true);
         for (session, loans) in loans {
-            if let Some(queue) = self.queues.get_mut(&session) {
+            if let Some(queue) = self.queues.by_id.get_mut(&session) {
                 for loan in loans {
                     queue
                         .index
                         .attach_content(loan.entry.sequence, loan.content);
                 }
             }
-            self.schedule_queue(session);
+            self.queues.schedule_queue(session);
         }
     }
 
@@ -319,7 +323,7 @@ impl Shard {
         let [loan] = loans else {
             return None;
         };
-        let queue = self.queues.get(&session)?;
+        let queue = self.queues.by_id.get(&session)?;
         let sequence = loan.entry.sequence;
         let is_next = queue.index.ready_count() == 0
             && loan.content.is_some()
@@ -339,13 +343,13 @@ impl Shard {
         };
         let lends = |filter: &Bytes| {
             let id = self.sessions.groups.get(filter)?.queue?;
-            let group = (id, self.queues.slot_of(&id)?);
+            let group = (id, self.queues.by_id.slot_of(&id)?);
             self.can_assign(now, group, filter).then_some(group)
         };
         let mut groups: Vec<_> = member.subscriptions.shared().filter_map(lends).collect();
         groups.sort_unstable_by_key(|(id, _)| (*id <= member.last_group, *id));
         for (id, place) in groups {
-            self.schedule_queue_at(id, place);
+            self.queues.schedule_queue_at(id, place);
         }
     }
 
@@ -358,7 +362,7 @@ impl Shard {
         pending: &Pending,
         ((id, place), is_stored): ((QueueId, SlotIndex), bool),
     ) -> Option<Entry> {
-        let queue = self.queues.at(place, id)?;
+        let queue = self.queues.by_id.at(place, id)?;
         let group = queue.role.shared_filter();
         let group = group.and_then(|filter| self.sessions.groups.get(filter));
         let is_attended = group.is_some_and(Group::has_connected_member);
@@ -366,7 +370,7 @@ impl Shard {
         let has_consumer = is_attended || !queue.consumers.is_unused();
         let published = TopicNotes::read(held.message.notes()).unwrap_or_default();
         if published.qos == 0 && !has_consumer && !self.settings.sessions.queue_qos0 {
-            self.counters.session_offline_dropped += 1;
+            self.queues.counters.session_offline_dropped += 1;
             return None;
         }
         let (before, bytes_before) = pending.load_of(id);
@@ -374,7 +378,7 @@ impl Shard {
             queue.would_exceed_limit(before + 1, bytes_before + held.message.total_bytes());
         if is_over && !queue.drops_head_for(held.message.total_bytes()) {
             self.record_session_limit(id, before, 1);
-            if let Some(queue) = self.queues.at_mut(place, id) {
+            if let Some(queue) = self.queues.by_id.at_mut(place, id) {
                 queue.counters.refused += 1;
             }
             return None;

@@ -57,6 +57,7 @@ impl Shard {
         let rules = &self.settings.sessions;
         let own = || {
             self.queues
+                .by_id
                 .get(&session)?
                 .role
                 .session()?
@@ -99,7 +100,7 @@ impl Shard {
             return Vec::new();
         }
         let Some(key) = self.key_of_topic(publish.topic) else {
-            self.counters.topics_without_key += 1;
+            self.queues.counters.topics_without_key += 1;
             self.record_discard(publisher, DiscardReason::TopicLength, 1);
             return Vec::new();
         };
@@ -108,7 +109,7 @@ impl Shard {
         let mut targets = std::mem::take(&mut self.sessions.bridge.targets);
         let keys = RoutingKeys::one(&key);
         let _somewhere = self.measure_routing(exchange, &mut targets, |shard, targets| {
-            let session = shard.queues.get(&publisher);
+            let session = shard.queues.by_id.get(&publisher);
             let link = session.and_then(|queue| queue.role.session()?.connection);
             let from = link.map(|link| link.connection);
             shard.route_from(from, (exchange, &keys, &properties), false, targets)
@@ -129,7 +130,7 @@ impl Shard {
         let translation = self.settings.sessions.translation;
         let terms = (publish.qos, publish.expiry);
         let publisher = publisher.filter(|_| self.settings.sessions.sender_headers);
-        let session = publisher.and_then(|id| self.queues.get(&id)?.role.session());
+        let session = publisher.and_then(|id| self.queues.by_id.get(&id)?.role.session());
         let owner = session.map(|session| SessionOwner::decode(&session.user));
         let sender = session.zip(owner.as_ref()).map(|(session, owner)| Sender {
             client_id: &session.client_id,

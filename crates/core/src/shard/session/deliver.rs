@@ -63,7 +63,7 @@ impl Shard {
                 }
                 Some(DispatchStop::Renumber(head)) => self.renumber(cx, (id, place), head),
                 Some(DispatchStop::Fetch { waits }) => {
-                    self.fetch_next_messages(cx, id);
+                    self.queues.fetch_next_messages(cx, id);
                     if waits {
                         self.schedule_member_groups(cx.now, (id, place));
                         return;
@@ -80,12 +80,12 @@ impl Shard {
         link: &SessionConnection,
         (id, place): (QueueId, SlotIndex),
     ) -> Option<DispatchStop> {
-        let queue = self.queues.at(place, id)?;
+        let queue = self.queues.by_id.at(place, id)?;
         let session = queue.role.session()?;
         let Some((head, body)) = queue.index.next() else {
             return Some(DispatchStop::End);
         };
-        let connection = self.connections.at(link.slot, link.connection);
+        let connection = self.clients.connections.at(link.slot, link.connection);
         let credit = connection.map_or(0, |connection| connection.credit);
         if credit <= 0 {
             return Some(DispatchStop::End);
@@ -130,7 +130,7 @@ impl Shard {
 
     #[cold]
     fn discard_revoked(&mut self, at: (QueueId, SlotIndex)) {
-        let queue = self.queues.at_mut(at.1, at.0);
+        let queue = self.queues.by_id.at_mut(at.1, at.0);
         if let Some((item, _)) = queue.and_then(|queue| queue.index.take_head()) {
             self.settle_sent(at, &item);
             self.record_discard(at.0, DiscardReason::Revoked, 1);
@@ -158,14 +158,14 @@ impl Shard {
         at: (QueueId, SlotIndex),
         ahead: Option<Sequence>,
     ) {
-        let head = || Some(self.queues.at(at.1, at.0)?.index.head()?.sequence);
+        let head = || Some(self.queues.by_id.at(at.1, at.0)?.index.head()?.sequence);
         let Some(sequence) = ahead.or_else(head) else {
             return;
         };
         let shared = Some(sequence).filter(|place| DeliveryFlags::of(*place).shared);
         let share_id = shared.and_then(|sequence| self.shared_subscription_id(at, sequence));
         let owned = shared.map_or(0, |sequence| self.detach_from_group(cx, at, sequence));
-        let Some(queue) = self.queues.at_mut(at.1, at.0) else {
+        let Some(queue) = self.queues.by_id.at_mut(at.1, at.0) else {
             return;
         };
         let session = queue.role.session();
@@ -177,9 +177,9 @@ impl Shard {
         let Some((item, content)) = taken else {
             return;
         };
-        queue.count_delivery(&item, &mut self.counters);
+        queue.count_delivery(&item, &mut self.queues.counters);
         let grant = DeliveryFlags::of(item.sequence);
-        self.counters.manners.no_ack += u64::from(grant.qos == 0);
+        self.queues.counters.manners.no_ack += u64::from(grant.qos == 0);
         let marked = grant.qos > 0 && !grant.sent && item.durable;
         let after = if marked {
             queue.delivered(&item)
@@ -211,12 +211,14 @@ impl Shard {
             if let Some(message) = content.as_ref().or_else(held) {
                 let out = (&item, packet_id, after, share_id);
                 let bytes = send_publish(cx, queue, link.connection, out, message);
-                if let Some(connection) = self.connections.at_mut(link.slot, link.connection) {
+                if let Some(connection) =
+                    self.clients.connections.at_mut(link.slot, link.connection)
+                {
                     connection.spend(bytes);
                 }
             }
         }
-        self.pool.recycle(content);
+        self.queues.pool.recycle(content);
         if grant.qos == 0 {
             self.settle_sent(at, &item);
         }
@@ -228,16 +230,16 @@ impl Shard {
             self.sessions.qos0.remove(id, item);
         }
         let sequence = item.sequence;
-        let Some(queue) = self.queues.at_mut(place, id) else {
+        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
             return;
         };
         let mut settled = SettleContext {
-            releases: &mut self.releases,
-            pool: &mut self.pool,
-            settle_batch: &mut self.settle_batch,
+            releases: &mut self.queues.releases,
+            pool: &mut self.queues.pool,
+            settle_batch: &mut self.queues.settle_batch,
         };
         if queue.auto_acknowledge(sequence, &mut settled) {
-            self.counters.acknowledged += 1;
+            self.queues.counters.acknowledged += 1;
         }
         if DeliveryFlags::of(sequence).shared {
             self.settle_assigned(id, sequence, Why::Acknowledged);

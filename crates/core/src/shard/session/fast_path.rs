@@ -79,10 +79,10 @@ impl Shard {
                 .any(|step| !matches!(step, FastAction::Dropped))
             && (!route.has_durable || self.write_fast_topic_publish(cx, &mut fast, &steps));
         if is_fast {
-            self.counters.routed += 1;
+            self.queues.counters.routed += 1;
             let verdict = (Verdict::Accepted, fast.origin.index);
             self.acknowledge_topic_publish(cx, publisher, publish, verdict);
-            let after = fast.origin.index * u64::from(self.is_replicated);
+            let after = fast.origin.index * u64::from(self.queues.is_replicated);
             for (target, step) in route.sessions.iter().zip(&steps) {
                 match step {
                     FastAction::Deliver(link) => {
@@ -121,7 +121,7 @@ impl Shard {
         let mut overtaken = Vec::new();
         let mut others = Vec::with_capacity(route.sessions.len());
         for target in &route.sessions {
-            let queue = self.queues.at(target.slot, target.session);
+            let queue = self.queues.by_id.at(target.slot, target.session);
             match queue.and_then(|queue| {
                 self.overtaking_connection(queue, delivery_flags_for(publish, target))
             }) {
@@ -140,7 +140,7 @@ impl Shard {
         publish: &TopicPublish<'_>,
         target: &SessionTarget,
     ) -> Option<FastAction> {
-        let queue = self.queues.at(target.slot, target.session)?;
+        let queue = self.queues.by_id.at(target.slot, target.session)?;
         let grant = delivery_flags_for(publish, target);
         let recipient = self.ready_connection(queue, queue.sequence_for(grant.bits(), now, 0));
         let entry = |sent| Entry {
@@ -191,7 +191,7 @@ impl Shard {
 
     #[inline]
     pub(super) fn has_credit(&self, link: &SessionConnection) -> bool {
-        let connection = self.connections.at(link.slot, link.connection);
+        let connection = self.clients.connections.at(link.slot, link.connection);
         connection.is_some_and(|connection| connection.credit > 0)
     }
 
@@ -222,7 +222,7 @@ impl Shard {
         if !cx.log.has_room(published.extent.total_bytes) {
             return false;
         }
-        self.settle_batch.write(cx.log);
+        self.queues.settle_batch.write(cx.log);
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
         fast.origin.index = cx.log.append_published(&published, references);
         true
@@ -236,11 +236,11 @@ impl Shard {
         target: &SessionTarget,
         entry: &Entry,
     ) -> u16 {
-        let Some(queue) = self.queues.at_mut(target.slot, target.session) else {
+        let Some(queue) = self.queues.by_id.at_mut(target.slot, target.session) else {
             return 0;
         };
         let item = Item::of(entry, fast.origin, fast.extent());
-        let message = (!item.is_stored()).then(|| fast.message(&mut self.pool));
+        let message = (!item.is_stored()).then(|| fast.message(&mut self.queues.pool));
         queue.record_sequence(item.sequence);
         queue.content.mark_used();
         queue.index.insert_unacked(item, message);
@@ -259,11 +259,11 @@ impl Shard {
         target: &SessionTarget,
         entry: &Entry,
     ) {
-        let Some(queue) = self.queues.at_mut(target.slot, target.session) else {
+        let Some(queue) = self.queues.by_id.at_mut(target.slot, target.session) else {
             return;
         };
         let mut item = Item::of(entry, fast.origin, fast.extent());
-        if self.is_replicated {
+        if self.queues.is_replicated {
             queue.keep_transient(&mut item);
         }
         if DeliveryFlags::of(item.sequence).qos == 0 {
@@ -273,16 +273,18 @@ impl Shard {
         queue.record_sequence(item.sequence);
         queue.counters.entered += 1;
         let reach = self
+            .queues
             .content
             .resident_limit_for(queue, &item, queue.has_recipient());
-        (queue.index).insert_with(item, reach, || Some(fast.message(&mut self.pool)));
+        (queue.index).insert_with(item, reach, || Some(fast.message(&mut self.queues.pool)));
         if let Some(session) = queue.role.session_mut() {
             session.record_enqueued(item.sequence);
         }
         if is_behind && item.expires_at.is_none() {
-            self.update_content_memory(target.session, target.slot);
+            self.queues
+                .update_content_memory(target.session, target.slot);
         } else {
-            self.schedule_queue_at(target.session, target.slot);
+            self.queues.schedule_queue_at(target.session, target.slot);
         }
     }
 
@@ -295,16 +297,16 @@ impl Shard {
         (target, link): (&SessionTarget, &SessionConnection),
         (packet_id, after): (u16, u64),
     ) {
-        let Some(queue) = self.queues.at_mut(target.slot, target.session) else {
+        let Some(queue) = self.queues.by_id.at_mut(target.slot, target.session) else {
             return;
         };
         let grant = delivery_flags_for(publish, target);
         queue.counters.entered += 1;
         queue.counters.delivered += 1;
-        self.counters.delivered += 1;
+        self.queues.counters.delivered += 1;
         queue.counters.acknowledged += u64::from(grant.qos == 0);
-        self.counters.manners.no_ack += u64::from(grant.qos == 0);
-        self.counters.acknowledged += u64::from(grant.qos == 0);
+        self.queues.counters.manners.no_ack += u64::from(grant.qos == 0);
+        self.queues.counters.acknowledged += u64::from(grant.qos == 0);
         let ids = match queue.role.session().map(|session| &session.subscriptions) {
             Some(subscriptions) if subscriptions.has_ids() => subscriptions.ids_of(publish.topic),
             Some(_) | None => SubscriptionIds::new(),
@@ -324,7 +326,7 @@ impl Shard {
             },
         };
         cx.effects.deliver_copy(&copy);
-        if let Some(connection) = self.connections.at_mut(link.slot, link.connection) {
+        if let Some(connection) = self.clients.connections.at_mut(link.slot, link.connection) {
             connection.spend(copy.credit_bytes());
         }
     }

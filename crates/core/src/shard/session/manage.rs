@@ -74,7 +74,7 @@ pub struct RetainedSlice {
 impl Shard {
     /// Returns all sessions, sorted by client identifier.
     pub fn sessions(&self) -> Vec<SessionSummary> {
-        let mut all: Vec<_> = self.queues.values().filter_map(summary_of).collect();
+        let mut all: Vec<_> = self.queues.by_id.values().filter_map(summary_of).collect();
         all.sort_unstable_by(|a, b| a.client_id.cmp(&b.client_id));
         all
     }
@@ -86,7 +86,7 @@ impl Shard {
 
     /// Returns one page of sessions, like [`Shard::view_queues`].
     pub fn view_sessions(&self, from: usize) -> Option<Vec<SessionSummary>> {
-        let some = self.queues.range(from, VIEW_PAGE_SLOTS)?;
+        let some = self.queues.by_id.range(from, VIEW_PAGE_SLOTS)?;
         Some(some.filter_map(summary_of).collect())
     }
 
@@ -184,7 +184,7 @@ impl Shard {
     }
 
     fn queue_of_client(&self, client_id: &[u8]) -> Option<&Queue> {
-        self.queues.get(self.sessions.clients.get(client_id)?)
+        self.queues.by_id.get(self.sessions.clients.get(client_id)?)
     }
 }
 

@@ -181,20 +181,20 @@ impl Shard {
 
     /// Returns the session of a connection.
     fn session_of(&self, connection: ConnectionId) -> Option<(QueueId, SlotIndex)> {
-        self.connections.get(&connection)?.session
+        self.clients.connections.get(&connection)?.session
     }
 
     fn session(&self, (id, place): (QueueId, SlotIndex)) -> Option<&Session> {
-        self.queues.at(place, id)?.role.session()
+        self.queues.by_id.at(place, id)?.role.session()
     }
 
     fn session_mut(&mut self, (id, place): (QueueId, SlotIndex)) -> Option<&mut Session> {
-        self.queues.at_mut(place, id)?.role.session_mut()
+        self.queues.by_id.at_mut(place, id)?.role.session_mut()
     }
 
     /// Whether changes to the session are written to the journal.
     fn is_session_recorded(&self, (id, place): (QueueId, SlotIndex)) -> bool {
-        let queue = self.queues.at(place, id);
+        let queue = self.queues.by_id.at(place, id);
         queue.is_some_and(|queue| queue.definition.durable)
     }
 
@@ -205,7 +205,7 @@ impl Shard {
         self.sessions.retained.check_invariants();
         self.check_groups();
         let mut subscriptions = 0;
-        for (id, queue) in self.queues.iter() {
+        for (id, queue) in self.queues.by_id.iter() {
             let Some(session) = queue.role.session() else {
                 continue;
             };
@@ -220,7 +220,7 @@ impl Shard {
                 })
                 .count();
             if let Some(link) = session.connection {
-                let connection = self.connections.get(&link.connection);
+                let connection = self.clients.connections.get(&link.connection);
                 let known = connection.and_then(|connection| connection.session);
                 assert_eq!(known.map(|(known, _)| known), Some(*id));
                 if let Some(at) = known {

@@ -43,7 +43,7 @@ impl Shard {
         }
         // The session may have ended with its previous connection.
         let existing = self.sessions.clients.get(&open.client_id).copied();
-        let present = existing.and_then(|id| Some((id, self.queues.slot_of(&id)?)));
+        let present = existing.and_then(|id| Some((id, self.queues.by_id.slot_of(&id)?)));
         let at = match present {
             Some(at) => Some(self.resume_session(cx, at, open)),
             None => self.create_session(cx, open),
@@ -52,10 +52,10 @@ impl Shard {
             return;
         };
         self.restrict_session(cx, at, open.rights.clone(), true);
-        let Some(place) = self.connections.slot_of(&connection) else {
+        let Some(place) = self.clients.connections.slot_of(&connection) else {
             return;
         };
-        if let Some(state) = self.connections.at_mut(place, connection) {
+        if let Some(state) = self.clients.connections.at_mut(place, connection) {
             state.session = Some(at);
             state.spend(self.sessions.qos0.reserved_credit());
         }
@@ -74,8 +74,8 @@ impl Shard {
         };
         cx.send_session(connection, after.max(self.sessions.ended_index), output);
         self.member_connected(at.0);
-        self.schedule_queue(at.0);
-        self.reset_timer(at.0);
+        self.queues.schedule_queue(at.0);
+        self.queues.reset_timer(at.0);
     }
 
     /// The driver refuses such a client with a reason, unless the bridge started in between.
@@ -92,7 +92,7 @@ impl Shard {
     fn has_room_to_open(&self, cx: &Context<'_>, open: &SessionOpen) -> bool {
         let will = open.will.as_ref().map(|will| will.message.total_bytes());
         let known = self.sessions.clients.get(&open.client_id);
-        let known = known.and_then(|id| self.queues.get(id));
+        let known = known.and_then(|id| self.queues.by_id.get(id));
         let is_free = if known.is_some_and(|queue| queue.definition.durable) {
             will.is_none_or(|bytes| bytes <= SMALL_WILL_BYTES)
         } else {
@@ -106,14 +106,14 @@ impl Shard {
 
     /// Closes the session's connection in favour of a new one. With `ends`, also ends the session.
     fn take_over(&mut self, cx: &mut Context<'_>, id: QueueId, ends: bool) {
-        let queue = self.queues.get(&id);
+        let queue = self.queues.by_id.get(&id);
         let link = queue.and_then(|queue| queue.role.session()?.connection);
         if let Some(link) = link {
             let output = SessionOutput::Ended(EndReason::TakenOver);
             cx.send_session(link.connection, 0, output);
             self.disconnect_session(cx, link.connection, (true, None));
         }
-        if ends && self.queues.contains_key(&id) {
+        if ends && self.queues.by_id.contains_key(&id) {
             self.end_session(cx, id, true);
         }
     }
@@ -126,7 +126,7 @@ impl Shard {
         open: &SessionOpen,
     ) -> ((QueueId, SlotIndex), u64) {
         let state = self.initial_session_state(open);
-        if let Some(queue) = self.queues.at_mut(at.1, at.0) {
+        if let Some(queue) = self.queues.by_id.at_mut(at.1, at.0) {
             // A checkpoint does not record `revoked_below`.
             let end = queue.sequence_for(0, 0, 0);
             let session = queue.role.session_mut();
@@ -167,7 +167,7 @@ impl Shard {
             change,
         });
         let after = self.record(cx, Fact::Group(facts.to_vec()), is_written);
-        let place = self.queues.slot_of(&id)?;
+        let place = self.queues.by_id.slot_of(&id)?;
         Some(((id, place), after))
     }
 
@@ -200,7 +200,7 @@ impl Shard {
         let Some(at) = self.session_of(connection) else {
             return;
         };
-        let is_interrupted = self.is_interrupted(connection);
+        let is_interrupted = self.clients.is_interrupted(connection);
         self.drop_connection(cx, connection);
         let now = cx.now;
         let expiry_max = self.settings.sessions.expiry_max;
@@ -216,7 +216,7 @@ impl Shard {
             state.expiry = expiry.min(expiry_max);
         }
         state.will.take_if(|_| !with_will);
-        if let Some(queue) = self.queues.at_mut(at.1, at.0) {
+        if let Some(queue) = self.queues.by_id.at_mut(at.1, at.0) {
             for one in out {
                 queue.requeue(one.sequence);
             }
@@ -234,13 +234,13 @@ impl Shard {
             self.end_session(cx, at.0, false);
         } else {
             self.record_session_state(cx, at, state);
-            self.reset_timer(at.0);
+            self.queues.reset_timer(at.0);
         }
     }
 
     /// Deletes a session with its messages and subscriptions. With `with_will`, publishes its will.
     pub(super) fn end_session(&mut self, cx: &mut Context<'_>, id: QueueId, with_will: bool) {
-        let Some(place) = self.queues.slot_of(&id) else {
+        let Some(place) = self.queues.by_id.slot_of(&id) else {
             return;
         };
         let at = (id, place);
@@ -267,7 +267,7 @@ impl Shard {
 
     /// Handles a session's timer: expires the session or publishes its delayed will.
     pub(in super::super) fn handle_session_timer(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let Some(place) = self.queues.slot_of(&id) else {
+        let Some(place) = self.queues.by_id.slot_of(&id) else {
             return;
         };
         let at = (id, place);
@@ -279,7 +279,7 @@ impl Shard {
         };
         let state = session.state.clone();
         if session_expires_at(&state).is_some_and(|end| end <= cx.now) {
-            self.counters.sessions_expired += 1;
+            self.queues.counters.sessions_expired += 1;
             if state.expiry >= self.settings.sessions.expiry_max {
                 self.record_backlog_discard(id, DiscardReason::SessionExpiry);
             }
@@ -303,7 +303,7 @@ impl Shard {
         let mut ids: Vec<QueueId> = self.sessions.clients.values().copied().collect();
         ids.sort_unstable();
         for id in ids {
-            let Some(place) = self.queues.slot_of(&id) else {
+            let Some(place) = self.queues.by_id.slot_of(&id) else {
                 continue;
             };
             let state = self
@@ -330,7 +330,7 @@ impl Shard {
                 );
             }
             self.member_disconnected(cx, id);
-            self.reset_timer(id);
+            self.queues.reset_timer(id);
         }
         self.sessions.groups.keep_backlogs();
         self.delete_unused_groups(cx);

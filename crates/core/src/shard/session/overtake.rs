@@ -24,7 +24,7 @@ impl Shard {
         link: &SessionConnection,
         at: (QueueId, SlotIndex),
     ) {
-        let Some(queue) = self.queues.at(at.1, at.0) else {
+        let Some(queue) = self.queues.by_id.at(at.1, at.0) else {
             return;
         };
         let session = queue.role.session();
@@ -47,7 +47,7 @@ impl Shard {
         let later = groups.filter(|((id, _), _)| *id > session.last_group);
         if let Some((group, member)) = later.min_by_key(|((id, _), _)| *id) {
             while self.send_ahead(cx, link, group, (at.0, member)) {}
-            self.schedule_queue_at(group.0, group.1);
+            self.queues.schedule_queue_at(group.0, group.1);
         } else if let Some(session) = self.session_mut(at) {
             session.last_group = QueueId(0);
         }
@@ -66,9 +66,9 @@ impl Shard {
             .rotation()
             .take(if is_sticky { 1 } else { usize::MAX });
         let id = group.queue?;
-        let queue = (id, self.queues.slot_of(&id)?);
+        let queue = (id, self.queues.by_id.slot_of(&id)?);
         // An empty group is not worth a search for the member.
-        self.queues.at(queue.1, id)?.index.head()?;
+        self.queues.by_id.at(queue.1, id)?.index.head()?;
         let (_, member) = line.find(|(id, _)| *id == session)?;
         (self.may_send_ahead(now, queue, member)).then_some((queue, member))
     }
@@ -77,8 +77,9 @@ impl Shard {
     fn may_send_ahead(&self, now: u64, (id, place): (QueueId, SlotIndex), member: Member) -> bool {
         let queue = self
             .queues
+            .by_id
             .at(place, id)
-            .filter(|_| !self.over_limit.is_suspended(id));
+            .filter(|_| !self.queues.over_limit.is_suspended(id));
         queue
             .and_then(|queue| queue.index.head())
             .is_some_and(|head| {
@@ -98,12 +99,12 @@ impl Shard {
         group: (QueueId, SlotIndex),
         (id, member): (QueueId, Member),
     ) -> bool {
-        let has_room = self.queues.at(member.slot, id).is_some_and(|queue| {
+        let has_room = self.queues.by_id.at(member.slot, id).is_some_and(|queue| {
             let next = session_sequence(queue.next_sequence, 0);
             (queue.role.session()).is_some_and(|session| session.has_room_for(link, next))
         });
         if !self.may_send_ahead(cx.now, group, member)
-            || !self.ensure_head_loaded(cx, group.0, group.1)
+            || !self.queues.ensure_head_loaded(cx, group.0, group.1)
             || !has_room
             || !self.has_credit(link)
         {

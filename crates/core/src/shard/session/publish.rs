@@ -68,7 +68,7 @@ impl Shard {
                 return;
             }
         }
-        self.counters.published += 1;
+        self.queues.counters.published += 1;
         let route = self.topic_route(at, publish);
         self.budget.spend(route.pattern_steps);
         if let Some(exchange) = route.exchange {
@@ -115,8 +115,8 @@ impl Shard {
             return;
         }
         match verdict {
-            Verdict::Accepted | Verdict::NoMatch => self.counters.confirmed += 1,
-            Verdict::Full => self.counters.nacked += 1,
+            Verdict::Accepted | Verdict::NoMatch => self.queues.counters.confirmed += 1,
+            Verdict::Full => self.queues.counters.nacked += 1,
         }
         let output = SessionOutput::Published {
             packet_id: publish.packet_id,
@@ -209,8 +209,8 @@ impl Shard {
     ) -> (Verdict, u64) {
         let is_will = publisher.client.is_none();
         if route.has_no_recipients() && !publish.retain {
-            self.counters.unroutable_dropped += 1;
-            self.counters.wills_dropped += u64::from(is_will);
+            self.queues.counters.unroutable_dropped += 1;
+            self.queues.counters.wills_dropped += u64::from(is_will);
             return (Verdict::NoMatch, 0);
         }
         // If the client resends refused messages, exactly-once needs all recipients or none.
@@ -231,7 +231,7 @@ impl Shard {
         let mut pending = Pending::default();
         let mut intake = self.check_admission(cx, &held, is_atomic, &mut pending);
         let is_refused = intake.is_refused();
-        self.counters.refused += u64::from(is_refused);
+        self.queues.counters.refused += u64::from(is_refused);
         if is_refused && is_atomic {
             return (Verdict::Full, 0);
         }
@@ -239,8 +239,8 @@ impl Shard {
             intake.withdraw_from_backlogs();
         }
         let has_any = !overtaken.is_empty() || intake.reaches_a_queue();
-        self.counters.routed += u64::from(has_any);
-        self.counters.wills_routed += u64::from(has_any && is_will);
+        self.queues.counters.routed += u64::from(has_any);
+        self.queues.counters.wills_routed += u64::from(has_any && is_will);
         let is_recorded = publisher
             .client
             .is_some_and(|(place, _)| self.is_session_recorded((publisher.session, place)));
@@ -259,7 +259,7 @@ impl Shard {
         let also = (Vec::from_iter(gone.flatten()), is_lasting_will);
         let after = self.enqueue_message(cx, held.message, intake, &pending, also);
         // A new leader may discard the record, so in a cluster no copy precedes its commit.
-        let committed = after * u64::from(self.is_replicated);
+        let committed = after * u64::from(self.queues.is_replicated);
         for (target, link) in &overtaken {
             self.deliver_topic_directly(cx, (publish, route), (target, link), (0, committed));
         }
@@ -362,7 +362,7 @@ impl Shard {
         pending: &Pending,
         (target, is_stored): (&SessionTarget, bool),
     ) -> Option<Entry> {
-        let queue = self.queues.at(target.slot, target.session)?;
+        let queue = self.queues.by_id.at(target.slot, target.session)?;
         let session = queue.role.session()?;
         let published = TopicNotes::read(held.message.notes()).unwrap_or_default();
         let qos = published.qos.min(target.options.qos());
@@ -383,7 +383,7 @@ impl Shard {
             && queue.would_exceed_limit(before + 1, bytes_before + held.message.total_bytes());
         if is_over && !queue.drops_head_for(held.message.total_bytes()) {
             let link = session.connection;
-            if let Some(queue) = self.queues.at_mut(target.slot, target.session) {
+            if let Some(queue) = self.queues.by_id.at_mut(target.slot, target.session) {
                 queue.counters.refused += 1;
             }
             self.record_session_limit(target.session, before, 1);
@@ -410,7 +410,7 @@ impl Shard {
 
     /// Counts a QoS 0 message that is dropped because the client is offline.
     pub(super) fn drop_offline(&mut self, at: (QueueId, SlotIndex)) {
-        self.counters.session_offline_dropped += 1;
+        self.queues.counters.session_offline_dropped += 1;
         if let Some(session) = self.session_mut(at) {
             session.dropped_offline += 1;
         }

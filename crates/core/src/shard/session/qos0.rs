@@ -134,13 +134,13 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         let reserved = self.settings.credit_bytes.saturating_sub(credit_bytes);
         let before = std::mem::replace(&mut self.sessions.qos0.reserved_credit, reserved);
-        let of_sessions = self.connections.iter();
+        let of_sessions = self.clients.connections.iter();
         let of_sessions = of_sessions.filter(|(_, connection)| connection.session.is_some());
         let ids: Vec<ConnectionId> = of_sessions.map(|(id, _)| *id).collect();
         for id in ids {
             if reserved < before {
                 self.drained(&mut cx, id, before - reserved);
-            } else if let Some(connection) = self.connections.get_mut(&id) {
+            } else if let Some(connection) = self.clients.connections.get_mut(&id) {
                 connection.spend(reserved - before);
             }
         }
@@ -167,7 +167,7 @@ impl Shard {
         let (mut moving, mut stalled) = (Vec::new(), Vec::new());
         let (batch, mut spared_bytes) = (backlogs.batch, 0);
         backlogs.by_queue.retain(|id, backlog| {
-            let Some(queue) = self.queues.get(id) else {
+            let Some(queue) = self.queues.by_id.get(id) else {
                 return false;
             };
             let held = queue.ready_weight() + queue.index.ready_count() * ENTRY_BYTES;
@@ -223,7 +223,11 @@ impl Shard {
 
     /// False for a session without credit: nothing can be sent to it, whatever its head is.
     fn can_deliver_head(&self, id: QueueId) -> bool {
-        let session = self.queues.get(&id).and_then(|queue| queue.role.session());
+        let session = self
+            .queues
+            .by_id
+            .get(&id)
+            .and_then(|queue| queue.role.session());
         session.is_none_or(|session| {
             session
                 .connection
@@ -234,7 +238,8 @@ impl Shard {
     fn drop_oldest_qos0(&mut self, log: &mut dyn Log, id: QueueId, wanted_bytes: u64) {
         let is_qos0_group = self.group_of(id).is_some_and(Group::is_qos0);
         let backlogs = &mut self.sessions.qos0;
-        let (Some(queue), Some(backlog)) = (self.queues.get(&id), backlogs.by_queue.get_mut(&id))
+        let (Some(queue), Some(backlog)) =
+            (self.queues.by_id.get(&id), backlogs.by_queue.get_mut(&id))
         else {
             return;
         };

@@ -55,7 +55,7 @@ impl Shard {
 
     /// The client of that session.
     pub fn session_client(&self, id: QueueId) -> Option<SessionClient> {
-        let session = self.queues.get(&id)?.role.session()?;
+        let session = self.queues.by_id.get(&id)?.role.session()?;
         Some(SessionClient {
             session: id,
             client_id: session.client_id.clone(),
@@ -67,7 +67,7 @@ impl Shard {
 
     /// Returns the sessions, connected or offline, whose owner matches the predicate.
     pub fn sessions_of(&self, is_meant: impl Fn(&Name) -> bool) -> Vec<QueueId> {
-        let meant = self.queues.iter().filter(|(_, queue)| {
+        let meant = self.queues.by_id.iter().filter(|(_, queue)| {
             let session = queue.role.session();
             session.is_some_and(|session| is_meant(&session.user))
         });
@@ -83,7 +83,7 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let user = owner.encode();
-        let Some(queue) = self.queues.get(&id) else {
+        let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };
         let Some(session) = queue.role.session().filter(|one| one.user != user) else {
@@ -113,7 +113,7 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
-        let Some(at) = self.queues.slot_of(&id).map(|place| (id, place)) else {
+        let Some(at) = self.queues.by_id.slot_of(&id).map(|place| (id, place)) else {
             return;
         };
         let subscriptions = self.session(at).map(|one| one.subscriptions.iter());
@@ -136,7 +136,7 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
-        if let Some(place) = self.queues.slot_of(&id) {
+        if let Some(place) = self.queues.by_id.slot_of(&id) {
             self.restrict_session(&mut cx, (id, place), rights, true);
             self.process_pending(&mut cx);
         }
@@ -189,7 +189,7 @@ impl Shard {
         let client = self
             .session_client(id)
             .filter(|one| one.connection.is_none());
-        if let Some((client, place)) = client.zip(self.queues.slot_of(&id)) {
+        if let Some((client, place)) = client.zip(self.queues.by_id.slot_of(&id)) {
             let (user, exchange) = (client.owner.name(), client.exchange.as_bytes());
             self.review_will(&mut Context { now, log, effects }, (id, place), |topic| {
                 may_write(&client.client_id, user, exchange, topic)
@@ -288,7 +288,7 @@ impl Shard {
         at: (QueueId, SlotIndex),
         filter: Bytes,
     ) -> SessionChange {
-        let queue = self.queues.at(at.1, at.0);
+        let queue = self.queues.by_id.at(at.1, at.0);
         let has_backlog = queue.is_some_and(|queue| queue.index.len() > 0);
         let subscribed = self
             .session(at)
@@ -313,7 +313,7 @@ impl Shard {
         is_permitted: bool,
     ) {
         let change = if options == Options::WITHDRAWN {
-            let queue = self.queues.at(at.1, at.0);
+            let queue = self.queues.by_id.at(at.1, at.0);
             if !is_permitted && queue.is_some_and(|queue| queue.index.len() > 0) {
                 return;
             }
@@ -352,7 +352,7 @@ impl Shard {
             let mut state = session.state.clone();
             state.will = None;
             self.record_session_state(cx, at, state);
-            self.reset_timer(at.0);
+            self.queues.reset_timer(at.0);
         }
     }
 }

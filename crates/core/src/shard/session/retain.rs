@@ -171,7 +171,7 @@ impl Shard {
         cx: &mut Context<'_>,
         (session, place): (QueueId, SlotIndex),
     ) -> Option<()> {
-        let queue = self.queues.at_mut(place, session)?;
+        let queue = self.queues.by_id.at_mut(place, session)?;
         // Leave room for new publishes, which would otherwise displace the retained messages.
         let ahead = (self.settings.sessions.messages_max / 2).clamp(1, RETAINED_READY_MAX);
         let ready = Some(queue.index.ready_count()).filter(|ready| *ready <= ahead / 2)?;
@@ -243,7 +243,7 @@ impl Shard {
         let mut facts = vec![Fact::Session { session, change }];
         facts.extend(entries.map(|entries| Fact::Copied { queue, entries }));
         self.record(cx, Fact::Group(facts), durable);
-        self.schedule_queue(session);
+        self.queues.schedule_queue(session);
         Some(())
     }
 
@@ -253,7 +253,7 @@ impl Shard {
         while self.sessions.searches.seeks_left(cx.now) > 0
             && let Some(session) = self.sessions.searches.take_next()
         {
-            if let Some(place) = self.queues.slot_of(&session) {
+            if let Some(place) = self.queues.by_id.slot_of(&session) {
                 self.refill_session(cx, (session, place));
             }
         }

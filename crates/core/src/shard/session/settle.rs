@@ -105,7 +105,7 @@ impl Shard {
     }
 
     fn is_unacked_durable(&self, (id, place): (QueueId, SlotIndex), sequence: Sequence) -> bool {
-        let queue = self.queues.at(place, id);
+        let queue = self.queues.by_id.at(place, id);
         queue.is_some_and(|queue| queue.index.is_durable(sequence))
     }
 
@@ -152,26 +152,26 @@ impl Shard {
 
     /// Removes an acknowledged entry from a session's queue.
     fn settle_in_session(&mut self, (id, place): (QueueId, SlotIndex), sequence: Sequence) {
-        let Some(queue) = self.queues.at_mut(place, id) else {
+        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
             return;
         };
         let mut settled = SettleContext {
-            releases: &mut self.releases,
-            pool: &mut self.pool,
-            settle_batch: &mut self.settle_batch,
+            releases: &mut self.queues.releases,
+            pool: &mut self.queues.pool,
+            settle_batch: &mut self.queues.settle_batch,
         };
         if queue.acknowledge_in_session(sequence, &mut settled) {
-            self.counters.acknowledged += 1;
+            self.queues.counters.acknowledged += 1;
         }
         if DeliveryFlags::of(sequence).shared {
             self.settle_assigned(id, sequence, Why::Acknowledged);
         }
-        let Some(queue) = self.queues.at(place, id) else {
+        let Some(queue) = self.queues.by_id.at(place, id) else {
             return;
         };
         let shares = |session: &Session| session.subscriptions.has_shared();
         if queue.index.ready_count() > 0 || queue.role.session().is_some_and(shares) {
-            self.schedule_queue_at(id, place);
+            self.queues.schedule_queue_at(id, place);
         }
     }
 }

@@ -72,8 +72,8 @@ impl Shard {
 
     pub(in super::super) fn apply_group_declared(&mut self, queue: Queue, filter: &Bytes) {
         let (id, name) = (queue.definition.id, queue.definition.name.clone());
-        self.add_queue(queue);
-        let Some(place) = self.queues.slot_of(&id) else {
+        self.queues.add_queue(queue);
+        let Some(place) = self.queues.by_id.slot_of(&id) else {
             return;
         };
         self.sessions.groups.set_queue(filter, name, id);
@@ -98,7 +98,7 @@ impl Shard {
 
     /// Adds a session to a group, or updates its membership.
     pub(super) fn apply_joined(&mut self, (id, place): (QueueId, SlotIndex), filter: &Bytes) {
-        let Some(queue) = self.queues.at(place, id) else {
+        let Some(queue) = self.queues.by_id.at(place, id) else {
             return;
         };
         let Some(session) = queue.role.session() else {
@@ -128,7 +128,7 @@ impl Shard {
             };
             session.assigned.insert(lent.here, link);
         }
-        let Some(queue) = self.queues.get_mut(&group) else {
+        let Some(queue) = self.queues.by_id.get_mut(&group) else {
             return;
         };
         for lent in entries {
@@ -143,7 +143,7 @@ impl Shard {
     /// Returns assigned entries to their groups' queues.
     pub(super) fn apply_unassigned(&mut self, origin: Origin, id: QueueId, entries: &[GivenBack]) {
         for given in entries {
-            let Some(queue) = self.queues.get_mut(&id) else {
+            let Some(queue) = self.queues.by_id.get_mut(&id) else {
                 return;
             };
             let session = queue.role.session_mut();
@@ -153,11 +153,11 @@ impl Shard {
             };
             let mut gone = RemovalCounter {
                 count: 0,
-                releases: &mut self.releases,
+                releases: &mut self.queues.releases,
             };
             queue.index.remove(given.sequence, &mut gone);
             queue.uncount_entered(gone.count);
-            let Some(group) = self.queues.get_mut(&link.group) else {
+            let Some(group) = self.queues.by_id.get_mut(&link.group) else {
                 continue;
             };
             if !given.was_sent {
@@ -171,7 +171,7 @@ impl Shard {
 
     /// Removes a session's settled entry from its group's queue too.
     pub(in super::super) fn settle_assigned(&mut self, id: QueueId, sequence: Sequence, why: Why) {
-        let link = (self.queues.get_mut(&id))
+        let link = (self.queues.by_id.get_mut(&id))
             .and_then(|queue| queue.role.session_mut()?.assigned.remove(&sequence));
         if let Some(link) = link {
             self.settle_in_group(link, why);
@@ -181,11 +181,13 @@ impl Shard {
     /// Settles an assigned entry in its group's queue. This is recorded separately only if the
     /// assignment was not durable; otherwise the session's record implies it.
     pub(in super::super) fn settle_in_group(&mut self, link: GroupAssignment, why: Why) {
-        let Some(queue) = self.queues.get_mut(&link.group) else {
+        let Some(queue) = self.queues.by_id.get_mut(&link.group) else {
             return;
         };
         let there = link.group_sequence;
-        let Some(durable) = (queue.index).settle(there, &mut self.releases, &mut self.pool) else {
+        let Some(durable) =
+            (queue.index).settle(there, &mut self.queues.releases, &mut self.queues.pool)
+        else {
             return;
         };
         let counters = &mut queue.counters;
@@ -199,7 +201,8 @@ impl Shard {
             Why::DeliveryLimit => &mut counters.limited,
         } += 1;
         if durable && !link.durable {
-            self.settle_batch
+            self.queues
+                .settle_batch
                 .add_range(link.group, counter_range(there), why);
         }
     }
@@ -214,7 +217,7 @@ impl Shard {
             .session(at)
             .filter(|session| session.subscriptions.has_ids())?;
         let link = session.assigned.get(&sequence)?;
-        let filter = self.queues.get(&link.group)?.role.shared_filter()?;
+        let filter = self.queues.by_id.get(&link.group)?.role.shared_filter()?;
         let subscribed = session.subscriptions.get(filter)?;
         Some(subscribed.id).filter(|id| *id != 0)
     }
@@ -234,7 +237,7 @@ impl Shard {
         let Some(link) = session.assigned.get(&sequence).copied() else {
             return 0;
         };
-        let queue = self.queues.get(&link.group);
+        let queue = self.queues.by_id.get(&link.group);
         let may_go_to_others = DeliveryFlags::of(sequence).qos == 1 || link.durable;
         if may_go_to_others
             || !queue.is_some_and(|queue| queue.index.is_durable(link.group_sequence))
@@ -260,7 +263,7 @@ impl Shard {
         at: (QueueId, SlotIndex),
         which: impl Fn(DeliveryFlags, bool, QueueId) -> bool,
     ) {
-        let Some(queue) = self.queues.at_mut(at.1, at.0) else {
+        let Some(queue) = self.queues.by_id.at_mut(at.1, at.0) else {
             return;
         };
         let Some(session) = queue.role.session() else {
@@ -289,7 +292,7 @@ impl Shard {
         groups.sort_unstable();
         groups.dedup();
         for group in groups {
-            self.schedule_queue(group);
+            self.queues.schedule_queue(group);
         }
     }
 
@@ -338,9 +341,17 @@ impl Shard {
     /// Deletes the groups that have no members, except those that keep a backlog.
     pub(super) fn delete_unused_groups(&mut self, cx: &mut Context<'_>) {
         for (id, keeps_backlog) in self.sessions.groups.without_members() {
-            let is_empty = self.queues.get(&id).is_none_or(|one| one.index.len() == 0);
+            let is_empty = self
+                .queues
+                .by_id
+                .get(&id)
+                .is_none_or(|one| one.index.len() == 0);
             if is_empty || !keeps_backlog {
-                let ready = self.queues.get(&id).map(|one| one.index.ready_count());
+                let ready = self
+                    .queues
+                    .by_id
+                    .get(&id)
+                    .map(|one| one.index.ready_count());
                 self.record_discard(id, DiscardReason::GroupEnded, ready.unwrap_or(0));
                 self.delete_queue(cx, id);
             }
@@ -349,7 +360,7 @@ impl Shard {
 
     /// Returns the group that owns the queue.
     pub(super) fn group_of(&self, queue: QueueId) -> Option<&Group> {
-        let filter = self.queues.get(&queue)?.role.shared_filter()?;
+        let filter = self.queues.by_id.get(&queue)?.role.shared_filter()?;
         self.sessions.groups.get(filter)
     }
 
@@ -370,14 +381,14 @@ impl Shard {
     fn touch_group(&mut self, filter: &[u8]) {
         let group = self.sessions.groups.get(filter);
         if let Some(queue) = group.and_then(|group| group.queue) {
-            self.schedule_queue(queue);
+            self.queues.schedule_queue(queue);
         }
     }
 
     /// Handles a member's disconnect: returns its unsent entries, and those sent out of order, to
     /// their groups.
     pub(super) fn member_disconnected(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let Some(place) = self.queues.slot_of(&id) else {
+        let Some(place) = self.queues.by_id.slot_of(&id) else {
             return;
         };
         for filter in self.shared_filters(id) {
@@ -390,7 +401,7 @@ impl Shard {
     }
 
     pub(super) fn shared_filters(&self, id: QueueId) -> Vec<Bytes> {
-        let queue = self.queues.get(&id);
+        let queue = self.queues.by_id.get(&id);
         let session = queue.and_then(|queue| queue.role.session());
         session.map_or_else(Vec::new, Session::shared_filters)
     }
@@ -407,11 +418,11 @@ impl Shard {
 
     /// Returns the number of entries that groups have assigned to sessions.
     pub(in super::super) fn assigned_count(&self) -> u64 {
-        let sessions = self.queues.values();
+        let sessions = self.queues.by_id.values();
         let sessions = sessions.filter_map(|queue| queue.role.session());
         let links = sessions.flat_map(|session| session.assigned.values());
         links
-            .filter(|link| self.queues.contains_key(&link.group))
+            .filter(|link| self.queues.by_id.contains_key(&link.group))
             .count() as u64
     }
 
@@ -419,19 +430,19 @@ impl Shard {
     /// has an entry that a member could accept.
     pub(super) fn check_groups(&self) {
         self.sessions.groups.check_invariants();
-        for queue in self.queues.values() {
+        for queue in self.queues.by_id.values() {
             let Some(session) = queue.role.session() else {
                 continue;
             };
             for (sequence, link) in &session.assigned {
-                let group = self.queues.get(&link.group);
+                let group = self.queues.by_id.get(&link.group);
                 assert!(group.is_none_or(|group| group.index.is_unacked(link.group_sequence)));
                 assert!(queue.index.items().any(|item| item.sequence == *sequence));
             }
         }
         for (filter, group) in self.sessions.groups.iter() {
             if let Some(id) = group.queue
-                && let Some(place) = self.queues.slot_of(&id)
+                && let Some(place) = self.queues.by_id.slot_of(&id)
             {
                 assert!(!self.can_assign(0, (id, place), filter), "a group has both");
             }

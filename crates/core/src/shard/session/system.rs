@@ -107,7 +107,7 @@ impl Shard {
         self.admit_to_sessions(cx, &held, &pending, &mut intake);
         // A `$SYS/` message never displaces a client's message.
         intake.entries.retain(|entry| {
-            let queue = self.queues.get(&entry.queue);
+            let queue = self.queues.by_id.get(&entry.queue);
             queue.is_some_and(|queue| !queue.would_exceed_limit(1, publish.total_bytes()))
         });
         for backlog in &held.targets {
@@ -119,7 +119,7 @@ impl Shard {
 
     /// Counts the sessions in [`QUEUES_COUNTED`] queue slots from `from`. Returns false at the end.
     pub fn count_sessions(&self, from: usize, census: &mut SessionStats) -> bool {
-        let some = self.queues.range(from, QUEUES_COUNTED);
+        let some = self.queues.by_id.range(from, QUEUES_COUNTED);
         let Some(some) = some.filter(|_| !self.sessions.clients.is_empty()) else {
             return false;
         };

@@ -33,8 +33,8 @@ impl Shard {
             expiry: will.expiry,
             payload,
         };
-        self.counters.published += 1;
-        self.counters.wills += 1;
+        self.queues.counters.published += 1;
+        self.queues.counters.wills += 1;
         let must_last = must_last && cx.log.has_room(will.message.total_bytes());
         self.publish_for_session(cx, session, &publish, must_last);
     }
@@ -42,7 +42,14 @@ impl Shard {
     /// Returns the fact that removes a session's will. It shares a record with the will message,
     /// whose deliveries wait for the commit, so a crash neither loses nor repeats a will.
     pub(super) fn will_removed_fact(&self, session: QueueId) -> Option<Fact> {
-        let mut state = self.queues.get(&session)?.role.session()?.state.clone();
+        let mut state = self
+            .queues
+            .by_id
+            .get(&session)?
+            .role
+            .session()?
+            .state
+            .clone();
         state.will = None;
         let change = SessionChange::State(state);
         Some(Fact::Session { session, change })

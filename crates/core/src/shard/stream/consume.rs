@@ -98,8 +98,8 @@ impl Shard {
     /// If the channel is a shovel's that reads this stream, returns its undelivered message count.
     pub(in crate::shard) fn link_backlog(&self, key: ChannelKey, id: QueueId) -> Option<u64> {
         let (queue, stream) = self.stream(id)?;
-        let consumer = self.channels.get(&key)?.consumers.values().next()?;
-        self.consumers.get(consumer)?.ids.as_ref()?;
+        let consumer = self.clients.channels.get(&key)?.consumers.values().next()?;
+        self.clients.consumers.get(consumer)?.ids.as_ref()?;
         let next = self.streams.readers.get(&id)?.get(consumer)?.cursor.next;
         Some(queue.end_offset().saturating_sub(next.max(stream.first)))
     }
@@ -112,13 +112,16 @@ impl Shard {
         delivery: &Delivery,
         verdict: Settlement,
     ) -> bool {
-        let queue = self.queues.at_mut(delivery.queue_slot, delivery.queue);
+        let queue = self
+            .queues
+            .by_id
+            .at_mut(delivery.queue_slot, delivery.queue);
         let Some(queue) = queue.filter(|queue| queue.role.is_stream()) else {
             return false;
         };
         let acknowledged = u64::from(verdict == Settlement::Acknowledge);
         queue.counters.acknowledged += acknowledged;
-        self.counters.acknowledged += acknowledged;
+        self.queues.counters.acknowledged += acknowledged;
         let reader =
             (delivery.consumer).and_then(|one| self.streams.get_mut(delivery.queue, one.consumer));
         if let Some(Role::Consumer {
@@ -134,7 +137,8 @@ impl Shard {
             } else {
                 progress.has_changed = true;
             }
-            self.schedule_queue_at(delivery.queue, delivery.queue_slot);
+            self.queues
+                .schedule_queue_at(delivery.queue, delivery.queue_slot);
         }
         true
     }

@@ -29,7 +29,10 @@ impl Shard {
         arguments: &Pairs<'_>,
     ) -> Result<(), StreamError> {
         let declare = declaration(name, arguments)?;
-        if let Some(queue) = self.queue_id(name).and_then(|id| self.queues.get(&id)) {
+        if let Some(queue) = self
+            .queue_id(name)
+            .and_then(|id| self.queues.by_id.get(&id))
+        {
             check_same_queue(&queue.definition, &declare)?;
             return Err(StreamError::StreamExists);
         }
@@ -95,7 +98,7 @@ impl Shard {
             return Err(StreamError::NoRoom);
         }
         self.record(cx, Fact::Group(facts), true);
-        self.counters.queues_created += partitions.len() as u64;
+        self.queues.counters.queues_created += partitions.len() as u64;
         Ok(())
     }
 

@@ -171,7 +171,7 @@ impl Shard {
         // A reader that has just been served will soon want more, so its next run is read ahead.
         let may_read_ahead = reader.delivered > 0 && reader.cursor.window_bytes() > 0;
         if (halt == StopReason::Starved || may_read_ahead)
-            && let Some(queue) = self.queues.get(&source.id)
+            && let Some(queue) = self.queues.by_id.get(&source.id)
         {
             let wanted = (reader.cursor).request_next_run(
                 &queue.index,
@@ -181,7 +181,7 @@ impl Shard {
             if let Some(last) = wanted.last() {
                 self.streams.tails.record_read(source.id, last.sequence.0);
             }
-            self.fetch(cx, source.id, wanted);
+            self.queues.fetch(cx, source.id, wanted);
         }
         reader.cursor.shrink();
     }
@@ -210,10 +210,11 @@ impl Shard {
             return StopReason::Full;
         };
         let has_room = |this: &Self| {
-            let consumer = this.consumers.at(taker.slot, taker.consumer);
-            consumer.is_some_and(|consumer| this.can_take(consumer))
+            let consumer = this.clients.consumers.at(taker.slot, taker.consumer);
+            consumer.is_some_and(|consumer| this.clients.can_take(consumer))
         };
         let no_ack = self
+            .clients
             .consumers
             .at(taker.slot, taker.consumer)
             .is_some_and(|one| one.no_ack);
@@ -286,11 +287,18 @@ impl Shard {
         position: Position,
         message: &Arc<Message>,
     ) -> Option<()> {
-        let consumer = self.consumers.at(taker.slot, taker.consumer)?;
-        let (to, no_ack, queue_place) =
-            (consumer.channel, consumer.no_ack, self.queues.slot_of(&id)?);
-        let tag = self.channels.at_mut(consumer.channel_slot, to)?.next_tag();
-        let (queue, offset) = (self.queues.at_mut(queue_place, id)?, position.offset);
+        let consumer = self.clients.consumers.at(taker.slot, taker.consumer)?;
+        let (to, no_ack, queue_place) = (
+            consumer.channel,
+            consumer.no_ack,
+            self.queues.by_id.slot_of(&id)?,
+        );
+        let tag = self
+            .clients
+            .channels
+            .at_mut(consumer.channel_slot, to)?
+            .next_tag();
+        let (queue, offset) = (self.queues.by_id.at_mut(queue_place, id)?, position.offset);
         let message_id;
         let mut delivering = Delivering {
             to,
@@ -320,13 +328,17 @@ impl Shard {
         if self.watch.is_tracing {
             (self.watch).trace_delivery(to, &queue.definition.name, message, false);
         }
-        self.charge_credit(to.connection, message);
+        self.clients.charge_credit(to.connection, message);
         if no_ack {
             self.count_chunk(id, 1);
             return Some(());
         }
-        self.queues.at_mut(queue_place, id)?.counters.delivered += 1;
-        self.counters.delivered += 1;
+        self.queues
+            .by_id
+            .at_mut(queue_place, id)?
+            .counters
+            .delivered += 1;
+        self.queues.counters.delivered += 1;
         let (sequence, consumer) = (Sequence(offset), Some(taker));
         self.track_unacked(
             cx.now,
@@ -359,7 +371,12 @@ impl Shard {
             return StopReason::Full;
         };
         let to = subscription.connection;
-        while subscription.credit > 0 && self.connections.get(&to).is_some_and(|one| one.credit > 0)
+        while subscription.credit > 0
+            && self
+                .clients
+                .connections
+                .get(&to)
+                .is_some_and(|one| one.credit > 0)
         {
             skip_filtered(cursor, filter.as_ref(), source.first, &mut self.budget);
             let Some((chunk, after)) =
@@ -371,7 +388,7 @@ impl Shard {
             subscription.credit -= 1;
             *delivered += count;
             self.count_chunk(source.id, count);
-            if let Some(connection) = self.connections.get_mut(&to) {
+            if let Some(connection) = self.clients.connections.get_mut(&to) {
                 connection.spend(chunk.credit_bytes);
             }
             cx.send_stream(to, after, StreamOutput::Chunk(chunk));
@@ -422,14 +439,14 @@ impl Shard {
 
     /// Chunks count as deliveries with automatic acknowledgement.
     fn count_chunk(&mut self, id: QueueId, count: u64) {
-        if let Some(queue) = self.queues.get_mut(&id) {
+        if let Some(queue) = self.queues.by_id.get_mut(&id) {
             queue.counters.delivered += count;
             queue.counters.acknowledged += count;
             queue.delivery_counters.no_ack += count;
         }
-        self.counters.delivered += count;
-        self.counters.acknowledged += count;
-        self.counters.manners.no_ack += count;
+        self.queues.counters.delivered += count;
+        self.queues.counters.acknowledged += count;
+        self.queues.counters.manners.no_ack += count;
     }
 
     /// Passes the result of a read to the readers, and drops entries that are damaged.
@@ -451,13 +468,14 @@ impl Shard {
         for (sequence, _) in messages.iter().filter(|(_, message)| message.is_none()) {
             if self
                 .queues
+                .by_id
                 .get(&id)
                 .is_some_and(|queue| queue.index.has_ready(*sequence))
             {
                 self.drop_damaged(cx, id, *sequence);
             }
         }
-        self.schedule_queue(id);
+        self.queues.schedule_queue(id);
     }
 }
 

@@ -34,7 +34,7 @@ impl Shard {
     }
 
     fn stream(&self, id: QueueId) -> Option<(&Queue, &Stream)> {
-        let queue = self.queues.get(&id)?;
+        let queue = self.queues.by_id.get(&id)?;
         Some((queue, queue.role.stream()?))
     }
 
@@ -47,7 +47,7 @@ impl Shard {
         is_only_target: bool,
     ) {
         let run_bytes = self.stream_run_bytes();
-        let Some(queue) = self.queues.get_mut(&id) else {
+        let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return;
         };
         let start = queue.end_offset();
@@ -71,7 +71,7 @@ impl Shard {
     }
 
     pub(super) fn apply_stream_change(&mut self, index: u64, id: QueueId, change: StreamChange) {
-        let Some(queue) = self.queues.get_mut(&id) else {
+        let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return;
         };
         if let StreamChange::Regrouped { from } = change
@@ -81,7 +81,7 @@ impl Shard {
             queue.record_sequence(Sequence(from));
         } else if let StreamChange::Regrouped { from } = change {
             let (first, last) = (Sequence(from.saturating_add(1)), Sequence(u64::MAX));
-            let (count, releases) = (0, &mut self.releases);
+            let (count, releases) = (0, &mut self.queues.releases);
             let gone = &mut RemovalCounter { count, releases };
             queue.index.remove_ranges(&[Range { first, last }], gone);
         }
@@ -154,18 +154,19 @@ impl Shard {
         self.regroup(cx, id);
         let is_over = self
             .queues
+            .by_id
             .get(&id)
             .is_some_and(|queue| last_over_size(queue, 1).is_some());
-        if is_over && !self.grown.contains(&id) {
-            self.grown.push(id);
+        if is_over && !self.queues.grown.contains(&id) {
+            self.queues.grown.push(id);
         }
-        self.reset_timer(id);
-        self.start_ack_timers();
+        self.queues.reset_timer(id);
+        self.clients.start_ack_timers();
     }
 
     /// Enforces the size limit. Returns whether more is to be dropped.
     pub(super) fn drop_over_size(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
-        let over = |this: &Self, count| last_over_size(this.queues.get(&id)?, count);
+        let over = |this: &Self, count| last_over_size(this.queues.by_id.get(&id)?, count);
         if let Some(last) = over(self, DROP_BATCH_MAX) {
             self.record_lazy(log, truncation_fact(id, last, Why::Overflow), true);
         }
@@ -174,7 +175,7 @@ impl Shard {
 
     /// Enforces the age limit.
     pub(super) fn drop_over_age(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let last = self.queues.get(&id).and_then(|queue| {
+        let last = self.queues.by_id.get(&id).and_then(|queue| {
             let oldest = cx.now.checked_sub(queue.settings.stream?.age_max?)?;
             queue.index.last_before(oldest + 1)
         });
@@ -204,7 +205,7 @@ impl Shard {
             );
             let readers = self.streams.readers.get_mut(&id).into_iter().flatten();
             readers.for_each(|(_, reader)| reader.skip_to(before));
-            self.schedule_queue(id);
+            self.queues.schedule_queue(id);
             self.process_pending(&mut cx);
         }
         Some(count)

@@ -78,8 +78,12 @@ impl Shard {
         taker: ConsumerRef,
     ) -> Option<()> {
         is_link_name(link.as_bytes()).then_some(())?;
-        let owner =
-            self.channel_owner_hash(self.consumers.at(taker.slot, taker.consumer)?.channel)?;
+        let owner = self.channel_owner_hash(
+            self.clients
+                .consumers
+                .at(taker.slot, taker.consumer)?
+                .channel,
+        )?;
         let (_, stream) = self.stream(id)?;
         if stream.consumers.contains_key(link) && stream.owners.get(link) != Some(&owner) {
             self.record_changes(log, id, vec![owner_change(link, Some(owner))]);
@@ -100,11 +104,13 @@ impl Shard {
     }
 
     fn channel_owner_hash(&self, key: ChannelKey) -> Option<u64> {
-        Some(owner_of(&self.connections.get(&key.connection)?.user))
+        Some(owner_of(
+            &self.clients.connections.get(&key.connection)?.user,
+        ))
     }
 
     pub(super) fn warn_name_evicted(&mut self, id: QueueId, name: &Name) {
-        if let Some(queue) = self.queues.get(&id) {
+        if let Some(queue) = self.queues.by_id.get(&id) {
             let (stream, name) = (queue.definition.name.clone(), name.clone());
             self.watch
                 .warnings
@@ -116,7 +122,7 @@ impl Shard {
     fn record_changes(&mut self, log: &mut dyn Log, queue: QueueId, changes: Vec<StreamChange>) {
         let facts = changes.into_iter();
         let fact = Fact::Group(facts.map(|change| Fact::Stream { queue, change }).collect());
-        self.settle_batch.write(log);
+        self.queues.settle_batch.write(log);
         let index = log.append_lazy(&fact);
         self.apply(index, fact);
     }

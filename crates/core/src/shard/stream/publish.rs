@@ -147,10 +147,10 @@ impl Shard {
             Some(last_id) => self.record_batch(cx, publisher, &batch, last_id),
             None => Ok(stream.index),
         };
-        if let Some(queue) = self.queues.get_mut(&publisher.stream) {
+        if let Some(queue) = self.queues.by_id.get_mut(&publisher.stream) {
             if result.is_ok() {
                 queue.counters.deduplicated += duplicates;
-                self.counters.deduplicated += duplicates;
+                self.queues.counters.deduplicated += duplicates;
             } else {
                 queue.counters.refused += batch.messages;
                 queue.counters.refused_for_disk += batch.messages;
@@ -174,6 +174,7 @@ impl Shard {
         }
         let end = self
             .queues
+            .by_id
             .get(&id)
             .ok_or(StreamError::NoStream)?
             .end_offset()
@@ -203,7 +204,7 @@ impl Shard {
                 .map(|change| Fact::Stream { queue: id, change });
             Fact::Group([published].into_iter().chain(changes).collect())
         };
-        self.schedule_queue(id);
+        self.queues.schedule_queue(id);
         Ok(self.record(cx, fact, true))
     }
 
@@ -250,13 +251,13 @@ impl Shard {
             .iter()
             .map(|one| u64::from(one.entry.messages))
             .sum();
-        self.counters.published += messages;
+        self.queues.counters.published += messages;
         if is_stored {
-            self.counters.routed += messages;
-            self.counters.confirmed += messages;
+            self.queues.counters.routed += messages;
+            self.queues.counters.confirmed += messages;
         } else {
-            self.counters.refused += messages;
-            self.counters.nacked += messages;
+            self.queues.counters.refused += messages;
+            self.queues.counters.nacked += messages;
         }
         if let Some(publisher) = publisher {
             let counter = if is_stored {

@@ -219,7 +219,7 @@ impl Shard {
     }
 
     fn stream_names(&self, streams: Vec<QueueId>) -> impl Iterator<Item = &Name> {
-        (streams.into_iter()).filter_map(|id| Some(&self.queues.get(&id)?.definition.name))
+        (streams.into_iter()).filter_map(|id| Some(&self.queues.by_id.get(&id)?.definition.name))
     }
 
     /// Whether the user has the permissions that RabbitMQ requires for a request.
@@ -289,7 +289,7 @@ impl Shard {
             .streams
             .clients
             .get_mut(&connection)
-            .zip(self.queues.get(&stream));
+            .zip(self.queues.by_id.get(&stream));
         let (client, queue) = both.ok_or(StreamError::NoStream)?;
         client.streams.insert(stream, queue.definition.name.clone());
         Ok(client)

@@ -63,16 +63,16 @@ impl Shard {
             is_in_rotation: false,
             role: Role::Subscription(subscription),
         };
-        let id = ConsumerId(self.next_consumer);
+        let id = ConsumerId(self.clients.next_consumer);
         let client = self.client_of(connection, stream)?;
         if client.subscriptions.contains_key(&number) {
             client.release(stream);
             return Err(StreamError::SubscriptionExists);
         }
         client.subscriptions.insert(number, (stream, id));
-        self.next_consumer += 1;
+        self.clients.next_consumer += 1;
         self.streams.add(stream, id, reader);
-        self.schedule_queue(stream);
+        self.queues.schedule_queue(stream);
         Ok(())
     }
 
@@ -116,7 +116,7 @@ impl Shard {
             .get(&number)?;
         let subscription = self.streams.get_mut(stream, id)?.subscription_mut()?;
         subscription.credit = subscription.credit.saturating_add(credit.into());
-        self.schedule_queue(stream);
+        self.queues.schedule_queue(stream);
         Some(())
     }
 
@@ -227,7 +227,7 @@ impl Shard {
         } else {
             Activity::Inactive
         };
-        self.schedule_queue(stream);
+        self.queues.schedule_queue(stream);
         self.elect(cx, stream, &group)
     }
 
@@ -244,7 +244,7 @@ impl Shard {
         client.rotation = (client.rotation + 1) % streams.len().max(1);
         streams.rotate_left(client.rotation);
         for stream in streams {
-            self.schedule_queue(stream);
+            self.queues.schedule_queue(stream);
         }
     }
 }

@@ -54,7 +54,7 @@ impl Shard {
         });
         let readers = client.subscriptions.values().filter_map(|(stream, id)| {
             self.reader_view(
-                self.queues.get(stream)?,
+                self.queues.by_id.get(stream)?,
                 self.streams.readers.get(stream)?.get(id)?,
             )
         });
@@ -66,7 +66,13 @@ impl Shard {
         let id = self.stream_id(name)?;
         let from = self.resolve_start_offset(id, start);
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        for item in self.queues.get(&id)?.index.ready_after(Sequence(from)) {
+        for item in self
+            .queues
+            .by_id
+            .get(&id)?
+            .index
+            .ready_after(Sequence(from))
+        {
             entries.push((
                 item.fetch_request(),
                 self.to_wall_clock(item.expires_at.unwrap_or_default()),
@@ -129,7 +135,7 @@ impl Shard {
                 progress,
                 ..
             } => {
-                let consumer = self.consumers.get(&(*taker)?.consumer)?;
+                let consumer = self.clients.consumers.get(&(*taker)?.consumer)?;
                 let (channel, tag) = (consumer.channel, consumer.tag.clone());
                 (
                     ReaderKind::Consumer { channel, tag },

@@ -192,7 +192,7 @@ impl Shard {
         reason: DiscardReason,
         count: u64,
     ) {
-        let Some(queue) = self.queues.get(&id) else {
+        let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };
         let source = match queue.role.session() {
@@ -204,15 +204,23 @@ impl Shard {
 
     /// As [`Shard::record_discard`], for everything in a queue that is about to be deleted.
     pub(in super::super) fn record_backlog_discard(&mut self, id: QueueId, reason: DiscardReason) {
-        let count = self.queues.get(&id).map_or(0, |queue| queue.index.len());
+        let count = self
+            .queues
+            .by_id
+            .get(&id)
+            .map_or(0, |queue| queue.index.len());
         self.record_discard(id, reason, count);
     }
 
     /// As [`Shard::record_discard`], for a session or shared subscription at one of its limits.
     /// `pending` counts entries that it has accepted but not yet enqueued.
     pub(in super::super) fn record_session_limit(&mut self, id: QueueId, pending: u64, count: u64) {
-        self.counters.session_limit_dropped += count;
-        let ready = self.queues.get(&id).map(|queue| queue.index.ready_count());
+        self.queues.counters.session_limit_dropped += count;
+        let ready = self
+            .queues
+            .by_id
+            .get(&id)
+            .map(|queue| queue.index.ready_count());
         let reason = if self.sessions.qos0.is_dropping {
             DiscardReason::Qos0Memory
         } else if ready.unwrap_or(0) + pending >= self.settings.sessions.messages_max {

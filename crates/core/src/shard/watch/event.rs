@@ -109,7 +109,11 @@ impl Shard {
     }
 
     fn name_of_queue(&self, id: QueueId) -> Option<&[u8]> {
-        let queue = self.queues.get(&id).filter(|queue| queue.role.is_named())?;
+        let queue = self
+            .queues
+            .by_id
+            .get(&id)
+            .filter(|queue| queue.role.is_named())?;
         Some(queue.definition.name.as_bytes())
     }
 }

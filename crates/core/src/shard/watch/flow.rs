@@ -26,7 +26,7 @@ pub struct QueueFlow {
 impl Shard {
     /// As [`Shard::view_queues`].
     pub fn view_queue_flows(&self, from: usize) -> Option<Vec<QueueFlow>> {
-        let some = self.queues.range(from, VIEW_PAGE_SLOTS)?;
+        let some = self.queues.by_id.range(from, VIEW_PAGE_SLOTS)?;
         let flows = some
             .filter(|queue| queue.role.is_named())
             .map(|queue| QueueFlow {

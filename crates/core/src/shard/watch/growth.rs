@@ -26,7 +26,7 @@ impl Shard {
     ) {
         let mut growing = 0;
         for id in targets {
-            let Some(queue) = self.queues.get(&id) else {
+            let Some(queue) = self.queues.by_id.get(&id) else {
                 continue;
             };
             let held = queue.index.ready_bytes()

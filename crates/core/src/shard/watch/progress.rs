@@ -32,9 +32,9 @@ pub struct ConsumerProgress {
 impl Shard {
     /// The counters of a consumer, unless it has been cancelled.
     pub fn consumer_progress(&self, view: &ConsumerView) -> Option<ConsumerProgress> {
-        let channel = self.channels.get(&view.channel)?;
+        let channel = self.clients.channels.get(&view.channel)?;
         let id = channel.consumers.get(&view.tag)?;
-        let (consumer, consumed) = (self.consumers.get(id)?, channel.consumed());
+        let (consumer, consumed) = (self.clients.consumers.get(id)?, channel.consumed());
         let to_settle = consumed.deliver + consumed.get;
         Some(ConsumerProgress {
             id: id.0,
@@ -42,7 +42,7 @@ impl Shard {
             last_turn: consumer.last_served,
             channel_settled: to_settle.saturating_sub(channel.deliveries.len() as u64),
             channel_acks: consumed.ack,
-            queue_ready: self.backlog_of(self.queues.get(&consumer.queue)?, *id),
+            queue_ready: self.backlog_of(self.queues.by_id.get(&consumer.queue)?, *id),
             is_alone: channel.consumers.len() == 1,
             no_ack: view.no_ack,
             is_blocked: view.is_blocked,

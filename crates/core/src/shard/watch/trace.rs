@@ -20,7 +20,7 @@ impl Shard {
         targets: impl Iterator<Item = QueueId>,
     ) {
         let queues = targets
-            .filter_map(|id| self.queues.get(&id))
+            .filter_map(|id| self.queues.by_id.get(&id))
             .filter(|queue| queue.role.is_named());
         let names = queues.map(|queue| queue.definition.name.as_bytes());
         let mut notice = trace([b"publish.", message.exchange()], from, message);

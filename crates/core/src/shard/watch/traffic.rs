@@ -14,8 +14,8 @@ impl Shard {
     /// The totals of one slice, which never decrease; `None` past the last slice.
     pub fn traffic(&self, slice: usize) -> Option<Traffic> {
         let from = slice * VIEW_PAGE_SLOTS;
-        let queues = self.queues.range(from, VIEW_PAGE_SLOTS);
-        let channels = self.channels.range(from, VIEW_PAGE_SLOTS);
+        let queues = self.queues.by_id.range(from, VIEW_PAGE_SLOTS);
+        let channels = self.clients.channels.range(from, VIEW_PAGE_SLOTS);
         let exchanges = self.topology.publishes(from);
         if queues.is_none() && channels.is_none() && exchanges.is_none() {
             return None;

@@ -214,7 +214,7 @@ impl Shard {
     ) {
         let from = key.connection;
         let is_link =
-            (self.channels.get(&key)).is_some_and(|channel| channel.publish_ids.is_some());
+            (self.clients.channels.get(&key)).is_some_and(|channel| channel.publish_ids.is_some());
         let missed = UnroutableMessage {
             exchange: publish.exchange,
             key: publish.routing_key,
@@ -257,7 +257,7 @@ impl Shard {
     ) {
         let mut queues = held.targets.iter().filter(|id| !id.is_store());
         if let (Some(id), None) = (queues.next(), queues.next())
-            && let Some(queue) = self.queues.get(id)
+            && let Some(queue) = self.queues.by_id.get(id)
             && (queue.definition.name.as_bytes()).starts_with(CAPTURE_PREFIX.as_bytes())
             && held.sessions.is_empty()
             && held.groups.is_empty()
@@ -284,7 +284,7 @@ impl Shard {
         };
         let Some(table) = table else { return };
         table.count(missed, at);
-        let connections = &self.connections;
+        let connections = &self.clients.connections;
         let publisher = || from.and_then(|id| Some((id, connections.get(&id)?.user.clone())));
         table.samples.offer(missed, at, publisher);
     }

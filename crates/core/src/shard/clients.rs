@@ -1,0 +1,80 @@
+//! The connections, channels and consumers of a shard. None of this state is durable.
+
+use std::collections::BTreeSet;
+
+use menzil_model::{ChannelId, ConnectionId, Map, Name, QueueId};
+
+use super::fairness::Reservation;
+use crate::api::ChannelKey;
+use crate::delivery::{Channel, Consumer, ConsumerId};
+use crate::memory::{SlotIndex, Slots};
+
+#[derive(Debug)]
+pub(super) struct Clients {
+    pub(super) connections: Slots<ConnectionId, Connection>,
+    pub(super) channels: Slots<ChannelKey, Channel>,
+    /// The slot of the last channel looked up. Most commands in a batch use the same channel.
+    pub(super) last_channel: Option<(ChannelKey, SlotIndex)>,
+    pub(super) consumers: Slots<ConsumerId, Consumer>,
+    pub(super) next_consumer: u64,
+    /// The channels that consume direct replies, by reply-to name.
+    pub(super) reply_consumers: Map<Name, ChannelKey>,
+    /// Channels that wait for a `basic.get` or a replay to complete.
+    pub(super) parked: Vec<ChannelKey>,
+    /// Connection credit that queues have reserved while their messages are read from disk.
+    pub(super) reservations: Map<QueueId, Reservation>,
+    /// The deadlines of consumers that have an acknowledgement timeout.
+    pub(super) consumer_timers: BTreeSet<(u64, ConsumerId)>,
+    /// The acknowledgement deadlines of channels, for messages fetched with `basic.get`.
+    pub(super) channel_timers: BTreeSet<(u64, ChannelKey)>,
+    /// Consumers to add to `consumer_timers` at the end of the call.
+    pub(super) pending_ack_timers: Vec<ConsumerId>,
+}
+
+impl Clients {
+    pub(super) fn new() -> Self {
+        Self {
+            connections: Slots::default(),
+            channels: Slots::default(),
+            last_channel: None,
+            consumers: Slots::default(),
+            next_consumer: 1,
+            reply_consumers: Map::default(),
+            parked: Vec::new(),
+            reservations: Map::default(),
+            consumer_timers: BTreeSet::new(),
+            channel_timers: BTreeSet::new(),
+            pending_ack_timers: Vec::new(),
+        }
+    }
+}
+
+/// A shard's state for one connection.
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub(super) user: Name,
+    /// Whether the `user_id` property of its publishes may name any user.
+    pub(super) is_impersonator: bool,
+    pub(super) cancel_notify: bool,
+    /// Whether a node, not the client, is closing the connection; see `Shard::interrupt`.
+    pub(super) is_interrupted: bool,
+    /// The cluster node that the client is connected to.
+    pub(super) node: u64,
+    /// Bytes that deliveries may still add to its outbox; deliveries stop at zero or below.
+    pub(super) credit: i64,
+    /// Advances each time one of the connection's consumers is served; used for fairness.
+    pub(super) dispatch_count: u64,
+    pub(super) channels: BTreeSet<ChannelId>,
+    /// The exclusive queues, which are deleted when the connection closes.
+    pub(super) owned: BTreeSet<QueueId>,
+    /// The MQTT session that the connection is attached to.
+    pub(super) session: Option<(QueueId, SlotIndex)>,
+}
+
+impl Connection {
+    /// Charges outgoing bytes against the connection's credit.
+    pub(super) fn spend(&mut self, bytes: u64) {
+        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+        self.credit = self.credit.saturating_sub(bytes);
+    }
+}

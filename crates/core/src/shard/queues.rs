@@ -1,0 +1,56 @@
+//! All queues of a shard, with the memory of their messages and the work that is pending on them.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use menzil_model::{Message, QueueId};
+
+use super::ShardSettings;
+use super::limit::OverLimit;
+use crate::delivery::SettleBatch;
+use crate::memory::{ContentMemory, MessagePool, PageBudget, Releases, SlotIndex, Slots};
+use crate::queue::{Item, Queue};
+use crate::statistics::Counters;
+
+#[derive(Debug)]
+pub(super) struct Queues {
+    pub(super) by_id: Slots<QueueId, Queue>,
+    pub(super) content: ContentMemory,
+    pub(super) releases: Releases,
+    pub(super) page_budget: Arc<PageBudget>,
+    pub(super) pool: MessagePool,
+    pub(super) settle_batch: SettleBatch,
+    /// Queues to process because their entries, consumers or deadlines changed in this call.
+    pub(super) scheduled_queues: VecDeque<(QueueId, SlotIndex)>,
+    /// Stores and streams that received messages since the last `Shard::finish`.
+    pub(super) grown: Vec<QueueId>,
+    /// Messages added in this call to stores that replays are reading.
+    pub(super) arrived: Vec<(QueueId, Item, Arc<Message>)>,
+    pub(super) timers: BTreeSet<(u64, QueueId)>,
+    pub(super) over_limit: OverLimit,
+    pub(super) counters: Counters,
+    /// Whether the shard leads a replicated group; see `Shard::set_replicated`.
+    pub(super) is_replicated: bool,
+}
+
+impl Queues {
+    pub(super) fn new(settings: &ShardSettings) -> Self {
+        let content = ContentMemory::new(settings.content_bytes_max);
+        let page_budget = PageBudget::new(settings.scratch.clone(), settings.index_bytes_max);
+        Self {
+            by_id: Slots::default(),
+            content,
+            releases: Releases::default(),
+            page_budget,
+            pool: MessagePool::default(),
+            settle_batch: SettleBatch::default(),
+            scheduled_queues: VecDeque::new(),
+            grown: Vec::new(),
+            arrived: Vec::new(),
+            timers: BTreeSet::new(),
+            over_limit: OverLimit::default(),
+            counters: Counters::default(),
+            is_replicated: false,
+        }
+    }
+}
