@@ -3,6 +3,18 @@
 //! [`Shard::execute`] takes a command, decides its outcome (facts), passes each durable fact to the
 //! [`Log`], applies it, and emits instructions for the driver (effects). Time, IDs and randomness
 //! are passed as arguments, and nothing here blocks.
+//!
+//! A module imports only from lower layers. The layers, lowest first:
+//!
+//! 1. `api` (commands and effects of all protocols), `budget` and `statistics`
+//! 2. `arguments` and `memory`
+//! 3. `headers`
+//! 4. `topology` (exchanges and bindings)
+//! 5. `mqtt` (the state of sessions, which queues contain)
+//! 6. `queue` and `routing` (cached routes)
+//! 7. `delivery` (channels and consumers), `policy`, `retention` (replays) and `stream` (readers)
+//! 8. `shard`, which executes commands
+//! 9. `deprecated` and `testing`
 
 mod api;
 mod arguments;
@@ -22,22 +34,27 @@ mod stream;
 pub mod testing;
 mod topology;
 
+pub use api::mqtt::{
+    Copy, CopyContent, EndReason, Filter, Options, OwnedCopy, SessionOpen, SessionOutput,
+    SessionOwner, SessionRequest, TopicNotes, TopicPublish, TopicRights, Verdict, matches,
+    overlaps, plain_filter,
+};
+pub use api::stream::{
+    Chunk, ChunkContent, Pairs, StartOffset, StreamAction, StreamEntry, StreamError, StreamOutput,
+    StreamPublish, StreamReply,
+};
 pub use api::{
     ArgumentValue, Body, ChannelKey, Command, ConnectionOutput, Consume, DIRECT_REPLY_TO,
     Delivering, DeliveryContent, Effect, Effects, ExchangeBind, ExchangeDeclare, FetchRequest, Log,
-    Object, Outbox, Output, Publish, PublishRef, QueueBind, QueueDeclare, Refusal, Rejection,
-    Reply, Request, Right, SendBuffer, Subject, Warning, credit_bytes,
+    Object, Outbox, Output, PAGED, Publish, PublishRef, QueueBind, QueueDeclare, Refusal,
+    Rejection, Reply, Request, Right, SendBuffer, Subject, Warning, credit_bytes,
 };
 pub use api::{LinkOutput, LinkRequest, QueueInfo, Terminus, forwarding};
 pub use deprecated::*;
 pub use headers::LastDeath;
-pub use memory::{PAGED, Pager, Scratch};
+pub use memory::{Pager, Scratch};
 pub use menzil_amqp1_codec::plain_body;
-pub use mqtt::{
-    Copy, CopyContent, EndReason, Filter, Glob, Options, OwnedCopy, SessionOpen, SessionOutput,
-    SessionOwner, SessionRequest, TopicNotes, TopicPublish, TopicRights, Translation, Verdict,
-    is_plain_character, matches, overlaps, plain_filter,
-};
+pub use mqtt::{Glob, Translation, is_plain_character};
 #[doc(hidden)]
 pub use policy::Inclusion;
 pub use policy::{
@@ -63,9 +80,8 @@ pub use shard::{Discard, DiscardReason, DiscardSource, Permitted, SessionClient}
 pub use shard::{Holder, PeekedEntry, QueueHead, QueueSlice, ReplayTarget};
 pub use statistics::{Consumed, Counters, DeliveryCounters, Publishes, Traffic};
 pub use stream::{
-    Chunk, ChunkContent, Pairs, PublisherView, ReaderKind, ReaderView, StartOffset, StreamAction,
-    StreamEntry, StreamError, StreamMessages, StreamOutput, StreamPublish, StreamReply, StreamRun,
-    StreamSummary, StreamView, table_of,
+    PublisherView, ReaderKind, ReaderView, StreamMessages, StreamRun, StreamSummary, StreamView,
+    table_of,
 };
 pub use topology::federation;
 pub use topology::{

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::forwarding::Identify;
 use super::link::LinkRequest;
-use crate::mqtt::SessionRequest;
+use super::mqtt::SessionRequest;
 
 /// A channel of a connection: the sender of commands and the recipient of effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

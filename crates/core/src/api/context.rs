@@ -7,8 +7,8 @@ use super::command::ChannelKey;
 use super::effect::{ConnectionOutput, Effect, Effects, Output, Reply};
 use super::link::LinkOutput;
 use super::log::Log;
-use crate::mqtt::SessionOutput;
-use crate::stream::StreamOutput;
+use super::mqtt::SessionOutput;
+use super::stream::StreamOutput;
 
 /// The clock, log and effect sink of one call into a shard.
 pub(crate) struct Context<'a> {

@@ -8,9 +8,9 @@ use menzil_model::{ConnectionId, DeliveryTag, Message, Name, QueueId, Sequence};
 
 use super::command::{ChannelKey, PublishRef};
 use super::link::LinkOutput;
+use super::mqtt::{Copy, SessionOutput};
 use super::refusal::Refusal;
-use crate::mqtt::{Copy, SessionOutput};
-use crate::stream::StreamOutput;
+use super::stream::StreamOutput;
 
 /// An instruction to the driver. Effects are carried out in order.
 #[derive(Clone, Debug)]
@@ -176,8 +176,17 @@ pub struct FetchRequest {
 impl FetchRequest {
     /// Whether the shard's [`crate::Pager`] has the message, and not the journal.
     pub fn is_paged(&self) -> bool {
-        crate::memory::is_paged(self.origin.index)
+        is_paged(self.origin.index)
     }
+}
+
+/// The bit that is set in [`Origin::index`] of a paged message, and of no journal record.
+pub const PAGED: u64 = 1 << 63;
+
+/// Whether an [`Origin::index`] is the pager's.
+#[inline]
+pub(crate) fn is_paged(index: u64) -> bool {
+    index >= PAGED
 }
 
 /// Output to send on a channel.

@@ -8,9 +8,11 @@ pub mod forwarding;
 mod generated_name;
 mod link;
 mod log;
+pub(crate) mod mqtt;
 mod outbox;
 mod permission;
 mod refusal;
+pub(crate) mod stream;
 mod warning;
 
 pub use command::{
@@ -18,11 +20,11 @@ pub use command::{
     PublishRef, QueueBind, QueueDeclare, Rejection, Request,
 };
 pub(crate) use context::Context;
-pub(crate) use effect::DELIVERY_OVERHEAD_BYTES;
 pub use effect::{
-    ConnectionOutput, Delivering, DeliveryContent, Effect, Effects, FetchRequest, Output, Reply,
-    credit_bytes,
+    ConnectionOutput, Delivering, DeliveryContent, Effect, Effects, FetchRequest, Output, PAGED,
+    Reply, credit_bytes,
 };
+pub(crate) use effect::{DELIVERY_OVERHEAD_BYTES, is_paged};
 pub(crate) use generated_name::generated_name;
 pub use link::{LinkOutput, LinkRequest, QueueInfo, Terminus};
 pub use log::Log;

@@ -3,6 +3,9 @@
 
 mod equivalence;
 mod extensions;
+mod parser;
+mod replay;
+mod retention;
 mod term;
 mod time;
 
@@ -10,5 +13,8 @@ pub(crate) use equivalence::{Compared, compare_argument, compare_flag, compare_t
 pub(crate) use extensions::{
     ArgumentOwner, check_extension_arguments, invalid_argument, misplaced,
 };
+pub(crate) use parser::Arguments;
+pub(crate) use replay::ReplayStart;
+pub(crate) use retention::Retention;
 pub(crate) use term::{Term, display_value};
 pub(crate) use time::{TTL_MAX, integer_in_range, interval_of, milliseconds_of, parse_expiration};

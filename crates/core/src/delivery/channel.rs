@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use menzil_model::{DeliveryTag, Message, Name, QueueId};
 
-use super::consumer::ConsumerId;
+use super::ConsumerId;
 use super::deliveries::{Deliveries, Delivery};
 use super::get_timeouts::GetTimeouts;
 use super::ids::PendingPublishIds;

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use menzil_model::{DeliveryTag, QueueId, Sequence};
 
-use super::consumer::ConsumerRef;
+use super::ConsumerRef;
 use crate::memory::SlotIndex;
 
 /// An unacknowledged delivery on a channel.

@@ -6,14 +6,13 @@ mod consumer;
 mod deliveries;
 mod get_timeouts;
 mod ids;
-mod settle_batch;
 
+pub(crate) use crate::queue::{ConsumerId, ConsumerRef, SettleBatch, ranges_of};
 pub(crate) use ack_timeout::AckTimeout;
 pub(crate) use channel::{
     BlockedOn, BlockedRequests, Channel, HeldPublish, HeldSettle, Link, Mode, ReplyConsumer,
     Settlement, Transaction,
 };
-pub(crate) use consumer::{Consumer, ConsumerId, ConsumerRef};
+pub(crate) use consumer::Consumer;
 pub(crate) use deliveries::Delivery;
 pub(crate) use ids::{Epoch, IdSource, PendingPublishIds, PublishId};
-pub(crate) use settle_batch::{SettleBatch, add_in_order, ranges_of};

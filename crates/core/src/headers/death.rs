@@ -9,8 +9,8 @@ use menzil_model::wire::{Reader, Writer};
 use menzil_model::{Message, Name, Properties, QueueId, Value, fact::Why};
 use smallvec::SmallVec;
 
+use crate::api::mqtt::TopicNotes;
 use crate::arguments::parse_expiration;
-use crate::mqtt::TopicNotes;
 
 /// The exchange that message traces are published to.
 pub(crate) const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";

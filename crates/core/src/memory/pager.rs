@@ -10,14 +10,7 @@ use std::sync::Arc;
 use menzil_model::Message;
 use menzil_model::fact::{Origin, Packed};
 
-/// The bit that is set in [`Origin::index`] of a paged message, and of no journal record.
-pub const PAGED: u64 = 1 << 63;
-
-/// Whether an [`Origin::index`] is the pager's.
-#[inline]
-pub(crate) fn is_paged(index: u64) -> bool {
-    index >= PAGED
-}
+use crate::api::is_paged;
 
 /// The entries of a page whose messages are in the journal; `None` if there are none.
 pub(crate) fn without_paged(page: Packed) -> Option<Packed> {
@@ -37,7 +30,7 @@ pub trait Pager: fmt::Debug + Send + Sync {
     /// Whether [`Pager::store`] is likely to succeed.
     fn has_room(&self) -> bool;
 
-    /// Stores a message for one entry. The index of the result has the bit [`PAGED`]. `None` if
+    /// Stores a message for one entry. The index of the result has the bit [`crate::PAGED`]. `None` if
     /// there is no room.
     fn store(&self, message: &Arc<Message>) -> Option<Origin>;
 

@@ -15,7 +15,7 @@ use menzil_model::fact::QueueDefinition;
 use menzil_model::{Map, Name, QueueId, Sequence, Value};
 use twox_hash::XxHash3_64;
 
-use super::tree::Options;
+use crate::api::mqtt::Options;
 use crate::memory::SlotIndex;
 
 /// The name prefix that is reserved for the queues of groups.

@@ -13,7 +13,7 @@ use std::ops::Range;
 use menzil_model::Sequence;
 use menzil_model::fact::Shift;
 
-use crate::queue::SESSION_FLAG_BITS;
+use super::SESSION_FLAG_BITS;
 
 /// The in-flight entries of a session.
 #[derive(Debug, Default)]

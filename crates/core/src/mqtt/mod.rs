@@ -1,4 +1,4 @@
-//! The state of MQTT sessions, and their requests to and outputs from a shard.
+//! The state of MQTT sessions. Their requests and outputs are defined in `api`.
 //!
 //! A session is an unnamed queue whose only consumer is its client. So ordering, limits, expiry,
 //! paging, checkpoints and recovery are those of queues. The state specific to sessions is here,
@@ -7,13 +7,8 @@
 mod glob;
 mod group;
 mod in_flight;
-mod notes;
-mod output;
-mod owner;
 mod properties;
-mod request;
 mod retained;
-mod rights;
 mod session;
 mod snapshot;
 mod subscriptions;
@@ -22,15 +17,13 @@ mod tree;
 
 pub use glob::Glob;
 pub use menzil_model::mqtt::Translation;
-pub use notes::TopicNotes;
-pub use output::{Copy, CopyContent, EndReason, OwnedCopy, SessionOutput, Verdict};
-pub use owner::SessionOwner;
 pub use properties::is_plain_character;
-pub use request::{Filter, SessionOpen, SessionRequest, TopicPublish};
-pub use rights::{TopicRights, overlaps};
-pub use subscriptions::plain_filter;
-pub use tree::{Options, matches};
 
+pub(crate) use crate::api::mqtt::{
+    Copy, CopyContent, EndReason, Filter, Options, SessionOpen, SessionOutput, SessionOwner,
+    SessionRequest, TopicNotes, TopicPublish, TopicRights, Verdict, matches, plain_filter,
+    shared_filter,
+};
 pub(crate) use group::{
     GROUP_ARGUMENT, GROUP_PREFIX, Group, GroupAssignment, Groups, Member, group_filter,
     name_of_group,
@@ -38,8 +31,10 @@ pub(crate) use group::{
 pub(crate) use in_flight::InFlight;
 pub(crate) use properties::{RETAIN_HEADER, Sender, from_amqp, plain_text, to_amqp};
 pub(crate) use retained::{RetainedPage, RetainedTopics, SearchBudget, SearchResult};
-pub(crate) use session::{DeliveryFlags, RetainedCursor, Session, SessionConnection};
+pub(crate) use session::{
+    DeliveryFlags, RetainedCursor, SESSION_FLAG_BITS, Session, SessionConnection,
+};
 pub(crate) use snapshot::{SessionSnapshot, session_bytes};
-pub(crate) use subscriptions::{Subscribed, SubscriptionIds, shared_filter};
+pub(crate) use subscriptions::{Subscribed, SubscriptionIds};
 pub(crate) use topic_route::{SessionTarget, TopicRoute};
 pub(crate) use tree::{Subscriber, SubscriptionTree, TopicMatch};

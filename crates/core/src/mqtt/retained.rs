@@ -303,8 +303,8 @@ fn seek_next_wildcard_name(filter: &[&[u8]], levels: &[&[u8]], number: usize) ->
 
 #[cfg(test)]
 mod tests {
-    use super::super::tree::matches;
     use super::*;
+    use crate::api::mqtt::matches;
     use menzil_model::fact::Origin;
     use proptest::prelude::*;
 

@@ -11,11 +11,13 @@ use menzil_model::{ConnectionId, Name, QueueId, Sequence};
 use super::glob::Glob;
 use super::group::GroupAssignment;
 use super::in_flight::InFlightWindow;
-use super::rights::TopicRights;
 use super::subscriptions::{SubscriptionIds, Subscriptions};
 use super::topic_route::TopicRoute;
-use super::tree::Options;
+use crate::api::mqtt::{Options, TopicRights};
 use crate::memory::SlotIndex;
+
+/// The number of [`DeliveryFlags`] bits below the counter in the sequence of a session's entry.
+pub(crate) const SESSION_FLAG_BITS: u32 = 5;
 
 /// The QoS and flags with which an entry is delivered. They are the low bits of the entry's
 /// sequence, so they are stored wherever the sequence is.

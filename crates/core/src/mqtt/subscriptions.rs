@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
 
-use super::tree::{Options, matches};
+use crate::api::mqtt::{Options, SHARE, matches, plain_filter, shared_filter};
 
 /// A session's subscriptions, sorted by filter.
 #[derive(Debug, Default)]
@@ -156,21 +156,6 @@ fn narrow_by_prefix<'a, T>(some: &'a [(Bytes, T)], at: usize, text: &[u8]) -> &'
     let first = some.partition_point(|(filter, _)| order(filter).is_lt());
     let end = some.partition_point(|(filter, _)| order(filter).is_le());
     some.get(first..end).unwrap_or_default()
-}
-
-const SHARE: &[u8] = b"$share/";
-
-/// Splits a shared subscription into group and filter (MQTT 5.0 §4.8.2); `None` if not shared.
-pub(crate) fn shared_filter(filter: &[u8]) -> Option<(&[u8], &[u8])> {
-    let rest = filter.strip_prefix(SHARE)?;
-    let at = rest.iter().position(|byte| *byte == b'/')?;
-    let (group, filter) = rest.split_at_checked(at)?;
-    Some((group, filter.get(1..)?))
-}
-
-/// Returns the filter without its `$share/GROUP/` prefix.
-pub fn plain_filter(filter: &[u8]) -> &[u8] {
-    shared_filter(filter).map_or(filter, |(_, filter)| filter)
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 use menzil_model::QueueId;
 use menzil_model::wire::is_same;
 
-use super::notes::TopicNotes;
-use super::tree::{Options, TopicMatch};
+use super::tree::TopicMatch;
+use crate::api::mqtt::{Options, TopicNotes};
 use crate::memory::SlotIndex;
 use crate::topology::ExchangeSlot;
 

@@ -13,6 +13,7 @@ mod error;
 mod keys;
 mod pattern;
 mod reach;
+mod retention;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -28,7 +29,7 @@ use crate::api::{Warning, Warnings};
 
 pub use check::PolicyRequest;
 pub use error::PolicyError;
-pub(crate) use keys::{Key, RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES};
+pub(crate) use keys::Key;
 pub use reach::Reach;
 pub(crate) use settings::{argument_of, settings_of, settings_or_warn};
 pub use trial::{PolicyOutcome, PolicyTrial};

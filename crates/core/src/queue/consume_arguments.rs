@@ -2,9 +2,8 @@
 
 use menzil_model::{Name, Table};
 
-use super::settings::Arguments;
 use crate::api::{Object, Refusal};
-use crate::arguments::{ArgumentOwner, check_extension_arguments};
+use crate::arguments::{ArgumentOwner, Arguments, check_extension_arguments};
 
 /// The parsed arguments of a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]

@@ -13,7 +13,7 @@
 
 use std::collections::VecDeque;
 
-use crate::delivery::{ConsumerId, ConsumerRef};
+use super::{ConsumerId, ConsumerRef};
 
 /// The consumers of a queue, in dispatch order.
 #[derive(Debug, Default)]

@@ -24,7 +24,7 @@ use std::hash::{BuildHasher, Hasher as _};
 use menzil_model::fact::Range;
 use menzil_model::{FixedHasher, Map, Message, Name, Properties, Sequence, Value};
 
-use crate::delivery::ConsumerId;
+use super::ConsumerId;
 use crate::topology::{Side, put_canonical};
 
 /// The number of skipped entries that are listed individually before groups use ranges. Entries

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use menzil_model::fact::{Chunks, Entry, Extent, Origin, Returned, StoredEntry};
 use menzil_model::{Message, Sequence};
 
-use crate::api::FetchRequest;
-use crate::memory::{PageBudget, is_paged};
+use crate::api::{FetchRequest, is_paged};
+use crate::memory::PageBudget;
 
 /// The memory overhead of an entry and its message, apart from the message's own bytes.
 pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 250;

@@ -2,7 +2,9 @@
 
 mod annotations;
 mod consume_arguments;
+mod consumer_id;
 mod consumer_list;
+mod content_memory;
 mod dead_letters;
 mod groups;
 mod history;
@@ -16,9 +18,12 @@ mod order;
 mod overdue;
 mod packed_page;
 mod page;
+mod releases;
 mod requeuing;
 mod role;
 mod settings;
+mod settle_batch;
+pub(crate) mod stream;
 mod unsettled;
 mod window;
 
@@ -28,17 +33,21 @@ use bytes::Bytes;
 use menzil_model::fact::{ExchangeDefinition, QueueDefinition, Range, Ranges, Returned, Why};
 use menzil_model::{ConnectionId, Message, QueueId, Sequence, StorePurpose, Table};
 
-use crate::delivery::{SettleBatch, add_in_order};
-use crate::memory::{MessagePool, PageBudget, QueueMemory, Releases};
-use crate::mqtt::Session;
-use crate::retention::{Retention, Store};
+use crate::arguments::Retention;
+use crate::memory::{MessagePool, PageBudget};
+use crate::mqtt::{SESSION_FLAG_BITS, Session};
 use crate::statistics::{Consumed, Counters, DeliveryCounters};
-use crate::stream::Stream;
+use content_memory::QueueMemory;
 use mark::Marks;
 use moved::Moved;
+use role::Store;
+use settle_batch::add_in_order;
+use stream::Stream;
 
 pub(crate) use consume_arguments::ConsumeArguments;
+pub(crate) use consumer_id::{ConsumerId, ConsumerRef};
 pub(crate) use consumer_list::ConsumerList;
+pub(crate) use content_memory::ContentMemory;
 pub(crate) use dead_letters::{Attempt, PendingDeadLetters};
 pub(crate) use groups::{Group, GroupStep, Groups};
 pub use index::EntryState;
@@ -48,16 +57,18 @@ pub(crate) use index::{
 pub(crate) use item::{Item, LoadedItem};
 pub(crate) use key::key_of;
 pub(crate) use lag::Lag;
-pub(crate) use order::{Order, SESSION_FLAG_BITS, sequence_at, session_sequence, time_of};
+pub(crate) use order::{Order, sequence_at, session_sequence, time_of};
 pub(crate) use overdue::Overdue;
 pub(crate) use packed_page::PackedPage;
 pub(crate) use page::{Page, PageForm};
+pub(crate) use releases::{Releases, RemovalCounter};
 pub(crate) use requeuing::{DeferredRequeue, Requeuing};
 pub(crate) use role::Role;
 pub(crate) use settings::{
-    Arguments, DeadLetters, DelayedRetry, Overflow, RequestedSettings, RetryKind, Settings,
+    DeadLetters, DelayedRetry, Overflow, RequestedSettings, RetryKind, Settings,
     equivalence_arguments, queue_type,
 };
+pub(crate) use settle_batch::{SettleBatch, ranges_of};
 pub(crate) use window::{FrozenWindow, WindowEntry, Windows};
 
 /// A queue with its entries, consumers and settings.

@@ -12,6 +12,8 @@
 
 use menzil_model::Sequence;
 
+use crate::mqtt::SESSION_FLAG_BITS;
+
 /// The order in which a queue delivers its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Order {
@@ -31,9 +33,6 @@ pub(crate) enum Order {
 /// The width of the counter below a priority, which no queue can exhaust.
 const COUNTER_BITS: u32 = 56;
 const COUNTER_MASK: u64 = (1 << COUNTER_BITS) - 1;
-
-/// Bits below the counter of a session's entry.
-pub(crate) const SESSION_FLAG_BITS: u32 = 5;
 
 /// The session flag for an entry that was sent immediately on arrival.
 const SENT: u64 = 8;

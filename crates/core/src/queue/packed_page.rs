@@ -10,7 +10,8 @@ use menzil_model::fact::{Packed, Packing, StoredEntry};
 use super::history::History;
 use super::index::records_of;
 use super::item::Item;
-use crate::memory::{PageBudget, StoredPage, is_paged};
+use crate::api::is_paged;
+use crate::memory::{PageBudget, StoredPage};
 
 /// The usual upper bound on the size of an entry in a packed page.
 pub(crate) const ENTRY_PACKED_BYTES: u64 = 24;

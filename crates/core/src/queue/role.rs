@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
+use super::stream::Stream;
+use crate::arguments::Retention;
 use crate::mqtt::Session;
-use crate::retention::Store;
-use crate::stream::Stream;
 
 /// A queue's role is set when it is created, and never changes.
 #[derive(Debug)]
@@ -22,6 +22,14 @@ pub(crate) enum Role {
     DelayStore,
     /// The messages that are not in a collection's sink yet.
     CollectionBacklog,
+}
+
+/// The additional state of an exchange's hidden queue.
+#[derive(Debug)]
+pub(crate) struct Store {
+    pub(crate) retention: Retention,
+    /// The number of replays in progress. While there are any, the limits remove nothing.
+    pub(crate) readers: usize,
 }
 
 impl Role {

@@ -9,7 +9,6 @@ use menzil_model::{Name, Table, Value};
 
 use crate::api::Refusal;
 
-pub(crate) use arguments::Arguments;
 pub(crate) use requested::RequestedSettings;
 
 /// What happens when a length limit is reached.

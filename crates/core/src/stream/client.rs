@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use menzil_model::{Name, QueueId};
 
-use crate::delivery::ConsumerId;
+use crate::queue::ConsumerId;
 
 /// A connection's publishers and subscriptions. Their one-byte numbers limit each to 256.
 #[derive(Debug, Default)]

@@ -7,9 +7,9 @@ use menzil_model::table::write_value;
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Message, Name, Properties, QueueId, Value};
 
-use super::batch::{Batch, StreamEntry, body_of};
 use super::decompress::Compressed;
 use super::decompressed::{Claim, Decompressed};
+use crate::api::stream::{Batch, StreamEntry, body_of};
 use crate::budget::Budget;
 
 /// What it costs to skip an entry or a record, in the steps of [`crate::budget`].

@@ -6,8 +6,8 @@ use menzil_model::{ConnectionId, Map, Message, Name, Properties, QueueId, Table,
 
 use super::decompressed::Decompressed;
 use super::{BEFORE_FIRST, Batch, Client, Cursor, StartOffset, StreamMessages, Tails};
-use crate::delivery::{ConsumerId, ConsumerRef};
 use crate::memory::READ_BATCH_BYTES_MAX;
+use crate::queue::{ConsumerId, ConsumerRef};
 
 /// The minimum size of one read, however many readers there are.
 const RUN_BYTES_MIN: u64 = 4 << 10;

@@ -7,8 +7,7 @@ use menzil_model::{Name, Table, Value};
 use super::weight::{check_hash_arguments, check_key};
 use crate::api::{Object, Refusal};
 use crate::arguments::Term;
-use crate::arguments::{ArgumentOwner, check_extension_arguments, invalid_argument};
-use crate::retention;
+use crate::arguments::{ArgumentOwner, ReplayStart, check_extension_arguments, invalid_argument};
 
 /// How many of a binding's conditions must hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,7 +118,7 @@ pub fn check_binding(
     if exchange.routes_as() != ExchangeKind::Headers || !Criteria::of(arguments, false).with_x {
         check_binding_extensions(exchange, arguments)?;
     }
-    retention::ReplayStart::read(arguments, exchange, true, 0)?;
+    ReplayStart::read(arguments, exchange, true, 0)?;
     if exchange.routes_as() == ExchangeKind::Headers {
         check_match(arguments)?;
     }

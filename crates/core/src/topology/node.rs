@@ -5,7 +5,7 @@ use menzil_model::{Name, QueueId, StorePurpose, Value};
 
 use super::dense::Dense;
 use super::index::Index;
-use crate::retention::Retention;
+use crate::arguments::Retention;
 use crate::statistics::Publishes;
 
 /// A queue or exchange, which may be undeclared or deleted.

@@ -6,7 +6,8 @@ use menzil_model::Sequence;
 use menzil_model::fact::Range;
 
 use super::Index;
-use crate::memory::{MessagePool, Releases};
+use crate::memory::MessagePool;
+use crate::queue::Releases;
 use crate::queue::item::{Item, LoadedItem};
 use crate::queue::page::Page;
 

@@ -10,7 +10,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use menzil_model::QueueId;
 
-use crate::queue::{Index, Item, Queue};
+use super::{Index, Item, Queue};
+use crate::memory::READ_BATCH_BYTES_MAX;
 
 /// The memory accounting of one queue.
 #[derive(Clone, Copy, Debug, Default)]
@@ -94,7 +95,7 @@ impl ContentMemory {
         if has_consumers { self.bytes_max / 2 } else { 0 }
     }
 
-    /// The [reach](Self::reach) of a queue for a new entry. A message that would have to be
+    /// The [resident limit](Self::resident_limit) of a queue for a new entry. A message that would have to be
     /// written to disk first stays in memory without a consumer too, unless the queue is lazy.
     #[inline]
     pub(crate) fn resident_limit_for(
@@ -222,8 +223,7 @@ const UNCOUNTED_BYTES_MAX: u64 = 8 << 10;
 /// Time between attempts to page out while the pager has no room.
 const RETRY_MS: u64 = 1000;
 
-/// The most that is read at once for one queue.
-pub(crate) const READ_BATCH_BYTES_MAX: u64 = 256 << 10;
+/// The smallest read from disk for one queue, if the memory limit allows it.
 const READ_BATCH_BYTES_MIN: u64 = 16 << 10;
 
 /// The number of deleted queues that are tolerated in the eviction list.

@@ -5,8 +5,7 @@
 
 use bytes::Bytes;
 
-use super::subscriptions::{plain_filter, shared_filter};
-use super::tree::matches;
+use super::filter::{matches, plain_filter, shared_filter};
 
 /// The topic permissions of one client. An unrestricted client has none, and skips the checks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -7,8 +7,8 @@ use menzil_model::fact::Will;
 use menzil_model::{Message, Name};
 
 use super::notes::TopicNotes;
+use super::options::Options;
 use super::rights::TopicRights;
-use super::tree::Options;
 use crate::api::Body;
 
 /// A request from an MQTT client, other than PUBLISH.

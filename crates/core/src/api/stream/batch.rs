@@ -120,7 +120,7 @@ impl<'a> Batch<'a> {
 }
 
 /// The body of a batch in one piece.
-pub(super) fn body_of(message: &Message) -> Bytes {
+pub(crate) fn body_of(message: &Message) -> Bytes {
     if message.chunks().is_empty() {
         message.body_parts().next().unwrap_or_default()
     } else {

@@ -85,7 +85,7 @@ pub enum EndReason {
     Administrative,
     /// The session's user was deleted.
     UserDeleted,
-    /// Instead of [`SessionOutput::OpenPages`]: the disk has no room for its session or its will.
+    /// Instead of [`SessionOutput::Opened`]: the disk has no room for its session or its will.
     NoRoom,
 }
 

@@ -6,10 +6,9 @@ use std::collections::VecDeque;
 
 use menzil_model::fact::{Origin, StoredEntry};
 
-use super::pager::is_paged;
-use super::scratch::PageBudget;
-use crate::api::Log;
-use crate::queue::{Item, PackedPage, Page, PageForm, RemovalSink, records_of};
+use super::{Item, PackedPage, Page, PageForm, RemovalSink, records_of};
+use crate::api::{Log, is_paged};
+use crate::memory::PageBudget;
 
 /// The maximum number of pages released in one call.
 const PAGES_AT_ONCE: usize = 512;

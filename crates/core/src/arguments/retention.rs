@@ -1,18 +1,10 @@
-//! Retention of messages in recent-history exchanges and replayable exchanges.
-//!
-//! Retained messages are in a hidden queue, the exchange's store ([`QueueId::store_of`]), so a
-//! publish is still one record, with one more entry. A sequence in a store encodes the arrival
-//! time: milliseconds since 1970 above a counter. A store has no name, bindings or consumers. It is
-//! created with the exchange if arguments request it, or when a policy first applies. It is deleted
-//! with the exchange, and emptied when retention is turned off.
+//! The arguments that make an exchange retain messages.
 
 use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
 use menzil_model::{Table, Value};
 
+use super::{Arguments, Term};
 use crate::api::{Object, Refusal};
-use crate::arguments::{Term, interval_of};
-use crate::policy::{EffectiveValue, RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES};
-use crate::queue::Arguments;
 
 /// The default length of a recent-history exchange, as in RabbitMQ.
 const HISTORY_LENGTH: u64 = 20;
@@ -45,34 +37,6 @@ impl Retention {
         length_max: Some(0),
         ..Self::ALL
     };
-
-    /// Returns an exchange's retention from its arguments and policies. The lower of each limit
-    /// applies.
-    pub(crate) fn with_policies(
-        exchange: &ExchangeDefinition,
-        given: &[EffectiveValue<'_>],
-    ) -> Option<Self> {
-        let mut retention = Self::of(exchange);
-        for given in given {
-            let number = u64::try_from(given.value.as_integer().unwrap_or_default());
-            let limit = match given.key.name {
-                RETAIN_MESSAGES | RETAIN_BYTES => number.ok(),
-                RETAIN_AGE => interval_of(given.value),
-                _ => continue,
-            };
-            let Some(limit) = limit else {
-                continue;
-            };
-            let all = retention.get_or_insert(Self::ALL);
-            let place = match given.key.name {
-                RETAIN_MESSAGES => &mut all.length_max,
-                RETAIN_BYTES => &mut all.bytes_max,
-                _ => &mut all.age_max,
-            };
-            *place = Some(place.map_or(limit, |own| own.min(limit)));
-        }
-        retention
-    }
 
     /// Returns a declared exchange's retention from its arguments; `None` if it retains nothing.
     pub(crate) fn of(exchange: &ExchangeDefinition) -> Option<Self> {
@@ -126,14 +90,6 @@ fn history_length(table: &Table) -> Result<u64, Refusal> {
         .ok_or_else(|| Refusal::InvalidHistoryLength {
             value: Term(value).to_string(),
         })
-}
-
-/// The additional state of an exchange's hidden queue.
-#[derive(Debug)]
-pub(crate) struct Store {
-    pub(crate) retention: Retention,
-    /// The number of replays in progress. While there are any, the limits remove nothing.
-    pub(crate) readers: usize,
 }
 
 #[cfg(test)]

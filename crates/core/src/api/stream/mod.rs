@@ -1,10 +1,16 @@
 //! Requests and outputs of the stream protocol.
 
+mod batch;
+mod chunk;
+
 use bytes::Bytes;
 use menzil_model::Name;
 
-use super::Chunk;
-use crate::api::Refusal;
+use super::Refusal;
+
+pub(crate) use batch::{Batch, BatchBuilder, body_of};
+pub use batch::{StreamEntry, StreamPublish};
+pub use chunk::{Chunk, ChunkContent};
 
 /// Where a reader starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

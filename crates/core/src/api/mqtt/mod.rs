@@ -1,0 +1,18 @@
+//! The requests and outputs of MQTT sessions, and the types that they contain.
+
+mod filter;
+mod notes;
+mod options;
+mod output;
+mod owner;
+mod request;
+mod rights;
+
+pub(crate) use filter::{SHARE, shared_filter};
+pub use filter::{matches, plain_filter};
+pub use notes::TopicNotes;
+pub use options::Options;
+pub use output::{Copy, CopyContent, EndReason, OwnedCopy, SessionOutput, Verdict};
+pub use owner::SessionOwner;
+pub use request::{Filter, SessionOpen, SessionRequest, TopicPublish};
+pub use rights::{TopicRights, overlaps};

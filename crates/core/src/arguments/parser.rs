@@ -1,0 +1,198 @@
+//! Reads typed values from an argument table, with RabbitMQ's errors for invalid ones.
+
+use menzil_model::{Name, Table, Value};
+
+use super::{TTL_MAX, integer_in_range, interval_of, invalid_argument};
+use crate::api::{Object, Refusal};
+
+/// A parser for the arguments of one object.
+pub(crate) struct Arguments<'a> {
+    object: Object,
+    pub(crate) table: &'a Table,
+}
+
+impl<'a> Arguments<'a> {
+    pub(crate) fn new(object: Object, table: &'a Table) -> Self {
+        Self { object, table }
+    }
+
+    pub(crate) fn object(&self) -> Object {
+        self.object.clone()
+    }
+
+    pub(crate) fn invalid(&self, argument: &'static str, reason: impl Into<String>) -> Refusal {
+        Refusal::InvalidArgument {
+            object: self.object(),
+            argument: Name::from(argument),
+            reason: reason.into(),
+        }
+    }
+
+    pub(crate) fn find(&self, argument: &'static str) -> Option<Value<'a>> {
+        self.table.find(argument.as_bytes())
+    }
+
+    /// Reads a signed integer.
+    pub(crate) fn integer(&self, argument: &'static str) -> Result<Option<i128>, Refusal> {
+        let Some(value) = self.find(argument) else {
+            return Ok(None);
+        };
+        let number = value.as_integer();
+        let expected = || format!("\"expected integer, got {}\"", value.type_name());
+        Ok(Some(
+            number.ok_or_else(|| self.invalid(argument, expected()))?,
+        ))
+    }
+
+    /// Reads an integer of at least `first`, which is 0 or 1.
+    pub(crate) fn number(
+        &self,
+        argument: &'static str,
+        first: i128,
+    ) -> Result<Option<u64>, Refusal> {
+        let Some(number) = self.integer(argument)? else {
+            return Ok(None);
+        };
+        let term = match u64::try_from(number) {
+            Err(_) => "value_negative",
+            Ok(_) if number < first => "value_zero",
+            Ok(number) => return Ok(Some(number)),
+        };
+        Err(self.invalid(argument, format!("{{{term},{number}}}")))
+    }
+
+    pub(crate) fn bounded(
+        &self,
+        argument: &'static str,
+        first: i128,
+        max: u64,
+        term: &str,
+    ) -> Result<Option<u64>, Refusal> {
+        match self.number(argument, first)? {
+            Some(number) if number > max => {
+                Err(self.invalid(argument, format!("{{{term},{number}}}")))
+            }
+            number => Ok(number),
+        }
+    }
+
+    /// Reads a duration in milliseconds.
+    pub(crate) fn time(&self, argument: &'static str, first: i128) -> Result<Option<u64>, Refusal> {
+        self.bounded(argument, first, TTL_MAX, "value_too_large")
+    }
+
+    /// Reads a Menzil-specific argument with `read`. If that fails, the error quotes `wanted`, a
+    /// description of the valid values.
+    pub(crate) fn extension<T>(
+        &self,
+        argument: &'static str,
+        read: impl FnOnce(Value<'a>) -> Option<T>,
+        wanted: &str,
+    ) -> Result<Option<T>, Refusal> {
+        let Some(value) = self.find(argument) else {
+            return Ok(None);
+        };
+        let found = read(value).map(Some);
+        found.ok_or_else(|| invalid_argument(self.object(), argument, value, wanted))
+    }
+
+    /// Reads a Menzil-specific argument that is a positive integer.
+    pub(crate) fn extension_count(&self, argument: &'static str) -> Result<Option<u64>, Refusal> {
+        let read = |value: Value<'_>| integer_in_range(value, 1, u64::MAX);
+        self.extension(argument, read, "a positive integer")
+    }
+
+    pub(crate) fn extension_flag(&self, argument: &'static str) -> Result<bool, Refusal> {
+        let read = |value: Value<'_>| {
+            if let Value::Bool(flag) = value {
+                Some(flag)
+            } else {
+                None
+            }
+        };
+        Ok(self
+            .extension(argument, read, "true or false")?
+            .unwrap_or_default())
+    }
+
+    pub(crate) fn extension_header(&self, argument: &'static str) -> Result<Option<Name>, Refusal> {
+        let read = |value: Value<'a>| {
+            if let Value::LongString(text) = value {
+                Name::new(text).filter(|name| !name.is_empty())
+            } else {
+                None
+            }
+        };
+        self.extension(argument, read, "a header name of 1 to 255 bytes")
+    }
+
+    /// Reads milliseconds from an argument that RabbitMQ does not check.
+    pub(crate) fn extension_time(
+        &self,
+        argument: &'static str,
+        first: u64,
+    ) -> Result<Option<u64>, Refusal> {
+        let wanted = format!("milliseconds from {first} to {TTL_MAX}");
+        self.extension(
+            argument,
+            |value| integer_in_range(value, first, TTL_MAX),
+            &wanted,
+        )
+    }
+
+    /// Reads a non-zero duration: milliseconds, or a string such as `7D`.
+    pub(crate) fn extension_interval(
+        &self,
+        argument: &'static str,
+    ) -> Result<Option<u64>, Refusal> {
+        let wanted = format!(
+            "milliseconds from 1 to {TTL_MAX}, or an interval such as 30s, 12h or 7D \
+             (units s m h D M Y)"
+        );
+        self.extension(argument, interval_of, &wanted)
+    }
+
+    fn unacceptable(&self, argument: &'static str, value: &Value<'_>) -> Refusal {
+        self.invalid(
+            argument,
+            format!("{{unacceptable_type,{}}}", value.type_name()),
+        )
+    }
+
+    pub(crate) fn text(&self, argument: &'static str) -> Result<Option<&'a [u8]>, Refusal> {
+        match self.find(argument) {
+            None => Ok(None),
+            Some(Value::LongString(text)) => Ok(Some(text)),
+            Some(other) => Err(self.unacceptable(argument, &other)),
+        }
+    }
+
+    /// Reads a string that must be one of a known set.
+    pub(crate) fn one_of<T>(
+        &self,
+        argument: &'static str,
+        known: impl Fn(&[u8]) -> Option<T>,
+        term: &str,
+    ) -> Result<Option<T>, Refusal> {
+        let Some(text) = self.text(argument)? else {
+            return Ok(None);
+        };
+        let value = known(text).ok_or_else(|| self.invalid(argument, term))?;
+        Ok(Some(value))
+    }
+
+    /// Reads a string that must be a valid name.
+    pub(crate) fn name(&self, argument: &'static str) -> Result<Option<Name>, Refusal> {
+        let text = self.text(argument)?;
+        let name = text.map(|text| Name::new(text).ok_or(text)).transpose();
+        name.map_err(|text| self.invalid(argument, format!("{{value_too_long,{}}}", text.len())))
+    }
+
+    pub(crate) fn flag(&self, argument: &'static str) -> Result<bool, Refusal> {
+        match self.find(argument) {
+            None => Ok(false),
+            Some(Value::Bool(flag)) => Ok(flag),
+            Some(other) => Err(self.unacceptable(argument, &other)),
+        }
+    }
+}
