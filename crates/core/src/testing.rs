@@ -40,33 +40,33 @@ impl MemoryScratch {
 
 impl Scratch for MemoryScratch {
     fn store(&self, page: &[u8]) -> Option<u64> {
-        let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stored = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (packed, _) = Packed::read(page).ok()?;
-        places.next += 1;
-        let place = places.next;
-        places.pages.insert(place, packed);
-        Some(place)
+        stored.next += 1;
+        let location = stored.next;
+        stored.pages.insert(location, packed);
+        Some(location)
     }
 
     /// # Panics
     /// If the page does not exist or has a different size.
-    fn load(&self, place: u64, bytes: u64) -> Packed {
-        let places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(page) = places.pages.get(&place) else {
-            unreachable!("page {place} is not in scratch space");
+    fn load(&self, location: u64, bytes: u64) -> Packed {
+        let stored = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(page) = stored.pages.get(&location) else {
+            unreachable!("page {location} is not in scratch space");
         };
         assert_eq!(page.as_bytes().len() as u64, bytes, "another page");
         page.clone()
     }
 
-    fn announce(&self, place: u64, bytes: u64) {
-        drop(self.load(place, bytes));
+    fn announce(&self, location: u64, bytes: u64) {
+        drop(self.load(location, bytes));
     }
 
     /// # Panics
     /// If the page does not exist.
-    fn free(&self, place: u64, _: u64) {
-        let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        assert!(places.pages.remove(&place).is_some(), "freed twice");
+    fn free(&self, location: u64, _: u64) {
+        let mut stored = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        assert!(stored.pages.remove(&location).is_some(), "freed twice");
     }
 }

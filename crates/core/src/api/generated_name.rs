@@ -7,8 +7,8 @@ const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwx
 /// Returns `prefix` followed by 128 random bits, encoded as 22 URL-safe characters.
 pub(crate) fn generated_name(prefix: impl AsRef<[u8]>, entropy: u128) -> Name {
     let mut name = prefix.as_ref().to_vec();
-    for place in 0..22 {
-        let six = usize::try_from((entropy >> (6 * place)) & 63).unwrap_or_default();
+    for position in 0..22 {
+        let six = usize::try_from((entropy >> (6 * position)) & 63).unwrap_or_default();
         name.extend(ALPHABET.get(six));
     }
     Name::cut(&name)

@@ -76,8 +76,8 @@ fn write_list<T>(
     mut write: impl FnMut(&mut fmt::Formatter<'_>, T) -> fmt::Result,
 ) -> fmt::Result {
     f.write_str("[")?;
-    for (place, item) in items.enumerate() {
-        if place > 0 {
+    for (position, item) in items.enumerate() {
+        if position > 0 {
             f.write_str(",")?;
         }
         write(f, item)?;
@@ -110,8 +110,8 @@ fn write_binary(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
         }
         _ => {
             f.write_str("<<")?;
-            for (place, byte) in bytes.iter().enumerate() {
-                let comma = if place > 0 { "," } else { "" };
+            for (position, byte) in bytes.iter().enumerate() {
+                let comma = if position > 0 { "," } else { "" };
                 write!(f, "{comma}{byte}")?;
             }
             f.write_str(">>")

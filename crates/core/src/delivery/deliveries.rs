@@ -84,7 +84,7 @@ impl Deliveries {
         let slot = (delivery.tag, Some(delivery));
         let at = self.slots.partition_point(|(tag, _)| *tag < delivery.tag);
         match self.slots.get_mut(at) {
-            Some(place) if place.0 == delivery.tag => *place = slot,
+            Some(existing) if existing.0 == delivery.tag => *existing = slot,
             _ => self.slots.insert(at, slot),
         }
     }

@@ -58,9 +58,9 @@ impl IdSource {
     fn id(&self, (sequence, stored): (u64, u64), seed: u64, message: &Message) -> MessageId {
         let mut input = [0; 16 + HASHED_BYTES];
         let (mut free, mut length) = (input.as_mut_slice(), 0);
-        let place = (u128::from(sequence) << 64 | u128::from(stored)).to_be_bytes();
+        let position = (u128::from(sequence) << 64 | u128::from(stored)).to_be_bytes();
         let chunks = message.chunks().iter().map(|chunk| &chunk[..]);
-        for part in [&place[..], message.inline_body()]
+        for part in [&position[..], message.inline_body()]
             .into_iter()
             .chain(chunks)
         {

@@ -21,13 +21,13 @@ pub trait Scratch: fmt::Debug + Send + Sync {
 
     /// Loads a stored page. If the page is damaged, the process exits and recovers from the journal
     /// at the next start.
-    fn load(&self, place: u64, bytes: u64) -> Packed;
+    fn load(&self, address: u64, bytes: u64) -> Packed;
 
     /// Hints that the page will be loaded soon.
-    fn announce(&self, place: u64, bytes: u64);
+    fn announce(&self, address: u64, bytes: u64);
 
     /// Frees a stored page.
-    fn free(&self, place: u64, bytes: u64);
+    fn free(&self, address: u64, bytes: u64);
 
     /// A pager for a new shard. Without one, messages that are not in the journal stay in memory.
     fn pager(&self) -> Option<Box<dyn Pager>> {
@@ -74,24 +74,23 @@ impl PageBudget {
         let is_over = self.memory_bytes.load(Ordering::Relaxed) + bytes > self.bytes_max;
         let is_worth_it = bytes >= SPILL_BYTES_MIN || self.bytes_max == 0;
         let scratch = self.scratch.as_ref().filter(|_| is_over && is_worth_it);
-        let away = scratch.and_then(|scratch| {
-            let place = scratch.store(packed.as_bytes())?;
+        let spilled = scratch.and_then(|scratch| {
+            let address = scratch.store(packed.as_bytes())?;
             self.stored.fetch_add(1, Ordering::Relaxed);
             let scratch = Arc::clone(scratch);
             Some(PageLocation::Spilled {
                 scratch,
-                place,
+                address,
                 bytes,
             })
         });
-        let (sum, at) = match away {
-            Some(away) => (&self.scratch_bytes, away),
+        let (sum, at) = match spilled {
+            Some(spilled) => (&self.scratch_bytes, spilled),
             None => (&self.memory_bytes, PageLocation::Memory(packed)),
         };
         sum.fetch_add(bytes, Ordering::Relaxed);
-        let shelf = Arc::clone(self);
         StoredPage(Arc::new(Slot {
-            budget: shelf,
+            budget: Arc::clone(self),
             location: at,
         }))
     }
@@ -130,7 +129,7 @@ enum PageLocation {
     Memory(Packed),
     Spilled {
         scratch: Arc<dyn Scratch>,
-        place: u64,
+        address: u64,
         bytes: u64,
     },
 }
@@ -142,11 +141,11 @@ impl StoredPage {
             PageLocation::Memory(packed) => packed.clone(),
             PageLocation::Spilled {
                 scratch,
-                place,
+                address,
                 bytes,
             } => {
                 self.0.budget.loaded.fetch_add(1, Ordering::Relaxed);
-                scratch.load(*place, *bytes)
+                scratch.load(*address, *bytes)
             }
         }
     }
@@ -168,11 +167,11 @@ impl StoredPage {
     pub(crate) fn prefetch(&self) {
         if let PageLocation::Spilled {
             scratch,
-            place,
+            address,
             bytes,
         } = &self.0.location
         {
-            scratch.announce(*place, *bytes);
+            scratch.announce(*address, *bytes);
         }
     }
 }
@@ -186,13 +185,13 @@ impl Drop for Slot {
             }
             PageLocation::Spilled {
                 scratch,
-                place,
+                address,
                 bytes,
             } => {
                 self.budget
                     .scratch_bytes
                     .fetch_sub(*bytes, Ordering::Relaxed);
-                scratch.free(*place, *bytes);
+                scratch.free(*address, *bytes);
             }
         }
     }

@@ -31,11 +31,11 @@ struct ChangeTracker {
 
 impl ChangeTracker {
     #[cold]
-    fn record_change(&mut self, place: SlotIndex) {
-        if let Some(is_copied) = self.is_copied.get_mut(place.0 as usize)
+    fn record_change(&mut self, index: SlotIndex) {
+        if let Some(is_copied) = self.is_copied.get_mut(index.0 as usize)
             && std::mem::take(is_copied)
         {
-            self.changed.push(place);
+            self.changed.push(index);
         }
     }
 }
@@ -59,8 +59,8 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
 
     /// Returns the item in this slot if it has this key.
     #[inline]
-    pub(crate) fn at(&self, place: SlotIndex, key: K) -> Option<&V> {
-        match self.items.get(place.0 as usize) {
+    pub(crate) fn at(&self, index: SlotIndex, key: K) -> Option<&V> {
+        match self.items.get(index.0 as usize) {
             Some(Some((found, item))) if *found == key => Some(item),
             _ => None,
         }
@@ -68,18 +68,18 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
 
     /// As [`Slots::at`].
     #[inline]
-    pub(crate) fn at_mut(&mut self, place: SlotIndex, key: K) -> Option<&mut V> {
-        self.record_change(place);
-        match self.items.get_mut(place.0 as usize) {
+    pub(crate) fn at_mut(&mut self, index: SlotIndex, key: K) -> Option<&mut V> {
+        self.record_change(index);
+        match self.items.get_mut(index.0 as usize) {
             Some(Some((found, item))) if *found == key => Some(item),
             _ => None,
         }
     }
 
     #[inline]
-    fn record_change(&mut self, place: SlotIndex) {
+    fn record_change(&mut self, index: SlotIndex) {
         if let Some(watch) = &mut self.tracker {
-            watch.record_change(place);
+            watch.record_change(index);
         }
     }
 
@@ -89,8 +89,8 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
 
     /// Returns the item with this key, and its slot index.
     pub(crate) fn get_indexed(&self, key: &K) -> Option<(usize, &V)> {
-        let place = self.slot_of(key)?;
-        Some((place.0 as usize, self.at(place, *key)?))
+        let index = self.slot_of(key)?;
+        Some((index.0 as usize, self.at(index, *key)?))
     }
 
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
@@ -103,25 +103,25 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
 
     /// Inserts an item, replacing any item with the same key.
     pub(crate) fn insert(&mut self, key: K, item: V) -> SlotIndex {
-        let place = self.indexes.get(&key).copied().unwrap_or_else(|| {
+        let index = self.indexes.get(&key).copied().unwrap_or_else(|| {
             self.free.pop().unwrap_or_else(|| {
                 self.items.push(None);
                 SlotIndex(u32::try_from(self.items.len() - 1).unwrap_or(u32::MAX))
             })
         });
-        if let Some(slot) = self.items.get_mut(place.0 as usize) {
+        if let Some(slot) = self.items.get_mut(index.0 as usize) {
             *slot = Some((key, Box::new(item)));
-            self.indexes.insert(key, place);
+            self.indexes.insert(key, index);
         }
-        self.record_change(place);
-        place
+        self.record_change(index);
+        index
     }
 
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
-        let place = self.indexes.remove(key)?;
-        let (_, item) = self.items.get_mut(place.0 as usize)?.take()?;
-        self.free.push(place);
-        self.record_change(place);
+        let index = self.indexes.remove(key)?;
+        let (_, item) = self.items.get_mut(index.0 as usize)?.take()?;
+        self.free.push(index);
+        self.record_change(index);
         Some(*item)
     }
 
@@ -130,8 +130,8 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        let held = self.items.iter().flatten();
-        held.map(|(key, item)| (key, item.as_ref()))
+        let occupied = self.items.iter().flatten();
+        occupied.map(|(key, item)| (key, item.as_ref()))
     }
 
     /// Iterates over the items in `count` slots starting at `from`; `None` past the last slot.
@@ -145,9 +145,9 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
         from: usize,
         count: usize,
     ) -> Option<impl Iterator<Item = (K, &V)>> {
-        let places = self.items.get(from..)?.iter().take(count);
-        let held = places.flatten().map(|(key, item)| (*key, item.as_ref()));
-        (from < self.items.len()).then_some(held)
+        let page = self.items.get(from..)?.iter().take(count);
+        let occupied = page.flatten().map(|(key, item)| (*key, item.as_ref()));
+        (from < self.items.len()).then_some(occupied)
     }
 
     /// Starts tracking changes for an incremental copy. No item counts as copied yet.
@@ -203,11 +203,11 @@ mod tests {
     #[test]
     fn stale_index_does_not_match_a_reused_slot() {
         let mut slots = Slots::default();
-        let place = slots.insert(7_u64, 'a');
-        assert_eq!(slots.at(place, 7), Some(&'a'));
+        let index = slots.insert(7_u64, 'a');
+        assert_eq!(slots.at(index, 7), Some(&'a'));
         assert_eq!(slots.remove(&7), Some('a'));
-        assert_eq!(slots.insert(8, 'b'), place);
-        assert_eq!((slots.at(place, 7), slots.at(place, 8)), (None, Some(&'b')));
+        assert_eq!(slots.insert(8, 'b'), index);
+        assert_eq!((slots.at(index, 7), slots.at(index, 8)), (None, Some(&'b')));
     }
 
     proptest! {
@@ -247,8 +247,8 @@ mod tests {
                 if step == 0 {
                     prop_assert_eq!(slots.remove(&key), map.remove(&key));
                 } else {
-                    let place = slots.insert(key, value);
-                    prop_assert_eq!(slots.at_mut(place, key), Some(&mut value.clone()));
+                    let index = slots.insert(key, value);
+                    prop_assert_eq!(slots.at_mut(index, key), Some(&mut value.clone()));
                     map.insert(key, value);
                 }
                 prop_assert_eq!(slots.len(), map.len());
@@ -256,7 +256,7 @@ mod tests {
                 for (key, value) in slots.iter() {
                     prop_assert_eq!(map.get(key), Some(value));
                     prop_assert_eq!(slots.get(key), Some(value));
-                    prop_assert_eq!(slots.slot_of(key).and_then(|place| slots.at(place, *key)), Some(value));
+                    prop_assert_eq!(slots.slot_of(key).and_then(|index| slots.at(index, *key)), Some(value));
                 }
             }
         }

@@ -112,13 +112,13 @@ impl InFlightWindow {
     }
 
     /// Whether any entry in this range of sequences is in flight.
-    pub(crate) fn has_any(&self, places: &Range<Sequence>) -> bool {
+    pub(crate) fn has_any(&self, sequences: &Range<Sequence>) -> bool {
         let at = self
             .unacked
-            .partition_point(|one| one.sequence < places.start);
+            .partition_point(|one| one.sequence < sequences.start);
         self.unacked
             .get(at)
-            .is_some_and(|one| one.sequence < places.end)
+            .is_some_and(|one| one.sequence < sequences.end)
     }
 
     /// Whether the packet identifier of the next entry to be sent is in use.

@@ -97,8 +97,8 @@ impl RetainedTopics {
         let topics = Arc::make_mut(&mut piece);
         let before = match topics.binary_search_by(|(other, _)| other.cmp(&key)) {
             Ok(at) => {
-                let place = topics.get_mut(at).map(|(_, place)| place);
-                place.map(|place| std::mem::replace(place, kept))
+                let existing = topics.get_mut(at).map(|(_, message)| message);
+                existing.map(|existing| std::mem::replace(existing, kept))
             }
             Err(at) => {
                 self.count_inserted(&key);

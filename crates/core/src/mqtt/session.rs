@@ -170,7 +170,7 @@ impl Session {
     /// that requested it, otherwise those of all matching subscriptions (MQTT-3.3.4-3).
     pub(crate) fn ids_of(&self, sequence: Sequence, topic: &[u8]) -> SubscriptionIds {
         let mut retained = self.retained_ids.iter();
-        match retained.find(|(places, _)| places.contains(&sequence)) {
+        match retained.find(|(sequences, _)| sequences.contains(&sequence)) {
             Some((_, 0)) => SubscriptionIds::new(),
             Some((_, id)) => SubscriptionIds::from_slice(&[*id]),
             None => self.subscriptions.ids_of(topic),
@@ -181,16 +181,16 @@ impl Session {
     /// ready.
     pub(crate) fn record_retained_range(
         &mut self,
-        places: std::ops::Range<Sequence>,
+        sequences: std::ops::Range<Sequence>,
         filter: &[u8],
         head: Sequence,
     ) {
         let flight = &self.in_flight;
         self.retained_ids
-            .retain(|(places, _)| places.end > head || flight.has_any(places));
-        if self.subscriptions.has_ids() && !places.is_empty() {
+            .retain(|(sequences, _)| sequences.end > head || flight.has_any(sequences));
+        if self.subscriptions.has_ids() && !sequences.is_empty() {
             let id = self.subscriptions.get(filter).map_or(0, |one| one.id);
-            self.retained_ids.push((places, id));
+            self.retained_ids.push((sequences, id));
         }
     }
 

@@ -92,7 +92,7 @@ impl TopicRoute {
                 slot: subscriber.slot,
                 options: subscriber.options,
             }),
-            TopicMatch::Group(queue, place) => self.groups.push((queue, place)),
+            TopicMatch::Group(queue, slot) => self.groups.push((queue, slot)),
         }
     }
 

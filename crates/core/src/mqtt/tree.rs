@@ -78,8 +78,8 @@ impl SubscriptionTree {
         let sessions = &mut of_filter.sessions;
         match sessions.binary_search_by_key(&subscriber.session, |other| other.session) {
             Ok(at) => {
-                if let Some(place) = sessions.get_mut(at) {
-                    *place = subscriber;
+                if let Some(existing) = sessions.get_mut(at) {
+                    *existing = subscriber;
                 }
             }
             Err(at) => {
@@ -148,8 +148,8 @@ impl SubscriptionTree {
             for subscriber in &all.sessions {
                 found(TopicMatch::Session(*subscriber));
             }
-            for (group, place) in &all.groups {
-                found(TopicMatch::Group(*group, *place));
+            for (group, slot) in &all.groups {
+                found(TopicMatch::Group(*group, *slot));
             }
         };
         if topic.first() == Some(&b'$') {

@@ -129,29 +129,33 @@ impl Key {
     }
 
     /// Stores a value in a queue's requested settings. Keys that are only hints are ignored.
-    pub(crate) fn set(&self, value: Value<'_>, asked: &mut RequestedSettings) {
+    pub(crate) fn set(&self, value: Value<'_>, requested: &mut RequestedSettings) {
         match self.name {
-            "max-length" => asked.length_max = unsigned(value),
-            "max-length-bytes" => asked.bytes_max = unsigned(value),
-            "max-age" => asked.age_max = text(value).and_then(milliseconds_of),
-            "message-ttl" => asked.message_ttl = unsigned(value),
-            "expires" => asked.expires = unsigned(value),
-            "consumer-timeout" => asked.consumer_timeout = unsigned(value),
-            "delayed-retry-min" => asked.retry_min = unsigned(value),
-            "delayed-retry-max" => asked.retry_max = unsigned(value),
+            "max-length" => requested.length_max = unsigned(value),
+            "max-length-bytes" => requested.bytes_max = unsigned(value),
+            "max-age" => requested.age_max = text(value).and_then(milliseconds_of),
+            "message-ttl" => requested.message_ttl = unsigned(value),
+            "expires" => requested.expires = unsigned(value),
+            "consumer-timeout" => requested.consumer_timeout = unsigned(value),
+            "delayed-retry-min" => requested.retry_min = unsigned(value),
+            "delayed-retry-max" => requested.retry_max = unsigned(value),
             "delivery-limit" => {
                 let limit = value.as_integer();
-                asked.delivery_limit = limit.and_then(|limit| i64::try_from(limit).ok());
+                requested.delivery_limit = limit.and_then(|limit| i64::try_from(limit).ok());
             }
-            "queue-mode" => asked.is_lazy = text(value) == Some(b"lazy"),
-            "overflow" => asked.overflow = text(value).and_then(Overflow::from_name),
-            "delayed-retry-type" => asked.retry_kind = text(value).and_then(RetryKind::from_name),
+            "queue-mode" => requested.is_lazy = text(value) == Some(b"lazy"),
+            "overflow" => requested.overflow = text(value).and_then(Overflow::from_name),
+            "delayed-retry-type" => {
+                requested.retry_kind = text(value).and_then(RetryKind::from_name);
+            }
             "dead-letter-strategy" => {
-                asked.at_least_once = text(value).and_then(RequestedSettings::strategy);
+                requested.at_least_once = text(value).and_then(RequestedSettings::strategy);
             }
-            "dead-letter-exchange" => asked.dead_letter_exchange = text(value).and_then(Name::new),
+            "dead-letter-exchange" => {
+                requested.dead_letter_exchange = text(value).and_then(Name::new);
+            }
             "dead-letter-routing-key" => {
-                asked.dead_letter_routing_key = text(value).and_then(Name::new);
+                requested.dead_letter_routing_key = text(value).and_then(Name::new);
             }
             _ => {}
         }

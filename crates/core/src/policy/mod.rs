@@ -104,7 +104,7 @@ impl Policy {
 
     /// Whether the policy can apply to this kind of object.
     fn applies_to_kind(&self, subject: ObjectKind) -> bool {
-        let (place, wanted) = match subject {
+        let (position, wanted) = match subject {
             ObjectKind::Exchange => (0, [ApplyTo::All, ApplyTo::Exchanges, ApplyTo::Exchanges]),
             ObjectKind::ClassicQueue => {
                 (1, [ApplyTo::All, ApplyTo::Queues, ApplyTo::ClassicQueues])
@@ -112,7 +112,8 @@ impl Policy {
             ObjectKind::QuorumQueue => (2, [ApplyTo::All, ApplyTo::Queues, ApplyTo::QuorumQueues]),
             ObjectKind::Stream => (3, [ApplyTo::All, ApplyTo::Queues, ApplyTo::Streams]),
         };
-        wanted.contains(&self.definition.apply_to) && self.supported_kinds.get(place) == Some(&true)
+        wanted.contains(&self.definition.apply_to)
+            && self.supported_kinds.get(position) == Some(&true)
     }
 
     fn applies_to(&self, subject: ObjectKind, name: &[u8]) -> bool {
@@ -142,8 +143,8 @@ impl Policies {
         self.clear(&definition.name, definition.is_operator);
         let list = self.list_mut(definition.is_operator);
         let policy = Policy::new(definition);
-        let place = list.partition_point(|other| other.order() < policy.order());
-        list.insert(place, policy);
+        let position = list.partition_point(|other| other.order() < policy.order());
+        list.insert(position, policy);
     }
 
     /// Removes a policy.

@@ -23,9 +23,9 @@ impl Reach {
             fields.filter_map(|(name, value)| Some((Key::find(name)?, value)))
         };
         let of_queues = fields().any(|(key, value)| {
-            let mut asked = RequestedSettings::default();
-            key.set(value, &mut asked);
-            asked != RequestedSettings::default()
+            let mut requested = RequestedSettings::default();
+            key.set(value, &mut requested);
+            requested != RequestedSettings::default()
         });
         let of_exchanges = fields().any(|(key, _)| key.exchange_argument().is_some());
         let mut queues = [

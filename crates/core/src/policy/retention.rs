@@ -25,12 +25,12 @@ impl Retention {
                 continue;
             };
             let all = retention.get_or_insert(Self::ALL);
-            let place = match given.key.name {
+            let field = match given.key.name {
                 RETAIN_MESSAGES => &mut all.length_max,
                 RETAIN_BYTES => &mut all.bytes_max,
                 _ => &mut all.age_max,
             };
-            *place = Some(place.map_or(limit, |own| own.min(limit)));
+            *field = Some(field.map_or(limit, |own| own.min(limit)));
         }
         retention
     }

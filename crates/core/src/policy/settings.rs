@@ -30,8 +30,8 @@ pub(crate) fn settings_or_warn(
 ) -> Settings {
     let subject = ObjectKind::of_queue(queue);
     // The arguments were validated when the queue was declared.
-    let asked = RequestedSettings::of(&queue.name, &queue.arguments);
-    let mut asked = asked.unwrap_or_else(|_| RequestedSettings {
+    let requested = RequestedSettings::of(&queue.name, &queue.arguments);
+    let mut requested = requested.unwrap_or_else(|_| RequestedSettings {
         is_quorum: subject == ObjectKind::QuorumQueue,
         is_stream: subject == ObjectKind::Stream,
         ..RequestedSettings::default()
@@ -40,10 +40,10 @@ pub(crate) fn settings_or_warn(
         let argument = queue.arguments.find(&argument_of(given.key.name));
         let keeps = |own| given.key.keeps_argument(own, given.value, subject);
         if !argument.is_some_and(keeps) {
-            given.key.set(given.value, &mut asked);
+            given.key.set(given.value, &mut requested);
         }
     }
-    asked.resolve()
+    requested.resolve()
 }
 
 /// Returns the name of the queue argument that corresponds to a policy key.

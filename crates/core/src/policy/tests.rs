@@ -555,8 +555,8 @@ proptest! {
         prop_assert_eq!(settings, reference_settings(&living, &arguments, "q12", is_quorum));
         let subject = ObjectKind::of_queue(&queue);
         let given = policies.effective_values(subject, b"q12");
-        for (place, one) in given.iter().enumerate() {
-            let twice = given[..place].iter().any(|other| other.key.name == one.key.name);
+        for (position, one) in given.iter().enumerate() {
+            let twice = given[..position].iter().any(|other| other.key.name == one.key.name);
             prop_assert!(!twice, "{} comes twice", one.key.name);
         }
     }

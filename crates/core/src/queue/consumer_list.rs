@@ -99,7 +99,7 @@ impl ConsumerList {
     }
 
     /// Adds a consumer.
-    pub(crate) fn add(&mut self, taker: ConsumerRef, priority: i64) {
+    pub(crate) fn add(&mut self, added: ConsumerRef, priority: i64) {
         if priority != 0 && self.rules.is_none() {
             let ranks = PriorityLevel::default_levels(self.eligible.len());
             self.rules = Some(Box::new(DispatchRules {
@@ -108,15 +108,15 @@ impl ConsumerList {
             }));
         }
         match &mut self.rules {
-            None => self.eligible.push_back(taker),
+            None => self.eligible.push_back(added),
             Some(special) => match &mut special.single {
                 Some(single) => single.wait(Candidate {
                     priority,
-                    recipient: taker,
+                    recipient: added,
                 }),
                 None => self
                     .eligible
-                    .insert(special.insert_position(priority), taker),
+                    .insert(special.insert_position(priority), added),
             },
         }
     }
@@ -298,12 +298,12 @@ impl DispatchRules {
 
 impl SingleActive {
     fn wait(&mut self, candidate: Candidate) {
-        let place = (self.waiting).partition_point(|other| {
+        let position = (self.waiting).partition_point(|other| {
             let (theirs, own) = (other.recipient.consumer, candidate.recipient.consumer);
             other.priority > candidate.priority
                 || other.priority == candidate.priority && theirs < own
         });
-        self.waiting.insert(place, candidate);
+        self.waiting.insert(position, candidate);
     }
 
     fn remove(&mut self, consumer: ConsumerId) {

@@ -61,7 +61,7 @@ pub(crate) struct Groups {
     /// The first waiting entry of each free group.
     free: BTreeSet<(Sequence, Group)>,
     /// The first waiting entry of each group that a consumer holds.
-    held: BTreeMap<ConsumerId, BTreeSet<(Sequence, Group)>>,
+    assigned: BTreeMap<ConsumerId, BTreeSet<(Sequence, Group)>>,
 }
 
 #[derive(Debug, Default)]
@@ -74,7 +74,7 @@ struct State {
     skipped: VecDeque<Range>,
     /// Entries that wait for a delayed retry. They block the group's later entries.
     delayed: BTreeSet<Sequence>,
-    /// Where the group's first entry is listed: in `free` or in `held`.
+    /// Where the group's first entry is listed: in `free` or in `assigned`.
     listed: Option<Listed>,
 }
 
@@ -118,7 +118,7 @@ impl Groups {
             unacked: BTreeMap::new(),
             delayed: BTreeMap::new(),
             free: BTreeSet::new(),
-            held: BTreeMap::new(),
+            assigned: BTreeMap::new(),
         }
     }
 
@@ -144,14 +144,14 @@ impl Groups {
             .first()
             .map(|(sequence, group)| (*sequence, *group, None));
         let able = self
-            .held
+            .assigned
             .iter()
             .filter(|(consumer, _)| can_take(**consumer));
-        let held = able.filter_map(|(consumer, firsts)| {
+        let assigned = able.filter_map(|(consumer, firsts)| {
             let (sequence, group) = firsts.first()?;
             Some((*sequence, *group, Some(*consumer)))
         });
-        self.step_for(held.chain(free).min())
+        self.step_for(assigned.chain(free).min())
     }
 
     /// Like [`Groups::next`], but considers only free groups.
@@ -402,7 +402,7 @@ impl Groups {
     /// Records that a consumer was cancelled. Its groups stay blocked until its deliveries are
     /// settled.
     pub(crate) fn remove_consumer(&mut self, consumer: ConsumerId) {
-        for (_, group) in self.held.remove(&consumer).unwrap_or_default() {
+        for (_, group) in self.assigned.remove(&consumer).unwrap_or_default() {
             if let Some(state) = self.states.get_mut(&group) {
                 state.listed = None;
                 state.holder = None;
@@ -420,7 +420,7 @@ impl Groups {
         self.update_listing(group);
     }
 
-    /// Updates `free` and `held` with the group's first waiting entry.
+    /// Updates `free` and `assigned` with the group's first waiting entry.
     fn update_listing(&mut self, group: Group) {
         let Some(state) = self.states.get_mut(&group) else {
             return;
@@ -454,10 +454,10 @@ impl Groups {
                 self.free.remove(&(first, group));
             }
             Some((first, Some(holder))) => {
-                if let Some(firsts) = self.held.get_mut(&holder) {
+                if let Some(firsts) = self.assigned.get_mut(&holder) {
                     firsts.remove(&(first, group));
                     if firsts.is_empty() {
-                        self.held.remove(&holder);
+                        self.assigned.remove(&holder);
                     }
                 }
             }
@@ -468,7 +468,10 @@ impl Groups {
                 self.free.insert((first, group));
             }
             Some((first, Some(holder))) => {
-                self.held.entry(holder).or_default().insert((first, group));
+                self.assigned
+                    .entry(holder)
+                    .or_default()
+                    .insert((first, group));
             }
         }
     }
@@ -545,8 +548,8 @@ impl Groups {
             (waiting, out),
             (self.waiting.len(), self.unacked.len() as u64)
         );
-        let held: usize = self.held.values().map(BTreeSet::len).sum();
+        let assigned: usize = self.assigned.values().map(BTreeSet::len).sum();
         let listed = self.states.values().filter(|state| state.listed.is_some());
-        assert_eq!(listed.count(), held + self.free.len());
+        assert_eq!(listed.count(), assigned + self.free.len());
     }
 }

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A sequence is a position in this order, usually at the end. An entry never changes its sequence,
-//! so a requeued entry returns to its original position. The `between` module handles insertions in
+//! so a requeued entry returns to its original position. The `insertion` module handles insertions in
 //! the middle. The head and the tail almost always hold at most one page each, and the pages
 //! between them are not unpacked until they become the head. The head is a plain list. So is the
 //! tail, unless it only grows and all its messages are only on disk: then entries are packed as
@@ -127,13 +127,13 @@ impl Recovered {
 }
 
 impl Index {
-    pub(crate) fn new(page_entries: usize, durable: bool, shelf: Arc<PageBudget>) -> Self {
+    pub(crate) fn new(page_entries: usize, durable: bool, page_budget: Arc<PageBudget>) -> Self {
         Self {
             page_entries: u32::try_from(page_entries.max(1)).unwrap_or(u32::MAX),
             durable,
             retains_delivered: false,
-            pageable_mask: shelf.pager().map_or(0, |_| u64::MAX),
-            page_budget: shelf,
+            pageable_mask: page_budget.pager().map_or(0, |_| u64::MAX),
+            page_budget,
             head: VecDeque::new(),
             pages: VecDeque::new(),
             tail: VecDeque::new(),
@@ -295,10 +295,10 @@ impl Index {
         self.ready_count * ENTRY_OVERHEAD_BYTES + self.ready_total_bytes + item.content_cost()
     }
 
-    fn add_to_totals(&mut self, held: &LoadedItem) {
+    fn add_to_totals(&mut self, loaded: &LoadedItem) {
         self.ready_count += 1;
-        self.ready_bytes += held.item.extent.body_bytes;
-        self.ready_total_bytes += held.item.extent.total_bytes;
+        self.ready_bytes += loaded.item.extent.body_bytes;
+        self.ready_total_bytes += loaded.item.extent.total_bytes;
     }
 
     /// The last sequence of head, pages and tail.
@@ -432,15 +432,15 @@ impl Index {
     fn next_entry(&self) -> Option<&LoadedItem> {
         let front = self.head.front();
         match (front, self.requeued.first_key_value()) {
-            (Some(front), Some((returned, held))) if *returned < front.sequence() => Some(held),
+            (Some(front), Some((returned, loaded))) if *returned < front.sequence() => Some(loaded),
             (Some(front), _) => Some(front),
-            (None, returned) => returned.map(|(_, held)| held),
+            (None, returned) => returned.map(|(_, loaded)| loaded),
         }
     }
 
     /// Returns the next entry to deliver.
     pub(crate) fn head(&self) -> Option<&Item> {
-        self.next_entry().map(|held| &held.item)
+        self.next_entry().map(|loaded| &loaded.item)
     }
 
     /// Returns the message of the next entry to deliver, if it is in memory.
@@ -462,30 +462,32 @@ impl Index {
 
     /// Iterates over the unacknowledged entries, in no particular order.
     pub(crate) fn unacked_items(&self) -> impl Iterator<Item = &Item> {
-        self.unsettled.iter().map(|held| &held.item)
+        self.unsettled.iter().map(|loaded| &loaded.item)
     }
 
     /// Iterates in order over the ready entries after a sequence, except those in the requeued map.
-    pub(crate) fn ready_after(&self, place: Sequence) -> impl Iterator<Item = Item> {
-        let first = self.pages.partition_point(|page| page.last <= place);
+    pub(crate) fn ready_after(&self, after: Sequence) -> impl Iterator<Item = Item> {
+        let first = self.pages.partition_point(|page| page.last <= after);
         let pages = self.pages.iter().skip(first);
-        let head = self.head.partition_point(|held| held.sequence() <= place);
-        (self.head.iter().skip(head).map(|held| held.item))
+        let head = self
+            .head
+            .partition_point(|loaded| loaded.sequence() <= after);
+        (self.head.iter().skip(head).map(|loaded| loaded.item))
             .chain(pages.flat_map(|page| page.items(self.durable)))
             .chain(self.packed_tail_items())
-            .chain(self.tail.iter().map(|held| held.item))
-            .skip_while(move |item| item.sequence <= place)
+            .chain(self.tail.iter().map(|loaded| loaded.item))
+            .skip_while(move |item| item.sequence <= after)
     }
 
     /// Ready entries in order.
     pub(crate) fn ready(&self) -> impl Iterator<Item = Item> {
         let pages = self.pages.iter();
-        let mut front = (self.head.iter().map(|held| held.item))
+        let mut front = (self.head.iter().map(|loaded| loaded.item))
             .chain(pages.flat_map(|page| page.items(self.durable)))
             .chain(self.packed_tail_items())
-            .chain(self.tail.iter().map(|held| held.item))
+            .chain(self.tail.iter().map(|loaded| loaded.item))
             .peekable();
-        let mut returned = self.requeued.values().map(|held| held.item).peekable();
+        let mut returned = self.requeued.values().map(|loaded| loaded.item).peekable();
         std::iter::from_fn(move || match (front.peek(), returned.peek()) {
             (Some(f), Some(r)) if r.sequence < f.sequence => returned.next(),
             (Some(_), _) => front.next(),
@@ -501,11 +503,11 @@ impl Index {
     /// All entries, in no order.
     pub(crate) fn items(&self) -> impl Iterator<Item = Item> {
         self.ready()
-            .chain(self.unsettled.iter().map(|held| held.item))
+            .chain(self.unsettled.iter().map(|loaded| loaded.item))
             .chain(
                 (self.delayed.iter())
                     .flat_map(|delayed| delayed.iter())
-                    .map(|held| held.item),
+                    .map(|loaded| loaded.item),
             )
     }
 
@@ -517,27 +519,27 @@ impl Index {
             (Some(front), Some((returned, _))) => *returned < front.sequence(),
             (front, _) => front.is_none(),
         };
-        let held = if is_returned {
+        let loaded = if is_returned {
             self.requeued.pop_first()?.1
         } else {
             self.head.pop_front()?
         };
-        Some(self.mark_unacked(held))
+        Some(self.mark_unacked(loaded))
     }
 
     #[inline]
-    fn mark_unacked(&mut self, mut held: LoadedItem) -> (Item, Option<Arc<Message>>) {
-        self.subtract_from_totals(&held);
+    fn mark_unacked(&mut self, mut loaded: LoadedItem) -> (Item, Option<Arc<Message>>) {
+        self.subtract_from_totals(&loaded);
         if self.head.is_empty() {
             self.refill();
         }
-        let content = held.take_content();
+        let content = loaded.take_content();
         if content.is_some() {
-            self.content_bytes -= held.item.content_cost();
+            self.content_bytes -= loaded.item.content_cost();
         }
-        held.item.redelivered |= self.recovered.was_delivered(held.item.sequence);
-        let item = held.item;
-        self.unsettled.insert(held);
+        loaded.item.redelivered |= self.recovered.was_delivered(loaded.item.sequence);
+        let item = loaded.item;
+        self.unsettled.insert(loaded);
         self.fetching.record_delivery();
         (item, content)
     }
@@ -560,30 +562,30 @@ impl Index {
         self.unsettled.insert(LoadedItem::new(item, content));
     }
 
-    fn subtract_from_totals(&mut self, held: &LoadedItem) {
+    fn subtract_from_totals(&mut self, loaded: &LoadedItem) {
         self.ready_count -= 1;
-        self.ready_bytes -= held.item.extent.body_bytes;
-        self.ready_total_bytes -= held.item.extent.total_bytes;
+        self.ready_bytes -= loaded.item.extent.body_bytes;
+        self.ready_total_bytes -= loaded.item.extent.total_bytes;
     }
 
     /// Requeues an unacknowledged entry at its original position.
     pub(crate) fn requeue(&mut self, sequence: Sequence) -> bool {
-        let Some(held) = self.unsettled.remove(sequence) else {
+        let Some(loaded) = self.unsettled.remove(sequence) else {
             return false;
         };
-        self.make_ready(held);
+        self.make_ready(loaded);
         true
     }
 
     /// Like [`Index::requeue`], for an entry that was never sent: it is not marked as redelivered.
     pub(crate) fn requeue_unsent(&mut self, sequence: Sequence) -> bool {
-        let Some(mut held) = self.unsettled.remove(sequence) else {
+        let Some(mut loaded) = self.unsettled.remove(sequence) else {
             return false;
         };
-        held.is_loading = false;
-        self.add_to_totals(&held);
-        self.expiry.record_requeue(held.item.expires_at);
-        self.requeued.insert(sequence, held);
+        loaded.is_loading = false;
+        self.add_to_totals(&loaded);
+        self.expiry.record_requeue(loaded.item.expires_at);
+        self.requeued.insert(sequence, loaded);
         true
     }
 
@@ -600,9 +602,9 @@ impl Index {
     /// Attaches an already available message to a ready entry in the head.
     pub(crate) fn attach_content(&mut self, sequence: Sequence, content: Option<Arc<Message>>) {
         let found = fetch::find(&mut self.head, sequence);
-        if let Some(held) = found.filter(|held| held.content.is_none()) {
-            held.content = content;
-            self.content_bytes += held.evictable_bytes();
+        if let Some(loaded) = found.filter(|loaded| loaded.content.is_none()) {
+            loaded.content = content;
+            self.content_bytes += loaded.evictable_bytes();
         }
     }
 
@@ -662,7 +664,7 @@ impl Index {
     pub(crate) fn is_durable(&self, unsettled: Sequence) -> bool {
         self.unsettled
             .get(unsettled)
-            .is_some_and(|held| held.item.durable)
+            .is_some_and(|loaded| loaded.item.durable)
     }
 
     /// Loads a page of entries from a checkpoint.
@@ -695,7 +697,7 @@ impl Index {
         if !self.durable {
             return (Vec::new(), Vec::new(), Packing::default());
         }
-        let plain = self.unpacked_entries().map(|held| held.item);
+        let plain = self.unpacked_entries().map(|loaded| loaded.item);
         let mut plain: Vec<Item> = plain.filter(|item| item.durable).collect();
         plain.sort_unstable_by_key(|item| item.sequence);
         let pages = self.pages.iter().map(|page| page.form.clone()).collect();
@@ -720,15 +722,17 @@ impl Index {
                     page.referenced_records(each);
                 }
                 PageForm::Plain(entries) => {
-                    entries.iter().for_each(|held| records_of(&held.item, each));
+                    entries
+                        .iter()
+                        .for_each(|loaded| records_of(&loaded.item, each));
                 }
             }
         }
         for item in self.packed_tail_items() {
             records_of(&item, each);
         }
-        for held in self.unpacked_entries() {
-            records_of(&held.item, each);
+        for loaded in self.unpacked_entries() {
+            records_of(&loaded.item, each);
         }
     }
 
@@ -769,9 +773,9 @@ impl Index {
             let at = items.iter().filter_map(|item| item.expires_at).min();
             assert_eq!(page.expires_first, at);
         }
-        for held in self.unsettled.iter() {
-            assert!(!self.requeued.contains_key(&held.sequence()));
-            assert!(!ready.iter().any(|item| item.sequence == held.sequence()));
+        for loaded in self.unsettled.iter() {
+            assert!(!self.requeued.contains_key(&loaded.sequence()));
+            assert!(!ready.iter().any(|item| item.sequence == loaded.sequence()));
         }
     }
 }

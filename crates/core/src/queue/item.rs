@@ -181,9 +181,9 @@ impl LoadedItem {
     }
 
     /// Hands a message that is only in memory to the pager. Returns the memory that this frees.
-    pub(crate) fn page_out(&mut self, shelf: &PageBudget) -> u64 {
+    pub(crate) fn page_out(&mut self, page_budget: &PageBudget) -> u64 {
         let message = self.content.as_ref().filter(|_| !self.item.is_stored());
-        let Some(origin) = message.and_then(|message| shelf.pager()?.store(message)) else {
+        let Some(origin) = message.and_then(|message| page_budget.pager()?.store(message)) else {
             return 0;
         };
         self.item.origin = origin;

@@ -183,7 +183,7 @@ impl Queue {
         definition: QueueDefinition,
         settings: Arc<Settings>,
         page_entries: usize,
-        shelf: Arc<PageBudget>,
+        page_budget: Arc<PageBudget>,
     ) -> Self {
         let order = Order::of_priorities(settings.priority_max);
         let role = if definition.id.is_backlog() {
@@ -194,7 +194,7 @@ impl Queue {
             Role::Classic
         };
         Self {
-            index: Index::new(page_entries, definition.durable, shelf),
+            index: Index::new(page_entries, definition.durable, page_budget),
             definition,
             content: QueueMemory::default(),
             next_sequence: 1,
@@ -233,13 +233,13 @@ impl Queue {
         settings: Arc<Settings>,
         filter: Bytes,
         page_entries: usize,
-        shelf: Arc<PageBudget>,
+        page_budget: Arc<PageBudget>,
     ) -> Self {
         Self {
             order: Order::Session,
             mark: Marks::new(Order::Session),
             role: Role::SharedSubscription(Box::new(filter)),
-            ..Self::new(definition, settings, page_entries, shelf)
+            ..Self::new(definition, settings, page_entries, page_budget)
         }
     }
 
@@ -249,13 +249,13 @@ impl Queue {
         settings: Arc<Settings>,
         session: Session,
         page_entries: usize,
-        shelf: Arc<PageBudget>,
+        page_budget: Arc<PageBudget>,
     ) -> Self {
         let mut queue = Self {
             order: Order::Session,
             mark: Marks::new(Order::Session),
             role: Role::Session(Box::new(session)),
-            ..Self::new(definition, settings, page_entries, shelf)
+            ..Self::new(definition, settings, page_entries, page_budget)
         };
         queue.index.retain_delivered();
         queue
@@ -266,7 +266,7 @@ impl Queue {
         exchange: &ExchangeDefinition,
         retention: Retention,
         page_entries: usize,
-        shelf: Arc<PageBudget>,
+        page_budget: Arc<PageBudget>,
     ) -> Self {
         let definition = store_definition(exchange, StorePurpose::Retention);
         let store = Store {
@@ -276,7 +276,7 @@ impl Queue {
         Self {
             order: Order::Time,
             role: Role::RetentionStore(Box::new(store)),
-            ..Self::new(definition, Arc::default(), page_entries, shelf)
+            ..Self::new(definition, Arc::default(), page_entries, page_budget)
         }
     }
 
@@ -284,13 +284,13 @@ impl Queue {
     pub(crate) fn delay_store(
         exchange: &ExchangeDefinition,
         page_entries: usize,
-        shelf: Arc<PageBudget>,
+        page_budget: Arc<PageBudget>,
     ) -> Self {
         let definition = store_definition(exchange, StorePurpose::Delay);
         Self {
             order: Order::Due,
             role: Role::DelayStore,
-            ..Self::new(definition, Arc::default(), page_entries, shelf)
+            ..Self::new(definition, Arc::default(), page_entries, page_budget)
         }
     }
 
@@ -353,16 +353,16 @@ impl Queue {
     /// the counter has wrapped.
     fn sequence_for_due_time(&self, due_at: u64, counter: u64) -> Sequence {
         let may_be_taken = counter > order::TIME_COUNTER_MASK;
-        let mut places = order::due_sequences(due_at, counter);
-        let place = places.find(|place| !may_be_taken || !self.index.has(*place));
-        place.unwrap_or_else(|| sequence_at(due_at))
+        let mut candidates = order::due_sequences(due_at, counter);
+        let free = candidates.find(|sequence| !may_be_taken || !self.index.has(*sequence));
+        free.unwrap_or_else(|| sequence_at(due_at))
     }
 
     /// Returns the memory allowance for a delayed message. Only the message that is due next stays
     /// in memory; the others can be read again in time.
-    pub(crate) fn resident_limit_for_delayed(&self, place: Sequence) -> u64 {
+    pub(crate) fn resident_limit_for_delayed(&self, sequence: Sequence) -> u64 {
         let head = self.index.head();
-        if head.is_some_and(|head| place < head.sequence) {
+        if head.is_some_and(|head| sequence < head.sequence) {
             u64::MAX
         } else {
             0

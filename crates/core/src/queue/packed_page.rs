@@ -29,9 +29,13 @@ pub(crate) struct PackedPage {
 }
 
 impl PackedPage {
-    pub(crate) fn new(packed: Packed, history: Option<History>, shelf: &Arc<PageBudget>) -> Self {
+    pub(crate) fn new(
+        packed: Packed,
+        history: Option<History>,
+        page_budget: &Arc<PageBudget>,
+    ) -> Self {
         Self {
-            page: shelf.put(packed),
+            page: page_budget.put(packed),
             added: None,
             history: history.map(Arc::new),
         }

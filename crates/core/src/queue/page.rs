@@ -48,7 +48,7 @@ impl PageForm {
         match self {
             Self::Packed(page) if page.counted() == 0 => {}
             Self::Packed(page) => page.for_each_item(true, add),
-            Self::Plain(entries) => entries.iter().for_each(|held| add(held.item)),
+            Self::Plain(entries) => entries.iter().for_each(|loaded| add(loaded.item)),
         }
         items
     }
@@ -56,12 +56,15 @@ impl PageForm {
 
 impl Page {
     /// Builds a page, packed if possible. Returns `None` if there are no entries.
-    pub(crate) fn seal(entries: Vec<LoadedItem>, shelf: &Arc<PageBudget>) -> Option<Self> {
+    pub(crate) fn seal(entries: Vec<LoadedItem>, page_budget: &Arc<PageBudget>) -> Option<Self> {
         if entries.iter().all(Self::is_packable) {
-            let packed = Packed::pack(entries.iter().map(|held| held.item.to_stored()))?;
+            let packed = Packed::pack(entries.iter().map(|loaded| loaded.item.to_stored()))?;
             let summary = packed.summary();
-            let history = History::of(entries.iter().map(|held| &held.item));
-            return Some(Self::of(PackedPage::new(packed, history, shelf), summary));
+            let history = History::of(entries.iter().map(|loaded| &loaded.item));
+            return Some(Self::of(
+                PackedPage::new(packed, history, page_budget),
+                summary,
+            ));
         }
         Self::plain(entries)
     }
@@ -82,13 +85,17 @@ impl Page {
     }
 
     /// Whether the message is only on disk, and its entry may be packed.
-    pub(crate) fn is_packable(held: &LoadedItem) -> bool {
-        held.content.is_none() && held.item.is_packable()
+    pub(crate) fn is_packable(loaded: &LoadedItem) -> bool {
+        loaded.content.is_none() && loaded.item.is_packable()
     }
 
     /// A page of a checkpoint.
-    pub(crate) fn packed(packed: Packed, summary: PackedSummary, shelf: &Arc<PageBudget>) -> Self {
-        Self::of(PackedPage::new(packed, None, shelf), summary)
+    pub(crate) fn packed(
+        packed: Packed,
+        summary: PackedSummary,
+        page_budget: &Arc<PageBudget>,
+    ) -> Self {
+        Self::of(PackedPage::new(packed, None, page_budget), summary)
     }
 
     fn of(page: PackedPage, summary: PackedSummary) -> Self {
@@ -142,7 +149,7 @@ impl Page {
                 page.for_each_item(durable, |item| items.push(item));
                 Box::new(items.into_iter())
             }
-            PageForm::Plain(entries) => Box::new(entries.iter().map(|held| held.item)),
+            PageForm::Plain(entries) => Box::new(entries.iter().map(|loaded| loaded.item)),
         }
     }
 

@@ -59,7 +59,7 @@ impl Releases {
         match page.form {
             PageForm::Packed(page) if self.active => self.pages.push_back(page),
             PageForm::Packed(_) => {}
-            PageForm::Plain(entries) => entries.iter().for_each(|held| self.entry(&held.item)),
+            PageForm::Plain(entries) => entries.iter().for_each(|loaded| self.entry(&loaded.item)),
         }
     }
 
@@ -69,7 +69,7 @@ impl Releases {
     }
 
     /// Passes the next slice of releases to the journal and the pager.
-    pub(crate) fn write(&mut self, log: &mut dyn Log, shelf: &PageBudget) {
+    pub(crate) fn write(&mut self, log: &mut dyn Log, page_budget: &PageBudget) {
         let mut release = |first, count| match count {
             1 => log.release(first, 1),
             _ => log.release_run(first, count),
@@ -91,7 +91,7 @@ impl Releases {
             }
         }
         if !self.paged.is_empty()
-            && let Some(pager) = shelf.pager()
+            && let Some(pager) = page_budget.pager()
         {
             pager.release(&std::mem::take(&mut self.paged));
         }

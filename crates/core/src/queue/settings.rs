@@ -234,8 +234,8 @@ pub(crate) fn equivalence_arguments(queue_type: &str) -> &'static [&'static str]
 impl Settings {
     /// Reads and checks the arguments of a queue of that name.
     pub(crate) fn parse(queue: &Name, table: &Table) -> Result<Self, Refusal> {
-        let asked = RequestedSettings::of(queue, table)?;
-        Ok(asked.resolve())
+        let requested = RequestedSettings::of(queue, table)?;
+        Ok(requested.resolve())
     }
 }
 

@@ -34,37 +34,37 @@ impl Unsettled {
     }
 
     #[inline]
-    pub(crate) fn insert(&mut self, held: LoadedItem) {
-        let sequence = held.sequence();
-        self.body_bytes += held.item.extent.body_bytes;
+    pub(crate) fn insert(&mut self, loaded: LoadedItem) {
+        let sequence = loaded.sequence();
+        self.body_bytes += loaded.item.extent.body_bytes;
         match self.slots.back() {
-            Some((last, _)) if *last >= sequence => self.insert_late(held),
+            Some((last, _)) if *last >= sequence => self.insert_late(loaded),
             _ => {
-                self.slots.push_back((sequence, Some(held)));
+                self.slots.push_back((sequence, Some(loaded)));
                 self.live += 1;
             }
         }
     }
 
     #[cold]
-    fn insert_late(&mut self, held: LoadedItem) {
-        self.late.insert(held.sequence(), held);
+    fn insert_late(&mut self, loaded: LoadedItem) {
+        self.late.insert(loaded.sequence(), loaded);
     }
 
     pub(crate) fn get(&self, sequence: Sequence) -> Option<&LoadedItem> {
         let at = self.position(sequence);
         self.slots
             .get(at)
-            .filter(|(place, _)| *place == sequence)
-            .and_then(|(_, held)| held.as_ref())
+            .filter(|(other, _)| *other == sequence)
+            .and_then(|(_, loaded)| loaded.as_ref())
             .or_else(|| self.late.get(&sequence))
     }
 
     pub(crate) fn get_mut(&mut self, sequence: Sequence) -> Option<&mut LoadedItem> {
         let at = self.position(sequence);
         let slot = self.slots.get_mut(at);
-        slot.filter(|(place, _)| *place == sequence)
-            .and_then(|(_, held)| held.as_mut())
+        slot.filter(|(other, _)| *other == sequence)
+            .and_then(|(_, loaded)| loaded.as_mut())
             .or_else(|| self.late.get_mut(&sequence))
     }
 
@@ -72,7 +72,7 @@ impl Unsettled {
         match (self.slots.front(), self.slots.back()) {
             (Some((first, _)), _) if *first == sequence => 0,
             (_, Some((last, _))) if *last == sequence => self.slots.len() - 1,
-            _ => self.slots.partition_point(|(place, _)| *place < sequence),
+            _ => self.slots.partition_point(|(other, _)| *other < sequence),
         }
     }
 
@@ -85,11 +85,11 @@ impl Unsettled {
     ) -> Option<R> {
         // The first slot is always occupied.
         if self.slots.len() > 1
-            && let Some((first, Some(held))) = self.slots.front_mut()
+            && let Some((first, Some(loaded))) = self.slots.front_mut()
             && *first == sequence
         {
-            self.body_bytes -= held.item.extent.body_bytes;
-            let seen = visit(held);
+            self.body_bytes -= loaded.item.extent.body_bytes;
+            let seen = visit(loaded);
             self.slots.pop_front();
             self.live -= 1;
             let is_live = matches!(self.slots.front(), Some((_, Some(_))));
@@ -98,7 +98,7 @@ impl Unsettled {
             }
             return Some(seen);
         }
-        self.remove(sequence).map(|mut held| visit(&mut held))
+        self.remove(sequence).map(|mut loaded| visit(&mut loaded))
     }
 
     pub(crate) fn remove(&mut self, sequence: Sequence) -> Option<LoadedItem> {
@@ -106,20 +106,20 @@ impl Unsettled {
         let slot = self
             .slots
             .get_mut(at)
-            .filter(|(place, _)| *place == sequence);
-        if let Some(held) = slot.and_then(|(_, held)| held.take()) {
+            .filter(|(other, _)| *other == sequence);
+        if let Some(loaded) = slot.and_then(|(_, loaded)| loaded.take()) {
             self.live -= 1;
-            self.body_bytes -= held.item.extent.body_bytes;
+            self.body_bytes -= loaded.item.extent.body_bytes;
             self.sweep();
-            return Some(held);
+            return Some(loaded);
         }
         self.remove_late(sequence)
     }
 
     fn remove_late(&mut self, sequence: Sequence) -> Option<LoadedItem> {
-        let held = self.late.remove(&sequence)?;
-        self.body_bytes -= held.item.extent.body_bytes;
-        Some(held)
+        let loaded = self.late.remove(&sequence)?;
+        self.body_bytes -= loaded.item.extent.body_bytes;
+        Some(loaded)
     }
 
     /// Removes the entries in the ascending ranges.
@@ -127,11 +127,11 @@ impl Unsettled {
         for range in ranges {
             let from = self.slots.partition_point(|(s, _)| *s < range.first);
             let to = self.slots.partition_point(|(s, _)| *s <= range.last);
-            for (_, held) in self.slots.range_mut(from..to) {
-                if let Some(held) = held.take() {
+            for (_, loaded) in self.slots.range_mut(from..to) {
+                if let Some(loaded) = loaded.take() {
                     self.live -= 1;
-                    self.body_bytes -= held.item.extent.body_bytes;
-                    removed(held);
+                    self.body_bytes -= loaded.item.extent.body_bytes;
+                    removed(loaded);
                 }
             }
             let late = self.late.range(range.first..=range.last);
@@ -153,7 +153,7 @@ impl Unsettled {
             self.slots.pop_back();
         }
         if self.slots.len() > 2 * self.live + SLACK {
-            self.slots.retain(|(_, held)| held.is_some());
+            self.slots.retain(|(_, loaded)| loaded.is_some());
         }
     }
 
@@ -179,7 +179,10 @@ impl Unsettled {
 
     /// Iterates over all entries, roughly from the most recently delivered to the oldest.
     pub(crate) fn newest_first(&mut self) -> impl Iterator<Item = &mut LoadedItem> {
-        let slots = self.slots.iter_mut().filter_map(|(_, held)| held.as_mut());
+        let slots = self
+            .slots
+            .iter_mut()
+            .filter_map(|(_, loaded)| loaded.as_mut());
         slots.chain(self.late.values_mut()).rev()
     }
 
@@ -192,13 +195,13 @@ impl Unsettled {
         impl Iterator<Item = &LoadedItem>,
     ) {
         let slots = self.slots.range(self.position(first)..);
-        let late = self.late.range(first..).map(|(_, held)| held);
-        (slots.filter_map(|(_, held)| held.as_ref()), late)
+        let late = self.late.range(first..).map(|(_, loaded)| loaded);
+        (slots.filter_map(|(_, loaded)| loaded.as_ref()), late)
     }
 
     /// Iterates over all entries, in no particular order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &LoadedItem> {
-        let slots = self.slots.iter().filter_map(|(_, held)| held.as_ref());
+        let slots = self.slots.iter().filter_map(|(_, loaded)| loaded.as_ref());
         slots.chain(self.late.values())
     }
 }

@@ -151,8 +151,8 @@ impl Window {
     }
 
     fn at(&self, number: u64) -> Option<&WindowEntry> {
-        let place = usize::try_from(number.checked_sub(self.start)?).ok()?;
-        let (piece, within) = (place / BLOCK_KEYS, place % BLOCK_KEYS);
+        let position = usize::try_from(number.checked_sub(self.start)?).ok()?;
+        let (piece, within) = (position / BLOCK_KEYS, position % BLOCK_KEYS);
         match self.blocks.get(piece) {
             Some(piece) => piece.get(within),
             None if piece == self.blocks.len() => self.tail.get(within),
@@ -187,8 +187,8 @@ impl Window {
             let hash_at = |low: &u32| key_at(low).map_or(0, hash_of);
             numbers.insert_unique(hash, low_bits(number), hash_at);
         }
-        if let Some(place) = self.numbers.get_mut(part) {
-            *place = numbers;
+        if let Some(table) = self.numbers.get_mut(part) {
+            *table = numbers;
         }
     }
 
@@ -200,9 +200,9 @@ impl Window {
         let (part, hash) = partition_and_hash(key, self.numbers.len());
         if let Some(numbers) = self.numbers.get_mut(part)
             // If the key occurred again later, the table holds the later number and keeps it.
-            && let Ok(place) = numbers.find_entry(hash, |low| *low == low_bits(number))
+            && let Ok(occupied) = numbers.find_entry(hash, |low| *low == low_bits(number))
         {
-            place.remove();
+            occupied.remove();
         }
         self.first += 1;
         if self.first - self.start == BLOCK_KEYS as u64 {
@@ -347,8 +347,8 @@ mod tests {
             assert_eq!(window.len(), size);
             let pieces = window.blocks.iter().map(|piece| piece.capacity());
             let keys = pieces.sum::<usize>() + window.tail.capacity();
-            let places = window.numbers.iter().map(HashTable::allocation_size);
-            let bytes = keys * size_of::<WindowEntry>() + places.sum::<usize>();
+            let table_bytes = window.numbers.iter().map(HashTable::allocation_size);
+            let bytes = keys * size_of::<WindowEntry>() + table_bytes.sum::<usize>();
             let fixed = size_of_val(&*window.numbers) + BLOCK_KEYS * size_of::<WindowEntry>();
             assert!(
                 bytes as u64 <= 48 * size + fixed as u64,

@@ -127,8 +127,8 @@ impl RouteCache {
     #[inline]
     pub(crate) fn prefetch(&self, keys: &[Key<'_>], each: impl FnMut(CachedRoute)) {
         let mut slots = [None; KEYS_AT_ONCE];
-        for (place, key) in slots.iter_mut().zip(keys) {
-            *place = self.group_and_tag(*key).and_then(|(at, tag)| {
+        for (found, key) in slots.iter_mut().zip(keys) {
+            *found = self.group_and_tag(*key).and_then(|(at, tag)| {
                 let (group, tags) = (self.groups.get(at)?, self.tags.get(at)?);
                 group.get(tags.iter().position(|other| *other == tag)?)
             });
@@ -154,12 +154,12 @@ impl RouteCache {
         };
         let own = group.iter().position(|other| other.has_key(key));
         let free = || (group.iter()).position(|other| other.generation != generation);
-        let place = own.or_else(free).unwrap_or_else(|| {
+        let position = own.or_else(free).unwrap_or_else(|| {
             self.evictions += 1;
             self.evictions % GROUP_SLOTS
         });
-        if let (Some(place), Some(of_place)) = (group.get_mut(place), tags.get_mut(place)) {
-            (*place, *of_place) = (slot, tag);
+        if let (Some(old_slot), Some(old_tag)) = (group.get_mut(position), tags.get_mut(position)) {
+            (*old_slot, *old_tag) = (slot, tag);
         }
     }
 
@@ -248,10 +248,10 @@ mod tests {
                 cache.insert(1, (b"", key.as_bytes()), cached(number));
             }
         }
-        let held = keys
+        let hits = keys
             .iter()
             .filter(|key| cache.find(1, (b"", key.as_bytes())).is_some());
-        assert!(held.count() > 9_500);
+        assert!(hits.count() > 9_500);
         for number in 0..150_000_u32 {
             cache.insert(1, (b"", &number.to_be_bytes()), cached(1));
         }

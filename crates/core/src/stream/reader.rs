@@ -167,9 +167,7 @@ impl Reader {
 
     pub(crate) fn is_active(&self) -> bool {
         match &self.role {
-            Role::Consumer {
-                consumer: taker, ..
-            } => taker.is_some(),
+            Role::Consumer { consumer, .. } => consumer.is_some(),
             Role::Subscription(subscription) => subscription.activity == Activity::Active,
         }
     }

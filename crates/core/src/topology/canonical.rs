@@ -199,8 +199,8 @@ mod tests {
         assert!(!equal(value(&in_array), value(&table_in_array)));
         // RabbitMQ treats the type octets `L` and `l` as the same type.
         let mut other = long.as_bytes().to_vec();
-        let place = other.iter().position(|byte| *byte == b'l').unwrap();
-        other[place] = b'L';
+        let position = other.iter().position(|byte| *byte == b'l').unwrap();
+        other[position] = b'L';
         assert!(equal(
             value(&Table::copy_from(&other).unwrap()),
             value(&long)

@@ -111,9 +111,9 @@ mod tests {
                     0 => prop_assert_eq!(shared.remove(number), slab.remove(number)),
                     1 => prop_assert_eq!(shared.insert(item), slab.insert(item)),
                     2 => {
-                        let place = slab.get_mut(number).map(|place| *place = item);
-                        let same = shared.get_mut(number).map(|place| *place = item);
-                        prop_assert_eq!(same, place);
+                        let replaced = slab.get_mut(number).map(|old| *old = item);
+                        let same = shared.get_mut(number).map(|old| *old = item);
+                        prop_assert_eq!(same, replaced);
                     }
                     _ => {
                         let items = slab.iter().map(|(_, item)| *item).collect();

@@ -24,15 +24,15 @@ impl<T: Copy> Dense<T> {
     }
 
     /// Removes the item at a position. Returns the item that moved there, if any.
-    pub(crate) fn remove(&mut self, place: usize) -> Option<T> {
-        if place < self.0.len() {
-            self.0.swap_remove(place);
+    pub(crate) fn remove(&mut self, position: usize) -> Option<T> {
+        if position < self.0.len() {
+            self.0.swap_remove(position);
         }
-        self.0.get(place).copied()
+        self.0.get(position).copied()
     }
 
-    pub(crate) fn get(&self, place: usize) -> Option<T> {
-        self.0.get(place).copied()
+    pub(crate) fn get(&self, position: usize) -> Option<T> {
+        self.0.get(position).copied()
     }
 
     pub(crate) fn last(&self) -> Option<T> {

@@ -18,8 +18,8 @@ pub fn may_hop(properties: &Properties<'_>, hops_max: i128, to: [&[u8]; 2]) -> b
 }
 
 /// Whether an entry of `x-received-from` or `x-bound-from` names that cluster and virtual host.
-pub fn has_visited<'a>(mut hops: impl Iterator<Item = Value<'a>>, place: [&[u8]; 2]) -> bool {
-    let [cluster, vhost] = place;
+pub fn has_visited<'a>(mut hops: impl Iterator<Item = Value<'a>>, broker: [&[u8]; 2]) -> bool {
+    let [cluster, vhost] = broker;
     hops.any(|hop| {
         matches!(hop, Value::Table(hop)
             if text(hop, b"cluster-name") == Some(cluster) && text(hop, b"vhost") == Some(vhost))

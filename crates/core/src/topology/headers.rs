@@ -59,7 +59,7 @@ pub(crate) struct Scratch {
 #[derive(Clone, Copy, Debug)]
 struct Field {
     header: u64,
-    place: usize,
+    position: usize,
     present: Option<usize>,
     equal: Option<usize>,
 }
@@ -100,12 +100,12 @@ impl Headers {
         &mut self,
         arguments: &Table,
         binding: usize,
-        place: usize,
+        position: usize,
     ) -> Option<IndexEntry> {
         let criteria = Criteria::of(arguments, self.empty_matches_any);
         let set = self.condition_set(&criteria);
         let moved = match criteria.mode {
-            Mode::All => self.all.remove(&set, place),
+            Mode::All => self.all.remove(&set, position),
             Mode::Any => None,
         };
         let mut unused = false;
@@ -216,7 +216,7 @@ impl Headers {
         if self.names.is_empty() {
             return;
         }
-        for (place, (name, value)) in headers.enumerate() {
+        for (position, (name, value)) in headers.enumerate() {
             let Some(header) = self.names.get(name).filter(|_| name != BCC) else {
                 continue;
             };
@@ -229,12 +229,12 @@ impl Headers {
             };
             fields.push(Field {
                 header: header.number,
-                place,
+                position,
                 present: header.present,
                 equal,
             });
         }
-        fields.sort_unstable_by_key(|field| (field.header, std::cmp::Reverse(field.place)));
+        fields.sort_unstable_by_key(|field| (field.header, std::cmp::Reverse(field.position)));
         fields.dedup_by_key(|field| field.header);
         for field in fields {
             given.extend(field.present.into_iter().chain(field.equal));
@@ -243,11 +243,11 @@ impl Headers {
     }
 
     /// Whether the binding is indexed at the expected position.
-    pub(crate) fn contains(&self, arguments: &Table, end: IndexEntry, place: usize) -> bool {
+    pub(crate) fn contains(&self, arguments: &Table, end: IndexEntry, position: usize) -> bool {
         let criteria = Criteria::of(arguments, self.empty_matches_any);
         let set = self.condition_set(&criteria);
         match criteria.mode {
-            Mode::All => self.all.get(&set, place) == Some(end),
+            Mode::All => self.all.get(&set, position) == Some(end),
             Mode::Any => set.iter().all(|number| {
                 let condition = self.conditions.get(*number);
                 condition.is_some_and(|c| c.any.get(&end.binding) == Some(&end))

@@ -144,29 +144,29 @@ impl Index {
         &mut self,
         binding: &Binding,
         end: IndexEntry,
-        place: usize,
+        position: usize,
     ) -> Option<IndexEntry> {
         match self {
             Self::Default => None,
             Self::Direct(keys) => {
                 let ends = keys.get_mut(&binding.key)?;
-                let moved = ends.remove(place);
+                let moved = ends.remove(position);
                 if ends.is_empty() {
                     keys.remove(&binding.key);
                 }
                 moved
             }
-            Self::Fanout(ends) => ends.remove(place),
+            Self::Fanout(ends) => ends.remove(position),
             Self::Topic(trie) => {
                 let pattern = binding.key.as_bytes();
                 let ends = trie.find_mut(pattern)?;
-                let moved = ends.remove(place);
+                let moved = ends.remove(position);
                 if ends.is_empty() {
                     trie.remove(pattern);
                 }
                 moved
             }
-            Self::Headers(headers) => headers.remove(&binding.arguments, end.binding, place),
+            Self::Headers(headers) => headers.remove(&binding.arguments, end.binding, position),
             Self::Single(single) => {
                 single.remove(end.binding, end.node);
                 None
@@ -219,17 +219,17 @@ impl Index {
 
     /// Panics unless the index holds exactly the given bindings, each at its recorded position.
     pub(crate) fn check_invariants(&self, bindings: &[(&Binding, IndexEntry, usize)]) {
-        let held_at = |ends: &Dense<IndexEntry>| {
+        let count_entries = |ends: &Dense<IndexEntry>| {
             assert!(!ends.is_empty(), "a key without bindings is forgotten");
             ends.len()
         };
-        let held: usize = match self {
+        let indexed: usize = match self {
             Self::Default => bindings.len(),
-            Self::Direct(keys) => keys.values().map(held_at).sum(),
+            Self::Direct(keys) => keys.values().map(count_entries).sum(),
             Self::Fanout(ends) => ends.len(),
             Self::Topic(trie) => {
                 trie.check_invariants();
-                trie.values().map(held_at).sum()
+                trie.values().map(count_entries).sum()
             }
             Self::Headers(headers) => {
                 headers.check_invariants(bindings.iter().map(|(binding, ..)| &binding.arguments));
@@ -240,20 +240,25 @@ impl Index {
                 bindings.len()
             }
         };
-        assert_eq!(held, bindings.len(), "an index holds its bindings only");
-        for (binding, end, place) in bindings {
-            assert!(self.contains(binding, *end, *place), "{binding:?} is lost");
+        assert_eq!(indexed, bindings.len(), "an index holds its bindings only");
+        for (binding, end, position) in bindings {
+            assert!(
+                self.contains(binding, *end, *position),
+                "{binding:?} is lost"
+            );
         }
     }
 
-    fn contains(&self, binding: &Binding, end: IndexEntry, place: usize) -> bool {
-        let at_place = |ends: &Dense<IndexEntry>| ends.get(place) == Some(end);
+    fn contains(&self, binding: &Binding, end: IndexEntry, position: usize) -> bool {
+        let is_at_position = |ends: &Dense<IndexEntry>| ends.get(position) == Some(end);
         match self {
             Self::Default => true,
-            Self::Direct(keys) => keys.get(&binding.key).is_some_and(at_place),
-            Self::Fanout(ends) => at_place(ends),
-            Self::Topic(trie) => trie.find(binding.key.as_bytes()).is_some_and(at_place),
-            Self::Headers(headers) => headers.contains(&binding.arguments, end, place),
+            Self::Direct(keys) => keys.get(&binding.key).is_some_and(is_at_position),
+            Self::Fanout(ends) => is_at_position(ends),
+            Self::Topic(trie) => trie
+                .find(binding.key.as_bytes())
+                .is_some_and(is_at_position),
+            Self::Headers(headers) => headers.contains(&binding.arguments, end, position),
             Self::Single(single) => single.contains(binding, end),
         }
     }

@@ -67,17 +67,17 @@ impl Placement {
     }
 
     /// Removes the member at a position. Returns the member that moved there, if any.
-    pub(crate) fn remove(&mut self, weight: u16, place: usize) -> Option<PlacedMember> {
+    pub(crate) fn remove(&mut self, weight: u16, position: usize) -> Option<PlacedMember> {
         let spots = self.by_weight.get_mut(&weight)?;
-        let moved = spots.remove(place);
+        let moved = spots.remove(position);
         if spots.is_empty() {
             self.by_weight.remove(&weight);
         }
         moved
     }
 
-    pub(crate) fn get(&self, weight: u16, place: usize) -> Option<PlacedMember> {
-        self.by_weight.get(&weight)?.get(place)
+    pub(crate) fn get(&self, weight: u16, position: usize) -> Option<PlacedMember> {
+        self.by_weight.get(&weight)?.get(position)
     }
 
     pub(crate) fn len(&self) -> usize {

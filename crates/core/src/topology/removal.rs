@@ -156,15 +156,15 @@ impl Topology {
             if target_is_gone && !point.is_deleted {
                 point.dead_outgoing -= 1;
             }
-            if let Some(place) = record.index
+            if let Some(position) = record.index
                 && let Role::Exchange(exchange) = &mut point.role
                 && let Some(moved) =
                     exchange
                         .index
-                        .remove(&record.binding, record.index_entry(number), place)
+                        .remove(&record.binding, record.index_entry(number), position)
                 && let Some(moved) = self.bindings.get_mut(moved.binding)
             {
-                moved.index = Some(place);
+                moved.index = Some(position);
             }
         }
         if let Some(point) = self.nodes.get_mut(record.target) {

@@ -122,10 +122,10 @@ impl SingleDestination {
         };
         if let Some(member) = self.members.get_mut(number) {
             let bindings = &mut member.bindings;
-            let place = bindings.partition_point(|other| other.age < age);
+            let position = bindings.partition_point(|other| other.age < age);
             let number = end.binding;
             bindings.insert(
-                place,
+                position,
                 MemberBinding {
                     number,
                     age,
@@ -162,8 +162,8 @@ impl SingleDestination {
         });
         self.member_slots.insert(end.node, number);
         if !matches!(self.rule, Rule::Consistent { .. }) {
-            let place = self.position_of(number);
-            self.order.insert(place.min(self.order.len()), number);
+            let position = self.position_of(number);
+            self.order.insert(position.min(self.order.len()), number);
         }
         number
     }
@@ -206,9 +206,9 @@ impl SingleDestination {
         self.update_weight(at);
         if is_last {
             if !matches!(self.rule, Rule::Consistent { .. }) {
-                let place = self.position_of(at);
-                if self.order.get(place) == Some(&at) {
-                    self.order.remove(place);
+                let position = self.position_of(at);
+                if self.order.get(position) == Some(&at) {
+                    self.order.remove(position);
                 }
             }
             self.member_slots.remove(&point);
@@ -229,11 +229,11 @@ impl SingleDestination {
             return;
         }
         let hash = hash_of_member(member.kind, member.name.as_bytes());
-        if let Some((weight, place)) = member.placed_at.take()
-            && let Some(moved) = self.placement.remove(weight, place)
+        if let Some((weight, position)) = member.placed_at.take()
+            && let Some(moved) = self.placement.remove(weight, position)
             && let Some(moved) = self.members.get_mut(moved.member)
         {
-            moved.placed_at = Some((weight, place));
+            moved.placed_at = Some((weight, position));
         }
         if let (Some(weight), Some(member)) = (weight, self.members.get_mut(number)) {
             let spot = PlacedMember {
@@ -299,8 +299,8 @@ impl SingleDestination {
         };
         scratch.candidates.clear();
         (scratch.candidates).extend(self.order.iter().copied().filter(is_candidate));
-        let place = scratch.rng.below(scratch.candidates.len());
-        Some(self.members.get(*scratch.candidates.get(place)?)?.end)
+        let position = scratch.rng.below(scratch.candidates.len());
+        Some(self.members.get(*scratch.candidates.get(position)?)?.end)
     }
 
     /// Describes how a message's destination is chosen.
@@ -357,8 +357,8 @@ impl SingleDestination {
         choose: impl FnOnce(usize, &mut Scratch) -> Option<usize>,
     ) -> Option<usize> {
         if living.accepts_all() {
-            let place = choose(self.order.len(), scratch)?;
-            return self.order.get(place).copied();
+            let position = choose(self.order.len(), scratch)?;
+            return self.order.get(position).copied();
         }
         let mut there = std::mem::take(&mut scratch.candidates);
         let members = self.order.iter().copied();
@@ -367,8 +367,8 @@ impl SingleDestination {
             let member = self.members.get(*number);
             member.is_some_and(|member| living.accepts(member.end.node))
         }));
-        let place = choose(there.len(), scratch);
-        let number = place.and_then(|place| there.get(place).copied());
+        let position = choose(there.len(), scratch);
+        let number = position.and_then(|position| there.get(position).copied());
         scratch.candidates = there;
         number
     }
@@ -394,8 +394,8 @@ impl SingleDestination {
         for (number, member) in self.members.iter() {
             assert_eq!(self.member_slots.get(&member.end.node), Some(&number));
             assert!(!member.bindings.is_empty(), "a member has a binding");
-            let spot = member.placed_at.map(|(weight, place)| {
-                let spot = self.placement.get(weight, place);
+            let spot = member.placed_at.map(|(weight, position)| {
+                let spot = self.placement.get(weight, position);
                 (weight, spot.map(|spot| spot.member))
             });
             let weight = member.bindings.first().filter(|_| consistent);

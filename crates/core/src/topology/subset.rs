@@ -62,14 +62,14 @@ impl<T: Copy> Subsets<T> {
     }
 
     /// Removes the value at a position under a set. Returns the value that moved there, if any.
-    pub(crate) fn remove(&mut self, set: &[usize], place: usize) -> Option<T> {
+    pub(crate) fn remove(&mut self, set: &[usize], position: usize) -> Option<T> {
         let mut path = Vec::new();
         let mut here = self.root;
         for number in set {
             path.push((here, *number));
             here = self.child(here, *number)?;
         }
-        let moved = self.nodes.get_mut(here)?.values.remove(place);
+        let moved = self.nodes.get_mut(here)?.values.remove(position);
         while let Some((parent, number)) = path.pop()
             && self
                 .nodes
@@ -86,11 +86,11 @@ impl<T: Copy> Subsets<T> {
     }
 
     /// Returns the value at a position under a set.
-    pub(crate) fn get(&self, set: &[usize], place: usize) -> Option<T> {
+    pub(crate) fn get(&self, set: &[usize], position: usize) -> Option<T> {
         let here = set
             .iter()
             .try_fold(self.root, |here, number| self.child(here, *number))?;
-        self.nodes.get(here)?.values.get(place)
+        self.nodes.get(here)?.values.get(position)
     }
 
     /// Calls `found` with the values of every subset of `given`, which must be sorted. Returns the
@@ -115,14 +115,14 @@ impl<T: Copy> Subsets<T> {
             // require a full scan.
             if node.children.len() <= rest.len() {
                 for (number, child) in &node.children {
-                    if let Ok(place) = rest.binary_search(number) {
-                        scratch.stack.push((*child, from + place + 1));
+                    if let Ok(position) = rest.binary_search(number) {
+                        scratch.stack.push((*child, from + position + 1));
                     }
                 }
             } else {
-                for (place, number) in rest.iter().enumerate() {
+                for (position, number) in rest.iter().enumerate() {
                     if let Some(child) = node.children.get(number) {
-                        scratch.stack.push((*child, from + place + 1));
+                        scratch.stack.push((*child, from + position + 1));
                     }
                 }
             }
@@ -178,15 +178,15 @@ mod tests {
             given in prop::collection::vec(set(), 1..6),
         ) {
             let mut index = Subsets::default();
-            let mut places = Vec::new();
+            let mut positions = Vec::new();
             for (value, set) in sets.iter().enumerate() {
-                places.push(index.insert(set, value));
+                positions.push(index.insert(set, value));
             }
             // Remove every third set.
             let mut left: Vec<usize> = (0..sets.len()).collect();
             for value in (0..sets.len()).step_by(3) {
-                if let Some(moved) = index.remove(&sets[value], places[value]) {
-                    places[moved] = places[value];
+                if let Some(moved) = index.remove(&sets[value], positions[value]) {
+                    positions[moved] = positions[value];
                 }
                 left.retain(|other| *other != value);
                 index.check_invariants();

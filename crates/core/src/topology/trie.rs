@@ -242,9 +242,9 @@ impl<V: Default> Trie<V> {
         std::mem::swap(&mut scratch.here, &mut scratch.next);
         scratch.next.clear();
         scratch.marks.clear();
-        let mut place = 0;
-        while let Some(here) = scratch.here.get(place).copied() {
-            place += 1;
+        let mut position = 0;
+        while let Some(here) = scratch.here.get(position).copied() {
+            position += 1;
             scratch.visits += 1;
             let Some(node) = self.nodes.get(here) else {
                 continue;

@@ -66,10 +66,10 @@ impl Topology {
 
     /// See [`Publishes::count`].
     #[inline]
-    pub(crate) fn count_publish(&mut self, place: ExchangeSlot, copies: usize, mandatory: bool) {
+    pub(crate) fn count_publish(&mut self, slot: ExchangeSlot, copies: usize, mandatory: bool) {
         if let Some(exchange) = self
             .nodes
-            .get_mut(place.0 as usize)
+            .get_mut(slot.0 as usize)
             .and_then(TopologyNode::exchange_mut)
         {
             exchange.publishes.count(copies, mandatory);
@@ -101,18 +101,18 @@ impl Topology {
 
     /// Returns a page of bindings. Paging works as in [`crate::Shard::view_queues`].
     pub fn view_bindings(&self, which: &Bindings, from: usize) -> Option<Vec<BindingView>> {
-        let places = from..from + VIEW_PAGE_SLOTS;
+        let positions = from..from + VIEW_PAGE_SLOTS;
         let point = |number: Option<&usize>| self.nodes.get(*number?);
         let list = match which {
             Bindings::All => {
-                let some = places.filter_map(|number| self.binding_view(number));
+                let some = positions.filter_map(|number| self.binding_view(number));
                 return (from < self.bindings.end()).then(|| some.collect());
             }
             Bindings::From(name) => &point(self.exchange_names.get(name))?.outgoing,
             Bindings::To(Object::Exchange(name)) => &point(self.exchange_names.get(name))?.incoming,
             Bindings::To(Object::Queue(name)) => &point(self.queue_names.get(name))?.incoming,
         };
-        let some = places.filter_map(|place| self.binding_view(list.get(place)?));
+        let some = positions.filter_map(|position| self.binding_view(list.get(position)?));
         (from < list.len()).then(|| some.collect())
     }
 

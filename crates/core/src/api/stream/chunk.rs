@@ -84,7 +84,7 @@ fn write_converted(message: &Message, out: &mut Vec<u8>) {
     out.put_u32(0);
     menzil_amqp1_codec::from_basic(message, out);
     let size = u32::try_from(out.len() - start - 4).unwrap_or(u32::MAX);
-    if let Some(place) = out.get_mut(start..start + 4) {
-        place.copy_from_slice(&size.to_be_bytes());
+    if let Some(size_field) = out.get_mut(start..start + 4) {
+        size_field.copy_from_slice(&size.to_be_bytes());
     }
 }

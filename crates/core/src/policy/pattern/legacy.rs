@@ -63,19 +63,19 @@ fn negation(text: &str) -> Option<(String, &'static str)> {
 fn find_top_level(text: &str, wanted: char) -> Option<usize> {
     let (mut depth, mut class) = (0_u32, None);
     let mut characters = text.char_indices();
-    while let Some((place, character)) = characters.next() {
+    while let Some((position, character)) = characters.next() {
         match (character, class) {
             ('\\', _) => {
                 characters.next();
             }
             // A `]` at the start of a class is a literal.
-            (']', Some(start)) if place > start => class = None,
+            (']', Some(start)) if position > start => class = None,
             (_, Some(_)) => {}
             ('[', None) => {
-                let negated = text.get(place + 1..)?.starts_with('^');
-                class = Some(place + 1 + usize::from(negated));
+                let negated = text.get(position + 1..)?.starts_with('^');
+                class = Some(position + 1 + usize::from(negated));
             }
-            _ if character == wanted && depth == 0 => return Some(place),
+            _ if character == wanted && depth == 0 => return Some(position),
             ('(', None) => depth += 1,
             (')', None) => depth = depth.saturating_sub(1),
             (_, None) => {}

@@ -22,8 +22,8 @@ impl RemovalSink for Taken {
         self.entries.push(LoadedItem::new(*item, None));
     }
 
-    fn held(&mut self, held: &LoadedItem) {
-        self.entries.push(held.clone());
+    fn loaded_entry(&mut self, loaded: &LoadedItem) {
+        self.entries.push(loaded.clone());
     }
 
     fn page(&mut self, page: Page) {
@@ -54,10 +54,10 @@ impl Index {
         self.remove_ranges(ranges, &mut taken);
         let mut sequences: Vec<Sequence> = taken.entries.iter().map(LoadedItem::sequence).collect();
         sequences.sort_unstable();
-        for held in taken.entries {
-            self.content_bytes += held.evictable_bytes();
-            self.transient_bytes += held.item.transient_bytes();
-            self.unsettled.insert(held);
+        for loaded in taken.entries {
+            self.content_bytes += loaded.evictable_bytes();
+            self.transient_bytes += loaded.item.transient_bytes();
+            self.unsettled.insert(loaded);
         }
         sequences
     }
@@ -66,9 +66,9 @@ impl Index {
     pub(crate) fn dead_letter_content(&self, sequence: Sequence) -> DeadLetterContent {
         match self.unsettled.get(sequence) {
             None => DeadLetterContent::Removed,
-            Some(held) => match &held.content {
+            Some(loaded) => match &loaded.content {
                 Some(message) => DeadLetterContent::InMemory(Arc::clone(message)),
-                None if held.is_loading => DeadLetterContent::Loading,
+                None if loaded.is_loading => DeadLetterContent::Loading,
                 None => DeadLetterContent::OnDisk,
             },
         }
@@ -82,10 +82,10 @@ impl Index {
     ) -> Vec<FetchRequest> {
         let mut request = ReadBatch::of(max);
         for sequence in dying.take(max.messages) {
-            let Some(held) = self.unsettled.get_mut(sequence) else {
+            let Some(loaded) = self.unsettled.get_mut(sequence) else {
                 continue;
             };
-            if !request.add(held) {
+            if !request.add(loaded) {
                 break;
             }
         }
@@ -99,22 +99,22 @@ impl Index {
         sequence: Sequence,
         content: Option<Arc<Message>>,
     ) -> bool {
-        let held = self.unsettled.get_mut(sequence);
-        let Some(held) = held.filter(|held| held.is_loading) else {
+        let loaded = self.unsettled.get_mut(sequence);
+        let Some(loaded) = loaded.filter(|loaded| loaded.is_loading) else {
             return false;
         };
-        held.is_loading = false;
-        if content.is_some() && held.content.is_none() {
-            held.content = content;
-            self.content_bytes += held.evictable_bytes();
+        loaded.is_loading = false;
+        if content.is_some() && loaded.content.is_none() {
+            loaded.content = content;
+            self.content_bytes += loaded.evictable_bytes();
         }
         true
     }
 
     /// Evicts the message of an entry that waits to be moved, if it can be read again.
     pub(crate) fn evict_dead_letter(&mut self, sequence: Sequence) {
-        if let Some(held) = self.unsettled.get_mut(sequence) {
-            self.content_bytes -= held.evict();
+        if let Some(loaded) = self.unsettled.get_mut(sequence) {
+            self.content_bytes -= loaded.evict();
         }
     }
 }

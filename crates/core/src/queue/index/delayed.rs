@@ -20,26 +20,26 @@ pub(super) struct Delayed {
 }
 
 impl Delayed {
-    fn insert(&mut self, ready_at: u64, held: LoadedItem) {
-        self.body_bytes += held.item.extent.body_bytes;
-        self.times.insert((ready_at, held.sequence()));
-        let expiry = held.item.expires_at.map(|at| (at, held.sequence()));
+    fn insert(&mut self, ready_at: u64, loaded: LoadedItem) {
+        self.body_bytes += loaded.item.extent.body_bytes;
+        self.times.insert((ready_at, loaded.sequence()));
+        let expiry = loaded.item.expires_at.map(|at| (at, loaded.sequence()));
         self.expiries.extend(expiry);
-        self.entries.insert(held.sequence(), (ready_at, held));
+        self.entries.insert(loaded.sequence(), (ready_at, loaded));
     }
 
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<LoadedItem> {
-        let (ready_at, held) = self.entries.remove(&sequence)?;
-        self.body_bytes -= held.item.extent.body_bytes;
+        let (ready_at, loaded) = self.entries.remove(&sequence)?;
+        self.body_bytes -= loaded.item.extent.body_bytes;
         self.times.remove(&(ready_at, sequence));
-        if let Some(at) = held.item.expires_at {
+        if let Some(at) = loaded.item.expires_at {
             self.expiries.remove(&(at, sequence));
         }
-        Some(held)
+        Some(loaded)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &LoadedItem> {
-        self.entries.values().map(|(_, held)| held)
+        self.entries.values().map(|(_, loaded)| loaded)
     }
 
     /// The entries from a position on, each with the end of its delay.
@@ -48,7 +48,7 @@ impl Delayed {
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut LoadedItem> {
-        self.entries.values_mut().map(|(_, held)| held)
+        self.entries.values_mut().map(|(_, loaded)| loaded)
     }
 
     fn len(&self) -> u64 {
@@ -59,7 +59,7 @@ impl Delayed {
 impl Index {
     /// Returns an unacknowledged entry.
     pub(crate) fn unacked_item(&self, sequence: Sequence) -> Option<&Item> {
-        self.unsettled.get(sequence).map(|held| &held.item)
+        self.unsettled.get(sequence).map(|loaded| &loaded.item)
     }
 
     /// Applies a requeue. The entry is usually unacknowledged, but during recovery it may be in any
@@ -70,40 +70,40 @@ impl Index {
         let found = (self.unsettled.remove(sequence))
             .or_else(|| waiting?.remove(sequence))
             .or_else(|| {
-                let held = self.take(sequence)?;
-                self.subtract_from_totals(&held);
+                let loaded = self.take(sequence)?;
+                self.subtract_from_totals(&loaded);
                 self.refill();
-                Some(held)
+                Some(loaded)
             });
-        let Some(mut held) = found else {
+        let Some(mut loaded) = found else {
             return false;
         };
-        held.item.failed = returned.failed;
-        held.item.acquired = returned.acquired;
+        loaded.item.failed = returned.failed;
+        loaded.item.acquired = returned.acquired;
         match returned.ready_at {
             Some(at) => {
-                held.item.redelivered = true;
+                loaded.item.redelivered = true;
                 let delayed = self.delayed.get_or_insert_default();
-                delayed.insert(at, held);
+                delayed.insert(at, loaded);
             }
-            None => self.make_ready(held),
+            None => self.make_ready(loaded),
         }
         true
     }
 
-    pub(super) fn make_ready(&mut self, mut held: LoadedItem) {
-        held.item.redelivered = true;
-        held.is_loading = false;
-        self.add_to_totals(&held);
-        self.expiry.record_requeue(held.item.expires_at);
-        self.requeued.insert(held.sequence(), held);
+    pub(super) fn make_ready(&mut self, mut loaded: LoadedItem) {
+        loaded.item.redelivered = true;
+        loaded.is_loading = false;
+        self.add_to_totals(&loaded);
+        self.expiry.record_requeue(loaded.item.expires_at);
+        self.requeued.insert(loaded.sequence(), loaded);
     }
 
     /// Makes the entry ready if it waits for a delayed retry.
     pub(crate) fn end_delay(&mut self, sequence: Sequence) {
         let delayed = self.delayed.as_deref_mut();
-        if let Some(held) = delayed.and_then(|delayed| delayed.remove(sequence)) {
-            self.make_ready(held);
+        if let Some(loaded) = delayed.and_then(|delayed| delayed.remove(sequence)) {
+            self.make_ready(loaded);
         }
     }
 
@@ -121,8 +121,8 @@ impl Index {
                 Some((at, _)) if *at > now => return,
                 Some((_, sequence)) => {
                     let sequence = *sequence;
-                    if let Some(held) = delayed.remove(sequence) {
-                        self.make_ready(held);
+                    if let Some(loaded) = delayed.remove(sequence) {
+                        self.make_ready(loaded);
                         each(sequence);
                     }
                 }
@@ -173,10 +173,10 @@ impl Index {
             let inside = delayed.entries.range(range.first..=range.last);
             let inside: Vec<Sequence> = inside.map(|(sequence, _)| *sequence).collect();
             for sequence in inside {
-                if let Some(held) = delayed.remove(sequence) {
-                    self.content_bytes -= held.evictable_bytes();
-                    self.transient_bytes -= held.item.transient_bytes();
-                    gone(&held);
+                if let Some(loaded) = delayed.remove(sequence) {
+                    self.content_bytes -= loaded.evictable_bytes();
+                    self.transient_bytes -= loaded.item.transient_bytes();
+                    gone(&loaded);
                 }
             }
         }
@@ -186,13 +186,13 @@ impl Index {
     pub(crate) fn freeze_requeued(&self) -> Vec<Returned> {
         let ready = self.requeued.values().chain(&self.head).chain(&self.tail);
         let mut all: Vec<Returned> = (ready.chain(self.unsettled.iter()))
-            .filter(|held| held.item.has_delivery_counts())
-            .map(|held| held.item.to_returned(None))
+            .filter(|loaded| loaded.item.has_delivery_counts())
+            .map(|loaded| loaded.item.to_returned(None))
             .collect();
         let delayed = self.delayed.as_deref().into_iter();
         let entries = delayed.flat_map(|delayed| delayed.entries.values());
-        let durable = entries.filter(|(_, held)| held.item.durable);
-        all.extend(durable.map(|(at, held)| held.item.to_returned(Some(*at))));
+        let durable = entries.filter(|(_, loaded)| loaded.item.durable);
+        all.extend(durable.map(|(at, loaded)| loaded.item.to_returned(Some(*at))));
         all.sort_unstable_by_key(|returned| returned.sequence);
         all
     }

@@ -98,8 +98,8 @@ impl Index {
             due,
             next: NEVER,
         };
-        for held in self.requeued.values() {
-            walk.visit(held.sequence(), self.expiry_of(&held.item));
+        for loaded in self.requeued.values() {
+            walk.visit(loaded.sequence(), self.expiry_of(&loaded.item));
         }
         self.walk_in_order(&mut walk);
         self.expiry.first = walk.next;
@@ -108,8 +108,8 @@ impl Index {
 
     fn walk_in_order(&self, walk: &mut ExpiryScan) {
         let in_order = self.expiry.in_order;
-        for held in &self.head {
-            if !walk.visit(held.sequence(), self.expiry_of(&held.item)) && in_order {
+        for loaded in &self.head {
+            if !walk.visit(loaded.sequence(), self.expiry_of(&loaded.item)) && in_order {
                 return;
             }
         }
@@ -129,7 +129,7 @@ impl Index {
             }
         }
         let packed = self.packed_tail_items();
-        for item in packed.chain(self.tail.iter().map(|held| held.item)) {
+        for item in packed.chain(self.tail.iter().map(|loaded| loaded.item)) {
             if !walk.visit(item.sequence, self.expiry_of(&item)) && in_order {
                 return;
             }

@@ -69,17 +69,17 @@ impl ReadBatch {
 
     /// Adds the entry's message to the request, unless it is in memory or already requested.
     /// Returns false if the request is full.
-    pub(super) fn add(&mut self, held: &mut LoadedItem) -> bool {
-        if held.content.is_some() || held.is_loading {
+    pub(super) fn add(&mut self, loaded: &mut LoadedItem) -> bool {
+        if loaded.content.is_some() || loaded.is_loading {
             return true;
         }
-        let bytes = held.item.extent.total_bytes;
+        let bytes = loaded.item.extent.total_bytes;
         if bytes > self.room && !self.wanted.is_empty() {
             return false;
         }
         self.room = self.room.saturating_sub(bytes);
-        held.is_loading = true;
-        self.wanted.push(held.item.fetch_request());
+        loaded.is_loading = true;
+        self.wanted.push(loaded.item.fetch_request());
         true
     }
 }
@@ -88,13 +88,13 @@ impl Index {
     /// Returns the next entry to deliver and the load state of its message.
     #[inline]
     pub(crate) fn next(&self) -> Option<(&Item, ContentState)> {
-        let held = self.next_entry()?;
-        let body = match &held.content {
+        let loaded = self.next_entry()?;
+        let body = match &loaded.content {
             Some(_) => ContentState::InMemory,
-            None if held.is_loading => ContentState::Loading,
+            None if loaded.is_loading => ContentState::Loading,
             None => ContentState::OnDisk,
         };
-        Some((&held.item, body))
+        Some((&loaded.item, body))
     }
 
     /// Iterates over the next entries to deliver, as long as their messages are in memory.
@@ -106,8 +106,8 @@ impl Index {
             (Some(_), _) => front.next(),
             (None, _) => returned.next(),
         });
-        let here = next.take_while(|held| held.content.is_some());
-        here.map(|held| &held.item)
+        let here = next.take_while(|loaded| loaded.content.is_some());
+        here.map(|loaded| &loaded.item)
     }
 
     /// Whether a read is in progress.
@@ -147,13 +147,13 @@ impl Index {
             } else {
                 front.next()
             };
-            let Some(held) = next.filter(|_| request.wanted.len() < max.messages) else {
+            let Some(loaded) = next.filter(|_| request.wanted.len() < max.messages) else {
                 break;
             };
-            if held.sequence() >= max.below {
+            if loaded.sequence() >= max.below {
                 break;
             }
-            if !request.add(held) {
+            if !request.add(loaded) {
                 break;
             }
         }
@@ -186,17 +186,17 @@ impl Index {
 
     /// Attaches a fetched message to its entry. Returns false if no entry waits for it any more.
     pub(crate) fn provide(&mut self, sequence: Sequence, content: Option<Arc<Message>>) -> bool {
-        let held = match self.requeued.get_mut(&sequence) {
-            Some(held) => Some(held),
+        let loaded = match self.requeued.get_mut(&sequence) {
+            Some(loaded) => Some(loaded),
             None => find(&mut self.head, sequence),
         };
-        let Some(held) = held.filter(|held| held.is_loading) else {
+        let Some(loaded) = loaded.filter(|loaded| loaded.is_loading) else {
             return self.provide_dead_letter(sequence, content);
         };
-        held.is_loading = false;
-        if content.is_some() && held.content.is_none() {
-            held.content = content;
-            self.content_bytes += held.evictable_bytes();
+        loaded.is_loading = false;
+        if content.is_some() && loaded.content.is_none() {
+            loaded.content = content;
+            self.content_bytes += loaded.evictable_bytes();
             self.fetching.undelivered += 1;
         }
         true
@@ -211,7 +211,7 @@ pub(super) fn find(
     // If there are no gaps, the index is the difference between the sequences.
     let likely = usize::try_from(sequence.0.checked_sub(first.0)?).ok()?;
     let at = match list.get(likely) {
-        Some(held) if held.sequence() == sequence => likely,
+        Some(loaded) if loaded.sequence() == sequence => likely,
         _ => list
             .binary_search_by_key(&sequence, LoadedItem::sequence)
             .ok()?,

@@ -56,21 +56,21 @@ impl OpenPages {
 
 impl Index {
     #[cold]
-    pub(super) fn insert_between(&mut self, held: LoadedItem) {
-        let sequence = held.sequence();
+    pub(super) fn insert_between(&mut self, loaded: LoadedItem) {
+        let sequence = loaded.sequence();
         let is_in_head = |last: &LoadedItem| last.sequence() >= sequence;
         if self.head.back().is_some_and(is_in_head) {
-            insert_sorted(&mut self.head, held);
+            insert_sorted(&mut self.head, loaded);
             self.trim_head();
             return;
         }
         let at = self.pages.partition_point(|page| page.last < sequence);
         if at < self.pages.len() {
-            self.insert_into_page(at, held);
+            self.insert_into_page(at, loaded);
             return;
         }
         self.unpack_tail();
-        insert_sorted(&mut self.tail, held);
+        insert_sorted(&mut self.tail, loaded);
         if self.tail.len() >= self.page_entries() {
             self.seal_tail();
         }
@@ -86,8 +86,8 @@ impl Index {
             let at = keep.max(self.head.len() - self.page_entries());
             let mut entries: Vec<LoadedItem> = self.head.split_off(at).into();
             // A read in progress will not find these entries in a page.
-            for held in &mut entries {
-                held.is_loading = false;
+            for loaded in &mut entries {
+                loaded.is_loading = false;
             }
             if let Some(page) = Page::seal(entries, &self.page_budget) {
                 self.pages.push_front(page);
@@ -98,8 +98,8 @@ impl Index {
 
     /// Inserts an entry into page `at`. If the entry precedes that page, and the previous page is
     /// open and has room, appends it to the previous page instead.
-    fn insert_into_page(&mut self, at: usize, held: LoadedItem) {
-        let (entries_max, sequence) = (2 * self.page_entries(), held.sequence());
+    fn insert_into_page(&mut self, at: usize, loaded: LoadedItem) {
+        let (entries_max, sequence) = (2 * self.page_entries(), loaded.sequence());
         let beside_max = (self.page_entries() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
         let is_behind = (self.pages.get(at)).is_some_and(|page| page.first > sequence);
         let before = at.checked_sub(1).filter(|_| is_behind);
@@ -114,8 +114,8 @@ impl Index {
         };
         let known = opened.take(page.last);
         if known.is_none() {
-            if page.count < entries_max as u64 && page.can_buffer(&held, beside_max) {
-                page.buffer_entry(&held);
+            if page.count < entries_max as u64 && page.can_buffer(&loaded, beside_max) {
+                page.buffer_entry(&loaded);
                 self.opened = Some(opened);
                 return;
             }
@@ -124,12 +124,12 @@ impl Index {
         let Some(page) = self.pages.get_mut(at) else {
             return;
         };
-        let place = page.insert(held, self.durable);
+        let position = page.insert(loaded, self.durable);
         let mut last = page.last;
         if page.count > entries_max as u64 {
-            let grows_here = known.is_some_and(|spot| page.count_up_to(spot.newest) == place);
+            let grows_here = known.is_some_and(|spot| page.count_up_to(spot.newest) == position);
             let (cut, closes_front) = if grows_here {
-                (place + 1, place + 1 >= self.page_entries())
+                (position + 1, position + 1 >= self.page_entries())
             } else {
                 (self.page_entries(), true)
             };
@@ -209,10 +209,10 @@ fn open_page(pages: &VecDeque<Page>, last: Sequence) -> Option<usize> {
     page.is_open().then_some(at)
 }
 
-fn insert_sorted(list: &mut VecDeque<LoadedItem>, held: LoadedItem) {
-    let sequence = held.sequence();
+fn insert_sorted(list: &mut VecDeque<LoadedItem>, loaded: LoadedItem) {
+    let sequence = loaded.sequence();
     let at = list.partition_point(|other| other.sequence() < sequence);
-    list.insert(at, held);
+    list.insert(at, loaded);
 }
 
 impl Page {
@@ -224,53 +224,55 @@ impl Page {
     fn count_up_to(&self, sequence: Sequence) -> usize {
         match &self.form {
             PageForm::Packed(_) => 0,
-            PageForm::Plain(entries) => entries.partition_point(|held| held.sequence() <= sequence),
+            PageForm::Plain(entries) => {
+                entries.partition_point(|loaded| loaded.sequence() <= sequence)
+            }
         }
     }
 
     /// Whether the page is packed and its insertion buffer can take the entry.
-    fn can_buffer(&self, held: &LoadedItem, most: usize) -> bool {
+    fn can_buffer(&self, loaded: &LoadedItem, most: usize) -> bool {
         match &self.form {
             PageForm::Packed(page) => {
-                page.added_count() < most && !page.has_history() && Self::is_packable(held)
+                page.added_count() < most && !page.has_history() && Self::is_packable(loaded)
             }
             PageForm::Plain(_) => false,
         }
     }
 
     /// Adds an entry to the page's insertion buffer.
-    fn buffer_entry(&mut self, held: &LoadedItem) {
-        self.add_to_totals(held);
+    fn buffer_entry(&mut self, loaded: &LoadedItem) {
+        self.add_to_totals(loaded);
         if let PageForm::Packed(page) = &mut self.form {
-            page.add(&held.item.to_stored());
+            page.add(&loaded.item.to_stored());
         }
     }
 
-    fn add_to_totals(&mut self, held: &LoadedItem) {
+    fn add_to_totals(&mut self, loaded: &LoadedItem) {
         self.count += 1;
-        self.body_bytes += held.item.extent.body_bytes;
-        self.total_bytes += held.item.extent.total_bytes;
-        self.content_bytes += held.evictable_bytes();
-        self.transient_bytes += held.item.transient_bytes();
-        let expiries = [self.expires_first, held.item.expires_at];
+        self.body_bytes += loaded.item.extent.body_bytes;
+        self.total_bytes += loaded.item.extent.total_bytes;
+        self.content_bytes += loaded.evictable_bytes();
+        self.transient_bytes += loaded.item.transient_bytes();
+        let expiries = [self.expires_first, loaded.item.expires_at];
         self.expires_first = expiries.into_iter().flatten().min();
-        self.first = self.first.min(held.sequence());
-        self.last = self.last.max(held.sequence());
+        self.first = self.first.min(loaded.sequence());
+        self.last = self.last.max(loaded.sequence());
     }
 
     /// Converts the page to a plain list and inserts an entry. Returns the entry's index in the
     /// list.
-    fn insert(&mut self, held: LoadedItem, durable: bool) -> usize {
-        self.add_to_totals(&held);
+    fn insert(&mut self, loaded: LoadedItem, durable: bool) -> usize {
+        self.add_to_totals(&loaded);
         self.make_plain(durable);
         let PageForm::Plain(entries) = &mut self.form else {
             return 0;
         };
         let entries = Arc::make_mut(entries);
-        let sequence = held.sequence();
-        let place = entries.partition_point(|other| other.sequence() < sequence);
-        entries.insert(place, held);
-        place
+        let sequence = loaded.sequence();
+        let position = entries.partition_point(|other| other.sequence() < sequence);
+        entries.insert(position, loaded);
+        position
     }
 
     fn make_plain(&mut self, durable: bool) {

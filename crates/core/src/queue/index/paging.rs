@@ -19,9 +19,9 @@ impl Index {
     /// has no room, the message stays.
     #[cold]
     pub(super) fn insert_paged(&mut self, item: Item, content: Option<Arc<Message>>) {
-        let mut held = LoadedItem::new(item, content);
-        held.page_out(&self.page_budget);
-        self.insert_entry(held.item, held.content);
+        let mut loaded = LoadedItem::new(item, content);
+        loaded.page_out(&self.page_budget);
+        self.insert_entry(loaded.item, loaded.content);
     }
 
     /// Pages out all messages, except the last one delivered, which is probably still being sent,
@@ -34,16 +34,16 @@ impl Index {
             return false;
         }
         let next = self.head().copied().filter(|_| keeps_next);
-        let last = self.unsettled.last().map(|held| held.item);
+        let last = self.unsettled.last().map(|loaded| loaded.item);
         let kept = [next, last];
         let kept_bytes: u64 = kept.iter().flatten().map(Item::transient_bytes).sum();
         let kept = kept.map(|item| item.map(|item| item.sequence));
-        let shelf = Arc::clone(&self.page_budget);
-        let page_out = |held: &mut LoadedItem| {
-            if kept.contains(&Some(held.sequence())) {
+        let page_budget = Arc::clone(&self.page_budget);
+        let page_out = |loaded: &mut LoadedItem| {
+            if kept.contains(&Some(loaded.sequence())) {
                 0
             } else {
-                held.page_out(&shelf)
+                loaded.page_out(&page_budget)
             }
         };
         let front = self.requeued.values_mut().chain(&mut self.head);
@@ -52,7 +52,7 @@ impl Index {
             if page.transient_bytes > 0 {
                 let mut entries = page.take_entries(self.durable);
                 self.transient_bytes -= entries.iter_mut().map(page_out).sum::<u64>();
-                if let Some(sealed) = Page::seal(entries, &shelf) {
+                if let Some(sealed) = Page::seal(entries, &page_budget) {
                     *page = sealed;
                 }
             }
@@ -60,11 +60,11 @@ impl Index {
         self.transient_bytes -= self.tail.iter_mut().map(page_out).sum::<u64>();
         // The oldest were paged out before, so the walk can end early.
         let delayed = self.delayed.iter_mut().flat_map(|all| all.iter_mut());
-        for held in self.unsettled.newest_first().chain(delayed) {
+        for loaded in self.unsettled.newest_first().chain(delayed) {
             if self.transient_bytes == kept_bytes {
                 break;
             }
-            self.transient_bytes -= page_out(held);
+            self.transient_bytes -= page_out(loaded);
         }
         self.transient_bytes == kept_bytes
     }

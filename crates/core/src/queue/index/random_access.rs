@@ -26,7 +26,9 @@ impl Index {
             return None;
         }
         self.open_to(first);
-        let at = self.head.partition_point(|held| held.sequence() < first);
+        let at = self
+            .head
+            .partition_point(|loaded| loaded.sequence() < first);
         let in_head = self.head.get(at).map(LoadedItem::sequence);
         if in_head.is_none() && !self.requeued.contains_key(&first) {
             self.unpack_range(first, last);
@@ -50,10 +52,10 @@ impl Index {
         }
         let mut taken = Vec::new();
         self.edit_page(at, |entries| {
-            let inside = |held: &mut LoadedItem| (first..=last).contains(&held.sequence());
+            let inside = |loaded: &mut LoadedItem| (first..=last).contains(&loaded.sequence());
             taken.extend(entries.extract_if(.., inside));
         });
-        let taken = taken.into_iter().map(|held| (held.sequence(), held));
+        let taken = taken.into_iter().map(|loaded| (loaded.sequence(), loaded));
         self.requeued.extend(taken);
     }
 
@@ -83,13 +85,13 @@ impl Index {
         &mut self,
         sequence: Sequence,
     ) -> Option<(Item, Option<&Message>, ContentState)> {
-        let held = self.ready_entry_mut(sequence)?;
-        let body = match (&held.content, held.is_loading) {
+        let loaded = self.ready_entry_mut(sequence)?;
+        let body = match (&loaded.content, loaded.is_loading) {
             (Some(_), _) => ContentState::InMemory,
             (None, true) => ContentState::Loading,
             (None, false) => ContentState::OnDisk,
         };
-        Some((held.item, held.content.as_deref(), body))
+        Some((loaded.item, loaded.content.as_deref(), body))
     }
 
     /// Like [`Index::take_head`], for any ready entry.
@@ -98,8 +100,8 @@ impl Index {
         sequence: Sequence,
     ) -> Option<(Item, Option<Arc<Message>>)> {
         self.open_to(sequence);
-        let held = self.take(sequence)?;
-        Some(self.mark_unacked(held))
+        let loaded = self.take(sequence)?;
+        Some(self.mark_unacked(loaded))
     }
 
     /// Like [`Index::ask`], for the given entries.
@@ -110,10 +112,10 @@ impl Index {
     ) -> Vec<FetchRequest> {
         let mut request = ReadBatch::of(max);
         for sequence in sequences.iter().take(max.messages) {
-            let Some(held) = self.ready_entry_mut(*sequence) else {
+            let Some(loaded) = self.ready_entry_mut(*sequence) else {
                 continue;
             };
-            if !request.add(held) {
+            if !request.add(loaded) {
                 break;
             }
         }
@@ -123,10 +125,10 @@ impl Index {
 
     /// Evicts the message of a ready entry, if it can be read again.
     pub(crate) fn evict_one(&mut self, sequence: Sequence) {
-        let Some(held) = self.ready_entry_mut(sequence) else {
+        let Some(loaded) = self.ready_entry_mut(sequence) else {
             return;
         };
-        let stripped = held.evict();
+        let stripped = loaded.evict();
         self.content_bytes -= stripped;
     }
 

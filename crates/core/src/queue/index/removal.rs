@@ -16,8 +16,8 @@ pub(crate) trait RemovalSink {
     /// Called for a removed entry.
     fn entry(&mut self, item: &Item);
     /// Called for a removed entry that was ready or delayed.
-    fn held(&mut self, held: &LoadedItem) {
-        self.entry(&held.item);
+    fn loaded_entry(&mut self, loaded: &LoadedItem) {
+        self.entry(&loaded.item);
     }
     /// Called for a page that was removed whole.
     fn page(&mut self, page: Page);
@@ -49,28 +49,28 @@ impl Cursor<'_> {
 impl Index {
     /// Removes an entry in any state. Usually it is the oldest or newest unacknowledged entry.
     pub(crate) fn remove(&mut self, sequence: Sequence, gone: &mut impl RemovalSink) {
-        if let Some(held) = self.unsettled.remove(sequence) {
-            self.content_bytes -= held.evictable_bytes();
-            self.transient_bytes -= held.item.transient_bytes();
-            gone.entry(&held.item);
+        if let Some(loaded) = self.unsettled.remove(sequence) {
+            self.content_bytes -= loaded.evictable_bytes();
+            self.transient_bytes -= loaded.item.transient_bytes();
+            gone.entry(&loaded.item);
             if self.is_idle() {
                 self.release_buffers();
             }
             return;
         }
-        if let Some(held) = self.take(sequence) {
-            self.subtract_from_totals(&held);
-            self.content_bytes -= held.evictable_bytes();
-            self.transient_bytes -= held.item.transient_bytes();
+        if let Some(loaded) = self.take(sequence) {
+            self.subtract_from_totals(&loaded);
+            self.content_bytes -= loaded.evictable_bytes();
+            self.transient_bytes -= loaded.item.transient_bytes();
             self.refill();
-            gone.held(&held);
+            gone.loaded_entry(&loaded);
             return;
         }
         let one = Range {
             first: sequence,
             last: sequence,
         };
-        self.remove_delayed(&[one], |held| gone.held(held));
+        self.remove_delayed(&[one], |loaded| gone.loaded_entry(loaded));
     }
 
     /// Removes an unacknowledged entry. Returns whether it was durable, or `None` if it was not
@@ -82,12 +82,12 @@ impl Index {
         releases: &mut Releases,
         pool: &mut MessagePool,
     ) -> Option<bool> {
-        let durable = self.unsettled.remove_with(sequence, |held| {
-            self.content_bytes -= held.evictable_bytes();
-            self.transient_bytes -= held.item.transient_bytes();
-            releases.entry(&held.item);
-            pool.recycle(held.content.take());
-            held.item.durable
+        let durable = self.unsettled.remove_with(sequence, |loaded| {
+            self.content_bytes -= loaded.evictable_bytes();
+            self.transient_bytes -= loaded.item.transient_bytes();
+            releases.entry(&loaded.item);
+            pool.recycle(loaded.content.take());
+            loaded.item.durable
         })?;
         if self.is_idle() {
             self.release_buffers();
@@ -97,8 +97,8 @@ impl Index {
 
     /// Removes and returns a ready entry, without updating the totals.
     pub(super) fn take(&mut self, sequence: Sequence) -> Option<LoadedItem> {
-        if let Some(held) = self.requeued.remove(&sequence) {
-            return Some(held);
+        if let Some(loaded) = self.requeued.remove(&sequence) {
+            return Some(loaded);
         }
         if self.head.front()?.sequence() == sequence {
             return self.head.pop_front();
@@ -116,8 +116,8 @@ impl Index {
         }
         let mut taken = None;
         self.edit_page(at, |entries| {
-            if let Ok(place) = entries.binary_search_by_key(&sequence, LoadedItem::sequence) {
-                taken = Some(entries.remove(place));
+            if let Ok(position) = entries.binary_search_by_key(&sequence, LoadedItem::sequence) {
+                taken = Some(entries.remove(position));
             }
         });
         taken
@@ -135,13 +135,13 @@ impl Index {
         if !self.requeued.is_empty() {
             self.remove_requeued(ranges, gone);
         }
-        self.remove_delayed(ranges, |held| gone.held(held));
+        self.remove_delayed(ranges, |loaded| gone.loaded_entry(loaded));
         let mut left = RemovedTotals::default();
         if self.unsettled.len() > 0 {
-            self.unsettled.remove_ranges(ranges, |held| {
-                self.content_bytes -= held.evictable_bytes();
-                self.transient_bytes -= held.item.transient_bytes();
-                gone.entry(&held.item);
+            self.unsettled.remove_ranges(ranges, |loaded| {
+                self.content_bytes -= loaded.evictable_bytes();
+                self.transient_bytes -= loaded.item.transient_bytes();
+                gone.entry(&loaded.item);
             });
         }
         retain_outside(&mut self.head, ranges, &mut left, gone);
@@ -192,9 +192,9 @@ impl Index {
             let inside = self.requeued.range(range.first..=range.last);
             let inside: Vec<Sequence> = inside.map(|(sequence, _)| *sequence).collect();
             for sequence in inside {
-                if let Some(held) = self.requeued.remove(&sequence) {
-                    left.add(&held);
-                    gone.held(&held);
+                if let Some(loaded) = self.requeued.remove(&sequence) {
+                    left.add(&loaded);
+                    gone.loaded_entry(&loaded);
                 }
             }
         }
@@ -224,11 +224,11 @@ impl Index {
             } else {
                 let pages = self.pages.len();
                 self.edit_page(at, |entries| {
-                    entries.retain(|held| {
-                        let is_removed = cursor.covers(held.sequence());
+                    entries.retain(|loaded| {
+                        let is_removed = cursor.covers(loaded.sequence());
                         if is_removed {
-                            left.add(held);
-                            gone.held(held);
+                            left.add(loaded);
+                            gone.loaded_entry(loaded);
                         }
                         !is_removed
                     });
@@ -278,12 +278,12 @@ struct RemovedTotals {
 }
 
 impl RemovedTotals {
-    fn add(&mut self, held: &LoadedItem) {
+    fn add(&mut self, loaded: &LoadedItem) {
         self.count += 1;
-        self.body_bytes += held.item.extent.body_bytes;
-        self.total_bytes += held.item.extent.total_bytes;
-        self.content_bytes += held.evictable_bytes();
-        self.transient_bytes += held.item.transient_bytes();
+        self.body_bytes += loaded.item.extent.body_bytes;
+        self.total_bytes += loaded.item.extent.total_bytes;
+        self.content_bytes += loaded.evictable_bytes();
+        self.transient_bytes += loaded.item.transient_bytes();
     }
 
     fn add_page(&mut self, page: &Page) {
@@ -318,11 +318,11 @@ fn retain_outside(
     {
         return;
     }
-    list.retain(|held| {
-        let is_removed = cursor.covers(held.sequence());
+    list.retain(|loaded| {
+        let is_removed = cursor.covers(loaded.sequence());
         if is_removed {
-            left.add(held);
-            gone.held(held);
+            left.add(loaded);
+            gone.loaded_entry(loaded);
         }
         !is_removed
     });

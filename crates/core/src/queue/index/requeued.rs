@@ -38,10 +38,10 @@ impl Index {
             let at = self.pages.partition_point(|page| page.last < first);
             let page = self.pages.remove(at);
             let last = page.as_ref().map_or(Sequence(u64::MAX), |page| page.last);
-            let next = || returned.next_if(|held| held.sequence() <= last);
+            let next = || returned.next_if(|loaded| loaded.sequence() <= last);
             let mut entries: Vec<LoadedItem> =
                 std::iter::from_fn(next).take(MERGED_AT_ONCE).collect();
-            let expires_at = entries.iter().find_map(|held| held.item.expires_at);
+            let expires_at = entries.iter().find_map(|loaded| loaded.item.expires_at);
             self.expiry.record_out_of_order(expires_at);
             if let Some(page) = page {
                 entries.extend(page.open(self.durable));
@@ -56,8 +56,8 @@ impl Index {
     /// Inserts sorted entries as pages of equal size before the page `at`.
     fn insert_pages(&mut self, at: usize, mut entries: Vec<LoadedItem>) {
         // A read in progress will not find these entries in a page.
-        for held in &mut entries {
-            held.is_loading = false;
+        for loaded in &mut entries {
+            loaded.is_loading = false;
         }
         let pages = (entries.len() / self.page_entries()).max(1);
         let size = entries.len().div_ceil(pages);

@@ -17,10 +17,10 @@ pub(crate) struct Scanned {
 }
 
 impl Scanned {
-    fn of(held: &LoadedItem) -> Self {
+    fn of(loaded: &LoadedItem) -> Self {
         Self {
-            item: held.item,
-            content: held.content.clone(),
+            item: loaded.item,
+            content: loaded.content.clone(),
         }
     }
 
@@ -36,7 +36,9 @@ impl Index {
     /// Returns at most `count` entries from sequence `first` onward, in order.
     pub(crate) fn scan_from(&self, first: Sequence, count: usize) -> Vec<Scanned> {
         let mut seen = Vec::new();
-        let in_head = self.head.partition_point(|held| held.sequence() < first);
+        let in_head = self
+            .head
+            .partition_point(|loaded| loaded.sequence() < first);
         seen.extend(self.head.range(in_head..).take(count).map(Scanned::of));
         let first_page = self.pages.partition_point(|page| page.last < first);
         for page in self.pages.range(first_page..) {
@@ -44,7 +46,7 @@ impl Index {
                 return seen;
             }
             let entries = page.clone().open(self.durable);
-            let from = entries.partition_point(|held| held.sequence() < first);
+            let from = entries.partition_point(|loaded| loaded.sequence() < first);
             let left = count - seen.len();
             seen.extend(entries.iter().skip(from).take(left).map(Scanned::of));
         }

@@ -40,17 +40,17 @@ impl Slice {
     pub(crate) fn open(self) -> (Vec<(LoadedItem, Option<u64>)>, u64) {
         let (mut entries, mut remaining) = (self.entries, self.remaining);
         let paged = self.pages.into_iter();
-        for held in paged.flat_map(|page| page.open(self.durable)) {
-            if held.sequence() < self.first {
+        for loaded in paged.flat_map(|page| page.open(self.durable)) {
+            if loaded.sequence() < self.first {
                 remaining -= 1;
             } else {
-                entries.push((held, None));
+                entries.push((loaded, None));
             }
         }
-        entries.sort_by_key(|(held, _)| held.sequence());
+        entries.sort_by_key(|(loaded, _)| loaded.sequence());
         entries.truncate(self.count);
-        for (held, _) in &mut entries {
-            held.item.redelivered |= self.recovered.was_delivered(held.sequence());
+        for (loaded, _) in &mut entries {
+            loaded.item.redelivered |= self.recovered.was_delivered(loaded.sequence());
         }
         (entries, remaining)
     }
@@ -72,12 +72,12 @@ impl Index {
             EntryState::Ready => self.slice_ready(&mut slice),
             EntryState::Unacknowledged => {
                 let (slots, late) = self.unsettled.starting_at(first);
-                slice.add(slots.map(|held| (held.clone(), None)));
-                slice.add(late.map(|held| (held.clone(), None)));
+                slice.add(slots.map(|loaded| (loaded.clone(), None)));
+                slice.add(late.map(|loaded| (loaded.clone(), None)));
             }
             EntryState::Retrying => {
                 let all = self.delayed.iter().flat_map(|all| all.starting_at(first));
-                slice.add(all.map(|(at, held)| (held.clone(), Some(*at))));
+                slice.add(all.map(|(at, loaded)| (loaded.clone(), Some(*at))));
             }
         }
         slice
@@ -87,11 +87,11 @@ impl Index {
         let first = slice.first;
         let mut before = self.requeued.range(..first).count();
         let returned = self.requeued.range(first..);
-        slice.add(returned.map(|(_, held)| (held.clone(), None)));
+        slice.add(returned.map(|(_, loaded)| (loaded.clone(), None)));
         for list in [&self.head, &self.tail] {
-            let at = list.partition_point(|held| held.sequence() < first);
+            let at = list.partition_point(|loaded| loaded.sequence() < first);
             before += at;
-            slice.add(list.range(at..).map(|held| (held.clone(), None)));
+            slice.add(list.range(at..).map(|loaded| (loaded.clone(), None)));
         }
         let is_before = |item: &Item| item.sequence < first;
         before += self.packed_tail_items().take_while(is_before).count();
@@ -102,7 +102,7 @@ impl Index {
         let in_pages: u64 = self.pages.range(..at).map(|page| page.count).sum();
         slice.remaining = self.ready_count - in_pages - before as u64;
         let head = self.head.iter().rev();
-        let mut found = head.take_while(|held| held.sequence() >= first).count() as u64;
+        let mut found = head.take_while(|loaded| loaded.sequence() >= first).count() as u64;
         for page in self.pages.range(at..) {
             if found >= slice.count as u64 {
                 break;
@@ -114,7 +114,7 @@ impl Index {
 
     /// Finds a ready entry at any position.
     pub(crate) fn find_ready(&self, sequence: Sequence) -> Option<Item> {
-        let returned = self.requeued.get(&sequence).map(|held| held.item);
+        let returned = self.requeued.get(&sequence).map(|loaded| loaded.item);
         let before = Sequence(sequence.0.saturating_sub(1));
         let found = returned.or_else(|| self.ready_after(before).next());
         found.filter(|item| item.sequence == sequence)

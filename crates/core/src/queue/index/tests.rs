@@ -132,8 +132,8 @@ fn ranges_of(steps: &[(u64, u64)]) -> Vec<Range> {
 
 fn run(steps: Vec<Step>, page: usize, reach: u64, budget_bytes: u64) -> Result<(), TestCaseError> {
     let scratch = MemoryScratch::shared();
-    let shelf = PageBudget::new(Some(scratch.clone()), budget_bytes);
-    let mut index = Index::new(page, true, Arc::clone(&shelf));
+    let page_budget = PageBudget::new(Some(scratch.clone()), budget_bytes);
+    let mut index = Index::new(page, true, Arc::clone(&page_budget));
     let mut model = Model::default();
     let mut next = 1;
     for step in steps {
@@ -151,10 +151,10 @@ fn run(steps: Vec<Step>, page: usize, reach: u64, budget_bytes: u64) -> Result<(
                 next += 1;
             }
             Step::InsertBetween(sequence, expires_at) => {
-                if let Entry::Vacant(place) = model.entries.entry(sequence) {
+                if let Entry::Vacant(vacant) = model.entries.entry(sequence) {
                     let item = item(sequence, 5, expires_at, true);
                     index.insert(item, Some(message()), reach);
-                    place.insert((item, false));
+                    vacant.insert((item, false));
                     next = next.max(sequence + 1);
                 }
             }
@@ -162,10 +162,10 @@ fn run(steps: Vec<Step>, page: usize, reach: u64, budget_bytes: u64) -> Result<(
                 for at in 0..count {
                     // 67 does not divide the range, so each step gives a different sequence.
                     let sequence = first + (at * apart * 67) % (count * apart);
-                    if let Entry::Vacant(place) = model.entries.entry(sequence) {
+                    if let Entry::Vacant(vacant) = model.entries.entry(sequence) {
                         let item = item(sequence, 5, None, true);
                         index.insert(item, None, reach);
-                        place.insert((item, false));
+                        vacant.insert((item, false));
                         next = next.max(sequence + 1);
                     }
                 }
@@ -231,10 +231,10 @@ fn run(steps: Vec<Step>, page: usize, reach: u64, budget_bytes: u64) -> Result<(
         let expected: Vec<Item> = model.entries.values().map(|(item, _)| *item).collect();
         prop_assert_eq!(items, expected);
         check_ranges(&index, &model)?;
-        prop_assert_eq!(scratch.pages() > 0, shelf.bytes_in_scratch() > 0);
+        prop_assert_eq!(scratch.pages() > 0, page_budget.bytes_in_scratch() > 0);
     }
     drop(index);
-    prop_assert_eq!((scratch.pages(), shelf.bytes_in_memory()), (0, 0));
+    prop_assert_eq!((scratch.pages(), page_budget.bytes_in_memory()), (0, 0));
     Ok(())
 }
 
@@ -337,8 +337,8 @@ fn reloaded(index: &Index) -> Result<Index, TestCaseError> {
         load(match form {
             PageForm::Packed(page) => page.packed(),
             PageForm::Plain(entries) => {
-                let durable = entries.iter().filter(|held| held.item.durable);
-                let stored: Vec<_> = durable.map(|held| held.item.to_stored()).collect();
+                let durable = entries.iter().filter(|loaded| loaded.item.durable);
+                let stored: Vec<_> = durable.map(|loaded| loaded.item.to_stored()).collect();
                 Packed::pack(stored.into_iter())
             }
         });
@@ -386,13 +386,13 @@ proptest! {
 #[test]
 fn entries_inserted_out_of_order_are_packed() {
     let count = 30_000_u64;
-    let shelf = PageBudget::new(None, u64::MAX);
-    let mut index = Index::new(64, true, Arc::clone(&shelf));
+    let page_budget = PageBudget::new(None, u64::MAX);
+    let mut index = Index::new(64, true, Arc::clone(&page_budget));
     // Multiplying by an odd factor permutes the 32-bit numbers.
-    let places = (0..count).map(|at| at.wrapping_mul(0x9e37_79b1) & 0xffff_ffff);
-    let mut model: Vec<u64> = places.clone().map(|at| at << 10).collect();
-    for (at, place) in places.enumerate() {
-        let mut item = item(place << 10, 100, None, true);
+    let positions = (0..count).map(|at| at.wrapping_mul(0x9e37_79b1) & 0xffff_ffff);
+    let mut model: Vec<u64> = positions.clone().map(|at| at << 10).collect();
+    for (at, position) in positions.enumerate() {
+        let mut item = item(position << 10, 100, None, true);
         item.origin.index = at as u64 + 1;
         index.insert(item, None, 0);
     }
@@ -401,7 +401,7 @@ fn entries_inserted_out_of_order_are_packed() {
     let ready: Vec<u64> = index.ready().map(|item| item.sequence.0).collect();
     assert_eq!(ready, model);
     assert!(index.head.len() <= 4 * insertion::HEAD_ENTRIES);
-    assert!(shelf.bytes_in_memory() < 12 * count);
+    assert!(page_budget.bytes_in_memory() < 12 * count);
     for expected in model {
         let (item, _) = index.take_head().unwrap();
         assert_eq!(item.sequence.0, expected);
@@ -418,9 +418,9 @@ fn first_insertions_into_a_page_do_not_unpack_it() {
     }
     let is_open = |page: &&Page| matches!(page.form, PageForm::Plain(_));
     for beside in 1..=8 {
-        let places = (1..90).map(|page| 6400 * page + 1000 - 100 * beside + 50);
-        for place in places {
-            index.insert(item(place, 100, None, true), None, 0);
+        let positions = (1..90).map(|page| 6400 * page + 1000 - 100 * beside + 50);
+        for position in positions {
+            index.insert(item(position, 100, None, true), None, 0);
         }
         index.check_invariants();
         assert_eq!(index.pages.iter().filter(is_open).count(), 0);

@@ -66,21 +66,21 @@ pub(super) fn read(queue: &Name, table: &Table) -> Result<RequestedSettings, Ref
     let arguments = Arguments::new(Object::Queue(queue.clone()), table);
     arguments.check_dead_letter_exchange()?;
     let kind = arguments.queue_type()?;
-    let mut asked = RequestedSettings {
+    let mut requested = RequestedSettings {
         is_quorum: kind == "quorum",
         is_stream: kind == "stream",
         ..RequestedSettings::default()
     };
-    arguments.read_common(&mut asked)?;
+    arguments.read_common(&mut requested)?;
     arguments.check_type(kind)?;
-    if asked.is_stream {
-        arguments.read_stream(&mut asked)?;
+    if requested.is_stream {
+        arguments.read_stream(&mut requested)?;
     }
-    arguments.read_unchecked(&mut asked)?;
-    Ok(asked)
+    arguments.read_unchecked(&mut requested)?;
+    Ok(requested)
 }
 
-impl<'a> Arguments<'a> {
+impl Arguments<'_> {
     /// RabbitMQ checks this argument first, and has a separate error for it.
     fn check_dead_letter_exchange(&self) -> Result<(), Refusal> {
         let argument = "x-dead-letter-exchange";
@@ -109,39 +109,39 @@ impl<'a> Arguments<'a> {
 
     /// Reads the arguments that RabbitMQ checks, in its order. Hints are validated and then
     /// ignored, because they make no difference on one node.
-    fn read_common(&self, asked: &mut RequestedSettings) -> Result<(), Refusal> {
-        asked.expires = self.time("x-expires", 1)?;
-        asked.message_ttl = self.time("x-message-ttl", 0)?;
-        asked.dead_letter_exchange = self.name("x-dead-letter-exchange")?;
-        asked.dead_letter_routing_key = self.dead_letter_routing_key(asked)?;
-        asked.at_least_once = self.one_of(
+    fn read_common(&self, requested: &mut RequestedSettings) -> Result<(), Refusal> {
+        requested.expires = self.time("x-expires", 1)?;
+        requested.message_ttl = self.time("x-message-ttl", 0)?;
+        requested.dead_letter_exchange = self.name("x-dead-letter-exchange")?;
+        requested.dead_letter_routing_key = self.dead_letter_routing_key(requested)?;
+        requested.at_least_once = self.one_of(
             "x-dead-letter-strategy",
             RequestedSettings::strategy,
             "invalid_dlx_strategy",
         )?;
-        asked.length_max = self.number("x-max-length", 0)?;
-        asked.bytes_max = self.number("x-max-length-bytes", 0)?;
-        if asked.is_quorum {
+        requested.length_max = self.number("x-max-length", 0)?;
+        requested.bytes_max = self.number("x-max-length-bytes", 0)?;
+        if requested.is_quorum {
             self.number("x-max-in-memory-length", 0)?;
             self.number("x-max-in-memory-bytes", 0)?;
         }
         let priority_max = self.bounded("x-max-priority", 0, 255, "max_value_exceeded")?;
-        asked.priority_max = priority_max
+        requested.priority_max = priority_max
             .and_then(|priority| u8::try_from(priority).ok())
             .unwrap_or_default();
-        asked.overflow = self.one_of("x-overflow", Overflow::from_name, "invalid_overflow")?;
-        if !asked.is_quorum {
+        requested.overflow = self.one_of("x-overflow", Overflow::from_name, "invalid_overflow")?;
+        if !requested.is_quorum {
             self.check_version()?;
         }
-        asked.single_active_consumer = self.flag("x-single-active-consumer")?;
-        asked.consumer_timeout = self.number("x-consumer-timeout", 0)?;
-        if asked.is_quorum {
+        requested.single_active_consumer = self.flag("x-single-active-consumer")?;
+        requested.consumer_timeout = self.number("x-consumer-timeout", 0)?;
+        if requested.is_quorum {
             self.number("x-consumer-disconnected-timeout", 0)?;
             self.number("x-quorum-initial-group-size", 1)?;
         }
         let known = |text: &[u8]| LOCATORS.contains(&text).then_some(());
         self.one_of("x-queue-leader-locator", known, "invalid_queue_locator_arg")?;
-        if asked.is_quorum {
+        if requested.is_quorum {
             let known = |text: &[u8]| (!text.is_empty()).then_some(());
             let term = "invalid_member_placement_tag_arg";
             self.one_of("x-member-placement-tag", known, term)?;
@@ -150,10 +150,10 @@ impl<'a> Arguments<'a> {
     }
 
     /// The sizes of segments, filters and clusters are checked and have no effect.
-    fn read_stream(&self, asked: &mut RequestedSettings) -> Result<(), Refusal> {
+    fn read_stream(&self, requested: &mut RequestedSettings) -> Result<(), Refusal> {
         let age = |text: &[u8]| milliseconds_of(text).filter(|age| *age > 0);
         let why = "invalid_max_age (use an interval such as 7D; units s m h D M Y)";
-        asked.age_max = self.one_of("x-max-age", age, why)?;
+        requested.age_max = self.one_of("x-max-age", age, why)?;
         self.bounded(
             "x-stream-max-segment-size-bytes",
             0,
@@ -170,10 +170,13 @@ impl<'a> Arguments<'a> {
         Ok(())
     }
 
-    fn dead_letter_routing_key(&self, asked: &RequestedSettings) -> Result<Option<Name>, Refusal> {
+    fn dead_letter_routing_key(
+        &self,
+        requested: &RequestedSettings,
+    ) -> Result<Option<Name>, Refusal> {
         let argument = "x-dead-letter-routing-key";
         let routing_key = self.name(argument)?;
-        if asked.dead_letter_exchange.is_none() && routing_key.is_some() {
+        if requested.dead_letter_exchange.is_none() && routing_key.is_some() {
             return Err(self.invalid(argument, "routing_key_but_no_dlx_defined"));
         }
         Ok(routing_key)
@@ -213,14 +216,14 @@ impl<'a> Arguments<'a> {
     }
 
     /// Reads the arguments that RabbitMQ does not validate or does not know.
-    fn read_unchecked(&self, asked: &mut RequestedSettings) -> Result<(), Refusal> {
-        asked.is_lazy = matches!(self.find("x-queue-mode"), Some(Value::LongString(b"lazy")));
-        asked.delivery_limit = self.extension(
+    fn read_unchecked(&self, requested: &mut RequestedSettings) -> Result<(), Refusal> {
+        requested.is_lazy = matches!(self.find("x-queue-mode"), Some(Value::LongString(b"lazy")));
+        requested.delivery_limit = self.extension(
             "x-delivery-limit",
             |value| i64::try_from(value.as_integer()?).ok(),
             "an integer (negative for no limit)",
         )?;
-        asked.retry_kind = self.extension(
+        requested.retry_kind = self.extension(
             "x-delayed-retry-type",
             |value| {
                 if let Value::LongString(text) = value {
@@ -231,17 +234,17 @@ impl<'a> Arguments<'a> {
             },
             "disabled, all, failed or returned",
         )?;
-        asked.retry_min = self.extension_time("x-delayed-retry-min", 0)?;
+        requested.retry_min = self.extension_time("x-delayed-retry-min", 0)?;
         let max = "x-delayed-retry-max";
-        asked.retry_max = self.extension_time(max, 0)?;
-        if let (Some(min), Some(most)) = (asked.retry_min, asked.retry_max)
+        requested.retry_max = self.extension_time(max, 0)?;
+        if let (Some(min), Some(most)) = (requested.retry_min, requested.retry_max)
             && most < min
         {
             let reason = format!("must be at least x-delayed-retry-min ({min}), got {most}");
             return Err(self.invalid(max, reason));
         }
-        asked.deduplication = self.deduplication()?;
-        asked.group_header = self.extension_header("x-group-header")?;
+        requested.deduplication = self.deduplication()?;
+        requested.group_header = self.extension_header("x-group-header")?;
         Ok(())
     }
 

@@ -23,7 +23,7 @@ const QUORUM: (&str, Value<'static>) = ("x-queue-type", Value::LongString(b"quor
 fn refusal(fields: &[(&str, Value<'_>)]) -> Refusal {
     match read(&Name::from("q"), &table(fields)) {
         Err(refusal) => refusal,
-        Ok(asked) => panic!("{fields:?}: {asked:?}"),
+        Ok(requested) => panic!("{fields:?}: {requested:?}"),
     }
 }
 
@@ -293,8 +293,8 @@ fn shared_arguments_work_on_classic_and_quorum_queues() {
 #[test]
 fn the_delivery_limit_is_off_on_classic_and_20_on_quorum() {
     let limit = |fields: &[_]| {
-        let asked = read(&Name::from("q"), &table(fields)).unwrap();
-        asked.resolve().delivery_limit
+        let requested = read(&Name::from("q"), &table(fields)).unwrap();
+        requested.resolve().delivery_limit
     };
     assert_eq!(limit(&[]), None);
     assert_eq!(limit(&[QUORUM]), Some(20));
@@ -306,12 +306,12 @@ fn the_delivery_limit_is_off_on_classic_and_20_on_quorum() {
 
 #[test]
 fn retries_are_not_delayed_without_a_minimum() {
-    let asked = [
+    let fields = [
         ("x-delayed-retry-type", text("all")),
         ("x-delayed-retry-max", Value::I32(5)),
     ];
-    let asked = read(&Name::from("q"), &table(&asked)).unwrap();
-    assert_eq!(asked.resolve().delayed_retry, DelayedRetry::default());
+    let requested = read(&Name::from("q"), &table(&fields)).unwrap();
+    assert_eq!(requested.resolve().delayed_retry, DelayedRetry::default());
 }
 
 #[test]

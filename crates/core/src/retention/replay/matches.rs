@@ -58,22 +58,27 @@ impl ReplayMatches {
     pub(crate) fn seal_pages(
         &mut self,
         page_entries: usize,
-        shelf: &Arc<PageBudget>,
+        page_budget: &Arc<PageBudget>,
         before: bool,
     ) {
         if self.open.len() >= page_entries {
-            self.seal(page_entries, shelf, before);
+            self.seal(page_entries, page_budget, before);
         }
     }
 
     /// Seals all remaining matches.
-    pub(crate) fn seal(&mut self, page_entries: usize, shelf: &Arc<PageBudget>, before: bool) {
+    pub(crate) fn seal(
+        &mut self,
+        page_entries: usize,
+        page_budget: &Arc<PageBudget>,
+        before: bool,
+    ) {
         let mut pieces = Vec::new();
         let mut stored: Vec<Item> = Vec::new();
         let mut volatile: Vec<Volatile> = Vec::new();
         for (item, content) in std::mem::take(&mut self.open) {
             if let Some(message) = content {
-                pieces.extend(pack(&mut stored, shelf));
+                pieces.extend(pack(&mut stored, page_budget));
                 volatile.push(Volatile {
                     message,
                     extent: item.extent,
@@ -86,10 +91,10 @@ impl ReplayMatches {
             }
             stored.push(item);
             if stored.len() >= page_entries {
-                pieces.extend(pack(&mut stored, shelf));
+                pieces.extend(pack(&mut stored, page_budget));
             }
         }
-        pieces.extend(pack(&mut stored, shelf));
+        pieces.extend(pack(&mut stored, page_budget));
         if !volatile.is_empty() {
             pieces.push(MatchRun::Volatile(volatile));
         }
@@ -111,7 +116,12 @@ impl ReplayMatches {
 
     /// Keeps the first matches, up to `count` messages and `bytes` of bodies. Returns the number
     /// dropped. All matches must be sealed.
-    pub(crate) fn truncate(&mut self, count: u64, bytes: u64, shelf: &Arc<PageBudget>) -> u64 {
+    pub(crate) fn truncate(
+        &mut self,
+        count: u64,
+        bytes: u64,
+        page_budget: &Arc<PageBudget>,
+    ) -> u64 {
         let (mut kept, mut count, mut bytes) = (0, count, bytes);
         let mut fits = |extent: &Extent| {
             let fits = count > 0 && extent.body_bytes <= bytes;
@@ -129,7 +139,9 @@ impl ReplayMatches {
                     let count = first.len() as u64;
                     kept += count;
                     let packed = Packed::pack(first.into_iter());
-                    pieces.extend(packed.map(|packed| MatchRun::Stored(shelf.put(packed), count)));
+                    pieces.extend(
+                        packed.map(|packed| MatchRun::Stored(page_budget.put(packed), count)),
+                    );
                 }
                 MatchRun::Volatile(mut messages) => {
                     let first = messages.iter().take_while(|one| fits(&one.extent)).count();
@@ -151,12 +163,12 @@ impl ReplayMatches {
     }
 }
 
-fn pack(stored: &mut Vec<Item>, shelf: &Arc<PageBudget>) -> Option<MatchRun> {
+fn pack(stored: &mut Vec<Item>, page_budget: &Arc<PageBudget>) -> Option<MatchRun> {
     let count = stored.len() as u64;
     let numbered = (1..).zip(stored.drain(..));
     let packed = Packed::pack(numbered.map(|(sequence, item)| StoredEntry {
         sequence: Sequence(sequence),
         ..item.to_stored()
     }))?;
-    Some(MatchRun::Stored(shelf.put(packed), count))
+    Some(MatchRun::Stored(page_budget.put(packed), count))
 }

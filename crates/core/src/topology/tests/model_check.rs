@@ -234,7 +234,9 @@ fn explained(topology: &Topology, publish: &Publish) -> BTreeSet<QueueId> {
             .iter()
             .position(|name| name.as_bytes() == reach.queue.as_bytes())
     });
-    names.map(|place| QueueId(place.unwrap() as u64)).collect()
+    names
+        .map(|position| QueueId(position.unwrap() as u64))
+        .collect()
 }
 
 fn routed(topology: &Topology, publish: &Publish, scratch: &mut Targets) -> BTreeSet<QueueId> {

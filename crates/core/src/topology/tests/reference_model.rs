@@ -186,9 +186,9 @@ impl ReferenceModel {
         for key in keys {
             seed = XxHash3_64::oneshot_with_seed(seed, key);
         }
-        let place = seed.checked_rem(sorted.len() as u64)?;
+        let position = seed.checked_rem(sorted.len() as u64)?;
         let mut sorted = sorted.into_iter();
-        let found = sorted.nth(usize::try_from(place).unwrap())?;
+        let found = sorted.nth(usize::try_from(position).unwrap())?;
         Some(found.2)
     }
 }
