@@ -7,10 +7,10 @@ use menzil_model::fact::{Origin, Packed, Published, QueueDefinition, Range, Seen
 use menzil_model::{Fact, Name, QueueId, Sequence};
 
 use super::{Queues, Shard};
-use crate::memory::{RemovalCounter, SlotIndex};
+use crate::memory::SlotIndex;
 use crate::mqtt::group_filter;
 use crate::policy::settings_or_warn;
-use crate::queue::{Item, Queue, WindowEntry};
+use crate::queue::{Item, Queue, RemovalCounter, WindowEntry};
 
 impl Shard {
     /// Applies a fact. `index` is the index of its journal record, or 0 if it has no record. During

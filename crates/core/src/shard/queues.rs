@@ -8,8 +8,8 @@ use menzil_model::{Message, QueueId};
 use super::ShardSettings;
 use super::limit::OverLimit;
 use crate::delivery::SettleBatch;
-use crate::memory::{ContentMemory, MessagePool, PageBudget, Releases, SlotIndex, Slots};
-use crate::queue::{Item, Queue};
+use crate::memory::{MessagePool, PageBudget, SlotIndex, Slots};
+use crate::queue::{ContentMemory, Item, Queue, Releases};
 use crate::statistics::Counters;
 
 #[derive(Debug)]

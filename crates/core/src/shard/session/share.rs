@@ -6,12 +6,12 @@ use menzil_model::{Fact, QueueId, Sequence, Table, TableBuilder, Value};
 
 use super::super::{DiscardReason, Shard};
 use crate::api::Context;
-use crate::memory::{RemovalCounter, SlotIndex};
+use crate::memory::SlotIndex;
 use crate::mqtt::{
     DeliveryFlags, GROUP_ARGUMENT, Group, GroupAssignment, Member, Session, name_of_group,
     plain_filter, shared_filter,
 };
-use crate::queue::{Queue, counter_range};
+use crate::queue::{Queue, RemovalCounter, counter_range};
 
 impl Shard {
     /// Creates the missing groups of these subscriptions. Returns the journal index to wait for.

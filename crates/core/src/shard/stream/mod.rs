@@ -16,8 +16,7 @@ use menzil_model::{Fact, Message, QueueId, Sequence};
 
 use super::Shard;
 use crate::api::{Context, Effects, Log};
-use crate::memory::RemovalCounter;
-use crate::queue::{Item, Queue};
+use crate::queue::{Item, Queue, RemovalCounter};
 use crate::stream::{StartOffset, Stream};
 
 pub use request::StreamOutcome;
