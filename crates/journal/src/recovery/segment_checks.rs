@@ -72,6 +72,8 @@ fn id_of(head: &[u8]) -> Option<u64> {
     u64_at(head, 8).filter(|id| SegmentHeader::decode(head, *id).is_some())
 }
 
+const INTERMEDIATE: &str = "-by-its-header";
+
 /// Renames segment files to the names stored in their headers, unless another file rightly has that
 /// name. Two files may have been swapped, so the renames go through intermediate names that a start
 /// ignores.
@@ -97,21 +99,25 @@ pub(crate) fn restore_names<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError>
     }) {
         renames.remove(&original);
     }
-    let intermediate = |name: &str| format!("{name}-by-its-header");
     let renamed = || -> io::Result<()> {
         for (original, id) in &renames {
-            let name = FileName::Segment(*original).to_string();
-            disk.rename(&FileName::Segment(*id).to_string(), &intermediate(&name))?;
+            let name = format!("{}{INTERMEDIATE}", FileName::Segment(*original));
+            disk.rename(&FileName::Segment(*id).to_string(), &name)?;
         }
-        for original in renames.keys() {
-            let name = FileName::Segment(*original).to_string();
-            disk.rename(&intermediate(&name), &name)?;
+        // These include the files of an earlier repair that was interrupted.
+        let names = disk.list()?;
+        for intermediate in &names {
+            if let Some(name) = intermediate.strip_suffix(INTERMEDIATE)
+                && matches!(FileName::parse(name), FileName::Segment(_))
+                && !names.iter().any(|other| other == name)
+            {
+                disk.rename(intermediate, name)?;
+                disk.sync_folder()?;
+            }
         }
-        disk.sync_folder()
+        Ok(())
     };
-    if !renames.is_empty() {
-        renamed().map_err(OpenError::io("restoring segment names"))?;
-    }
+    renamed().map_err(OpenError::io("restoring segment names"))?;
     let line = |(original, id): (&u64, &u64)| {
         let (name, original) = (FileName::Segment(*id), FileName::Segment(*original));
         format!("{name} was renamed to its original name, {original}")

@@ -18,7 +18,7 @@ use crate::damage::{Damage, DamageKind};
 use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
 use crate::format::batch::{self, BatchHeader, Classes};
-use crate::format::names::{FileName, write_atomic};
+use crate::format::names::{FileName, quarantine_name, write_atomic};
 use crate::format::record::{self, DROPPED, FILLER, RecordHeader};
 use crate::format::segment::{self, SegmentHeader};
 use crate::layout::{SECTOR, range, sectors, to_u32, to_usize};
@@ -281,7 +281,7 @@ fn replace<D: Disk>(
         }
     }
     for (start, end) in &changed {
-        let name = format!("quarantine-{id:010}-{start}");
+        let name = quarantine_name(disk, &format!("{id:010}-{start}"))?;
         write_atomic(disk, &name, &[range(old, *start, *end).unwrap_or_default()])?;
         actions.push(format!(
             "bytes {start} to {end} of segment {id} copied to {name}"

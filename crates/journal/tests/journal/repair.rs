@@ -310,3 +310,26 @@ fn a_log_without_its_last_segments_is_refused_until_it_is_repaired() {
     let (_, replayed) = common::open(&disk).unwrap();
     assert_eq!(replayed.payloads(1).len(), 6);
 }
+
+#[test]
+fn a_repair_finishes_the_renames_of_an_interrupted_one() {
+    let (first, second) = ("segment-0000000001", "segment-0000000002");
+    // The two files were swapped. The repair stopped after it had moved one of them, or both.
+    for is_second_moved in [false, true] {
+        let disk = MemoryDisk::new(1);
+        let (journal, _) = common::open(&disk).unwrap();
+        for _ in 0..20 {
+            common::append(&journal, 1, &[7; 10_000]);
+            journal.step().unwrap();
+        }
+        drop(journal);
+        disk.rename(first, &format!("{first}-by-its-header"))
+            .unwrap();
+        let moved = format!("{second}-by-its-header");
+        disk.rename(second, if is_second_moved { &moved } else { first })
+            .unwrap();
+        repair(&disk).unwrap();
+        let (_, replayed) = common::open(&disk).unwrap();
+        assert_eq!(replayed.payloads(1), vec![vec![7; 10_000]; 20]);
+    }
+}
