@@ -1,0 +1,77 @@
+//! The public Rust items of each release still exist. The test is that this program compiles.
+#![expect(deprecated, reason = "renamed items keep their released names")]
+#![expect(unused_imports, reason = "that they resolve is the test")]
+
+// The types that stand for the type parameters in the lists.
+type D = menzil_journal::OsDisk;
+type T = ();
+
+macro_rules! item {
+    ($path:path) => {
+        const _: () = {
+            use $path as _;
+        };
+    };
+}
+
+macro_rules! variants {
+    ($path:path [$($parameter:ident)*] $($name:ident)*) => {
+        const _: () = {
+            use $path as Item;
+            let _ = |item: &Item<$(crate::$parameter),*>| [$(matches!(item, Item::$name { .. })),*];
+        };
+    };
+}
+
+macro_rules! fields {
+    ($path:path [$($parameter:ident)*] $($name:ident)*) => {
+        const _: () = {
+            use $path as Item;
+            let _ = |item: &Item<$(crate::$parameter),*>| { $(let _ = &item.$name;)* };
+        };
+    };
+}
+
+macro_rules! methods {
+    ($path:path [] $($name:ident)*) => {
+        const _: fn() = || {
+            use $path as Item;
+            $(let _ = Item::$name;)*
+        };
+    };
+    ($path:path [$parameter:ident] $($name:ident)*) => {
+        const _: fn() = || {
+            use $path as Item;
+            $(let _ = Item::<crate::$parameter>::$name;)*
+        };
+    };
+}
+
+macro_rules! trait_methods {
+    ($path:path [] $($name:ident)*) => {
+        const _: () = {
+            fn _check<Item: $path>() { $(let _ = Item::$name;)* }
+        };
+    };
+}
+
+macro_rules! trait_types {
+    ($path:path [] $($name:ident)*) => {
+        const _: () = {
+            fn _check<Item: $path>() { $(let _: Item::$name;)* }
+        };
+    };
+}
+
+/// `generic.rs` calls these methods.
+macro_rules! generic {
+    ($path:path [$($parameter:ident)*] $($name:ident)*) => {
+        item!($path);
+    };
+}
+
+mod generic;
+#[rustfmt::skip]
+mod v0_1_0;
+#[rustfmt::skip]
+mod v0_2_0;
