@@ -4,7 +4,8 @@
 use menzil_model::{DeliveryTag, QueueId};
 
 use super::expire::EXPIRED_PER_CALL;
-use super::{Clients, Shard};
+use super::method::NO_METHOD;
+use super::{Clients, Queues, Shard};
 use crate::api::{ChannelKey, Context, Output, Refusal};
 use crate::delivery::{Consumer, ConsumerId, Delivery, Mode, Settlement};
 
@@ -96,32 +97,7 @@ impl Shard {
         for delivery in back {
             self.apply_verdict(cx, &delivery, Settlement::Requeue);
         }
-        self.schedule_channel_queues(key);
-    }
-
-    /// Starts the acknowledgement timeout for a `basic.get`, if the queue has one.
-    pub(super) fn start_get_timer(
-        &mut self,
-        now: u64,
-        key: ChannelKey,
-        (queue, tag): (QueueId, DeliveryTag),
-    ) {
-        let limit = self.queues.by_id.get(&queue);
-        let limit = limit.and_then(|queue| queue.settings.consumer_timeout);
-        let Some(limit) = limit.filter(|limit| *limit > 0) else {
-            return;
-        };
-        let Some(channel) = self.clients.channels.get_mut(&key) else {
-            return;
-        };
-        let gets = channel.get_timeouts.get_or_insert_default();
-        gets.record_delivery(queue, limit, tag, now);
-        if gets.timer.is_none() {
-            gets.timer = gets.deadline().map(|(at, _)| at);
-            self.clients
-                .channel_timers
-                .extend(gets.timer.map(|at| (at, key)));
-        }
+        self.clients.schedule_channel_queues(&mut self.queues, key);
     }
 
     /// Closes a bounded number of channels whose `basic.get` deliveries have timed out, since there
@@ -182,7 +158,28 @@ impl Clients {
         watch.is_armed = watch.timer.is_some();
         self.consumer_timers.extend(watch.timer.map(|at| (at, id)));
     }
-}
 
-/// The class and method number for an error that no method caused.
-const NO_METHOD: (u16, u16) = (0, 0);
+    /// Starts the acknowledgement timeout for a `basic.get`, if the queue has one.
+    pub(super) fn start_get_timer(
+        &mut self,
+        queues: &Queues,
+        now: u64,
+        key: ChannelKey,
+        (queue, tag): (QueueId, DeliveryTag),
+    ) {
+        let limit = queues.by_id.get(&queue);
+        let limit = limit.and_then(|queue| queue.settings.consumer_timeout);
+        let Some(limit) = limit.filter(|limit| *limit > 0) else {
+            return;
+        };
+        let Some(channel) = self.channels.get_mut(&key) else {
+            return;
+        };
+        let gets = channel.get_timeouts.get_or_insert_default();
+        gets.record_delivery(queue, limit, tag, now);
+        if gets.timer.is_none() {
+            gets.timer = gets.deadline().map(|(at, _)| at);
+            self.channel_timers.extend(gets.timer.map(|at| (at, key)));
+        }
+    }
+}

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use menzil_model::fact::{Origin, Packed, Published, QueueDefinition, Range, SeenKey, Why};
-use menzil_model::{Fact, Name, QueueId, Sequence};
+use menzil_model::{Fact, Name, QueueId, Sequence, StorePurpose};
 
-use super::{Queues, Shard};
+use super::{Queues, Shard, auto_delete, deleted_users};
 use crate::memory::SlotIndex;
 use crate::mqtt::group_filter;
 use crate::policy::settings_or_warn;
@@ -26,15 +26,6 @@ impl Shard {
         }
     }
 
-    /// Whether the fact clears the shard's entire state.
-    pub(super) fn is_reset_by(&self, fact: &Fact) -> bool {
-        // A journal repair may have lost the deletion record. A virtual host with another name must
-        // not inherit the old state.
-        let is_other = |name: &Name| !self.name.is_empty() && self.name != *name;
-        matches!(fact, Fact::VirtualHostDeleted)
-            || matches!(fact, Fact::VirtualHostCreated { name } if is_other(name))
-    }
-
     fn reset(&mut self) {
         let is_replicated = self.queues.is_replicated;
         *self = Self::new(self.settings.clone());
@@ -44,7 +35,7 @@ impl Shard {
     pub(super) fn apply_part(&mut self, origin: Origin, fact: Fact) {
         match fact {
             Fact::VirtualHostCreated { ref name } => {
-                if self.is_reset_by(&fact) {
+                if is_reset_by(&self.name, &fact) {
                     self.reset();
                 }
                 self.name = name.clone();
@@ -53,7 +44,7 @@ impl Shard {
             Fact::ExchangeDeclared(exchange) => {
                 self.next_exchange = self.next_exchange.max(exchange.id.0 + 1);
                 let id = exchange.id;
-                self.apply_stores_declared(&exchange);
+                self.queues.apply_stores_declared(&self.settings, &exchange);
                 self.topology.declare_exchange(exchange);
                 if !self.policies.is_empty() {
                     self.refresh_exchange(id);
@@ -65,7 +56,9 @@ impl Shard {
                 }
                 self.topology.delete_exchange(id);
                 self.transiently_bound.remove(&id);
-                self.apply_stores_deleted(id);
+                for purpose in [StorePurpose::Retention, StorePurpose::Delay] {
+                    self.apply_queue_deleted(QueueId::store_of(id, purpose));
+                }
                 self.watch.forget_exchange(id);
             }
             Fact::QueueDeclared(queue) => self.apply_queue_declared(queue),
@@ -90,12 +83,21 @@ impl Shard {
                 key,
                 value,
             } => {
-                self.apply_transient_binding_marker(&section, &key);
-                self.apply_users_deleted(&section, value.as_deref());
+                let marked = auto_delete::marked_exchange(&self.topology, &section, &key);
+                self.transiently_bound.extend(marked);
+                if let Some(number) = deleted_users::number_in(&section, value.as_deref()) {
+                    self.users_deleted_through = number;
+                }
             }
             Fact::Published(published) => self.apply_published(origin, published),
             Fact::Page { queue, entries } | Fact::Copied { queue, entries } => {
-                self.apply_page(origin.index, queue, entries);
+                self.queues.ensure_store_exists(
+                    &self.settings,
+                    &self.topology,
+                    &mut self.sweep,
+                    queue,
+                );
+                self.queues.apply_page(origin.index, queue, entries);
             }
             Fact::Seen { queue, keys } => self.queues.apply_seen(queue, &keys),
             Fact::Identity(identity) => self.forwarded.set_identity(identity),
@@ -134,7 +136,12 @@ impl Shard {
                 self.next_queue = self.next_queue.max(queue);
             }
             Fact::QueueState { queue, next, below } => {
-                self.ensure_store_exists(queue);
+                self.queues.ensure_store_exists(
+                    &self.settings,
+                    &self.topology,
+                    &mut self.sweep,
+                    queue,
+                );
                 if let Some(queue) = self.queues.by_id.get_mut(&queue) {
                     queue.next_sequence = next.0;
                     queue.mark.advance(below, 0);
@@ -227,7 +234,12 @@ impl Shard {
         for (at, entry) in entries.iter().enumerate() {
             let mut item = Item::of(entry, origin, extent);
             if entry.queue.is_store() {
-                self.ensure_store_exists(entry.queue);
+                self.queues.ensure_store_exists(
+                    &self.settings,
+                    &self.topology,
+                    &mut self.sweep,
+                    entry.queue,
+                );
             }
             let Some(queue) = self.queues.by_id.get_mut(&entry.queue) else {
                 self.queues.releases.entry(&item);
@@ -274,33 +286,6 @@ impl Shard {
                 groups.record_insert(item.sequence);
             }
         }
-    }
-
-    fn apply_page(&mut self, index: u64, queue: QueueId, entries: Packed) {
-        self.ensure_store_exists(queue);
-        let Some(queue) = self.queues.by_id.get_mut(&queue) else {
-            return;
-        };
-        if self.queues.is_replicated {
-            queue.moved.record_copy(index);
-        }
-        let summary = entries.summary();
-        if !queue.delays() {
-            queue.record_sequence(summary.last);
-        }
-        if let Some(session) = queue.role.session_mut() {
-            session.ordered_until = session.ordered_until.max(summary.last);
-        }
-        if let Some(stream) = queue.role.stream_mut() {
-            stream.last_entry = summary.last.0.saturating_sub(1);
-            (stream.index, stream.copied_index) = (index, index);
-        }
-        queue.counters.entered += summary.count;
-        if let Some(groups) = &mut queue.groups {
-            let entries = entries.entries();
-            entries.for_each(|entry| groups.record_insert(entry.sequence));
-        }
-        queue.index.load(entries, summary);
     }
 
     fn apply_settled(&mut self, queue: QueueId, ranges: &[Range], why: Why) {
@@ -423,4 +408,39 @@ impl Queues {
         };
         queue.mark.advance(below, index);
     }
+
+    fn apply_page(&mut self, index: u64, queue: QueueId, entries: Packed) {
+        let Some(queue) = self.by_id.get_mut(&queue) else {
+            return;
+        };
+        if self.is_replicated {
+            queue.moved.record_copy(index);
+        }
+        let summary = entries.summary();
+        if !queue.delays() {
+            queue.record_sequence(summary.last);
+        }
+        if let Some(session) = queue.role.session_mut() {
+            session.ordered_until = session.ordered_until.max(summary.last);
+        }
+        if let Some(stream) = queue.role.stream_mut() {
+            stream.last_entry = summary.last.0.saturating_sub(1);
+            (stream.index, stream.copied_index) = (index, index);
+        }
+        queue.counters.entered += summary.count;
+        if let Some(groups) = &mut queue.groups {
+            let entries = entries.entries();
+            entries.for_each(|entry| groups.record_insert(entry.sequence));
+        }
+        queue.index.load(entries, summary);
+    }
+}
+
+/// Whether the fact clears the entire state of the shard whose virtual host is named `current`.
+pub(super) fn is_reset_by(current: &Name, fact: &Fact) -> bool {
+    // A journal repair may have lost the deletion record. A virtual host with another name must
+    // not inherit the old state.
+    let is_other = |name: &Name| !current.is_empty() && current != name;
+    matches!(fact, Fact::VirtualHostDeleted)
+        || matches!(fact, Fact::VirtualHostCreated { name } if is_other(name))
 }

@@ -8,6 +8,7 @@ use menzil_model::{ExchangeId, Fact, Name};
 use super::Shard;
 use super::exchange::DeletedObject;
 use crate::api::Context;
+use crate::topology::Topology;
 
 const SECTION: &str = "exchange-once-bound";
 
@@ -20,16 +21,6 @@ impl Shard {
             && cx.log.has_room(0)
         {
             self.record(cx, fact(source), true);
-        }
-    }
-
-    pub(super) fn apply_transient_binding_marker(&mut self, section: &Name, key: &[Name]) {
-        let id = key.first().and_then(|id| id.to_string().parse().ok());
-        if let Some(id) = id.map(ExchangeId)
-            && section.as_bytes() == SECTION.as_bytes()
-            && self.topology.exchange_by_id(id).is_some()
-        {
-            self.transiently_bound.insert(id);
         }
     }
 
@@ -50,4 +41,15 @@ pub(super) fn fact(exchange: ExchangeId) -> Fact {
         key: vec![Name::cut(exchange.to_string().as_bytes())],
         value: Some("true".into()),
     }
+}
+
+/// Returns the exchange that a catalog entry written by [`fact`] marks, if it exists.
+pub(super) fn marked_exchange(
+    topology: &Topology,
+    section: &Name,
+    key: &[Name],
+) -> Option<ExchangeId> {
+    let id = ExchangeId(key.first()?.to_string().parse().ok()?);
+    (section.as_bytes() == SECTION.as_bytes() && topology.exchange_by_id(id).is_some())
+        .then_some(id)
 }

@@ -362,7 +362,10 @@ impl Shard {
     /// Prepares a clean shutdown: writes the exact delivery marks, so that messages that were never
     /// delivered are not flagged as redelivered after the restart.
     pub fn stop(&mut self, log: &mut dyn Log) {
-        self.finish_all_requeues();
+        // Deferred requeues are completed first, so that their delivery counts are written.
+        for id in self.queues.over_limit.suspended() {
+            self.finish_requeues(id);
+        }
         self.queues.record_pending_dead_letters();
         self.finish(log);
         for id in self.queues.durable_queues() {

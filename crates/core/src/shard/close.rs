@@ -88,7 +88,7 @@ impl Shard {
             return;
         };
         self.clients.parked.retain(|other| *other != key);
-        self.detach_from_replay(&parked);
+        self.replays.detach(&parked);
         for request in parked.queued {
             if !matches!(request, Request::Get { .. }) {
                 self.request(cx, key, request);
@@ -161,7 +161,7 @@ impl Shard {
             self.clients.reply_consumers.remove(&replies.name);
         }
         if let Some(parked) = &channel.blocked {
-            self.detach_from_replay(parked);
+            self.replays.detach(parked);
         }
         let releases = channel.forwards
             || channel.link.as_ref().is_some_and(|link| link.releases)

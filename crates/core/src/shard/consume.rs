@@ -2,7 +2,7 @@
 
 use menzil_model::{Name, QueueId};
 
-use super::Shard;
+use super::{Clients, Queues, Shard};
 use crate::api::{
     ChannelKey, Consume, Context, DIRECT_REPLY_TO, Object, Output, Refusal, Reply, forwarding,
     generated_name,
@@ -34,7 +34,9 @@ impl Shard {
             });
         }
         if queue.as_bytes() == DIRECT_REPLY_TO {
-            return self.consume_replies(cx, key, consume);
+            return self
+                .clients
+                .consume_replies(cx, self.topology_index, key, consume);
         }
         if self.clients.has_reply_consumer(&queue) {
             return Err(Refusal::ReplyQueueConsumer(queue));
@@ -219,19 +221,13 @@ impl Shard {
         }
         cancelled
     }
+}
 
-    /// Sends `basic.cancel` to the consumers of a deleted queue, once the deletion is committed.
-    pub(super) fn send_cancels(&self, cx: &mut Context<'_>, cancelled: Vec<Consumer>) {
-        for consumer in cancelled {
-            let consumer_tag = consumer.tag;
-            let output = Output::Cancelled { consumer_tag };
-            cx.send(consumer.channel, self.topology_index, output);
-        }
-    }
-
+impl Clients {
     pub(super) fn qos(
         &mut self,
         cx: &mut Context<'_>,
+        queues: &mut Queues,
         key: ChannelKey,
         prefetch_size: u32,
         prefetch_count: u16,
@@ -240,18 +236,18 @@ impl Shard {
         if prefetch_size != 0 {
             return Err(Refusal::PrefetchSize(prefetch_size));
         }
-        let Some(channel) = self.clients.channels.get_mut(&key) else {
+        let Some(channel) = self.channels.get_mut(&key) else {
             return Ok(());
         };
         if global {
             channel.prefetch_channel = u64::from(prefetch_count);
-            self.schedule_channel_queues(key);
+            self.schedule_channel_queues(queues, key);
         } else {
             let prefetch = u64::from(prefetch_count);
             let previous = std::mem::replace(&mut channel.prefetch_next, prefetch);
             // No running consumer has a lower limit than `previous`.
             if is_higher(prefetch, previous) {
-                self.raise_prefetch(key, prefetch);
+                self.raise_prefetch(queues, key, prefetch);
             }
         }
         cx.reply(key, false, 0, Reply::QosOk);
@@ -260,20 +256,29 @@ impl Shard {
 
     /// Raises the limits of a channel's running consumers. Celery relies on this to receive more
     /// tasks while it holds some for later.
-    fn raise_prefetch(&mut self, key: ChannelKey, prefetch: u64) {
-        let channel = self.clients.channels.get(&key).into_iter();
+    fn raise_prefetch(&mut self, queues: &mut Queues, key: ChannelKey, prefetch: u64) {
+        let channel = self.channels.get(&key).into_iter();
         for id in channel.flat_map(|channel| channel.consumers.values()) {
-            if let Some(consumer) = self.clients.consumers.get_mut(id)
+            if let Some(consumer) = self.consumers.get_mut(id)
                 && is_higher(prefetch, consumer.prefetch)
             {
                 consumer.prefetch = prefetch;
             }
         }
-        self.schedule_channel_queues(key);
+        self.schedule_channel_queues(queues, key);
     }
 }
 
 /// Compares two prefetch limits, of which 0 means no limit.
 fn is_higher(limit: u64, other: u64) -> bool {
     other != 0 && (limit == 0 || limit > other)
+}
+
+/// Sends `basic.cancel` to the consumers of a deleted queue, once the deletion is committed.
+pub(super) fn send_cancels(cx: &mut Context<'_>, topology_index: u64, cancelled: Vec<Consumer>) {
+    for consumer in cancelled {
+        let consumer_tag = consumer.tag;
+        let output = Output::Cancelled { consumer_tag };
+        cx.send(consumer.channel, topology_index, output);
+    }
 }

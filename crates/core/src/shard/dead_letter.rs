@@ -118,6 +118,78 @@ impl DeadLetterState {
         self.moves = self.moves.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(message.total_bytes());
     }
+
+    /// Resets the budget for a new call into the shard.
+    pub(super) fn reset_budget(&mut self) {
+        self.moves = MOVES_PER_CALL;
+        self.bytes = MOVED_BYTES_PER_CALL;
+    }
+
+    /// Schedules the queue's remaining work for the next call.
+    pub(super) fn resume_in_next_call(&mut self, id: QueueId) {
+        if !self.unfinished.contains(&id) {
+            self.unfinished.push(id);
+        }
+    }
+
+    /// Makes `source` retry its refused messages when the queue `by` has room for `weight` bytes.
+    pub(super) fn wait_for_capacity(&mut self, by: QueueId, source: QueueId, weight: u64) {
+        let waiting = &mut self.waiting;
+        let is_known = waiting
+            .iter()
+            .any(|one| (one.by, one.source) == (by, source));
+        if waiting.len() < WAITING_MAX && !is_known {
+            waiting.push(BlockedSource { by, source, weight });
+        }
+    }
+
+    /// If the queue has room now, wakes the source queues whose messages it refused.
+    pub(super) fn wake_blocked_sources(&mut self, queues: &mut Queues, id: QueueId) {
+        let queue = queues.by_id.get(&id);
+        let fits = |bytes| queue.is_none_or(|queue| !queue.would_exceed_limit(1, bytes));
+        let woken = (self.waiting).extract_if(.., |one| one.by == id && fits(one.weight));
+        let woken: Vec<QueueId> = woken.map(|one| one.source).collect();
+        for source in woken {
+            let Some(queue) = queues.by_id.get_mut(&source) else {
+                continue;
+            };
+            if let Some(dying) = queue.pending_dead_letters.as_deref_mut() {
+                dying.wake(id);
+            }
+            if let Some(overdue) = queue.overdue.as_deref_mut() {
+                overdue.wake(id);
+            }
+            queues.schedule_queue(source);
+        }
+    }
+
+    /// Whether any source queue waits for room in a queue that refused its messages.
+    pub(super) fn has_blocked_sources(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Counts one dead-letter copy as written or dropped, and sends the nack after the last one.
+    fn complete_refused_copy(
+        &mut self,
+        cx: &mut Context<'_>,
+        queues: &mut Queues,
+        verdict: Option<u64>,
+        index: u64,
+    ) {
+        let Some(id) = verdict else {
+            return;
+        };
+        let Some(held) = self.held_nacks.get_mut(&id) else {
+            return;
+        };
+        held.after = held.after.max(index);
+        held.copies_left = held.copies_left.saturating_sub(1);
+        if held.copies_left == 0
+            && let Some(held) = self.held_nacks.remove(&id)
+        {
+            queues.confirm(cx, held.channel, Some(held.sequence), held.after, false);
+        }
+    }
 }
 
 /// The result of routing a dead letter.
@@ -139,13 +211,6 @@ enum MoveResult {
 }
 
 impl Shard {
-    /// Resets the work budgets for a new call into the shard.
-    pub(super) fn reset_call_budgets(&mut self) {
-        self.queues.over_limit.reset_budget();
-        self.dead_letter_state.moves = MOVES_PER_CALL;
-        self.dead_letter_state.bytes = MOVED_BYTES_PER_CALL;
-    }
-
     /// Resumes the queues that the previous call left unfinished.
     pub(super) fn resume_moves(&mut self, cx: &mut Context<'_>) {
         for queue in std::mem::take(&mut self.dead_letter_state.unfinished) {
@@ -154,27 +219,14 @@ impl Shard {
         }
     }
 
-    /// Schedules the queue's remaining work for the next call.
-    pub(super) fn resume_in_next_call(&mut self, id: QueueId) {
-        if !self.dead_letter_state.unfinished.contains(&id) {
-            self.dead_letter_state.unfinished.push(id);
-        }
-    }
-
     /// Moves the dead letters that can be moved now. Returns true if the queue must be processed
     /// again.
-    pub(super) fn process_dead_letters(
+    pub(super) fn move_dead_letters(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
         place: SlotIndex,
     ) -> bool {
-        let has_moved = self.move_dead_letters(cx, id, place);
-        self.queues.record_waiting_dead_letters(id, place);
-        has_moved
-    }
-
-    fn move_dead_letters(&mut self, cx: &mut Context<'_>, id: QueueId, place: SlotIndex) -> bool {
         let mut moved = self.queues.dead_letter_overflow(id, place);
         if let Some(dying) = self.queues.pending_dead_letters_mut(id, place) {
             dying.read_completed();
@@ -191,7 +243,7 @@ impl Shard {
                 return moved;
             };
             if !self.dead_letter_state.has_budget() {
-                self.resume_in_next_call(id);
+                self.dead_letter_state.resume_in_next_call(id);
                 return false;
             }
             match queue.index.dead_letter_content(attempt.sequence) {
@@ -218,7 +270,11 @@ impl Shard {
                             for by in by {
                                 let weight =
                                     self.queues.by_id.get(&by).map(|by| by.weight_of(&message));
-                                self.wait_for_capacity(by, id, weight.unwrap_or_default());
+                                self.dead_letter_state.wait_for_capacity(
+                                    by,
+                                    id,
+                                    weight.unwrap_or_default(),
+                                );
                             }
                         }
                     }
@@ -226,43 +282,6 @@ impl Shard {
                 }
             }
         }
-    }
-
-    /// Makes `source` retry its refused messages when the queue `by` has room for `weight` bytes.
-    pub(super) fn wait_for_capacity(&mut self, by: QueueId, source: QueueId, weight: u64) {
-        let waiting = &mut self.dead_letter_state.waiting;
-        let is_known = waiting
-            .iter()
-            .any(|one| (one.by, one.source) == (by, source));
-        if waiting.len() < WAITING_MAX && !is_known {
-            waiting.push(BlockedSource { by, source, weight });
-        }
-    }
-
-    /// If the queue has room now, wakes the source queues whose messages it refused.
-    pub(super) fn wake_blocked_sources(&mut self, id: QueueId) {
-        let queue = self.queues.by_id.get(&id);
-        let fits = |bytes| queue.is_none_or(|queue| !queue.would_exceed_limit(1, bytes));
-        let woken =
-            (self.dead_letter_state.waiting).extract_if(.., |one| one.by == id && fits(one.weight));
-        let woken: Vec<QueueId> = woken.map(|one| one.source).collect();
-        for source in woken {
-            let Some(queue) = self.queues.by_id.get_mut(&source) else {
-                continue;
-            };
-            if let Some(dying) = queue.pending_dead_letters.as_deref_mut() {
-                dying.wake(id);
-            }
-            if let Some(overdue) = queue.overdue.as_deref_mut() {
-                overdue.wake(id);
-            }
-            self.queues.schedule_queue(source);
-        }
-    }
-
-    /// Whether any source queue waits for room in a queue that refused its messages.
-    pub(super) fn has_blocked_sources(&self) -> bool {
-        !self.dead_letter_state.waiting.is_empty()
     }
 
     /// Dead-letters one entry.
@@ -433,25 +452,8 @@ impl Shard {
         };
         self.dead_letter_state.held_nacks.insert(id, held);
         self.schedule_refused_copies(by, (message, false), Some(id));
-        self.complete_refused_copy(cx, Some(id), 0);
-    }
-
-    /// Counts one dead-letter copy as written or dropped, and sends the nack after the last one.
-    fn complete_refused_copy(&mut self, cx: &mut Context<'_>, verdict: Option<u64>, index: u64) {
-        let Some(id) = verdict else {
-            return;
-        };
-        let Some(held) = self.dead_letter_state.held_nacks.get_mut(&id) else {
-            return;
-        };
-        held.after = held.after.max(index);
-        held.copies_left = held.copies_left.saturating_sub(1);
-        if held.copies_left == 0
-            && let Some(held) = self.dead_letter_state.held_nacks.remove(&id)
-        {
-            self.queues
-                .confirm(cx, held.channel, Some(held.sequence), held.after, false);
-        }
+        self.dead_letter_state
+            .complete_refused_copy(cx, &mut self.queues, Some(id), 0);
     }
 
     /// Dead-letters one refused publish. Returns false if there is none or the budget is used up.
@@ -465,7 +467,8 @@ impl Shard {
         self.dead_letter_state.refused_bytes -= refused.message.total_bytes();
         self.dead_letter_state.spend(&refused.message);
         let index = self.dead_letter_refused_copy(cx, &refused);
-        self.complete_refused_copy(cx, refused.nack_id, index);
+        self.dead_letter_state
+            .complete_refused_copy(cx, &mut self.queues, refused.nack_id, index);
         true
     }
 
@@ -559,7 +562,7 @@ impl Shard {
         let death = Death {
             queue: &queue.definition.name,
             reason,
-            now: self.to_wall_clock(cx.now),
+            now: self.settings.to_wall_clock(cx.now),
             exchange,
             routing_key: routing_key.as_ref(),
             trusts_client_headers: self.settings.dead_letter_counts_client_headers,
@@ -597,6 +600,10 @@ impl Shard {
         held.targets.extend_from_slice(targets.stores());
         let atomic = is_atomic(&definition.arguments);
         DeadLetterRoute::Queues { held, atomic }
+    }
+
+    pub(super) fn resume_in_next_call(&mut self, id: QueueId) {
+        self.dead_letter_state.resume_in_next_call(id);
     }
 }
 
@@ -658,7 +665,7 @@ impl Queues {
     }
 
     /// Records, once per entry, which dead letters could not be moved immediately.
-    fn record_waiting_dead_letters(&mut self, id: QueueId, place: SlotIndex) {
+    pub(super) fn record_waiting_dead_letters(&mut self, id: QueueId, place: SlotIndex) {
         let queue = self.by_id.at_mut(place, id);
         if let Some(queue) = queue
             && let Some(dying) = queue.pending_dead_letters.as_deref_mut()

@@ -7,9 +7,11 @@
 use menzil_model::fact::{Destination, ExchangeDefinition, PolicyDefinition};
 use menzil_model::{ExchangeId, Map, Name, QueueId, Set, Table};
 
-use super::exchange::{binding_between, check_new_exchange, check_same_exchange, definition_of};
+use super::exchange::{
+    binding_between, check_new_exchange, check_same_exchange, definition_of, exchange_pair,
+};
 use super::queue::{check_new_queue, check_same_queue, new_definition};
-use super::{Shard, VirtualHostOptions};
+use super::{Queues, Shard, VirtualHostOptions};
 use crate::api::{
     Context, Effects, ExchangeBind, ExchangeDeclare, Log, Object, QueueBind, QueueDeclare, Refusal,
 };
@@ -129,18 +131,26 @@ impl Shard {
                     {
                         *count += 1;
                     }
-                    self.check_policy_room(new_policies)
+                    check_policy_room(&self.policies, new_policies)
                 }
-                Definition::Exchange(declare) => self.plan_exchange(&mut planned, number, declare),
+                Definition::Exchange(declare) => {
+                    plan_exchange(&self.topology, &mut planned, number, declare)
+                }
                 Definition::Queue(declare) => {
                     let before = planned_queues.insert(&declare.queue, declare);
-                    self.plan_queue(&mut planned, number, (declare, before))
+                    plan_queue(
+                        &self.topology,
+                        &self.queues,
+                        &mut planned,
+                        number,
+                        (declare, before),
+                    )
                 }
                 Definition::ExchangeBinding(bind) => {
-                    let target = self.find_planned(&planned, &bind.destination);
+                    let target = find_planned(&self.topology, &planned, &bind.destination);
                     target.and_then(|target| {
                         let to = Destination::Exchange(target.id);
-                        let source = self.find_planned(&planned, &bind.source)?;
+                        let source = find_planned(&self.topology, &planned, &bind.source)?;
                         check_replay_arguments(&policies, source, &bind.arguments)?;
                         check_binding(source, to, bind.routing_key.as_bytes(), &bind.arguments)
                     })
@@ -151,7 +161,7 @@ impl Shard {
                     match queue {
                         None => Err(Refusal::NotFound(Object::Queue(bind.queue.clone()))),
                         Some(id) => {
-                            let source = self.find_planned(&planned, &bind.exchange);
+                            let source = find_planned(&self.topology, &planned, &bind.exchange);
                             let (to, key) = (Destination::Queue(id), bind.routing_key.as_bytes());
                             source.and_then(|source| {
                                 check_replay_arguments(&policies, source, &bind.arguments)?;
@@ -225,13 +235,17 @@ impl Shard {
             }
             Definition::Queue(declare) => topology.queue(declare.queue.as_bytes()).is_some(),
             Definition::ExchangeBinding(bind) => {
-                self.exchange_pair(bind).is_ok_and(|[source, destination]| {
+                exchange_pair(&self.topology, bind).is_ok_and(|[source, destination]| {
                     topology.has_binding(&binding_between(source, destination, bind).0)
                 })
             }
             Definition::QueueBinding(bind) => topology
                 .queue(bind.queue.as_bytes())
-                .and_then(|id| self.binding_of(bind, (id, bind.queue.clone())).ok())
+                .and_then(|id| {
+                    self.queues
+                        .binding_of(&self.topology, bind, (id, bind.queue.clone()))
+                        .ok()
+                })
                 .is_some_and(|(binding, ..)| topology.has_binding(&binding)),
         }
     }
@@ -250,7 +264,7 @@ impl Shard {
             return Ok(index != before);
         }
         let mut cx = Context { now, log, effects };
-        let bindings = self.binding_count_with_replays();
+        let bindings = self.replays.binding_count(&self.topology);
         let is_new = match definition {
             Definition::Policy(_) => false,
             Definition::Exchange(declare) => {
@@ -271,95 +285,92 @@ impl Shard {
                 is_new
             }
             Definition::ExchangeBinding(bind) => {
-                let [source, destination] = self.exchange_pair(bind)?;
+                let [source, destination] = exchange_pair(&self.topology, bind)?;
                 let bound = binding_between(source, destination, bind);
                 self.record_bound(&mut cx, bound, Requester::without_client())?;
-                self.binding_count_with_replays() > bindings
+                self.replays.binding_count(&self.topology) > bindings
             }
             Definition::QueueBinding(bind) => {
                 let name = bind.queue.clone();
                 let Some(id) = self.topology.queue(name.as_bytes()) else {
                     return Err(Refusal::NotFound(Object::Queue(name)));
                 };
-                let (binding, _, durable) = self.binding_of(bind, (id, name))?;
+                let (binding, _, durable) =
+                    self.queues.binding_of(&self.topology, bind, (id, name))?;
                 self.record_bound(&mut cx, (binding, durable), Requester::without_client())?;
-                self.binding_count_with_replays() > bindings
+                self.replays.binding_count(&self.topology) > bindings
             }
         };
         self.process_pending(&mut cx);
         Ok(is_new)
     }
+}
 
-    /// Counts the existing bindings plus those whose replay is still running.
-    fn binding_count_with_replays(&self) -> usize {
-        self.topology.binding_count() + self.replays.len()
+fn plan_exchange(
+    topology: &Topology,
+    planned: &mut Topology,
+    number: usize,
+    declare: &ExchangeDeclare,
+) -> Result<(), Refusal> {
+    let name = declare.exchange.as_bytes();
+    let there = topology.exchange(name);
+    if let Some(current) = there.or_else(|| planned.exchange(name)) {
+        return check_same_exchange(current, declare);
     }
+    let kind = check_new_exchange(declare)?;
+    let id = ExchangeId(number as u64);
+    planned.declare_exchange(definition_of(id, kind, declare));
+    Ok(())
+}
 
-    fn plan_exchange(
-        &self,
-        planned: &mut Topology,
-        number: usize,
-        declare: &ExchangeDeclare,
-    ) -> Result<(), Refusal> {
-        let name = declare.exchange.as_bytes();
-        let there = self.topology.exchange(name);
-        if let Some(current) = there.or_else(|| planned.exchange(name)) {
-            return check_same_exchange(current, declare);
+fn plan_queue(
+    topology: &Topology,
+    queues: &Queues,
+    planned: &mut Topology,
+    number: usize,
+    (declare, before): (&QueueDeclare, Option<&QueueDeclare>),
+) -> Result<(), Refusal> {
+    let id = topology.queue(declare.queue.as_bytes());
+    if let Some(queue) = id.and_then(|id| queues.by_id.get(&id)) {
+        if queue.owner.is_some() {
+            return Err(Refusal::Locked(declare.queue.clone()));
         }
-        let kind = check_new_exchange(declare)?;
-        let id = ExchangeId(number as u64);
-        planned.declare_exchange(definition_of(id, kind, declare));
-        Ok(())
+        return check_same_queue(&queue.definition, declare);
     }
+    check_new_queue(declare)?;
+    let id = QueueId(number as u64);
+    if let Some(before) = before {
+        return check_same_queue(&new_definition(id, before), declare);
+    }
+    planned.declare_queue_name(declare.queue.clone(), id);
+    Ok(())
+}
 
-    fn plan_queue(
-        &self,
-        planned: &mut Topology,
-        number: usize,
-        (declare, before): (&QueueDeclare, Option<&QueueDeclare>),
-    ) -> Result<(), Refusal> {
-        let id = self.topology.queue(declare.queue.as_bytes());
-        if let Some(queue) = id.and_then(|id| self.queues.by_id.get(&id)) {
-            if queue.owner.is_some() {
-                return Err(Refusal::Locked(declare.queue.clone()));
-            }
-            return check_same_queue(&queue.definition, declare);
-        }
-        check_new_queue(declare)?;
-        let id = QueueId(number as u64);
-        if let Some(before) = before {
-            return check_same_queue(&new_definition(id, before), declare);
-        }
-        planned.declare_queue_name(declare.queue.clone(), id);
-        Ok(())
+fn find_planned<'a>(
+    topology: &'a Topology,
+    planned: &'a Topology,
+    name: &Name,
+) -> Result<&'a ExchangeDefinition, Refusal> {
+    if name.is_empty() {
+        return Err(Refusal::DefaultExchange);
     }
+    let there = topology.exchange(name.as_bytes());
+    there
+        .or_else(|| planned.exchange(name.as_bytes()))
+        .ok_or_else(|| Refusal::NotFound(Object::Exchange(name.clone())))
+}
 
-    fn find_planned<'a>(
-        &'a self,
-        planned: &'a Topology,
-        name: &Name,
-    ) -> Result<&'a ExchangeDefinition, Refusal> {
-        if name.is_empty() {
-            return Err(Refusal::DefaultExchange);
-        }
-        let there = self.topology.exchange(name.as_bytes());
-        there
-            .or_else(|| planned.exchange(name.as_bytes()))
-            .ok_or_else(|| Refusal::NotFound(Object::Exchange(name.clone())))
+fn check_policy_room(policies: &Policies, added: [usize; 2]) -> Result<(), Refusal> {
+    let counts = [policies.count(false), policies.count(true)];
+    if counts
+        .iter()
+        .zip(added)
+        .any(|(count, added)| count + added > POLICIES_MAX)
+    {
+        return Err(Refusal::LimitReached {
+            what: "policies",
+            limit: POLICIES_MAX as u64,
+        });
     }
-
-    fn check_policy_room(&self, added: [usize; 2]) -> Result<(), Refusal> {
-        let counts = [self.policies.count(false), self.policies.count(true)];
-        if counts
-            .iter()
-            .zip(added)
-            .any(|(count, added)| count + added > POLICIES_MAX)
-        {
-            return Err(Refusal::LimitReached {
-                what: "policies",
-                limit: POLICIES_MAX as u64,
-            });
-        }
-        Ok(())
-    }
+    Ok(())
 }

@@ -6,12 +6,16 @@
 use std::sync::Arc;
 
 use menzil_model::fact::{Entries, ExchangeDefinition, Origin, Why};
-use menzil_model::{Name, QueueId, Sequence, StorePurpose};
+use menzil_model::{Message, Name, QueueId, Sequence, StorePurpose};
 
 use super::due::settled;
-use super::{Queues, Shard};
+use super::{Queues, Shard, ShardSettings};
 use crate::api::{Context, Effects, Log};
 use crate::queue::{Item, Queue, Role, time_of};
+use crate::topology::Topology;
+
+/// The maximum number of refused or unroutable delayed messages kept for reporting.
+const UNROUTABLE_DELAYED_MAX: usize = 128;
 
 /// A delayed message that waits in an exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,24 +70,40 @@ impl Queue {
     }
 }
 
-impl Shard {
-    /// Creates the delay store of an exchange that supports delayed messages.
-    pub(super) fn apply_delays_declared(&mut self, exchange: &ExchangeDefinition) {
-        let id = QueueId::store_of(exchange.id, StorePurpose::Delay);
-        if exchange.delays() && !self.queues.by_id.contains_key(&id) {
-            let (entries, shelf) = (
-                self.settings.index_page_entries,
-                Arc::clone(&self.queues.page_budget),
-            );
-            let queue = Queue::delay_store(exchange, entries, shelf);
-            self.queues.add_queue(queue);
+/// The state of delayed delivery. The messages themselves are in the exchanges' delay stores.
+#[derive(Debug, Default)]
+pub(super) struct Delays {
+    /// Unroutable or refused delayed messages, kept for reporting.
+    unroutable: Vec<UnroutableDelayed>,
+}
+
+impl Delays {
+    /// Keeps a due message that was unroutable or refused for reporting, unless the sample is full.
+    pub(super) fn sample(
+        &mut self,
+        queues: &Queues,
+        store: QueueId,
+        item: Item,
+        message: &Message,
+        refused: bool,
+    ) {
+        if self.unroutable.len() < UNROUTABLE_DELAYED_MAX {
+            self.unroutable.push(UnroutableDelayed {
+                exchange: queues.exchange_of_store(store),
+                routing_key: Name::cut(message.routing_key()),
+                due_at: time_of(item.sequence),
+                body_bytes: item.extent.body_bytes,
+                refused,
+            });
         }
     }
+}
 
+impl Shard {
     /// Takes a bounded sample of the delayed messages that were unroutable or refused since the
     /// last call.
     pub fn take_unroutable_delayed(&mut self) -> Vec<UnroutableDelayed> {
-        std::mem::take(&mut self.unroutable_delayed)
+        std::mem::take(&mut self.delays.unroutable)
     }
 
     /// Returns the statistics of each delay store, sorted by exchange name.
@@ -102,12 +122,6 @@ impl Shard {
         all
     }
 
-    fn delay_store(&self, exchange: &[u8]) -> Option<(QueueId, &Queue)> {
-        let exchange = self.topology.exchange(exchange)?;
-        let id = QueueId::store_of(exchange.id, StorePurpose::Delay);
-        Some((id, self.queues.by_id.get(&id)?))
-    }
-
     /// Lists up to `count` delayed messages with a sequence above `after`, in order of due time.
     /// Returns `None` if the exchange has no delay store.
     pub fn list_delays(
@@ -116,7 +130,7 @@ impl Shard {
         after: Sequence,
         count: usize,
     ) -> Option<Vec<Delay>> {
-        let (_, queue) = self.delay_store(exchange)?;
+        let (_, queue) = self.queues.delay_store(&self.topology, exchange)?;
         let delay = |item: &Item, refused| Delay {
             id: item.sequence,
             due_at: time_of(item.sequence),
@@ -148,7 +162,7 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> bool {
         let mut cx = Context { now, log, effects };
-        let Some((id, queue)) = self.delay_store(exchange) else {
+        let Some((id, queue)) = self.queues.delay_store(&self.topology, exchange) else {
             return false;
         };
         if !queue.index.has(number) {
@@ -176,6 +190,26 @@ impl Queues {
     pub(super) fn exchange_of_store(&self, id: QueueId) -> Name {
         let queue = self.by_id.get(&id);
         queue.map_or_else(Name::empty, |queue| queue.definition.name.clone())
+    }
+
+    /// Creates the delay store of an exchange that supports delayed messages.
+    pub(super) fn apply_delays_declared(
+        &mut self,
+        settings: &ShardSettings,
+        exchange: &ExchangeDefinition,
+    ) {
+        let id = QueueId::store_of(exchange.id, StorePurpose::Delay);
+        if exchange.delays() && !self.by_id.contains_key(&id) {
+            let (entries, shelf) = (settings.index_page_entries, Arc::clone(&self.page_budget));
+            let queue = Queue::delay_store(exchange, entries, shelf);
+            self.add_queue(queue);
+        }
+    }
+
+    fn delay_store(&self, topology: &Topology, exchange: &[u8]) -> Option<(QueueId, &Queue)> {
+        let exchange = topology.exchange(exchange)?;
+        let id = QueueId::store_of(exchange.id, StorePurpose::Delay);
+        Some((id, self.by_id.get(&id)?))
     }
 }
 

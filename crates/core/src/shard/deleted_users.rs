@@ -27,13 +27,6 @@ impl Shard {
     ) {
         self.record(&mut Context { now, log, effects }, fact(number), true);
     }
-
-    pub(super) fn apply_users_deleted(&mut self, section: &Name, value: Option<&[u8]>) {
-        let number = value.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-        if let Some(number) = number.filter(|_| section.as_bytes() == SECTION.as_bytes()) {
-            self.users_deleted_through = number;
-        }
-    }
 }
 
 pub(super) fn fact(number: u64) -> Fact {
@@ -42,4 +35,10 @@ pub(super) fn fact(number: u64) -> Fact {
         key: Vec::new(),
         value: Some(number.to_string().into()),
     }
+}
+
+/// Returns the number in a catalog entry written by [`fact`], or `None` for any other entry.
+pub(super) fn number_in(section: &Name, value: Option<&[u8]>) -> Option<u64> {
+    let digits = value.filter(|_| section.as_bytes() == SECTION.as_bytes())?;
+    str::from_utf8(digits).ok()?.parse().ok()
 }

@@ -6,7 +6,7 @@ use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
 use super::requeue::delivered_properties;
 use super::watch::Watch;
-use super::{Clients, Connection, Shard};
+use super::{Clients, Connection, Queues, Shard, ShardSettings};
 use crate::api::forwarding::SYNC_PERIOD;
 use crate::api::{ChannelKey, Context, Delivering, DeliveryContent, credit_bytes};
 use crate::delivery::{Channel, Consumer, ConsumerId, ConsumerRef, Delivery};
@@ -216,6 +216,14 @@ impl<'a> DeliveryTarget<'a> {
     }
 }
 
+/// The parts of a shard that deliver messages to consumers. Its methods record no facts.
+pub(super) struct Dispatcher<'a> {
+    pub(super) queues: &'a mut Queues,
+    pub(super) clients: &'a mut Clients,
+    pub(super) watch: &'a mut Watch,
+    pub(super) settings: &'a ShardSettings,
+}
+
 impl Shard {
     /// Delivers until the queue is empty, no consumer has capacity, or the head is not in memory.
     pub(super) fn dispatch(&mut self, cx: &mut Context<'_>, id: QueueId, place: SlotIndex) {
@@ -223,7 +231,7 @@ impl Shard {
             return;
         }
         loop {
-            match self.dispatch_ready(cx, id, place) {
+            match self.dispatcher().dispatch_ready(cx, id, place) {
                 DispatchStop::End => return,
                 DispatchStop::Grouped => return self.dispatch_grouped(cx, id, place),
                 DispatchStop::Expired => {
@@ -235,23 +243,79 @@ impl Shard {
                 DispatchStop::Fetch { waits } => {
                     self.queues.fetch_next_messages(cx, id);
                     if waits {
-                        return self.reserve_for_head(id, place);
+                        return self.clients.reserve_for_head(&self.queues, id, place);
                     }
                 }
             }
         }
     }
 
-    /// Reserves capacity for the next consumer while the head's message is read from disk.
-    fn reserve_for_head(&mut self, id: QueueId, place: SlotIndex) {
-        if let Some(queue) = self.queues.by_id.at(place, id)
-            && let Some((head, ContentState::Loading)) = queue.index.next()
-            && let Some((_, taker, _)) = self.clients.consumer_lookup().find(queue)
-        {
-            self.reserve_for_consumer(taker, head.extent.total_bytes);
+    /// Takes the entry `which`, or else the head, from the queue, after advancing the delivery mark
+    /// in the journal. Returns the entry, the journal index that its delivery must wait for, and
+    /// its message if the entry no longer holds it.
+    pub(super) fn take_for_delivery(
+        &mut self,
+        cx: &mut Context<'_>,
+        (id, place): (QueueId, SlotIndex),
+        which: Option<(Sequence, Group)>,
+    ) -> Option<(Item, u64, Option<Arc<Message>>)> {
+        let queue = self.queues.by_id.at_mut(place, id)?;
+        let item = match which {
+            None => queue.index.head().copied(),
+            Some((sequence, _)) => queue.index.entry(sequence).map(|(item, ..)| item),
+        };
+        let (sequence, durable) = item.map(|item| (item.sequence, item.durable))?;
+        if durable && queue.mark.due(sequence).is_some() {
+            self.advance_delivery_mark(cx, id, sequence);
+        }
+        let queue = self.queues.by_id.at_mut(place, id)?;
+        let (item, content) = match which {
+            None => queue.index.take_head()?,
+            Some(_) => queue.index.take_for_delivery(sequence)?,
+        };
+        if let (Some((_, group)), Some(groups)) = (which, &mut queue.groups) {
+            groups.record_delivery(sequence, group, None);
+        }
+        queue.count_delivery(&item, &mut self.queues.counters);
+        Some((item, queue.delivered(&item), content))
+    }
+
+    /// Advances the queue's delivery mark in the journal when the reserved range runs low.
+    pub(super) fn advance_delivery_mark(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        sequence: Sequence,
+    ) {
+        let Some(queue) = self.queues.by_id.get_mut(&id) else {
+            return;
+        };
+        // Consumers that keep up must not wait for a sync before each of their first messages.
+        if !queue.consumers.is_unused() && queue.index.ready_count() <= 1 {
+            queue.mark.reserve_max(sequence);
+        }
+        if let Some(below) = queue.mark.due(sequence) {
+            self.record(cx, Fact::Delivering { queue: id, below }, true);
         }
     }
 
+    #[inline]
+    pub(super) fn dispatcher(&mut self) -> Dispatcher<'_> {
+        Dispatcher {
+            queues: &mut self.queues,
+            clients: &mut self.clients,
+            watch: &mut self.watch,
+            settings: &self.settings,
+        }
+    }
+
+    pub(super) fn track_unacked(&mut self, now: u64, taker: ConsumerRef, delivery: Delivery) {
+        self.clients
+            .track_unacked(&mut self.queues, now, taker, delivery);
+    }
+}
+
+impl Dispatcher<'_> {
     /// Delivers entries and returns the reason for stopping. For consecutive deliveries to a
     /// queue's only consumer, the consumer, channel and connection are looked up once.
     fn dispatch_ready(
@@ -309,7 +373,7 @@ impl Shard {
             let mut outcome = DeliveryContext {
                 counters: &mut self.queues.counters,
                 unarmed: &mut self.clients.pending_ack_timers,
-                watch: &mut self.watch,
+                watch: self.watch,
                 settled: SettleContext {
                     releases: &mut self.queues.releases,
                     pool: &mut self.queues.pool,
@@ -358,7 +422,7 @@ impl Shard {
         let mut outcome = DeliveryContext {
             counters: &mut self.queues.counters,
             unarmed: &mut self.clients.pending_ack_timers,
-            watch: &mut self.watch,
+            watch: self.watch,
             settled: SettleContext {
                 releases: &mut self.queues.releases,
                 pool: &mut self.queues.pool,
@@ -367,73 +431,6 @@ impl Shard {
         };
         receiver.send_delivery(cx, (queue, place), &mut outcome, taken);
         true
-    }
-
-    /// Registers a delivery as unacknowledged by its consumer.
-    pub(super) fn track_unacked(&mut self, now: u64, taker: ConsumerRef, delivery: Delivery) {
-        let Some(consumer) = self.clients.consumers.at_mut(taker.slot, taker.consumer) else {
-            return;
-        };
-        let is_unarmed = consumer.record_delivery(delivery.tag, now);
-        let (place, key) = (consumer.channel_slot, consumer.channel);
-        if is_unarmed {
-            self.clients.pending_ack_timers.push(taker.consumer);
-            self.queues
-                .schedule_queue_at(delivery.queue, delivery.queue_slot);
-        }
-        if let Some(channel) = self.clients.channels.at_mut(place, key) {
-            channel.consumer_unacked += 1;
-            channel.deliveries.insert(delivery);
-        }
-    }
-
-    /// Takes the entry `which`, or else the head, from the queue, after advancing the delivery mark
-    /// in the journal. Returns the entry, the journal index that its delivery must wait for, and
-    /// its message if the entry no longer holds it.
-    pub(super) fn take_for_delivery(
-        &mut self,
-        cx: &mut Context<'_>,
-        (id, place): (QueueId, SlotIndex),
-        which: Option<(Sequence, Group)>,
-    ) -> Option<(Item, u64, Option<Arc<Message>>)> {
-        let queue = self.queues.by_id.at_mut(place, id)?;
-        let item = match which {
-            None => queue.index.head().copied(),
-            Some((sequence, _)) => queue.index.entry(sequence).map(|(item, ..)| item),
-        };
-        let (sequence, durable) = item.map(|item| (item.sequence, item.durable))?;
-        if durable && queue.mark.due(sequence).is_some() {
-            self.advance_delivery_mark(cx, id, sequence);
-        }
-        let queue = self.queues.by_id.at_mut(place, id)?;
-        let (item, content) = match which {
-            None => queue.index.take_head()?,
-            Some(_) => queue.index.take_for_delivery(sequence)?,
-        };
-        if let (Some((_, group)), Some(groups)) = (which, &mut queue.groups) {
-            groups.record_delivery(sequence, group, None);
-        }
-        queue.count_delivery(&item, &mut self.queues.counters);
-        Some((item, queue.delivered(&item), content))
-    }
-
-    /// Advances the queue's delivery mark in the journal when the reserved range runs low.
-    pub(super) fn advance_delivery_mark(
-        &mut self,
-        cx: &mut Context<'_>,
-        id: QueueId,
-        sequence: Sequence,
-    ) {
-        let Some(queue) = self.queues.by_id.get_mut(&id) else {
-            return;
-        };
-        // Consumers that keep up must not wait for a sync before each of their first messages.
-        if !queue.consumers.is_unused() && queue.index.ready_count() <= 1 {
-            queue.mark.reserve_max(sequence);
-        }
-        if let Some(below) = queue.mark.due(sequence) {
-            self.record(cx, Fact::Delivering { queue: id, below }, true);
-        }
     }
 }
 
@@ -455,6 +452,39 @@ impl Clients {
     pub(super) fn charge_credit(&mut self, connection: ConnectionId, message: &Message) {
         if let Some(connection) = self.connections.get_mut(&connection) {
             connection.spend(credit_bytes(message));
+        }
+    }
+
+    /// Reserves capacity for the next consumer while the head's message is read from disk.
+    fn reserve_for_head(&mut self, queues: &Queues, id: QueueId, place: SlotIndex) {
+        if let Some(queue) = queues.by_id.at(place, id)
+            && let Some((head, ContentState::Loading)) = queue.index.next()
+            && let Some((_, taker, _)) = self.consumer_lookup().find(queue)
+        {
+            self.reserve_for_consumer(queues, taker, head.extent.total_bytes);
+        }
+    }
+
+    /// Registers a delivery as unacknowledged by its consumer.
+    pub(super) fn track_unacked(
+        &mut self,
+        queues: &mut Queues,
+        now: u64,
+        taker: ConsumerRef,
+        delivery: Delivery,
+    ) {
+        let Some(consumer) = self.consumers.at_mut(taker.slot, taker.consumer) else {
+            return;
+        };
+        let is_unarmed = consumer.record_delivery(delivery.tag, now);
+        let (place, key) = (consumer.channel_slot, consumer.channel);
+        if is_unarmed {
+            self.pending_ack_timers.push(taker.consumer);
+            queues.schedule_queue_at(delivery.queue, delivery.queue_slot);
+        }
+        if let Some(channel) = self.channels.at_mut(place, key) {
+            channel.consumer_unacked += 1;
+            channel.deliveries.insert(delivery);
         }
     }
 }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use menzil_model::fact::{Entry, Published, Range, Ranges, Why};
 use menzil_model::{Fact, Message, Name, QueueId, Sequence};
 
-use super::delays::UnroutableDelayed;
+use super::dead_letter::DeadLetterState;
 use super::publish::{Admission, Pending, extent_of};
 use super::reroute::moved_properties;
 use super::route::is_atomic;
@@ -44,9 +44,6 @@ const RETRY_AFTER: u64 = 1000;
 
 /// The maximum size of a message's notes.
 const NOTES_BYTES_MAX: usize = u16::MAX as usize;
-
-/// The maximum number of refused or unroutable delayed messages kept for reporting.
-const UNROUTABLE_DELAYED_MAX: usize = 128;
 
 /// The remaining budget for routing due messages in one call.
 struct SendBudget {
@@ -175,7 +172,8 @@ impl Shard {
                     }
                 }
                 SendResult::Refused(left) => {
-                    self.mark_overdue(cx, id, sequence, &left);
+                    self.queues
+                        .mark_overdue(cx, &mut self.dead_letter_state, id, sequence, &left);
                     if left.contains(&by) {
                         self.queues.postpone_overdue(cx, id, by);
                     }
@@ -228,37 +226,22 @@ impl Shard {
                 SendResult::Removed => {}
                 SendResult::Refused(left) => {
                     if Notes::of(&message).pending_queues().next().is_none() {
-                        self.count_refused(id, item, &message);
+                        self.queues.counters.delays_refused += 1;
+                        self.delays.sample(&self.queues, id, item, &message, true);
                     }
-                    self.mark_overdue(cx, id, item.sequence, &left);
+                    self.queues.mark_overdue(
+                        cx,
+                        &mut self.dead_letter_state,
+                        id,
+                        item.sequence,
+                        &left,
+                    );
                 }
                 SendResult::DiskFull => {
                     self.queues.wait_for_disk(cx, id);
                     return;
                 }
             }
-        }
-    }
-
-    /// Moves a refused message out of the ready entries, so that it does not block later ones.
-    fn mark_overdue(
-        &mut self,
-        cx: &Context<'_>,
-        id: QueueId,
-        sequence: Sequence,
-        left: &[QueueId],
-    ) {
-        let Some(queue) = self.queues.by_id.get_mut(&id) else {
-            return;
-        };
-        if !queue.index.is_unacked(sequence) {
-            queue.index.take_for_dead_letter(&[single_range(sequence)]);
-        }
-        queue.index.evict_dead_letter(sequence);
-        let overdue = queue.overdue.get_or_insert_default();
-        overdue.set(sequence, left, cx.now + RETRY_AFTER);
-        for by in left {
-            self.wait_for_capacity(*by, id, 0);
         }
     }
 
@@ -417,7 +400,7 @@ impl Shard {
         // A message that some queues accepted is not unroutable: its remaining queues were deleted.
         if Notes::of(message).pending_queues().next().is_none() {
             self.queues.counters.unroutable_delayed += 1;
-            self.sample_unroutable_delayed(id, item, message, false);
+            self.delays.sample(&self.queues, id, item, message, false);
             let exchange = self.queues.exchange_of_store(id);
             self.record_unroutable_delayed(cx.now, &exchange, message);
             let source = super::DiscardSource::Exchange(exchange);
@@ -425,29 +408,6 @@ impl Shard {
         }
         let settled = settled(id, item.sequence, Why::Acknowledged);
         self.record_lazy(cx.log, settled, item.durable);
-    }
-
-    fn count_refused(&mut self, id: QueueId, item: Item, message: &Message) {
-        self.queues.counters.delays_refused += 1;
-        self.sample_unroutable_delayed(id, item, message, true);
-    }
-
-    fn sample_unroutable_delayed(
-        &mut self,
-        id: QueueId,
-        item: Item,
-        message: &Message,
-        refused: bool,
-    ) {
-        if self.unroutable_delayed.len() < UNROUTABLE_DELAYED_MAX {
-            self.unroutable_delayed.push(UnroutableDelayed {
-                exchange: self.queues.exchange_of_store(id),
-                routing_key: Name::cut(message.routing_key()),
-                due_at: time_of(item.sequence),
-                body_bytes: item.extent.body_bytes,
-                refused,
-            });
-        }
     }
 }
 
@@ -542,6 +502,29 @@ impl Queues {
             keys: None,
         };
         (Fact::Published(published), durable)
+    }
+
+    /// Moves a refused message out of the ready entries, so that it does not block later ones.
+    fn mark_overdue(
+        &mut self,
+        cx: &Context<'_>,
+        dead_letter_state: &mut DeadLetterState,
+        id: QueueId,
+        sequence: Sequence,
+        left: &[QueueId],
+    ) {
+        let Some(queue) = self.by_id.get_mut(&id) else {
+            return;
+        };
+        if !queue.index.is_unacked(sequence) {
+            queue.index.take_for_dead_letter(&[single_range(sequence)]);
+        }
+        queue.index.evict_dead_letter(sequence);
+        let overdue = queue.overdue.get_or_insert_default();
+        overdue.set(sequence, left, cx.now + RETRY_AFTER);
+        for by in left {
+            dead_letter_state.wait_for_capacity(*by, id, 0);
+        }
     }
 }
 

@@ -1,11 +1,13 @@
 //! The effective settings of an exchange or queue, and the origin of each value.
 
 use bytes::Bytes;
+use menzil_model::fact::QueueDefinition;
 use menzil_model::{Name, Value};
 
 use super::Shard;
 use crate::api::Object;
-use crate::policy::{EffectiveValue, ObjectKind, argument_of};
+use crate::policy::{EffectiveValue, ObjectKind, Policies, argument_of};
+use crate::topology::Topology;
 
 /// An object's settings after its arguments and policies are merged.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,64 +94,72 @@ impl Shard {
     /// Returns the effective settings of an exchange or queue, or `None` if it does not exist.
     pub fn effective(&self, object: &Object) -> Option<Effective> {
         let mut settings = match object {
-            Object::Queue(name) => self.effective_of_queue(name)?,
-            Object::Exchange(name) => self.effective_of_exchange(name)?,
+            Object::Queue(name) => {
+                let queue = self.queues.by_id.get(&self.queue_id(name.as_bytes())?)?;
+                effective_of_queue(&self.policies, name, &queue.definition)
+            }
+            Object::Exchange(name) => effective_of_exchange(&self.policies, &self.topology, name)?,
         };
         settings.sort_by(|a, b| a.key.cmp(&b.key));
         Some(Effective { settings })
     }
+}
 
-    fn effective_of_queue(&self, name: &Name) -> Option<Vec<Setting>> {
-        let id = self.queue_id(name.as_bytes())?;
-        let definition = &self.queues.by_id.get(&id)?.definition;
-        let subject = ObjectKind::of_queue(definition);
-        let given = self.policies.effective_values(subject, name.as_bytes());
-        let wins = |given: &EffectiveValue<'_>| {
-            let argument = definition.arguments.find(&argument_of(given.key.name));
-            !argument.is_some_and(|own| given.key.keeps_argument(own, given.value, subject))
-        };
-        let policies: Vec<EffectiveValue<'_>> = given.into_iter().filter(wins).collect();
-        let of_arguments = definition.arguments.fields().filter_map(|(name, value)| {
-            let key = name.strip_prefix(b"x-")?;
-            let beaten = policies
-                .iter()
-                .any(|given| given.key.name.as_bytes() == key);
-            (!beaten).then(|| Setting::of_argument(key, value))
-        });
-        let of_policies = policies.iter().copied().map(Setting::of_policy);
-        Some(of_arguments.chain(of_policies).collect())
-    }
+fn effective_of_queue(
+    policies: &Policies,
+    name: &Name,
+    definition: &QueueDefinition,
+) -> Vec<Setting> {
+    let subject = ObjectKind::of_queue(definition);
+    let given = policies.effective_values(subject, name.as_bytes());
+    let wins = |given: &EffectiveValue<'_>| {
+        let argument = definition.arguments.find(&argument_of(given.key.name));
+        !argument.is_some_and(|own| given.key.keeps_argument(own, given.value, subject))
+    };
+    let policies: Vec<EffectiveValue<'_>> = given.into_iter().filter(wins).collect();
+    let of_arguments = definition.arguments.fields().filter_map(|(name, value)| {
+        let key = name.strip_prefix(b"x-")?;
+        let beaten = policies
+            .iter()
+            .any(|given| given.key.name.as_bytes() == key);
+        (!beaten).then(|| Setting::of_argument(key, value))
+    });
+    let of_policies = policies.iter().copied().map(Setting::of_policy);
+    of_arguments.chain(of_policies).collect()
+}
 
-    fn effective_of_exchange(&self, name: &Name) -> Option<Vec<Setting>> {
-        let arguments = &self.topology.exchange(name.as_bytes())?.arguments;
-        let mut given = if name.is_empty() {
-            Vec::new()
-        } else {
-            self.policies
-                .effective_values(ObjectKind::Exchange, name.as_bytes())
-        };
-        given.retain(|given| {
-            given.key.exchange_argument().is_some_and(|argument| {
-                let own = arguments.find(argument.as_bytes());
-                let keeps = |own| {
-                    let subject = ObjectKind::Exchange;
-                    given.key.keeps_argument(own, given.value, subject)
-                };
-                !own.is_some_and(keeps)
-            })
-        });
-        let is_beaten = |name: &[u8]| {
-            let arguments = given.iter().map(|given| given.key.exchange_argument());
-            let mut arguments = arguments.flatten();
-            arguments.any(|argument| argument.as_bytes() == name)
-        };
-        let own = arguments.fields().filter(|(name, _)| !is_beaten(name));
-        let own = own.map(|(name, value)| {
-            let key = name.strip_prefix(b"x-").unwrap_or(name);
-            Setting::of_argument(key, value)
-        });
-        let mut settings: Vec<Setting> = own.collect();
-        settings.extend(given.iter().copied().map(Setting::of_policy));
-        Some(settings)
-    }
+fn effective_of_exchange(
+    policies: &Policies,
+    topology: &Topology,
+    name: &Name,
+) -> Option<Vec<Setting>> {
+    let arguments = &topology.exchange(name.as_bytes())?.arguments;
+    let mut given = if name.is_empty() {
+        Vec::new()
+    } else {
+        policies.effective_values(ObjectKind::Exchange, name.as_bytes())
+    };
+    given.retain(|given| {
+        given.key.exchange_argument().is_some_and(|argument| {
+            let own = arguments.find(argument.as_bytes());
+            let keeps = |own| {
+                let subject = ObjectKind::Exchange;
+                given.key.keeps_argument(own, given.value, subject)
+            };
+            !own.is_some_and(keeps)
+        })
+    });
+    let is_beaten = |name: &[u8]| {
+        let arguments = given.iter().map(|given| given.key.exchange_argument());
+        let mut arguments = arguments.flatten();
+        arguments.any(|argument| argument.as_bytes() == name)
+    };
+    let own = arguments.fields().filter(|(name, _)| !is_beaten(name));
+    let own = own.map(|(name, value)| {
+        let key = name.strip_prefix(b"x-").unwrap_or(name);
+        Setting::of_argument(key, value)
+    });
+    let mut settings: Vec<Setting> = own.collect();
+    settings.extend(given.iter().copied().map(Setting::of_policy));
+    Some(settings)
 }

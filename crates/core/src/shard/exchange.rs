@@ -4,6 +4,7 @@ use menzil_model::fact::{Binding, Destination, ExchangeDefinition, ExchangeKind}
 use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Set, Table, Value};
 
 use super::Shard;
+use super::replay::replay_from;
 use super::watch::EVENT_EXCHANGE;
 use crate::api::{ChannelKey, Context, ExchangeBind, ExchangeDeclare, Log, Object, Refusal, Reply};
 use crate::arguments::{
@@ -13,7 +14,7 @@ use crate::arguments::{
 use crate::headers::check_delayed;
 use crate::retention::{Requester, Retention};
 use crate::statistics::Counters;
-use crate::topology::{EMPTY_MATCHES_ANY, check_binding, check_exchange, is_broker_only};
+use crate::topology::{EMPTY_MATCHES_ANY, Topology, check_binding, check_exchange, is_broker_only};
 
 /// Exchange types of RabbitMQ or its common plugins that this broker does not support.
 const UNSUPPORTED_KINDS: [&str; 2] = ["x-jms-topic", "x-message-deduplication"];
@@ -164,28 +165,13 @@ impl Shard {
         Ok(())
     }
 
-    pub(super) fn exchange_pair(
-        &self,
-        bind: &ExchangeBind,
-    ) -> Result<[&ExchangeDefinition; 2], Refusal> {
-        if bind.source.is_empty() || bind.destination.is_empty() {
-            return Err(Refusal::DefaultExchange);
-        }
-        let find = |name: &Name| {
-            self.topology
-                .exchange(name.as_bytes())
-                .ok_or_else(|| Refusal::NotFound(Object::Exchange(name.clone())))
-        };
-        Ok([find(&bind.source)?, find(&bind.destination)?])
-    }
-
     pub(super) fn bind_exchange(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
         bind: &ExchangeBind,
     ) -> Result<(), Refusal> {
-        let [source, destination] = self.exchange_pair(bind)?;
+        let [source, destination] = exchange_pair(&self.topology, bind)?;
         if is_broker_only(&destination.name) {
             return Err(Refusal::InternalExchange(destination.name.clone()));
         }
@@ -207,7 +193,7 @@ impl Shard {
         key: ChannelKey,
         bind: &ExchangeBind,
     ) -> Result<(), Refusal> {
-        match self.exchange_pair(bind) {
+        match exchange_pair(&self.topology, bind) {
             Err(refusal @ Refusal::DefaultExchange) => return Err(refusal),
             Err(_) => {}
             Ok([source, destination]) => {
@@ -235,7 +221,7 @@ impl Shard {
             // A policy that enables retention may not have been applied to this exchange yet.
             self.refresh_exchange(binding.source);
         }
-        let from = self.replay_from(&binding, cx.now)?;
+        let from = replay_from(&self.topology, &self.settings, &binding, cx.now)?;
         if !self.topology.has_binding(&binding) {
             ensure_disk_space(cx, durable, &binding.arguments)?;
             self.watch.routing_changes.0 += 1;
@@ -485,4 +471,19 @@ pub(super) fn check_same_exchange(
         &declare.arguments,
         &current.arguments,
     )
+}
+
+pub(super) fn exchange_pair<'a>(
+    topology: &'a Topology,
+    bind: &ExchangeBind,
+) -> Result<[&'a ExchangeDefinition; 2], Refusal> {
+    if bind.source.is_empty() || bind.destination.is_empty() {
+        return Err(Refusal::DefaultExchange);
+    }
+    let find = |name: &Name| {
+        topology
+            .exchange(name.as_bytes())
+            .ok_or_else(|| Refusal::NotFound(Object::Exchange(name.clone())))
+    };
+    Ok([find(&bind.source)?, find(&bind.destination)?])
 }

@@ -3,7 +3,7 @@
 use menzil_model::fact::Why;
 use menzil_model::{Fact, QueueId};
 
-use super::{Queues, Shard};
+use super::{Queues, Shard, ShardSettings};
 use crate::api::{Context, Effects, Log};
 use crate::delivery::ranges_of;
 use crate::headers::Reason;
@@ -29,7 +29,7 @@ impl Shard {
             || self.topology.has_pending_cleanup()
             || !self.queues.grown.is_empty()
             || !self.streams.unfinished.is_empty()
-            || self.has_replay_to_advance()
+            || self.replays.can_advance()
             || self.is_applying_policies()
         {
             return Some(0);
@@ -56,11 +56,6 @@ impl Shard {
     /// Sets [`crate::ShardSettings::clock_lead_ms`], which is known only after recovery.
     pub fn set_clock_lead(&mut self, lead_ms: u64) {
         self.settings.clock_lead_ms = lead_ms;
-    }
-
-    /// Converts the shard's time to the wall-clock time that clients see.
-    pub(super) fn to_wall_clock(&self, at: u64) -> u64 {
-        at.saturating_sub(self.settings.clock_lead_ms)
     }
 
     /// Runs a bounded amount of the work that is due. [`Shard::deadline`] reports whether more
@@ -159,6 +154,17 @@ impl Shard {
             log.append_lazy(&fact);
         }
         self.apply(0, fact);
+    }
+
+    pub(super) fn to_wall_clock(&self, at: u64) -> u64 {
+        self.settings.to_wall_clock(at)
+    }
+}
+
+impl ShardSettings {
+    /// Converts the shard's time to the wall-clock time that clients see.
+    pub(super) fn to_wall_clock(&self, at: u64) -> u64 {
+        at.saturating_sub(self.clock_lead_ms)
     }
 }
 

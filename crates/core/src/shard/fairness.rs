@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use super::{Clients, Queues, Shard};
 use crate::api::{ChannelKey, Context, DELIVERY_OVERHEAD_BYTES};
-use crate::delivery::{Consumer, ConsumerRef};
+use crate::delivery::{BlockedOn, Consumer, ConsumerRef};
 
 /// Capacity reserved for a queue while its next messages are read from disk.
 #[derive(Clone, Copy, Debug)]
@@ -45,58 +45,9 @@ impl Shard {
         self.queues
             .schedule_in_order(service_order(self.clients.consumers_of_connection(id)));
         self.touch_subscriptions(id);
-        self.resume_connection(cx, id);
-    }
-
-    /// Schedules every queue that the channel consumes from, the least recently served first.
-    pub(super) fn schedule_channel_queues(&mut self, key: ChannelKey) {
-        self.queues
-            .schedule_in_order(service_order(self.clients.consumers_of_channel(key)));
-    }
-
-    /// Reserves capacity for a consumer whose next message, of `next_bytes`, is being read from
-    /// disk.
-    pub(super) fn reserve_for_consumer(&mut self, recipient: ConsumerRef, next_bytes: u64) {
-        let Some(consumer) = self
-            .clients
-            .consumers
-            .at(recipient.slot, recipient.consumer)
-        else {
-            return;
-        };
-        let (id, key) = (consumer.queue, consumer.channel);
-        if self.reserve_credit(id, key, next_bytes)
-            && let Some(channel) = self.clients.channels.get_mut(&key)
-            && channel.prefetch_channel != 0
-        {
-            channel.reserved.push(id);
-        }
-    }
-
-    /// Reserves credit for one read of the queue. Returns false if the queue already has a
-    /// reservation, or no other queue competes for the connection.
-    pub(super) fn reserve_credit(&mut self, id: QueueId, key: ChannelKey, next_bytes: u64) -> bool {
-        let is_shared =
-            (self.clients.consumers_of_connection(key.connection)).any(|one| one.queue != id);
-        if !is_shared || self.clients.reservations.contains_key(&id) {
-            return false;
-        }
-        let connection = self.clients.connections.get_mut(&key.connection);
-        let (Some(connection), Some(queue)) = (connection, self.queues.by_id.get(&id)) else {
-            return false;
-        };
-        let index = &queue.index;
-        let ready_bytes = index.ready_total_bytes() + index.ready_count() * DELIVERY_OVERHEAD_BYTES;
-        let credit_bytes = (self.queues.content.read_batch_bytes().min(ready_bytes))
-            .min(u64::try_from(connection.credit).unwrap_or(0))
-            .max(next_bytes + DELIVERY_OVERHEAD_BYTES);
-        connection.spend(credit_bytes);
-        let reservation = Reservation {
-            channel: key,
-            credit_bytes,
-        };
-        self.clients.reservations.insert(id, reservation);
-        true
+        self.resume(cx, |key, waiting| {
+            key.connection == id && matches!(waiting, BlockedOn::Get { .. })
+        });
     }
 
     /// After a disk read, lets the queue use its reservation and releases the rest to other queues.
@@ -126,7 +77,7 @@ impl Shard {
         }
         self.resume_parked(cx, id);
         if was_full {
-            self.schedule_channel_queues(key);
+            self.clients.schedule_channel_queues(&mut self.queues, key);
         }
         if let Some(connection) = self.clients.connections.get_mut(&key.connection) {
             let unused = std::mem::replace(&mut connection.credit, rest);
@@ -163,6 +114,62 @@ impl Clients {
                 channel,
             })
         })
+    }
+
+    /// Schedules every queue that the channel consumes from, the least recently served first.
+    pub(super) fn schedule_channel_queues(&self, queues: &mut Queues, key: ChannelKey) {
+        queues.schedule_in_order(service_order(self.consumers_of_channel(key)));
+    }
+
+    /// Reserves capacity for a consumer whose next message, of `next_bytes`, is being read from
+    /// disk.
+    pub(super) fn reserve_for_consumer(
+        &mut self,
+        queues: &Queues,
+        recipient: ConsumerRef,
+        next_bytes: u64,
+    ) {
+        let Some(consumer) = self.consumers.at(recipient.slot, recipient.consumer) else {
+            return;
+        };
+        let (id, key) = (consumer.queue, consumer.channel);
+        if self.reserve_credit(queues, id, key, next_bytes)
+            && let Some(channel) = self.channels.get_mut(&key)
+            && channel.prefetch_channel != 0
+        {
+            channel.reserved.push(id);
+        }
+    }
+
+    /// Reserves credit for one read of the queue. Returns false if the queue already has a
+    /// reservation, or no other queue competes for the connection.
+    pub(super) fn reserve_credit(
+        &mut self,
+        queues: &Queues,
+        id: QueueId,
+        key: ChannelKey,
+        next_bytes: u64,
+    ) -> bool {
+        let is_shared = (self.consumers_of_connection(key.connection)).any(|one| one.queue != id);
+        if !is_shared || self.reservations.contains_key(&id) {
+            return false;
+        }
+        let connection = self.connections.get_mut(&key.connection);
+        let (Some(connection), Some(queue)) = (connection, queues.by_id.get(&id)) else {
+            return false;
+        };
+        let index = &queue.index;
+        let ready_bytes = index.ready_total_bytes() + index.ready_count() * DELIVERY_OVERHEAD_BYTES;
+        let credit_bytes = (queues.content.read_batch_bytes().min(ready_bytes))
+            .min(u64::try_from(connection.credit).unwrap_or(0))
+            .max(next_bytes + DELIVERY_OVERHEAD_BYTES);
+        connection.spend(credit_bytes);
+        let reservation = Reservation {
+            channel: key,
+            credit_bytes,
+        };
+        self.reservations.insert(id, reservation);
+        true
     }
 }
 

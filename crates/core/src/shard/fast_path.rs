@@ -10,7 +10,7 @@ use std::sync::Arc;
 use menzil_model::fact::{Chunks, Entries, Entry, Extent, Origin, PublishedRef};
 use menzil_model::{DeliveryTag, Message, QueueId, Sequence};
 
-use super::deliver::ConsumerLookup;
+use super::deliver::{ConsumerLookup, Dispatcher};
 use super::{Queues, Shard};
 use crate::api::{
     Body, ChannelKey, Context, DELIVERY_OVERHEAD_BYTES, Delivering, DeliveryContent, PublishRef,
@@ -115,7 +115,9 @@ impl Shard {
         let Some(route) = open.route.take() else {
             return false;
         };
-        let is_published = self.publish_fast(cx, key, publish, &route, confirm);
+        let is_published = self
+            .dispatcher()
+            .publish_fast(cx, key, publish, &route, confirm);
         self.queues.counters.published += u64::from(is_published);
         if let Some(open) = self.clients.channels.at_mut(place, key) {
             if is_published {
@@ -130,7 +132,9 @@ impl Shard {
         }
         is_published
     }
+}
 
+impl Dispatcher<'_> {
     /// Publishes an unmodified message to queues that cannot refuse it. Returns false, without
     /// publishing, if the message needs the admission checks of the slow path.
     #[inline]
@@ -310,7 +314,8 @@ impl Shard {
             sequence: entry.sequence,
             consumer: Some(recipient),
         };
-        self.track_unacked(now, recipient, delivery);
+        self.clients
+            .track_unacked(self.queues, now, recipient, delivery);
     }
 }
 

@@ -7,6 +7,8 @@
 use menzil_model::fact::{Chunks, Origin};
 use menzil_model::{Fact, QueueId};
 
+use super::apply::is_reset_by;
+use super::policy::objects_per_call;
 use super::{Queues, Shard};
 use crate::api::Log;
 
@@ -36,7 +38,12 @@ impl Shard {
                 retain_message(log, origin.index, published.extent.chunks, count);
             }
         } else if let Fact::Copied { queue, entries } | Fact::Page { queue, entries } = &fact {
-            self.ensure_store_exists(*queue);
+            self.queues.ensure_store_exists(
+                &self.settings,
+                &self.topology,
+                &mut self.sweep,
+                *queue,
+            );
             if self.queues.by_id.contains_key(queue) {
                 entries.needs(&mut |first, count| log.retain_run(first, count));
             }
@@ -48,7 +55,7 @@ impl Shard {
             retain_message(log, earlier.unwrap_or(origin.index), kept.extent.chunks, 1);
         } else if let Fact::Returned { queue, .. } | Fact::Dying { queue, .. } = &fact {
             self.queues.compact(*queue);
-        } else if self.is_reset_by(&fact) {
+        } else if is_reset_by(&self.name, &fact) {
             self.needs(&mut |first, count, _| log.release_run(first, count));
             while self.finish_following(log) {}
             self.apply_part(origin, fact);
@@ -62,7 +69,8 @@ impl Shard {
     /// housekeeping. Call it after each run of [`Shard::follow`], and again while it returns true.
     pub fn finish_following(&mut self, log: &mut dyn Log) -> bool {
         self.topology.run_cleanup();
-        self.follow_policies();
+        // The time is 0 because `start` sets the time since which each queue is unused.
+        self.refresh_objects(0, objects_per_call(&self.policies));
         // `start` processes every queue, so a follower need not track which ones changed.
         self.queues.scheduled_queues.clear();
         self.take_discards();

@@ -53,13 +53,13 @@ impl Shard {
             .get(&id)
             .is_some_and(|queue| queue.index.head().is_some());
         if !has_head {
-            self.answer_empty(cx, key, id);
+            self.clients.answer_empty(cx, &mut self.queues, key, id);
             return;
         }
         // An expired head that cannot be dead-lettered yet must not be delivered.
         match self.queues.expiry_blocked(cx.now, id) {
             Some(true) => {
-                self.answer_empty(cx, key, id);
+                self.clients.answer_empty(cx, &mut self.queues, key, id);
                 return;
             }
             Some(false) => {
@@ -86,7 +86,7 @@ impl Shard {
         let which = if is_grouped {
             match self.find_unheld_entry(cx, id, place) {
                 GroupSearch::Nothing => {
-                    self.answer_empty(cx, key, id);
+                    self.clients.answer_empty(cx, &mut self.queues, key, id);
                     return;
                 }
                 GroupSearch::Pending => {
@@ -104,7 +104,8 @@ impl Shard {
                 .at(place, id)
                 .and_then(|queue| queue.index.next());
             if let Some((head, ContentState::Loading)) = head {
-                self.reserve_credit(id, key, head.extent.total_bytes);
+                self.clients
+                    .reserve_credit(&self.queues, id, key, head.extent.total_bytes);
             }
             self.clients.park(key, BlockedOn::Get { queue: id, no_ack });
             return;
@@ -138,7 +139,8 @@ impl Shard {
                 sequence: item.sequence,
                 consumer: None,
             });
-            self.start_get_timer(cx.now, key, (id, delivery_tag));
+            self.clients
+                .start_get_timer(&self.queues, cx.now, key, (id, delivery_tag));
         }
         let output = Output::GetOk {
             delivery_tag,
@@ -152,24 +154,11 @@ impl Shard {
         cx.send(key, after, output);
         if no_ack {
             self.queues.settle_auto_acked((id, place), item.sequence);
-            self.count_get(key, id, |manners| manners.get_no_ack += 1);
+            self.clients
+                .count_get(&mut self.queues, key, id, |manners| manners.get_no_ack += 1);
         } else {
-            self.count_get(key, id, |manners| manners.get += 1);
-        }
-    }
-
-    fn answer_empty(&mut self, cx: &mut Context<'_>, key: ChannelKey, id: QueueId) {
-        self.count_get(key, id, |manners| manners.get_empty += 1);
-        cx.reply(key, false, 0, Reply::GetEmpty);
-    }
-
-    fn count_get(&mut self, key: ChannelKey, id: QueueId, count: fn(&mut DeliveryCounters)) {
-        count(&mut self.queues.counters.manners);
-        if let Some(queue) = self.queues.by_id.get_mut(&id) {
-            count(&mut queue.delivery_counters);
-        }
-        if let Some(channel) = self.clients.channels.get_mut(&key) {
-            count(&mut channel.delivery_counters);
+            self.clients
+                .count_get(&mut self.queues, key, id, |manners| manners.get += 1);
         }
     }
 
@@ -191,13 +180,6 @@ impl Shard {
             cx,
             |_, waiting| matches!(waiting, BlockedOn::Get { queue, .. } if *queue == of),
         );
-    }
-
-    /// Resumes a connection's parked gets after it regains credit.
-    pub(super) fn resume_connection(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
-        self.resume(cx, |key, waiting| {
-            key.connection == connection && matches!(waiting, BlockedOn::Get { .. })
-        });
     }
 
     /// Unparks the channels that match the predicate and executes their queued requests.
@@ -264,5 +246,32 @@ impl Clients {
             queued_bytes: 0,
         });
         self.parked.push(key);
+    }
+
+    fn answer_empty(
+        &mut self,
+        cx: &mut Context<'_>,
+        queues: &mut Queues,
+        key: ChannelKey,
+        id: QueueId,
+    ) {
+        self.count_get(queues, key, id, |manners| manners.get_empty += 1);
+        cx.reply(key, false, 0, Reply::GetEmpty);
+    }
+
+    fn count_get(
+        &mut self,
+        queues: &mut Queues,
+        key: ChannelKey,
+        id: QueueId,
+        count: fn(&mut DeliveryCounters),
+    ) {
+        count(&mut queues.counters.manners);
+        if let Some(queue) = queues.by_id.get_mut(&id) {
+            count(&mut queue.delivery_counters);
+        }
+        if let Some(channel) = self.channels.get_mut(&key) {
+            count(&mut channel.delivery_counters);
+        }
     }
 }

@@ -4,9 +4,9 @@
 use menzil_model::fact::Range;
 use menzil_model::{QueueId, Sequence};
 
-use super::deliver::ConsumerLookup;
+use super::dead_letter::DeadLetterState;
 use super::fetch::RUN_MESSAGES_MAX;
-use super::{Queues, Shard};
+use super::{Clients, Queues, Shard};
 use crate::api::Context;
 use crate::delivery::{ConsumerId, ConsumerRef};
 use crate::memory::SlotIndex;
@@ -33,17 +33,22 @@ impl Shard {
     /// memory.
     pub(super) fn dispatch_grouped(&mut self, cx: &mut Context<'_>, id: QueueId, place: SlotIndex) {
         let at = (id, place);
-        let next = |shard: &Self| shard.next_group_step(id, place);
-        while let (GroupSearch::Entry(sequence, group), holder) = self.find_entry(cx, at, next) {
+        let next = |queues: &Queues, clients: &Clients| queues.next_group_step(clients, id, place);
+        while let (GroupSearch::Entry(sequence, group), holder) =
+            self.queues
+                .find_entry(cx, &mut self.clients, &mut self.dead_letter_state, at, next)
+        {
             let continues = if self.queues.has_expired(cx.now, id, place, sequence) {
                 self.expire_now(cx, id)
             } else if self.prepare_grouped_entry(cx, at, sequence, group) {
-                let recipient = self.recipient_for(id, place, holder);
+                let recipient = self.queues.recipient_for(&self.clients, id, place, holder);
                 recipient.is_some_and(|recipient| {
-                    self.deliver_grouped(cx, at, (sequence, group), recipient)
+                    self.dispatcher()
+                        .deliver_grouped(cx, at, (sequence, group), recipient)
                 })
             } else {
-                self.reserve_for_grouped_entry(at, sequence, holder);
+                self.queues
+                    .reserve_for_grouped_entry(&mut self.clients, at, sequence, holder);
                 false
             };
             if !continues {
@@ -59,18 +64,20 @@ impl Shard {
         id: QueueId,
         place: SlotIndex,
     ) -> GroupSearch {
-        let next = |shard: &Self| {
-            Some(
-                shard
-                    .queues
-                    .by_id
-                    .at(place, id)?
-                    .groups
-                    .as_deref()?
-                    .next_free(),
-            )
+        let next = |queues: &Queues, _: &Clients| {
+            Some(queues.by_id.at(place, id)?.groups.as_deref()?.next_free())
         };
-        match self.find_entry(cx, (id, place), next).0 {
+        match self
+            .queues
+            .find_entry(
+                cx,
+                &mut self.clients,
+                &mut self.dead_letter_state,
+                (id, place),
+                next,
+            )
+            .0
+        {
             GroupSearch::Entry(sequence, group)
                 if !self.prepare_grouped_entry(cx, (id, place), sequence, group) =>
             {
@@ -78,171 +85,6 @@ impl Shard {
             }
             found @ (GroupSearch::Entry(..) | GroupSearch::Pending | GroupSearch::Nothing) => found,
         }
-    }
-
-    /// Searches for a deliverable entry. Returns it with the consumer that holds its group.
-    fn find_entry(
-        &mut self,
-        cx: &mut Context<'_>,
-        at: (QueueId, SlotIndex),
-        next: impl Fn(&Self) -> Option<GroupStep>,
-    ) -> (GroupSearch, Option<ConsumerId>) {
-        for _ in 0..SCANNED_PER_DELIVERY {
-            let end = match next(self) {
-                None => Some(GroupSearch::Nothing),
-                Some(GroupStep::Deliver {
-                    sequence,
-                    group,
-                    holder,
-                }) => return (GroupSearch::Entry(sequence, group), holder),
-                Some(GroupStep::Scan(range)) => self.classify_next_entry(cx, at, range),
-                Some(GroupStep::Resume {
-                    range,
-                    group,
-                    holder,
-                }) => self.resume_group(cx, at, range, (group, holder)),
-            };
-            if let Some(found) = end {
-                return (found, None);
-            }
-        }
-        self.resume_in_next_call(at.0);
-        (GroupSearch::Pending, None)
-    }
-
-    /// Returns the next step of the search, or `None` if no consumer has capacity.
-    fn next_group_step(&self, id: QueueId, place: SlotIndex) -> Option<GroupStep> {
-        let queue = self.queues.by_id.at(place, id)?;
-        let takers = self.clients.consumer_lookup();
-        takers.find(queue)?;
-        let is_in_line = |consumer| {
-            let mut line = queue.consumers.eligible().iter();
-            !queue.consumers.is_single_active()
-                || line.any(|recipient| recipient.consumer == consumer)
-        };
-        let groups = queue.groups.as_deref()?;
-        Some(groups.next(|consumer| {
-            let state = self.clients.consumers.get(&consumer);
-            state.is_some_and(|state| takers.can_take(state)) && is_in_line(consumer)
-        }))
-    }
-
-    /// Chooses the consumer for an entry: the holder of its group, or else the next with capacity.
-    fn recipient_for(
-        &mut self,
-        id: QueueId,
-        place: SlotIndex,
-        holder: Option<ConsumerId>,
-    ) -> Option<ConsumerRef> {
-        if let Some(consumer) = holder {
-            let place = self.clients.consumers.slot_of(&consumer)?;
-            return Some(ConsumerRef {
-                consumer,
-                slot: place,
-            });
-        }
-        let queue = self.queues.by_id.at_mut(place, id)?;
-        let takers = ConsumerLookup {
-            consumers: &self.clients.consumers,
-            connections: &self.clients.connections,
-            channels: &self.clients.channels,
-        };
-        let (at, recipient, _) = takers.find(queue)?;
-        queue.consumers.rotate_past(at);
-        Some(recipient)
-    }
-
-    /// Reserves capacity for the entry's consumer while the message is read from disk.
-    fn reserve_for_grouped_entry(
-        &mut self,
-        (id, place): (QueueId, SlotIndex),
-        sequence: Sequence,
-        holder: Option<ConsumerId>,
-    ) {
-        let queue = self.queues.by_id.at_mut(place, id);
-        let Some((item, _, ContentState::Loading)) =
-            queue.and_then(|queue| queue.index.entry(sequence))
-        else {
-            return;
-        };
-        let recipient = match holder {
-            Some(_) => self.recipient_for(id, place, holder),
-            None => (self.queues.by_id.at(place, id))
-                .and_then(|queue| Some(self.clients.consumer_lookup().find(queue)?.1)),
-        };
-        if let Some(recipient) = recipient {
-            self.reserve_for_consumer(recipient, item.extent.total_bytes);
-        }
-    }
-
-    /// Determines the group of the first ready entry in the range. Returns a result if the search
-    /// must stop.
-    fn classify_next_entry(
-        &mut self,
-        cx: &mut Context<'_>,
-        at: (QueueId, SlotIndex),
-        range: Range,
-    ) -> Option<GroupSearch> {
-        let reach = self.queues.content.resident_limit(true);
-        let Some(queue) = self.queues.by_id.at_mut(at.1, at.0) else {
-            return Some(GroupSearch::Nothing);
-        };
-        queue.index.limit_unpacked();
-        let entry = (queue.index.ready_in(range)).and_then(|found| queue.index.entry(found));
-        let (Some((item, message, body)), Some(groups)) = (entry, &mut queue.groups) else {
-            return Some(GroupSearch::Nothing);
-        };
-        if let Some(message) = message {
-            let group = groups.group_of(message);
-            if groups.record_scan(item.sequence, group) && queue.index.content_bytes() > reach {
-                queue.index.evict_one(item.sequence);
-            }
-            return None;
-        }
-        if let ContentState::OnDisk = body {
-            let run = queue.index.ready_in_ranges(&[range], RUN_MESSAGES_MAX);
-            self.queues.fetch_sequences(cx, at.0, at.1, &run);
-        }
-        self.reserve_for_grouped_entry(at, item.sequence, None);
-        Some(GroupSearch::Pending)
-    }
-
-    /// Like [`Shard::classify_next_entry`], for a range that contains the next skipped entries of a group.
-    fn resume_group(
-        &mut self,
-        cx: &mut Context<'_>,
-        at: (QueueId, SlotIndex),
-        range: Range,
-        (group, holder): (Group, Option<ConsumerId>),
-    ) -> Option<GroupSearch> {
-        let reach = self.queues.content.resident_limit(true);
-        let Some(queue) = self.queues.by_id.at_mut(at.1, at.0) else {
-            return Some(GroupSearch::Nothing);
-        };
-        let Some(groups) = &mut queue.groups else {
-            return Some(GroupSearch::Nothing);
-        };
-        queue.index.limit_unpacked();
-        let entry = (queue.index.ready_in(range)).and_then(|found| queue.index.entry(found));
-        let Some((item, message, body)) = entry else {
-            groups.record_resume(group, None);
-            return None;
-        };
-        if let Some(message) = message {
-            let own = groups.group_of(message);
-            groups.record_resume(group, Some((item.sequence, own)));
-            if own != group && queue.index.content_bytes() > reach {
-                queue.index.evict_one(item.sequence);
-            }
-            return None;
-        }
-        if let ContentState::OnDisk = body {
-            let ranges = groups.ranges_of(group, GROUP_RUN_MAX);
-            let run = queue.index.ready_in_ranges(&ranges, GROUP_RUN_MAX);
-            self.queues.fetch_sequences(cx, at.0, at.1, &run);
-        }
-        self.reserve_for_grouped_entry(at, item.sequence, holder);
-        Some(GroupSearch::Pending)
     }
 
     /// Prepares the entry for delivery. Returns false if its message must be read from disk first.
@@ -299,5 +141,177 @@ impl Queues {
         let queue = self.by_id.at_mut(place, id);
         let wanted = queue.map(|queue| queue.index.request_reads_for(run, max));
         self.fetch(cx, id, wanted.unwrap_or_default());
+    }
+
+    /// Searches for a deliverable entry. Returns it with the consumer that holds its group.
+    fn find_entry(
+        &mut self,
+        cx: &mut Context<'_>,
+        clients: &mut Clients,
+        dead_letter_state: &mut DeadLetterState,
+        at: (QueueId, SlotIndex),
+        next: impl Fn(&Self, &Clients) -> Option<GroupStep>,
+    ) -> (GroupSearch, Option<ConsumerId>) {
+        for _ in 0..SCANNED_PER_DELIVERY {
+            let end = match next(self, clients) {
+                None => Some(GroupSearch::Nothing),
+                Some(GroupStep::Deliver {
+                    sequence,
+                    group,
+                    holder,
+                }) => return (GroupSearch::Entry(sequence, group), holder),
+                Some(GroupStep::Scan(range)) => self.classify_next_entry(cx, clients, at, range),
+                Some(GroupStep::Resume {
+                    range,
+                    group,
+                    holder,
+                }) => self.resume_group(cx, clients, at, range, (group, holder)),
+            };
+            if let Some(found) = end {
+                return (found, None);
+            }
+        }
+        dead_letter_state.resume_in_next_call(at.0);
+        (GroupSearch::Pending, None)
+    }
+
+    /// Returns the next step of the search, or `None` if no consumer has capacity.
+    fn next_group_step(
+        &self,
+        clients: &Clients,
+        id: QueueId,
+        place: SlotIndex,
+    ) -> Option<GroupStep> {
+        let queue = self.by_id.at(place, id)?;
+        let takers = clients.consumer_lookup();
+        takers.find(queue)?;
+        let is_in_line = |consumer| {
+            let mut line = queue.consumers.eligible().iter();
+            !queue.consumers.is_single_active()
+                || line.any(|recipient| recipient.consumer == consumer)
+        };
+        let groups = queue.groups.as_deref()?;
+        Some(groups.next(|consumer| {
+            let state = clients.consumers.get(&consumer);
+            state.is_some_and(|state| takers.can_take(state)) && is_in_line(consumer)
+        }))
+    }
+
+    /// Chooses the consumer for an entry: the holder of its group, or else the next with capacity.
+    fn recipient_for(
+        &mut self,
+        clients: &Clients,
+        id: QueueId,
+        place: SlotIndex,
+        holder: Option<ConsumerId>,
+    ) -> Option<ConsumerRef> {
+        if let Some(consumer) = holder {
+            let place = clients.consumers.slot_of(&consumer)?;
+            return Some(ConsumerRef {
+                consumer,
+                slot: place,
+            });
+        }
+        let queue = self.by_id.at_mut(place, id)?;
+        let takers = clients.consumer_lookup();
+        let (at, recipient, _) = takers.find(queue)?;
+        queue.consumers.rotate_past(at);
+        Some(recipient)
+    }
+
+    /// Reserves capacity for the entry's consumer while the message is read from disk.
+    fn reserve_for_grouped_entry(
+        &mut self,
+        clients: &mut Clients,
+        (id, place): (QueueId, SlotIndex),
+        sequence: Sequence,
+        holder: Option<ConsumerId>,
+    ) {
+        let queue = self.by_id.at_mut(place, id);
+        let Some((item, _, ContentState::Loading)) =
+            queue.and_then(|queue| queue.index.entry(sequence))
+        else {
+            return;
+        };
+        let recipient = match holder {
+            Some(_) => self.recipient_for(clients, id, place, holder),
+            None => (self.by_id.at(place, id))
+                .and_then(|queue| Some(clients.consumer_lookup().find(queue)?.1)),
+        };
+        if let Some(recipient) = recipient {
+            clients.reserve_for_consumer(self, recipient, item.extent.total_bytes);
+        }
+    }
+
+    /// Determines the group of the first ready entry in the range. Returns a result if the search
+    /// must stop.
+    fn classify_next_entry(
+        &mut self,
+        cx: &mut Context<'_>,
+        clients: &mut Clients,
+        at: (QueueId, SlotIndex),
+        range: Range,
+    ) -> Option<GroupSearch> {
+        let reach = self.content.resident_limit(true);
+        let Some(queue) = self.by_id.at_mut(at.1, at.0) else {
+            return Some(GroupSearch::Nothing);
+        };
+        queue.index.limit_unpacked();
+        let entry = (queue.index.ready_in(range)).and_then(|found| queue.index.entry(found));
+        let (Some((item, message, body)), Some(groups)) = (entry, &mut queue.groups) else {
+            return Some(GroupSearch::Nothing);
+        };
+        if let Some(message) = message {
+            let group = groups.group_of(message);
+            if groups.record_scan(item.sequence, group) && queue.index.content_bytes() > reach {
+                queue.index.evict_one(item.sequence);
+            }
+            return None;
+        }
+        if let ContentState::OnDisk = body {
+            let run = queue.index.ready_in_ranges(&[range], RUN_MESSAGES_MAX);
+            self.fetch_sequences(cx, at.0, at.1, &run);
+        }
+        self.reserve_for_grouped_entry(clients, at, item.sequence, None);
+        Some(GroupSearch::Pending)
+    }
+
+    /// Like `classify_next_entry`, for a range that contains the next skipped entries of a group.
+    fn resume_group(
+        &mut self,
+        cx: &mut Context<'_>,
+        clients: &mut Clients,
+        at: (QueueId, SlotIndex),
+        range: Range,
+        (group, holder): (Group, Option<ConsumerId>),
+    ) -> Option<GroupSearch> {
+        let reach = self.content.resident_limit(true);
+        let Some(queue) = self.by_id.at_mut(at.1, at.0) else {
+            return Some(GroupSearch::Nothing);
+        };
+        let Some(groups) = &mut queue.groups else {
+            return Some(GroupSearch::Nothing);
+        };
+        queue.index.limit_unpacked();
+        let entry = (queue.index.ready_in(range)).and_then(|found| queue.index.entry(found));
+        let Some((item, message, body)) = entry else {
+            groups.record_resume(group, None);
+            return None;
+        };
+        if let Some(message) = message {
+            let own = groups.group_of(message);
+            groups.record_resume(group, Some((item.sequence, own)));
+            if own != group && queue.index.content_bytes() > reach {
+                queue.index.evict_one(item.sequence);
+            }
+            return None;
+        }
+        if let ContentState::OnDisk = body {
+            let ranges = groups.ranges_of(group, GROUP_RUN_MAX);
+            let run = queue.index.ready_in_ranges(&ranges, GROUP_RUN_MAX);
+            self.fetch_sequences(cx, at.0, at.1, &run);
+        }
+        self.reserve_for_grouped_entry(clients, at, item.sequence, holder);
+        Some(GroupSearch::Pending)
     }
 }

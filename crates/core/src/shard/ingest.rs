@@ -261,7 +261,7 @@ impl Shard {
         (pending, bytes): (&Pending, u64),
         intake: &mut Admission,
     ) {
-        let received_at = self.to_wall_clock(cx.now);
+        let received_at = self.settings.to_wall_clock(cx.now);
         // A transaction or a delayed message may have been routed before its rule was deleted.
         let (Some(rules), Some(queue)) = (self.ingest.rules_of(id), self.queues.by_id.get_mut(&id))
         else {

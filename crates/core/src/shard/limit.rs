@@ -84,7 +84,7 @@ impl Shard {
             return true;
         }
         if !self.continue_requeues(id, place) {
-            self.resume_in_next_call(id);
+            self.dead_letter_state.resume_in_next_call(id);
             return false;
         }
         self.expire_now(cx, id);
@@ -109,14 +109,17 @@ impl Shard {
                 .queues
                 .insert(id, LimitState::Trimmed);
         } else if !self.queues.dead_letters((id, place)) {
-            self.resume_in_next_call(id);
+            self.dead_letter_state.resume_in_next_call(id);
         }
         is_done
     }
 
     /// Drops up to `at_once` entries that exceed the queue's limit.
     pub(super) fn drop_overflow(&mut self, cx: &mut Context<'_>, queue: QueueId, at_once: usize) {
-        if let Some((ranges, durable)) = self.overflow(queue, &Pending::default(), at_once) {
+        if let Some((ranges, durable)) =
+            self.queues
+                .overflow(&self.clients, queue, &Pending::default(), at_once)
+        {
             let fact = Fact::Settled {
                 queue,
                 ranges,

@@ -8,16 +8,18 @@ use std::collections::BTreeSet;
 use menzil_amqp1_codec::Selector;
 use menzil_model::{Map, Name, QueueId, Table};
 
+use super::dead_letter::DeadLetterState;
+use super::method::NO_METHOD;
 use super::publish::Admission;
-use super::{Clients, Shard};
+use super::{Clients, Queues, Shard};
 use crate::api::{
     ChannelKey, Consume, Context, LinkOutput, LinkRequest, Object, QueueDeclare, QueueInfo,
     Refusal, Terminus,
 };
 use crate::delivery::{Channel, Link, Mode};
 use crate::queue::Queue;
-use crate::stream::Role;
-use crate::topology::{Bindings, VIEW_PAGE_SLOTS};
+use crate::stream::{Role, Streams};
+use crate::topology::{Bindings, Topology, VIEW_PAGE_SLOTS};
 
 /// The links of each queue. No set is empty.
 #[derive(Debug, Default)]
@@ -112,7 +114,12 @@ impl Shard {
                 key,
             } => (
                 self.topology_index,
-                LinkOutput::Bindings(self.binding_arguments(&source, destination, &key)),
+                LinkOutput::Bindings(binding_arguments(
+                    &self.topology,
+                    &source,
+                    destination,
+                    &key,
+                )),
             ),
         };
         cx.send_link(key, after, output);
@@ -249,7 +256,13 @@ impl Shard {
         (link.tag_max, link.drains) = (*last_tag + u64::from(credit), drains);
         link.echoes |= echoes;
         let Some((id, _)) = link.queue else {
-            self.send_flow_state(cx, key);
+            self.clients.send_flow_state(
+                cx,
+                &self.queues,
+                &self.streams,
+                &self.dead_letter_state,
+                key,
+            );
             return;
         };
         if drains
@@ -273,115 +286,25 @@ impl Shard {
         };
         keys.retain(|key| {
             if self.queues.by_id.contains_key(&id) {
-                return self.send_flow_state(cx, *key);
+                return self.clients.send_flow_state(
+                    cx,
+                    &self.queues,
+                    &self.streams,
+                    &self.dead_letter_state,
+                    *key,
+                );
             }
             if let Some((_, name)) = self
                 .clients
                 .link_mut(*key)
                 .and_then(|link| link.queue.take())
             {
-                self.refuse(cx, *key, Refusal::NotFound(Object::Queue(name)), (0, 0));
+                self.refuse(cx, *key, Refusal::NotFound(Object::Queue(name)), NO_METHOD);
             }
             false
         });
         if !keys.is_empty() {
             self.links.waiting.insert(id, keys);
-        }
-    }
-
-    /// Sends a link its flow state if needed. Returns whether the link still waits for changes.
-    fn send_flow_state(&mut self, cx: &mut Context<'_>, key: ChannelKey) -> bool {
-        let supply = self.link_availability(key).unwrap_or_default();
-        let Some(Channel {
-            link: Some(link),
-            last_tag,
-            ..
-        }) = self.clients.channel_mut(key)
-        else {
-            return false;
-        };
-        let is_drained = link.drains && (!supply.has_more || link.tag_max <= *last_tag);
-        if is_drained {
-            (link.tag_max, link.drains) = (*last_tag, false);
-        }
-        let is_active = supply
-            .is_active
-            .filter(|is_active| link.is_active.replace(*is_active) != Some(*is_active));
-        let echoes = std::mem::take(&mut link.echoes) && !link.drains;
-        if is_drained || echoes || is_active.is_some() {
-            cx.send_link(
-                key,
-                0,
-                LinkOutput::Flow {
-                    available: supply.available,
-                    is_drained,
-                    is_active,
-                },
-            );
-        }
-        link.drains || supply.is_active.is_some()
-    }
-
-    fn link_availability(&self, key: ChannelKey) -> Option<Availability> {
-        let id = *self.clients.channels.get(&key)?.consumers.values().next()?;
-        let consumer = self.clients.consumers.get(&id)?;
-        let queue = self.queues.by_id.get(&consumer.queue)?;
-        let readers = self.streams.readers.get(&consumer.queue);
-        if let Some(reader) = readers.and_then(|readers| readers.get(&id)) {
-            let available = queue.end_offset().saturating_sub(reader.cursor.next);
-            return Some(Availability {
-                available,
-                has_more: available > 0,
-                is_active: None,
-            });
-        }
-        let is_first = queue
-            .consumers
-            .eligible()
-            .front()
-            .is_some_and(|recipient| recipient.consumer == id);
-        let is_active = queue.consumers.is_single_active().then_some(is_first);
-        let available = if is_active == Some(false) {
-            0
-        } else {
-            queue.message_count()
-        };
-        // Ready messages of groups that other consumers hold are not for this one.
-        let is_held = queue.groups.is_some()
-            && self.clients.can_take(consumer)
-            && !(queue.index.is_reading()
-                || self.queues.over_limit.is_suspended(consumer.queue)
-                || self.dead_letter_state.is_scheduled(consumer.queue));
-        Some(Availability {
-            available,
-            has_more: available > 0 && !is_held,
-            is_active,
-        })
-    }
-
-    /// Sends a link the reason for the negative confirm that its publish is about to get.
-    pub(super) fn send_rejection_reason(
-        &self,
-        cx: &mut Context<'_>,
-        key: ChannelKey,
-        confirm: Option<u64>,
-        intake: &Admission,
-    ) {
-        if let Some(sequence) = confirm.filter(|_| self.clients.is_link(key)) {
-            let first = intake
-                .refused_by
-                .first()
-                .and_then(|id| self.queues.by_id.get(id));
-            let queue = first.map_or_else(Name::empty, |queue| queue.definition.name.clone());
-            cx.send_link(
-                key,
-                0,
-                LinkOutput::Rejected {
-                    sequence,
-                    queue,
-                    is_disk_full: intake.is_disk_full,
-                },
-            );
         }
     }
 
@@ -413,17 +336,6 @@ impl Shard {
             consumers: view.map_or(1, |view| view.consumers),
         })
     }
-
-    fn binding_arguments(&self, source: &Name, destination: Object, key: &Name) -> Vec<Table> {
-        let which = Bindings::To(destination);
-        let slices = (0..)
-            .step_by(VIEW_PAGE_SLOTS)
-            .map_while(|from| self.topology.view_bindings(&which, from));
-        let found = slices
-            .flatten()
-            .filter(|binding| binding.source == *source && binding.key == *key);
-        found.map(|binding| binding.arguments).collect()
-    }
 }
 
 impl Clients {
@@ -435,6 +347,118 @@ impl Clients {
 
     fn link_mut(&mut self, key: ChannelKey) -> Option<&mut Link> {
         self.channel_mut(key)?.link.as_deref_mut()
+    }
+
+    /// Sends a link its flow state if needed. Returns whether the link still waits for changes.
+    fn send_flow_state(
+        &mut self,
+        cx: &mut Context<'_>,
+        queues: &Queues,
+        streams: &Streams,
+        dead_letter_state: &DeadLetterState,
+        key: ChannelKey,
+    ) -> bool {
+        let supply = self
+            .link_availability(queues, streams, dead_letter_state, key)
+            .unwrap_or_default();
+        let Some(Channel {
+            link: Some(link),
+            last_tag,
+            ..
+        }) = self.channel_mut(key)
+        else {
+            return false;
+        };
+        let is_drained = link.drains && (!supply.has_more || link.tag_max <= *last_tag);
+        if is_drained {
+            (link.tag_max, link.drains) = (*last_tag, false);
+        }
+        let is_active = supply
+            .is_active
+            .filter(|is_active| link.is_active.replace(*is_active) != Some(*is_active));
+        let echoes = std::mem::take(&mut link.echoes) && !link.drains;
+        if is_drained || echoes || is_active.is_some() {
+            cx.send_link(
+                key,
+                0,
+                LinkOutput::Flow {
+                    available: supply.available,
+                    is_drained,
+                    is_active,
+                },
+            );
+        }
+        link.drains || supply.is_active.is_some()
+    }
+
+    fn link_availability(
+        &self,
+        queues: &Queues,
+        streams: &Streams,
+        dead_letter_state: &DeadLetterState,
+        key: ChannelKey,
+    ) -> Option<Availability> {
+        let id = *self.channels.get(&key)?.consumers.values().next()?;
+        let consumer = self.consumers.get(&id)?;
+        let queue = queues.by_id.get(&consumer.queue)?;
+        let readers = streams.readers.get(&consumer.queue);
+        if let Some(reader) = readers.and_then(|readers| readers.get(&id)) {
+            let available = queue.end_offset().saturating_sub(reader.cursor.next);
+            return Some(Availability {
+                available,
+                has_more: available > 0,
+                is_active: None,
+            });
+        }
+        let is_first = queue
+            .consumers
+            .eligible()
+            .front()
+            .is_some_and(|recipient| recipient.consumer == id);
+        let is_active = queue.consumers.is_single_active().then_some(is_first);
+        let available = if is_active == Some(false) {
+            0
+        } else {
+            queue.message_count()
+        };
+        // Ready messages of groups that other consumers hold are not for this one.
+        let is_held = queue.groups.is_some()
+            && self.can_take(consumer)
+            && !(queue.index.is_reading()
+                || queues.over_limit.is_suspended(consumer.queue)
+                || dead_letter_state.is_scheduled(consumer.queue));
+        Some(Availability {
+            available,
+            has_more: available > 0 && !is_held,
+            is_active,
+        })
+    }
+
+    /// Sends a link the reason for the negative confirm that its publish is about to get.
+    pub(super) fn send_rejection_reason(
+        &self,
+        cx: &mut Context<'_>,
+        queues: &Queues,
+        key: ChannelKey,
+        confirm: Option<u64>,
+        intake: &Admission,
+    ) {
+        if let Some(sequence) = confirm.filter(|_| self.is_link(key)) {
+            let first = intake
+                .refused_by
+                .first()
+                .and_then(|id| queues.by_id.get(id));
+            let queue = first.map_or_else(Name::empty, |queue| queue.definition.name.clone());
+            cx.send_link(
+                key,
+                0,
+                LinkOutput::Rejected {
+                    sequence,
+                    queue,
+                    is_disk_full: intake.is_disk_full,
+                },
+            );
+        }
     }
 }
 
@@ -459,4 +483,20 @@ fn temporary(name: &Name) -> QueueDeclare {
         arguments: Table::empty(),
         entropy: 0,
     }
+}
+
+fn binding_arguments(
+    topology: &Topology,
+    source: &Name,
+    destination: Object,
+    key: &Name,
+) -> Vec<Table> {
+    let which = Bindings::To(destination);
+    let slices = (0..)
+        .step_by(VIEW_PAGE_SLOTS)
+        .map_while(|from| topology.view_bindings(&which, from));
+    let found = slices
+        .flatten()
+        .filter(|binding| binding.source == *source && binding.key == *key);
+    found.map(|binding| binding.arguments).collect()
 }

@@ -34,6 +34,7 @@ mod groups;
 mod ingest;
 mod limit;
 mod link;
+mod method;
 mod outline;
 mod peek;
 mod permit;
@@ -57,24 +58,24 @@ mod transaction;
 mod view;
 mod watch;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::hint::black_box;
 use std::sync::Arc;
 
 use menzil_model::{DeliveryTag, ExchangeId, Fact, Name, QueueId};
 
 use self::clients::{Clients, Connection};
+use self::method::{ACK, PUBLISH, method_of};
 use self::queues::Queues;
 use crate::api::{
     ChannelKey, Command, Context, Effects, LinkOutput, Log, Output, PublishRef, Refusal, Reply,
     Request,
 };
 use crate::budget::Budget;
-use crate::delivery::{Channel, Mode};
+use crate::delivery::{Channel, Mode, Settlement};
 use crate::memory::{Scratch, SlotIndex};
 use crate::policy::Policies;
 use crate::queue::Queue;
-use crate::retention::Replay;
 use crate::routing::RouteCache;
 use crate::stream::Streams;
 use crate::topology::{Targets, Topology};
@@ -175,10 +176,9 @@ pub struct Shard {
     next_queue: u64,
     next_route: u64,
     route_cache: RouteCache,
-    replays: BTreeMap<u64, Replay>,
-    next_replay: u64,
-    /// Unroutable or refused delayed messages, kept for reporting.
-    unroutable_delayed: Vec<UnroutableDelayed>,
+    replays: replay::Replays,
+    delays: delays::Delays,
+
     policies: Policies,
     sweep: policy::Sweep,
     watch: watch::Watch,
@@ -213,9 +213,9 @@ impl Shard {
             next_queue: 1,
             next_route: 0,
             route_cache: RouteCache::default(),
-            replays: BTreeMap::new(),
-            next_replay: 1,
-            unroutable_delayed: Vec::new(),
+            replays: replay::Replays::default(),
+            delays: delays::Delays::default(),
+
             policies: Policies::default(),
             sweep: policy::Sweep::default(),
             watch: watch::Watch::default(),
@@ -422,7 +422,7 @@ impl Shard {
             Request::Ack {
                 delivery_tag,
                 multiple,
-            } => self.acknowledge(cx, key, delivery_tag, multiple),
+            } => self.settle_tags(cx, key, delivery_tag, multiple, Settlement::Acknowledge),
             Request::Reject {
                 delivery_tag,
                 multiple,
@@ -443,7 +443,14 @@ impl Shard {
                 prefetch_size,
                 prefetch_count,
                 global,
-            } => self.qos(cx, key, prefetch_size, prefetch_count, global),
+            } => self.clients.qos(
+                cx,
+                &mut self.queues,
+                key,
+                prefetch_size,
+                prefetch_count,
+                global,
+            ),
             Request::ExchangeDeclare(declare) => self.declare_exchange(cx, key, &declare),
             Request::ExchangeDelete {
                 exchange,
@@ -495,7 +502,8 @@ impl Shard {
     /// Processes the scheduled queues: delivers, expires and dead-letters until no work is due.
     #[inline]
     fn process_pending(&mut self, cx: &mut Context<'_>) {
-        self.reset_call_budgets();
+        self.queues.over_limit.reset_budget();
+        self.dead_letter_state.reset_budget();
         // Usually there is no work: a message delivered on the fast path schedules no queue.
         if !self.queues.scheduled_queues.is_empty()
             || !self.queues.arrived.is_empty()
@@ -554,15 +562,18 @@ impl Shard {
                     queue.record_lag(cx.now);
                 }
             }
-            if self.process_dead_letters(cx, id, place) {
+            let has_moved = self.move_dead_letters(cx, id, place);
+            self.queues.record_waiting_dead_letters(id, place);
+            if has_moved {
                 self.resume_parked(cx, id);
                 self.queues.schedule_queue_at(id, place);
             }
             self.queues.reset_timer(id);
         }
         self.queues.update_content_memory(id, place);
-        if self.has_blocked_sources() {
-            self.wake_blocked_sources(id);
+        if self.dead_letter_state.has_blocked_sources() {
+            self.dead_letter_state
+                .wake_blocked_sources(&mut self.queues, id);
         }
         self.clients.start_ack_timers();
     }
@@ -655,12 +666,6 @@ impl Clients {
     }
 }
 
-/// Class and method number of `basic.publish`.
-const PUBLISH: (u16, u16) = (60, 40);
-
-/// Class and method number of `basic.ack`.
-const ACK: (u16, u16) = (60, 80);
-
 /// Counts the entries and retained messages that will refer to the fact's record.
 fn references(fact: &Fact) -> u32 {
     let mut entries = 0;
@@ -683,43 +688,5 @@ fn retain(log: &mut dyn Log, fact: &Fact) {
         if let Fact::Copied { entries, .. } = part {
             entries.needs(&mut |first, count| log.retain_run(first, count));
         }
-    }
-}
-
-/// Class and method number of a request, for the refusal that answers it.
-fn method_of(request: &Request) -> (u16, u16) {
-    use crate::api::Rejection;
-    match request {
-        Request::ExchangeDeclare(_) => (40, 10),
-        Request::ExchangeDelete { .. } => (40, 20),
-        Request::ExchangeBind(_) => (40, 30),
-        Request::ExchangeUnbind(_) => (40, 40),
-        Request::QueueDeclare(_) => (50, 10),
-        Request::QueueBind(_) => (50, 20),
-        Request::QueuePurge { .. } => (50, 30),
-        Request::QueueDelete { .. } => (50, 40),
-        Request::QueueUnbind(_) => (50, 50),
-        Request::Qos { .. } => (60, 10),
-        Request::Consume(_) => (60, 20),
-        Request::Cancel { .. } => (60, 30),
-        Request::Publish(_) => PUBLISH,
-        Request::Get { .. } => (60, 70),
-        Request::Ack { .. } => ACK,
-        Request::Reject {
-            method: Rejection::Reject,
-            ..
-        } => (60, 90),
-        Request::Reject {
-            method: Rejection::Nack,
-            ..
-        } => (60, 120),
-        Request::Recover { reply: false, .. } => (60, 100),
-        Request::Recover { reply: true, .. } => (60, 110),
-        Request::ConfirmSelect { .. } => (85, 10),
-        Request::Identify(_) => (85, 200),
-        Request::TxSelect => (90, 10),
-        Request::TxCommit => (90, 20),
-        Request::TxRollback => (90, 30),
-        Request::Link(_) => (0, 0),
     }
 }

@@ -8,8 +8,9 @@
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{ConnectionId, Name, Properties, Table, Value};
 
+use super::Shard;
+use super::method::{PUBLISH, method_of};
 use super::queue::generate_name_if_empty;
-use super::{PUBLISH, Shard, method_of};
 use crate::api::Right::{self, Configure, Read, Write};
 use crate::api::forwarding::{ARGUMENT, is_link_object};
 use crate::api::{

@@ -7,13 +7,15 @@
 use menzil_model::fact::{Destination, PolicyDefinition};
 use menzil_model::{ExchangeId, Fact, Name, QueueId, Value};
 
-use super::Shard;
 use super::exchange::ensure_disk_space;
 use super::publish::Pending;
+use super::watch::Watch;
+use super::{Queues, Shard};
 use crate::api::{Context, Effects, Log, Refusal};
-use crate::policy::{ObjectKind, POLICIES_MAX, settings_or_warn};
+use crate::policy::{ObjectKind, POLICIES_MAX, Policies, settings_or_warn};
 use crate::queue::Overflow;
 use crate::retention::Retention;
+use crate::topology::Topology;
 
 /// The maximum number of objects refreshed in one call.
 const OBJECTS_PER_CALL: usize = 500;
@@ -48,6 +50,23 @@ impl Sweep {
     pub(super) fn is_up_to_date(&self) -> bool {
         self.remaining.is_empty() && !self.is_due
     }
+
+    fn list_objects(&mut self, topology: &Topology, queues: &Queues) {
+        let exchanges = topology.exchanges().map(|exchange| exchange.id);
+        let exchanges = exchanges.map(Destination::Exchange);
+        let queues = queues
+            .by_id
+            .iter()
+            .filter(|(_, queue)| queue.role.is_named());
+        let queues = queues.map(|(id, _)| Destination::Queue(*id));
+        let mut left: Vec<_> = queues.chain(exchanges).collect();
+        // The list is popped from the end: exchanges before queues, oldest first.
+        left.sort_unstable_by(|a, b| b.cmp(a));
+        *self = Self {
+            remaining: left,
+            is_due: false,
+        };
+    }
 }
 
 impl Shard {
@@ -74,7 +93,7 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         ensure_disk_space(&mut cx, true, &policy.definition)?;
         let index = self.record(&mut cx, Fact::PolicySet(policy), true);
-        self.list_objects();
+        self.sweep.list_objects(&self.topology, &self.queues);
         Ok(index)
     }
 
@@ -92,7 +111,7 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         let (name, is_operator) = (name.clone(), is_operator);
         let index = self.record(&mut cx, Fact::PolicyCleared { name, is_operator }, true);
-        self.list_objects();
+        self.sweep.list_objects(&self.topology, &self.queues);
         Some(index)
     }
 
@@ -107,37 +126,25 @@ impl Shard {
         self.policies.all()
     }
 
-    fn list_objects(&mut self) {
-        let exchanges = self.topology.exchanges().map(|exchange| exchange.id);
-        let exchanges = exchanges.map(Destination::Exchange);
-        let queues = self
-            .queues
-            .by_id
-            .iter()
-            .filter(|(_, queue)| queue.role.is_named());
-        let queues = queues.map(|(id, _)| Destination::Queue(*id));
-        let mut left: Vec<_> = queues.chain(exchanges).collect();
-        // The list is popped from the end: exchanges before queues, oldest first.
-        left.sort_unstable_by(|a, b| b.cmp(a));
-        self.sweep = Sweep {
-            remaining: left,
-            is_due: false,
-        };
-    }
-
     /// Refreshes the next batch of objects and enforces their new limits.
     pub(super) fn apply_policies(&mut self, cx: &mut Context<'_>) {
         let mut any = false;
         if self.sweep.is_done() {
             return;
         }
-        for _ in 0..self.objects_per_call() {
+        for _ in 0..objects_per_call(&self.policies) {
             match self.sweep.remaining.pop() {
                 None => break,
                 Some(Destination::Exchange(id)) => self.refresh_exchange(id),
                 Some(Destination::Queue(id)) => {
-                    any |= self.refresh_queue(cx.now, id);
-                    if self.enforce_new_limit(cx, id) {
+                    any |= self
+                        .queues
+                        .refresh_queue(&self.policies, &mut self.watch, cx.now, id);
+                    self.drop_overflow(cx, id, DROPPED_PER_CALL);
+                    let excess = self
+                        .queues
+                        .overflow(&self.clients, id, &Pending::default(), 1);
+                    if excess.is_some() {
                         self.sweep.remaining.push(Destination::Queue(id));
                         break;
                     }
@@ -150,28 +157,18 @@ impl Shard {
         }
     }
 
-    fn objects_per_call(&self) -> usize {
-        let cost = 1 + BACKTRACKING_COST * self.policies.backtracking_count();
-        (OBJECTS_PER_CALL / cost).max(OBJECTS_PER_CALL_MIN)
-    }
-
-    /// Refreshes the next batch of objects on a follower.
-    pub(super) fn follow_policies(&mut self) {
-        // `start` sets the time since which each queue is unused.
-        self.refresh_objects(0, self.objects_per_call());
-    }
-
     /// Brings at most `count` objects up to date, and enforces no limits.
-    fn refresh_objects(&mut self, now: u64, count: usize) {
+    pub(super) fn refresh_objects(&mut self, now: u64, count: usize) {
         if self.sweep.is_due {
-            self.list_objects();
+            self.sweep.list_objects(&self.topology, &self.queues);
         }
         for _ in 0..count {
             match self.sweep.remaining.pop() {
                 None => break,
                 Some(Destination::Exchange(id)) => self.refresh_exchange(id),
                 Some(Destination::Queue(id)) => {
-                    self.refresh_queue(now, id);
+                    self.queues
+                        .refresh_queue(&self.policies, &mut self.watch, now, id);
                 }
             }
         }
@@ -216,16 +213,24 @@ impl Shard {
         };
         let retention = Retention::with_policies(&exchange, &given);
         self.topology.set_alternate(id, alternate);
-        self.refresh_store(&exchange, retention);
+        self.queues
+            .refresh_store(&self.settings, &mut self.topology, &exchange, retention);
     }
+}
 
+impl Queues {
     /// Recomputes a queue's settings. Returns true if they changed.
-    fn refresh_queue(&mut self, now: u64, id: QueueId) -> bool {
-        let Some(queue) = self.queues.by_id.get_mut(&id) else {
+    fn refresh_queue(
+        &mut self,
+        policies: &Policies,
+        watch: &mut Watch,
+        now: u64,
+        id: QueueId,
+    ) -> bool {
+        let Some(queue) = self.by_id.get_mut(&id) else {
             return false;
         };
-        let settings =
-            settings_or_warn(&queue.definition, &self.policies, &mut self.watch.warnings);
+        let settings = settings_or_warn(&queue.definition, policies, &mut watch.warnings);
         if *queue.settings == settings {
             return false;
         }
@@ -234,14 +239,13 @@ impl Shard {
             queue.unused_since = now;
         }
         queue.settings = settings.into();
-        self.queues.schedule_queue(id);
+        self.schedule_queue(id);
         true
     }
+}
 
-    /// Drops a batch of ready entries that exceed a new limit. Returns true if more remain.
-    fn enforce_new_limit(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
-        self.drop_overflow(cx, id, DROPPED_PER_CALL);
-        let left = self.overflow(id, &Pending::default(), 1);
-        left.is_some()
-    }
+/// Returns how many objects one call refreshes.
+pub(super) fn objects_per_call(policies: &Policies) -> usize {
+    let cost = 1 + BACKTRACKING_COST * policies.backtracking_count();
+    (OBJECTS_PER_CALL / cost).max(OBJECTS_PER_CALL_MIN)
 }

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use super::deduplicate::{Duplicates, PendingKeys, keys_of};
 use super::policy::DROPPED_PER_CALL;
 use super::session::with_topic_notes;
-use super::{Queues, Shard};
+use super::{Clients, Queues, Shard, ShardSettings};
 use crate::api::{ChannelKey, Context, Output, PublishRef, Refusal};
 use crate::delivery::{ConsumerRef, HeldPublish, Mode, PendingPublishIds, PublishId, ranges_of};
 use crate::headers::notes_of_bcc;
@@ -208,7 +208,9 @@ impl Shard {
         }
         if allows_fast_path
             && route.is_fast_path
-            && self.publish_fast(cx, key, publish, route, confirm)
+            && self
+                .dispatcher()
+                .publish_fast(cx, key, publish, route, confirm)
         {
             return Ok(());
         }
@@ -252,13 +254,18 @@ impl Shard {
         }
         let is_alike =
             route.is_unlimited && route.stored_properties.is_none() && route.notes.is_empty();
-        if allows_fast_path && is_alike && self.publish_fast(cx, key, kept, route, confirm) {
+        if allows_fast_path
+            && is_alike
+            && self
+                .dispatcher()
+                .publish_fast(cx, key, kept, route, confirm)
+        {
             return Ok(());
         }
         let message = if unroutable && route.targets.is_empty() && !route.retains {
             publish.message(self.settings.chunk_bytes)
         } else {
-            self.message_of(kept, route)
+            message_of(&self.settings, kept, route)
         };
         let message = Arc::new(message);
         let held = HeldPublish {
@@ -277,7 +284,7 @@ impl Shard {
         };
         self.record_if_captured(cx.now, Some(key.connection), &held);
         if transactional {
-            return self.hold_publish(key, held);
+            return self.clients.hold_publish(&self.settings, key, held);
         }
         self.store(cx, (key, confirm), held, route.atomic, id);
         Ok(())
@@ -319,22 +326,11 @@ impl Shard {
                 }
             }
         }
-        self.send_rejection_reason(cx, key, confirm, &intake);
+        self.clients
+            .send_rejection_reason(cx, &self.queues, key, confirm, &intake);
         let (by, message) = (intake.dead_letters.clone(), Arc::clone(&held.message));
         let index = self.enqueue_message(cx, held.message, intake, &pending, nothing);
         self.schedule_refused_publish(cx, (key, confirm), index, (&by, &message));
-    }
-
-    /// Builds the message as queues store it, with the `BCC` header moved to its notes.
-    pub(super) fn message_of(&self, publish: &PublishRef<'_>, route: &Route) -> Message {
-        let chunk_bytes = self.settings.chunk_bytes;
-        let message = match route.stored_properties.as_deref() {
-            None => publish.message(chunk_bytes),
-            Some(stripped) => publish
-                .message_with(stripped, chunk_bytes)
-                .with_notes(&notes_of_bcc(publish.properties)),
-        };
-        with_topic_notes(message, &route.notes)
     }
 
     /// Checks which targets accept the message. No entry is enqueued yet.
@@ -376,8 +372,10 @@ impl Shard {
                 continue;
             }
             let overflow = queue.settings.overflow;
-            let is_full =
-                overflow != Overflow::DropHead && self.is_full(*id, pending, &held.message);
+            let is_full = overflow != Overflow::DropHead
+                && self
+                    .queues
+                    .is_full(&self.clients, *id, pending, &held.message);
             let is_disk_full = !is_full && durable && !cx.log.has_room(bytes);
             if is_full || is_disk_full {
                 intake.is_disk_full |= is_disk_full;
@@ -436,16 +434,6 @@ impl Shard {
         intake
     }
 
-    /// Whether the message would exceed the queue's limit and no consumer can take it immediately.
-    pub(super) fn is_full(&self, id: QueueId, pending: &Pending, message: &Message) -> bool {
-        let Some(queue) = self.queues.by_id.get(&id) else {
-            return false;
-        };
-        let (count, bytes) = pending.load_of(id);
-        queue.would_exceed_limit(count + 1, bytes + queue.weight_of(message))
-            && self.immediate_capacity(id) <= count
-    }
-
     /// Enqueues the message in all accepting queues with one record. The record also holds the
     /// entries that length limits drop, and the facts in `also`. Returns the journal index to wait
     /// for.
@@ -470,7 +458,7 @@ impl Shard {
         let durable = intake.is_written();
         let moved =
             (!also.is_empty()).then(|| (entries.clone(), self.queues.prior_move_index(&also)));
-        let dropped = self.overflow_facts(pending);
+        let dropped = self.queues.overflow_facts(&self.clients, pending);
         let (published, companions) = intake.into_facts(cx, message, pending.chunks, 0);
         if dropped.is_empty() && also.is_empty() && companions.is_empty() {
             return self.record(cx, published, durable).max(after);
@@ -496,17 +484,6 @@ impl Shard {
         index
     }
 
-    /// Builds the facts for the entries that length limits drop because of `pending`, each with
-    /// whether it is durable.
-    pub(super) fn overflow_facts(&self, pending: &Pending) -> Vec<(Fact, bool)> {
-        let dropped = pending.order.iter().filter_map(|&queue| {
-            let (ranges, durable) = self.overflow(queue, pending, DROPPED_PER_CALL)?;
-            let why = Why::Overflow;
-            Some((Fact::Settled { queue, ranges, why }, durable))
-        });
-        dropped.collect()
-    }
-
     /// Records facts atomically. A single fact is a settle, whose commit no reply waits for.
     fn record_together(
         &mut self,
@@ -525,95 +502,6 @@ impl Shard {
                 self.record(cx, Fact::Group(facts), durable)
             }
         }
-    }
-
-    /// Returns the entries that a `drop-head` queue drops because of `pending`, and whether any is
-    /// durable. They are dropped in delivery order, so a priority queue drops its highest
-    /// priorities first, as in RabbitMQ. Since a policy may lower a limit by a lot, at most
-    /// `at_once` plus the number of pending entries are dropped.
-    pub(super) fn overflow(
-        &self,
-        id: QueueId,
-        pending: &Pending,
-        at_once: usize,
-    ) -> Option<(Ranges, bool)> {
-        let queue = self.queues.by_id.get(&id)?;
-        let added = pending.of(id);
-        let at_once = at_once.saturating_add(added.len());
-        let (_, added_bytes) = pending.load_of(id);
-        // A queue that dead-letters removes its excess after the new entries are enqueued.
-        if queue.settings.overflow != Overflow::DropHead
-            || queue.has_dead_letter_exchange()
-            || !queue.would_exceed_limit(added.len() as u64, added_bytes)
-        {
-            return None;
-        }
-        let mut added = added.to_vec();
-        added.sort_unstable_by_key(|(sequence, _, _)| *sequence);
-        // Entries that consumers take immediately do not count against the limit.
-        let taken = usize::try_from(self.immediate_capacity(id))
-            .unwrap_or(usize::MAX)
-            .min(added.len());
-        let added = added.get(taken..).unwrap_or_default();
-        let mut count = queue.index.ready_count() + added.len() as u64;
-        let mut bytes = queue.ready_weight() + added.iter().map(|(_, b, _)| b).sum::<u64>();
-        let ready = queue
-            .index
-            .ready()
-            .filter(|item| !queue.index.is_exempt_from_expiry(item))
-            .map(|i| (i.sequence, queue.weight_of_item(&i), i.durable));
-        let mut ready = ready.peekable();
-        let mut added = added.iter().copied().peekable();
-        let in_order = std::iter::from_fn(|| match (ready.peek(), added.peek()) {
-            (Some(waits), Some(comes)) if comes.0 < waits.0 => added.next(),
-            (Some(_), _) => ready.next(),
-            (None, _) => added.next(),
-        });
-        let mut gone = Vec::new();
-        let mut durable = false;
-        for (sequence, weight, is_durable) in in_order {
-            if !queue.settings.exceeds_limit(count, bytes) || gone.len() >= at_once {
-                break;
-            }
-            gone.push(sequence);
-            durable |= is_durable;
-            count -= 1;
-            bytes -= weight;
-        }
-        (!gone.is_empty()).then(|| (ranges_of(gone), durable))
-    }
-
-    /// Returns how many entries the queue's consumers could take now, or 0 if it has ready entries.
-    fn immediate_capacity(&self, id: QueueId) -> u64 {
-        let Some(queue) = self
-            .queues
-            .by_id
-            .get(&id)
-            .filter(|q| q.index.ready_count() == 0)
-        else {
-            return 0;
-        };
-        let room = |recipient: &ConsumerRef| {
-            let consumer = self
-                .clients
-                .consumers
-                .at(recipient.slot, recipient.consumer)?;
-            if !self.clients.can_take(consumer) {
-                return Some(0);
-            }
-            let channel = self.clients.channels.get(&consumer.channel)?;
-            let own = match consumer.prefetch {
-                0 => u64::MAX,
-                limit => limit.saturating_sub(consumer.unsettled),
-            };
-            Some(own.min(channel.room()))
-        };
-        queue
-            .consumers
-            .eligible()
-            .iter()
-            .filter_map(room)
-            .fold(0, u64::saturating_add)
     }
 }
 
@@ -666,6 +554,115 @@ impl Queues {
                 queue.moved.record(entry.durable, index.max(earlier));
             }
         }
+    }
+
+    /// Whether the message would exceed the queue's limit and no consumer can take it immediately.
+    pub(super) fn is_full(
+        &self,
+        clients: &Clients,
+        id: QueueId,
+        pending: &Pending,
+        message: &Message,
+    ) -> bool {
+        let Some(queue) = self.by_id.get(&id) else {
+            return false;
+        };
+        let (count, bytes) = pending.load_of(id);
+        queue.would_exceed_limit(count + 1, bytes + queue.weight_of(message))
+            && self.immediate_capacity(clients, id) <= count
+    }
+
+    /// Builds the facts for the entries that length limits drop because of `pending`, each with
+    /// whether it is durable.
+    pub(super) fn overflow_facts(&self, clients: &Clients, pending: &Pending) -> Vec<(Fact, bool)> {
+        let dropped = pending.order.iter().filter_map(|&queue| {
+            let (ranges, durable) = self.overflow(clients, queue, pending, DROPPED_PER_CALL)?;
+            let why = Why::Overflow;
+            Some((Fact::Settled { queue, ranges, why }, durable))
+        });
+        dropped.collect()
+    }
+
+    /// Returns the entries that a `drop-head` queue drops because of `pending`, and whether any is
+    /// durable. They are dropped in delivery order, so a priority queue drops its highest
+    /// priorities first, as in RabbitMQ. Since a policy may lower a limit by a lot, at most
+    /// `at_once` plus the number of pending entries are dropped.
+    pub(super) fn overflow(
+        &self,
+        clients: &Clients,
+        id: QueueId,
+        pending: &Pending,
+        at_once: usize,
+    ) -> Option<(Ranges, bool)> {
+        let queue = self.by_id.get(&id)?;
+        let added = pending.of(id);
+        let at_once = at_once.saturating_add(added.len());
+        let (_, added_bytes) = pending.load_of(id);
+        // A queue that dead-letters removes its excess after the new entries are enqueued.
+        if queue.settings.overflow != Overflow::DropHead
+            || queue.has_dead_letter_exchange()
+            || !queue.would_exceed_limit(added.len() as u64, added_bytes)
+        {
+            return None;
+        }
+        let mut added = added.to_vec();
+        added.sort_unstable_by_key(|(sequence, _, _)| *sequence);
+        // Entries that consumers take immediately do not count against the limit.
+        let taken = usize::try_from(self.immediate_capacity(clients, id))
+            .unwrap_or(usize::MAX)
+            .min(added.len());
+        let added = added.get(taken..).unwrap_or_default();
+        let mut count = queue.index.ready_count() + added.len() as u64;
+        let mut bytes = queue.ready_weight() + added.iter().map(|(_, b, _)| b).sum::<u64>();
+        let ready = queue
+            .index
+            .ready()
+            .filter(|item| !queue.index.is_exempt_from_expiry(item))
+            .map(|i| (i.sequence, queue.weight_of_item(&i), i.durable));
+        let mut ready = ready.peekable();
+        let mut added = added.iter().copied().peekable();
+        let in_order = std::iter::from_fn(|| match (ready.peek(), added.peek()) {
+            (Some(waits), Some(comes)) if comes.0 < waits.0 => added.next(),
+            (Some(_), _) => ready.next(),
+            (None, _) => added.next(),
+        });
+        let mut gone = Vec::new();
+        let mut durable = false;
+        for (sequence, weight, is_durable) in in_order {
+            if !queue.settings.exceeds_limit(count, bytes) || gone.len() >= at_once {
+                break;
+            }
+            gone.push(sequence);
+            durable |= is_durable;
+            count -= 1;
+            bytes -= weight;
+        }
+        (!gone.is_empty()).then(|| (ranges_of(gone), durable))
+    }
+
+    /// Returns how many entries the queue's consumers could take now, or 0 if it has ready entries.
+    fn immediate_capacity(&self, clients: &Clients, id: QueueId) -> u64 {
+        let Some(queue) = self.by_id.get(&id).filter(|q| q.index.ready_count() == 0) else {
+            return 0;
+        };
+        let room = |recipient: &ConsumerRef| {
+            let consumer = clients.consumers.at(recipient.slot, recipient.consumer)?;
+            if !clients.can_take(consumer) {
+                return Some(0);
+            }
+            let channel = clients.channels.get(&consumer.channel)?;
+            let own = match consumer.prefetch {
+                0 => u64::MAX,
+                limit => limit.saturating_sub(consumer.unsettled),
+            };
+            Some(own.min(channel.room()))
+        };
+        queue
+            .consumers
+            .eligible()
+            .iter()
+            .filter_map(room)
+            .fold(0, u64::saturating_add)
     }
 }
 
@@ -731,4 +728,20 @@ fn share_chunks(
         total_bytes: message.total_bytes(),
         chunks,
     }
+}
+
+/// Builds the message as queues store it, with the `BCC` header moved to its notes.
+pub(super) fn message_of(
+    settings: &ShardSettings,
+    publish: &PublishRef<'_>,
+    route: &Route,
+) -> Message {
+    let chunk_bytes = settings.chunk_bytes;
+    let message = match route.stored_properties.as_deref() {
+        None => publish.message(chunk_bytes),
+        Some(stripped) => publish
+            .message_with(stripped, chunk_bytes)
+            .with_notes(&notes_of_bcc(publish.properties)),
+    };
+    with_topic_notes(message, &route.notes)
 }

@@ -3,9 +3,10 @@
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, QueueDefinition, Why};
 use menzil_model::{Fact, Name, QueueId, Table, Value};
 
+use super::consume::send_cancels;
 use super::exchange::{DeletedObject, ensure_disk_space};
 use super::reply::is_reply_name;
-use super::{Clients, Shard};
+use super::{Clients, Queues, Shard};
 use crate::api::{
     ChannelKey, Context, DIRECT_REPLY_TO, Object, QueueBind, QueueDeclare, Refusal, Reply,
     generated_name,
@@ -17,7 +18,7 @@ use crate::delivery::Consumer;
 use crate::mqtt::GROUP_PREFIX;
 use crate::queue::{Queue, Settings, equivalence_arguments, queue_type};
 use crate::retention::Requester;
-use crate::topology::check_binding;
+use crate::topology::{Topology, check_binding};
 
 impl Shard {
     /// Looks up a queue and checks that it is not exclusive to another connection.
@@ -55,7 +56,13 @@ impl Shard {
     ) -> Result<(), Refusal> {
         let nowait = declare.nowait;
         if declare.queue.as_bytes().starts_with(DIRECT_REPLY_TO) {
-            return self.declare_reply_name(cx, key, declare.queue, nowait);
+            return self.clients.declare_reply_name(
+                cx,
+                self.topology_index,
+                key,
+                declare.queue,
+                nowait,
+            );
         }
         let (id, name) = if declare.passive {
             self.queue_named(key, declare.queue)?
@@ -72,44 +79,8 @@ impl Shard {
             (count(messages), count(consumers))
         });
         self.queues.schedule_queue(id);
-        self.answer_declare(cx, key, nowait, (name, counts));
-        Ok(())
-    }
-
-    /// Remembers the channel's last declared queue and sends `queue.declare-ok` with its counts.
-    fn answer_declare(
-        &mut self,
-        cx: &mut Context<'_>,
-        key: ChannelKey,
-        nowait: bool,
-        (queue, counts): (Name, Option<(u32, u32)>),
-    ) {
-        if let Some(channel) = self.clients.channels.get_mut(&key) {
-            channel.last_queue = Some(queue.clone());
-        }
-        if let Some((message_count, consumer_count)) = counts {
-            let reply = Reply::QueueDeclareOk {
-                queue,
-                message_count,
-                consumer_count,
-            };
-            cx.reply(key, nowait, self.topology_index, reply);
-        }
-    }
-
-    /// Answers the declaration of a direct reply-to name, which succeeds if its consumer exists. No
-    /// queue is created.
-    fn declare_reply_name(
-        &mut self,
-        cx: &mut Context<'_>,
-        key: ChannelKey,
-        name: Name,
-        nowait: bool,
-    ) -> Result<(), Refusal> {
-        if name.as_bytes() != DIRECT_REPLY_TO && !self.clients.has_reply_consumer(&name) {
-            return Err(Refusal::NotFound(Object::Queue(name)));
-        }
-        self.answer_declare(cx, key, nowait, (name, Some((0, 1))));
+        self.clients
+            .answer_declare(cx, self.topology_index, key, nowait, (name, counts));
         Ok(())
     }
 
@@ -214,14 +185,14 @@ impl Shard {
         let reply = Reply::QueueDeleteOk { message_count };
         cx.reply(key, nowait, self.topology_index, reply);
         // After the reply: a client may close its connection when its consumer is cancelled.
-        self.send_cancels(cx, cancelled);
+        send_cancels(cx, self.topology_index, cancelled);
         Ok(())
     }
 
     /// Deletes a queue and cancels its consumers.
     pub(super) fn delete_queue(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let cancelled = self.remove_queue(cx, id);
-        self.send_cancels(cx, cancelled);
+        send_cancels(cx, self.topology_index, cancelled);
     }
 
     /// Deletes a queue with its bindings, its entries, and the auto-delete exchanges that it
@@ -292,34 +263,6 @@ impl Shard {
         Ok(())
     }
 
-    pub(super) fn binding_of(
-        &self,
-        bind: &QueueBind,
-        (id, name): (QueueId, Name),
-    ) -> Result<(Binding, &ExchangeDefinition, bool), Refusal> {
-        let exchange = self
-            .topology
-            .exchange(bind.exchange.as_bytes())
-            .ok_or_else(|| Refusal::NotFound(Object::Exchange(bind.exchange.clone())))?;
-        let names_itself = bind.queue.is_empty() && bind.routing_key.is_empty();
-        let binding = Binding {
-            source: exchange.id,
-            destination: Destination::Queue(id),
-            key: if names_itself {
-                name
-            } else {
-                bind.routing_key.clone()
-            },
-            arguments: bind.arguments.clone(),
-        };
-        let is_durable = self
-            .queues
-            .by_id
-            .get(&id)
-            .is_some_and(|queue| queue.definition.durable);
-        Ok((binding, exchange, exchange.durable && is_durable))
-    }
-
     pub(super) fn bind_queue(
         &mut self,
         cx: &mut Context<'_>,
@@ -341,7 +284,7 @@ impl Shard {
             // topic.
             return Err(Refusal::ReservedPrefix(Object::Queue(queue.1)));
         }
-        let (binding, exchange, durable) = self.binding_of(bind, queue)?;
+        let (binding, exchange, durable) = self.queues.binding_of(&self.topology, bind, queue)?;
         let (to, binding_key) = (binding.destination, binding.key.as_bytes());
         check_binding(exchange, to, binding_key, &bind.arguments)?;
         let asker = Requester {
@@ -363,7 +306,9 @@ impl Shard {
         // As in RabbitMQ, unbinding what does not exist succeeds even if another connection owns
         // the queue. Only the owner may remove a binding that exists.
         if let Some(id) = self.topology.queue(name.as_bytes())
-            && let Ok((binding, _, durable)) = self.binding_of(bind, (id, name.clone()))
+            && let Ok((binding, _, durable)) =
+                self.queues
+                    .binding_of(&self.topology, bind, (id, name.clone()))
             && self.topology.has_binding(&binding)
         {
             self.queue_named(key, name)?;
@@ -371,6 +316,35 @@ impl Shard {
         }
         cx.reply(key, false, self.topology_index, Reply::QueueUnbindOk);
         Ok(())
+    }
+}
+
+impl Queues {
+    pub(super) fn binding_of<'a>(
+        &self,
+        topology: &'a Topology,
+        bind: &QueueBind,
+        (id, name): (QueueId, Name),
+    ) -> Result<(Binding, &'a ExchangeDefinition, bool), Refusal> {
+        let exchange = topology
+            .exchange(bind.exchange.as_bytes())
+            .ok_or_else(|| Refusal::NotFound(Object::Exchange(bind.exchange.clone())))?;
+        let names_itself = bind.queue.is_empty() && bind.routing_key.is_empty();
+        let binding = Binding {
+            source: exchange.id,
+            destination: Destination::Queue(id),
+            key: if names_itself {
+                name
+            } else {
+                bind.routing_key.clone()
+            },
+            arguments: bind.arguments.clone(),
+        };
+        let is_durable = self
+            .by_id
+            .get(&id)
+            .is_some_and(|queue| queue.definition.durable);
+        Ok((binding, exchange, exchange.durable && is_durable))
     }
 }
 
@@ -397,6 +371,45 @@ impl Clients {
             return Err(Refusal::DefaultExchange);
         }
         Ok(name)
+    }
+
+    /// Remembers the channel's last declared queue and sends `queue.declare-ok` with its counts.
+    fn answer_declare(
+        &mut self,
+        cx: &mut Context<'_>,
+        topology_index: u64,
+        key: ChannelKey,
+        nowait: bool,
+        (queue, counts): (Name, Option<(u32, u32)>),
+    ) {
+        if let Some(channel) = self.channels.get_mut(&key) {
+            channel.last_queue = Some(queue.clone());
+        }
+        if let Some((message_count, consumer_count)) = counts {
+            let reply = Reply::QueueDeclareOk {
+                queue,
+                message_count,
+                consumer_count,
+            };
+            cx.reply(key, nowait, topology_index, reply);
+        }
+    }
+
+    /// Answers the declaration of a direct reply-to name, which succeeds if its consumer exists. No
+    /// queue is created.
+    fn declare_reply_name(
+        &mut self,
+        cx: &mut Context<'_>,
+        topology_index: u64,
+        key: ChannelKey,
+        name: Name,
+        nowait: bool,
+    ) -> Result<(), Refusal> {
+        if name.as_bytes() != DIRECT_REPLY_TO && !self.has_reply_consumer(&name) {
+            return Err(Refusal::NotFound(Object::Queue(name)));
+        }
+        self.answer_declare(cx, topology_index, key, nowait, (name, Some((0, 1))));
+        Ok(())
     }
 }
 

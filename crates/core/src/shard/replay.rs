@@ -9,13 +9,13 @@ use menzil_model::fact::{
 use menzil_model::{Fact, Message, Name, Properties, QueueId, Sequence, StorePurpose};
 
 use super::publish::extent_of;
-use super::{Queues, Shard};
+use super::{Queues, Shard, ShardSettings};
 use crate::api::{Context, Effect, FetchRequest, Object, Refusal};
 use crate::delivery::{BlockedOn, BlockedRequests};
 use crate::memory::READ_BATCH_BYTES_MAX;
 use crate::queue::{Item, Order, Overflow, Scanned, time_of};
 use crate::retention::{MatchRun, Probe, Replay, ReplayMatches, ReplayStart, Requester};
-use crate::topology::RoutingKeys;
+use crate::topology::{RoutingKeys, Targets, Topology};
 
 /// The number of entries that are scanned, and read from disk, together.
 const ENTRIES_PER_READ: usize = 512;
@@ -23,27 +23,63 @@ const ENTRIES_PER_READ: usize = 512;
 /// The maximum number of entries that a replay scans in one call.
 const ENTRIES_PER_CALL: usize = 2048;
 
-impl Shard {
-    /// Returns where a new binding's replay starts, or `None` if it gets no replay.
-    pub(super) fn replay_from(
-        &self,
-        binding: &Binding,
-        now: u64,
-    ) -> Result<Option<ReplayStart>, Refusal> {
-        let Some(exchange) = self.topology.exchange_by_id(binding.source) else {
-            return Ok(None);
-        };
-        let keeps = self.topology.retains_messages(exchange.id);
-        let from = ReplayStart::read(&binding.arguments, exchange, keeps, self.to_wall_clock(now))?;
-        if let Some(ReplayStart::Time(at)) = from {
-            return Ok(Some(ReplayStart::Time(
-                at.saturating_add(self.settings.clock_lead_ms),
-            )));
-        }
-        let is_history = exchange.kind == ExchangeKind::RecentHistory;
-        Ok(from.or_else(|| is_history.then_some(ReplayStart::First)))
+/// The replays of retained messages that are in progress.
+#[derive(Debug, Default)]
+pub(super) struct Replays {
+    running: BTreeMap<u64, Replay>,
+    last_id: u64,
+}
+
+impl Replays {
+    fn add(&mut self, replay: Replay) -> u64 {
+        self.last_id += 1;
+        self.running.insert(self.last_id, replay);
+        self.last_id
     }
 
+    fn ids(&self) -> Vec<u64> {
+        self.running.keys().copied().collect()
+    }
+
+    /// Counts the existing bindings plus those whose replay is still running.
+    pub(super) fn binding_count(&self, topology: &Topology) -> usize {
+        topology.binding_count() + self.running.len()
+    }
+
+    /// Whether any replay can continue without waiting for a disk read.
+    pub(super) fn can_advance(&self) -> bool {
+        let mut replays = self.running.values();
+        replays.any(|replay| replay.waits_for.is_none())
+    }
+
+    /// Detaches a closed channel from its replay, which then completes without a reply.
+    pub(super) fn detach(&mut self, parked: &BlockedRequests) {
+        if let BlockedOn::Replay(id) = parked.waiting
+            && let Some(replay) = self.running.get_mut(&id)
+        {
+            replay.requester.channel = None;
+        }
+    }
+
+    /// Checks that each store's reader count equals its number of replays; for tests.
+    pub(super) fn check_invariants(&self, queues: &Queues) {
+        for (id, queue) in queues.by_id.iter() {
+            let readers = self.running.values().filter(|replay| replay.store == *id);
+            let known = queue.role.store().map_or(0, |store| store.readers);
+            assert_eq!(known, readers.count(), "readers of a store are off");
+        }
+    }
+}
+
+/// The parts of a shard that match retained messages against the binding of a replay.
+struct Matcher<'a> {
+    queues: &'a mut Queues,
+    targets: &'a mut Targets,
+    topology: &'a Topology,
+    settings: &'a ShardSettings,
+}
+
+impl Shard {
     /// Starts a replay for a new binding. The channel is parked until the replay completes and the
     /// reply is sent.
     pub(super) fn start_replay(
@@ -53,7 +89,9 @@ impl Shard {
         from: ReplayStart,
         asker: Requester,
     ) {
-        let name_of = |destination| self.name_of(destination);
+        let name_of = |destination| match self.queues.object_of(&self.topology, destination) {
+            Object::Queue(name) | Object::Exchange(name) => name,
+        };
         let Some(source) = self.topology.exchange_by_id(binding.source) else {
             return;
         };
@@ -61,7 +99,7 @@ impl Shard {
         let probe = Probe::new(&self.topology, source, &binding, name_of);
         let ends = [
             Object::Exchange(source.name.clone()),
-            self.object_of(binding.destination),
+            self.queues.object_of(&self.topology, binding.destination),
         ];
         let reads = probe.is_some()
             || match binding.destination {
@@ -96,59 +134,25 @@ impl Shard {
             waits_for: None,
         };
         replay.begin(from);
-        let id = self.next_replay;
-        self.next_replay += 1;
         let channel = replay.requester.channel;
-        self.replays.insert(id, replay);
+        let id = self.replays.add(replay);
         self.advance_replay(cx, id);
-        if let Some(key) = channel.filter(|_| self.replays.contains_key(&id)) {
+        if let Some(key) = channel.filter(|_| self.replays.running.contains_key(&id)) {
             self.clients.park(key, BlockedOn::Replay(id));
         }
     }
 
-    fn name_of(&self, destination: Destination) -> Name {
-        match self.object_of(destination) {
-            Object::Queue(name) | Object::Exchange(name) => name,
-        }
-    }
-
-    fn object_of(&self, destination: Destination) -> Object {
-        match destination {
-            Destination::Queue(id) => {
-                let queue = self.queues.by_id.get(&id);
-                Object::Queue(queue.map_or_else(Name::empty, |queue| queue.definition.name.clone()))
-            }
-            Destination::Exchange(id) => {
-                let exchange = self.topology.exchange_by_id(id);
-                Object::Exchange(
-                    exchange.map_or_else(Name::empty, |exchange| exchange.name.clone()),
-                )
-            }
-        }
-    }
-
-    /// Whether any replay can continue without waiting for a disk read.
-    pub(super) fn has_replay_to_advance(&self) -> bool {
-        let mut replays = self.replays.values();
-        replays.any(|replay| replay.waits_for.is_none())
-    }
-
     /// Advances every replay that is not waiting for a disk read.
     pub(super) fn advance_replays(&mut self, cx: &mut Context<'_>) {
-        let ids: Vec<u64> = self.replays.keys().copied().collect();
-        for id in ids {
+        for id in self.replays.ids() {
             self.advance_replay(cx, id);
-            self.resume_replayed(cx, id);
-        }
-    }
-
-    /// Unparks the channel of a replay that has completed.
-    fn resume_replayed(&mut self, cx: &mut Context<'_>, id: u64) {
-        if !self.replays.contains_key(&id) {
-            self.resume(
-                cx,
-                |_, waiting| matches!(waiting, BlockedOn::Replay(of) if *of == id),
-            );
+            if !self.replays.running.contains_key(&id) {
+                // The replay has completed, so its channel is unparked.
+                self.resume(
+                    cx,
+                    |_, waiting| matches!(waiting, BlockedOn::Replay(of) if *of == id),
+                );
+            }
         }
     }
 
@@ -158,28 +162,27 @@ impl Shard {
             return;
         }
         for (store, item, message) in std::mem::take(&mut self.queues.arrived) {
-            let ids: Vec<u64> = self.replays.keys().copied().collect();
-            for id in ids {
-                let Some(mut replay) = self.replays.remove(&id) else {
+            for id in self.replays.ids() {
+                let Some(mut replay) = self.replays.running.remove(&id) else {
                     continue;
                 };
                 if replay.store == store && replay.end <= item.sequence {
                     let content = Some(Arc::clone(&message));
-                    self.match_entry(
+                    self.matcher().match_entry(
                         cx,
                         &mut replay,
                         InsertPosition::Live,
                         &Scanned { item, content },
                     );
                 }
-                self.replays.insert(id, replay);
+                self.replays.running.insert(id, replay);
             }
         }
     }
 
     fn advance_replay(&mut self, cx: &mut Context<'_>, id: u64) {
         self.match_arrivals(cx);
-        let Some(mut replay) = self.replays.remove(&id) else {
+        let Some(mut replay) = self.replays.running.remove(&id) else {
             return;
         };
         let mut left = ENTRIES_PER_CALL;
@@ -207,46 +210,9 @@ impl Shard {
                 break;
             }
             left = left.saturating_sub(entries.len());
-            self.match_or_fetch(cx, &mut replay, entries);
+            self.matcher().match_or_fetch(cx, &mut replay, entries);
         }
-        self.replays.insert(id, replay);
-    }
-
-    /// Matches the entries against the binding, or first requests the messages needed for that.
-    fn match_or_fetch(&mut self, cx: &mut Context<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
-        let has_copies = entries
-            .iter()
-            .any(|entry| self.queues.must_copy(&entry.item));
-        let is_away = |entry: &Scanned| entry.content.is_none();
-        if !(replay.needs_content || has_copies) || !entries.iter().any(is_away) {
-            self.match_entries(cx, replay, entries);
-            return;
-        }
-        // The replay keeps copied messages in memory, so shorter runs would save none.
-        let run_bytes = if has_copies {
-            READ_BATCH_BYTES_MAX
-        } else {
-            self.queues.content.read_batch_bytes()
-        };
-        let entries = truncate_to_read_size(entries, run_bytes, replay.backward_scan.is_some());
-        let wanted: Vec<FetchRequest> = (entries.iter().filter(|entry| is_away(entry)))
-            .map(|entry| FetchRequest {
-                sequence: entry.item.sequence,
-                origin: entry.item.origin,
-                chunks: entry.item.extent.chunks,
-            })
-            .collect();
-        if wanted.is_empty() {
-            self.match_entries(cx, replay, entries);
-            return;
-        }
-        let spare = self.queues.pool.take(wanted.len());
-        cx.effects.effect(Effect::Fetch {
-            queue: replay.store,
-            wanted,
-            spare,
-        });
-        replay.waits_for = Some(entries);
+        self.replays.running.insert(id, replay);
     }
 
     /// Passes the messages of a completed disk read to their replay. Missing messages are skipped.
@@ -256,9 +222,8 @@ impl Shard {
         store: QueueId,
         messages: &[(Sequence, Option<Arc<Message>>)],
     ) {
-        let ids: Vec<u64> = self.replays.keys().copied().collect();
-        for id in ids {
-            let Some(mut replay) = self.replays.remove(&id) else {
+        for id in self.replays.ids() {
+            let Some(mut replay) = self.replays.running.remove(&id) else {
                 continue;
             };
             if replay.store == store
@@ -266,12 +231,12 @@ impl Shard {
             {
                 if attach_messages(&mut entries, messages) {
                     self.drop_unreadable(cx, &replay, &entries);
-                    self.match_entries(cx, &mut replay, entries);
+                    self.matcher().match_entries(cx, &mut replay, entries);
                 } else {
                     replay.waits_for = Some(entries);
                 }
             }
-            self.replays.insert(id, replay);
+            self.replays.running.insert(id, replay);
         }
     }
 
@@ -284,107 +249,6 @@ impl Shard {
         }
         for lost in entries.iter().filter(|entry| entry.content.is_none()) {
             self.drop_damaged(cx, replay.store, lost.item.sequence);
-        }
-    }
-
-    fn match_entries(&mut self, cx: &Context<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
-        replay.advance(&entries);
-        if replay.backward_scan.is_some() {
-            for entry in entries.into_iter().rev() {
-                let is_wanted = matches!(replay.backward_scan, Some((_, 1..)));
-                if is_wanted
-                    && self.match_entry(cx, replay, InsertPosition::Before, &entry)
-                    && let Some((_, left)) = &mut replay.backward_scan
-                {
-                    *left -= 1;
-                }
-            }
-        } else {
-            for entry in entries {
-                self.match_entry(cx, replay, InsertPosition::After, &entry);
-            }
-        }
-    }
-
-    /// Adds the entry to the replay's results if it matches the binding. Returns whether it
-    /// matched.
-    fn match_entry(
-        &mut self,
-        cx: &Context<'_>,
-        replay: &mut Replay,
-        side: InsertPosition,
-        entry: &Scanned,
-    ) -> bool {
-        let Some(expires_at) = self.queues.expiry_of(replay.store, &entry.item, cx.now) else {
-            return false;
-        };
-        let mut item = Item {
-            expires_at,
-            ..entry.item
-        };
-        let must_copy = self.queues.must_copy(&item);
-        if must_copy {
-            (item.origin, item.extent.chunks) = (Origin::default(), Chunks::default());
-        }
-        let targets = match &entry.content {
-            Some(message) => self.targets_of(replay, message),
-            None if must_copy => Vec::new(),
-            None => match (&replay.probe, replay.binding.destination) {
-                (None, Destination::Queue(queue)) => vec![queue],
-                // The record of the message is gone.
-                _ => Vec::new(),
-            },
-        };
-        for queue in &targets {
-            let Some(of_queue) = self.queues.by_id.get_mut(queue) else {
-                continue;
-            };
-            if must_copy && entry.item.is_journaled() {
-                of_queue.moved.record(false, entry.item.origin.index);
-            }
-            let own = item.expires_at.filter(|_| !of_queue.role.is_stream());
-            let expires_at = [own, of_queue.expires_at(cx.now, None)];
-            let item = Item {
-                expires_at: expires_at.into_iter().flatten().min(),
-                ..item
-            };
-            let all = match side {
-                InsertPosition::Before | InsertPosition::After => &mut replay.found,
-                InsertPosition::Live => &mut replay.live,
-            };
-            let class = match (of_queue.order, &entry.content) {
-                (Order::Priority(max), Some(message)) => priority_of(message).min(max),
-                _ => 0,
-            };
-            let found = all.entry((*queue, class)).or_default();
-            let before = side == InsertPosition::Before;
-            found.add(item, entry.content.clone(), before);
-            found.seal_pages(
-                self.settings.index_page_entries.max(1),
-                &self.queues.page_budget,
-                before,
-            );
-        }
-        !targets.is_empty()
-    }
-
-    fn targets_of(&mut self, replay: &mut Replay, message: &Message) -> Vec<QueueId> {
-        let properties = Properties::of_stored(message.properties());
-        let keys = RoutingKeys::new(message.routing_key(), &properties)
-            .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()));
-        let takes = |probe: &mut Probe| probe.matches(&keys, &properties);
-        if !replay.probe.as_mut().is_none_or(takes) {
-            return Vec::new();
-        }
-        match replay.binding.destination {
-            Destination::Queue(queue) => vec![queue],
-            Destination::Exchange(exchange) => {
-                let targets = &mut self.targets;
-                let _routed = self.topology.route(exchange, &keys, &properties, targets);
-                let queues = targets.queues().iter().chain(targets.stores());
-                // An ingest rule stores messages when they are published, not again in a replay.
-                queues.copied().filter(|id| !id.is_backlog()).collect()
-            }
         }
     }
 
@@ -509,21 +373,152 @@ impl Shard {
         self.queues.schedule_queue(queue);
     }
 
-    /// Detaches a closed channel from its replay, which then completes without a reply.
-    pub(super) fn detach_from_replay(&mut self, parked: &BlockedRequests) {
-        if let BlockedOn::Replay(id) = parked.waiting
-            && let Some(replay) = self.replays.get_mut(&id)
-        {
-            replay.requester.channel = None;
+    fn matcher(&mut self) -> Matcher<'_> {
+        Matcher {
+            queues: &mut self.queues,
+            targets: &mut self.targets,
+            topology: &self.topology,
+            settings: &self.settings,
+        }
+    }
+}
+
+impl Matcher<'_> {
+    /// Matches the entries against the binding, or first requests the messages needed for that.
+    fn match_or_fetch(&mut self, cx: &mut Context<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
+        let has_copies = entries
+            .iter()
+            .any(|entry| self.queues.must_copy(&entry.item));
+        let is_away = |entry: &Scanned| entry.content.is_none();
+        if !(replay.needs_content || has_copies) || !entries.iter().any(is_away) {
+            self.match_entries(cx, replay, entries);
+            return;
+        }
+        // The replay keeps copied messages in memory, so shorter runs would save none.
+        let run_bytes = if has_copies {
+            READ_BATCH_BYTES_MAX
+        } else {
+            self.queues.content.read_batch_bytes()
+        };
+        let entries = truncate_to_read_size(entries, run_bytes, replay.backward_scan.is_some());
+        let wanted: Vec<FetchRequest> = (entries.iter().filter(|entry| is_away(entry)))
+            .map(|entry| FetchRequest {
+                sequence: entry.item.sequence,
+                origin: entry.item.origin,
+                chunks: entry.item.extent.chunks,
+            })
+            .collect();
+        if wanted.is_empty() {
+            self.match_entries(cx, replay, entries);
+            return;
+        }
+        let spare = self.queues.pool.take(wanted.len());
+        cx.effects.effect(Effect::Fetch {
+            queue: replay.store,
+            wanted,
+            spare,
+        });
+        replay.waits_for = Some(entries);
+    }
+
+    fn match_entries(&mut self, cx: &Context<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
+        replay.advance(&entries);
+        if replay.backward_scan.is_some() {
+            for entry in entries.into_iter().rev() {
+                let is_wanted = matches!(replay.backward_scan, Some((_, 1..)));
+                if is_wanted
+                    && self.match_entry(cx, replay, InsertPosition::Before, &entry)
+                    && let Some((_, left)) = &mut replay.backward_scan
+                {
+                    *left -= 1;
+                }
+            }
+        } else {
+            for entry in entries {
+                self.match_entry(cx, replay, InsertPosition::After, &entry);
+            }
         }
     }
 
-    /// Checks that each store's reader count equals its number of replays; for tests.
-    pub(super) fn check_replays(&self) {
-        for (id, queue) in self.queues.by_id.iter() {
-            let readers = self.replays.values().filter(|replay| replay.store == *id);
-            let known = queue.role.store().map_or(0, |store| store.readers);
-            assert_eq!(known, readers.count(), "readers of a store are off");
+    /// Adds the entry to the replay's results if it matches the binding. Returns whether it
+    /// matched.
+    fn match_entry(
+        &mut self,
+        cx: &Context<'_>,
+        replay: &mut Replay,
+        side: InsertPosition,
+        entry: &Scanned,
+    ) -> bool {
+        let Some(expires_at) = self.queues.expiry_of(replay.store, &entry.item, cx.now) else {
+            return false;
+        };
+        let mut item = Item {
+            expires_at,
+            ..entry.item
+        };
+        let must_copy = self.queues.must_copy(&item);
+        if must_copy {
+            (item.origin, item.extent.chunks) = (Origin::default(), Chunks::default());
+        }
+        let targets = match &entry.content {
+            Some(message) => self.targets_of(replay, message),
+            None if must_copy => Vec::new(),
+            None => match (&replay.probe, replay.binding.destination) {
+                (None, Destination::Queue(queue)) => vec![queue],
+                // The record of the message is gone.
+                _ => Vec::new(),
+            },
+        };
+        for queue in &targets {
+            let Some(of_queue) = self.queues.by_id.get_mut(queue) else {
+                continue;
+            };
+            if must_copy && entry.item.is_journaled() {
+                of_queue.moved.record(false, entry.item.origin.index);
+            }
+            let own = item.expires_at.filter(|_| !of_queue.role.is_stream());
+            let expires_at = [own, of_queue.expires_at(cx.now, None)];
+            let item = Item {
+                expires_at: expires_at.into_iter().flatten().min(),
+                ..item
+            };
+            let all = match side {
+                InsertPosition::Before | InsertPosition::After => &mut replay.found,
+                InsertPosition::Live => &mut replay.live,
+            };
+            let class = match (of_queue.order, &entry.content) {
+                (Order::Priority(max), Some(message)) => priority_of(message).min(max),
+                _ => 0,
+            };
+            let found = all.entry((*queue, class)).or_default();
+            let before = side == InsertPosition::Before;
+            found.add(item, entry.content.clone(), before);
+            found.seal_pages(
+                self.settings.index_page_entries.max(1),
+                &self.queues.page_budget,
+                before,
+            );
+        }
+        !targets.is_empty()
+    }
+
+    fn targets_of(&mut self, replay: &mut Replay, message: &Message) -> Vec<QueueId> {
+        let properties = Properties::of_stored(message.properties());
+        let keys = RoutingKeys::new(message.routing_key(), &properties)
+            .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()));
+        let takes = |probe: &mut Probe| probe.matches(&keys, &properties);
+        if !replay.probe.as_mut().is_none_or(takes) {
+            return Vec::new();
+        }
+        match replay.binding.destination {
+            Destination::Queue(queue) => vec![queue],
+            Destination::Exchange(exchange) => {
+                let targets = &mut *self.targets;
+                let _routed = self.topology.route(exchange, &keys, &properties, targets);
+                let queues = targets.queues().iter().chain(targets.stores());
+                // An ingest rule stores messages when they are published, not again in a replay.
+                queues.copied().filter(|id| !id.is_backlog()).collect()
+            }
         }
     }
 }
@@ -605,6 +600,21 @@ impl Queues {
             }
         }
         bytes
+    }
+
+    fn object_of(&self, topology: &Topology, destination: Destination) -> Object {
+        match destination {
+            Destination::Queue(id) => {
+                let queue = self.by_id.get(&id);
+                Object::Queue(queue.map_or_else(Name::empty, |queue| queue.definition.name.clone()))
+            }
+            Destination::Exchange(id) => {
+                let exchange = topology.exchange_by_id(id);
+                Object::Exchange(
+                    exchange.map_or_else(Name::empty, |exchange| exchange.name.clone()),
+                )
+            }
+        }
     }
 }
 
@@ -700,4 +710,30 @@ fn attach_messages(entries: &mut [Scanned], messages: &[(Sequence, Option<Arc<Me
         entry.content.clone_from(message);
     }
     true
+}
+
+/// Returns where a new binding's replay starts, or `None` if it gets no replay.
+pub(super) fn replay_from(
+    topology: &Topology,
+    settings: &ShardSettings,
+    binding: &Binding,
+    now: u64,
+) -> Result<Option<ReplayStart>, Refusal> {
+    let Some(exchange) = topology.exchange_by_id(binding.source) else {
+        return Ok(None);
+    };
+    let keeps = topology.retains_messages(exchange.id);
+    let from = ReplayStart::read(
+        &binding.arguments,
+        exchange,
+        keeps,
+        settings.to_wall_clock(now),
+    )?;
+    if let Some(ReplayStart::Time(at)) = from {
+        return Ok(Some(ReplayStart::Time(
+            at.saturating_add(settings.clock_lead_ms),
+        )));
+    }
+    let is_history = exchange.kind == ExchangeKind::RecentHistory;
+    Ok(from.or_else(|| is_history.then_some(ReplayStart::First)))
 }

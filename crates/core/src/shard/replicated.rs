@@ -3,7 +3,7 @@
 use menzil_model::fact::Chunks;
 use menzil_model::{ConnectionId, ExchangeId, Properties, QueueId};
 
-use super::{Queues, Shard};
+use super::{Clients, Queues, Shard};
 use crate::queue::{Item, Queue};
 use crate::topology::{IsLocal, Routed, RoutingKeys, Targets};
 
@@ -30,22 +30,6 @@ impl Shard {
         }
     }
 
-    /// Returns a predicate for whether a queue has a consumer on the publisher's node.
-    fn local_to(&self, publisher: Option<ConnectionId>) -> impl Fn(QueueId) -> bool {
-        let node_of = |connection| Some(self.clients.connections.get(&connection)?.node);
-        move |queue| {
-            let (Some(node), Some(queue)) =
-                (publisher.and_then(node_of), self.queues.by_id.get(&queue))
-            else {
-                return false;
-            };
-            let takers = queue.consumers.iter_all();
-            let mut consumers =
-                takers.filter_map(|one| self.clients.consumers.at(one.slot, one.consumer));
-            consumers.any(|consumer| node_of(consumer.channel.connection) == Some(node))
-        }
-    }
-
     /// Routes a publisher's message. If `is_delayed`, routing stops at exchanges that delay
     /// messages.
     pub(super) fn route_from(
@@ -55,13 +39,33 @@ impl Shard {
         is_delayed: bool,
         targets: &mut Targets,
     ) -> Routed {
-        let is_local = self.local_to(publisher);
+        let is_local = self.clients.local_to(&self.queues, publisher);
         let is_local = self
             .queues
             .is_replicated
             .then_some::<IsLocal<'_>>(&is_local);
         self.topology
             .route_published(request, is_delayed, is_local, targets)
+    }
+}
+
+impl Clients {
+    /// Returns a predicate for whether a queue has a consumer on the publisher's node.
+    fn local_to(
+        &self,
+        queues: &Queues,
+        publisher: Option<ConnectionId>,
+    ) -> impl Fn(QueueId) -> bool {
+        let node_of = |connection| Some(self.connections.get(&connection)?.node);
+        move |queue| {
+            let (Some(node), Some(queue)) = (publisher.and_then(node_of), queues.by_id.get(&queue))
+            else {
+                return false;
+            };
+            let takers = queue.consumers.iter_all();
+            let mut consumers = takers.filter_map(|one| self.consumers.at(one.slot, one.consumer));
+            consumers.any(|consumer| node_of(consumer.channel.connection) == Some(node))
+        }
     }
 }
 

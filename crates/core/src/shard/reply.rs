@@ -25,38 +25,6 @@ pub(super) fn is_reply_name(name: &[u8]) -> bool {
 }
 
 impl Shard {
-    /// Handles `basic.consume` of the pseudo-queue. The caller has checked that the tag is unused.
-    pub(super) fn consume_replies(
-        &mut self,
-        cx: &mut Context<'_>,
-        key: ChannelKey,
-        consume: Consume,
-    ) -> Result<(), Refusal> {
-        let Some(channel) = self.clients.channels.get_mut(&key) else {
-            return Ok(());
-        };
-        if !consume.no_ack {
-            return Err(Refusal::ReplyConsumerAcknowledges);
-        }
-        if channel.replies.is_some() {
-            return Err(Refusal::ReplyConsumerExists);
-        }
-        let consumer_tag = if consume.consumer_tag.is_empty() {
-            generated_name("amq.ctag-", consume.entropy)
-        } else {
-            consume.consumer_tag
-        };
-        let name = generated_name(PREFIX, consume.reply_entropy);
-        self.clients.reply_consumers.insert(name.clone(), key);
-        channel.replies = Some(Box::new(ReplyConsumer {
-            consumer_tag: consumer_tag.clone(),
-            name,
-        }));
-        let reply = Reply::ConsumeOk { consumer_tag };
-        cx.reply(key, consume.nowait, self.topology_index, reply);
-        Ok(())
-    }
-
     /// Like [`Shard::send_replies`], for a borrowed publish and the reply consumers in its route.
     pub(super) fn send_routed_replies(
         &mut self,
@@ -193,5 +161,38 @@ impl Clients {
                 route.replies.push(name);
             }
         }
+    }
+
+    /// Handles `basic.consume` of the pseudo-queue. The caller has checked that the tag is unused.
+    pub(super) fn consume_replies(
+        &mut self,
+        cx: &mut Context<'_>,
+        topology_index: u64,
+        key: ChannelKey,
+        consume: Consume,
+    ) -> Result<(), Refusal> {
+        let Some(channel) = self.channels.get_mut(&key) else {
+            return Ok(());
+        };
+        if !consume.no_ack {
+            return Err(Refusal::ReplyConsumerAcknowledges);
+        }
+        if channel.replies.is_some() {
+            return Err(Refusal::ReplyConsumerExists);
+        }
+        let consumer_tag = if consume.consumer_tag.is_empty() {
+            generated_name("amq.ctag-", consume.entropy)
+        } else {
+            consume.consumer_tag
+        };
+        let name = generated_name(PREFIX, consume.reply_entropy);
+        self.reply_consumers.insert(name.clone(), key);
+        channel.replies = Some(Box::new(ReplyConsumer {
+            consumer_tag: consumer_tag.clone(),
+            name,
+        }));
+        let reply = Reply::ConsumeOk { consumer_tag };
+        cx.reply(key, consume.nowait, topology_index, reply);
+        Ok(())
     }
 }

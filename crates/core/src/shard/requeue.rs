@@ -89,14 +89,6 @@ impl Shard {
         }
     }
 
-    /// Completes all deferred requeues before a clean shutdown, so that delivery counts are
-    /// written.
-    pub(super) fn finish_all_requeues(&mut self) {
-        for id in self.queues.over_limit.suspended() {
-            self.finish_requeues(id);
-        }
-    }
-
     fn requeue_entry(&mut self, now: u64, (id, place): (QueueId, SlotIndex), one: DeferredRequeue) {
         let Some(queue) = self.queues.by_id.at_mut(place, id) else {
             return;

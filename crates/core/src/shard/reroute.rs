@@ -17,7 +17,7 @@ use crate::arguments::parse_expiration;
 use crate::delivery::{Delivery, HeldPublish, ranges_of};
 use crate::headers::Notes;
 use crate::queue::Item;
-use crate::topology::{RoutingKeys, Targets, TrieScratch, add_missing};
+use crate::topology::{RoutingKeys, Targets, Topology, TrieScratch, add_missing};
 
 /// The reason why a message could not be moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +57,8 @@ impl Shard {
         let (place, delivery) = place.zip(delivery).ok_or(MoveError::Unroutable)?;
         let moved = self.reroute_delivery(&mut cx, &delivery, message);
         if moved.is_ok() {
-            self.release_prefetch((key, place), &delivery);
+            self.clients
+                .release_prefetch(&mut self.queues, (key, place), &delivery);
             self.queues.schedule_queue(delivery.queue);
         } else if let Some(open) = self.clients.channel(key) {
             open.deliveries.insert(delivery);
@@ -86,12 +87,15 @@ impl Shard {
         let item = queue.index.find_ready(sequence);
         let item = item.filter(|item| !item.has_expired(now))?;
         let held = match target {
-            ReplayTarget::Queue => self.route_to_queue(origin, message, &item),
+            ReplayTarget::Queue => route_to_queue(&self.topology, origin, message, &item),
             ReplayTarget::Exchange => self.route_via_exchange(message, &item),
         };
         let moved = held.and_then(|held| {
             // A full queue with `drop-head` would make room by discarding another message.
-            let is_full = |id: &QueueId| self.is_full(*id, &Pending::default(), message);
+            let is_full = |id: &QueueId| {
+                self.queues
+                    .is_full(&self.clients, *id, &Pending::default(), message)
+            };
             if held.targets.iter().any(is_full) {
                 return Err(MoveError::Refused);
             }
@@ -127,18 +131,6 @@ impl Shard {
         let held = self.route_moved(exchange, (message, &properties), 0, &mut targets);
         self.targets = targets;
         Ok(held)
-    }
-
-    fn route_to_queue(
-        &self,
-        name: &Name,
-        message: &Arc<Message>,
-        item: &Item,
-    ) -> Result<HeldPublish, MoveError> {
-        let queue = self.topology.queue(name.as_bytes());
-        let properties = moved_properties(message.properties(), item.durable);
-        let targets = vec![queue.ok_or(MoveError::Unroutable)?];
-        Ok(moved_to(targets, Arc::clone(message), &properties))
     }
 
     /// Settles an entry and puts its message into all of the targets, in one record.
@@ -245,4 +237,16 @@ fn moved_to(
         delay: 0,
         is_moved: true,
     }
+}
+
+fn route_to_queue(
+    topology: &Topology,
+    name: &Name,
+    message: &Arc<Message>,
+    item: &Item,
+) -> Result<HeldPublish, MoveError> {
+    let queue = topology.queue(name.as_bytes());
+    let properties = moved_properties(message.properties(), item.durable);
+    let targets = vec![queue.ok_or(MoveError::Unroutable)?];
+    Ok(moved_to(targets, Arc::clone(message), &properties))
 }

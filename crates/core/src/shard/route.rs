@@ -9,8 +9,10 @@ use crate::arguments::parse_expiration;
 use crate::headers::delay_of;
 use crate::memory::SlotIndex;
 use crate::queue::Order;
-use crate::routing::{CachedRoute, Route};
-use crate::topology::{RouteDependency, Routed, RoutingKeys, Targets, TrieScratch, strip_bcc};
+use crate::routing::{CachedRoute, Route, RouteCache};
+use crate::topology::{
+    RouteDependency, Routed, RoutingKeys, Targets, Topology, TrieScratch, strip_bcc,
+};
 
 impl Shard {
     /// Takes the channel's last route if it is valid for this publish, and otherwise computes a new
@@ -28,19 +30,14 @@ impl Shard {
         };
         self.next_route += 1;
         let knows_properties = route.restart(self.next_route, generation, publish);
-        if !(knows_properties && route.is_plain && self.find_cached_route(publish, &mut route)) {
+        if !(knows_properties
+            && route.is_plain
+            && find_cached_route(&self.route_cache, &self.topology, publish, &mut route))
+        {
             self.find_route(key, publish, &mut route)?;
         }
         route.complete();
         Ok(route)
-    }
-
-    /// Fills `route` from the route cache. Returns false on a cache miss.
-    #[inline]
-    fn find_cached_route(&self, publish: &PublishRef<'_>, route: &mut Route) -> bool {
-        let generation = self.topology.generation();
-        let cached = (self.route_cache).find(generation, (publish.exchange, publish.routing_key));
-        cached.map(|cached| route.fill_from(cached)).is_some()
     }
 
     fn find_route(
@@ -75,7 +72,7 @@ impl Shard {
         if publish.exchange.is_empty() {
             self.clients.find_reply_consumers(keys.iter(), route);
         }
-        if route.is_plain && self.find_cached_route(publish, route) {
+        if route.is_plain && find_cached_route(&self.route_cache, &self.topology, publish, route) {
             return Ok(());
         }
         let mut targets = std::mem::take(&mut self.targets);
@@ -210,4 +207,17 @@ pub(super) fn is_atomic(arguments: &menzil_model::Table) -> bool {
         arguments.find(b"atomic-routing"),
         Some(menzil_model::Value::Bool(true))
     )
+}
+
+/// Fills `route` from the route cache. Returns false on a cache miss.
+#[inline]
+fn find_cached_route(
+    route_cache: &RouteCache,
+    topology: &Topology,
+    publish: &PublishRef<'_>,
+    route: &mut Route,
+) -> bool {
+    let generation = topology.generation();
+    let cached = route_cache.find(generation, (publish.exchange, publish.routing_key));
+    cached.map(|cached| route.fill_from(cached)).is_some()
 }

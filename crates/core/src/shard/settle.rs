@@ -3,7 +3,7 @@
 use menzil_model::fact::Why;
 use menzil_model::{DeliveryTag, QueueId};
 
-use super::{Queues, Shard};
+use super::{Clients, Queues, Shard};
 use crate::api::{ChannelKey, Context, Refusal, Rejection, Reply};
 use crate::delivery::{Channel, Delivery, HeldSettle, Mode, Settlement};
 use crate::headers::Reason;
@@ -11,16 +11,6 @@ use crate::memory::SlotIndex;
 use crate::queue::{Queue, SettleContext};
 
 impl Shard {
-    pub(super) fn acknowledge(
-        &mut self,
-        cx: &mut Context<'_>,
-        key: ChannelKey,
-        tag: DeliveryTag,
-        multiple: bool,
-    ) -> Result<(), Refusal> {
-        self.settle_tags(cx, key, tag, multiple, Settlement::Acknowledge)
-    }
-
     /// Acknowledges deliveries in order, stopping at the first unknown tag. The queue and consumer
     /// are usually the same, so they are looked up only when they change.
     pub(super) fn acknowledge_run(
@@ -40,7 +30,7 @@ impl Shard {
             || matches!(channel.mode, Mode::Transaction(_))
         {
             for tag in tags {
-                self.acknowledge(cx, key, *tag, false)?;
+                self.settle_tags(cx, key, *tag, false, Settlement::Acknowledge)?;
             }
             return Ok(());
         }
@@ -117,7 +107,8 @@ impl Shard {
         self.settle_tags(cx, key, tag, multiple, verdict)
     }
 
-    fn settle_tags(
+    /// Settles one delivery or, with `multiple`, all deliveries up to `tag`.
+    pub(super) fn settle_tags(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -134,10 +125,8 @@ impl Shard {
         let unknown = Refusal::UnknownDeliveryTag(tag);
         if !multiple {
             let delivery = channel.deliveries.take(tag).ok_or(unknown)?;
-            return {
-                self.settle_or_hold(cx, (key, place), &delivery, verdict);
-                Ok(())
-            };
+            self.settle_or_hold(cx, (key, place), &delivery, verdict);
+            return Ok(());
         }
         let deliveries = if tag.0 == 0 {
             channel.deliveries.take_all()
@@ -171,40 +160,9 @@ impl Shard {
             });
             return;
         }
-        self.release_prefetch((key, place), delivery);
+        self.clients
+            .release_prefetch(&mut self.queues, (key, place), delivery);
         self.apply_verdict(cx, delivery, verdict);
-    }
-
-    /// Releases the prefetch capacity that the delivery used.
-    #[inline]
-    pub(super) fn release_prefetch(
-        &mut self,
-        (key, place): (ChannelKey, SlotIndex),
-        delivery: &Delivery,
-    ) {
-        let Some(channel) = self.clients.channels.at_mut(place, key) else {
-            return;
-        };
-        let Some(recipient) = delivery.consumer else {
-            if let Some(gets) = &mut channel.get_timeouts {
-                gets.record_settlement(delivery.queue, delivery.tag);
-            }
-            return;
-        };
-        let was_full = !channel.has_room();
-        channel.consumer_unacked -= 1;
-        if was_full {
-            self.schedule_channel_queues(key);
-        }
-        if let Some(consumer) = self
-            .clients
-            .consumers
-            .at_mut(recipient.slot, recipient.consumer)
-        {
-            consumer.record_settlement(delivery.tag);
-            self.queues
-                .schedule_queue_at(delivery.queue, delivery.queue_slot);
-        }
     }
 
     /// Acknowledges, rejects, dead-letters or requeues the entry according to `verdict`.
@@ -251,11 +209,42 @@ impl Shard {
             return Ok(());
         };
         for delivery in channel.deliveries.take_all() {
-            self.release_prefetch((key, place), &delivery);
+            self.clients
+                .release_prefetch(&mut self.queues, (key, place), &delivery);
             self.apply_verdict(cx, &delivery, Settlement::Requeue);
         }
         cx.reply(key, !reply, 0, Reply::RecoverOk);
         Ok(())
+    }
+}
+
+impl Clients {
+    /// Releases the prefetch capacity that the delivery used.
+    #[inline]
+    pub(super) fn release_prefetch(
+        &mut self,
+        queues: &mut Queues,
+        (key, place): (ChannelKey, SlotIndex),
+        delivery: &Delivery,
+    ) {
+        let Some(channel) = self.channels.at_mut(place, key) else {
+            return;
+        };
+        let Some(recipient) = delivery.consumer else {
+            if let Some(gets) = &mut channel.get_timeouts {
+                gets.record_settlement(delivery.queue, delivery.tag);
+            }
+            return;
+        };
+        let was_full = !channel.has_room();
+        channel.consumer_unacked -= 1;
+        if was_full {
+            self.schedule_channel_queues(queues, key);
+        }
+        if let Some(consumer) = self.consumers.at_mut(recipient.slot, recipient.consumer) {
+            consumer.record_settlement(delivery.tag);
+            queues.schedule_queue_at(delivery.queue, delivery.queue_slot);
+        }
     }
 }
 

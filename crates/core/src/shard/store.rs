@@ -3,85 +3,19 @@
 use std::sync::Arc;
 
 use menzil_model::fact::{ExchangeDefinition, Range, Ranges, Why};
-use menzil_model::{ExchangeId, Fact, QueueId, Sequence, StorePurpose};
+use menzil_model::{Fact, QueueId, Sequence, StorePurpose};
 
-use super::{Queues, Shard};
+use super::policy::Sweep;
+use super::{Queues, Shard, ShardSettings};
 use crate::api::Log;
 use crate::queue::{Queue, sequence_at};
 use crate::retention::Retention;
+use crate::topology::Topology;
 
 /// The maximum number of entries dropped from a store in one call.
 const DROPPED_PER_CALL: usize = 4096;
 
 impl Shard {
-    /// Creates the delay and retention stores that an exchange's declaration requires.
-    pub(super) fn apply_stores_declared(&mut self, exchange: &ExchangeDefinition) {
-        self.apply_delays_declared(exchange);
-        if let Some(retention) = Retention::of(exchange) {
-            self.make_store(exchange, retention);
-        }
-    }
-
-    fn make_store(&mut self, exchange: &ExchangeDefinition, retention: Retention) {
-        let id = QueueId::store_of(exchange.id, StorePurpose::Retention);
-        if self.queues.by_id.contains_key(&id) {
-            return;
-        }
-        let (entries, shelf) = (
-            self.settings.index_page_entries,
-            Arc::clone(&self.queues.page_budget),
-        );
-        let queue = Queue::store(exchange, retention, entries, shelf);
-        self.queues.add_queue(queue);
-    }
-
-    /// Creates a missing retention store that a fact refers to. A policy created it and may have
-    /// been cleared since, so its limits are computed after recovery.
-    pub(super) fn ensure_store_exists(&mut self, id: QueueId) {
-        let Some((exchange, StorePurpose::Retention)) = id.store() else {
-            return;
-        };
-        if self.queues.by_id.contains_key(&id) {
-            return;
-        }
-        if let Some(exchange) = self.topology.exchange_by_id(exchange).cloned() {
-            self.make_store(&exchange, Retention::ALL);
-            self.sweep.start();
-        }
-    }
-
-    /// Sets an exchange's retention limits; excess entries are then dropped. With `None`, an
-    /// existing store is emptied but not deleted.
-    pub(super) fn refresh_store(
-        &mut self,
-        exchange: &ExchangeDefinition,
-        retention: Option<Retention>,
-    ) {
-        let id = QueueId::store_of(exchange.id, StorePurpose::Retention);
-        match (self.queues.by_id.get_mut(&id), retention) {
-            (None, None) => {}
-            (None, Some(retention)) => self.make_store(exchange, retention),
-            (Some(queue), retention) => {
-                let retention = retention.unwrap_or(Retention::NOTHING);
-                if let Some(store) = queue.role.store_mut()
-                    && store.retention != retention
-                {
-                    store.retention = retention;
-                    self.queues.schedule_queue(id);
-                }
-            }
-        }
-        self.topology
-            .set_retention(exchange.id, retention.is_some());
-    }
-
-    /// Deletes the stores of a deleted exchange.
-    pub(super) fn apply_stores_deleted(&mut self, exchange: ExchangeId) {
-        for purpose in [StorePurpose::Retention, StorePurpose::Delay] {
-            self.apply_queue_deleted(QueueId::store_of(exchange, purpose));
-        }
-    }
-
     /// Enforces the limits of the stores and streams that grew. No reply waits for this, so it runs
     /// once per batch of commands.
     pub(super) fn drop_over_limits(&mut self, log: &mut dyn Log) {
@@ -156,6 +90,80 @@ impl Queues {
         let over = last_over_limit(queue, usize::MAX).map(|last| Sequence(last.0 + 1));
         let young = first_within_age(queue, now);
         over.max(young).unwrap_or(Sequence(0))
+    }
+
+    /// Creates the delay and retention stores that an exchange's declaration requires.
+    pub(super) fn apply_stores_declared(
+        &mut self,
+        settings: &ShardSettings,
+        exchange: &ExchangeDefinition,
+    ) {
+        self.apply_delays_declared(settings, exchange);
+        if let Some(retention) = Retention::of(exchange) {
+            self.make_store(settings, exchange, retention);
+        }
+    }
+
+    fn make_store(
+        &mut self,
+        settings: &ShardSettings,
+        exchange: &ExchangeDefinition,
+        retention: Retention,
+    ) {
+        let id = QueueId::store_of(exchange.id, StorePurpose::Retention);
+        if self.by_id.contains_key(&id) {
+            return;
+        }
+        let (entries, shelf) = (settings.index_page_entries, Arc::clone(&self.page_budget));
+        let queue = Queue::store(exchange, retention, entries, shelf);
+        self.add_queue(queue);
+    }
+
+    /// Creates a missing retention store that a fact refers to. A policy created it and may have
+    /// been cleared since, so its limits are computed after recovery.
+    pub(super) fn ensure_store_exists(
+        &mut self,
+        settings: &ShardSettings,
+        topology: &Topology,
+        sweep: &mut Sweep,
+        id: QueueId,
+    ) {
+        let Some((exchange, StorePurpose::Retention)) = id.store() else {
+            return;
+        };
+        if self.by_id.contains_key(&id) {
+            return;
+        }
+        if let Some(exchange) = topology.exchange_by_id(exchange).cloned() {
+            self.make_store(settings, &exchange, Retention::ALL);
+            sweep.start();
+        }
+    }
+
+    /// Sets an exchange's retention limits; excess entries are then dropped. With `None`, an
+    /// existing store is emptied but not deleted.
+    pub(super) fn refresh_store(
+        &mut self,
+        settings: &ShardSettings,
+        topology: &mut Topology,
+        exchange: &ExchangeDefinition,
+        retention: Option<Retention>,
+    ) {
+        let id = QueueId::store_of(exchange.id, StorePurpose::Retention);
+        match (self.by_id.get_mut(&id), retention) {
+            (None, None) => {}
+            (None, Some(retention)) => self.make_store(settings, exchange, retention),
+            (Some(queue), retention) => {
+                let retention = retention.unwrap_or(Retention::NOTHING);
+                if let Some(store) = queue.role.store_mut()
+                    && store.retention != retention
+                {
+                    store.retention = retention;
+                    self.schedule_queue(id);
+                }
+            }
+        }
+        topology.set_retention(exchange.id, retention.is_some());
     }
 }
 

@@ -2,7 +2,7 @@
 
 use menzil_model::{Map, Name, Set};
 
-use super::Shard;
+use super::{Clients, Queues, Shard};
 use crate::policy::settings_of;
 use crate::queue::{Queue, QueueCounters, Role};
 use crate::statistics::Counters;
@@ -125,7 +125,7 @@ impl Shard {
                 }
                 Role::Classic | Role::SharedSubscription(_) | Role::Stream(_) => {
                     summary.queues += 1;
-                    let one = self.summary_of(queue);
+                    let one = summary_of(queue, self.consumer_count(queue));
                     summary.messages += one.ready + one.unsettled;
                     queues.push(one);
                 }
@@ -143,7 +143,7 @@ impl Shard {
         self.queues
             .by_id
             .get(&id)
-            .map(|queue| self.summary_of(queue))
+            .map(|queue| summary_of(queue, self.consumer_count(queue)))
     }
 
     /// Returns the shard's exchanges, queue names and bindings.
@@ -174,10 +174,11 @@ impl Shard {
         self.queues
             .content
             .check_invariants(self.queues.by_id.values().map(|queue| queue.content));
-        self.check_deliveries();
-        self.check_replays();
+        self.clients
+            .check_deliveries(&self.queues, self.assigned_count());
+        self.replays.check_invariants(&self.queues);
         self.check_sessions();
-        self.check_consumers();
+        self.clients.check_consumers(&self.queues);
         if !self.policies.is_empty() && self.sweep.is_up_to_date() {
             for queue in self
                 .queues
@@ -196,12 +197,15 @@ impl Shard {
             );
         }
     }
+}
 
-    /// Checks that every unacknowledged delivery belongs to exactly one channel.
-    fn check_deliveries(&self) {
+impl Clients {
+    /// Checks that every unacknowledged delivery belongs to exactly one channel, except the
+    /// `assigned` entries of shared subscriptions, which sessions hold.
+    fn check_deliveries(&self, queues: &Queues, assigned: u64) {
         use crate::delivery::Mode;
         let mut out = Set::default();
-        for channel in self.clients.channels.values() {
+        for channel in self.channels.values() {
             let mut deliveries: Vec<_> = channel.deliveries.iter().copied().collect();
             if let Mode::Transaction(transaction) = &channel.mode {
                 deliveries.extend(transaction.settles.iter().map(|held| held.delivery));
@@ -209,7 +213,7 @@ impl Shard {
             let consumed = deliveries.iter().filter(|d| d.consumer.is_some()).count() as u64;
             assert_eq!(channel.consumer_unacked, consumed, "prefetch is off");
             for delivery in deliveries.iter().filter(|d| {
-                self.queues
+                queues
                     .by_id
                     .get(&d.queue)
                     .is_some_and(|q| !q.role.is_stream())
@@ -218,8 +222,7 @@ impl Shard {
                 assert!(new, "an entry is out on two channels");
             }
         }
-        let unsettled: u64 = self
-            .queues
+        let unsettled: u64 = queues
             .by_id
             .values()
             .filter(|queue| !queue.delays() && queue.role.session().is_none())
@@ -227,19 +230,19 @@ impl Shard {
                 q.index.unsettled_count() - q.pending_dead_letter_count() - q.requeuing_count()
             })
             .sum();
-        let elsewhere = unsettled - self.assigned_count();
+        let elsewhere = unsettled - assigned;
         assert_eq!(out.len() as u64, elsewhere, "entries are out on no channel");
     }
 
-    fn check_consumers(&self) {
+    fn check_consumers(&self, queues: &Queues) {
         let mut by_queue: Map<_, u64> = Map::default();
-        for (id, consumer) in self.clients.consumers.iter() {
-            let channel = self.clients.channels.get(&consumer.channel);
+        for (id, consumer) in self.consumers.iter() {
+            let channel = self.channels.get(&consumer.channel);
             let listed = channel.and_then(|channel| channel.consumers.get(&consumer.tag));
             assert_eq!(listed, Some(id), "a consumer is on no channel");
             *by_queue.entry(consumer.queue).or_default() += 1;
         }
-        for (id, queue) in self.queues.by_id.iter() {
+        for (id, queue) in queues.by_id.iter() {
             let expected = by_queue.get(id).copied().unwrap_or_default();
             assert_eq!(
                 queue.consumers.count() as u64,
@@ -248,17 +251,14 @@ impl Shard {
             );
             assert_eq!(queue.consumers.iter_all().count(), queue.consumers.count());
             queue.consumers.check_invariants(|recipient| {
-                let consumer = self
-                    .clients
-                    .consumers
-                    .at(recipient.slot, recipient.consumer);
+                let consumer = self.consumers.at(recipient.slot, recipient.consumer);
                 consumer.map_or(i64::MIN, |consumer| consumer.priority)
             });
         }
-        if !self.queues.scheduled_queues.is_empty() {
+        if !queues.scheduled_queues.is_empty() {
             return;
         }
-        for queue in self.queues.by_id.values() {
+        for queue in queues.by_id.values() {
             let stuck = queue.groups.is_none()
                 && matches!(
                     queue.index.next(),
@@ -268,8 +268,8 @@ impl Shard {
                     .consumers
                     .eligible()
                     .iter()
-                    .filter_map(|recipient| self.clients.consumers.get(&recipient.consumer))
-                    .any(|consumer| self.clients.can_take(consumer));
+                    .filter_map(|recipient| self.consumers.get(&recipient.consumer))
+                    .any(|consumer| self.can_take(consumer));
             assert!(
                 !stuck,
                 "queue {} has an entry and a taker",
@@ -277,21 +277,21 @@ impl Shard {
             );
         }
     }
-
-    fn summary_of(&self, queue: &Queue) -> QueueSummary {
-        QueueSummary {
-            name: queue.definition.name.clone(),
-            durable: queue.definition.durable,
-            ready: queue.ready_count(),
-            unsettled: queue.index.unsettled_count() + queue.index.delayed_count(),
-            delayed: queue.index.delayed_count(),
-            dying: queue.pending_dead_letter_count(),
-            consumers: self.consumer_count(queue),
-            ready_bytes: queue.index.ready_bytes(),
-            counters: queue.counters,
-        }
-    }
 }
 
 /// The number of queue slots that one call of [`Shard::summarize_queues`] examines.
 pub const QUEUES_COUNTED: usize = 1000;
+
+fn summary_of(queue: &Queue, consumers: u64) -> QueueSummary {
+    QueueSummary {
+        name: queue.definition.name.clone(),
+        durable: queue.definition.durable,
+        ready: queue.ready_count(),
+        unsettled: queue.index.unsettled_count() + queue.index.delayed_count(),
+        delayed: queue.index.delayed_count(),
+        dying: queue.pending_dead_letter_count(),
+        consumers,
+        ready_bytes: queue.index.ready_bytes(),
+        counters: queue.counters,
+    }
+}

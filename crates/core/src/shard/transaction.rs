@@ -7,7 +7,7 @@ use menzil_model::fact::{Chunks, Ranges, Why};
 use menzil_model::{ConnectionId, Fact, Map, QueueId, Sequence};
 
 use super::publish::{Admission, Pending};
-use super::{Clients, Queues, Shard};
+use super::{Clients, Queues, Shard, ShardSettings};
 use crate::api::{ChannelKey, Context, DeliveryContent, Output, Refusal, Reply};
 use crate::delivery::{HeldPublish, HeldSettle, Mode, Settlement, Transaction, ranges_of};
 
@@ -67,7 +67,8 @@ impl Shard {
         }
         for held in &transaction.settles {
             if let Some(place) = self.clients.channel_slot(key) {
-                self.release_prefetch((key, place), &held.delivery);
+                self.clients
+                    .release_prefetch(&mut self.queues, (key, place), &held.delivery);
             }
             self.queues.schedule_queue(held.delivery.queue);
             if !self.queues.is_recorded(held) {
@@ -117,7 +118,7 @@ impl Shard {
         // Entries dropped by a length limit go in the same record as the messages that displace
         // them.
         let mut dropped = Vec::new();
-        for (fact, is_durable) in self.overflow_facts(pending) {
+        for (fact, is_durable) in self.queues.overflow_facts(&self.clients, pending) {
             if is_durable {
                 durable.push(fact);
             } else {
@@ -154,31 +155,6 @@ impl Shard {
             }
         });
         held.sum()
-    }
-
-    /// Buffers a routed publish until the commit.
-    pub(super) fn hold_publish(
-        &mut self,
-        key: ChannelKey,
-        publish: HeldPublish,
-    ) -> Result<(), Refusal> {
-        let bytes_max = self.settings.transaction_bytes_max;
-        let Some(Mode::Transaction(transaction)) = self.clients.channel(key).map(|c| &mut c.mode)
-        else {
-            return Ok(());
-        };
-        // Each future entry takes some memory and some space in the record.
-        let places = publish.targets.len() + publish.sessions.len() + publish.groups.len();
-        let places = places as u64 * HELD_ENTRY_BYTES;
-        transaction.bytes += publish.message.total_bytes() + places;
-        if transaction.bytes > bytes_max {
-            return Err(Refusal::TransactionTooLarge {
-                bytes: transaction.bytes,
-                bytes_max,
-            });
-        }
-        transaction.publishes.push(publish);
-        Ok(())
     }
 }
 
@@ -286,6 +262,31 @@ impl Clients {
         let transaction = self.take_transaction(key)?;
         self.restore_settles(key, &transaction);
         cx.reply(key, false, 0, Reply::TxRollbackOk);
+        Ok(())
+    }
+
+    /// Buffers a routed publish until the commit.
+    pub(super) fn hold_publish(
+        &mut self,
+        settings: &ShardSettings,
+        key: ChannelKey,
+        publish: HeldPublish,
+    ) -> Result<(), Refusal> {
+        let bytes_max = settings.transaction_bytes_max;
+        let Some(Mode::Transaction(transaction)) = self.channel(key).map(|c| &mut c.mode) else {
+            return Ok(());
+        };
+        // Each future entry takes some memory and some space in the record.
+        let places = publish.targets.len() + publish.sessions.len() + publish.groups.len();
+        let places = places as u64 * HELD_ENTRY_BYTES;
+        transaction.bytes += publish.message.total_bytes() + places;
+        if transaction.bytes > bytes_max {
+            return Err(Refusal::TransactionTooLarge {
+                bytes: transaction.bytes,
+                bytes_max,
+            });
+        }
+        transaction.publishes.push(publish);
         Ok(())
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use menzil_model::fact::QueueDefinition;
 use menzil_model::{ConnectionId, Name, QueueId, Table};
 
-use super::Shard;
+use super::{Clients, Queues, Shard};
 use crate::api::ChannelKey;
 use crate::delivery::{Channel, Consumer, ConsumerId, Mode};
 use crate::policy::PoliciesView;
@@ -186,7 +186,7 @@ impl Shard {
             .consumers
             .range_with_keys(from, VIEW_PAGE_SLOTS)?;
         Some(
-            some.filter_map(|(id, one)| self.consumer_view(id, one))
+            some.filter_map(|(id, one)| self.clients.consumer_view(&self.queues, id, one))
                 .collect(),
         )
     }
@@ -202,8 +202,11 @@ impl Shard {
         ids.sort_unstable();
         let some = ids.get(from..)?.iter().take(VIEW_PAGE_SLOTS);
         Some(
-            some.filter_map(|id| self.consumer_view(*id, self.clients.consumers.get(id)?))
-                .collect(),
+            some.filter_map(|id| {
+                self.clients
+                    .consumer_view(&self.queues, *id, self.clients.consumers.get(id)?)
+            })
+            .collect(),
         )
     }
 
@@ -218,27 +221,6 @@ impl Shard {
     /// Returns a snapshot of the policies.
     pub fn view_policies(&self) -> PoliciesView {
         PoliciesView(self.policies.clone())
-    }
-
-    fn consumer_view(&self, id: ConsumerId, consumer: &Consumer) -> Option<ConsumerView> {
-        let queue = self.queues.by_id.get(&consumer.queue)?;
-        let is_first = queue
-            .consumers
-            .eligible()
-            .front()
-            .is_some_and(|one| one.consumer == id);
-        Some(ConsumerView {
-            channel: consumer.channel,
-            tag: consumer.tag.clone(),
-            queue: queue.definition.name.clone(),
-            no_ack: consumer.no_ack,
-            exclusive: consumer.exclusive,
-            single_active: queue.consumers.is_single_active().then_some(is_first),
-            prefetch: consumer.prefetch,
-            is_blocked: !self.clients.can_take(consumer),
-            timeout_ms: consumer.ack_timeout.as_ref().map(|watch| watch.limit()),
-            arguments: consumer.arguments.clone(),
-        })
     }
 
     fn queue_view(&self, queue: &Queue) -> QueueView {
@@ -258,6 +240,34 @@ impl Shard {
             counters: queue.counters,
             consumed: queue.consumed(),
         }
+    }
+}
+
+impl Clients {
+    fn consumer_view(
+        &self,
+        queues: &Queues,
+        id: ConsumerId,
+        consumer: &Consumer,
+    ) -> Option<ConsumerView> {
+        let queue = queues.by_id.get(&consumer.queue)?;
+        let is_first = queue
+            .consumers
+            .eligible()
+            .front()
+            .is_some_and(|one| one.consumer == id);
+        Some(ConsumerView {
+            channel: consumer.channel,
+            tag: consumer.tag.clone(),
+            queue: queue.definition.name.clone(),
+            no_ack: consumer.no_ack,
+            exclusive: consumer.exclusive,
+            single_active: queue.consumers.is_single_active().then_some(is_first),
+            prefetch: consumer.prefetch,
+            is_blocked: !self.can_take(consumer),
+            timeout_ms: consumer.ack_timeout.as_ref().map(|watch| watch.limit()),
+            arguments: consumer.arguments.clone(),
+        })
     }
 }
 

@@ -1,0 +1,49 @@
+//! The AMQP 0-9-1 class and method numbers that refusals report.
+
+use crate::api::{Rejection, Request};
+
+/// Class and method number of `basic.publish`.
+pub(super) const PUBLISH: (u16, u16) = (60, 40);
+
+/// Class and method number of `basic.ack`.
+pub(super) const ACK: (u16, u16) = (60, 80);
+
+/// Class and method number for an error that no method caused.
+pub(super) const NO_METHOD: (u16, u16) = (0, 0);
+
+/// Class and method number of a request, for the refusal that answers it.
+pub(super) fn method_of(request: &Request) -> (u16, u16) {
+    match request {
+        Request::ExchangeDeclare(_) => (40, 10),
+        Request::ExchangeDelete { .. } => (40, 20),
+        Request::ExchangeBind(_) => (40, 30),
+        Request::ExchangeUnbind(_) => (40, 40),
+        Request::QueueDeclare(_) => (50, 10),
+        Request::QueueBind(_) => (50, 20),
+        Request::QueuePurge { .. } => (50, 30),
+        Request::QueueDelete { .. } => (50, 40),
+        Request::QueueUnbind(_) => (50, 50),
+        Request::Qos { .. } => (60, 10),
+        Request::Consume(_) => (60, 20),
+        Request::Cancel { .. } => (60, 30),
+        Request::Publish(_) => PUBLISH,
+        Request::Get { .. } => (60, 70),
+        Request::Ack { .. } => ACK,
+        Request::Reject {
+            method: Rejection::Reject,
+            ..
+        } => (60, 90),
+        Request::Reject {
+            method: Rejection::Nack,
+            ..
+        } => (60, 120),
+        Request::Recover { reply: false, .. } => (60, 100),
+        Request::Recover { reply: true, .. } => (60, 110),
+        Request::ConfirmSelect { .. } => (85, 10),
+        Request::Identify(_) => (85, 200),
+        Request::TxSelect => (90, 10),
+        Request::TxCommit => (90, 20),
+        Request::TxRollback => (90, 30),
+        Request::Link(_) => NO_METHOD,
+    }
+}
