@@ -27,7 +27,7 @@ pub enum Alarm {
     DiskLow = 2,
     /// The journal has no room for more messages.
     DiskFull = 4,
-    /// The disk has not answered for a while.
+    /// A disk write has not completed for a second.
     DiskStalled = 8,
 }
 
@@ -48,7 +48,7 @@ impl Alarm {
         }
     }
 
-    /// As RabbitMQ knows it.
+    /// The name of the alarm's resource in RabbitMQ.
     pub fn resource(self) -> &'static str {
         if self == Self::Memory {
             "memory"
@@ -57,7 +57,7 @@ impl Alarm {
         }
     }
 
-    /// What the log says when it begins and ends.
+    /// The log messages for raising and for clearing the alarm.
     pub(crate) fn lines(self) -> (&'static str, &'static str) {
         match self {
             Self::Memory => (
@@ -89,15 +89,15 @@ pub(crate) const MAJORITY_DISK_LOW: u8 = 16;
 
 /// The alarms of a node.
 pub struct Alarms {
-    /// A bit for each.
+    /// One bit for each raised alarm.
     pub(crate) raised: AtomicU8,
     pub(crate) is_tight: AtomicBool,
-    /// A connection may owe something; see [`Flow`].
+    /// Whether any connection may have bytes charged for throttling; see [`Flow`].
     pub(crate) has_debtors: AtomicBool,
-    /// Held for a whole look, so that an older one never has the last word.
+    /// Locked for a whole check, so that an older reading never overwrites a newer one.
     pub(crate) watermarks: Mutex<Watermarks>,
     pub(crate) reading: Mutex<Reading>,
-    /// Of connections that ended while they were blocked.
+    /// Limits repeated log lines, such as those about connections that ended while blocked.
     pub lines: RateLimiter,
 }
 
@@ -133,30 +133,30 @@ impl Alarms {
         !self.is_disk_raised()
     }
 
-    /// Whether a watermark is passed.
+    /// Whether a memory or disk watermark is exceeded.
     pub fn is_past_watermark(&self) -> bool {
         let watermarks = Alarm::Memory as u8 | Alarm::DiskLow as u8 | MAJORITY_DISK_LOW;
         self.raised.load(Ordering::Acquire) & watermarks != 0
     }
 
-    /// Whether one stands that may last until queues are drained; a stall ends by itself.
+    /// Whether an alarm is raised that may last until queues are drained. A stall ends by itself.
     pub fn needs_consumers(&self) -> bool {
         self.raised.load(Ordering::Acquire) & !(Alarm::DiskStalled as u8) != 0
     }
 
-    /// Whether a watermark is near.
+    /// Whether memory use or free disk space is near its watermark.
     pub fn is_tight(&self) -> bool {
         self.is_tight.load(Ordering::Relaxed)
     }
 
-    /// As of the last look.
+    /// The most recent reading of memory and disk space.
     pub fn reading(&self) -> Reading {
         *self.reading.lock()
     }
 
-    /// Why publishers are not read, as `connection.blocked` says it.
+    /// The reason that `connection.blocked` reports, if publishers are blocked.
     pub(crate) fn reason(&self) -> Option<&'static str> {
-        // One load, lest an alarm that takes another's place go unseen.
+        // Load once, so that an alarm that replaces another is not missed.
         let raised = self.raised.load(Ordering::Acquire);
         let has = |alarm: Alarm| raised & alarm as u8 != 0;
         match (
@@ -170,7 +170,7 @@ impl Alarms {
         }
     }
 
-    /// The connection publishes: past a watermark it is blocked for that.
+    /// Marks the connection as a publisher, and blocks it if a watermark is exceeded.
     pub fn catch(&self, flow: &Flow) {
         flow.publisher.store(true, Ordering::Relaxed);
         if self.is_past_watermark() {
@@ -178,7 +178,7 @@ impl Alarms {
         }
     }
 
-    /// The connection published that much to queues that grow.
+    /// Charges the connection for bytes published to growing queues, which throttles it.
     pub(crate) fn charge(&self, flow: &Flow, bytes: u64) {
         if bytes > 0 {
             flow.owed_bytes
@@ -187,10 +187,12 @@ impl Alarms {
         }
     }
 
-    /// Why the connection is blocked, if it is. For its own task.
+    /// The reason why the connection is blocked, if it is. Only the connection's task may call
+    /// this.
     ///
-    /// A watermark waits for the next publish, so that who published once and only consumes now
-    /// goes on. The journal cannot wait: what is read, it would have to refuse.
+    /// A watermark alarm blocks only at the next publish, so a client that published earlier and
+    /// now only consumes keeps running. A journal alarm blocks publishers at once, because the
+    /// journal would have to refuse their messages.
     pub fn blocks(&self, flow: &Flow) -> Option<&'static str> {
         let is_urgent = || self.is_raised(Alarm::DiskFull) || self.is_raised(Alarm::DiskStalled);
         let reason = self.reason().filter(|_| {
@@ -217,10 +219,10 @@ impl Alarms {
 pub struct Flow {
     /// The connection has published, so alarms apply to it.
     pub publisher: AtomicBool,
-    /// It is in the list of publishers that wait for the journal to catch up.
+    /// Whether the connection is in the list of publishers that wait for the journal to catch up.
     pub(crate) held_back: AtomicBool,
     pub is_blocked: AtomicBool,
-    /// What it published to growing queues and has not waited for yet.
+    /// Bytes published to growing queues that throttling has not yet delayed the connection for.
     owed_bytes: AtomicU64,
 }
 
@@ -229,7 +231,8 @@ impl Flow {
         self.owed_bytes.load(Ordering::Acquire) > BYTES_PER_LOOK
     }
 
-    /// Time has passed. True where the connection may have waited for that.
+    /// Deducts `bytes` from the connection's charge. Returns true if it was throttled, and so must
+    /// be woken.
     pub(crate) fn forgive(&self, bytes: u64) -> bool {
         let less = |owed: u64| (owed > 0).then(|| owed.saturating_sub(bytes));
         let before = self
@@ -239,13 +242,14 @@ impl Flow {
     }
 }
 
-/// With ten looks a second, what a slowed connection may add is 1 MB a second.
+/// At ten checks a second, a throttled connection may publish 1 MB a second.
 pub(crate) const BYTES_PER_LOOK: u64 = 100_000;
 
-/// Five seconds, however large a message was.
+/// Limits the throttling delay to five seconds, however large a message was.
 const OWED_BYTES_MAX: u64 = 50 * BYTES_PER_LOOK;
 
-/// What there is and where the watermarks lie, in bytes. 0 where the system does not tell.
+/// Memory use, free disk space and their watermarks, in bytes. 0 if the system does not report a
+/// value.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Reading {
     pub memory_used: u64,
@@ -259,7 +263,7 @@ pub(crate) struct Watermarks {
     pub(crate) memory: Watermark,
     pub(crate) disk: Watermark,
     pub(crate) memory_total: u64,
-    /// When that is read again: a container may be resized.
+    /// When to read the total memory again, because a container may be resized.
     pub(crate) total_due: Instant,
     pub(crate) trimmer: Trimmer,
 }

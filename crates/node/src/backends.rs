@@ -27,7 +27,7 @@ use internal::Internal;
 pub use oauth2::{AuthorizationServer, Grant, Tokens};
 use rehash::Rehashes;
 
-/// See the module.
+/// The configured authentication and authorization backends, in order.
 pub(crate) struct Backends {
     steps: Vec<Step>,
     internal: Internal,
@@ -37,11 +37,11 @@ pub(crate) struct Backends {
 /// An entry of `auth_backends`: `ldap`, or `ldap+internal`.
 struct Step {
     authentication: Box<dyn Backend>,
-    /// Who gives tags and rights, if that is another.
+    /// The backend that provides tags and permissions, if it is a different one.
     authorization: Option<Box<dyn Backend>>,
 }
 
-/// Who a client says it is.
+/// The user name and credentials that a client presents.
 #[derive(Clone, Copy)]
 pub(crate) struct Claim<'a> {
     pub(crate) user: &'a [u8],
@@ -62,12 +62,12 @@ pub struct Session<'a> {
     pub vhost: &'a [u8],
 }
 
-/// Why that should be believed.
+/// The credentials of a login.
 #[derive(Clone, Copy)]
 pub(crate) enum Proof<'a> {
-    /// Or a token.
+    /// A password or a token.
     Password(&'a Secret),
-    /// By a certificate, or to another back-end: it only has to be known.
+    /// The user was authenticated by a certificate or another backend, and only has to exist.
     AlreadyGiven,
 }
 
@@ -78,7 +78,8 @@ trait Backend: Send + Sync {
 }
 
 impl Backends {
-    /// Reads files of keys and asks nobody yet. An error names the setting.
+    /// Builds the chain and reads key files, without contacting any server. An error names the
+    /// setting.
     pub(crate) fn new(settings: &Settings, users: &Arc<Users>) -> Result<Self, String> {
         if settings.auth_backends.is_empty() {
             return Err("auth_backends is empty: name at least one, such as [\"internal\"]".into());

@@ -25,21 +25,22 @@ use section::{Section, Stored};
 #[derive(Clone, Default)]
 pub struct Catalog {
     pub users: Section<1, User>,
-    /// Deleted users whose names would have rights without any entry: `guest`, and whom anonymous
-    /// clients count as.
+    /// Deleted users whose names would otherwise have implicit permissions: `guest`, and the user
+    /// of anonymous clients.
     pub(crate) retired: Section<1, ()>,
     /// In a cluster, deleted users with the ascending numbers of their deletions.
     pub(crate) deleted_users: Section<1, u64>,
     pub user_limits: Section<1, Limits>,
-    /// By user and virtual host. `None` takes away what a user of the settings has by itself.
+    /// By user and virtual host. `None` revokes the implicit permissions of a user from the
+    /// settings.
     pub permissions: Section<2, Option<Permission>>,
     /// By user, virtual host and exchange.
     pub topic_permissions: Section<3, TopicPermission>,
-    /// One of the settings is here only once something was said of it.
+    /// Virtual hosts by name. One from the settings has an entry only after it was modified.
     pub(crate) vhosts: Section<1, VirtualHost>,
     /// By virtual host, component and name.
     pub parameters: Section<3, Value>,
-    /// By the key of their parameter.
+    /// The state of shovels and upstreams, under the key of their parameter.
     pub links: Section<3, link::LinkState>,
     pub global_parameters: Section<1, Value>,
     /// By virtual host and name.
@@ -48,7 +49,7 @@ pub struct Catalog {
     pub deleted_collections: Section<1, ()>,
     /// Definitions that are being imported, for the next start to finish.
     pub import: Section<0, String>,
-    /// The time of the node's clock, while it is not the system's.
+    /// The node's clock time, stored while it differs from the system time.
     pub(crate) clock: Section<0, u64>,
     /// The nodes of a cluster, by [`cluster::node_key`].
     pub members: Section<1, cluster::Member>,
@@ -61,7 +62,7 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// What was said of a virtual host, if only nothing.
+    /// The entry of a virtual host, or the defaults if it has none.
     pub fn vhost(&self, name: &[u8]) -> &VirtualHost {
         static PLAIN: std::sync::LazyLock<VirtualHost> =
             std::sync::LazyLock::new(VirtualHost::default);
@@ -73,13 +74,13 @@ impl Catalog {
         self.vhosts.iter().map(|([name], _)| name)
     }
 
-    /// What clients and tools are told that this broker is called.
+    /// The cluster name that is reported to clients and tools.
     pub fn cluster_name(&self) -> &str {
         let set = self.global_parameters.get([CLUSTER_NAME]);
         set.and_then(Value::as_str).unwrap_or("menzil")
     }
 
-    /// The users that its changes delete.
+    /// The users that the pending changes delete.
     pub(crate) fn users_being_deleted(&self) -> BTreeSet<&Name> {
         let removed = self.users.changes().filter(|(_, now)| now.is_none());
         let retired = self.retired.changes().filter(|(_, now)| now.is_some());
@@ -102,7 +103,7 @@ impl Catalog {
         }
     }
 
-    /// The facts that turn it into the catalog with these entries.
+    /// The facts that turn this catalog into one with exactly `entries`.
     pub(crate) fn difference_to(&self, entries: Vec<Fact>) -> Vec<Fact> {
         let keyed = |fact| {
             let Fact::Catalogued {
@@ -161,14 +162,14 @@ impl Catalog {
         Ok(())
     }
 
-    /// What was set and removed since the last time.
+    /// Takes the entries set or removed since the last call, as facts.
     pub(crate) fn take_changes(&mut self) -> Vec<Fact> {
         let all = self.sections().into_iter();
         all.flat_map(|(name, stored)| stored.take_changes(&Name::from(name)))
             .collect()
     }
 
-    /// All of it.
+    /// Converts all entries to facts.
     fn into_facts(mut self) -> Vec<Fact> {
         for (_, stored) in self.sections() {
             stored.touch_all();
@@ -176,7 +177,7 @@ impl Catalog {
         self.take_changes()
     }
 
-    /// By their names in the journal.
+    /// All sections, with their names in the journal.
     pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 19] {
         [
             ("user", &mut self.users),

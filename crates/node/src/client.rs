@@ -50,16 +50,16 @@ pub struct Client {
     waiting: Option<(u64, Output)>,
     published: u64,
     confirmed: u64,
-    /// Of [`Client::get`].
+    /// The unacknowledged deliveries from [`Client::get`].
     unsettled: Vec<DeliveryTag>,
 }
 
 /// Why a request failed.
 #[derive(Debug)]
 pub enum Failure {
-    /// What an AMQP client would be told.
+    /// The error that an AMQP client would receive.
     Refused(Violation),
-    /// It may work later.
+    /// A temporary failure; the request may be retried.
     Unavailable(&'static str),
 }
 
@@ -69,12 +69,12 @@ impl From<NotLeader> for Failure {
     }
 }
 
-/// As `basic.get-ok`.
+/// A fetched message, as in `basic.get-ok`.
 pub struct Got {
     delivery_tag: DeliveryTag,
     pub redelivered: bool,
     pub message_count: u32,
-    /// In place of the message's.
+    /// Properties that replace those of the message, if any.
     pub properties: Option<Bytes>,
     pub message: Arc<Message>,
 }
@@ -84,7 +84,7 @@ pub struct Got {
 pub enum Settle {
     Acknowledge,
     Reject,
-    /// This does not count against a delivery limit.
+    /// Requeue them. This does not count against a delivery limit.
     Requeue,
 }
 
@@ -300,7 +300,7 @@ impl Client {
             .ok_or(DELETED)
     }
 
-    /// The next output, committed or not. Gives back the credit that it used.
+    /// Takes the next output, committed or not, and returns its credit to the shard.
     async fn take(&mut self) -> Result<Output, Failure> {
         self.peek().await?;
         let (_, output) = self.waiting.take().ok_or(DELETED)?;
@@ -361,7 +361,7 @@ impl Drop for Client {
 }
 
 fn next_connection() -> ConnectionId {
-    // Sockets count up from 1.
+    // The IDs of socket connections count up from 1, so these count down.
     static NEXT: AtomicU64 = AtomicU64::new(u64::MAX);
     ConnectionId(NEXT.fetch_sub(1, Ordering::Relaxed))
 }

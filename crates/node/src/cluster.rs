@@ -40,7 +40,8 @@ pub struct Cluster {
     pub(crate) inbox: Arc<Inbox>,
     pub runtime: Handle,
     catalog: Arc<Store>,
-    /// Who is alive and who leads. It also changes with the catalog and with this node's shards.
+    /// The live nodes and the leaders. Watchers are also notified when the catalog or this node's
+    /// shards change.
     pub view: watch::Sender<Arc<View>>,
     /// The groups that this node leads.
     pub(crate) leaderships: Mutex<BTreeMap<GroupId, Arc<Leadership>>>,
@@ -50,11 +51,11 @@ pub struct Cluster {
     pub(crate) storage: Mutex<()>,
     /// On the catalog's leader: held by the node that may change the catalog.
     pub(crate) catalog_turn: Arc<tokio::sync::Mutex<()>>,
-    /// The fact index up to which the catalog is in force here.
+    /// The fact index up to which this node has applied the catalog.
     pub catalog_applied: watch::Sender<u64>,
     /// The uptime at which the catalog was last known to be current; `u64::MAX` for never.
     pub(crate) catalog_current_ms: AtomicU64,
-    /// The uptime at which that is next renewed.
+    /// The uptime at which to confirm next that the catalog is current.
     pub(crate) catalog_asked_ms: AtomicU64,
 }
 
@@ -87,7 +88,7 @@ impl Cluster {
         self.peers.me().id
     }
 
-    /// Keep it briefly: all replication waits.
+    /// Locks the replication engine. Hold the lock briefly, because all replication waits for it.
     pub fn engine(&self) -> MutexGuard<'_, Engine<OsDisk>> {
         self.engine.lock()
     }
@@ -236,7 +237,7 @@ impl Cluster {
         receiver.recv().ok()
     }
 
-    /// Wakes those who wait in [`Cluster::wait_for`].
+    /// Wakes the callers of [`Cluster::wait_for`].
     pub(crate) fn notify(&self) {
         self.view.send_modify(|_| ());
     }

@@ -41,7 +41,7 @@ impl CommitLog {
         ShardLog::new(&self.journal, shard, None)
     }
 
-    /// For appending a batch of facts to the log that those marks belong to.
+    /// For appending a batch of one shard's facts: to the journal, or in a cluster to its group.
     #[inline]
     pub(crate) fn of<'a>(&'a self, shard: ShardId, marks: &'a CommitMarks) -> ShardLog<'a> {
         ShardLog::new(&self.journal, shard, marks.leadership().map(Arc::as_ref))
@@ -54,12 +54,12 @@ impl CommitLog {
             .append(ShardId::CATALOG, Class::Topology, 0, encode);
     }
 
-    /// The marks of a shard on a single node.
+    /// The commit progress of a shard on a single node.
     pub(crate) fn marks(&self, shard: ShardId) -> CommitMarks {
         CommitMarks::Journal(self.journal.marks(shard))
     }
 
-    /// Ends the delay of records that nobody has waited for so far.
+    /// Starts the commit of delayed records now, if `index` is not committed yet.
     fn hurry(&self, marks: &CommitMarks, index: u64) {
         if marks.leadership().is_none() && marks.committed() < index {
             self.journal.hurry();
@@ -127,7 +127,8 @@ impl CommitLog {
 
     /// Wakes everything that waits for a commit.
     pub(crate) fn notify(&self) {
-        // A thread that has read the marks, and does not wait yet, holds the lock.
+        // Take the lock, so that a thread that has read the commit index but does not wait yet is
+        // not missed.
         drop(self.threads.0.lock());
         self.threads.1.notify_all();
         self.tasks.notify_waiters();

@@ -8,7 +8,7 @@ use menzil_model::Name;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// What the limits of users and virtual hosts are compared with.
+/// The open connections and channels, for checking the limits of users and virtual hosts.
 #[derive(Default)]
 pub(crate) struct ConnectionCounts(pub(crate) Mutex<Taken>);
 
@@ -21,7 +21,7 @@ pub(crate) struct Taken {
     pub(crate) elsewhere: HashMap<Name, Usage>,
 }
 
-/// What one user has open.
+/// The open connections and channels of one user.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct Usage {
     pub(crate) connections: u64,
@@ -41,7 +41,7 @@ impl Taken {
     }
 }
 
-/// Has no zeros.
+/// Counts by name. A count of zero has no entry.
 #[derive(Default)]
 pub(crate) struct Counts(HashMap<Name, u64>);
 
@@ -50,7 +50,7 @@ impl Counts {
         self.0.get(name).copied().unwrap_or(0)
     }
 
-    /// The error is the limit.
+    /// Fails with the limit if the count has reached it.
     pub(crate) fn check(&self, name: &Name, limit: Option<u64>) -> Result<(), u64> {
         let count = self.of(name);
         limit.filter(|limit| count >= *limit).map_or(Ok(()), Err)

@@ -47,7 +47,7 @@ struct Tally {
 }
 
 impl Discards {
-    /// Does not write, so the caller may hold a shard.
+    /// Counts discards without writing to the log, so the caller may hold a shard's lock.
     pub(crate) fn add(&self, virtual_host: &Name, discards: impl IntoIterator<Item = Discard>) {
         let (mut tallies, mut counts) = (self.tallies.lock(), self.counts.lock());
         for discard in discards {
@@ -62,7 +62,7 @@ impl Discards {
         self.added.notify_one();
     }
 
-    /// Does not write either.
+    /// Queues warnings without writing to the log.
     pub(crate) fn warn(&self, virtual_host: &Name, warnings: Vec<Warning>) {
         self.warnings.add(virtual_host, warnings);
         self.added.notify_one();

@@ -44,13 +44,13 @@ use shard_driver::Touched;
 
 pub(crate) use commit::commit_loop;
 
-/// Room in prepared segments below which publishers wait.
+/// Publishers are paused when the prepared segments have less free space than this.
 const LOW_ROOM_BYTES: u64 = 256 << 10;
 
-/// Segments of dead bytes that wait for evacuation, past which publishers wait for it.
+/// Publishers are paused when more than this many segments of dead bytes await space reclamation.
 const DEBT_SEGMENTS_MAX: u64 = 8;
 
-/// Times that one flush gives credit back and sends what that brings; see ADR 0001.
+/// How many times one flush may return credit and send the resulting deliveries (ADR 0001).
 const ROUNDS_MAX: u32 = 4;
 
 /// A bound listener.
@@ -67,10 +67,10 @@ pub struct Node {
     pub tls: Tls,
     pub(crate) backends: Backends,
     pub clock: Clock,
-    /// Does what SIGTERM does.
+    /// Notified to request a graceful shutdown, as SIGTERM does.
     pub stop_asked: Notify,
     pub maintenance: crate::maintenance::Maintenance,
-    /// Of AMQP clients that are refused a virtual host or an object.
+    /// Limits the log lines about AMQP clients that are refused a virtual host or an object.
     pub refusals_logged: menzil_base::rate_limit::RateLimiter,
     pub users: Arc<Users>,
     pub catalog: Arc<crate::catalog::Store>,
@@ -89,16 +89,16 @@ pub struct Node {
     pub links: Mutex<HashMap<ConnectionId, Arc<Link>>>,
     pub connections_accepted: AtomicU64,
     pub connections_refused: AtomicU64,
-    /// Publishes of MQTT clients that were not theirs to publish.
+    /// The number of MQTT publishes denied for lack of permission.
     pub mqtt_denied: AtomicU64,
-    /// Bytes read and written on connections that are gone.
+    /// Bytes read and written on closed connections.
     pub bytes_in: AtomicU64,
     pub bytes_out: AtomicU64,
     /// Bytes of half-received messages of all connections.
     pub assembling_bytes: AtomicU64,
-    /// Publishers that wait until less is on its way to the disk.
+    /// Publishers that are paused until the journal catches up.
     pub(crate) held_back: Mutex<Vec<Arc<Link>>>,
-    /// One was entered in that list.
+    /// Notified when a publisher is paused to wait for the journal.
     pub(crate) publisher_waits: Notify,
     pub alarms: Alarms,
     pub events: Events,
@@ -136,8 +136,8 @@ impl Node {
         })
     }
 
-    /// Flushes every link of the list, and tells shards of the room that deliveries left,
-    /// until nobody has anything to send.
+    /// Flushes every connection in the list and returns delivery credit to the shards, until no
+    /// connection has output left.
     pub fn flush(&self, touched: &mut Touched) {
         let mut rounds = 0;
         while let Some(link) = touched.pop() {
@@ -152,8 +152,8 @@ impl Node {
                 rounds += 1;
                 self.give_back(&link, touched);
             } else {
-                // A fast reader with a long backlog would keep this thread for ever: from here
-                // on its own task goes on, and lets others run in between.
+                // A fast consumer with a long backlog would occupy this thread indefinitely. Its
+                // own task continues from here, and yields between rounds.
                 link.wake.notify_one();
             }
         }
@@ -201,7 +201,7 @@ impl Node {
         reduced.map_or(usual, |step| step.min(usual))
     }
 
-    /// Gives a link's credit back to its shard once half of it was used up.
+    /// Returns a connection's delivery credit to its shard once half of it is used.
     fn give_back(&self, link: &Link, touched: &mut Touched) {
         let bytes = link.take_drained(self.credit_step(link));
         if bytes == 0 {
@@ -214,7 +214,7 @@ impl Node {
         }
     }
 
-    /// Asks a link's shard for what its outbound wants.
+    /// Executes the requests that a connection's outbound has queued for its shard.
     fn ask_for(&self, link: &Link, touched: &mut Touched) {
         let requests = link.outbound().take_requests();
         let Some(shard) = link.shard().filter(|_| !requests.is_empty()) else {
@@ -231,7 +231,7 @@ impl Node {
         }
     }
 
-    /// True where the publisher is to wait until the journal has caught up; it will be woken.
+    /// Returns true if the publisher must pause until the journal catches up. It is woken then.
     pub fn hold_back(&self, link: &Arc<Link>) -> bool {
         if !self.is_journal_behind() {
             return false;
@@ -241,25 +241,24 @@ impl Node {
             self.publisher_waits.notify_one();
             self.journal.hurry();
         }
-        // It may have caught up before the link was in the list.
+        // The journal may have caught up before the connection was added to the list.
         self.is_journal_behind()
     }
 
-    /// Encoded bytes that wait for a socket, past which its connection is not read: replies
-    /// that nobody reads, on top of the deliveries that credit allows.
+    /// The limit on encoded bytes that wait for a socket; above it the connection is not read. It
+    /// allows for unread replies on top of the deliveries that credit permits.
     pub fn outbox_bytes_max(&self) -> u64 {
         self.settings.outbox_bytes_max.0 + 2 * self.settings.delivery_credit_bytes.0
     }
 
-    /// Whether so much waits in a link's outbox, with what is being sent.
+    /// Whether `pending_bytes` and the connection's unsent bytes together exceed the outbox limit.
     pub fn is_over(&self, pending_bytes: usize, link: &Link) -> bool {
         let sending = link.pending_bytes.load(Ordering::Acquire);
         pending_bytes as u64 + sending > self.outbox_bytes_max()
     }
 
-    /// True where publishers should not be read: so much waits for the disk, or the segments
-    /// that are ready are nearly used up and the next is not prepared yet, or dead bytes grow
-    /// faster than what lives among them can be evacuated, or paged messages wait to be written.
+    /// Whether publishers must pause: too much data waits for the disk, the prepared segments are
+    /// nearly full, dead bytes grow faster than they are reclaimed, or the pager is behind.
     pub(crate) fn is_journal_behind(&self) -> bool {
         let settings = &self.settings;
         let uncommitted = (self.cluster.as_ref()).map_or(0, |one| one.uncommitted.bytes());
@@ -289,7 +288,7 @@ impl Node {
         }
     }
 
-    /// Why publishers are not read, as `connection.blocked` says it.
+    /// The reason that `connection.blocked` reports, if publishers are blocked.
     pub(crate) fn why_blocked(&self) -> Option<&'static str> {
         self.alarms.reason()
     }
@@ -301,7 +300,7 @@ impl Node {
         }
     }
 
-    /// Connections that have opened a virtual host; a probe of the port is not one.
+    /// The number of connections that have opened a virtual host. Port probes do not count.
     pub fn clients(&self) -> usize {
         let links = self.links.lock();
         let is_client =
@@ -309,7 +308,7 @@ impl Node {
         links.values().filter(is_client).count()
     }
 
-    /// Each connection's own task does what the stage requires.
+    /// Enters a maintenance stage, and wakes each connection's task to act on it.
     pub fn enter_maintenance(&self, stage: crate::maintenance::Stage) {
         if matches!(stage, crate::maintenance::Stage::Closing) {
             self.interrupt_clients();
@@ -329,8 +328,8 @@ impl Node {
         }
     }
 
-    /// Whether a drain keeps that client out. Until it closes connections, the node still serves
-    /// the clients of other nodes, which can use no other leader.
+    /// Whether maintenance mode refuses the client. Until it closes connections, the node still
+    /// serves the clients of other nodes, which can use no other leader.
     pub fn refuses(&self, link: &Link) -> bool {
         self.maintenance.refuses(link.entry.is_some())
     }

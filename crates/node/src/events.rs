@@ -16,7 +16,7 @@ use menzil_model::{Name, Value};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// See the module.
+/// The queue of events and traces that wait to be published.
 pub struct Events {
     virtual_host: Option<Name>,
     mailbox: Mutex<Mailbox>,
@@ -34,7 +34,7 @@ struct Mailbox {
 struct Letter {
     notice: Notice,
     virtual_host: Name,
-    /// It tells of what is true only once that index is committed.
+    /// The commit that must complete before the event is published.
     after: Option<(CommitMarks, u64)>,
 }
 
@@ -45,13 +45,13 @@ impl Letter {
             .is_none_or(|(marks, index)| marks.outcome(*index).is_some())
     }
 
-    /// Whether what it tells of was committed, and not lost with a leadership.
+    /// Whether the reported change was committed, and not lost in a change of leader.
     fn is_true(&self) -> bool {
         (self.after.as_ref()).is_none_or(|(marks, index)| marks.committed() >= *index)
     }
 }
 
-/// Where events go, if anywhere.
+/// The virtual host to which events are published, if one is configured.
 pub fn virtual_host(settings: &Settings) -> Option<Name> {
     Name::new(settings.event_virtual_host.as_bytes()).filter(|name| !name.is_empty())
 }
@@ -71,7 +71,7 @@ impl Events {
         self.virtual_host.is_some()
     }
 
-    /// Tells of something that has happened; the fields become headers, as texts.
+    /// Queues an event. The fields become string headers.
     pub(crate) fn raise(&self, routing_key: &str, fields: &[Field<'_>]) {
         if self.are_wanted() {
             let add = |notice: Notice, (name, value): &Field<'_>| {
@@ -81,7 +81,7 @@ impl Events {
         }
     }
 
-    /// Tells of a login; over HTTP, where each request is one, only if it failed.
+    /// Queues a login event. For HTTP, where every request is a login, only failures are reported.
     pub(crate) fn raise_of_login(
         &self,
         user: &Name,
@@ -100,7 +100,7 @@ impl Events {
         );
     }
 
-    /// Takes a notice of that shard, which waits for that index if it is an event.
+    /// Queues an event or trace from a shard. An event waits until `after` is committed.
     pub(crate) fn pass_on(
         &self,
         vhost: &Name,
@@ -152,7 +152,8 @@ impl Events {
         count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The first that are due and go to one virtual host. `None` where there are none at all.
+    /// Takes the leading events and traces that are ready and go to the same virtual host. `None`
+    /// if the queue is empty.
     pub(crate) fn take_due(&self) -> Option<(Name, Vec<Notice>)> {
         let mut mailbox = self.mailbox.lock();
         let host = mailbox.letters.front()?.virtual_host.clone();

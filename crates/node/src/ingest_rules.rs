@@ -54,7 +54,7 @@ pub fn case_conflict<'a>(
     })
 }
 
-/// Checks rules against the rights of their creators.
+/// Checks ingest rules against the permissions of their creators.
 pub struct Checker<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) users: &'a Arc<Users>,
@@ -159,7 +159,7 @@ fn exchange_of(rule: &IngestRule) -> Option<&str> {
     })
 }
 
-/// Rules as a shard needs them.
+/// Groups rules by collection, in the form that a shard needs.
 pub fn by_collection(rules: &[impl Borrow<IngestRule>]) -> Vec<CollectionRules> {
     let mut collections = BTreeMap::new();
     for rule in rules {

@@ -17,7 +17,7 @@ use crate::backends::{Claim, Proof};
 use crate::driver::Node;
 use crate::users::lane_of;
 
-/// Who it is. Waits for its turn where many come at once; dropping the future gives the turn up.
+/// Authenticates a client. Waits if many logins are pending; dropping the future cancels the wait.
 pub async fn login(node: &Node, attempt: Attempt<'_>) -> Result<Identity, LoginRefused> {
     login_to(node, attempt, None).await
 }
@@ -42,7 +42,7 @@ pub fn authorization_server(node: &Node) -> Option<&AuthorizationServer> {
     node.backends.authorization_server.as_ref()
 }
 
-/// Asks the back-ends.
+/// Authenticates through the chain of backends.
 async fn authenticate(
     node: &Node,
     attempt: Attempt<'_>,
@@ -58,7 +58,7 @@ async fn authenticate(
     node.backends.identify(&node.clock, claim).await
 }
 
-/// As [`login`], of somebody who needs no password.
+/// As [`login`], for a user who is already authenticated and needs no password.
 pub async fn login_proved(
     node: &Node,
     user: &[u8],
@@ -129,14 +129,15 @@ pub async fn login_certified(
     verdict
 }
 
-/// A login under way. Its password counts as a guess from the start until it is found right, so
-/// that neither many attempts at once nor abandoned ones get past the limit.
+/// A login in progress. Its password counts as a guess until it is verified, so that neither
+/// concurrent nor abandoned attempts can exceed the limit.
 pub struct Trial<'a> {
     node: &'a Node,
     protocol: Protocol,
     user: Name,
     from: IpAddr,
-    /// `None` of a token, which is not guessed, and of which many expire at once.
+    /// The key for counting guesses. `None` for tokens, which cannot be guessed and often expire
+    /// many at once.
     who: Option<u64>,
     password: u64,
 }
@@ -198,14 +199,16 @@ fn record(
     }
 }
 
-/// Long, and of the characters of RFC 6750 §2.1. Length alone would not do, for a guess can be
-/// stretched: one of SCRAM by its nonce, one against PBKDF2 by zeros at its end.
+/// Whether a secret is long and has only the token characters of RFC 6750 §2.1. Length alone is not
+/// enough, because a guess can be padded: with the nonce in SCRAM, or with trailing zeros in
+/// PBKDF2.
 fn is_token(secret: &[u8]) -> bool {
     let is_of_a_token = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(byte);
     secret.len() >= TOKEN_BYTES_MIN && secret.iter().all(is_of_a_token)
 }
 
-/// To a directory `Alice` and ` alice` are one user, so they share their guesses.
+/// Normalizes a user name. LDAP treats `Alice` and ` alice` as one user, so they share a guess
+/// limit.
 fn folded(user: &[u8]) -> Vec<u8> {
     user.iter()
         .filter(|byte| !byte.is_ascii_whitespace())

@@ -4,17 +4,17 @@
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// How far a drain is.
+/// The stage of a drain.
 #[derive(Clone, Copy, Debug)]
 pub enum Stage {
     Serving,
-    /// New clients are refused; the others go on.
+    /// New clients are refused; existing ones stay connected.
     Refusing,
-    /// Those are sent away too.
+    /// Existing clients are disconnected too.
     Closing,
 }
 
-/// See the module.
+/// The node's current maintenance stage.
 #[derive(Debug, Default)]
 pub struct Maintenance(AtomicU8);
 

@@ -43,7 +43,7 @@ impl Totals {
     }
 }
 
-/// Kept under the shard's mutex.
+/// Message sizes and publish outcomes by protocol, kept under the shard's mutex.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Meters {
     pub amqp_sizes: Histogram,
@@ -57,7 +57,7 @@ pub struct Meters {
     pub amqp1: Fates,
 }
 
-/// What became of publishes.
+/// Counters of publish outcomes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Fates {
     pub published: u64,
@@ -68,7 +68,8 @@ pub struct Fates {
 }
 
 impl Fates {
-    /// Of all but wills, which go out in anybody's batch.
+    /// The outcomes of all publishes except wills, which can be published in any connection's
+    /// batch.
     pub fn of(counters: &Counters) -> Self {
         Self {
             published: counters.published - counters.wills,
@@ -109,7 +110,7 @@ add_by_field!(Meters: amqp_sizes amqp1_sizes mqtt_sizes mqtt stream amqp1);
 add_by_field!(Fates: published routed dropped confirmed nacked);
 add_by_field!(ByAnswer: amqp_confirm amqp1_confirm mqtt_confirm stream_confirm declare bind);
 
-/// An answer that a client waits for.
+/// The kind of reply whose latency is measured.
 #[derive(Clone, Copy, Debug)]
 pub enum Answer {
     AmqpConfirm,
@@ -120,7 +121,8 @@ pub enum Answer {
     Bind,
 }
 
-/// Answers of one read, from before it asked for the shard until all that it wrote is committed.
+/// A latency measurement for the replies to one socket read: from before the shard is locked until
+/// the batch's records are committed.
 #[derive(Debug)]
 pub(crate) struct Wait {
     pub(crate) answer: Answer,
@@ -129,10 +131,10 @@ pub(crate) struct Wait {
     pub(crate) index: u64,
 }
 
-/// How long answers took.
+/// The reply latencies of a virtual host.
 #[derive(Debug, Default)]
 pub struct Latencies {
-    /// In the order of their indexes.
+    /// Measurements that wait for a commit, in index order.
     waits: VecDeque<Wait>,
     pub histograms: ByAnswer,
 }
@@ -176,23 +178,23 @@ impl Latencies {
     }
 }
 
-/// Reads behind one commit that are measured.
+/// The most measurements that may wait for a commit.
 const WAITS_MAX: usize = 16_384;
 
-/// What belongs to no virtual host.
+/// Node-wide counters that belong to no virtual host.
 #[derive(Default)]
 pub struct Metrics {
     /// Connections that completed their login.
     pub opened: AtomicU64,
-    /// Of these, those that have ended.
+    /// Logged-in connections that have ended.
     pub closed: AtomicU64,
-    /// Of these, those that an alarm blocked then.
+    /// Connections that ended while an alarm blocked them.
     pub ended_blocked: AtomicU64,
     pub mqtt_reasons: Mutex<Reasons>,
 }
 
 impl Metrics {
-    /// Takes over what one connection has counted.
+    /// Adds one connection's counts of MQTT reason codes to the node's.
     pub(crate) fn count_reasons(&self, reasons: &mut Reasons) {
         if !reasons.counts().is_empty() {
             self.mqtt_reasons.lock().absorb(reasons);

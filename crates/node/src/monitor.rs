@@ -39,17 +39,17 @@ pub(crate) fn set_majority_disk_low(node: &Node, is_low: bool) {
     node.wake_connections();
 }
 
-/// Says of alarms whether they stand, and tells the log, the event exchange and the connections
-/// of what is new.
+/// Raises or clears each alarm, and reports changes to the log, the event exchange and the
+/// connections.
 fn set(node: &Node, mut alarms: [(Alarm, bool, &[log::Field<'_>]); 2]) {
-    // No gap where one takes the other's place.
-    alarms.sort_by_key(|(_, stands, _)| !stands);
-    for (alarm, stands, fields) in alarms {
-        if node.alarms.is_raised(alarm) == stands {
+    // Raise before clearing, so that there is no gap when one alarm replaces the other.
+    alarms.sort_by_key(|(_, is_raised, _)| !is_raised);
+    for (alarm, is_raised, fields) in alarms {
+        if node.alarms.is_raised(alarm) == is_raised {
             continue;
         }
         let (begins, ends) = alarm.lines();
-        let event = if stands {
+        let event = if is_raised {
             node.alarms.raised.fetch_or(alarm as u8, Ordering::AcqRel);
             log::error(begins, fields);
             "alarm.set"

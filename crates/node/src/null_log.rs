@@ -3,7 +3,7 @@
 use menzil_core::{Log, Shard, ShardSettings};
 use menzil_model::{Fact, Name};
 
-/// A new virtual host, with the exchanges that each has.
+/// Creates a virtual host with only the predeclared exchanges.
 pub fn new_shard(settings: ShardSettings, name: &Name, log: &mut NullLog) -> Shard {
     let mut shard = Shard::new(settings);
     shard.start(0, name, log);

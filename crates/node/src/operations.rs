@@ -24,7 +24,7 @@ use crate::cluster::Cluster;
 use crate::driver::Node;
 
 const UPKEEP_EVERY: Duration = Duration::from_millis(250);
-/// Virtual hosts that one message names.
+/// The most virtual hosts that one error or status text lists.
 const NAMED_MAX: usize = 10;
 
 /// Answers other nodes, and starts the work of the catalog's leader.
@@ -73,11 +73,14 @@ fn upkeep(node: &Node) {
     }
 }
 
-/// Such as `the catalog, vhost '/'`. `None` if no group meets the condition.
-pub(crate) fn name_groups(catalog: &Catalog, is_meant: impl Fn(GroupId) -> bool) -> Option<String> {
+/// Lists the matching groups, as in `the catalog, vhost '/'`. `None` if no group matches.
+pub(crate) fn name_groups(
+    catalog: &Catalog,
+    is_selected: impl Fn(GroupId) -> bool,
+) -> Option<String> {
     let vhosts = catalog.groups.iter();
-    let vhosts = vhosts.filter(|(_, group)| is_meant(GroupId(group.id)));
-    let own = is_meant(GroupId::CATALOG).then(|| "the catalog".to_owned());
+    let vhosts = vhosts.filter(|(_, group)| is_selected(GroupId(group.id)));
+    let own = is_selected(GroupId::CATALOG).then(|| "the catalog".to_owned());
     let mut names = (own.into_iter()).chain(vhosts.map(|([name], _)| format!("vhost '{name}'")));
     let first: Vec<String> = names.by_ref().take(NAMED_MAX).collect();
     match (first.join(", "), names.count()) {

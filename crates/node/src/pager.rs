@@ -37,7 +37,7 @@ const WRITE_AT_BYTES: u64 = 512 << 10;
 /// A message of this size is stored and read once for all queues that hold it at the same time.
 const SHARED_BYTES_LEAST: u32 = 64 << 10;
 
-/// Such messages that are remembered.
+/// The number of recent large messages that are remembered for sharing.
 const SHARED_MAX: usize = 256;
 
 /// The paging files of all shards.

@@ -19,7 +19,7 @@ use crate::views;
 /// Entries that are copied while the shard is locked.
 const RUN_MESSAGES_MAX: usize = 256;
 
-/// Bytes of the messages of one run, unless it has only one.
+/// The most message bytes read at once, unless a single message is larger.
 const RUN_BYTES_MAX: u64 = 4 << 20;
 
 /// Dead-letter routes that are resolved while the shard is locked.
@@ -61,7 +61,7 @@ impl Cursor {
         self.read(entries).pop()
     }
 
-    /// The channels that hold unacknowledged entries, which ascend.
+    /// The channels that hold these unacknowledged entries. `sequences` must be ascending.
     pub fn holders(&self, sequences: &[Sequence]) -> Vec<Holder> {
         let (mut holders, mut from) = (Vec::new(), 0);
         while holders.len() < sequences.len()
@@ -196,8 +196,8 @@ pub fn read(
     read_checked(node, shard, entries, body_bytes).0
 }
 
-/// Reads whole messages, of which only damaged ones are missing. `None` if this node no longer leads,
-/// or if only a replica that is away may have one of them.
+/// Reads whole messages; only damaged ones are missing from the result. `None` if this node no
+/// longer leads, or if only an offline replica may have one of them.
 pub fn read_all(
     node: &Node,
     shard: &ShardDriver,

@@ -11,7 +11,7 @@ use menzil_model::Name;
 
 pub use crate::topic_rules::TopicRules;
 
-/// What a shard is to know of sessions.
+/// The MQTT session settings that a shard needs.
 pub(crate) fn session_settings(settings: &Settings) -> SessionSettings {
     let listeners = settings.listeners().unwrap_or_default();
     SessionSettings {
@@ -35,7 +35,7 @@ pub(crate) fn session_settings(settings: &Settings) -> SessionSettings {
     }
 }
 
-/// The listener's exchange, where it is not the usual one.
+/// The listener's MQTT exchange, if it differs from the global one.
 pub fn other_exchange(common: &Settings, listener: &Listener) -> Option<Name> {
     let own = &listener.settings.mqtt_exchange;
     (*own != common.mqtt_exchange).then(|| Name::cut(own.as_bytes()))

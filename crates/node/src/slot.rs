@@ -14,7 +14,7 @@ use crate::catalog::Limits;
 use crate::driver::Node;
 use crate::driver::link::Link;
 
-/// One connection's part of them, until it is dropped.
+/// A connection's share of the connection and channel limits, released when it is dropped.
 pub struct ConnectionSlot {
     node: Arc<Node>,
     user: Name,
@@ -23,8 +23,8 @@ pub struct ConnectionSlot {
 }
 
 impl ConnectionSlot {
-    /// Lets a connection into the virtual host that is asked about, if it may come.
-    /// [`OpenError::Down`] means that the backend that decides is unreachable, or that this node
+    /// Admits a connection to a virtual host if permissions and limits allow it.
+    /// [`OpenError::Down`] means that the authorization backend is unreachable, or that this node
     /// no longer leads the virtual host.
     pub async fn take(
         node: &Arc<Node>,
@@ -92,7 +92,7 @@ impl ConnectionSlot {
             || of_user.is_some_and(|most| takes_last_places(of_cluster, most))
     }
 
-    /// The error is RabbitMQ's text.
+    /// Counts a channel against the user's limit. The error is RabbitMQ's text.
     pub fn open_channel(&mut self, channel: ChannelId) -> Result<(), String> {
         self.close_channel(channel);
         let user = &self.user;
@@ -144,7 +144,7 @@ fn user_limit(node: &Node, user: &Name, limit: &str) -> Option<u64> {
     node.catalog.read().user_limits.get([user])?.of(limit)
 }
 
-/// Why a connection has to go, if it has, in RabbitMQ's words.
+/// The reason why the connection must be closed, if any, in RabbitMQ's words.
 pub fn close_reason(node: &Node, link: &Link, identity: &Identity) -> Option<String> {
     if let Some(shard) = link.shard().filter(|shard| shard.is_deleted()) {
         let deleted = || format!("vhost '{}' is deleted", shard.name);
@@ -180,8 +180,8 @@ pub fn lost_leader_text(vhost: &Name) -> String {
     format!("vhost '{vhost}' has lost its leader; reconnect")
 }
 
-/// Whether the last of so many connections is in the fifth of a limit that is kept for consumers.
-/// A limit of one keeps nothing.
+/// Whether `open` connections reach into the last fifth of the limit `most`, which is reserved for
+/// consumers. A limit of one reserves nothing.
 pub fn takes_last_places(open: u64, most: u64) -> bool {
     open > (most - most.div_ceil(5)).max(1)
 }

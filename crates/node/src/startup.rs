@@ -191,7 +191,7 @@ pub fn finish(node: &Node, rules: Option<&TopicRules>) {
     review::after_reload(node, rules);
 }
 
-/// New virtual hosts are there once their first facts are on disk.
+/// Commits the first facts of new virtual hosts, which exist only once those are on disk.
 fn commit_start(node: &Node) {
     if node.journal.is_overdrawn() {
         log::warn(

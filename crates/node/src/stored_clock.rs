@@ -16,8 +16,8 @@ use crate::changes::Turn;
 use crate::driver::Node;
 use crate::driver::recovery::Recovery;
 
-/// Keeps the clock from going back behind what was recovered. Where nothing depends on it, it may:
-/// that is how one that was far ahead once finds the calendar again.
+/// Keeps the clock from going back before the recovered time. If no state depends on time, it may
+/// go back, which lets a clock that once ran far ahead return to the system time.
 pub(crate) fn resume(clock: &mut Clock, recovery: &mut Recovery, last_batch_seconds: u32) {
     let last_ms = noted(&recovery.catalog).unwrap_or_else(|| u64::from(last_batch_seconds) * 1000);
     if !(clock.now_ms()..LATEST_MS).contains(&last_ms) || !recovery.depends_on_time() {
@@ -32,7 +32,7 @@ pub(crate) fn resume(clock: &mut Clock, recovery: &mut Recovery, last_batch_seco
     );
 }
 
-/// Keeps the note true until the server stops.
+/// Keeps the stored time up to date until the server stops.
 pub(crate) async fn renew_loop(node: Arc<Node>) {
     while node.sleep(Duration::from_millis(GRAIN_MS)).await {
         if is_due(&node) {
@@ -42,7 +42,7 @@ pub(crate) async fn renew_loop(node: Arc<Node>) {
     }
 }
 
-/// Writes or removes the note, never from a full disk's reserve. Not for tasks.
+/// Writes or removes the stored time, without using a full disk's reserve. Blocks the thread.
 pub(crate) fn renew(node: &Node) {
     if !is_due(node) || !node.journal.make_room(RECORD_BYTES) {
         return;
@@ -55,7 +55,7 @@ pub(crate) fn renew(node: &Node) {
     } else {
         draft.catalog.clock.remove(NO_KEY);
     }
-    // With an old note messages stay longer, and none is lost.
+    // With an outdated stored time, messages expire later, and none is lost.
     let _ = turn.commit(draft);
 }
 
@@ -82,9 +82,10 @@ fn noted(catalog: &Catalog) -> Option<u64> {
 
 const NO_KEY: [&str; 0] = [];
 const RECORD_BYTES: u64 = 4096;
-/// How old a batch's time, or a note, may be.
+/// The maximum age of a batch's time, or of the stored time.
 const GRAIN_MS: u64 = 1000;
-/// As after a suspend: the next start will most likely not need the note.
+/// The update interval while the node's clock is behind, as after a suspend. The next start is then
+/// unlikely to need the stored time.
 const BEHIND_EVERY_MS: u64 = 60_000;
-/// The year 2100. Places in the order of time end in 2109.
+/// The year 2100. Time-ordered sequence numbers overflow in 2109.
 const LATEST_MS: u64 = 4_102_444_800_000;

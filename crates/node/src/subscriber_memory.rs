@@ -22,7 +22,7 @@ pub(crate) struct SubscriberMemory {
     pub(crate) credit_cut_bytes: Mutex<u64>,
 }
 
-/// One virtual host's part.
+/// One virtual host's share of the subscriber memory.
 #[derive(Default)]
 pub(crate) struct ShardShare {
     pub(crate) queued_bytes: AtomicU64,

@@ -17,7 +17,7 @@ use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::{monitor, stored_clock};
 
-/// Starts them all.
+/// Starts all background tasks.
 pub fn spawn_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
     let own = || Arc::clone(node);
     vec![
@@ -38,7 +38,8 @@ async fn log_discards(node: Arc<Node>) {
         .await;
 }
 
-/// Keeps the tasks of each virtual host running for as long as it is there, until the server stops.
+/// Starts and stops the tasks of virtual hosts as they are added and removed, until the server
+/// stops.
 async fn tend(node: Arc<Node>) {
     let mut running = BTreeMap::new();
     loop {
@@ -61,7 +62,7 @@ async fn tend(node: Arc<Node>) {
     }
 }
 
-/// They end when the set is dropped.
+/// Starts the tasks of one virtual host. They end when the set is dropped.
 fn tasks_of(node: &Arc<Node>, shard: Arc<ShardDriver>) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     tasks.spawn(timer::timer_loop(Arc::clone(node), Arc::clone(&shard)));
@@ -69,23 +70,24 @@ fn tasks_of(node: &Arc<Node>, shard: Arc<ShardDriver>) -> JoinSet<()> {
     tasks
 }
 
-/// Looks at the files every `tls_watch_seconds`: what renews certificates seldom sends signals.
+/// Checks the TLS files every `tls_watch_seconds`, because certificate renewal tools seldom send a
+/// signal.
 async fn watch_tls(node: Arc<Node>) {
     let every = Duration::from_secs(node.settings.tls_watch_seconds);
     if every.is_zero() || !node.settings.has_tls() {
         return;
     }
-    let mut told = None;
+    let mut last_failure = None;
     while node.sleep(every).await {
         let node = Arc::clone(&node);
         let refreshed = tokio::task::spawn_blocking(move || node.tls.refresh()).await;
         let failure = refreshed.ok().and_then(Result::err);
-        if let Some(why) = failure.as_ref().filter(|_| failure != told) {
+        if let Some(why) = failure.as_ref().filter(|_| failure != last_failure) {
             log::error(
                 "TLS reload failed; keeping the previous certificates",
                 &[("why", why)],
             );
         }
-        told = failure;
+        last_failure = failure;
     }
 }

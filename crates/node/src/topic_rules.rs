@@ -11,7 +11,7 @@ use menzil_base::topic_pattern::{Filled, Pattern};
 use menzil_core::TopicRights;
 use menzil_mqtt::codec::ReasonCode;
 
-/// All of them, by whom they are for.
+/// All topic rules, grouped by the clients that they apply to.
 #[derive(Debug, Default)]
 pub struct TopicRules {
     of_everybody: Vec<Rule>,
@@ -23,13 +23,13 @@ pub struct TopicRules {
 struct Rule {
     pattern: Pattern,
     access: Access,
-    /// Of SUBACK, where it denies.
+    /// The SUBACK reason code if the rule denies a subscription.
     code: Option<u8>,
 }
 
 impl TopicRules {
-    /// `None` where neither rules nor a file are set: everybody may do everything then. An error
-    /// names the file and its line.
+    /// Loads the rules. `None` if neither rules nor a file are set, which allows everything. An
+    /// error names the file and the line.
     pub fn load(settings: &Settings) -> Result<Option<Self>, String> {
         if settings.mqtt_topics.is_empty() && settings.mqtt_acl_file.as_os_str().is_empty() {
             return Ok(None);
@@ -56,8 +56,8 @@ impl TopicRules {
         self.by_user.entry(user.into()).or_default()
     }
 
-    /// What that client may do. One that is anonymous has the rules of the user that it counts as,
-    /// but no name to fill in.
+    /// The topic permissions of a client. An anonymous client gets the rules of the user that it is
+    /// mapped to, but has no name to substitute in patterns.
     pub fn rights_of(&self, client_id: &[u8], user: &[u8], is_anonymous: bool) -> TopicRights {
         let lists = [
             Some(&self.of_everybody),

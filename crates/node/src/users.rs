@@ -36,7 +36,7 @@ use checks::Checks;
 
 use crate::catalog::Store;
 
-/// The user that a new node has, and its password.
+/// The name and password of a new node's default user.
 pub const GUEST: &str = "guest";
 
 /// The node's own users, and a cache of verified logins.
@@ -47,20 +47,20 @@ pub struct Users {
     verified: Mutex<HashSet<Proof>>,
     cache_key: [u8; 64],
     checks: Arc<Checks>,
-    /// Logins that are remembered; when there are more, all are forgotten and checked again.
+    /// The most logins that are cached; beyond it the cache is cleared.
     verified_max: usize,
     /// How long a login waits for its check.
     wait_max: Duration,
 }
 
-/// Stands for what is stored of a user's password: it is another once that has changed.
+/// A fingerprint of a user's stored password, which changes when the password does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp([u8; 8]);
 
 /// A keyed digest of user, stored hash and password.
 type Proof = [u8; 64];
 
-/// Logins that are remembered however low `connections_max` is.
+/// The minimum size of the login cache, however low `connections_max` is.
 const VERIFIED_MIN: usize = 10_000;
 
 /// A login waits for its check this many times `handshake_timeout_seconds`.
@@ -176,12 +176,12 @@ impl Users {
         self.table().scram(user)
     }
 
-    /// Whether that user may come no other way.
+    /// Whether the user may log in only over MQTT.
     pub(crate) fn is_mqtt_only(&self, user: &[u8]) -> bool {
         self.look(|all| all.account(user).is_some_and(Account::is_mqtt_only))
     }
 
-    /// None of an unknown user.
+    /// The user's tags; empty for an unknown user.
     pub(crate) fn tags(&self, user: &[u8]) -> Tags {
         self.look(|all| {
             all.account(user)
@@ -191,7 +191,7 @@ impl Users {
         })
     }
 
-    /// Whether that user may come from there.
+    /// Checks that the user may connect from the address `from`.
     pub(crate) fn may_come(&self, user: &[u8], from: IpAddr) -> Result<(), LoginRefused> {
         if self.table().loopback_only.contains(user) && !is_loopback(from) {
             return Err(LoginRefused::NotLoopback);
@@ -199,7 +199,7 @@ impl Users {
         Ok(())
     }
 
-    /// The slow check, once it is its turn.
+    /// Queues the slow password hash check, and waits for its result.
     async fn check(&self, proof: Proof, attempt: Attempt<'_>) -> Result<bool, LoginRefused> {
         let answer = tokio::time::timeout(self.wait_max, self.checks.ask(proof, attempt)).await;
         if !answer.ok().flatten().ok_or(LoginRefused::Busy)? {
@@ -213,14 +213,14 @@ impl Users {
         Ok(true)
     }
 
-    /// Nobody without the key of this process can make one, so that finding it in the set
-    /// tells by its timing nothing about the password.
+    /// The cache key of a login. It needs this process's secret key, so the timing of a cache
+    /// lookup reveals nothing about the password.
     fn proof(&self, user: &[u8], password: &Secret) -> Proof {
         let (table, catalog) = (&*self.table(), &*self.catalog.read());
         let account = Directory { table, catalog }.account(user);
         let [hash, keys] = account.map(Account::marks).unwrap_or_default();
         let Ok(mut mac) = Blake2bMac512::new_from_slice(&self.cache_key) else {
-            // The key has the length that the type asks for.
+            // Unreachable: the key has the length that the type requires.
             return [0; 64];
         };
         for part in [user, hash, keys, password.reveal()] {
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_right_password_passes_again_and_again_from_anywhere() {
+    async fn the_correct_password_is_accepted_repeatedly_from_any_address() {
         let users = users(true);
         assert_eq!(login(&users, "ada", "pw", AWAY).await, Ok(()));
         assert_eq!(users.verified.lock().len(), 1);
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn guest_comes_over_loopback_only_and_can_be_dropped() {
+    async fn guest_is_limited_to_loopback_and_can_be_disabled() {
         let with = users(true);
         assert_eq!(login(&with, "guest", "guest", HERE).await, Ok(()));
         let mapped = "::ffff:127.0.0.1".parse().unwrap();

@@ -87,7 +87,8 @@ pub fn sessions(shard: &ShardDriver) -> impl Iterator<Item = SessionSummary> {
     in_slices(shard, Shard::view_sessions)
 }
 
-/// Those that a filter matches, behind a topic. These do come in order.
+/// The retained messages that match a filter, after a given topic. Unlike the other views, they
+/// come in order.
 pub fn retained(
     driver: &ShardDriver,
     filter: &[u8],

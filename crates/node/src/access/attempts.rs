@@ -13,11 +13,11 @@ use menzil_base::log;
 use menzil_base::rate_limit::RateLimiter;
 use parking_lot::Mutex;
 
-/// See the module.
+/// Login counters, and the recent wrong passwords of each address and user.
 #[derive(Default)]
 pub struct Logins {
     counts: Mutex<BTreeMap<Protocol, (u64, u64)>>,
-    /// By address and user.
+    /// Recent wrong passwords, keyed by a hash of address and user.
     guesses: Mutex<HashMap<u64, Guesses>>,
     pub(crate) hasher: RandomState,
     lines: RateLimiter,
@@ -32,7 +32,8 @@ struct Guesses {
 }
 
 impl Logins {
-    /// Of each protocol that was tried, by RabbitMQ's name for it: succeeded and failed.
+    /// The successful and failed logins of each protocol that was used, under RabbitMQ's name for
+    /// it.
     pub fn counts(&self) -> Vec<(&'static str, u64, u64)> {
         self.counts
             .lock()
@@ -61,7 +62,8 @@ impl Logins {
         log::warn("login refused", &fields);
     }
 
-    /// False if this is a new password and there are too many already.
+    /// Records a password guess. Returns false if the password is new and `most` different ones
+    /// were already tried in the current window.
     pub(crate) fn count_guess(&self, who: u64, password: u64, now_ms: u64, most: usize) -> bool {
         let mut all = self.guesses.lock();
         if all.len() >= GUESSERS_MAX {
@@ -92,14 +94,14 @@ impl Logins {
         }
     }
 
-    /// Counts start at zero, and everybody may try again.
+    /// Resets the counters and lifts all guess limits.
     pub fn reset(&self) {
         self.counts.lock().clear();
         self.guesses.lock().clear();
     }
 }
 
-/// Those who guessed least are forgotten first.
+/// Shrinks the table to half its limit, removing the entries with the fewest guesses first.
 fn make_room(all: &mut HashMap<u64, Guesses>, now_ms: u64) {
     let mut least = 1;
     while all.len() > GUESSERS_MAX / 2 {

@@ -6,12 +6,12 @@ use std::pin::Pin;
 
 use menzil_core::{Right, Subject};
 
-/// May the user do this?
+/// A permission check: whether the user may access a subject in a virtual host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Ask<'a> {
     pub vhost: &'a [u8],
     pub subject: Subject<'a>,
-    /// Of an MQTT client.
+    /// The client identifier, for an MQTT client.
     pub client_id: Option<&'a [u8]>,
 }
 
@@ -25,35 +25,35 @@ impl<'a> Ask<'a> {
     }
 }
 
-/// An answer that has to come from elsewhere; `None` if the backend is unreachable.
+/// A pending answer from a remote backend; `None` if the backend is unreachable.
 pub(crate) type Lookup<'a> = Pin<Box<dyn Future<Output = Option<bool>> + Send + 'a>>;
 
-/// Knows what one user may do. Connections remember its answers.
+/// The source of one user's permissions. Connections cache its answers.
 pub trait Authority: Send + Sync {
-    /// The answer, if it is at hand. A shard may be held meanwhile.
+    /// Returns the answer if it is available without waiting. The caller may hold a shard's lock.
     fn answer(&self, ask: Ask<'_>) -> Option<bool>;
 
-    /// The answer where [`Authority::answer`] had none, in bounded time.
+    /// Fetches an answer that [`Authority::answer`] does not have, in bounded time.
     fn look_up<'a>(&'a self, _ask: Ask<'a>) -> Lookup<'a> {
         Box::pin(std::future::ready(Some(false)))
     }
 
-    /// The user's tags, where they can change after the login.
+    /// The user's current tags, if they can change after the login.
     fn tags(&self) -> Option<crate::users::Tags> {
         None
     }
 
-    /// True where [`Authority::answer`] always has one.
+    /// Whether [`Authority::answer`] always returns an answer.
     fn is_at_hand(&self) -> bool {
         false
     }
 
-    /// True where every answer about that virtual host is yes, so that nobody need ask.
+    /// Whether every check in the virtual host passes, so that checks can be skipped.
     fn allows_everything(&self, _vhost: &[u8]) -> bool {
         false
     }
 
-    /// The same of every key of one exchange.
+    /// Whether every topic check on the exchange passes, whatever the key.
     fn allows_every_topic(&self, _vhost: &[u8], _exchange: &[u8]) -> bool {
         false
     }

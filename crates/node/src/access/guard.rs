@@ -11,21 +11,21 @@ use menzil_model::wire::{Reader, Writer as _};
 
 use super::{Ask, Authority, Identity, Right, Subject};
 
-/// See the module. It is made anew when something has changed for its user.
+/// A connection's cache of permission checks. It is replaced when the user's permissions change.
 pub struct Guard {
     authority: Arc<dyn Authority>,
     vhost: Name,
     client_id: Option<Bytes>,
-    /// By [`write_subject`].
+    /// Cached answers, keyed by the encoding of [`write_subject`].
     answers: HashMap<Box<[u8]>, bool>,
-    /// Whether an exchange takes every publish.
+    /// For each exchange, whether the user may publish to it with any routing key.
     exchanges: HashMap<Name, bool>,
-    /// The last that does.
+    /// The last exchange found to allow any routing key.
     last_open: Option<Name>,
-    /// About what both maps take, and since when they fill.
+    /// The approximate size of both maps, and when they were last cleared.
     bytes: usize,
     since_ms: u64,
-    /// What the authority has to look up.
+    /// Checks that need a lookup in the backend.
     unknown: Vec<Box<[u8]>>,
     /// Answers that are `false` only because the authority was unreachable.
     failed: Vec<Box<[u8]>>,
@@ -33,7 +33,7 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// `None` where there is nothing to guard against.
+    /// Creates the cache, or returns `None` if the user has full access to the virtual host.
     pub fn of(
         identity: &Identity,
         vhost: &Name,
@@ -58,7 +58,7 @@ impl Guard {
         })
     }
 
-    /// `None` until after [`Guard::look_up`].
+    /// Checks a permission. `None` means that [`Guard::look_up`] must fetch the answer first.
     pub fn may(&mut self, subject: Subject<'_>) -> Option<bool> {
         write_subject(subject, &mut self.scratch);
         if let Some(answer) = self.answers.get(self.scratch.as_slice()) {
@@ -75,7 +75,7 @@ impl Guard {
         answer
     }
 
-    /// True where every publish to that exchange is known to pass, whatever its keys.
+    /// Whether the user is known to be allowed to publish to the exchange with any routing key.
     #[inline]
     pub fn is_open(&mut self, exchange: &[u8]) -> bool {
         self.last_open
@@ -103,12 +103,12 @@ impl Guard {
         is_open
     }
 
-    /// Whether something was asked that has no answer yet.
+    /// Whether any check still needs a lookup.
     pub fn has_unknown(&self) -> bool {
         !self.unknown.is_empty()
     }
 
-    /// Finds the answers that were missing.
+    /// Fetches the missing answers from the backend.
     pub async fn look_up(&mut self) {
         for key in std::mem::take(&mut self.unknown) {
             if self.answers.contains_key(&key) {
@@ -133,8 +133,8 @@ impl Guard {
         }
     }
 
-    /// Forgets all where it has become much, or old: a back-end does not say when it changes its
-    /// mind. Only between reads, so that no request loses the answers that it waited for.
+    /// Clears the cache when it is too large or too old, because backends do not announce changes.
+    /// Call it only between reads, so that no request loses the answers that it waited for.
     pub fn trim(&mut self, now_ms: u64) {
         if self.bytes > BYTES_MAX || now_ms >= self.since_ms + AGE_MS_MAX {
             (self.answers, self.exchanges, self.last_open) = Default::default();
@@ -156,7 +156,7 @@ impl Guard {
     }
 }
 
-/// As bytes, which can be looked for without owning anything.
+/// Encodes a subject as a cache key, so that a lookup needs no allocation.
 fn write_subject(subject: Subject<'_>, out: &mut Vec<u8>) {
     let (kind, right, name, key): (u8, _, &[u8], &[u8]) = match subject {
         Subject::VirtualHost => (b'v', Right::Read, &[], &[]),

@@ -12,17 +12,17 @@ use crate::users::Stamp;
 use crate::users::Tags;
 use crate::users::Users;
 
-/// Somebody who has proved who they are. Cheap to clone.
+/// An authenticated user. Cheap to clone.
 #[derive(Clone)]
 pub struct Identity {
     pub name: Name,
     pub tags: Tags,
-    /// When the proof holds no more, by the node's clock.
+    /// When the credentials expire, by the node's clock.
     pub expires_at_ms: Option<u64>,
     pub authority: Arc<dyn Authority>,
-    /// Of a user of this node: stands for the password that it had at the login.
+    /// For an internal user, the fingerprint of the stored password at login.
     pub stamp: Option<Stamp>,
-    /// Nothing was proved: the name is the one that such clients count as.
+    /// The client gave no credentials, and `name` is the name used for anonymous clients.
     pub is_anonymous: bool,
     /// The user name that an anonymous client gave, if topic rules apply by it.
     pub unverified_name: Option<Name>,
@@ -30,12 +30,12 @@ pub struct Identity {
     pub is_certificate_only: bool,
     /// Whether the limits of the user with this name apply.
     pub has_user_limits: bool,
-    /// It came over the data folder's socket.
+    /// The client connected through the Unix socket in the data directory.
     pub is_owner: bool,
 }
 
 impl Identity {
-    /// One whom somebody else vouches for.
+    /// An identity whose permissions come from `authority`.
     pub(crate) fn new(name: Name, tags: Tags, authority: Arc<dyn Authority>) -> Self {
         Self {
             name,
@@ -51,7 +51,7 @@ impl Identity {
         }
     }
 
-    /// The owner of the data folder, who may do everything.
+    /// The owner of the data directory, who has all permissions.
     pub fn owner() -> Self {
         let tags = Tags::from_iter(["administrator", "impersonator"]);
         Self {
@@ -60,7 +60,7 @@ impl Identity {
         }
     }
 
-    /// May wait for a backend; `None` if that is unreachable.
+    /// Checks a permission, waiting for a backend if needed. `None` if the backend is unreachable.
     pub async fn may(&self, ask: Ask<'_>) -> Option<bool> {
         match self.authority.answer(ask) {
             Some(answer) => Some(answer),
@@ -68,13 +68,13 @@ impl Identity {
         }
     }
 
-    /// No, where a back-end would have to be waited for.
+    /// Checks a permission without waiting. Denies it if a backend would have to be asked.
     pub fn may_now(&self, ask: Ask<'_>) -> bool {
         self.authority.answer(ask).unwrap_or(false)
     }
 
-    /// The same with its tags of now; `None` where it has expired, or its user is gone or has
-    /// another password.
+    /// Returns this identity with its current tags. `None` if it has expired, or if its user was
+    /// deleted or has a new password.
     pub fn renewed(&self, users: &Users, clock: &Clock) -> Option<Self> {
         let is_same = self.stamp.is_none() || self.stamp == users.stamp(self.name.as_bytes());
         (is_same && !self.has_expired(clock)).then(|| Self {
@@ -83,7 +83,7 @@ impl Identity {
         })
     }
 
-    /// Those of the node's own users can change after the login.
+    /// The current tags. Those of an internal user can change after the login.
     pub fn tags_now(&self) -> Tags {
         self.authority.tags().unwrap_or_else(|| self.tags.clone())
     }

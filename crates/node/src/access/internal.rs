@@ -14,7 +14,7 @@ use crate::catalog::{Expression, Permission};
 use crate::users::Tags;
 use crate::users::{Directory, Users};
 
-/// Says yes.
+/// An authority that allows everything.
 pub(super) struct Everything;
 
 impl Authority for Everything {
@@ -27,12 +27,12 @@ impl Authority for Everything {
     }
 }
 
-/// Answers from the catalog, as it is when it is asked.
+/// An authority that answers from the current catalog.
 pub(super) struct Internal {
     users: Arc<Users>,
     user: Name,
     is_anonymous: bool,
-    /// The last expression that had variables, filled in, for it is compiled.
+    /// The last expression with its variables substituted, cached to avoid compiling it again.
     filled: Mutex<Option<Expression>>,
 }
 
@@ -132,7 +132,7 @@ impl Authority for Internal {
     }
 }
 
-/// One of the node's own users, who has proved it some other way.
+/// The identity of an internal user who is already authenticated.
 pub fn known(
     users: &Arc<Users>,
     user: &[u8],
@@ -179,7 +179,7 @@ pub(crate) fn certificate_only(users: &Arc<Users>, name: &Name) -> Identity {
     }
 }
 
-/// One of the node's own users who is not there, to ask what it may do.
+/// The identity of an internal user who is not logged in, for permission checks.
 pub fn absent(users: &Arc<Users>, user: &Name) -> Identity {
     let authority = Internal::of(users, user, false);
     Identity::new(user.clone(), Tags::default(), authority)

@@ -24,7 +24,7 @@ pub struct Owner {
 /// Why an [`Owner`] may not do something.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Denial {
-    /// It names the missing permission.
+    /// A permission is missing; the text names it.
     Refused(String),
     /// The user's authorization backend does not answer.
     Unreachable,
@@ -134,13 +134,13 @@ impl Owner {
             .try_for_each(|exchange| self.check_binds(vhost, exchange, b"#"))
     }
 
-    /// The right to have definitions in a virtual host.
+    /// Checks that the user may create definitions in a virtual host.
     pub fn check_defines(&self, vhost: &[u8]) -> Result<(), Denial> {
         self.check_enters(vhost)?;
         self.check_tag(Tag::Policymaker)
     }
 
-    /// An administrator passes, as in the HTTP API.
+    /// Checks access to a virtual host. An administrator always passes, as in the HTTP API.
     pub fn check_enters(&self, vhost: &[u8]) -> Result<(), Denial> {
         if self.is_administrator() {
             return Ok(());
@@ -185,7 +185,7 @@ impl Owner {
         }
     }
 
-    /// A denial that says this of the user.
+    /// Builds a denial that names the user, followed by `what`.
     pub fn refuse(&self, what: impl fmt::Display) -> Denial {
         Denial::Refused(format!("{} '{}' {what}", self.role, self.identity.name))
     }

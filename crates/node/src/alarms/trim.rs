@@ -32,7 +32,7 @@ impl Trimmer {
             return used;
         }
         menzil_heap::trim();
-        // Other threads wait for the allocator meanwhile: for a fiftieth of the time at most.
+        // Trimming blocks other threads' allocations, so it may take at most 2 % of the time.
         self.due = began + TRIM_EVERY.max(began.elapsed() * 50);
         resident()
     }

@@ -18,7 +18,7 @@ use super::{Backend, Claim, Proof, Verdict};
 use crate::access::{Ask, Authority, Identity, Lookup, Right, Subject};
 use crate::users::Tags;
 
-/// See the module.
+/// The client of the authentication web service.
 pub(super) struct WebService {
     remote: Remote,
     is_get: bool,
@@ -28,7 +28,7 @@ pub(super) struct WebService {
     topic: Option<Uri>,
 }
 
-/// Somebody whom it let in.
+/// A user whom the web service has accepted.
 struct Admitted {
     service: Arc<WebService>,
     name: Name,
@@ -80,7 +80,7 @@ impl WebService {
         }))
     }
 
-    /// The words after `allow`.
+    /// Sends a form to the service, and returns the tags that follow `allow`.
     async fn ask(&self, url: &Uri, form: Form<'_>) -> Result<Tags, LoginRefused> {
         let pairs: Vec<String> = form
             .iter()
@@ -119,7 +119,8 @@ impl Backend for Arc<WebService> {
                 .ok_or(Credentials)?;
             let mut form = vec![("username", claim.user)];
             match claim.proof {
-                // Many a reader of forms takes an empty field for none, and none means "proved".
+                // Many form parsers treat an empty field as absent, and an absent password means
+                // "already authenticated".
                 Proof::Password(password) if password.reveal().is_empty() => {
                     return Err(Credentials);
                 }

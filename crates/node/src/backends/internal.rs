@@ -24,14 +24,14 @@ impl Internal {
             protocol,
             ..
         } = claim;
-        // A login without a name is a token, which is not worth the time of a hash.
+        // A login without a user name is a token, so skip the costly hash.
         if user.is_empty() {
             return Err(LoginRefused::Credentials);
         }
         let Proof::Password(password) = claim.proof else {
             return known(&self.users, user, from, protocol);
         };
-        // Taken before the check, during which the user may change.
+        // Take the fingerprint first, because the password may change during the check.
         let stamp = self.users.stamp(user);
         let attempt = Attempt {
             user,

@@ -25,7 +25,7 @@ use queries::Queries;
 /// How long a server that failed is tried after the others.
 const DEMOTION: Duration = Duration::from_mins(1);
 
-/// See the module.
+/// The LDAP servers and the settings for querying them.
 pub(super) struct Directory {
     servers: Vec<Server>,
     use_starttls: bool,

@@ -26,7 +26,7 @@ use key_set::KeySet;
 
 use super::{Backend, Claim, Proof, Verdict};
 
-/// See the module.
+/// The backend that verifies access tokens.
 pub(super) struct OAuth2 {
     expectations: Expectations,
     algorithms: Vec<String>,
@@ -39,7 +39,7 @@ pub(super) struct OAuth2 {
 struct Signed<'a> {
     header: Header,
     payload: &'a str,
-    /// Header and payload as they came.
+    /// The signed input: the header and payload as received.
     input: &'a str,
     signature: Vec<u8>,
 }
@@ -99,21 +99,21 @@ impl OAuth2 {
             ));
         }
         let id = kid.as_ref().or(self.default_key.as_ref());
-        let is_meant = |key: &Key| key.id.as_ref() == id;
+        let is_selected = |key: &Key| key.id.as_ref() == id;
         let keys = match &self.published {
-            Some(published) if !self.own_keys.iter().any(is_meant) => {
-                published.with(is_meant).await?
+            Some(published) if !self.own_keys.iter().any(is_selected) => {
+                published.with(is_selected).await?
             }
             _ => Arc::clone(&self.own_keys),
         };
-        if !keys.iter().any(is_meant) {
+        if !keys.iter().any(is_selected) {
             return Err(Unproved(
                 "no signing key matches the token's kid (or oauth2.default_key, for a token \
                  without a kid)",
             ));
         }
         let has_signed = |key: &Key| {
-            is_meant(key) && key.verifies(alg, token.input.as_bytes(), &token.signature)
+            is_selected(key) && key.verifies(alg, token.input.as_bytes(), &token.signature)
         };
         keys.iter()
             .any(has_signed)

@@ -12,17 +12,18 @@ use percent_encoding::percent_decode_str;
 
 use crate::access::{Ask, Authority, Identity, Right, Subject};
 
-/// What a word in braces stands for.
+/// Resolves a `{word}` variable in a scope.
 pub(super) type Words<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Somebody with these scopes. One that does not read, or has an unknown word, gives nothing.
+/// Builds an identity from scopes. A scope that is malformed or has an unknown variable grants
+/// nothing.
 pub(super) fn identity(name: Name, scopes: &[&str], words: Words<'_>) -> Identity {
     let tags = scopes.iter().filter_map(|scope| scope.strip_prefix("tag:"));
     let grants = scopes.iter().filter_map(|scope| Grant::read(scope, words));
     Identity::new(name, tags.collect(), Arc::new(Grants(grants.collect())))
 }
 
-/// For scopes that a setting has.
+/// Validates a scope given in a setting.
 pub(super) fn check(setting: &str, scope: &str) -> Result<(), String> {
     if scope.starts_with("tag:") || Grant::read(scope, &|_| Some(String::new())).is_some() {
         return Ok(());
@@ -41,10 +42,10 @@ struct Grant {
     key: Pattern,
 }
 
-/// What stands between its stars.
+/// A wildcard pattern, stored as the pieces between its `*` characters.
 struct Pattern(Vec<Piece>);
 
-/// Bytes, with the name of the virtual host between each two.
+/// Literal fragments, to be joined with the name of the virtual host.
 struct Piece(Vec<Vec<u8>>);
 
 impl Grants {
@@ -138,7 +139,8 @@ impl Pattern {
         let Some(last) = pieces.next_back() else {
             return rest == Some(&[]);
         };
-        // The earliest place of each leaves most for the others: nothing is tried twice.
+        // The earliest match of each piece leaves the most text for the rest, so no backtracking is
+        // needed.
         rest.and_then(|rest| {
             pieces.try_fold(rest, |rest, piece| {
                 tails(rest).find_map(|tail| piece.strip(tail, vhost))
@@ -171,7 +173,7 @@ impl Piece {
             .map(Self)
     }
 
-    /// What follows, if the text begins with it.
+    /// Returns the rest of `text` if it starts with this piece.
     fn strip<'t>(&self, text: &'t [u8], vhost: &[u8]) -> Option<&'t [u8]> {
         let mut parts = self.0.iter().flat_map(|bytes| [vhost, bytes]).skip(1);
         parts.try_fold(text, <[u8]>::strip_prefix)

@@ -21,7 +21,7 @@ pub struct Member {
     pub peer: Peer,
     /// Members that joined earlier have lower ranks, and vote in the catalog.
     pub rank: u64,
-    /// Its replicas are moving to other nodes, so that it can be removed.
+    /// The member's replicas are moving to other nodes, so that it can be removed.
     pub is_leaving: bool,
 }
 
@@ -59,7 +59,7 @@ impl Catalog {
         self.members.get(node_key(node))
     }
 
-    /// In the order in which they joined.
+    /// The members in the order in which they joined.
     pub fn members_by_rank(&self) -> Vec<&Member> {
         let mut members: Vec<&Member> = self.members.iter().map(|(_, member)| member).collect();
         members.sort_by_key(|member| member.rank);

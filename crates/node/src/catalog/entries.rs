@@ -14,12 +14,12 @@ use super::Expression;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct User {
     pub(crate) password: StoredPassword,
-    /// Another with each new password, and the same when that is only hashed anew.
+    /// Changes with each new password, but not when the same password is rehashed.
     pub(crate) serial: [u8; 8],
     pub tags: Vec<String>,
 }
 
-/// Of a user in a virtual host.
+/// The permissions of a user in a virtual host.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Permission {
     pub configure: Expression,
@@ -62,7 +62,7 @@ impl Permission {
     }
 }
 
-/// Of a user on the keys of one topic exchange.
+/// The permissions of a user on the routing keys of one topic exchange.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TopicPermission {
     pub write: Expression,
@@ -72,7 +72,8 @@ pub struct TopicPermission {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VirtualHost {
-    /// It was made by the API or an import: nobody has permissions there without being given them.
+    /// Whether the API or an import created the virtual host. Users then have no implicit
+    /// permissions in it.
     pub(crate) is_added: bool,
     pub description: String,
     pub tags: Vec<String>,
@@ -91,7 +92,7 @@ impl VirtualHost {
         }
     }
 
-    /// What of it the shard has to know.
+    /// The limits and defaults that the shard needs.
     pub fn terms(&self) -> VirtualHostTerms {
         VirtualHostTerms {
             queues_max: self.limits.of(Limits::QUEUES),
@@ -100,7 +101,7 @@ impl VirtualHost {
     }
 }
 
-/// Of a user or a virtual host, by RabbitMQ's names.
+/// The limits of a user or a virtual host, under RabbitMQ's names.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Limits(pub BTreeMap<String, i64>);
 
@@ -109,7 +110,7 @@ impl Limits {
     pub(crate) const CHANNELS: &str = "max-channels";
     pub const QUEUES: &str = "max-queues";
 
-    /// A negative one is none.
+    /// The value of a limit. A negative value means no limit.
     pub fn of(&self, name: &str) -> Option<u64> {
         u64::try_from(*self.0.get(name)?).ok()
     }

@@ -10,7 +10,7 @@ use menzil_core::Pattern;
 use menzil_model::Escaped;
 use serde::{Deserialize, Serialize};
 
-/// As it was written; compiled when it is first needed.
+/// A regular expression in its original text, compiled on first use.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Expression {
@@ -35,7 +35,7 @@ impl Expression {
         &self.text
     }
 
-    /// The error names the field.
+    /// Validates the expression. The error names the field.
     pub(crate) fn check(&self, field: &str) -> Result<(), String> {
         if self.text.len() > BYTES_MAX {
             return Err(format!(
@@ -48,7 +48,7 @@ impl Expression {
             .map_err(|why| format!("{field}: invalid_regexp: {why}"))
     }
 
-    /// Whether it is found anywhere in the name. The empty one stands for `^$`.
+    /// Whether the expression matches anywhere in `name`. The empty expression means `^$`.
     pub(crate) fn is_match(&self, name: &[u8]) -> bool {
         if self.text.is_empty() {
             return name.is_empty();
@@ -83,9 +83,9 @@ impl Expression {
             .any(|variable| self.text.contains(variable))
     }
 
-    /// With user, virtual host and client identifier in the places of their variables, each standing
-    /// for itself. One that is missing matches nothing; nor does one with a wildcard, or a client
-    /// could call itself `#`.
+    /// Substitutes the user, virtual host and client identifier for their variables, as literals. A
+    /// missing value matches nothing, and so does one with a wildcard, or a client could name
+    /// itself `#`.
     pub(crate) fn filled(&self, values: [Option<&[u8]>; 3]) -> Self {
         let mut text = self.text.clone();
         for (variable, value) in VARIABLES.into_iter().zip(values) {

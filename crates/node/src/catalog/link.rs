@@ -59,7 +59,7 @@ impl Catalog {
             .filter_map(|([.., name], state)| Some((name, state.creator.as_deref()?)))
     }
 
-    /// The users whose tags or permissions its changes may affect.
+    /// The users whose tags or permissions the pending changes may affect.
     pub(crate) fn users_with_changed_rights(&self) -> BTreeSet<&Name> {
         let topics = self.topic_permissions.changes();
         (self.users.changes().map(|([user], _)| user))
@@ -69,7 +69,7 @@ impl Catalog {
             .collect()
     }
 
-    /// Whether no change between the two has affected the rights of a user.
+    /// Whether users and permissions are unchanged between the two catalogs.
     pub fn has_same_rights(&self, other: &Self) -> bool {
         self.users.is_same(&other.users)
             && self.retired.is_same(&other.retired)

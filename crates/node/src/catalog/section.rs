@@ -31,12 +31,12 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
         self.entries.get(&key_of(key)?)
     }
 
-    /// In the order of their keys.
+    /// Iterates over the entries in key order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&[Name; N], &T)> {
         self.entries.iter()
     }
 
-    /// Those whose keys begin with that name.
+    /// The entries whose keys start with the name `first`.
     pub fn under<'a>(&'a self, first: &'a [u8]) -> impl Iterator<Item = (&'a [Name; N], &'a T)> {
         let least: [Name; N] =
             std::array::from_fn(|place| Name::cut(if place == 0 { first } else { &[] }));
@@ -49,7 +49,7 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
         self.entries.ptr_eq(&other.entries)
     }
 
-    /// The keys [`Section::under`] that name which were set or removed since `earlier`.
+    /// The keys that start with `first` and were set or removed since `earlier`.
     pub fn changed_since<'a>(&'a self, earlier: &'a Self, first: &'a [u8]) -> Vec<&'a [Name; N]> {
         let mut keys = Vec::new();
         if self.is_same(earlier) {
@@ -70,7 +70,7 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
         keys
     }
 
-    /// True where there was none of that key.
+    /// Sets an entry. Returns true if the key is new.
     pub fn set(&mut self, key: [Name; N], value: T) -> bool {
         let old = self.entries.get(&key);
         if old == Some(&value) {
@@ -83,7 +83,7 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
         is_new
     }
 
-    /// False where there was none.
+    /// Removes an entry. Returns false if it did not exist.
     pub fn remove(&mut self, key: [impl AsRef<[u8]>; N]) -> bool {
         let Some(key) = key_of(key).filter(|key| self.entries.contains_key(key)) else {
             return false;
@@ -94,7 +94,7 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
         true
     }
 
-    /// False where there was none.
+    /// Removes the entries whose keys match. Returns false if none did.
     pub fn remove_where(&mut self, goes: impl Fn(&[Name; N]) -> bool) -> bool {
         let keys: Vec<_> = self
             .entries
@@ -106,7 +106,7 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
             .fold(false, |any, key| self.remove(key) | any)
     }
 
-    /// Removes those [`Section::under`] that name.
+    /// Removes the entries whose keys start with the name `first`.
     pub(crate) fn remove_under(&mut self, first: &[u8]) {
         let keys: Vec<_> = self.under(first).map(|(key, _)| key.clone()).collect();
         for key in keys {
@@ -120,13 +120,13 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
         (self.changed.len() == 1 && !self.has_replaced).then_some((key, value?))
     }
 
-    /// What was set or removed in a draft, and what it is now.
+    /// The changed keys with their new values; `None` for a removed entry.
     pub(crate) fn changes(&self) -> impl Iterator<Item = (&[Name; N], Option<&T>)> {
         self.changed.iter().map(|key| (key, self.entries.get(key)))
     }
 }
 
-/// A name that is too long is nobody's.
+/// Converts names to a key. `None` if a name is too long, so that no entry can have it.
 fn key_of<const N: usize>(names: [impl AsRef<[u8]>; N]) -> Option<[Name; N]> {
     let fits = names
         .iter()
@@ -134,7 +134,7 @@ fn key_of<const N: usize>(names: [impl AsRef<[u8]>; N]) -> Option<[Name; N]> {
     fits.then(|| names.map(|name| Name::cut(name.as_ref())))
 }
 
-/// A section as the journal has it, whatever its entries are.
+/// The journal's view of a section, independent of its entry type.
 pub(crate) trait Stored {
     fn apply(&mut self, key: &[Name], value: Option<&[u8]>) -> Result<(), String>;
 
@@ -178,7 +178,8 @@ impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> Stored for Sec
         let facts = self.changes().map(|(key, value)| Fact::Catalogued {
             section: section.clone(),
             key: key.to_vec(),
-            // Texts, numbers and maps by text: there is nothing that JSON could refuse.
+            // Entries hold only strings, numbers and string-keyed maps, so serialization cannot
+            // fail.
             value: value.map(|value| serde_json::to_vec(value).unwrap_or_default().into()),
         });
         let facts = facts.collect();

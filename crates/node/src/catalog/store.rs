@@ -15,10 +15,10 @@ use super::Catalog;
 #[derive(Default)]
 pub struct Store {
     pub(crate) in_force: Mutex<Arc<Catalog>>,
-    /// As of the last record, which may not be on disk yet.
+    /// The catalog as of the last appended record, which may not be on disk yet.
     pub(crate) appended: Mutex<Arc<Catalog>>,
     pub(crate) turn: Mutex<()>,
-    /// Of the last checkpoint and the records since.
+    /// The size of the last checkpoint and the records since, in bytes.
     pub(crate) bytes: AtomicU64,
     /// What a running import will add to the checkpoints.
     pub import_bytes: AtomicU64,
@@ -29,7 +29,7 @@ impl Store {
         Arc::clone(&self.in_force.lock())
     }
 
-    /// At the start.
+    /// Installs the recovered catalog at startup.
     pub(crate) fn recovered(&self, catalog: Catalog) {
         self.payload(&catalog);
         let catalog = Arc::new(catalog);
@@ -37,7 +37,7 @@ impl Store {
         *self.in_force.lock() = catalog;
     }
 
-    /// In a cluster: puts the catalog in force that these committed facts have made.
+    /// In a cluster, installs the catalog that results from these committed facts.
     pub(crate) fn replace(&self, changed: &Catalog, facts: &[Fact]) {
         let mut record = Vec::new();
         for fact in facts {
@@ -49,17 +49,17 @@ impl Store {
         *self.in_force.lock() = Arc::new(catalog);
     }
 
-    /// Renews the size of its checkpoint.
+    /// Recomputes the size of the catalog's checkpoint.
     pub(crate) fn measure(&self) {
         self.payload(&self.read());
     }
 
-    /// About how many bytes a checkpoint of it takes, with the objects of a running import.
+    /// Estimates the size of the catalog's checkpoint, including the objects of a running import.
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed) + self.import_bytes.load(Ordering::Relaxed)
     }
 
-    /// A checkpoint's moment and payload; `None` where nothing was ever written.
+    /// The journal position and payload for a checkpoint; `None` if nothing was ever written.
     pub(crate) fn freeze(&self, journal: &Journal<OsDisk>) -> Option<(Freeze, Vec<u8>)> {
         let appended = self.appended.lock();
         let (catalog, freeze) = (Arc::clone(&appended), journal.freeze(ShardId::CATALOG));

@@ -8,7 +8,7 @@ use menzil_model::{Name, text_of};
 use crate::catalog::{Catalog, link};
 use crate::driver::Node;
 
-/// Of what a draft has `changed`.
+/// Logs each change in `changed`, and raises its event.
 pub(super) fn tell(node: &Node, by: &Name, before: &Catalog, changed: &Catalog) {
     let mut count = 0;
     let mut tell = |event: &'static str, fields: &[Field<'_>]| {
@@ -123,5 +123,5 @@ pub(super) fn tell(node: &Node, by: &Name, before: &Catalog, changed: &Catalog) 
     }
 }
 
-/// Lines of one change, which may be a whole import.
+/// The most log lines for one change, which may be a whole import.
 const LOGGED_MAX: usize = 100;

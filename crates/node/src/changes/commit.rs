@@ -15,11 +15,11 @@ use super::{ChangeError, Draft};
 use crate::catalog::Catalog;
 use crate::driver::Node;
 
-/// The right to change the catalog, and to add and delete virtual hosts.
+/// The exclusive lock for changing the catalog, and for adding and deleting virtual hosts.
 pub struct Turn<'a> {
     node: &'a Node,
     by: &'a Name,
-    /// In a cluster: the same right among all nodes, or why this node does not have it.
+    /// In a cluster, the cluster-wide lock, or the reason why this node did not get it.
     grant: Option<RefCell<Result<Grant, ChangeError>>>,
     _held: MutexGuard<'a, ()>,
 }
@@ -56,7 +56,7 @@ impl<'a> Turn<'a> {
         })
     }
 
-    /// Commits the record in a cluster, whose nodes then put it in force.
+    /// Commits the record in a cluster, whose nodes then apply it.
     fn replicate(&self, cluster: &Cluster, record: Vec<u8>) -> Result<(), ChangeError> {
         let place = self.grant.as_ref().ok_or(ChangeError::Stopping)?;
         let (mut grant, node) = (
@@ -85,8 +85,8 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// A small change may use the reserve: on a full disk one can still lock a publisher out, or
-    /// delete a virtual host.
+    /// Checks for disk space. A small change may use the reserve, so that on a full disk an
+    /// operator can still lock out a publisher or delete a virtual host.
     pub(crate) fn check_room(&self, bytes: u64) -> Result<(), ChangeError> {
         let journal = &self.node.journal;
         if *self.node.stopping.borrow() {
@@ -102,7 +102,7 @@ impl<'a> Turn<'a> {
         has_room.then_some(()).ok_or(ChangeError::NoRoom)
     }
 
-    /// Returns once it is on disk and in force.
+    /// Commits a change. Returns once it is on disk and in effect.
     pub fn commit(&self, mut draft: Draft<'_>) -> Result<(), ChangeError> {
         let (node, store) = (self.node, &self.node.catalog);
         self.check_granted()?;
@@ -130,7 +130,7 @@ impl<'a> Turn<'a> {
         {
             return Err(ChangeError::NoRoom);
         }
-        // First, so that no crash leaves them to the next user of that name.
+        // End the sessions first, so that a crash cannot leave them to a new user of the same name.
         end_sessions_of_deleted(node, &draft.catalog);
         let catalog = Arc::new(catalog);
         let mut appended = store.appended.lock();
@@ -149,7 +149,7 @@ impl<'a> Turn<'a> {
     }
 }
 
-/// Carries a change that is in force out on this node's shards and connections.
+/// Applies a committed change to this node's shards and connections.
 pub(crate) fn take_effect(node: &Node, changed: &Catalog) {
     end_sessions_of_deleted(node, changed);
     publish(node, changed);
@@ -177,7 +177,7 @@ fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
     }
 }
 
-/// Tells shards and connections of what has changed for them.
+/// Notifies the shards and connections that the change affects.
 fn publish(node: &Node, changed: &Catalog) {
     for ([name], vhost) in changed.vhosts.changes() {
         match (node.shards.get(name.as_bytes()), vhost) {
@@ -201,5 +201,5 @@ const SMALL_BYTES: u64 = 4096;
 
 const RECORD_BYTES_MAX: u64 = 400 << 20;
 
-/// The records of its predeclared exchanges.
+/// The journal space for a new virtual host's predeclared exchanges.
 const NEW_VHOST_BYTES: usize = 1024;

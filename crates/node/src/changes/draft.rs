@@ -13,15 +13,15 @@ use crate::catalog::{CLUSTER_NAME, Catalog};
 use crate::driver::Node;
 use crate::users::{Directory, UserTable};
 
-/// Why nothing was changed.
+/// Why a change to the catalog failed.
 #[derive(Clone, Debug)]
 pub enum ChangeError {
-    /// It names the field and the fix.
+    /// The input is invalid; the text names the field and the fix.
     Invalid(String),
     NoUser(String),
     UserExists(String),
     NoVirtualHost(String),
-    /// What was to be removed is not there.
+    /// The object to remove does not exist.
     Absent,
     /// That virtual host may not be deleted.
     Protected(String),
@@ -55,7 +55,8 @@ impl From<String> for ChangeError {
     }
 }
 
-/// Makes a change in somebody's name and returns once it is on disk and in force. Not for tasks.
+/// Changes the catalog on behalf of the user `by`. Blocks the thread until the change is on disk
+/// and in effect.
 pub fn change<T>(
     node: &Node,
     by: &Name,
@@ -69,12 +70,12 @@ pub fn change<T>(
     Ok(done)
 }
 
-/// The catalog as it is to be, and what it is checked against.
+/// A modified copy of the catalog, with the settings that changes are validated against.
 pub struct Draft<'a> {
     pub catalog: Catalog,
     pub settings: &'a Settings,
     pub table: Arc<UserTable>,
-    /// All that there will be.
+    /// The virtual hosts that will exist after the change.
     pub vhosts: BTreeSet<Name>,
 }
 
@@ -86,7 +87,7 @@ impl Draft<'_> {
         }
     }
 
-    /// Entries that differ so far.
+    /// The number of entries changed so far.
     pub fn change_count(&mut self) -> usize {
         self.catalog
             .sections()
@@ -95,11 +96,11 @@ impl Draft<'_> {
             .sum()
     }
 
-    /// True where it is new.
+    /// Sets a global parameter. Returns true if it is new.
     pub fn set_global_parameter(&mut self, name: &str, value: Value) -> Result<bool, ChangeError> {
         super::parameters::check_depth(&value)?;
         if name == CLUSTER_NAME {
-            // It goes into a frame of the handshake.
+            // The name is sent in a handshake frame, so its length is limited.
             name_of(CLUSTER_NAME, value.as_str().unwrap_or_default())?;
         }
         Ok(self
@@ -109,7 +110,7 @@ impl Draft<'_> {
     }
 }
 
-/// Of a user or a virtual host that is to be made. One that is there keeps whatever name it has.
+/// Validates the name of a new user or virtual host. Existing names are not checked.
 pub fn check_new_name(field: &str, name: &str) -> Result<(), String> {
     if name.contains(char::is_control) {
         return Err(format!(

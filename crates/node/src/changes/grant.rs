@@ -1,7 +1,7 @@
-//! The right to change a cluster's catalog. Its leader grants it to one node at a time.
+//! The cluster-wide lock on the catalog. Its leader grants it to one node at a time.
 //!
 //! ```text
-//! node ── connects ──► leader: waits for the turn, commits an empty entry
+//! node ── connects ──► leader: waits for the lock, commits an empty entry
 //!      ◄── index ───           the node applies the catalog up to there, and makes its draft
 //!      ── record ───►          proposes it
 //!      ◄── index ───           the node waits until all live nodes have applied it
@@ -27,7 +27,7 @@ const TURN: &str = "catalog-turn";
 const APPLIED: &str = "catalog-applied";
 const RECORD_BYTES_MAX: usize = 512 << 20;
 
-/// How long a change waits for an election, for its turn, for a commit, and for other nodes.
+/// How long a change waits for an election, for the lock, for a commit, and for other nodes.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(5);
 const TURN_PATIENCE: Duration = Duration::from_mins(1);
 const COMMIT_PATIENCE: Duration = Duration::from_secs(30);
@@ -41,7 +41,7 @@ pub(super) enum Grant {
     Remote(NodeId, Box<PeerStream>),
 }
 
-/// Answers other nodes' requests for the turn.
+/// Serves other nodes' requests for the catalog lock.
 pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let own = Arc::clone(node);
     cluster.peers.serve(TURN, move |from, stream| {
@@ -74,7 +74,7 @@ async fn lend_turn(node: &Node, cluster: &Cluster, mut stream: PeerStream) -> Op
 }
 
 impl Grant {
-    /// Completes once this node has the turn and the current catalog.
+    /// Completes once this node has the lock and the current catalog.
     pub(super) async fn take(node: &Node, cluster: &Cluster) -> Result<Self, ChangeError> {
         let deadline = tokio::time::Instant::now() + ELECTION_PATIENCE;
         loop {
@@ -116,7 +116,8 @@ impl Grant {
         Some((grant, index))
     }
 
-    /// Completes once the record is committed, and in force on this node and on all that answer.
+    /// Completes once the record is committed, and applied on this node and on all nodes that
+    /// respond.
     pub(super) async fn commit(
         &mut self,
         (node, cluster): (&Node, &Cluster),

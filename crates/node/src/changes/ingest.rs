@@ -54,7 +54,7 @@ impl Draft<'_> {
         Ok(rule.check_beside(all.filter(|other| other.name() != name))?)
     }
 
-    /// The collection and its documents stay.
+    /// Deletes a rule. Its collection and documents are kept.
     pub fn delete_ingest_rule(&mut self, vhost: &str, name: &str) -> Result<(), ChangeError> {
         self.check_not_configured(&self.vhost(vhost)?, name)?;
         self.set_creator([vhost, INGEST_RULE, name], None);

@@ -5,8 +5,8 @@ use serde_json::Value;
 use crate::catalog::section::Section;
 
 impl<const N: usize> Section<N, Value> {
-    /// Refuses a draft that has changed them and left them too large. An import does not ask: it is
-    /// an administrator's.
+    /// Fails if the parameters were changed and now exceed the size limit. Imports skip this check,
+    /// because only administrators run them.
     pub fn check_size(&self) -> Result<(), String> {
         let sizes = self.iter().map(|(_, value)| ENTRY_BYTES + memory_of(value));
         if self.changes().next().is_some() && sizes.sum::<usize>() > MIB_MAX << 20 {
@@ -19,7 +19,7 @@ impl<const N: usize> Section<N, Value> {
     }
 }
 
-/// An export nests it deeper still, and has to read again.
+/// Limits nesting, because an export nests the value further and must remain parsable.
 pub(super) fn check_depth(value: &Value) -> Result<(), String> {
     if depth_of(value) > DEPTH_MAX {
         return Err(format!("value: nesting is limited to {DEPTH_MAX} levels"));
@@ -34,7 +34,7 @@ fn depth_of(value: &Value) -> usize {
         .unwrap_or(0)
 }
 
-/// An estimate: small objects take a hundred times their text.
+/// Estimates the memory of a value. Small objects take a hundred times the size of their text.
 fn memory_of(value: &Value) -> usize {
     let own = match value {
         Value::Object(fields) => ENTRY_BYTES + fields.keys().map(String::len).sum::<usize>(),
@@ -54,6 +54,6 @@ fn children(value: &Value) -> impl Iterator<Item = &Value> {
 
 const MIB_MAX: usize = 16;
 const DEPTH_MAX: usize = 64;
-/// A node of a map.
+/// The memory of one node of a map.
 const ENTRY_BYTES: usize = 640;
 const VALUE_BYTES: usize = 128;

@@ -15,7 +15,7 @@ use crate::users::GUEST;
 const DELETED_USERS_MAX: usize = 100_000;
 
 impl Draft<'_> {
-    /// True where it is new.
+    /// Creates or updates a user. Returns true if the user is new.
     pub fn put_user(
         &mut self,
         name: &str,
@@ -31,7 +31,7 @@ impl Draft<'_> {
         self.check_changeable(name)?;
         if is_new {
             check_new_name("name", name)?;
-            // A user of that name may have been taken out of the settings.
+            // Clear entries left by a user of the same name who was removed from the settings.
             self.forget_user(name);
         }
         let same = self
@@ -52,7 +52,7 @@ impl Draft<'_> {
         Ok(is_new)
     }
 
-    /// With its permissions and limits; its connections are closed.
+    /// Deletes a user with their permissions and limits. The user's connections are closed.
     pub fn delete_user(&mut self, name: &str) -> Result<(), ChangeError> {
         let user = self.user(name)?;
         self.check_changeable(name)?;
@@ -85,7 +85,7 @@ impl Draft<'_> {
         }
     }
 
-    /// Whether the settings leave that user to the catalog.
+    /// Fails if the settings define the user, who then cannot be changed in the catalog.
     pub fn check_changeable(&self, name: &str) -> Result<(), String> {
         if self.table.decides(name.as_bytes()) {
             return Err(format!(
@@ -103,7 +103,7 @@ impl Draft<'_> {
         self.catalog.topic_permissions.remove_under(name.as_bytes());
     }
 
-    /// True where the user had none there.
+    /// Sets a user's permissions in a virtual host. Returns true if the user had none there.
     pub fn set_permission(
         &mut self,
         user: &str,
@@ -140,7 +140,8 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// True where the user had none on that exchange, which need not be there yet.
+    /// Sets a topic permission. Returns true if the user had none on the exchange, which need not
+    /// exist yet.
     pub fn set_topic_permission(
         &mut self,
         [user, vhost, exchange]: [&str; 3],

@@ -17,7 +17,7 @@ use crate::driver::Node;
 /// The component of the parameter that stands for a virtual host's limits.
 pub const VHOST_LIMITS: &str = "vhost-limits";
 
-/// What is said of a virtual host. What is not said stays as it is.
+/// Changes to a virtual host's metadata. Fields that are `None` stay unchanged.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct Description {
     pub description: Option<String>,
@@ -28,7 +28,7 @@ pub struct Description {
 }
 
 impl Draft<'_> {
-    /// Makes it if it is not there, and says whether it did.
+    /// Creates a virtual host unless it exists. Returns true if it was created.
     pub fn add_vhost(&mut self, text: &str) -> Result<bool, ChangeError> {
         let name = name_of("name", text)?;
         if !self.vhosts.insert(name.clone()) {
@@ -91,7 +91,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Of any component but that of operator policies, which shards have.
+    /// Sets a parameter of any component except operator policies, which shards store.
     pub fn set_parameter(
         &mut self,
         [vhost, component, name]: [&str; 3],
@@ -130,10 +130,10 @@ impl Draft<'_> {
     }
 }
 
-/// With all that it has; its connections are closed. Not for tasks.
+/// Deletes a virtual host with its contents, and closes its connections. Blocks the thread.
 ///
-/// The contents go first: a crash between leaves it empty, and not its messages without the
-/// permissions that guarded them.
+/// The contents are deleted first, so a crash may leave it empty, but never leaves its messages
+/// without the permissions that protected them.
 pub fn delete_vhost(node: &Node, by: &Name, name: &str) -> Result<(), ChangeError> {
     let turn = Turn::take(node, by);
     let mut draft = turn.draft();
@@ -174,5 +174,5 @@ pub fn delete_vhost(node: &Node, by: &Name, name: &str) -> Result<(), ChangeErro
     turn.commit(draft)
 }
 
-/// Each costs a look after every commit, and a file.
+/// Each virtual host costs a check after every commit, and a file.
 const VHOSTS_MAX: usize = 4096;

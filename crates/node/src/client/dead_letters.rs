@@ -16,11 +16,11 @@ pub struct DeadLetterReplay {
     pub queue: Name,
     pub queue_id: QueueId,
     pub target: ReplayTarget,
-    /// Only these entries, which ascend.
+    /// Replay only these entries, given in ascending order.
     pub ids: Option<Vec<Sequence>>,
-    /// Only those whose last death it accepts.
+    /// Selects messages by their most recent dead-lettering.
     pub is_wanted: Box<dyn Fn(&LastDeath<'_>) -> bool + Send + Sync>,
-    /// The most that are tried.
+    /// The maximum number of messages to try.
     pub count: u64,
     /// Where an earlier replay stopped.
     pub resume: Option<Resume>,
@@ -29,10 +29,10 @@ pub struct DeadLetterReplay {
 /// Where a replay continues.
 #[derive(Clone, Copy)]
 pub struct Resume {
-    /// The last entry that it looked at.
+    /// The last entry that the replay examined.
     pub after: Sequence,
-    /// The first arrival after it began. Later ones are left alone, or a message that fails again
-    /// would be replayed without end.
+    /// The position of the first message that arrived after the replay began. Messages from there
+    /// on are skipped, or one that fails again would be replayed forever.
     pub end: u64,
 }
 

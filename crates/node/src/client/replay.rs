@@ -8,16 +8,16 @@ use serde::Serialize;
 
 use super::{Client, Failure, Settle};
 
-/// What became of the messages.
+/// The outcome counts of a replay.
 #[derive(Default, Serialize)]
 #[non_exhaustive]
 pub struct Replayed {
     pub replayed: u64,
     pub unroutable: u64,
     pub refused: u64,
-    /// The user may not publish them.
+    /// Messages that the user is not permitted to publish.
     pub denied: u64,
-    /// Ready in the queue afterwards.
+    /// Ready messages left in the queue.
     pub remaining: u64,
 }
 
@@ -34,8 +34,8 @@ impl Replayed {
 }
 
 impl Client {
-    /// Of so many messages from the head. Those that stay are held until the end, so that those
-    /// behind them can be reached.
+    /// Replays up to `count` messages from the head of the queue. Messages that cannot be replayed
+    /// stay unacknowledged until the end, so that later ones can be reached.
     pub async fn replay(&mut self, queue: &Name, count: u64) -> Result<Replayed, Failure> {
         let mut done = Replayed::default();
         for _ in 0..count {
@@ -82,7 +82,7 @@ impl Client {
     }
 }
 
-/// As much of it as permissions look at.
+/// A publish request with only the fields that permission checks need.
 pub(super) fn as_publish(message: &Message) -> Request {
     Request::Publish(Publish {
         exchange: Name::cut(message.exchange()),

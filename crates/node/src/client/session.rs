@@ -77,7 +77,7 @@ impl Session {
         });
     }
 
-    /// Why it must not publish now.
+    /// The reason why publishing is blocked, if it is.
     pub fn why_blocked(&self) -> Option<&'static str> {
         let node = &self.node;
         (node.refuses_in_process().then_some(MAINTENANCE))

@@ -1,4 +1,4 @@
-//! What waits for the replication thread.
+//! The input queue of the replication thread.
 
 use std::time::Instant;
 
@@ -40,7 +40,7 @@ impl Inbox {
         self.wake();
     }
 
-    /// Asks for a turn of the engine.
+    /// Wakes the replication thread to run the engine.
     pub(crate) fn wake(&self) {
         if !std::mem::replace(&mut self.state.lock().is_woken, true) {
             self.arrived.notify_one();
@@ -52,7 +52,7 @@ impl Inbox {
         self.wake();
     }
 
-    /// Waits for a reason to turn, at most until then. `None` once it is closed.
+    /// Waits for input or a wake-up, at most until `until`. `None` once the inbox is closed.
     pub(crate) fn take(&self, until: Instant) -> Option<Vec<Input>> {
         let mut state = self.state.lock();
         (self.arrived).wait_while_until(&mut state, |state| !state.is_woken, until);

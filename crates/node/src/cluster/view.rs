@@ -10,18 +10,18 @@ use menzil_model::Name;
 pub struct View {
     /// The members that were heard within the node timeout, and this node.
     pub alive: Vec<NodeId>,
-    /// Those of them that have a disk or memory alarm.
+    /// The live members that have a disk or memory alarm.
     pub alarmed: Vec<NodeId>,
-    /// The groups that one of them leads.
+    /// The groups that a live member leads.
     pub claims: BTreeMap<GroupId, Claim>,
 }
 
 /// Why a group has been out of service through this node for longer than an election takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {
-    /// This node reaches no leader that serves it.
+    /// This node cannot reach a leader of the group.
     NoLeader,
-    /// This node leads it, and cannot commit.
+    /// This node leads the group, but cannot commit.
     Stalled,
 }
 
@@ -32,7 +32,7 @@ pub enum Unavailable {
     NoLeader {
         /// `None` for the catalog.
         vhost: Option<Name>,
-        /// Including this node.
+        /// The number of reachable nodes, including this one.
         reachable: usize,
         nodes: usize,
     },

@@ -8,7 +8,7 @@ use menzil_model::{FactIndex, ShardId};
 
 use super::{CommitLog, CommitMarks, NotLeader};
 
-/// Reads the facts up to the one that it was made for. All its methods block.
+/// Reads a shard's facts, up to the index given at its creation. All methods block.
 #[derive(Clone, Copy)]
 pub struct FactReader<'a> {
     log: &'a CommitLog,
@@ -41,7 +41,7 @@ impl FactReader<'_> {
         (self.log.journal).payload(self.shard, self.marks.locate(fact))
     }
 
-    /// Calls `each` once for every fact, with its place among `facts`, which must ascend.
+    /// Calls `each` once for every fact, with its position in `facts`, which must be ascending.
     pub fn read_each(
         self,
         facts: impl IntoIterator<Item = FactIndex>,
@@ -51,7 +51,7 @@ impl FactReader<'_> {
         self.log.journal.visit_payloads(self.shard, records, each);
     }
 
-    /// Asks the system to load what follows a fact.
+    /// Asks the operating system to read ahead after a fact.
     pub(crate) fn prefetch_after(self, fact: FactIndex) {
         (self.log.journal).prefetch_after(self.shard, self.marks.locate(fact));
     }

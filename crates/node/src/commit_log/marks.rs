@@ -7,7 +7,8 @@ use menzil_cluster::{Barrier, Leadership};
 use menzil_journal::Marks;
 use menzil_model::{FactIndex, RecordIndex};
 
-/// Indexes are fact indexes, which on a single node are the journal's.
+/// The appended and committed indexes of a shard. They are fact indexes, which on a single node
+/// equal the journal's.
 #[derive(Clone)]
 pub enum CommitMarks {
     /// Committed means on this node's disk.
@@ -81,7 +82,7 @@ impl CommitMarks {
         self.leadership().map_or(Barrier::NONE, |one| one.barrier())
     }
 
-    /// Where this node's journal has a committed fact.
+    /// The index of a committed fact's record in this node's journal.
     #[inline]
     pub(super) fn locate(&self, fact: FactIndex) -> RecordIndex {
         self.leadership()

@@ -8,8 +8,8 @@ use menzil_journal::{Journal, OsDisk, Space};
 use menzil_model::fact::PublishedRef;
 use menzil_model::{Class, Fact, Position, ShardId};
 
-/// A shard's way into the journal, for one batch: the journal's backlog is locked with the
-/// first append and let go at the end, or where room runs short.
+/// Appends a shard's facts during one batch. The journal's buffer is locked at the first append,
+/// and unlocked at the end or when space runs short.
 pub(crate) struct ShardLog<'a> {
     journal: &'a Journal<OsDisk>,
     shard: ShardId,
@@ -17,7 +17,7 @@ pub(crate) struct ShardLog<'a> {
     /// In a cluster, facts go to the group's next entry instead.
     leadership: Option<&'a Leadership>,
     proposal: Option<Proposal<'a>>,
-    /// The last index of this batch that somebody may wait for; 0 is none.
+    /// The last index of this batch that output may wait for, or 0.
     pub(crate) awaited: u64,
     /// The caller has reserved the disk space for what it declares.
     pub(crate) is_reserved: bool,
@@ -47,7 +47,8 @@ impl<'a> ShardLog<'a> {
         Some(self.proposal.get_or_insert_with(|| leadership.propose()))
     }
 
-    /// Output waits for that index. A message that nobody waits for is committed with a delay.
+    /// Tells the journal that output waits for `index`. Messages that no output waits for are
+    /// committed with a delay.
     pub(crate) fn wait_for(&mut self, index: u64) {
         if self.leadership.is_none() {
             let shard = self.shard;
@@ -62,10 +63,10 @@ impl<'a> ShardLog<'a> {
     }
 }
 
-/// More than envelope, entries and headers of a record take.
+/// An upper bound on the size of a record's envelope, entries and headers.
 const RECORD_OVERHEAD_BYTES: u64 = 4096;
 
-/// What a checkpoint says of an object beside what was asked for, about.
+/// The approximate size of an object in a checkpoint, beyond the size of its declaration.
 const OBJECT_BYTES: u64 = 128;
 
 impl Log for ShardLog<'_> {
@@ -132,8 +133,8 @@ impl Log for ShardLog<'_> {
         self.batch().retain_run(shard, first, count);
     }
 
-    /// Room is counted, and made where there is too little: nobody holds back what the shard
-    /// moves itself, and that the disk is full shows only when a segment is prepared.
+    /// Checks for space, and prepares more if needed. Flow control does not cover messages that the
+    /// shard moves itself, and a full disk is detected only when a segment is prepared.
     fn has_room(&self, bytes: u64) -> bool {
         let mut bytes = bytes.saturating_add(RECORD_OVERHEAD_BYTES);
         if let Some(leadership) = self.leadership {

@@ -20,23 +20,23 @@ use super::Node;
 use super::shard_driver::ShardDriver;
 use crate::alarms::Alarm;
 
-/// What does not wait for the checkpointer's next look.
+/// A request that wakes the checkpointer before its next periodic check.
 pub(crate) enum Call {
-    /// Everybody pauses until the reserve is renewed.
+    /// Renew the journal's disk reserve. Clients are paused until that is done.
     Renew,
-    /// The journal has grown by a part of [`early_bytes`]. No other is sent while this token lives,
-    /// so calls do not pile up during a slow checkpoint.
+    /// The journal has grown by a fraction of [`early_bytes`]. No further request of this kind is
+    /// sent while the token lives, so requests do not pile up during a slow checkpoint.
     Grown {
         _token: Arc<()>,
     },
     Stop,
 }
 
-/// When the last checkpoint of all shards was made.
+/// The time and size of the last checkpoint of all shards.
 struct Last {
-    /// What the journal had written by then.
+    /// Total bytes that the journal had written at that time.
     bytes: u64,
-    /// How much the checkpoints took.
+    /// The size of those checkpoints in bytes.
     size: u64,
     at_ms: u64,
     took_ms: u64,
@@ -44,7 +44,7 @@ struct Last {
     trimmed_ms: u64,
 }
 
-/// Looks now and then whether it is time, until the server stops.
+/// Writes checkpoints whenever they are due, until the server stops.
 pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<Call>) {
     let mut last = Last {
         bytes: node.journal.counters().bytes,
@@ -77,7 +77,7 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<Call>) {
         if !node.journal.is_overdrawn() {
             node.pause.rearm();
         } else if node.cluster.is_some() {
-            // A follower has no client that would ask for it.
+            // A follower has no client that would request the renewal.
             renew_reserve(node);
         }
         if last.is_due(node, expected) {
@@ -92,9 +92,9 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<Call>) {
     }
 }
 
-/// A quick checkpoint of a state below this size is written after this much data already, which
-/// shortens recovery. In a cluster it is not, because a follower that lags behind a checkpoint
-/// needs a snapshot.
+/// The threshold for early checkpoints, which shorten recovery: a state below this size is
+/// checkpointed after this many journal bytes. `None` in a cluster, because a follower that lags
+/// behind a checkpoint needs a snapshot.
 pub(crate) fn early_bytes(node: &Node) -> Option<u64> {
     (node.cluster.is_none()).then_some(node.settings.checkpoint_bytes.0 / 8)
 }
@@ -103,13 +103,13 @@ impl Last {
     fn is_due(&self, node: &Node, state_bytes: u64) -> bool {
         let bytes = node.journal.counters().bytes.saturating_sub(self.bytes);
         let age_ms = node.clock.now_ms().saturating_sub(self.at_ms);
-        // On a full disk each checkpoint may set segments free that consumers have drained.
+        // On a full disk each checkpoint may free segments that consumers have drained.
         let age_ms_max = if node.alarms.is_disk_raised() {
             FULL_AGE_MS_MAX
         } else {
             node.settings.checkpoint_seconds.saturating_mul(1000)
         };
-        // A large state is not written again for little.
+        // Do not rewrite a large state for a small gain.
         let costs = self.size.saturating_mul(2);
         let unneeded = node.journal.unneeded_bytes();
         let has_dropped_replica =
@@ -122,7 +122,7 @@ impl Last {
             || (unneeded > costs || has_dropped_replica) && age_ms >= RECLAIM_AGE_MS
     }
 
-    /// Gives back the space of segments that the traffic of late had no use for.
+    /// Releases the disk space of spare segments that recent traffic did not need.
     fn trim(&mut self, node: &Node) {
         let now_ms = node.clock.now_ms();
         let is_wanted = node.alarms.is_raised(Alarm::DiskLow);
@@ -134,7 +134,8 @@ impl Last {
     }
 }
 
-/// See [`menzil_journal::Journal::is_overdrawn`]. False where it still is.
+/// Renews the journal's reserve. Returns false if [`menzil_journal::Journal::is_overdrawn`] still
+/// holds.
 fn renew_reserve(node: &Node) -> bool {
     (0..RENEWAL_ROUNDS).any(|_| {
         checkpoint_all(node);
@@ -142,8 +143,8 @@ fn renew_reserve(node: &Node) -> bool {
     })
 }
 
-/// A checkpoint of every shard that has changed. One that fails for want of space is tried
-/// again later; the log holds everything until then.
+/// Checkpoints every shard that has changed. A checkpoint that fails for lack of space is retried
+/// later; the journal keeps all records until then.
 pub(crate) fn checkpoint_all(node: &Node) {
     let point = node.journal.resume_point();
     checkpoint_shards(node);
@@ -167,7 +168,7 @@ fn checkpoint_shards(node: &Node) {
     }
 }
 
-/// Of the shards that are no virtual hosts: the vacant ones and the catalog's.
+/// Checkpoints the shards that are not virtual hosts: the vacant shards and the catalog.
 fn checkpoint_others(node: &Node) -> Result<(), CheckpointError> {
     let mut deleted = Vec::new();
     write_checkpoint_fact(&Fact::VirtualHostDeleted, &mut deleted);
@@ -181,7 +182,7 @@ fn checkpoint_others(node: &Node) -> Result<(), CheckpointError> {
     Ok(())
 }
 
-/// The state is frozen while the shard is held; writing it holds nobody.
+/// Checkpoints one shard. The state is copied under the shard's lock, and written without it.
 fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
     let before_ms = node.clock.uptime_ms();
     let Some((frozen, freeze)) = shard.freeze(node) else {
@@ -207,7 +208,8 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
         ],
     );
     (node.log.committed_blocking(&shard.marks, index)).map_err(|why| why.to_string())?;
-    // They alone grow without asking for room, and no message depends on them.
+    // Delivery counts are dropped if space is short: only they grow without reserving space, and no
+    // message depends on them.
     if counts.is_empty() || node.journal.holds_checkpoint(payload.len() as u64) {
         counts.clear();
     } else {
@@ -218,7 +220,7 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
         .map_err(|error| error.to_string())
 }
 
-/// What lies around these ranges, which ascend.
+/// Returns the parts of `bytes` outside `ranges`, which must be in ascending order.
 fn without<'a>(bytes: &'a [u8], ranges: &[Range<usize>]) -> Vec<&'a [u8]> {
     let starts = [0].into_iter().chain(ranges.iter().map(|range| range.end));
     let ends = ranges.iter().map(|range| range.start).chain([bytes.len()]);
@@ -231,12 +233,13 @@ fn without<'a>(bytes: &'a [u8], ranges: &[Range<usize>]) -> Vec<&'a [u8]> {
 const WITHOUT_COUNTS: &str =
     "no space for delivery counts and retry delays in a checkpoint: a restart now would reset them";
 const NOT_MADE: &str = "checkpoint failed; it will be retried";
-/// The two that it takes, and two that may begin before the writer has changed its segment.
+/// A renewal takes two rounds of checkpoints. Two more may start before the journal's writer has
+/// switched segments.
 const RENEWAL_ROUNDS: usize = 4;
 /// Early checkpoints take at most about a tenth of the checkpointer's time.
 const EARLY_PAUSE_FACTOR: u64 = 10;
 const FULL_AGE_MS_MAX: u64 = 1000;
-/// How long what can be set free waits for its checkpoint at most.
+/// The longest time that reclaimable space waits for the checkpoint that frees it.
 const RECLAIM_AGE_MS: u64 = 3000;
 const TRIM_EVERY_MS: u64 = 10_000;
 const LOOK_EVERY: Duration = Duration::from_millis(500);

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use menzil_model::{Map, ShardId};
 use parking_lot::Mutex;
 
-/// A virtual host's tenancy, and the index of the chunk's record.
+/// The identity of a virtual host (shard and serial number), and the index of the chunk's record.
 pub(super) type ChunkKey = ((ShardId, u64), u64);
 
-/// See the module.
+/// The body chunks in memory, shared by all queues.
 #[derive(Default)]
 pub(super) struct SharedChunks(Arc<Mutex<Table>>);
 
@@ -42,7 +42,7 @@ impl SharedChunks {
         self.0.lock().chunks.contains_key(&key)
     }
 
-    /// The chunk, which is read unless it is in memory.
+    /// Returns the chunk from memory, or else loads it with `read`.
     pub(super) fn get_or_read<E>(
         &self,
         key: ChunkKey,

@@ -13,8 +13,8 @@ use menzil_journal::StorageError;
 use super::Node;
 use super::shard_driver::Touched;
 
-/// Runs the journal until it is closed. A failed write or sync ends the process: what it
-/// covered may or may not be on disk, so nobody may be told that it is.
+/// Runs the journal until it is closed. A failed write or sync ends the process: the records may or
+/// may not be on disk, so they must not be confirmed.
 pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<Call>) {
     let (mut released, mut grown_bytes) = (Touched::new(), 0);
     let token = Arc::new(());
@@ -24,7 +24,7 @@ pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<Call>) {
             && Arc::strong_count(&token) == 1
         {
             grown_bytes = 0;
-            // It is gone only during shutdown.
+            // The checkpointer is gone only during shutdown.
             drop(checkpointer.send(Call::Grown {
                 _token: Arc::clone(&token),
             }));

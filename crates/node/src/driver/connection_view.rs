@@ -80,7 +80,7 @@ impl ConnectionView {
         })
     }
 
-    /// As RabbitMQ names it: `127.0.0.1:40000 -> 127.0.0.1:5672`.
+    /// The connection's name in RabbitMQ's format: `127.0.0.1:40000 -> 127.0.0.1:5672`.
     pub fn name(&self) -> String {
         format!("{} -> {}", self.link.peer, self.opened.local)
     }
@@ -102,12 +102,12 @@ impl ConnectionView {
         format!("{} ({})", self.name(), channel.number())
     }
 
-    /// As RabbitMQ writes it.
+    /// The protocol and its version in RabbitMQ's format.
     pub fn protocol(&self) -> &'static str {
         self.opened.handshake.protocol
     }
 
-    /// Its sessions, if it is a connection of AMQP 1.0.
+    /// The sessions of an AMQP 1.0 connection; `None` for other protocols.
     pub fn sessions(&self) -> Option<Vec<SessionView>> {
         self.link
             .outbound()
@@ -156,7 +156,7 @@ impl Node {
     }
 }
 
-/// Adds the node and the connection's user to a notice.
+/// Adds the node's name and the connection's user to an event or trace message.
 pub(crate) fn signed(notice: Notice, connection: &ConnectionView) -> Notice {
     let user = connection.opened.user.as_bytes();
     let notice = notice

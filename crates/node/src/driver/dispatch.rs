@@ -15,7 +15,7 @@ use super::Node;
 use super::link::{Link, OutboundGuard, Refused};
 use super::shard_driver::{ShardDriver, Touched};
 
-/// See the module.
+/// Dispatches the effects of one command to their connections.
 pub(crate) struct Outlet<'a> {
     pub(crate) now_ms: u64,
     pub(crate) node: &'a Node,
@@ -27,7 +27,7 @@ pub(crate) struct Outlet<'a> {
 }
 
 impl Outlet<'_> {
-    /// The outbound of a connection, `None` where it is gone and has nobody to reach.
+    /// The locked outbound of a connection, or `None` if the connection is gone.
     #[inline]
     fn outbound(&mut self, to: ConnectionId) -> Option<&mut OutboundGuard> {
         match self.open.find(to) {
@@ -36,7 +36,7 @@ impl Outlet<'_> {
         }
     }
 
-    /// An in-process client has no link, and waits for the commit itself.
+    /// Sends output to an in-process client, which has no socket and waits for the commit itself.
     #[cold]
     fn tell_client(&self, to: ConnectionId, after: u64, output: Output) {
         if let Some(mailbox) = self.driver.clients.lock().get(&to) {
@@ -58,8 +58,8 @@ impl Outlet<'_> {
 }
 
 impl Drop for Outlet<'_> {
-    /// An outlet lives for one command. A panic during it may leave the shard half changed, so it
-    /// stops the node even where the caller catches panics.
+    /// This value lives for one command. A panic during the command may leave the shard half
+    /// changed, so it stops the node even if the caller catches panics.
     #[inline]
     fn drop(&mut self) {
         stop_if_panicking();
@@ -101,7 +101,7 @@ impl Effects for Outlet<'_> {
                 ..
             } => {
                 let (to, reason) = (*to, *reason);
-                // First the DISCONNECT: the task that is woken closes with what is there.
+                // Queue the DISCONNECT first: the woken task sends only what is queued, and closes.
                 if let Some(outbound) = self.outbound(to) {
                     outbound.handle(effect);
                 } else {
@@ -158,11 +158,11 @@ impl Effects for Outlet<'_> {
     }
 }
 
-/// Outbounds that are held until the batch ends.
+/// The outbounds that stay locked until the batch ends.
 #[derive(Default)]
 pub(super) struct Open {
     held: Vec<(ConnectionId, OutboundGuard)>,
-    /// The one that was asked for last.
+    /// The index in `held` of the most recently used outbound.
     recent: usize,
     /// The highest journal index that output of this batch waits for.
     pub(super) awaited: u64,
@@ -174,8 +174,8 @@ impl Open {
         self.awaited = self.awaited.max(index);
     }
 
-    /// Where that connection's is, if that is quickly seen: the same as the last time, the one
-    /// after it where a message goes to many, or one of the first.
+    /// Finds the connection's index in `held` by checking only the likely positions: the most
+    /// recent one, the next one (as in a fan-out), and the first few.
     #[inline]
     fn find(&mut self, id: ConnectionId) -> Option<usize> {
         let is_it = |at: usize| self.held.get(at).is_some_and(|(held, _)| *held == id);
@@ -195,7 +195,7 @@ impl Open {
         self.held.get_mut(at).map(|(_, outbound)| outbound)
     }
 
-    /// The connection's, held from now on, and its link noted as to be flushed.
+    /// Locks the connection's outbound for the rest of the batch, and marks it for flushing.
     pub(crate) fn outbound(
         &mut self,
         link: &Arc<Link>,
@@ -209,7 +209,8 @@ impl Open {
             self.recent = self.held.len();
             link.held_at.store(self.recent, Ordering::Relaxed);
             self.held.push((link.id, link.outbound_kept()));
-            // Only now: who is told before this to flush it, and has not, waits for the lock.
+            // Mark it only after locking: a thread that already has to flush it then waits for the
+            // lock, and sends this output too.
             if link.touch() {
                 touched.push(Arc::clone(link));
             }
@@ -217,13 +218,14 @@ impl Open {
         self.get(self.recent)
     }
 
-    /// Lets them all go.
+    /// Unlocks all outbounds.
     pub(crate) fn close(&mut self) {
         self.held.clear();
     }
 }
 
-/// What the receiving side is to know of an output before its next input.
+/// The channel or connection closure in `output`, if any. The receiving side must apply it before
+/// its next input.
 fn ended_by(channel: ChannelId, output: &Output) -> Option<Refused> {
     if let Output::Reply(Reply::ChannelClosed) = output {
         return Some(Refused::ClosedByClient(channel));

@@ -25,7 +25,7 @@ use super::shard_driver::{ShardDriver, Touched};
 use crate::commit_log::FactReader;
 use crate::pager::{ReadRecord, shared_bytes};
 
-/// What is to be read. Shards bound how much they ask for.
+/// The queue of pending message reads. Shards limit how much they request.
 #[derive(Default)]
 pub(crate) struct Fetches {
     backlog: Mutex<Backlog>,
@@ -38,7 +38,7 @@ struct Backlog {
     fetches: VecDeque<Fetch>,
     /// Reads of large bodies that wait for room in the budget.
     waiting: VecDeque<Fetch>,
-    /// Since when none of them was admitted.
+    /// Since when the oldest waiting read has not been admitted.
     stalled_since: Option<Instant>,
     /// Bytes of the admitted large reads that are not finished.
     reserved_bytes: u64,
@@ -47,17 +47,17 @@ struct Backlog {
 
 struct Fetch {
     shard: ShardId,
-    /// With the shard, whose it is: see [`ShardDriver::tenancy`].
+    /// Together with `shard`, identifies the virtual host; see [`ShardDriver::tenancy`].
     since: u64,
     queue: QueueId,
     wanted: Vec<Wanted>,
     spare: Vec<Arc<Message>>,
-    /// Its part of [`Backlog::reserved_bytes`].
+    /// This read's share of [`Backlog::reserved_bytes`].
     reserved_bytes: u64,
 }
 
 impl Fetches {
-    /// Takes in an effect of a shard that asks for messages; others are none of its business.
+    /// Queues the read that an [`Effect::Fetch`] requests. Other effects are ignored.
     pub(crate) fn push(&self, (shard, since): (ShardId, u64), effect: Effect) {
         let Effect::Fetch {
             queue,
@@ -83,7 +83,7 @@ impl Fetches {
         self.arrived.notify_one();
     }
 
-    /// Lets the threads end.
+    /// Stops the reader threads.
     pub(crate) fn close(&self) {
         self.backlog.lock().closed = true;
         self.arrived.notify_all();
@@ -107,7 +107,7 @@ impl Fetches {
         }
     }
 
-    /// The first waiting read that fits into the budget, or the oldest if patience has run out.
+    /// Takes the first waiting read that fits the budget, or the oldest one after a timeout.
     fn admit(&self, node: &Node, backlog: &mut Backlog) -> Option<Fetch> {
         backlog.waiting.front()?;
         let used = self.chunks.bytes() + backlog.reserved_bytes;
@@ -130,7 +130,7 @@ impl Fetches {
         bytes > 0 && bytes > budget_bytes(node) / LARGE_SHARE
     }
 
-    /// At most how many bytes of chunks the read adds to memory.
+    /// An upper bound on the bytes of chunks that the read adds to memory.
     fn missing_bytes(&self, node: &Node, fetch: &Fetch) -> u64 {
         let missing = fetch.wanted.iter().filter(|wanted| {
             let key = ((fetch.shard, fetch.since), wanted.chunks.first);
@@ -163,7 +163,7 @@ const LARGE_SHARE: u64 = 16;
 const PATIENCE: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// Reads what is asked for until the server stops.
+/// Serves queued reads until the server stops.
 pub(crate) fn fetch_loop(node: &Arc<Node>) {
     let mut touched = Touched::new();
     while let Some(mut fetch) = node.fetches.next(node) {
@@ -196,14 +196,14 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
         let mut batch = shard.batch(node);
         let damaged_before = batch.damaged();
         batch.execute(fetched, &mut touched);
-        // A record that was settled meanwhile may be gone, and nobody misses it.
+        // The record of a message that was settled meanwhile may be gone, which is not a loss.
         let is_lost = batch.damaged() > damaged_before;
         drop(batch);
         if is_lost {
             report(&shard, &unread);
         }
         node.flush(&mut touched);
-        // Only now: nobody waits for this.
+        // Read ahead last, so that no delivery waits for it.
         if let Some(last) = last
             && let Ok(facts) = node.log.facts_through(shard.id, &shard.marks, None)
         {
@@ -212,8 +212,9 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
     }
 }
 
-/// Reads messages on the calling thread, for a reader other than their queue. `None` for one that
-/// is gone, damaged or out of reach. Also returns whether none is out of reach.
+/// Reads messages on the calling thread, for a reader other than their queue. A message that is
+/// deleted, damaged or only on an unreachable replica is `None`. The flag is false if any is
+/// unreachable.
 pub(crate) fn read_now(node: &Node, shard: &ShardDriver, wanted: Vec<Wanted>) -> (Messages, bool) {
     let fetch = Fetch {
         shard: shard.id,
@@ -235,7 +236,8 @@ pub(crate) fn read_now(node: &Node, shard: &ShardDriver, wanted: Vec<Wanted>) ->
     (messages, postponed.is_empty())
 }
 
-/// What was read, and the messages that are left out because only a missing replica may have them.
+/// Returns the messages read, and those postponed because only an unreachable replica may have
+/// them.
 fn read_run(
     node: &Node,
     shard: &ShardDriver,
@@ -262,8 +264,8 @@ fn read_run(
 /// A node, and the reader of a shard's facts.
 type Source<'a> = (&'a Node, FactReader<'a>);
 
-/// The last record of a run of neighbours in the journal. What follows scattered records is
-/// mostly not this queue's, and is not read ahead.
+/// The record after which to read ahead, if the wanted records are close together in the journal.
+/// Data after scattered records mostly belongs to other queues, and is not read ahead.
 fn read_ahead_from(wanted: &[Wanted]) -> Option<FactIndex> {
     let (first, last) = (wanted.first()?, wanted.last()?);
     let span = last.origin.index.checked_sub(first.origin.index)?;
@@ -293,13 +295,13 @@ fn report(shard: &ShardDriver, unread: &[(u64, String)]) {
     }
 }
 
-/// What was read for each entry, and the records of those that could not be, with the reason.
-/// A paged message has record 0.
+/// The message read for each entry, and the index and error of each unreadable record. A paged
+/// message has index 0.
 type Read = (Messages, Vec<(u64, String)>);
 
 type Messages = Vec<(Sequence, Option<Arc<Message>>)>;
 
-/// Reads a run of which the pager has some messages, or all.
+/// Reads a batch of messages of which some or all are in the pager.
 fn read_with_paged((node, facts): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
     let all = &fetch.wanted;
     let (paged, wanted): (Vec<Wanted>, _) = all.iter().partition(|wanted| wanted.is_paged());
@@ -326,7 +328,7 @@ fn read_with_paged((node, facts): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<
     (messages.collect(), unread)
 }
 
-/// Reads a run from the journal: its records at once, for most are neighbours.
+/// Reads messages from the journal in one pass, because most of their records are adjacent.
 fn read(source: Source<'_>, fetch: &Fetch, spare: Vec<Arc<Message>>) -> Read {
     let mut wanted = fetch.wanted.iter();
     let is_ascending = fetch
@@ -339,7 +341,7 @@ fn read(source: Source<'_>, fetch: &Fetch, spare: Vec<Arc<Message>>) -> Read {
     }
 }
 
-/// The usual run: each message is made where its record was read, which is copied once.
+/// The fast path: decodes each message directly from the read buffer, with a single copy.
 fn read_in_order((_, facts): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
     let wanted = &fetch.wanted;
     let origins = wanted.iter().map(|one| one.origin.fact());
@@ -364,7 +366,7 @@ fn read_in_order((_, facts): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<Messa
     (messages, unread)
 }
 
-/// Bodies in parts, and several messages of one record.
+/// The general path: handles chunked bodies, and records that hold several messages.
 fn read_any((node, facts): Source<'_>, fetch: &Fetch) -> Read {
     let mut indexes: Vec<_> = fetch.wanted.iter().map(|one| one.origin.fact()).collect();
     indexes.sort_unstable();

@@ -34,25 +34,26 @@ use crate::driver::connection_view::Opened;
 pub struct Link {
     pub id: ConnectionId,
     pub peer: SocketAddr,
-    /// That of its listener; see also [`Link::client_protocol`].
+    /// The listener's protocol; see also [`Link::client_protocol`].
     pub protocol: Protocol,
     is_amqp1: AtomicBool,
     /// `Some` if the client is connected to another node, and the socket is a tunnel from there.
     pub entry: Option<Box<Entry>>,
     /// This node only copies the client's bytes to and from the leader of its virtual host.
     pub is_forwarded: AtomicBool,
-    /// The client has been told that it is closed, so it is no longer listed.
+    /// The client has been told that the connection is closed, so it is no longer listed.
     pub is_closed: AtomicBool,
     writer: Writer,
     outbound: Arc<Mutex<Outbound>>,
     /// Bytes being written, used by the thread that the combiner admits.
     sending: Mutex<Leaving>,
     combiner: Combiner,
-    /// A thread that gave it output will flush it.
+    /// Set while a thread that queued output has yet to flush the connection.
     touched: AtomicBool,
-    /// Its index among the outbounds that a batch holds. Read only with the shard locked.
+    /// The connection's index among the outbounds that a batch has locked. Read only with the shard
+    /// locked.
     pub(super) held_at: AtomicUsize,
-    /// It is in its shard's list of links that wait for a commit.
+    /// Whether the connection is in its shard's list of connections that wait for a commit.
     waits: AtomicBool,
     /// The socket is full; the connection's task waits until it is writable.
     pub blocked: AtomicBool,
@@ -60,27 +61,27 @@ pub struct Link {
     pub broken: AtomicBool,
     /// Bytes that wait for the socket or a commit, as of the last flush.
     pub pending_bytes: AtomicU64,
-    /// Bytes of deliveries that left since the shard was last told.
+    /// Bytes of deliveries sent since credit was last returned to the shard.
     drained: AtomicU64,
     /// The outbound has requests for the shard.
     has_requests: AtomicBool,
     /// Wakes the connection's task.
     pub wake: Notify,
-    /// One of its channels waits for the journal, so the socket is not read.
+    /// One of the connection's channels waits for the journal, so the socket is not read.
     pub parked: AtomicBool,
     pub flow: Flow,
     /// The shard's refusals, which the receiving side applies before its next input.
     refusals: Mutex<Vec<Refused>>,
     has_refusals: AtomicBool,
     identity: Mutex<Option<Identity>>,
-    /// Its user or its virtual host has changed.
+    /// The user or the virtual host has changed, so permissions must be checked again.
     wants_review: AtomicBool,
     shard: OnceLock<Arc<ShardDriver>>,
     /// Set when the handshake is complete, and again when a Redis client changes its user or name.
     pub opened: Mutex<Option<Arc<Opened>>>,
-    /// Why an operator wants it closed.
+    /// The reason, if an operator has asked to close the connection.
     closing: Mutex<Option<Box<str>>>,
-    /// Bytes of messages that it has partly received. Written by the connection's task.
+    /// Bytes of partly received messages. Written by the connection's task.
     pub assembling_bytes: AtomicU64,
     pub bytes_in: AtomicU64,
     pub bytes_out: AtomicU64,
@@ -95,7 +96,7 @@ pub struct Entry {
     pub tls: Option<Details>,
 }
 
-/// What is on its way into a socket.
+/// Output that is being written to a socket.
 struct Leaving {
     /// Bytes of the protocol.
     bytes: Sending,
@@ -116,10 +117,10 @@ impl Leaving {
 /// An outbound, locked.
 pub(crate) type OutboundGuard = ArcMutexGuard<RawMutex, Outbound>;
 
-/// What the shard has closed.
+/// A channel or connection that the shard has closed.
 #[derive(Clone, Copy, Debug)]
 pub enum Refused {
-    /// Not a refusal: the client closed it.
+    /// The client closed the channel; this is not a refusal.
     ClosedByClient(ChannelId),
     Channel(ChannelId),
     Connection,
@@ -178,7 +179,7 @@ impl Link {
         [&own, more].concat()
     }
 
-    /// What the client speaks. An AMQP listener serves two protocols.
+    /// The client's protocol. An AMQP listener serves both AMQP 0-9-1 and AMQP 1.0.
     pub fn client_protocol(&self) -> Protocol {
         if self.is_amqp1.load(Ordering::Relaxed) {
             Protocol::Amqp1
@@ -187,7 +188,7 @@ impl Link {
         }
     }
 
-    /// The client has asked for AMQP 1.0, and nothing has been sent yet.
+    /// Switches to AMQP 1.0 at the client's request. Nothing must have been sent yet.
     pub fn switch_to_amqp1(&self, endpoint: menzil_amqp1::Endpoint) {
         *self.outbound.lock() = Outbound::Amqp1(Box::new(endpoint));
         self.is_amqp1.store(true, Ordering::Relaxed);
@@ -197,7 +198,7 @@ impl Link {
         self.outbound.lock()
     }
 
-    /// As [`Link::outbound`], to be kept.
+    /// As [`Link::outbound`], but the guard does not borrow the connection.
     pub(crate) fn outbound_kept(&self) -> OutboundGuard {
         self.outbound.lock_arc()
     }
@@ -206,12 +207,12 @@ impl Link {
         &self.writer.socket
     }
 
-    /// What the socket's bytes go through, where it has TLS.
+    /// The TLS record layer, if the socket uses TLS.
     pub fn records(&self) -> Option<&Records> {
         self.writer.records.as_deref()
     }
 
-    /// For a forwarded connection, whose bytes bypass the outbound.
+    /// The socket's writer, for a forwarded connection, whose bytes bypass the outbound.
     pub fn writer(&self) -> &Writer {
         &self.writer
     }
@@ -279,7 +280,7 @@ impl Link {
         self.closing.lock().take()
     }
 
-    /// Marks it for flushing. Returns false if another thread will flush it anyway.
+    /// Marks the connection for flushing. Returns false if another thread will flush it anyway.
     pub fn touch(&self) -> bool {
         !self.touched.swap(true, Ordering::AcqRel)
     }
@@ -299,7 +300,7 @@ impl Link {
         sending.pending_bytes() + self.outbound.lock().pending_bytes() > 0
     }
 
-    /// Whether that many bytes of deliveries left since the shard was told.
+    /// Whether at least `least` bytes of deliveries were sent since credit was last returned.
     pub(crate) fn has_drained(&self, least: u64) -> bool {
         self.drained.load(Ordering::Relaxed) >= least.max(1)
     }
@@ -312,7 +313,8 @@ impl Link {
         self.drained.swap(0, Ordering::AcqRel)
     }
 
-    /// Whether [`Outbound::take_requests`] has something; asking is up to the caller.
+    /// Returns and clears the flag that [`Outbound::take_requests`] has requests. The caller must
+    /// execute them.
     pub(crate) fn take_has_requests(&self) -> bool {
         self.has_requests.load(Ordering::Relaxed) && self.has_requests.swap(false, Ordering::AcqRel)
     }
@@ -331,7 +333,7 @@ impl Link {
         std::mem::take(&mut *self.refusals.lock())
     }
 
-    /// It was removed from the list of links that wait for a commit.
+    /// Records that the connection was removed from the list of those that wait for a commit.
     pub(crate) fn released(&self) {
         self.waits.store(false, Ordering::Release);
     }
@@ -398,14 +400,15 @@ impl Link {
         }
     }
 
-    /// Leaves the rest to the connection's task, for when the socket is writable.
+    /// Leaves the remaining output to the connection's task, which waits until the socket is
+    /// writable.
     fn leave_to_own_task(&self) {
         if !self.blocked.swap(true, Ordering::AcqRel) {
             self.wake.notify_one();
         }
     }
 
-    /// Writes as much as the socket takes. False where that is nothing.
+    /// Writes as much as the socket accepts. Returns false if nothing was written.
     fn write(&self, sending: &mut Leaving) -> bool {
         match &mut sending.frames {
             None => self.write_plain(&mut sending.bytes),
@@ -450,7 +453,8 @@ impl Link {
         }
     }
 
-    /// How much was written, or `None` where no more can be.
+    /// Handles the result of a write. Returns the byte count, or `None` if the socket is full or
+    /// broken.
     fn written(&self, written: std::io::Result<usize>) -> Option<usize> {
         match written {
             Ok(count) => {
@@ -478,7 +482,7 @@ impl Link {
         }
     }
 
-    /// Sends a heartbeat where one is due; an idle connection keeps no buffers.
+    /// Sends a heartbeat if one is due, and frees the buffers of an idle connection.
     pub fn rest(&self, now_ms: u64) {
         self.outbound.lock().rest(now_ms);
         if let Some(mut sending) = self.sending.try_lock()

@@ -32,7 +32,7 @@ macro_rules! each {
     };
 }
 
-/// The content if it is that variant.
+/// Returns the inner value if `$self` is the variant `$name`.
 macro_rules! variant {
     ($self:ident, $name:ident) => {
         if let Self::$name(outbound) = $self {
@@ -104,7 +104,7 @@ impl Outbound {
         self.amqp().map_or(0, |amqp| amqp.unconfirmed(channel))
     }
 
-    /// The journal has committed up to `index`.
+    /// Releases the output that waited for a commit up to `index`.
     pub(crate) fn committed(&mut self, index: u64) {
         each!(self, outbound => outbound.committed(index));
     }
@@ -119,7 +119,7 @@ impl Outbound {
         }
     }
 
-    /// Encodes what is due.
+    /// Encodes the output that is ready to be sent.
     pub(crate) fn flush(&mut self) {
         each!(self, outbound => outbound.flush());
     }
@@ -134,7 +134,7 @@ impl Outbound {
         each!(self, outbound => outbound.take_credit())
     }
 
-    /// Whether it has requests for the shard, such as to settle a message that cannot be sent.
+    /// Whether there are requests for the shard, such as to settle a message that cannot be sent.
     pub(crate) fn has_requests(&self) -> bool {
         match self {
             Self::Amqp(_) | Self::Amqp1(_) | Self::Resp(_) | Self::Stream(_) => false,
@@ -142,7 +142,7 @@ impl Outbound {
         }
     }
 
-    /// See [`Outbound::has_requests`].
+    /// Takes the pending requests for the shard.
     pub(crate) fn take_requests(&mut self) -> Vec<SessionRequest> {
         match self {
             Self::Amqp(_) | Self::Amqp1(_) | Self::Resp(_) | Self::Stream(_) => Vec::new(),
@@ -166,7 +166,7 @@ impl Outbound {
         }
     }
 
-    /// Bytes that are encoded and not handed over.
+    /// Encoded bytes that have not yet been moved to the socket's buffer.
     pub fn pending_bytes(&self) -> usize {
         each!(self, outbound => outbound.pending_bytes())
     }

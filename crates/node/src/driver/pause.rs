@@ -13,15 +13,16 @@ use parking_lot::{Condvar, Mutex};
 
 use super::checkpointer::Call;
 
-/// How long a pause lasts at most: what needs no disk is not to wait for ever.
+/// The longest pause, so that work that needs no disk is not blocked indefinitely.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// See the module.
+/// Blocks the runtime's threads while the checkpointer renews the disk reserve.
 pub(crate) struct Pause {
     checkpointer: Sender<Call>,
     lasts: Mutex<bool>,
     ended: Condvar,
-    /// The last one renewed nothing. Only consumers can help then, so nobody waits.
+    /// The last pause failed to renew the reserve. Only consumers can free space then, so no thread
+    /// pauses.
     is_in_vain: AtomicBool,
 }
 
@@ -35,7 +36,7 @@ impl Pause {
         }
     }
 
-    /// Blocks the thread if it is time for one; before a shard is taken.
+    /// Blocks the thread while the reserve needs renewing. Call it before locking a shard.
     #[inline]
     pub(super) fn keep(&self, journal: &Journal<OsDisk>) {
         if journal.is_overdrawn() {
@@ -45,7 +46,7 @@ impl Pause {
 
     #[cold]
     fn wait(&self) {
-        // Threads outside the runtime only finish what was begun, and the pause needs them.
+        // Threads outside the runtime only finish work in progress, and the renewal needs them.
         if self.is_in_vain.load(Ordering::Acquire) || tokio::runtime::Handle::try_current().is_err()
         {
             return;
@@ -57,7 +58,7 @@ impl Pause {
         }
     }
 
-    /// The checkpointer has done what it can.
+    /// Ends the pause after the checkpointer's attempt to renew the reserve.
     pub(super) fn end(&self, is_renewed: bool) {
         if !is_renewed {
             self.give_up();
@@ -66,7 +67,7 @@ impl Pause {
         self.ended.notify_all();
     }
 
-    /// The reserve is there, by whatever means: the next time a pause is worth trying.
+    /// Enables pauses again, once the reserve is available.
     pub(super) fn rearm(&self) {
         self.is_in_vain.store(false, Ordering::Release);
     }

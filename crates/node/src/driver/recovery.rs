@@ -16,18 +16,18 @@ use menzil_model::{Class, Fact, Name, Position, ShardId};
 use crate::catalog::Catalog;
 use inventory::Census;
 
-/// Shards in the making.
+/// The state of the shards and the catalog while the journal is replayed.
 pub(crate) struct Recovery {
     pub(crate) settings: ShardSettings,
     pub(crate) catalog: Catalog,
-    /// Those whose virtual host was deleted.
+    /// Shards whose virtual host was deleted.
     pub(crate) vacant: BTreeSet<ShardId>,
     shards: BTreeMap<ShardId, Shard>,
     census: Census,
     quarantined: u64,
 }
 
-/// A shard that is whole again, or new.
+/// A recovered or newly created shard.
 pub struct Recovered {
     pub(crate) id: ShardId,
     pub name: Name,
@@ -53,7 +53,7 @@ impl Recovery {
         self.shards.is_empty() && users.iter().next().is_none() && retired.iter().next().is_none()
     }
 
-    /// Records that were damaged.
+    /// The number of damaged records.
     pub(crate) fn quarantined(&self) -> u64 {
         self.quarantined
     }
@@ -63,7 +63,7 @@ impl Recovery {
         self.shards.values().any(Shard::depends_on_time)
     }
 
-    /// For the shards that there are, and those to come.
+    /// Sets the clock lead of the existing shards and of those created later.
     pub(crate) fn set_clock_lead(&mut self, lead_ms: u64) {
         self.settings.clock_lead_ms = lead_ms;
         for shard in self.shards.values_mut() {
@@ -71,8 +71,8 @@ impl Recovery {
         }
     }
 
-    /// The recovered shards, and an empty one for each name of settings or catalog that has none.
-    /// Virtual hosts that are in the folder and not in the settings stay.
+    /// Returns the recovered shards, and an empty one for each virtual host in the settings or the
+    /// catalog that has none. Stored virtual hosts that the settings do not list are kept.
     pub(crate) fn finish(&mut self, configured: &[Name]) -> Vec<Recovered> {
         let mut next = self.shards.keys().next_back().map_or(1, |last| last.0 + 1);
         let mut all: Vec<Recovered> = std::mem::take(&mut self.shards)

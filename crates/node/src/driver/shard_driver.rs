@@ -32,31 +32,31 @@ use crate::commit_log::{CommitMarks, ShardLog};
 use crate::meters::histogram::BYTES;
 use crate::meters::{Latencies, Meters};
 
-/// A virtual host's state and who waits for it.
+/// A virtual host's state behind its mutex, and the connections and tasks that use it.
 pub struct ShardDriver {
     pub id: ShardId,
     pub name: Name,
-    /// How far the journal is with it.
+    /// The shard's commit progress in the journal.
     pub marks: CommitMarks,
     state: TimedMutex<State>,
     is_deleted: AtomicBool,
-    /// Tells it from earlier and later drivers of the same shard.
+    /// Distinguishes this driver from earlier and later drivers of the same shard.
     serial: u64,
-    /// Links that hold output back until a commit.
+    /// Connections whose output waits for a commit.
     pub(crate) waiting: Mutex<Vec<Arc<Link>>>,
-    /// The shard's next deadline is earlier than its timer knows.
+    /// Notified when the shard's next deadline is earlier than the one its timer is set to.
     pub(crate) timer: Notify,
     pub(crate) latencies: Mutex<Latencies>,
     /// The mailboxes of in-process clients.
     pub(crate) clients: Mutex<Map<ConnectionId, mpsc::UnboundedSender<(u64, Output)>>>,
     pub(crate) bridges:
         Mutex<Map<ConnectionId, mpsc::UnboundedSender<(u64, menzil_core::SessionOutput)>>>,
-    /// What its MQTT clients sent.
+    /// Traffic received from MQTT clients.
     pub mqtt_received: Mutex<Traffic>,
-    /// What they were sent.
+    /// Traffic sent to MQTT clients.
     pub mqtt_sent: Mutex<Traffic>,
     pub(crate) subscriber_share: crate::subscriber_memory::ShardShare,
-    /// By how much its body cache is smaller than `body_cache_bytes`.
+    /// How far the shard's body cache limit is reduced below `body_cache_bytes`.
     pub(crate) cache_cut_bytes: AtomicU64,
 }
 
@@ -65,12 +65,12 @@ static NEXT_SERIAL: AtomicU64 = AtomicU64::new(0);
 struct State {
     shard: Shard,
     links: Map<ConnectionId, Arc<Link>>,
-    /// Links of connections that are not read while a `basic.get` waits for the journal.
+    /// Connections that are not read while a `basic.get` waits for the journal.
     parked: Vec<Arc<Link>>,
-    /// The deadline that the timer knows.
+    /// The deadline that the timer is set to.
     armed: u64,
     meters: Meters,
-    /// Takes the journal's place once the virtual host is deleted.
+    /// Replaces the journal once the virtual host is deleted.
     null_log: Option<crate::null_log::NullLog>,
 }
 
@@ -102,14 +102,14 @@ impl ShardDriver {
         }
     }
 
-    /// The time in which the shard decides. In a cluster it may differ from the node's.
+    /// The shard's current time. In a cluster it may differ from the node's.
     #[inline]
     pub fn now_ms(&self, node: &Node) -> u64 {
         let now_ms = node.clock.now_ms();
         (self.marks.leadership()).map_or(now_ms, |one| one.time_ms(now_ms))
     }
 
-    /// A time of this shard by the system's clock, in milliseconds since 1970.
+    /// Converts a shard time to system time, in milliseconds since 1970.
     pub fn by_calendar(&self, node: &Node, at_ms: u64) -> u64 {
         self.marks.leadership().map_or_else(
             || node.clock.by_calendar(at_ms),
@@ -117,18 +117,19 @@ impl ShardDriver {
         )
     }
 
-    /// After a commit: adds the links that waited for one.
+    /// Moves the connections that waited for a commit to `released`. Called after each commit.
     pub(crate) fn take_committed(&self, now: std::time::Instant, released: &mut Touched) {
         released.append(&mut self.waiting.lock());
         self.latencies.lock().committed(self.marks.committed(), now);
     }
 
-    /// Whether its virtual host is deleted, or led by another node. Its users must then let go.
+    /// Whether the virtual host is deleted or led by another node. Callers must then stop using
+    /// this driver.
     pub fn is_deleted(&self) -> bool {
         self.is_deleted.load(Ordering::Acquire)
     }
 
-    /// Takes the shard for some commands. Nothing may be awaited while the batch lives.
+    /// Locks the shard for a batch of commands. Do not await while the batch exists.
     pub fn batch<'a>(&'a self, node: &'a Node) -> Batch<'a> {
         node.pause.keep(&node.journal);
         let state = self.state.lock().into_yielding();
@@ -145,7 +146,7 @@ impl ShardDriver {
         }
     }
 
-    /// Holds the shard for a look, which is to be short, and lets whoever waits have it next.
+    /// Locks the shard for a short read, then passes the lock to a waiting thread.
     pub fn look<T>(&self, at: impl FnOnce(&Shard) -> T) -> T {
         let state = self.state.lock();
         let seen = at(&state.shard);
@@ -153,8 +154,8 @@ impl ShardDriver {
         seen
     }
 
-    /// What there is, in numbers, the queues by name. They are looked at some at a time, with
-    /// others between: what two queues say need not be of one moment.
+    /// Returns the virtual host's statistics, with the queues sorted by name. The lock is released
+    /// between groups of queues, so the result is not an atomic snapshot.
     pub fn numbers(&self) -> (Summary, Counters, Vec<QueueSummary>) {
         let (mut summary, counters) = {
             let shard = &self.state.lock().shard;
@@ -164,20 +165,20 @@ impl ShardDriver {
         let mut from = 0;
         loop {
             let state = self.state.lock();
-            let is_worth_more = (state.shard).summarize_queues(from, &mut summary, &mut queues);
+            let has_more = (state.shard).summarize_queues(from, &mut summary, &mut queues);
             state.unlock_fair();
-            if !is_worth_more {
+            if !has_more {
                 break;
             }
             from += QUEUES_COUNTED;
         }
         queues.sort_by(|a, b| a.name.cmp(&b.name));
-        // Deleted and declared again meanwhile.
+        // A queue appears twice if it was deleted and declared again meanwhile.
         queues.dedup_by(|a, b| a.name == b.name);
         (summary, counters, queues)
     }
 
-    /// As [`ShardDriver::numbers`], of MQTT sessions; with the number of retained topics.
+    /// As [`ShardDriver::numbers`] for MQTT sessions. Also returns the number of retained topics.
     pub(crate) fn census(&self) -> (Census, Counters, u64) {
         let (mut census, mut from) = (Census::default(), 0);
         loop {
@@ -190,7 +191,7 @@ impl ShardDriver {
         }
     }
 
-    /// One queue in numbers, if it is there.
+    /// The statistics of one queue, if it exists.
     pub fn numbers_of(&self, queue: &[u8]) -> Option<QueueSummary> {
         self.state.lock().shard.queue_summary(queue)
     }
@@ -200,12 +201,12 @@ impl ShardDriver {
         self.state.lock().shard.policies().cloned().collect()
     }
 
-    /// What an exchange or queue is set to.
+    /// The effective settings of an exchange or queue.
     pub fn effective(&self, object: &Object) -> Option<Effective> {
         self.state.lock().shard.effective(object)
     }
 
-    /// The exchanges that delay; see [`Shard::delays`].
+    /// Summaries of the delayed-message exchanges; see [`Shard::delays`].
     pub fn delays(&self) -> Vec<DelaySummary> {
         self.state.lock().shard.delays()
     }
@@ -221,15 +222,16 @@ impl ShardDriver {
         state.shard.list_delays(exchange, after, count)
     }
 
-    /// Its exchanges, queues and bindings as they are now. The copy shares names and tables, and
-    /// still holds the shard for some 100 ms where there are 100,000 bindings: a question costs
-    /// as much by itself when it looks for what nearly matches, and there may be many of them.
+    /// Returns a copy of the exchanges, queues and bindings. The copy shares names and tables, but
+    /// still locks the shard for about 100 ms with 100,000 bindings. One routing query that
+    /// searches for near matches costs as much, and the copy can serve many.
     pub fn topology(&self) -> Topology {
         self.state.lock().shard.topology().clone()
     }
 
-    /// The whole durable state, and what the journal knows of this moment. What can be copied
-    /// before it is, in turns between those of others. `None` once it is deleted.
+    /// Returns a snapshot of the durable state and the matching journal position, or `None` if the
+    /// virtual host is deleted. As much as possible is copied beforehand, releasing the lock
+    /// between steps.
     pub(crate) fn freeze(&self, node: &Node) -> Option<(Frozen, Freeze)> {
         self.freeze_with(node, || node.journal.freeze(self.id))
     }
@@ -249,9 +251,9 @@ impl ShardDriver {
         let mut draft = self.state.lock().shard.draft();
         loop {
             let mut state = self.state.lock();
-            let is_worth_more = state.shard.copy_queues(&mut draft);
+            let has_more = state.shard.copy_queues(&mut draft);
             state.unlock_fair();
-            if !is_worth_more {
+            if !has_more {
                 break;
             }
         }
@@ -264,26 +266,26 @@ impl ShardDriver {
         Some((frozen, mark()))
     }
 
-    /// About how many bytes a checkpoint of it takes.
+    /// Estimates the size of the shard's checkpoint in bytes.
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
         let mut bytes = self.state.lock().shard.checkpoint_bytes_of_topology();
         let mut from = 0;
-        while let Some(of_some) = self.state.lock().shard.checkpoint_bytes_of_queues(from) {
-            bytes += of_some;
+        while let Some(queue_bytes) = self.state.lock().shard.checkpoint_bytes_of_queues(from) {
+            bytes += queue_bytes;
             from += QUEUES_LOOKED_AT;
         }
         bytes
     }
 
-    /// Before a clean stop.
+    /// Prepares the shard for a clean shutdown.
     pub(crate) fn stop(&self, node: &Node) {
         let mut log = node.log.of(self.id, &self.marks);
         self.state.lock().shard.stop(&mut log);
     }
 }
 
-/// The shard, held for some commands. Dropping it lets the shard go; the links that were
-/// touched are flushed after that, by [`Node::flush`].
+/// A shard locked for a batch of commands. Dropping it unlocks the shard; the caller then flushes
+/// the connections that received output with [`Node::flush`].
 pub struct Batch<'a> {
     node: &'a Node,
     driver: &'a ShardDriver,
@@ -292,13 +294,13 @@ pub struct Batch<'a> {
     log: ShardLog<'a>,
     open: Open,
     visit: Option<observe::Visit<'a>>,
-    /// The connection that left in it.
+    /// The connection that was removed during this batch.
     left: Option<Arc<Link>>,
     /// Dropped last: the thread that gets the shard may need the journal, which `log` holds.
     state: YieldingGuard<'a, State>,
 }
 
-/// Links that were handed something and are to be flushed.
+/// Connections that have new output and must be flushed.
 pub type Touched = Vec<Arc<Link>>;
 
 impl Batch<'_> {
@@ -317,7 +319,7 @@ impl Batch<'_> {
         }
     }
 
-    /// Gives back what the link has sent since the last time.
+    /// Returns credit to the shard for the deliveries that the connection has sent.
     pub fn give_back(&mut self, link: &Link, touched: &mut Touched) {
         let bytes = link.take_drained(1);
         if bytes > 0 {
@@ -326,14 +328,14 @@ impl Batch<'_> {
         }
     }
 
-    /// Decides one command and hands out its effects.
+    /// Executes one command and dispatches its effects.
     pub fn execute(&mut self, command: Command, touched: &mut Touched) {
         self.count(&command);
         let (shard, mut outlet, log) = self.parts(touched);
         shard.execute(outlet.now_ms, command, log, &mut outlet);
     }
 
-    /// As [`Batch::execute`], for a message that lies in the read buffer.
+    /// As [`Batch::execute`], for a publish that borrows from the read buffer.
     pub fn publish(
         &mut self,
         channel: ChannelKey,
@@ -363,7 +365,7 @@ impl Batch<'_> {
         sizes.observe(&BYTES, transfer.publish.body_bytes(), 1);
     }
 
-    /// As [`Batch::execute`], for a message of a topic that lies in the read buffer.
+    /// As [`Batch::execute`], for a topic publish that borrows from the read buffer.
     pub fn publish_topic(
         &mut self,
         connection: ConnectionId,
@@ -461,7 +463,7 @@ impl Batch<'_> {
         self.state.shard.foresee(keys);
     }
 
-    /// As [`Batch::execute`] of acknowledgements.
+    /// As [`Batch::execute`], for several acknowledgements.
     pub fn acknowledge(
         &mut self,
         channel: ChannelKey,
@@ -472,16 +474,16 @@ impl Batch<'_> {
         shard.acknowledge_each(outlet.now_ms, channel, delivery_tags, log, &mut outlet);
     }
 
-    /// Does what is due.
+    /// Runs the shard's timed work that is due, such as message expiry.
     pub fn expire(&mut self, touched: &mut Touched) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.expire(outlet.now_ms, log, &mut outlet);
         drop(outlet);
-        // The timer that called sleeps until this one.
+        // The calling timer sleeps until this deadline.
         self.state.armed = self.deadline();
     }
 
-    /// Delayed messages that found no queue since the last time.
+    /// Takes the delayed messages that reached no queue since the last call.
     pub(crate) fn take_strays(&mut self) -> Vec<menzil_core::Stray> {
         self.state.shard.take_strays()
     }
@@ -511,8 +513,8 @@ impl Batch<'_> {
         }
     }
 
-    /// The sending side of a connection, held until the batch ends as those of the others that
-    /// it has something for: who works in a batch must not take it otherwise.
+    /// Locks a connection's outbound until the batch ends. During a batch, outbounds must be locked
+    /// only through this method.
     pub fn outbound(
         &mut self,
         link: &Arc<Link>,
@@ -521,12 +523,12 @@ impl Batch<'_> {
         self.open.outbound(link, touched)
     }
 
-    /// Entries lost so far because their record could not be read.
+    /// The number of entries lost so far because their record could not be read.
     pub(crate) fn damaged(&self) -> u64 {
         self.state.shard.counters().damaged
     }
 
-    /// When something is due, `u64::MAX` for never.
+    /// The time of the shard's next timed work, or `u64::MAX` if there is none.
     pub(crate) fn deadline(&self) -> u64 {
         self.state.shard.deadline().unwrap_or(u64::MAX)
     }

@@ -19,12 +19,12 @@ use super::shard_driver::ShardDriver;
 use crate::catalog::VirtualHost;
 use crate::meters::Totals;
 
-/// By name. Readers take the list as it is, and hold nobody up who changes it; that is done in the
-/// catalog's turn.
+/// The shards, sorted by name. Readers take a snapshot of the list and never block a writer.
+/// Writers hold the lock for catalog changes.
 pub struct Shards {
     all: RwLock<Arc<Vec<Arc<ShardDriver>>>>,
-    /// They still need checkpoints to set their segments free. New virtual hosts take them over, so
-    /// there are never more shards than there once were virtual hosts.
+    /// Shards of deleted virtual hosts. They still need checkpoints to free their segments, and new
+    /// virtual hosts reuse them.
     vacant: Mutex<BTreeSet<ShardId>>,
     /// Counters of deleted virtual hosts. Locked before any shard, and held while totals are read
     /// or a virtual host is emptied, so that each is counted exactly once.
@@ -59,7 +59,7 @@ impl Shards {
         all.get(place.ok()?).cloned()
     }
 
-    /// Those of this moment, in the order of their names.
+    /// A snapshot of all shards, sorted by name.
     pub fn all(&self) -> impl Iterator<Item = Arc<ShardDriver>> + use<> {
         let all = Arc::clone(&self.all.read());
         (0..all.len()).filter_map(move |place| all.get(place).cloned())
@@ -77,7 +77,8 @@ impl Shards {
         sum
     }
 
-    /// Of one that the catalog has on disk: if its own first facts are lost, the start makes it.
+    /// Creates the shard of a virtual host that is already durable in the catalog. If the shard's
+    /// first facts are lost, startup creates it again.
     pub(crate) fn add(&self, node: &Node, name: &Name, described: &VirtualHost) {
         let next = || ShardId(self.all().map(|one| one.id.0).max().unwrap_or(0) + 1);
         let id = self.vacant.lock().pop_first().unwrap_or_else(next);
@@ -105,7 +106,7 @@ impl Shards {
         self.groups.read().get(&group).cloned()
     }
 
-    /// Deletes a virtual host of a single node. Returns once that is on disk. Not for tasks.
+    /// Deletes a virtual host of a single node. Blocks the thread until the deletion is on disk.
     pub(crate) fn delete(&self, node: &Node, driver: &ShardDriver) {
         let was = self.vacate(node, driver);
         node.log.sync_journal(driver.id);
@@ -148,7 +149,7 @@ impl Shards {
         driver.waiting.lock().clear();
     }
 
-    /// The moment for a checkpoint of each vacant shard.
+    /// Returns the journal position for a checkpoint of each vacant shard.
     pub(super) fn freeze_vacant(&self, node: &Node) -> Vec<Freeze> {
         self.vacant
             .lock()

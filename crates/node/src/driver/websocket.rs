@@ -7,21 +7,21 @@ use std::io::IoSlice;
 use menzil_base::websocket::{BINARY, CLOSE, PONG, Saying};
 use menzil_core::Sending;
 
-/// What is on its way into the socket.
+/// WebSocket output that waits to be written to the socket.
 #[derive(Debug, Default)]
 pub(super) struct Frames {
     /// The response of the handshake, or whole frames.
     bytes: Vec<u8>,
-    /// How much of it is gone.
+    /// How many of `bytes` have been sent.
     sent: usize,
-    /// The last ping that is not answered; those before it need no answer (RFC 6455 §5.5.3).
+    /// The payload of the latest unanswered ping. Earlier pings need no pong (RFC 6455 §5.5.3).
     pong: Option<Vec<u8>>,
     close: Option<u16>,
     is_closed: bool,
 }
 
 impl Frames {
-    /// Says something, control frames between those of the protocol and a close behind them.
+    /// Queues a handshake response or a control frame.
     pub(super) fn say(&mut self, saying: Saying) {
         match saying {
             Saying::Response(response) => self.bytes.extend_from_slice(&response),
@@ -36,7 +36,7 @@ impl Frames {
         }
     }
 
-    /// Bytes beside those of the protocol that wait.
+    /// Bytes that wait here, excluding protocol output that is not framed yet.
     pub(super) fn pending_bytes(&self) -> usize {
         let rest = self.bytes.len() - self.sent;
         if self.is_closed {
@@ -46,18 +46,18 @@ impl Frames {
         rest + pong + self.close.map_or(0, |_| 4)
     }
 
-    /// What to send next.
+    /// The next bytes to send.
     pub(super) fn transmit(&self) -> &[u8] {
         self.bytes.get(self.sent..).unwrap_or_default()
     }
 
-    /// That many bytes were sent.
+    /// Marks `count` bytes as sent.
     pub(super) fn advance(&mut self, count: usize) {
         self.sent = (self.sent + count).min(self.bytes.len());
     }
 
-    /// Makes the next frames if those before are gone: of control frames, and of what waits of the
-    /// protocol, which is taken out. Returns the credit of that.
+    /// Once the previous frames are sent, builds the next ones from pending control frames and from
+    /// `sending`. Returns the delivery credit of the bytes taken from `sending`.
     pub(super) fn fill(&mut self, sending: &mut Sending) -> u64 {
         if self.sent < self.bytes.len() || self.is_closed {
             return 0;
@@ -94,7 +94,7 @@ impl Frames {
         credit
     }
 
-    /// An idle connection keeps no buffer.
+    /// Frees the buffer if everything has been sent.
     pub(super) fn shrink(&mut self) {
         if self.sent == self.bytes.len() {
             self.bytes = Vec::new();
@@ -124,7 +124,7 @@ fn header(opcode: u8, length: usize, out: &mut Vec<u8>) {
 }
 
 const FINAL: u8 = 0x80;
-/// Clients have limits on messages, some of them 1 MiB.
+/// Clients limit the size of WebSocket messages, some to 1 MiB.
 const FRAME_BYTES_MAX: usize = 64 << 10;
 
 #[cfg(test)]
@@ -140,7 +140,7 @@ mod tests {
         sending
     }
 
-    /// Everything that leaves, a few bytes at a time.
+    /// Returns all output, read in small pieces.
     fn drain(frames: &mut Frames, sending: &mut Sending) -> Vec<u8> {
         let mut out = Vec::new();
         loop {
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_leave_in_frames_with_pongs_between_and_the_close_behind() {
+    fn pong_precedes_data_and_close_is_last() {
         let mut frames = Frames::default();
         frames.say(Saying::Response(b"HTTP".to_vec()));
         let mut waits = sending(&[7; 200]);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn much_leaves_in_frames_that_clients_take() {
+    fn large_output_is_split_into_frames() {
         let bytes = vec![1; FRAME_BYTES_MAX + 3];
         let out = drain(&mut Frames::default(), &mut sending(&bytes));
         assert_eq!(out[..10], [0x82, 127, 0, 0, 0, 0, 0, 1, 0, 0]);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_all_that_is_sent() {
+    fn nothing_is_sent_after_a_refused_handshake() {
         let mut frames = Frames::default();
         frames.say(Saying::Refusal(b"no".to_vec()));
         frames.say(Saying::Close(1000));

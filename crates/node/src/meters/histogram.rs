@@ -1,12 +1,12 @@
 //! A histogram with fixed buckets. The counts are plain integers, protected by their owner's lock.
 
-/// The upper bounds of a histogram's places, and how many of its unit make the base unit.
+/// The upper bounds of a histogram's buckets, and how many of its units make the base unit.
 pub struct Scale {
     pub bounds: &'static [u64],
     pub per_unit: u64,
 }
 
-/// RabbitMQ's for messages.
+/// RabbitMQ's buckets for message sizes.
 pub const BYTES: Scale = Scale {
     bounds: &[
         100,
@@ -28,10 +28,10 @@ pub const MICROSECONDS: Scale = Scale {
     per_unit: 1_000_000,
 };
 
-/// See the module.
+/// Counts of observed values by bucket.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Histogram {
-    /// One more than the longest scale has bounds.
+    /// One count for each bound of the longest scale, and one for larger values.
     pub counts: [u64; 12],
     pub sum: u64,
 }

@@ -7,7 +7,7 @@ use menzil_core::Shard;
 
 use crate::driver::Node;
 
-/// Adjusts the limits to the current watermark. Not for tasks.
+/// Adjusts the cache limits to the current watermark. Blocks the thread.
 pub(crate) fn adjust(node: &Node) {
     let pool_bytes = node.alarms.reading().memory_limit / 3;
     // A watermark of 0 only blocks publishers.
@@ -19,7 +19,7 @@ pub(crate) fn adjust(node: &Node) {
     if users.saturating_mul(full_bytes) > pool_bytes {
         let shards = node.shards.all();
         let using = shards.filter(|shard| shard.look(Shard::content_bytes) > 0);
-        // A power of two changes rarely.
+        // Round to a power of two, so that the limit changes rarely.
         users = (using.count() as u64).next_power_of_two();
     }
     let cut_bytes = full_bytes.saturating_sub(pool_bytes / users.max(1));

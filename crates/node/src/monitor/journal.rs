@@ -10,12 +10,12 @@ use super::set;
 use crate::alarms::Alarm;
 use crate::driver::Node;
 
-/// Tells publishers when the disk fills up and when it has room again.
+/// Checks the journal's space and progress until the server stops, and resumes paused publishers.
 pub(crate) async fn watch(node: Arc<Node>) {
     let mut stall = Stall::default();
     loop {
-        // Segments are prepared between commits too, and publishers wait for them: the journal
-        // tells of each.
+        // Publishers also wait for new segments, which may become ready between commits, so check
+        // periodically.
         tokio::select! {
             () = tokio::time::sleep(LOOK_EVERY) => {}
             () = node.publisher_waits.notified() => {}
@@ -35,7 +35,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
     }
 }
 
-/// What the journal had committed when that was last seen to change.
+/// The journal's count of commits, and when it last made progress.
 #[derive(Default)]
 struct Stall {
     batches: u64,
@@ -43,7 +43,7 @@ struct Stall {
 }
 
 impl Stall {
-    /// True where something has waited for the disk, and nothing was committed, for so long.
+    /// Whether data has waited for the disk for [`STALLED_MS`] without any commit.
     fn looks_stalled(&mut self, node: &Node) -> bool {
         let batches = node.journal.counters().batches;
         let now_ms = node.clock.uptime_ms();

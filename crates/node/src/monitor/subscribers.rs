@@ -5,14 +5,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use crate::driver::Node;
 use crate::subscriber_memory::CREDIT_BYTES_MIN;
 
-/// Adjusts the limits to the last reading of memory. Not for tasks.
+/// Adjusts the limits to the last memory reading. Blocks the thread.
 pub(crate) fn adjust(node: &Node) {
     let (memory, reading) = (&node.subscriber_memory, node.alarms.reading());
     let watermark = reading.memory_limit;
     if watermark == 0 {
         return;
     }
-    // Publishers are slowed at 80 % of the watermark, so the pool ends at 70 %.
+    // Publishers are throttled at 80 % of the watermark, so the pool ends at 70 %.
     let other_bytes = (reading.memory_used).saturating_sub(memory.queued_bytes.load(Relaxed));
     let free_bytes = (watermark / 10 * 7).saturating_sub(other_bytes);
     let pool_bytes = free_bytes.min(watermark / 5 * 2).max(watermark / 25).max(1);
@@ -47,7 +47,7 @@ fn divide_credit(node: &Node, applies: impl FnOnce(u64, u64) -> bool) {
     }
     *applied = cut_bytes;
     if cut_bytes > 0 && !memory.has_reduced_credit.swap(true, Relaxed) {
-        // They return the credit that was too little for the previous step.
+        // Connections must return credit that was below the previous, larger threshold.
         node.wake_connections();
     }
     for shard in node.shards.all() {

@@ -25,7 +25,7 @@ fn check(marks: &mut Watermarks, node: &Node) {
     let memory_limit = marks.memory.bytes(marks.memory_total);
     let disk_free_limit = marks.disk.bytes(marks.memory_total);
     let memory_tight = memory_limit / 5 * 4;
-    // Space goes a segment at a time.
+    // Disk space is allocated a segment at a time.
     let disk_tight = disk_free_limit
         .saturating_add(node.settings.segment_bytes.0)
         .saturating_mul(2);
@@ -42,9 +42,9 @@ fn check(marks: &mut Watermarks, node: &Node) {
         disk_free_limit,
     };
 
-    let is_over = |limit, stands| memory_used > limit - margin(limit, stands);
-    let is_under = |limit: u64, stands| {
-        free.is_some_and(|free| free < limit.saturating_add(margin(limit, stands)))
+    let is_over = |limit, is_raised| memory_used > limit - margin(limit, is_raised);
+    let is_under = |limit: u64, is_raised| {
+        free.is_some_and(|free| free < limit.saturating_add(margin(limit, is_raised)))
     };
     let of_memory = is_over(memory_limit, alarms.is_raised(Alarm::Memory));
     let of_disk = is_under(disk_free_limit, alarms.is_raised(Alarm::DiskLow));
@@ -78,17 +78,17 @@ fn check(marks: &mut Watermarks, node: &Node) {
     );
 }
 
-/// What stands ends a little way from where it began, so that it does not flutter.
-fn margin(limit: u64, stands: bool) -> u64 {
-    if stands { limit / 50 } else { 0 }
+/// The hysteresis of an alarm: once raised, it clears only 2 % away from its limit.
+fn margin(limit: u64, is_raised: bool) -> u64 {
+    if is_raised { limit / 50 } else { 0 }
 }
 
-/// Looks now. Not for tasks.
+/// Checks the watermarks now. Blocks the thread.
 pub(crate) fn look(node: &Node) {
     check(&mut node.alarms.watermarks.lock(), node);
 }
 
-/// Moves watermarks until the server stops; they hold when this returns. Not for tasks.
+/// Changes the watermarks until the server stops. They are in effect on return. Blocks the thread.
 pub fn change(node: &Node, memory: Option<Watermark>, disk: Option<Watermark>) {
     let mut marks = node.alarms.watermarks.lock();
     marks.memory = memory.unwrap_or(marks.memory);
@@ -104,7 +104,7 @@ pub fn change(node: &Node, memory: Option<Watermark>, disk: Option<Watermark>) {
     adjust(node);
 }
 
-/// As it was set. Not for tasks.
+/// The memory watermark as configured. Blocks the thread.
 pub fn of_memory(node: &Node) -> Watermark {
     node.alarms.watermarks.lock().memory
 }

@@ -84,7 +84,7 @@ fn leave_alarm(claim: &Claim, view: &View, nodes: &[NodeId]) -> Option<(GroupId,
     (view.alarmed.contains(&claim.leader)).then_some((claim.group, *to))
 }
 
-/// Returns whether any has moved.
+/// Plans a rebalance of voters in the catalog. Returns whether any replica moves.
 fn move_replicas(catalog: &mut Catalog, nodes: &[NodeId]) -> bool {
     let groups = catalog.groups.iter();
     let (keys, mut groups): (Vec<_>, Vec<_>) =

@@ -31,9 +31,9 @@ pub struct Plan {
     replica: Replica,
     /// The name of the node that has the replica.
     pub node: String,
-    /// When the replica received its last change, by the calendar.
+    /// When the replica received its last change, in system time.
     pub last_change_ms: u64,
-    /// The nodes that it removes from the cluster.
+    /// The nodes that the recovery removes from the cluster.
     pub lost_nodes: Vec<String>,
     /// The other virtual hosts without a leader, which those nodes can then no longer bring back.
     pub other_groups: Option<String>,

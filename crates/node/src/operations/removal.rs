@@ -23,7 +23,7 @@ pub struct Begun {
 }
 
 pub enum Progress {
-    /// With the groups that still have the node, or have no leader.
+    /// The node is still leaving. The text lists the groups that still have it, or have no leader.
     Leaving(Option<String>),
     Removed,
 }
@@ -70,7 +70,8 @@ pub fn begin(
     Ok(begun)
 }
 
-/// A replaced node can have the name of its successor, and is then the one that is meant.
+/// Finds a member by name. If a replaced node and its successor share the name, returns the
+/// replaced one.
 fn find<'a>(catalog: &'a Catalog, name: &str) -> Result<&'a Member, String> {
     let members = catalog.members_by_rank();
     let named = members.iter().filter(|member| member.peer.name == name);

@@ -72,7 +72,7 @@ pub(super) fn pending_cost(bytes: u32) -> u64 {
 /// The open file. The writer creates it when it writes the first record.
 pub(super) type Handle = Arc<OnceLock<File>>;
 
-/// See the module.
+/// One paging file, with the reference counts of its blocks.
 #[derive(Debug)]
 pub(super) struct PagingFile {
     pub(super) owner: u64,
@@ -82,7 +82,7 @@ pub(super) struct PagingFile {
     used_blocks: u64,
     /// Free space that is not given back yet.
     holes: Vec<Range<u64>>,
-    /// By offset.
+    /// Messages that are not written yet, in offset order.
     pending: VecDeque<(Address, Arc<Message>)>,
     pending_bytes: u64,
 }
@@ -179,8 +179,8 @@ impl PagingFile {
         self.pending.get(at.ok()?).map(|(_, message)| message)
     }
 
-    /// The next records to write, about `bytes_max` of them, and how many pending ones they stand
-    /// for: those that nobody needs any more are left out.
+    /// The next records to write, about `bytes_max` in size, and the number of pending records that
+    /// they cover. Records that are no longer referenced are skipped.
     pub(super) fn next_write(&self, bytes_max: u64) -> (Vec<(Address, Arc<Message>)>, usize) {
         let (mut records, mut count, mut bytes) = (Vec::new(), 0, 0);
         for (address, message) in &self.pending {
@@ -196,7 +196,7 @@ impl PagingFile {
         (records, count)
     }
 
-    /// The first `count` pending records are done with. Returns the memory that this frees.
+    /// Removes the first `count` pending records. Returns the memory that this frees.
     pub(super) fn written(&mut self, count: usize) -> u64 {
         let done = self.pending.drain(..count);
         let bytes = done.map(|(address, _)| pending_cost(address.bytes)).sum();

@@ -23,7 +23,7 @@ pub(crate) fn shared_bytes(origin: Origin) -> Option<u64> {
     (origin.part >= SHARED_BYTES_LEAST).then_some(origin.part.into())
 }
 
-/// A record to read, and its place among the results.
+/// A record to read, and its index in the results.
 struct Unread {
     at: usize,
     address: Address,
@@ -31,8 +31,9 @@ struct Unread {
 }
 
 impl Pager {
-    /// Reads messages, into the memory of `spare` ones where they fit. A large record is read
-    /// through `share`, which gets the index of its origin and may have it already. Not for tasks.
+    /// Reads messages, reusing the buffers of `spare` where they fit. A large record is read
+    /// through `share`, which gets the index of its origin and may have it cached. Blocks the
+    /// thread.
     pub(crate) fn read(
         &self,
         origins: &[Origin],

@@ -85,7 +85,7 @@ fn checksum(bytes: &[u8]) -> u32 {
     !crc_fast::crc32_iscsi(bytes)
 }
 
-/// [`bytes_of`] has shown that it fits.
+/// Converts a length that [`bytes_of`] has already checked to fit.
 fn length_of(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 
 use crate::pager::Pager;
 
-/// See the module.
+/// The file that holds paged-out index pages.
 #[derive(Debug)]
 pub(crate) struct ScratchFile {
     folder: PathBuf,
@@ -32,11 +32,11 @@ pub(crate) struct ScratchFile {
     pager: Option<Arc<Pager>>,
 }
 
-/// Which places are free.
+/// The free slots in the file.
 #[derive(Debug, Default)]
 struct Space {
     end: u64,
-    /// By size: 256 bytes, twice that, and so on.
+    /// Free slots by size class: 256 bytes, 512 bytes, and so on.
     free: Vec<Vec<u64>>,
 }
 
@@ -65,7 +65,7 @@ impl Space {
     }
 }
 
-/// What a page of that many bytes takes.
+/// The size of the slot for a page of `bytes` bytes.
 fn place_bytes(bytes: u64) -> u64 {
     (bytes + CHECK_BYTES as u64)
         .next_power_of_two()
@@ -83,7 +83,7 @@ fn check_of(place: u64, page: &[u8]) -> [u8; CHECK_BYTES] {
     hasher.finish().to_be_bytes()
 }
 
-/// Creates a file in the folder's file system that has no name and disappears when it is closed.
+/// Creates an unnamed file in the directory's file system, which disappears when it is closed.
 pub(crate) fn nameless_file(folder: &Path) -> std::io::Result<File> {
     static CREATED: AtomicU64 = AtomicU64::new(0);
     let mut options = OpenOptions::new();
@@ -177,7 +177,7 @@ impl Scratch for ScratchFile {
     fn announce(&self, place: u64, bytes: u64) {
         let length = std::num::NonZeroU64::new(place_bytes(bytes));
         if let (Some(file), Some(length)) = (self.file(), length) {
-            // Only a hint: what comes of it shows when the page is read.
+            // This is only a hint: any error shows when the page is read.
             let advice = rustix::fs::Advice::WillNeed;
             let _hint = rustix::fs::fadvise(file, place, Some(length), advice);
         }
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_come_back_and_places_are_used_again() {
+    fn pages_are_read_back_and_slots_are_reused() {
         let folder = tempfile::tempdir().unwrap();
         let scratch = ScratchFile::new(folder.path().to_owned());
         let mut kept = Vec::new();
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_folder_pages_stay_in_memory() {
+    fn without_a_directory_pages_stay_in_memory() {
         let scratch = ScratchFile::new(PathBuf::from("/nowhere/at/all"));
         assert_eq!(scratch.store(page(1, 1).as_bytes()), None);
     }

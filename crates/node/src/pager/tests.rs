@@ -58,7 +58,7 @@ fn messages_are_the_same_before_and_after_they_are_written() {
 }
 
 #[test]
-fn space_comes_back_with_the_last_reference() {
+fn space_is_freed_with_the_last_reference() {
     let folder = tempfile::tempdir().unwrap();
     let pager = Pager::new(folder.path().to_owned(), u64::MAX / 2);
     let shard = pager.for_shard().unwrap();

@@ -17,7 +17,7 @@ use super::file::{Address, Handle};
 use super::{Pager, WRITE_AT_BYTES, record};
 use crate::pager::scratch::nameless_file;
 
-/// Bytes of one write, about.
+/// The approximate size of one write.
 const WRITE_BYTES: usize = 512 << 10;
 
 /// How long a few messages wait for more. Those consumed meanwhile are often not written at all.

@@ -22,10 +22,10 @@ use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
-/// The size at which a frame is sent without waiting for the turn's other messages.
+/// The size at which a frame is sent without waiting for the engine's remaining messages.
 const FRAME_BYTES: usize = 1 << 20;
 
-/// The other threads. They end when this is dropped, so a failed send means nothing.
+/// Channels to the worker threads. They end when this is dropped, so a failed send can be ignored.
 pub(super) struct Workers {
     pub(super) commits: Sender<Arc<ShardDriver>>,
     pub(super) changes: Sender<Change>,
@@ -74,14 +74,15 @@ fn resources(node: &Node) -> Resources {
         has_room: node.alarms.has_disk_room(),
         has_memory_alarm: node.alarms.is_raised(Alarm::Memory),
         spare_bytes: match reading.disk_free {
-            // The system does not tell.
+            // The system does not report free space.
             0 => u64::MAX,
             free => free.saturating_sub(reserved),
         },
     }
 }
 
-/// The leadership thread confirms it, behind the changes that it has yet to put in force.
+/// Records that the catalog is current. This goes through the leadership thread, after the changes
+/// that it has yet to apply.
 fn note_current_catalog(node: &Node, cluster: &Cluster, workers: &Workers) {
     let (noted_ms, now_ms) = (&cluster.catalog_asked_ms, node.clock.uptime_ms());
     if now_ms >= noted_ms.load(Ordering::Relaxed) {

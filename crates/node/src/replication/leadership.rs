@@ -1,5 +1,4 @@
-//! Starts and drops the shards that this node leads, and puts committed changes of the catalog in
-//! force.
+//! Starts and drops the shards that this node leads, and applies committed changes of the catalog.
 //!
 //! Invariant: one thread does both, so a shard gets every change of the catalog, either when it
 //! starts or afterwards. A shard starts only while the catalog is current.
@@ -31,12 +30,13 @@ pub(super) enum Change {
         is_whole: bool,
         through: u64,
     },
-    /// At that uptime.
+    /// The catalog was current at this uptime, in milliseconds.
     CatalogIsCurrent(u64),
 }
 
 pub(super) fn run(node: &Node, cluster: &Cluster, changes: Receiver<Change>) {
-    // Groups that were won before the catalog here was current and named their virtual hosts.
+    // Groups that this node leads, but whose virtual hosts its catalog does not list or is not
+    // current for yet.
     let mut unnamed: BTreeMap<GroupId, (Arc<Leadership>, Box<Shard>)> = BTreeMap::new();
     for change in changes {
         match change {

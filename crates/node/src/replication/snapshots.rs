@@ -50,7 +50,7 @@ pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: Nod
     });
 }
 
-/// Returns its size.
+/// Sends a snapshot, and returns its size.
 async fn send(
     node: &Arc<Node>,
     cluster: &Cluster,

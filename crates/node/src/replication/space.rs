@@ -19,9 +19,9 @@ const SERVICE: &str = "replica-space";
 #[derive(Serialize, Deserialize)]
 struct Room {
     free: u64,
-    /// What must be free for its disk alarms to clear.
+    /// The free space needed for the follower's disk alarms to clear.
     reserved: u64,
-    /// What its replica of the group takes.
+    /// The space that the follower's replica of the group uses.
     held: u64,
     segment: u64,
 }

@@ -16,8 +16,8 @@ pub fn identity(node: &Node, name: Name) -> Identity {
     access::anonymous(&node.users, name, has_user)
 }
 
-/// That anonymous client with the user name that it gave. `None` if a session record has no room
-/// for both names.
+/// Adds the unverified user name that an anonymous client gave. `None` if a session record has no
+/// room for both names.
 pub fn unverified(node: &Node, mut identity: Identity, given: &[u8]) -> Option<Identity> {
     identity.unverified_name = Some(Name::cut(given));
     let stored = SessionOwner::decode(&owner_of(node, &identity).encode());

@@ -5,12 +5,12 @@ use menzil_model::Name;
 
 use crate::access::{Guard, Right, Subject};
 
-/// Of a client that may not do everything.
+/// The permission checks of an MQTT client that lacks full access.
 pub struct Permissions {
     pub guard: Box<Guard>,
     exchange: Name,
     translation: Translation,
-    /// The queues that RabbitMQ would make for its subscriptions.
+    /// The queues that RabbitMQ would create for the client's subscriptions.
     queues: [Vec<u8>; 2],
     key: Vec<u8>,
 }
@@ -32,7 +32,8 @@ impl Permissions {
         }
     }
 
-    /// Whether it may write that topic, or read that filter; `None` until the guard has looked it up.
+    /// Whether the client may write to a topic or read a filter; `None` until the backend has been
+    /// asked.
     pub fn may(&mut self, right: Right, mut text: &[u8]) -> Option<bool> {
         if right == Right::Read {
             text = plain_filter(text);
@@ -55,7 +56,7 @@ impl Permissions {
         )
     }
 
-    /// Which permission a subscription or a publish lacks that was denied.
+    /// Describes the permission that a denied subscription or publish lacks.
     pub fn lacking(&mut self, right: Right) -> String {
         if right == Right::Read && self.may_have_queue() != Some(true) {
             return "configure, write and read on the queue mqtt-subscription-CLIENTIDqos1"
@@ -69,7 +70,7 @@ impl Permissions {
         }
     }
 
-    /// Whether it may have what waits in its session.
+    /// Whether the client may receive the messages queued in its session.
     pub async fn may_consume(&mut self) -> bool {
         for queue in &self.queues {
             let subject = Subject::Queue(queue, Right::Read);
@@ -83,7 +84,7 @@ impl Permissions {
         false
     }
 
-    /// A session is one queue here, so either name will do.
+    /// A session is one queue here, so permission on either name is enough.
     fn may_have_queue(&mut self) -> Option<bool> {
         for queue in &self.queues {
             let mut may = |right| self.guard.may(Subject::Queue(queue, right));

@@ -43,8 +43,8 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
         let Some(shard) = node.shards.get(vhost.as_bytes()) else {
             continue;
         };
-        let is_meant = |stored: &Name| users.contains(SessionOwner::decode(stored).name());
-        let has_any = shard.change_sessions(node, is_meant, |client, batch, touched| {
+        let is_selected = |stored: &Name| users.contains(SessionOwner::decode(stored).name());
+        let has_any = shard.change_sessions(node, is_selected, |client, batch, touched| {
             if client.connection.is_none() || has_internal_rights(node, client) {
                 apply_permissions(node, (&vhost, client), batch, touched);
             }
@@ -66,8 +66,8 @@ pub fn after_reload(node: &Node, rules: Option<&TopicRules>) {
     }
 }
 
-/// Catches up with what changed while this node did not lead the virtual host. Its clients come
-/// later, so what they are told follows this in the log.
+/// Applies the changes made while this node did not lead the virtual host. Clients connect
+/// afterwards, so their replies follow these changes in the log.
 pub(crate) fn after_promotion(node: &Node, shard: &ShardDriver) {
     end_sessions_of_deleted(node, shard, &node.catalog.read());
     let rules = node.topic_rules.lock().clone();

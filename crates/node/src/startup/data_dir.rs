@@ -92,8 +92,8 @@ fn journal_options(settings: &Settings) -> Options {
     Options {
         segment_bytes: settings.segment_bytes.0,
         record_bytes_max: RECORD_BYTES_MAX,
-        // Publishers wait unread past `journal_pending_bytes_max`; what was read is never
-        // refused for it.
+        // Publishers are paused above `journal_pending_bytes_max`, so the journal never refuses
+        // input that was already read.
         pending_bytes_max: u64::MAX,
         checkpoint_reserve_bytes: (settings.segment_bytes.0 / 8).min(1 << 20),
         log_reserve_bytes: (settings.segment_bytes.0 / 8).min(8 << 20),
@@ -157,8 +157,8 @@ fn owner_advice(data_dir: &Path, error: &io::Error) -> Option<String> {
     ))
 }
 
-/// Something in a folder without a journal that Menzil would not have put there: the folder is
-/// somebody else's.
+/// Finds a file that Menzil did not create in a directory without a journal, which shows that the
+/// directory belongs to something else.
 fn foreign_file(path: &Path) -> Option<String> {
     let mut foreign = None;
     for entry in std::fs::read_dir(path).ok()?.flatten() {
@@ -188,7 +188,7 @@ pub fn format_advice(data_dir: &Path, error: &OpenError) -> Option<String> {
     ))
 }
 
-/// Once, at the start; whose folder it is decides.
+/// Warns at startup if other users can access the data directory. Its mode is left to its owner.
 fn warn_about_folder(path: &Path) {
     let Ok(metadata) = std::fs::metadata(path) else {
         return;

@@ -18,7 +18,7 @@ use crate::pager::scratch::ScratchFile;
 use crate::sessions::session_settings;
 use crate::{events, ingest_rules};
 
-/// Completes the recovered shards and says what was recovered.
+/// Starts the recovered shards and logs what was recovered.
 pub(super) fn start_shards(
     rule_checker: &ingest_rules::Checker<'_>,
     clock: &Clock,

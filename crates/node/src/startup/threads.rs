@@ -10,7 +10,7 @@ use menzil_base::fatal::stop_node;
 use crate::driver::checkpointer::{self, Call};
 use crate::driver::{Node, commit_loop, fetcher};
 
-/// They run until [`Threads::stop`].
+/// The storage threads, which run until [`Threads::stop`].
 pub struct Threads {
     commit: thread::JoinHandle<()>,
     fetchers: Vec<thread::JoinHandle<()>>,
@@ -49,7 +49,7 @@ impl Threads {
         })
     }
 
-    /// In order: no more reads, a last checkpoint, then the journal is closed.
+    /// Stops the readers, writes a last checkpoint, and closes the journal, in that order.
     pub fn stop(self, node: &Node) {
         node.journal.limit_waiting(STOP_TRIES);
         node.fetches.close();
@@ -58,7 +58,7 @@ impl Threads {
         }
         node.pager.stop();
         join(self.pager);
-        // One that is gone has stopped the node.
+        // If the checkpointer is gone, it has already stopped the node.
         let _ = self.stop_checkpointer.send(Call::Stop);
         join(self.checkpointer);
         for shard in node.shards.all() {
@@ -74,7 +74,7 @@ impl Threads {
     }
 }
 
-/// A node without one of its threads would wait for it for ever.
+/// Stops the node if a storage thread panics, since the node would wait for that thread forever.
 struct StopsWithoutIt;
 
 impl Drop for StopsWithoutIt {
@@ -85,7 +85,7 @@ impl Drop for StopsWithoutIt {
     }
 }
 
-/// A thread of ours that panicked has said so itself.
+/// Joins a thread. A panic is ignored, because the thread has already logged it.
 fn join(thread: thread::JoinHandle<()>) {
     let _ = thread.join();
 }

@@ -11,7 +11,7 @@ use menzil_model::Name;
 use crate::driver::Node;
 use crate::driver::shard_driver::Touched;
 
-/// Empties the mailbox until the server stops.
+/// Publishes queued events and traces until the server stops.
 pub(super) async fn announce_loop(node: Arc<Node>) {
     let mut relay = relay::Relay::start(&node, announce);
     let rounds = async {
@@ -36,7 +36,7 @@ fn announce(node: &Node, virtual_host: &Name, notices: Vec<Notice>) {
     let mut touched = Touched::new();
     for notice in notices {
         let kind = notice.kind;
-        // Consumers could not end an alarm if each delivery left a copy behind.
+        // Drop traces during an alarm: consumers could not clear it if each delivery added a copy.
         let has_room = kind == NoticeKind::Event || !node.alarms.is_past_watermark();
         let batch = batch.as_mut().filter(|_| has_room);
         if !batch.is_some_and(|batch| batch.announce(notice, &mut touched)) {

@@ -44,7 +44,7 @@ fn rehash(
 ) -> Result<(), ChangeError> {
     let password = StoredPassword::of(password, node.settings.password_hashing)?;
     changes::change(node, name, |draft| {
-        // It may have been given another password meanwhile.
+        // The user's password may have been changed meanwhile.
         if let Some(user) = draft.catalog.users.get([name]).cloned()
             && node.users.stamp(name.as_bytes()) == stamp
         {

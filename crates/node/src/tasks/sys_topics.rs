@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::driver::Node;
 use crate::driver::shard_driver::{ShardDriver, Touched};
 
-/// Renews the tree at its interval until the server stops.
+/// Publishes the tree at the configured interval until the server stops.
 pub(crate) async fn system_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
     let interval = Duration::from_secs(node.settings.mqtt_sys_interval_seconds);
     if interval.is_zero() {
@@ -22,7 +22,7 @@ pub(crate) async fn system_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
     }
 }
 
-/// What is remembered from one look to the next.
+/// State kept between updates of the tree.
 #[derive(Default)]
 struct Tree {
     uptime: Duration,
@@ -38,7 +38,7 @@ impl Tree {
         let uptime = Duration::from_millis(node.clock.uptime_ms());
         let passed = uptime.saturating_sub(std::mem::replace(&mut self.uptime, uptime));
         self.connected_max = self.connected_max.max(census.connected);
-        let away = census.sessions - census.connected;
+        let offline = census.sessions - census.connected;
         let dropped = counters.session_limit_dropped + sent.oversized;
 
         let mut topics = Vec::new();
@@ -54,8 +54,8 @@ impl Tree {
             ("clients/total", census.sessions),
             ("clients/connected", census.connected),
             ("clients/active", census.connected),
-            ("clients/disconnected", away),
-            ("clients/inactive", away),
+            ("clients/disconnected", offline),
+            ("clients/inactive", offline),
             ("clients/maximum", self.connected_max),
             ("clients/expired", counters.sessions_expired),
             ("subscriptions/count", census.subscriptions),

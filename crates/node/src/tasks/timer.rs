@@ -9,19 +9,19 @@ use menzil_base::log;
 use crate::driver::Node;
 use crate::driver::shard_driver::{ShardDriver, Touched};
 
-/// How often it is told that delayed messages found no queue, in milliseconds.
+/// The shortest interval between log reports of undeliverable delayed messages, in milliseconds.
 const TOLD_EVERY: u64 = 1000;
 
-/// Messages that are told of each time.
+/// The most messages logged in one report.
 const TOLD_AT_ONCE: usize = 8;
 
 /// Runs until the server stops.
 pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
     let mut stopping = node.stopping.subscribe();
-    let mut told_ms = 0;
+    let mut logged_ms = 0;
     loop {
-        let due_ms = do_what_is_due(&node, &shard, &mut told_ms);
-        // Where there is much to do the next slice follows at once: others on this thread first.
+        let due_ms = do_what_is_due(&node, &shard, &mut logged_ms);
+        // With much work due, the next slice follows at once, so let other tasks run first.
         tokio::task::yield_now().await;
         let sleep = async {
             if due_ms == u64::MAX {
@@ -39,14 +39,14 @@ pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
     }
 }
 
-/// Returns when to look again.
-fn do_what_is_due(node: &Node, shard: &ShardDriver, told_ms: &mut u64) -> u64 {
+/// Runs one slice of the shard's timed work, and returns the next deadline.
+fn do_what_is_due(node: &Node, shard: &ShardDriver, logged_ms: &mut u64) -> u64 {
     let mut touched = Touched::new();
     let mut batch = shard.batch(node);
     batch.expire(&mut touched);
     let due_ms = batch.deadline();
     let now_ms = shard.now_ms(node);
-    let strays = if now_ms >= told_ms.saturating_add(TOLD_EVERY) {
+    let strays = if now_ms >= logged_ms.saturating_add(TOLD_EVERY) {
         batch.take_strays()
     } else {
         Vec::new()
@@ -58,7 +58,7 @@ fn do_what_is_due(node: &Node, shard: &ShardDriver, told_ms: &mut u64) -> u64 {
     }
     node.flush(&mut touched);
     if !strays.is_empty() {
-        *told_ms = now_ms;
+        *logged_ms = now_ms;
     }
     for stray in strays.iter().take(TOLD_AT_ONCE) {
         let what = if stray.refused {

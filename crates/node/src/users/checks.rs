@@ -28,10 +28,10 @@ use super::fair_queue::FairQueue;
 /// A shorter queue is not searched for abandoned checks.
 const SWEPT_FROM: usize = 128;
 
-/// What checks a password: user, password, and the memory to do it in.
+/// The function that verifies a password, given the user, the password and working memory.
 type Work = dyn Fn(&[u8], &Secret, &mut Memory) -> bool + Send + Sync;
 
-/// All checks.
+/// The running and waiting password checks.
 pub(super) struct Checks {
     work: Box<Work>,
     running_max: usize,
@@ -41,7 +41,7 @@ pub(super) struct Checks {
 #[derive(Default)]
 struct State {
     workers: usize,
-    /// Of workers that found nothing more to do.
+    /// The working memory of finished workers, kept for reuse.
     memories: Vec<Memory>,
     running: HashMap<Proof, Listeners>,
     waiting: HashMap<Proof, Check>,
@@ -50,7 +50,7 @@ struct State {
     swept: usize,
 }
 
-/// Each hears whether the password is right.
+/// The channels on which waiting logins receive the result of a check.
 type Listeners = Vec<oneshot::Sender<bool>>;
 
 /// One level of a check's path in [`FairQueue`].
@@ -84,19 +84,19 @@ impl Checks {
         }
     }
 
-    /// Whether the password is right, once it is its turn; `None` if the check could not run.
-    /// Dropping the future gives the turn up.
+    /// Queues a check and returns whether the password is correct; `None` if the check could not
+    /// run. Dropping the future cancels the wait.
     pub(super) async fn ask(self: &Arc<Self>, proof: Proof, attempt: Attempt<'_>) -> Option<bool> {
         let (listener, answer) = oneshot::channel();
         if self.enter(proof, attempt, listener) {
             let checks = Arc::clone(self);
-            // Not waited for: others may want the answers when this login is given up.
+            // The worker is detached: other logins may need its results if this one is abandoned.
             drop(tokio::task::spawn_blocking(move || checks.run()));
         }
         answer.await.ok()
     }
 
-    /// True where the caller is to start a worker.
+    /// Adds a login to the queue. Returns true if the caller must start a worker.
     fn enter(&self, proof: Proof, attempt: Attempt<'_>, listener: oneshot::Sender<bool>) -> bool {
         let mut state = self.state.lock();
         if let Some(listeners) = state.listeners(&proof) {
@@ -124,7 +124,7 @@ impl Checks {
         starts
     }
 
-    /// A worker's life: check after check, until none waits.
+    /// Runs checks until the queue is empty.
     fn run(&self) {
         let mut memory = self.state.lock().memories.pop().unwrap_or_default();
         while let Some((proof, user, password)) = self.next(&mut memory) {
@@ -137,7 +137,7 @@ impl Checks {
         }
     }
 
-    /// Gives the memory back where nothing is left to do.
+    /// Takes the next check. If there is none, returns the worker's memory to the pool.
     fn next(&self, memory: &mut Memory) -> Option<(Proof, Vec<u8>, Secret)> {
         let mut state = self.state.lock();
         while let Some(Step::Login(proof)) = state.turns.pop() {
@@ -155,7 +155,7 @@ impl Checks {
 }
 
 impl State {
-    /// Who listens to the check of this login, if there is one.
+    /// The logins that wait for the check with this key, if one is queued or running.
     fn listeners(&mut self, proof: &Proof) -> Option<&mut Listeners> {
         let waiting = self.waiting.get_mut(proof);
         let waiting = waiting.map(|check| &mut check.listeners);
@@ -174,7 +174,8 @@ impl State {
     }
 }
 
-/// Whoever has one IPv6 address has the 2^64 of its network.
+/// The address under which a peer is queued. IPv6 addresses are grouped by /64, because one host
+/// controls the whole network.
 pub fn lane_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
@@ -195,7 +196,7 @@ mod tests {
     const A: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
     const B: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
 
-    /// Checks that take as long as nobody calls `let_go`; the password `right` is right.
+    /// A test fixture whose checks block until `let_go` is called. The correct password is `right`.
     struct Stage {
         checks: Arc<Checks>,
         gate: mpsc::Sender<()>,
@@ -254,7 +255,7 @@ mod tests {
             }
         }
 
-        /// Waits until so many run and so many wait.
+        /// Waits until the given numbers of checks are running and waiting.
         async fn settle(&self, running: usize, waiting: usize) {
             self.until(|state| (state.running.len(), state.waiting.len()) == (running, waiting))
                 .await;
@@ -272,7 +273,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_memory_is_that_of_the_checks_that_may_run_at_once() {
+    async fn memory_is_bounded_by_the_number_of_concurrent_checks() {
         let stage = Stage::new(2);
         for round in 0..3 {
             let asked: Vec<_> = (0..40)
@@ -291,7 +292,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_flood_waits_its_turn_and_others_pass_it() {
+    async fn a_login_flood_does_not_delay_other_clients() {
         let stage = Stage::new(1);
         let running = stage.ask(255, "ada", "wrong", A);
         stage.settle(1, 0).await;
@@ -312,7 +313,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_same_login_is_checked_once_however_often_it_comes() {
+    async fn identical_logins_share_one_check() {
         let stage = Stage::new(2);
         let asked: Vec<_> = (0..1000).map(|_| stage.ask(1, "ada", "right", A)).collect();
         stage.settle(1, 0).await;
@@ -327,7 +328,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_hung_up_is_not_checked_and_takes_no_place() {
+    async fn abandoned_logins_are_skipped_and_removed() {
         let stage = Stage::new(1);
         let running = stage.ask(255, "ada", "wrong", A);
         stage.settle(1, 0).await;
@@ -360,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lane_is_an_address_or_a_network_of_them() {
+    fn peers_are_grouped_by_address_or_ipv6_network() {
         let of = |text: &str| lane_of(text.parse().unwrap()).to_string();
         assert_eq!(of("::ffff:192.0.2.1"), "192.0.2.1");
         assert_eq!(of("2001:db8:1:2:3:4:5:6"), "2001:db8:1:2::");

@@ -15,14 +15,14 @@ use menzil_base::{Secret, config};
 use super::{GUEST, UserTable};
 use crate::catalog::{self, Catalog, Permission};
 
-/// See the module.
+/// A view of all users, from the settings and the catalog.
 #[derive(Clone, Copy)]
 pub struct Directory<'a> {
     pub(crate) table: &'a UserTable,
     pub catalog: &'a Catalog,
 }
 
-/// A user, by where it comes from.
+/// A user, with the source that defines it.
 #[derive(Clone, Copy)]
 pub enum Account<'a> {
     Guest,
@@ -40,7 +40,7 @@ impl<'a> Directory<'a> {
         own.or_else(|| self.is_first_guest(user).then_some(Account::Guest))
     }
 
-    /// By name.
+    /// All users, sorted by name.
     pub fn accounts(self) -> impl Iterator<Item = (&'a [u8], Account<'a>)> {
         let own = self.catalog.users.iter().map(|([name], _)| name.as_bytes());
         let names: BTreeSet<_> = own
@@ -52,7 +52,7 @@ impl<'a> Directory<'a> {
             .filter_map(move |name| Some((name, self.account(name)?)))
     }
 
-    /// `None` where the user may not come into that virtual host.
+    /// A user's permissions in a virtual host; `None` if the user has no access to it.
     pub fn permission(self, user: &[u8], vhost: &[u8]) -> Option<&'a Permission> {
         self.account(user)?;
         match self.catalog.permissions.get([user, vhost]) {
@@ -61,7 +61,7 @@ impl<'a> Directory<'a> {
         }
     }
 
-    /// Of anonymous clients, which count as that user even if there is none of its name.
+    /// The permissions of anonymous clients mapped to `user`, even if no such user exists.
     pub(crate) fn anonymous_permission(self, user: &[u8], vhost: &[u8]) -> Option<&'a Permission> {
         if self.account(user).is_some() || self.catalog.retired.get([user]).is_some() {
             return self.permission(user, vhost);
@@ -69,7 +69,7 @@ impl<'a> Directory<'a> {
         self.unsaid(vhost)
     }
 
-    /// Whether it has permissions that the catalog does not list.
+    /// Whether the user has implicit permissions that the catalog does not list.
     pub fn is_of_settings(self, user: &[u8]) -> bool {
         self.table.decides(user) || self.is_first_guest(user)
     }
@@ -95,7 +95,7 @@ impl<'a> Directory<'a> {
                 )
             }
         };
-        // A quick no would tell whether the user is there.
+        // A fast refusal would reveal whether the user exists.
         if !is_right && !was_slow {
             std::hint::black_box(self.table.nobody.matches(password, memory));
         }
@@ -113,7 +113,8 @@ impl<'a> Account<'a> {
         }
     }
 
-    /// None of mosquitto's, for which definitions have no form.
+    /// The stored password. Mosquitto hashes are omitted, because definitions cannot represent
+    /// them.
     pub fn password(self) -> StoredPassword {
         match self {
             Self::Guest => StoredPassword::of_guest(),
@@ -134,7 +135,7 @@ impl<'a> Account<'a> {
         )
     }
 
-    /// Bytes that are others once its password is another.
+    /// Bytes that change whenever the user's password changes.
     pub(super) fn marks(self) -> [&'a [u8]; 2] {
         match self {
             Self::Guest => [&[], &[]],

@@ -13,25 +13,26 @@ use menzil_mqtt::ScramCredentials;
 
 use super::{Account, GUEST};
 
-/// See the module.
+/// The users that the settings and the password file define.
 pub struct UserTable {
     entries: BTreeMap<Vec<u8>, Entry>,
     has_guest: bool,
     pub(super) loopback_only: HashSet<Vec<u8>>,
-    /// Taken in place of an unknown user's hash, so that both cost the same.
+    /// The hash checked for an unknown user, so that the check takes as long as for a real one.
     pub(super) nobody: PasswordHash,
-    /// Somebody's, from which those of unknown users are made up: alike after a restart.
+    /// Any user's SCRAM keys, from which those of unknown users are derived, so that they stay the
+    /// same after a restart.
     any_scram: Option<ScramKeys>,
 }
 
 enum Entry {
     Own(User),
-    /// Of the password file.
+    /// A user from the Mosquitto password file.
     Imported(MosquittoHash),
 }
 
 impl UserTable {
-    /// An error names the file and its line.
+    /// Loads the users. An error names the file and the line.
     pub(super) fn load(settings: &Settings) -> Result<Self, String> {
         let own = settings.users.iter();
         let mut entries: BTreeMap<Vec<u8>, Entry> = own
@@ -42,7 +43,7 @@ impl UserTable {
             &settings.mqtt_password_file,
             |line, place| import(line, place, &mut entries),
         )?;
-        // Sessions belong to a user by its name, so no two may be cut to one.
+        // Sessions are owned by user name, so two names must not be truncated to the same one.
         if entries.keys().any(|name| name.len() > Name::BYTES_MAX) {
             return Err(NAME_TOO_LONG.to_owned());
         }
@@ -62,7 +63,7 @@ impl UserTable {
         })
     }
 
-    /// Whether it is for the settings to say what that user is, or that there is none.
+    /// Whether the settings define this user, or rule out that it exists.
     pub(crate) fn decides(&self, user: &[u8]) -> bool {
         self.entries.contains_key(user) || !self.has_guest && user == GUEST.as_bytes()
     }
@@ -82,10 +83,11 @@ impl UserTable {
         self.any_scram.is_some()
     }
 
-    /// That user's, or some that no password fits; `None` where nobody has any.
+    /// The user's SCRAM credentials, or fake ones that no password matches. `None` if no user has
+    /// any.
     pub(super) fn scram(&self, user: &[u8]) -> Option<ScramCredentials> {
         let ScramKeys(any) = self.any_scram.as_ref()?;
-        // For everybody, so that both take as long.
+        // Compute them for every user, so that known and unknown users take the same time.
         let made_up = ScramCredentials::made_up(&any.server_key, user, any.iterations);
         Some(match self.entries.get(user) {
             Some(Entry::Own(User {
@@ -145,6 +147,6 @@ fn import(
 
 const NAME_TOO_LONG: &str = "a user name is longer than 255 bytes: shorten it";
 
-/// What an unknown user is checked against, of a password that was thrown away. It costs what
-/// `menzil hash-password` makes cost; whether it matches is never asked.
+/// The hash that unknown users are checked against; its password was discarded. It costs as much as
+/// one from `menzil hash-password`, and the result is ignored.
 const NOBODY: &str = "$argon2id$v=19$m=19456,t=2,p=1$3d0JyGTPYwr3tjgapM4p+A$SJoQBxEjDQn6tsoXeZ1NYdL3fbHA+6wu8iNJhRuNzsI";

@@ -2,23 +2,23 @@
 
 use std::sync::Arc;
 
-/// The tags that mean something.
+/// The tags that have an effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tag {
     Administrator,
     Monitoring,
     Policymaker,
     Management,
-    /// May publish with another's `user_id`.
+    /// May publish with another user's `user_id`.
     Impersonator,
 }
 
-/// All of a user, as they were given; others than those of [`Tag`] are only kept.
+/// A user's tags as given. Those not in [`Tag`] are stored but have no effect.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tags(Arc<[String]>);
 
 impl Tags {
-    /// Whether it is among them, or one that includes it.
+    /// Whether the user has this tag, or one that implies it.
     pub fn has(&self, tag: Tag) -> bool {
         let enough: &[&str] = match tag {
             Tag::Administrator => &["administrator"],

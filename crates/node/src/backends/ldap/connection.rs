@@ -19,7 +19,7 @@ const NO_SUCH_OBJECT: u32 = 32;
 const INVALID_DN_SYNTAX: u32 = 34;
 const INVALID_CREDENTIALS: u32 = 49;
 
-/// See the module.
+/// An open connection to an LDAP server.
 pub(super) struct Connection {
     ldap: Ldap,
     /// A task of its own, because the library may panic on a response. Dropping it ends the task.

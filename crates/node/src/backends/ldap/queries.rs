@@ -12,7 +12,7 @@ use crate::backends::{Proof, scopes, secret};
 /// The most groups between a user and a group in the settings.
 const NESTING_MAX: usize = 8;
 
-/// See the module.
+/// The LDAP queries of a login, as the settings define them.
 pub(super) struct Queries {
     settings: LdapSettings,
     /// The passwords to try for `bind_dn`.

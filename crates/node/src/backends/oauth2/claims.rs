@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::access::Identity;
 use crate::backends::scopes;
 
-/// How claims are read.
+/// The settings for checking and interpreting claims.
 pub(super) struct Expectations {
     settings: OAuth2Settings,
     audience: String,
@@ -44,7 +44,7 @@ impl Expectations {
         })
     }
 
-    /// An error is for the log.
+    /// Builds the identity from a token's claims. The error text is meant for the log.
     pub(super) fn identity(&self, claims: &Value, now_ms: u64) -> Result<Identity, &'static str> {
         let text = |claim: &str| claims.get(claim)?.as_str().filter(|text| !text.is_empty());
         let expires_at_ms = claims
@@ -107,7 +107,7 @@ impl Expectations {
         }
     }
 
-    /// Those for this broker, without their prefix.
+    /// The token's scopes for this broker, without their prefix.
     fn scopes(&self, claims: &Value) -> Vec<String> {
         let paths = self.settings.additional_scopes_keys.iter();
         let paths = paths.map(String::as_str).chain(["scope", KEYCLOAK_SCOPES]);
@@ -137,7 +137,7 @@ impl Expectations {
     }
 }
 
-/// All that a path with dots leads to, through lists too. A claim's own name may have dots.
+/// All values at a dotted path, descending into arrays too. A claim's own name may contain dots.
 fn at<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
     if let Some(list) = value.as_array() {
         return list.iter().flat_map(|one| at(one, path)).collect();
@@ -150,8 +150,8 @@ fn at<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
         .unwrap_or_default()
 }
 
-/// The words of a text, or the texts of a list. These stay whole: a group that somebody named
-/// "not admin" is not the alias "admin".
+/// The words of a string, or the strings of an array. Array items are not split: a group named "not
+/// admin" must not match the alias "admin".
 fn texts(value: &Value) -> impl Iterator<Item = &str> {
     let listed = value
         .as_array()
@@ -173,7 +173,7 @@ fn milliseconds(seconds: &Value) -> Option<u64> {
         .ok()
 }
 
-/// Where a requesting party token has its scopes.
+/// The path of the scopes in a Keycloak requesting party token.
 const KEYCLOAK_SCOPES: &str = "authorization.permissions.scopes";
 /// How far the issuer's clock may be ahead.
 const SKEW_MS: u64 = 60_000;

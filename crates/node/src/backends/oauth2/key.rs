@@ -28,10 +28,10 @@ pub(super) const ALGORITHMS: [&str; 12] = [
     "HS384", "HS512",
 ];
 
-/// See the module.
+/// A key that verifies token signatures.
 pub(super) struct Key {
     pub(super) id: Option<String>,
-    /// The only one that it is for.
+    /// The only algorithm allowed with this key, if it is restricted to one.
     algorithm: Option<String>,
     kind: Kind,
 }
@@ -45,7 +45,7 @@ enum Kind {
 }
 
 impl Key {
-    /// One of `signing_keys`.
+    /// Loads a key file named in `signing_keys`.
     pub(super) fn load(id: &str, path: &Path) -> Result<Self, String> {
         let place = format!("oauth2.signing_keys.{id} {}", path.display());
         let bytes = std::fs::read(path)
@@ -64,7 +64,7 @@ impl Key {
         })
     }
 
-    /// `None` where it is not for signatures, weak, or of a type that is not known.
+    /// Parses a JWK. `None` if the key is not for signatures, is weak, or has an unknown type.
     pub(super) fn of_jwk(jwk: &Value) -> Option<Self> {
         let text = |member: &str| jwk.get(member)?.as_str();
         let bytes = |member: &str| decoded(text(member)?);
@@ -127,7 +127,7 @@ impl Key {
         }
     }
 
-    /// Whether who knows it cannot sign with it.
+    /// Whether this is a public key, as opposed to a shared secret.
     pub(super) fn is_public(&self) -> bool {
         !matches!(self.kind, Kind::Shared(_))
     }
@@ -170,14 +170,14 @@ impl Kind {
     }
 
     fn rsa(modulus: &[u8], exponent: &[u8]) -> Option<Self> {
-        // Some issuers write a zero for the sign.
+        // Some issuers add a leading zero byte for the sign.
         let [n, e] =
             [modulus, exponent].map(|number| number.strip_prefix(&[0]).unwrap_or(number).to_vec());
         (n.len() >= MODULUS_BYTES_MIN).then_some(Self::Rsa(RsaPublicKeyComponents { n, e }))
     }
 }
 
-/// Before both coordinates of a point (SEC 1 §2.3.3).
+/// The prefix of an uncompressed elliptic curve point (SEC 1 §2.3.3).
 const UNCOMPRESSED: u8 = 4;
 const MODULUS_BYTES_MIN: usize = 256;
 const SHARED_BYTES_MIN: usize = 32;

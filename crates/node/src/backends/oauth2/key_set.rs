@@ -17,7 +17,7 @@ use tokio::sync::{Notify, watch};
 
 use super::key::Key;
 
-/// See the module.
+/// A cache of the issuer's signing keys.
 pub(super) struct KeySet {
     source: Source,
     remote: Remote,
@@ -31,18 +31,18 @@ pub(super) struct KeySet {
 struct Fetches {
     begun: u64,
     ended: u64,
-    /// `None` until one has succeeded.
+    /// The latest keys; `None` until a fetch has succeeded.
     keys: Option<Arc<[Key]>>,
 }
 
 enum Source {
     Keys(Uri),
-    /// A document that says where they are (RFC 8414).
+    /// The URL of a discovery document that names the key set's URL (RFC 8414).
     Discovery(Uri),
 }
 
 impl KeySet {
-    /// `None` where all keys are in files.
+    /// Returns `None` if all keys come from files.
     pub(super) fn new(settings: &Settings) -> Result<Option<Self>, String> {
         let own = &settings.oauth2;
         let source = match (&own.jwks_uri, &own.issuer) {
@@ -63,18 +63,18 @@ impl KeySet {
         }))
     }
 
-    /// All keys; after the next fetch, if there is no such one among them now.
+    /// Returns all keys. If none matches the predicate, waits for the next fetch first.
     pub(super) async fn with(
         self: &Arc<Self>,
-        is_meant: impl Fn(&Key) -> bool,
+        is_selected: impl Fn(&Key) -> bool,
     ) -> Result<Arc<[Key]>, LoginRefused> {
         let is_known = |now: &Fetches| {
             now.keys
                 .as_ref()
-                .is_some_and(|keys| keys.iter().any(&is_meant))
+                .is_some_and(|keys| keys.iter().any(&is_selected))
         };
         let mut fetches = self.fetches.subscribe();
-        // One that is under way may have been answered before the key was published.
+        // A fetch in progress may have been answered before the key was published.
         let next = fetches.borrow().begun + 1;
         if !is_known(&fetches.borrow()) {
             self.started

@@ -26,7 +26,7 @@ pub(super) fn checkpoint_all(node: &Node, cluster: &Cluster) {
     node.catalog.measure();
 }
 
-/// About how many bytes the checkpoints of followers take.
+/// Estimates the total size of the followers' checkpoints, in bytes.
 pub(super) fn checkpoint_bytes(cluster: &Cluster) -> u64 {
     let engine = cluster.engine();
     let groups = engine.groups().into_iter();

@@ -25,8 +25,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 const FOUND: u8 = 1;
 const DAMAGED: u8 = 2;
 
-/// Fills in the messages that could not be read. Those that a missing replica may have are taken
-/// out, and returned.
+/// Reads from other replicas the messages that failed locally. Those that only an unreachable
+/// replica may have are removed from `read` and returned.
 pub(super) fn repair(
     source: Source<'_>,
     group: GroupId,
@@ -76,7 +76,7 @@ fn read_from_any(
         .ok())
 }
 
-/// Asks for these messages again in a while.
+/// Retries the read after a delay.
 pub(super) fn postpone(node: &Arc<Node>, fetch: Fetch) {
     if let Some(cluster) = &node.cluster {
         let node = Arc::clone(node);

@@ -9,7 +9,8 @@ use menzil_model::{Fact, Name, ShardId};
 pub struct Census {
     /// `None` for a shard whose virtual host was deleted.
     shards: BTreeMap<ShardId, Option<Name>>,
-    /// Those in the catalog's checkpoint. One that only the log adds may have no shard yet.
+    /// The virtual hosts in the catalog's checkpoint. One added by a later record may have no shard
+    /// yet.
     described: BTreeSet<Name>,
 }
 
@@ -38,7 +39,8 @@ impl Census {
         }
     }
 
-    /// Shards are numbered from 1 without gaps, and each virtual host in the catalog has one.
+    /// Returns the shards that should exist but were not replayed. Shards are numbered from 1
+    /// without gaps, and each virtual host in the catalog has one.
     pub fn missing_shards(&self) -> Vec<ShardId> {
         let last = self.shards.keys().next_back().map_or(0, |last| last.0);
         let all = (1..last).map(ShardId);

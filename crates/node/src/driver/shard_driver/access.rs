@@ -12,20 +12,20 @@ use crate::meters::Totals;
 use crate::null_log::NullLog;
 
 impl ShardDriver {
-    /// Tells it from other virtual hosts that had, or will have, the same shard.
+    /// Identifies this virtual host among all that have used, or will use, the same shard.
     pub(crate) fn tenancy(&self) -> (ShardId, u64) {
         (self.id, self.serial)
     }
 
-    /// What the catalog says of it holds from now on.
+    /// Applies the virtual host's limits, defaults and tracing flag from the catalog.
     pub(crate) fn describe(&self, described: &VirtualHost) {
         self.state.lock().shard.set_terms(described.terms());
         self.set_tracing(described.tracing);
     }
 
-    /// Empties the shard, which a single node records as the deletion of the virtual host,
-    /// and returns what it was. Those who have not heard
-    /// yet find an empty one, of which nothing is written.
+    /// Empties the shard and returns its former state and counters. A single node records this as
+    /// the deletion of the virtual host. Remaining users of the driver see an empty shard that
+    /// writes nothing to the journal.
     pub(in crate::driver) fn vacate(&self, node: &Node) -> (Shard, Totals) {
         let mut state = self.state.lock();
         if self.marks.leadership().is_none() {
@@ -41,7 +41,7 @@ impl ShardDriver {
         (std::mem::replace(&mut state.shard, empty), totals)
     }
 
-    /// For an export, with others between.
+    /// Collects the definitions for an export, releasing the lock between steps.
     pub fn outline(&self) -> Outline {
         let mut state = self.state.lock();
         let mut outline = state.shard.outline();
@@ -72,7 +72,7 @@ impl Batch<'_> {
         shard.record_undelivered(log);
     }
 
-    /// To be asked, not changed.
+    /// Read-only access to the shard.
     pub fn shard(&self) -> &Shard {
         &self.state.shard
     }

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// A record has its minute above this many bits of microseconds, so a later minute replaces it.
+/// A record holds microseconds in this many low bits and its minute above them, so a later minute
+/// compares greater.
 const MICROSECOND_BITS: u32 = 36;
 const MICROSECONDS_MAX: u64 = (1 << MICROSECOND_BITS) - 1;
 
@@ -23,7 +24,7 @@ struct Records {
 }
 
 pub(super) struct TimedGuard<'a, T> {
-    /// Dropped first, so that it is recorded under the lock.
+    /// Dropped first, so that the hold time is recorded under the lock.
     hold: Hold<'a>,
     guard: MutexGuard<'a, T>,
 }

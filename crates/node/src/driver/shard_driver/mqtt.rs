@@ -16,17 +16,17 @@ use super::{Batch, ShardDriver, Touched};
 use crate::driver::Node;
 use crate::driver::link::Link;
 
-/// Sessions that are changed in one hold of the shard.
+/// The number of sessions changed each time the shard is locked.
 const SESSIONS_AT_ONCE: usize = 16;
 
 impl ShardDriver {
     /// Ends the sessions of those users. False if they have none.
     pub(crate) fn revoke_sessions(&self, node: &Node, users: &BTreeSet<&Name>) -> bool {
-        let is_meant = |stored: &Name| {
+        let is_selected = |stored: &Name| {
             let owner = SessionOwner::decode(stored);
             !owner.is_anonymous() && users.contains(owner.name())
         };
-        self.change_sessions(node, is_meant, |client, batch, touched| {
+        self.change_sessions(node, is_selected, |client, batch, touched| {
             let (shard, mut outlet, log) = batch.parts(touched);
             shard.revoke_session(outlet.now_ms, client.session, log, &mut outlet);
         })
@@ -40,14 +40,14 @@ impl ShardDriver {
         });
     }
 
-    /// Calls `change` for each session whose encoded owner `is_meant`. False if there are none.
+    /// Calls `change` for each session whose encoded owner `is_selected`. False if there are none.
     pub(crate) fn change_sessions(
         &self,
         node: &Node,
-        is_meant: impl Fn(&Name) -> bool,
+        is_selected: impl Fn(&Name) -> bool,
         change: impl Fn(&SessionClient, &mut Batch<'_>, &mut Touched),
     ) -> bool {
-        let sessions = self.look(|shard| shard.sessions_of(is_meant));
+        let sessions = self.look(|shard| shard.sessions_of(is_selected));
         for some in sessions.chunks(SESSIONS_AT_ONCE) {
             self.in_one_turn(node, |batch, touched| {
                 for id in some {
@@ -82,13 +82,13 @@ impl ShardDriver {
         node.discards.add(&self.name, [discard]);
     }
 
-    /// Ends those sessions of these clients that are meant when their turn comes. Returns how many,
-    /// once that is on disk.
+    /// Deletes the sessions of `clients` that satisfy `is_selected` when they are reached. Returns
+    /// their number once the deletion is on disk.
     pub fn delete_sessions(
         &self,
         node: &Node,
         clients: impl IntoIterator<Item = Bytes>,
-        is_meant: impl Fn(&SessionSummary) -> bool,
+        is_selected: impl Fn(&SessionSummary) -> bool,
     ) -> Result<usize, NotLeader> {
         let mut count = 0;
         for client_id in clients {
@@ -96,7 +96,7 @@ impl ShardDriver {
                 let (shard, mut outlet, log) = batch.parts(touched);
                 if shard
                     .view_session(&client_id)
-                    .is_some_and(|one| is_meant(&one))
+                    .is_some_and(|one| is_selected(&one))
                 {
                     shard.delete_session(outlet.now_ms, &client_id, log, &mut outlet);
                     count += 1;
@@ -106,8 +106,8 @@ impl ShardDriver {
         node.log.sync_blocking(&self.marks).map(|()| count)
     }
 
-    /// Takes away the retained messages that a filter matches. Returns how many, once that is on
-    /// disk; `None` if the server stops before the last.
+    /// Deletes the retained messages that match a filter. Returns their number once the deletion is
+    /// on disk, or `None` if the server stops first.
     pub fn delete_retained(&self, node: &Node, filter: &[u8]) -> Result<Option<usize>, NotLeader> {
         let (mut count, mut behind) = (0, None::<Vec<u8>>);
         while !*node.stopping.borrow() {
@@ -115,7 +115,7 @@ impl ShardDriver {
                 let (shard, mut outlet, log) = batch.parts(touched);
                 shard.delete_retained(outlet.now_ms, (filter, behind.as_deref()), log, &mut outlet)
             });
-            // Each time, or millions of topics would pile up before the disk.
+            // Sync after each step, or millions of deletions could queue up for the disk.
             node.log.sync_blocking(&self.marks)?;
             count += slice.found.len();
             behind = slice.behind;
@@ -176,7 +176,7 @@ impl Batch<'_> {
         publish: &TopicPublish<'_>,
         touched: &mut Touched,
     ) {
-        // The outlet stops the node if the shard panics.
+        // Dropping the dispatcher stops the node if the shard panics.
         let (shard, outlet, _) = self.parts(touched);
         let subscribers = shard.count_subscribers(link.id, publish);
         drop(outlet);
@@ -186,7 +186,7 @@ impl Batch<'_> {
         self.publish_topic(link.id, publish, touched);
     }
 
-    /// Tells the node how many QoS 0 bytes the shard has queued, and the shard how many it may.
+    /// Reports the shard's queued QoS 0 bytes to the node, and updates the shard's limit for them.
     pub(super) fn update_qos0_limit(&mut self) {
         let (memory, shard) = (&self.node.subscriber_memory, &mut self.state.shard);
         let bytes_max = memory.limit_for(&self.driver.subscriber_share, shard.qos0_bytes());

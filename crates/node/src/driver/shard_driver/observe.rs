@@ -13,7 +13,7 @@ use crate::driver::link::Link;
 use crate::meters::histogram::BYTES;
 use crate::meters::{Answer, Fates, Totals, Wait};
 
-/// A batch of what one connection sent.
+/// Measurements of a batch of commands from one connection.
 pub(super) struct Visit<'a> {
     link: &'a Link,
     since: Instant,
@@ -23,7 +23,7 @@ pub(super) struct Visit<'a> {
 }
 
 impl ShardDriver {
-    /// As [`ShardDriver::batch`], for what that connection sent.
+    /// As [`ShardDriver::batch`], for commands from one connection, which are measured.
     pub fn batch_of<'a>(&'a self, node: &'a Node, link: &'a Link) -> Batch<'a> {
         let since = Instant::now();
         let mut batch = self.batch(node);
@@ -129,7 +129,8 @@ impl Batch<'_> {
             (Answer::Bind, visit.binds),
         ] {
             if count > 0 {
-                // The mark is read under the lock: a commit is seen here, or finds the wait.
+                // Read the commit index under the lock: a concurrent commit is either seen here or
+                // finds this entry.
                 let mut latencies = self.driver.latencies.lock();
                 latencies.begin(
                     Wait {

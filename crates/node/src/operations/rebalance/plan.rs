@@ -17,7 +17,7 @@ pub(super) fn replicas(groups: &mut [Group], nodes: &[NodeId]) -> bool {
         (counts.iter().max_by_key(|one| one.1)).zip(counts.iter().min_by_key(|one| one.1))
         && most > least + 1
     {
-        // Going round spreads the moves over the groups.
+        // Resume after the last group used, which spreads the moves over the groups.
         let fits = |one: &Group| one.voters.contains(&from) && !one.voters.contains(&to);
         let mut places = (next..groups.len()).chain(0..next);
         let place = places.find(|place| groups.get(*place).is_some_and(fits));

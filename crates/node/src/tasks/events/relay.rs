@@ -30,7 +30,7 @@ type Announce = fn(&Node, &Name, Vec<Notice>);
 
 #[derive(Default)]
 pub(super) struct Relay {
-    /// With its leader and its last use.
+    /// The open stream, with the leader that it goes to and the time of its last use.
     stream: Option<(NodeId, Instant, Box<PeerStream>)>,
     /// The last events found no leader. Later ones do not wait, so that traces keep moving.
     is_failing: bool,
