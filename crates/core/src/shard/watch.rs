@@ -21,9 +21,13 @@ mod warning;
 use menzil_model::{ConnectionId, ExchangeId, Map, QueueId};
 
 use super::Shard;
+use super::session::bridged_message;
 use crate::api::{ChannelKey, PublishRef, Warnings};
 use crate::mqtt::{TopicPublish, TopicRoute};
 use crate::routing::Route;
+use crate::shard::ShardSettings;
+use crate::shard::queues::Queues;
+use crate::shard::session::Sessions;
 use crate::statistics::Traffic;
 
 pub use cost::RoutingCost;
@@ -102,43 +106,51 @@ impl Shard {
         if self.watch.is_near_watermark {
             let sessions = route.sessions.iter().map(|target| target.session);
             let groups = route.groups.iter().map(|(queue, _)| *queue);
-            self.count_queue_growth(
+            self.watch.count_queue_growth(
+                &self.queues,
                 route.queues().chain(sessions).chain(groups),
                 publish.total_bytes(),
             );
         }
         if self.watch.is_tracing {
             let message = publish.message(self.settings.chunk_bytes);
-            self.trace_publish(
+            self.watch.trace_publish(
+                &self.queues,
                 (from.connection, from.channel.number()),
                 &message,
                 route.queues(),
             );
         }
     }
+}
 
+impl Watch {
     #[cold]
     pub(super) fn observe_topic_publish(
         &mut self,
+        queues: &Queues,
+        sessions: &Sessions,
+        settings: &ShardSettings,
         (connection, session): (ConnectionId, QueueId),
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
     ) {
-        let queues = route.queues.iter().copied();
-        if self.watch.is_near_watermark {
-            let sessions = route.sessions.iter().map(|target| target.session);
+        let targets = route.queues.iter().copied();
+        if self.is_near_watermark {
+            let subscribers = route.sessions.iter().map(|target| target.session);
             let groups = route.groups.iter().map(|(queue, _)| *queue);
             self.count_queue_growth(
-                queues.clone().chain(sessions).chain(groups),
+                queues,
+                targets.clone().chain(subscribers).chain(groups),
                 publish.payload_bytes(),
             );
             if publish.retain {
-                self.count_retained_growth(publish.payload_bytes());
+                self.count_retained_growth(sessions, publish.payload_bytes());
             }
         }
-        if self.watch.is_tracing {
-            let message = self.bridged_message(session, publish);
-            self.trace_publish((connection, 0), &message, queues);
+        if self.is_tracing {
+            let message = bridged_message(queues, settings, session, publish);
+            self.trace_publish(queues, (connection, 0), &message, targets);
         }
     }
 }

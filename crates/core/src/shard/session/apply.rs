@@ -10,6 +10,10 @@ use super::super::Shard;
 use super::open::{session_expires_at, will_due_at};
 use crate::mqtt::{Options, RetainedCursor, Session, Subscribed, Subscriber, shared_filter};
 use crate::queue::{Item, Overflow, Queue, Settings};
+use crate::shard::ShardSettings;
+use crate::shard::queues::Queues;
+use crate::shard::session::Sessions;
+use crate::topology::Topology;
 
 impl Shard {
     pub(in super::super) fn apply_session(
@@ -23,10 +27,24 @@ impl Shard {
                 client_id,
                 user,
                 durable,
-            } => self.apply_opened(id, (client_id, user), durable),
-            SessionChange::Ended => self.apply_ended(id),
+            } => self.sessions.apply_opened(
+                &mut self.queues,
+                &self.settings,
+                &mut self.next_queue,
+                id,
+                (client_id, user),
+                durable,
+            ),
+            SessionChange::Ended => {
+                if self
+                    .sessions
+                    .apply_ended(&mut self.queues, &mut self.topology, id)
+                {
+                    self.apply_queue_deleted(id);
+                }
+            }
             SessionChange::State(state) => {
-                if let Some(session) = self.session_by_id(id) {
+                if let Some(session) = self.queues.session_by_id(id) {
                     let due = [session_expires_at(&state), will_due_at(&state)];
                     session.due_at = due.into_iter().flatten().min();
                     let has_moved = session.state.exchange != state.exchange;
@@ -42,41 +60,53 @@ impl Shard {
                     options: Options(subscription.options),
                     id: subscription.id,
                 };
-                self.apply_subscribed(id, &subscription.filter, subscribed);
+                self.sessions.apply_subscribed(
+                    &mut self.queues,
+                    &mut self.topology,
+                    id,
+                    &subscription.filter,
+                    subscribed,
+                );
             }
             SessionChange::Unsubscribed { filter } => {
                 let is_gone = self
+                    .queues
                     .session_by_id(id)
                     .is_some_and(|s| s.unsubscribe(&filter));
                 if is_gone {
-                    self.remove_subscription(id, &filter);
+                    self.sessions
+                        .remove_subscription(&mut self.topology, id, &filter);
                 }
             }
             SessionChange::PacketReceived { packet_id } => {
-                if let Some(session) = self.session_by_id(id) {
+                if let Some(session) = self.queues.session_by_id(id) {
                     // A fact from a checkpoint has index 0 but is committed; here 0 means "not
                     // recorded".
                     session.received.insert(packet_id, origin.index.max(1));
                 }
             }
             SessionChange::PacketReleased { packet_id } => {
-                if let Some(session) = self.session_by_id(id) {
+                if let Some(session) = self.queues.session_by_id(id) {
                     session.received.remove(&packet_id);
                 }
             }
             SessionChange::DeliveryReceived { sequence } => {
-                if let Some(session) = self.session_by_id(id) {
+                if let Some(session) = self.queues.session_by_id(id) {
                     session.released.insert(sequence);
                 }
             }
-            SessionChange::Lent { group, entries } => self.apply_assigned(id, group, &entries),
-            SessionChange::GivenBack { entries } => self.apply_unassigned(origin, id, &entries),
+            SessionChange::Lent { group, entries } => {
+                self.queues.apply_assigned(id, group, &entries)
+            }
+            SessionChange::GivenBack { entries } => {
+                self.queues.apply_unassigned(origin, id, &entries)
+            }
             SessionChange::RetainedBehind {
                 filter,
                 options,
                 topic,
             } => {
-                if let Some(session) = self.session_by_id(id) {
+                if let Some(session) = self.queues.session_by_id(id) {
                     let (options, behind) = (Options(options), topic);
                     session.retained_cursors.insert(
                         filter,
@@ -88,114 +118,16 @@ impl Shard {
                 }
             }
             SessionChange::Renumbered { shifts } => {
-                if let Some(session) = self.session_by_id(id) {
+                if let Some(session) = self.queues.session_by_id(id) {
                     session.in_flight.renumber(shifts, origin.index);
                 }
             }
             SessionChange::RetainedCame { filter } => {
-                if let Some(session) = self.session_by_id(id) {
+                if let Some(session) = self.queues.session_by_id(id) {
                     session.stop_sending_retained(&filter);
                 }
             }
         }
-    }
-
-    pub(super) fn session_by_id(&mut self, id: QueueId) -> Option<&mut Session> {
-        self.queues.by_id.get_mut(&id)?.role.session_mut()
-    }
-
-    fn apply_opened(&mut self, id: QueueId, (client_id, user): (Bytes, Name), durable: bool) {
-        if let Some(queue) = self.queues.by_id.get_mut(&id) {
-            if let Some(session) = queue.role.session_mut() {
-                session.user = user;
-            }
-            return;
-        }
-        self.next_queue = self.next_queue.max(id.0 + 1);
-        let definition = QueueDefinition {
-            id,
-            name: Name::empty(),
-            durable,
-            exclusive: false,
-            auto_delete: false,
-            arguments: Table::empty(),
-        };
-        let rules = &self.settings.sessions;
-        let settings = || Settings {
-            length_max: Some(rules.messages_max),
-            bytes_max: Some(rules.bytes_max),
-            overflow: match rules.limit {
-                super::SessionLimit::DropOldest => Overflow::DropHead,
-                super::SessionLimit::DropNewest | super::SessionLimit::Disconnect => {
-                    Overflow::RejectPublish
-                }
-            },
-            ..Settings::default()
-        };
-        let settings =
-            Arc::clone((self.sessions.queue_settings).get_or_insert_with(|| settings().into()));
-        let session = Session::new(client_id.clone(), user);
-        let (entries, shelf) = (
-            self.settings.index_page_entries,
-            Arc::clone(&self.queues.page_budget),
-        );
-        let queue = Queue::of_session(definition, settings, session, entries, shelf);
-        self.queues.add_queue(queue);
-        self.sessions.clients.insert(client_id, id);
-    }
-
-    fn apply_ended(&mut self, id: QueueId) {
-        let Some(session) = self.session_by_id(id) else {
-            return;
-        };
-        let client_id = session.client_id.clone();
-        let subscriptions = std::mem::take(&mut session.subscriptions);
-        for filter in subscriptions.filters() {
-            self.remove_subscription(id, filter);
-        }
-        if self.sessions.clients.get(&client_id) == Some(&id) {
-            self.sessions.clients.remove(&client_id);
-        }
-        self.sessions.qos0.remove_queue(id);
-        self.apply_queue_deleted(id);
-    }
-
-    fn apply_subscribed(&mut self, id: QueueId, filter: &Bytes, subscribed: Subscribed) {
-        let Some(place) = self.queues.by_id.slot_of(&id) else {
-            return;
-        };
-        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
-            return;
-        };
-        let end = queue.sequence_for(0, 0, 0);
-        let Some(session) = queue.role.session_mut() else {
-            return;
-        };
-        session.subscriptions.insert(filter.clone(), subscribed);
-        if shared_filter(filter).is_some() {
-            self.apply_joined((id, place), filter);
-        } else if subscribed.options.is_suspended() {
-            session.stop_sending_retained(filter);
-            session.revoked_below = end;
-            self.sessions.tree.unsubscribe(filter, id);
-        } else {
-            let subscriber = Subscriber {
-                session: id,
-                slot: place,
-                options: subscribed.options,
-            };
-            self.sessions.tree.subscribe(filter, subscriber);
-        }
-        self.topology.invalidate_routes();
-    }
-
-    fn remove_subscription(&mut self, id: QueueId, filter: &[u8]) {
-        if shared_filter(filter).is_none() {
-            self.sessions.tree.unsubscribe(filter, id);
-        } else {
-            self.sessions.groups.leave(filter, id);
-        }
-        self.topology.invalidate_routes();
     }
 
     pub(in super::super) fn apply_retained(
@@ -235,6 +167,121 @@ impl Shard {
             }
             self.queues.releases.entry(&retained_item(&before));
         }
+    }
+}
+
+impl Queues {
+    pub(super) fn session_by_id(&mut self, id: QueueId) -> Option<&mut Session> {
+        self.by_id.get_mut(&id)?.role.session_mut()
+    }
+}
+
+impl Sessions {
+    fn apply_opened(
+        &mut self,
+        queues: &mut Queues,
+        settings: &ShardSettings,
+        next_queue: &mut u64,
+        id: QueueId,
+        (client_id, user): (Bytes, Name),
+        durable: bool,
+    ) {
+        if let Some(queue) = queues.by_id.get_mut(&id) {
+            if let Some(session) = queue.role.session_mut() {
+                session.user = user;
+            }
+            return;
+        }
+        *next_queue = (*next_queue).max(id.0 + 1);
+        let definition = QueueDefinition {
+            id,
+            name: Name::empty(),
+            durable,
+            exclusive: false,
+            auto_delete: false,
+            arguments: Table::empty(),
+        };
+        let rules = &settings.sessions;
+        let limits = || Settings {
+            length_max: Some(rules.messages_max),
+            bytes_max: Some(rules.bytes_max),
+            overflow: match rules.limit {
+                super::SessionLimit::DropOldest => Overflow::DropHead,
+                super::SessionLimit::DropNewest | super::SessionLimit::Disconnect => {
+                    Overflow::RejectPublish
+                }
+            },
+            ..Settings::default()
+        };
+        let limits = Arc::clone((self.queue_settings).get_or_insert_with(|| limits().into()));
+        let session = Session::new(client_id.clone(), user);
+        let (entries, page_budget) = (settings.index_page_entries, Arc::clone(&queues.page_budget));
+        let queue = Queue::of_session(definition, limits, session, entries, page_budget);
+        queues.add_queue(queue);
+        self.clients.insert(client_id, id);
+    }
+
+    /// Removes a session's subscriptions and client identifier, but not its queue. Returns false
+    /// if there is no such session.
+    fn apply_ended(&mut self, queues: &mut Queues, topology: &mut Topology, id: QueueId) -> bool {
+        let Some(session) = queues.session_by_id(id) else {
+            return false;
+        };
+        let client_id = session.client_id.clone();
+        let subscriptions = std::mem::take(&mut session.subscriptions);
+        for filter in subscriptions.filters() {
+            self.remove_subscription(topology, id, filter);
+        }
+        if self.clients.get(&client_id) == Some(&id) {
+            self.clients.remove(&client_id);
+        }
+        self.qos0.remove_queue(id);
+        true
+    }
+
+    fn apply_subscribed(
+        &mut self,
+        queues: &mut Queues,
+        topology: &mut Topology,
+        id: QueueId,
+        filter: &Bytes,
+        subscribed: Subscribed,
+    ) {
+        let Some(slot) = queues.by_id.slot_of(&id) else {
+            return;
+        };
+        let Some(queue) = queues.by_id.at_mut(slot, id) else {
+            return;
+        };
+        let end = queue.sequence_for(0, 0, 0);
+        let Some(session) = queue.role.session_mut() else {
+            return;
+        };
+        session.subscriptions.insert(filter.clone(), subscribed);
+        if shared_filter(filter).is_some() {
+            self.apply_joined(queues, (id, slot), filter);
+        } else if subscribed.options.is_suspended() {
+            session.stop_sending_retained(filter);
+            session.revoked_below = end;
+            self.tree.unsubscribe(filter, id);
+        } else {
+            let subscriber = Subscriber {
+                session: id,
+                slot,
+                options: subscribed.options,
+            };
+            self.tree.subscribe(filter, subscriber);
+        }
+        topology.invalidate_routes();
+    }
+
+    fn remove_subscription(&mut self, topology: &mut Topology, id: QueueId, filter: &[u8]) {
+        if shared_filter(filter).is_none() {
+            self.tree.unsubscribe(filter, id);
+        } else {
+            self.groups.leave(filter, id);
+        }
+        topology.invalidate_routes();
     }
 }
 

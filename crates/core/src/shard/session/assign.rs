@@ -12,12 +12,16 @@ use menzil_model::{Fact, Message, QueueId, Sequence};
 
 use super::super::Shard;
 use super::super::publish::Pending;
+use super::publish::SessionAdmission;
 use super::qos0::is_droppable;
 use crate::api::Context;
 use crate::delivery::HeldPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{DeliveryFlags, Group, GroupAssignment, Member, TopicNotes};
 use crate::queue::{Item, records_of, session_sequence};
+use crate::shard::clients::Clients;
+use crate::shard::queues::Queues;
+use crate::shard::session::{SessionSettings, Sessions};
 
 pub use menzil_model::mqtt::SharedStrategy;
 
@@ -66,16 +70,16 @@ impl Shard {
     fn assign_batch(
         &mut self,
         cx: &mut Context<'_>,
-        (id, place): (QueueId, SlotIndex),
+        (id, slot): (QueueId, SlotIndex),
         filter: &Bytes,
     ) -> bool {
-        let mut loans = Assignments::new();
+        let mut assignments = Assignments::new();
         let mut count = 0;
         while count < ASSIGN_BATCH_MAX {
             let head = self
                 .queues
                 .by_id
-                .at(place, id)
+                .at(slot, id)
                 .and_then(|queue| queue.index.head().copied());
             let Some(head) = head else {
                 break;
@@ -86,7 +90,14 @@ impl Shard {
                 }
                 break;
             }
-            let Some((at, session, member)) = self.next_member(filter, &head, &loans) else {
+            let Some((at, session, member)) = self.sessions.next_member(
+                &self.queues,
+                &self.clients,
+                &self.settings.sessions,
+                filter,
+                &head,
+                &assignments,
+            ) else {
                 break;
             };
             if self.settings.sessions.shared_strategy != SharedStrategy::Sticky
@@ -94,92 +105,15 @@ impl Shard {
             {
                 group.rotate_past(at);
             }
-            self.assign_head(cx, (id, place), (session, member), Some(&mut loans));
+            self.assign_head(cx, (id, slot), (session, member), Some(&mut assignments));
             count += 1;
         }
-        self.record_assignments(cx, id, loans);
+        self.record_assignments(cx, id, assignments);
         count == ASSIGN_BATCH_MAX
     }
 
-    /// Whether the head of the group's queue could be assigned to a member now.
-    pub(super) fn can_assign(
-        &self,
-        now: u64,
-        (id, place): (QueueId, SlotIndex),
-        filter: &Bytes,
-    ) -> bool {
-        let queue = self.queues.by_id.at(place, id);
-        let head = queue.and_then(|queue| queue.index.head());
-        let living = head.filter(|head| !head.has_expired(now));
-        !self.queues.over_limit.is_suspended(id)
-            && living.is_some_and(|head| {
-                self.next_member(filter, head, &Assignments::new())
-                    .is_some()
-            })
-    }
-
-    /// Chooses the member that receives the entry. Also returns its position in the rotation.
-    fn next_member(
-        &self,
-        filter: &Bytes,
-        head: &Item,
-        loans: &Assignments,
-    ) -> Option<(usize, QueueId, Member)> {
-        let group = self.sessions.groups.get(filter)?;
-        let pending = |id: &QueueId| loans.get(id).map_or(&[][..], Vec::as_slice);
-        let has_room = |(_, (id, member)): &(usize, (QueueId, Member))| {
-            self.has_room_to_assign((*id, member.slot), head, pending(id))
-        };
-        let mut line = group.rotation().enumerate();
-        let found = match self.settings.sessions.shared_strategy {
-            SharedStrategy::RoundRobin => line.find(has_room),
-            SharedStrategy::Sticky => line.next().filter(has_room),
-            SharedStrategy::LeastInFlight => {
-                let compared = line.filter(has_room).take(COMPARED_MAX);
-                compared.min_by_key(|(_, (id, member))| {
-                    let queue = self.queues.by_id.at(member.slot, *id);
-                    queue.map_or(0, |queue| queue.index.len()) + pending(id).len() as u64
-                })
-            }
-        };
-        found.map(|(at, (id, member))| (at, id, member))
-    }
-
-    /// Whether a session's client can accept one more message now or soon.
-    fn has_room_to_assign(
-        &self,
-        (id, place): (QueueId, SlotIndex),
-        head: &Item,
-        pending: &[Assignment],
-    ) -> bool {
-        let Some(queue) = self.queues.by_id.at(place, id) else {
-            return false;
-        };
-        let Some(session) = queue.role.session() else {
-            return false;
-        };
-        let Some(link) = session.connection else {
-            return false;
-        };
-        let connection = self.clients.connections.at(link.slot, link.connection);
-        let bytes: u64 = pending
-            .iter()
-            .map(|loan| loan.entry.extent.total_bytes)
-            .sum();
-        let fits =
-            session.in_flight.bytes() + queue.ready_weight() + bytes < u64::from(link.bytes_max);
-        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
-        let waiting = queue.index.ready_count() + pending.len() as u64;
-        let out = session.in_flight.len() as u64;
-        // QoS 0 does not count against Receive Maximum, but waits behind messages that do.
-        let passes = DeliveryFlags::of(head.sequence).qos == 0 && waiting == 0;
-        connection.is_some_and(|connection| connection.credit > bytes)
-            && waiting < ASSIGNED_READY_MAX
-            && (passes || fits && out + waiting < u64::from(link.receive_max))
-    }
-
     /// Assigns the group's head to a member and returns its sequence in the member's queue. A
-    /// durable assignment is added to `loans`. Without `loans`, the caller must send the entry at
+    /// durable assignment is added to `assignments`. Without `assignments`, the caller must send the entry at
     /// once, out of order.
     pub(super) fn assign_head(
         &mut self,
@@ -270,132 +204,251 @@ impl Shard {
         queue.record_sequence(item.sequence);
         queue.counters.entered += 1;
         queue.index.insert(item, loan.content, u64::MAX);
-        let link = GroupAssignment {
+        let source = GroupAssignment {
             group,
             group_sequence: there,
             durable: false,
         };
         if let Some(session) = queue.role.session_mut() {
-            session.assigned.insert(item.sequence, link);
+            session.assigned.insert(item.sequence, source);
             session.record_enqueued(item.sequence);
         }
         self.queues.schedule_queue_at(session, place);
     }
 
     /// Writes all durable assignments as one record.
-    fn record_assignments(&mut self, cx: &mut Context<'_>, group: QueueId, loans: Assignments) {
-        if loans.is_empty() {
+    fn record_assignments(
+        &mut self,
+        cx: &mut Context<'_>,
+        group: QueueId,
+        assignments: Assignments,
+    ) {
+        if assignments.is_empty() {
             return;
         }
         let mut facts = Vec::new();
-        for (session, loans) in &loans {
+        for (session, assignments) in &assignments {
             let queue = *session;
-            let Some(entries) = Packed::pack(loans.iter().map(|loan| loan.entry)) else {
+            let Some(entries) = Packed::pack(assignments.iter().map(|assignment| assignment.entry))
+            else {
                 continue;
             };
             facts.push(Fact::Copied { queue, entries });
-            let entries = loans.iter().map(|loan| Lent {
-                here: loan.entry.sequence,
-                there: loan.group_sequence,
+            let entries = assignments.iter().map(|assignment| Lent {
+                here: assignment.entry.sequence,
+                there: assignment.group_sequence,
             });
             let entries = entries.collect();
             facts.push(Fact::Session {
                 session: queue,
                 change: SessionChange::Lent { group, entries },
             });
-            facts.extend(self.assignment_delivery_mark(queue, loans));
+            facts.extend(self.queues.assignment_delivery_mark(queue, assignments));
         }
         self.record(cx, Fact::Group(facts), true);
-        for (session, loans) in loans {
+        for (session, assignments) in assignments {
             if let Some(queue) = self.queues.by_id.get_mut(&session) {
-                for loan in loans {
+                for assignment in assignments {
                     queue
                         .index
-                        .attach_content(loan.entry.sequence, loan.content);
+                        .attach_content(assignment.entry.sequence, assignment.content);
                 }
             }
             self.queues.schedule_queue(session);
         }
     }
+}
+
+impl Sessions {
+    /// Whether the head of the group's queue could be assigned to a member now.
+    pub(super) fn can_assign(
+        &self,
+        queues: &Queues,
+        clients: &Clients,
+        settings: &SessionSettings,
+        now: u64,
+        (id, slot): (QueueId, SlotIndex),
+        filter: &Bytes,
+    ) -> bool {
+        let queue = queues.by_id.at(slot, id);
+        let head = queue.and_then(|queue| queue.index.head());
+        let living = head.filter(|head| !head.has_expired(now));
+        !queues.over_limit.is_suspended(id)
+            && living.is_some_and(|head| {
+                self.next_member(queues, clients, settings, filter, head, &Assignments::new())
+                    .is_some()
+            })
+    }
+
+    /// Chooses the member that receives the entry. Also returns its position in the rotation.
+    fn next_member(
+        &self,
+        queues: &Queues,
+        clients: &Clients,
+        settings: &SessionSettings,
+        filter: &Bytes,
+        head: &Item,
+        assignments: &Assignments,
+    ) -> Option<(usize, QueueId, Member)> {
+        let group = self.groups.get(filter)?;
+        let pending = |id: &QueueId| assignments.get(id).map_or(&[][..], Vec::as_slice);
+        let has_room = |(_, (id, member)): &(usize, (QueueId, Member))| {
+            queues.has_room_to_assign(clients, (*id, member.slot), head, pending(id))
+        };
+        let mut rotation = group.rotation().enumerate();
+        let found = match settings.shared_strategy {
+            SharedStrategy::RoundRobin => rotation.find(has_room),
+            SharedStrategy::Sticky => rotation.next().filter(has_room),
+            SharedStrategy::LeastInFlight => {
+                let compared = rotation.filter(has_room).take(COMPARED_MAX);
+                compared.min_by_key(|(_, (id, member))| {
+                    let queue = queues.by_id.at(member.slot, *id);
+                    queue.map_or(0, |queue| queue.index.len()) + pending(id).len() as u64
+                })
+            }
+        };
+        found.map(|(at, (id, member))| (at, id, member))
+    }
+
+    /// Schedules delivery from a session's groups when its client can accept more. The groups
+    /// rotate, starting after the one that assigned last.
+    pub(super) fn schedule_member_groups(
+        &self,
+        queues: &mut Queues,
+        clients: &Clients,
+        settings: &SessionSettings,
+        now: u64,
+        at: (QueueId, SlotIndex),
+    ) {
+        let session = queues.session(at);
+        let Some(member) = session.filter(|session| session.subscriptions.has_shared()) else {
+            return;
+        };
+        let assignable = |filter: &Bytes| {
+            let id = self.groups.get(filter)?.queue?;
+            let group = (id, queues.by_id.slot_of(&id)?);
+            self.can_assign(queues, clients, settings, now, group, filter)
+                .then_some(group)
+        };
+        let mut groups: Vec<_> = member
+            .subscriptions
+            .shared()
+            .filter_map(assignable)
+            .collect();
+        groups.sort_unstable_by_key(|(id, _)| (*id <= member.last_group, *id));
+        for (id, slot) in groups {
+            queues.schedule_queue_at(id, slot);
+        }
+    }
+}
+
+impl Queues {
+    /// Whether a session's client can accept one more message now or soon.
+    fn has_room_to_assign(
+        &self,
+        clients: &Clients,
+        (id, slot): (QueueId, SlotIndex),
+        head: &Item,
+        pending: &[Assignment],
+    ) -> bool {
+        let Some(queue) = self.by_id.at(slot, id) else {
+            return false;
+        };
+        let Some(session) = queue.role.session() else {
+            return false;
+        };
+        let Some(client) = session.connection else {
+            return false;
+        };
+        let connection = clients.connections.at(client.slot, client.connection);
+        let bytes: u64 = pending
+            .iter()
+            .map(|assignment| assignment.entry.extent.total_bytes)
+            .sum();
+        let fits =
+            session.in_flight.bytes() + queue.ready_weight() + bytes < u64::from(client.bytes_max);
+        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+        let waiting = queue.index.ready_count() + pending.len() as u64;
+        let out = session.in_flight.len() as u64;
+        // QoS 0 does not count against Receive Maximum, but waits behind messages that do.
+        let passes = DeliveryFlags::of(head.sequence).qos == 0 && waiting == 0;
+        connection.is_some_and(|connection| connection.credit > bytes)
+            && waiting < ASSIGNED_READY_MAX
+            && (passes || fits && out + waiting < u64::from(client.receive_max))
+    }
 
     /// Returns a delivery mark for the same record, if the entry is sure to be sent in this call.
-    fn assignment_delivery_mark(&self, session: QueueId, loans: &[Assignment]) -> Option<Fact> {
-        let [loan] = loans else {
+    fn assignment_delivery_mark(
+        &self,
+        session: QueueId,
+        assignments: &[Assignment],
+    ) -> Option<Fact> {
+        let [assignment] = assignments else {
             return None;
         };
-        let queue = self.queues.by_id.get(&session)?;
-        let sequence = loan.entry.sequence;
+        let queue = self.by_id.get(&session)?;
+        let sequence = assignment.entry.sequence;
         let is_next = queue.index.ready_count() == 0
-            && loan.content.is_some()
+            && assignment.content.is_some()
             && DeliveryFlags::of(sequence).qos > 0;
         is_next.then_some(Fact::Delivering {
             queue: session,
             below: Sequence(sequence.0 + 1),
         })
     }
+}
 
-    /// Schedules delivery from a session's groups when its client can accept more. The groups
-    /// rotate, starting after the one that assigned last.
-    pub(super) fn schedule_member_groups(&mut self, now: u64, at: (QueueId, SlotIndex)) {
-        let session = self.session(at);
-        let Some(member) = session.filter(|session| session.subscriptions.has_shared()) else {
-            return;
-        };
-        let lends = |filter: &Bytes| {
-            let id = self.sessions.groups.get(filter)?.queue?;
-            let group = (id, self.queues.by_id.slot_of(&id)?);
-            self.can_assign(now, group, filter).then_some(group)
-        };
-        let mut groups: Vec<_> = member.subscriptions.shared().filter_map(lends).collect();
-        groups.sort_unstable_by_key(|(id, _)| (*id <= member.last_group, *id));
-        for (id, place) in groups {
-            self.queues.schedule_queue_at(id, place);
-        }
-    }
-
+impl SessionAdmission<'_> {
     /// Decides whether a group's queue accepts a message. Returns `None` if the queue is full, or
     /// for QoS 0 if no consumer is connected and such messages are not queued.
     pub(super) fn admit_to_group(
         &mut self,
         now: u64,
-        held: &HeldPublish,
+        publish: &HeldPublish,
         pending: &Pending,
-        ((id, place), is_stored): ((QueueId, SlotIndex), bool),
+        ((id, slot), is_stored): ((QueueId, SlotIndex), bool),
     ) -> Option<Entry> {
-        let queue = self.queues.by_id.at(place, id)?;
+        let queue = self.queues.by_id.at(slot, id)?;
         let group = queue.role.shared_filter();
         let group = group.and_then(|filter| self.sessions.groups.get(filter));
         let is_attended = group.is_some_and(Group::has_connected_member);
         let is_qos0_group = group.is_some_and(Group::is_qos0);
         let has_consumer = is_attended || !queue.consumers.is_unused();
-        let published = TopicNotes::read(held.message.notes()).unwrap_or_default();
-        if published.qos == 0 && !has_consumer && !self.settings.sessions.queue_qos0 {
+        let published = TopicNotes::read(publish.message.notes()).unwrap_or_default();
+        if published.qos == 0 && !has_consumer && !self.settings.queue_qos0 {
             self.queues.counters.session_offline_dropped += 1;
             return None;
         }
         let (before, bytes_before) = pending.load_of(id);
         let is_over =
-            queue.would_exceed_limit(before + 1, bytes_before + held.message.total_bytes());
-        if is_over && !queue.drops_head_for(held.message.total_bytes()) {
-            self.record_session_limit(id, before, 1);
-            if let Some(queue) = self.queues.by_id.at_mut(place, id) {
+            queue.would_exceed_limit(before + 1, bytes_before + publish.message.total_bytes());
+        if is_over && !queue.drops_head_for(publish.message.total_bytes()) {
+            self.watch.record_session_limit(
+                self.queues,
+                self.sessions,
+                self.settings,
+                id,
+                before,
+                1,
+            );
+            if let Some(queue) = self.queues.by_id.at_mut(slot, id) {
                 queue.counters.refused += 1;
             }
             return None;
         }
-        let grant = DeliveryFlags {
+        let flags = DeliveryFlags {
             qos: published.qos,
-            retain: held.retain,
+            retain: publish.retain,
             ..DeliveryFlags::default()
         };
-        let sequence = queue.sequence_for(grant.bits(), now, before);
+        let sequence = queue.sequence_for(flags.bits(), now, before);
         if published.qos == 0 || is_qos0_group && !is_stored {
-            (self.sessions.qos0).add(queue, sequence, held.message.total_bytes());
+            (self.sessions.qos0).add(queue, sequence, publish.message.total_bytes());
         }
         Some(Entry {
             queue: id,
             sequence,
-            expires_at: queue.expires_at(now, held.ttl),
+            expires_at: queue.expires_at(now, publish.ttl),
             durable: is_stored && published.qos > 0,
         })
     }

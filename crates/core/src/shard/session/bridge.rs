@@ -7,7 +7,7 @@
 
 use std::borrow::Cow;
 
-use menzil_model::{ExchangeId, Message, Name, Properties, QueueId, Value};
+use menzil_model::{Message, Name, Properties, QueueId, Value};
 
 use super::super::{DiscardReason, Shard};
 use crate::memory::SlotIndex;
@@ -16,6 +16,9 @@ use crate::mqtt::{
     TopicRoute, from_amqp, plain_text, to_amqp,
 };
 use crate::routing::Route;
+use crate::shard::ingest::Ingest;
+use crate::shard::queues::Queues;
+use crate::shard::session::{SessionSettings, Sessions};
 use crate::topology::{RouteDependency, RoutingKeys, Targets, TrieScratch};
 
 /// Reusable buffers for routing MQTT publishes through the exchange.
@@ -52,97 +55,39 @@ impl Subscribers {
 }
 
 impl Shard {
-    /// Returns the name of the exchange that connects the session to AMQP.
-    pub(super) fn session_exchange(&self, session: QueueId) -> &[u8] {
-        let rules = &self.settings.sessions;
-        let own = || {
-            self.queues
-                .by_id
-                .get(&session)?
-                .role
-                .session()?
-                .state
-                .exchange
-                .as_ref()
-        };
-        let other = rules
-            .other_exchanges
-            .iter()
-            .find(|other| Some(*other) == own());
-        other.map_or(rules.exchange.as_bytes(), Name::as_bytes)
-    }
-
-    fn exchange_id_by_name(&self, name: &[u8]) -> Option<ExchangeId> {
-        self.topology.exchange(name).map(|exchange| exchange.id)
-    }
-
-    /// Whether the predicate holds for any member of the shared subscription that owns `queue`.
-    fn any_member(&self, queue: QueueId, holds: impl FnMut(QueueId) -> bool) -> bool {
-        let group = self.group_of(queue);
-        group.is_some_and(|group| group.members().any(holds))
-    }
-
-    /// Returns the routing key of a topic; `None` if the key would be too long.
-    pub(super) fn key_of_topic<'a>(&self, topic: &'a [u8]) -> Option<Cow<'a, [u8]>> {
-        self.settings.sessions.translation.key_of(topic)
-    }
-
     /// Returns the queues that a PUBLISH reaches through the exchange.
     pub(super) fn bridged_queues(
         &mut self,
         publisher: QueueId,
         publish: &TopicPublish<'_>,
     ) -> Vec<QueueId> {
-        let Some(exchange) = self.exchange_id_by_name(self.session_exchange(publisher)) else {
+        let name = self.settings.sessions.exchange_of(&self.queues, publisher);
+        let Some(exchange) = self.topology.exchange(name).map(|exchange| exchange.id) else {
             return Vec::new();
         };
         if !self.topology.can_route(exchange) {
             return Vec::new();
         }
-        let Some(key) = self.key_of_topic(publish.topic) else {
+        let Some(key) = self.settings.sessions.translation.key_of(publish.topic) else {
             self.queues.counters.topics_without_key += 1;
-            self.record_discard(publisher, DiscardReason::TopicLength, 1);
+            self.watch
+                .record_discard(&self.queues, publisher, DiscardReason::TopicLength, 1);
             return Vec::new();
         };
-        let properties = self.amqp_properties(publish, None);
+        let properties = amqp_properties(&self.queues, &self.settings.sessions, publish, None);
         let properties = Properties::of_stored(&properties);
         let mut targets = std::mem::take(&mut self.sessions.bridge.targets);
         let keys = RoutingKeys::one(&key);
         let _somewhere = self.measure_routing(exchange, &mut targets, |shard, targets| {
             let session = shard.queues.by_id.get(&publisher);
-            let link = session.and_then(|queue| queue.role.session()?.connection);
-            let from = link.map(|link| link.connection);
+            let client = session.and_then(|queue| queue.role.session()?.connection);
+            let from = client.map(|client| client.connection);
             shard.route_from(from, (exchange, &keys, &properties), false, targets)
         });
         let queues = targets.queues().iter().chain(targets.stores());
         let queues = queues.copied().collect();
         self.sessions.bridge.targets = targets;
         queues
-    }
-
-    /// Converts a PUBLISH's properties to AMQP. Routing passes no publisher, because one cached
-    /// route serves all messages with the same topic and properties.
-    pub(super) fn amqp_properties(
-        &self,
-        publish: &TopicPublish<'_>,
-        publisher: Option<QueueId>,
-    ) -> Vec<u8> {
-        let translation = self.settings.sessions.translation;
-        let terms = (publish.qos, publish.expiry);
-        let publisher = publisher.filter(|_| self.settings.sessions.sender_headers);
-        let session = publisher.and_then(|id| self.queues.by_id.get(&id)?.role.session());
-        let owner = session.map(|session| SessionOwner::decode(&session.user));
-        let sender = session.zip(owner.as_ref()).map(|(session, owner)| Sender {
-            client_id: &session.client_id,
-            user: owner.name().as_bytes(),
-            topic: publish.topic,
-        });
-        to_amqp(terms, publish.properties, translation, sender)
-    }
-
-    #[inline]
-    fn has_topic_subscribers(&self) -> bool {
-        !self.sessions.tree.is_empty() || self.ingest.has_topic_rules()
     }
 
     /// Returns the MQTT recipients of an AMQP message that was routed to `targets`.
@@ -156,12 +101,12 @@ impl Shard {
             retains: has_retain_header(properties),
             ..Subscribers::default()
         };
-        if !self.has_topic_subscribers() && !found.retains {
+        if !self.sessions.has_topic_subscribers(&self.ingest) && !found.retains {
             return found;
         }
         let has_passed = |name: &[u8]| {
-            let exchange = self.exchange_id_by_name(name);
-            exchange.is_some_and(|exchange| targets.has_passed(&self.topology, exchange))
+            let exchange = self.topology.exchange(name);
+            exchange.is_some_and(|exchange| targets.has_passed(&self.topology, exchange.id))
         };
         let others = &self.settings.sessions.other_exchanges;
         let has_passed_default = has_passed(self.settings.sessions.exchange.as_bytes());
@@ -188,14 +133,15 @@ impl Shard {
                     slot: subscriber.slot,
                     options: subscriber.options,
                 }),
-                TopicMatch::Group(queue, place) => found.groups.push((queue, place)),
+                TopicMatch::Group(queue, slot) => found.groups.push((queue, slot)),
             });
             if !others.is_empty() {
-                let is_there = |session| has_passed(self.session_exchange(session));
+                let is_there =
+                    |session| has_passed(self.settings.sessions.exchange_of(&self.queues, session));
                 route.sessions.retain(|target| is_there(target.session));
                 found
                     .groups
-                    .retain(|(queue, _)| self.any_member(*queue, is_there));
+                    .retain(|(queue, _)| self.sessions.any_member(&self.queues, *queue, is_there));
             }
             let is_stored =
                 has_passed_default && self.ingest.find(&topic, scratch, &mut found.backlogs);
@@ -206,10 +152,15 @@ impl Shard {
         }
         route.merge();
         if let Some(topic) = &first {
-            self.retain_permitted(topic, &mut route.sessions, &mut found.groups);
+            self.sessions.retain_permitted(
+                &self.queues,
+                topic,
+                &mut route.sessions,
+                &mut found.groups,
+            );
             if self.sessions.has_patterns {
                 // A routing key is too short for one session to exceed the budget.
-                found.pattern_steps = self.match_patterns(topic, &mut route);
+                found.pattern_steps = self.queues.match_patterns(topic, &mut route);
             }
         }
         found.sessions = route.sessions;
@@ -239,7 +190,7 @@ impl Shard {
         routed_by: (&RoutingKeys<'_>, &Properties<'_>),
         route: &mut Route,
     ) {
-        if !self.has_topic_subscribers() && route.is_plain {
+        if !self.sessions.has_topic_subscribers(&self.ingest) && route.is_plain {
             return;
         }
         let mut scratch = std::mem::take(&mut self.sessions.scratch);
@@ -257,6 +208,67 @@ impl Shard {
         route.notes = found.notes;
         route.retains = found.retains;
     }
+}
+
+impl SessionSettings {
+    /// Returns the name of the exchange that connects the session to AMQP.
+    pub(super) fn exchange_of(&self, queues: &Queues, session: QueueId) -> &[u8] {
+        let rules = self;
+        let own = || {
+            queues
+                .by_id
+                .get(&session)?
+                .role
+                .session()?
+                .state
+                .exchange
+                .as_ref()
+        };
+        let other = rules
+            .other_exchanges
+            .iter()
+            .find(|other| Some(*other) == own());
+        other.map_or(rules.exchange.as_bytes(), Name::as_bytes)
+    }
+}
+
+impl Sessions {
+    /// Whether the predicate holds for any member of the shared subscription that owns `queue`.
+    fn any_member(
+        &self,
+        queues: &Queues,
+        queue: QueueId,
+        holds: impl FnMut(QueueId) -> bool,
+    ) -> bool {
+        let group = self.group_of(queues, queue);
+        group.is_some_and(|group| group.members().any(holds))
+    }
+
+    #[inline]
+    fn has_topic_subscribers(&self, ingest: &Ingest) -> bool {
+        !self.tree.is_empty() || ingest.has_topic_rules()
+    }
+}
+
+/// Converts a PUBLISH's properties to AMQP. Routing passes no publisher, because one cached
+/// route serves all messages with the same topic and properties.
+pub(super) fn amqp_properties(
+    queues: &Queues,
+    settings: &SessionSettings,
+    publish: &TopicPublish<'_>,
+    publisher: Option<QueueId>,
+) -> Vec<u8> {
+    let translation = settings.translation;
+    let terms = (publish.qos, publish.expiry);
+    let publisher = publisher.filter(|_| settings.sender_headers);
+    let session = publisher.and_then(|id| queues.by_id.get(&id)?.role.session());
+    let owner = session.map(|session| SessionOwner::decode(&session.user));
+    let sender = session.zip(owner.as_ref()).map(|(session, owner)| Sender {
+        client_id: &session.client_id,
+        user: owner.name().as_bytes(),
+        topic: publish.topic,
+    });
+    to_amqp(terms, publish.properties, translation, sender)
 }
 
 /// Adds the topic notes to a message and keeps its other notes.

@@ -13,6 +13,10 @@ use crate::mqtt::{
     Copy, CopyContent, DeliveryFlags, SessionConnection, SessionOutput, SubscriptionIds, TopicNotes,
 };
 use crate::queue::{ContentState, Item, Queue, SettleContext};
+use crate::shard::clients::Clients;
+use crate::shard::queues::Queues;
+use crate::shard::session::Sessions;
+use crate::shard::watch::Watch;
 
 /// Why the head of a session's queue cannot be delivered right away.
 pub(super) enum DispatchStop {
@@ -36,20 +40,30 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
-        place: SlotIndex,
+        slot: SlotIndex,
     ) {
-        let Some(link) = self
-            .session((id, place))
+        let Some(client) = self
+            .queues
+            .session((id, slot))
             .and_then(|session| session.connection)
         else {
             return;
         };
-        self.serve_next_group(cx, &link, (id, place));
+        self.serve_next_group(cx, &client, (id, slot));
         loop {
-            match self.session_dispatch_stop(cx.now, &link, (id, place)) {
+            match self
+                .queues
+                .session_dispatch_stop(&self.clients, cx.now, &client, (id, slot))
+            {
                 Some(DispatchStop::End) => {
-                    self.refill_session(cx, (id, place));
-                    self.schedule_member_groups(cx.now, (id, place));
+                    self.refill_session(cx, (id, slot));
+                    self.sessions.schedule_member_groups(
+                        &mut self.queues,
+                        &self.clients,
+                        &self.settings.sessions,
+                        cx.now,
+                        (id, slot),
+                    );
                     return;
                 }
                 Some(DispatchStop::Expired) => {
@@ -57,43 +71,144 @@ impl Shard {
                         return;
                     }
                 }
-                Some(DispatchStop::Revoked) => self.discard_revoked((id, place)),
+                Some(DispatchStop::Revoked) => {
+                    self.sessions
+                        .discard_revoked(&mut self.queues, &mut self.watch, (id, slot))
+                }
                 Some(DispatchStop::Mark(below)) => {
                     self.record(cx, Fact::Delivering { queue: id, below }, true);
                 }
-                Some(DispatchStop::Renumber(head)) => self.renumber(cx, (id, place), head),
+                Some(DispatchStop::Renumber(head)) => self.renumber(cx, (id, slot), head),
                 Some(DispatchStop::Fetch { waits }) => {
                     self.queues.fetch_next_messages(cx, id);
                     if waits {
-                        self.schedule_member_groups(cx.now, (id, place));
+                        self.sessions.schedule_member_groups(
+                            &mut self.queues,
+                            &self.clients,
+                            &self.settings.sessions,
+                            cx.now,
+                            (id, slot),
+                        );
                         return;
                     }
                 }
-                None => self.deliver_entry(cx, &link, (id, place), None),
+                None => self.deliver_entry(cx, &client, (id, slot), None),
             }
         }
     }
 
+    #[cold]
+    fn renumber(&mut self, cx: &mut Context<'_>, at: (QueueId, SlotIndex), head: Sequence) {
+        let Some(session) = self.queues.session(at) else {
+            return;
+        };
+        let shifts = session.in_flight.shifts_for(head);
+        let fact = Fact::Session {
+            session: at.0,
+            change: SessionChange::Renumbered { shifts },
+        };
+        self.record(cx, fact, self.queues.is_session_recorded(at));
+    }
+
+    /// Delivers the head, or else the entry `ahead` out of order. The message must be in memory.
+    pub(super) fn deliver_entry(
+        &mut self,
+        cx: &mut Context<'_>,
+        client: &SessionConnection,
+        at: (QueueId, SlotIndex),
+        ahead: Option<Sequence>,
+    ) {
+        let head = || Some(self.queues.by_id.at(at.1, at.0)?.index.head()?.sequence);
+        let Some(sequence) = ahead.or_else(head) else {
+            return;
+        };
+        let shared = Some(sequence).filter(|sequence| DeliveryFlags::of(*sequence).shared);
+        let share_id = shared.and_then(|sequence| self.queues.shared_subscription_id(at, sequence));
+        let owned = shared.map_or(0, |sequence| self.detach_from_group(cx, at, sequence));
+        let Some(queue) = self.queues.by_id.at_mut(at.1, at.0) else {
+            return;
+        };
+        let session = queue.role.session();
+        let is_released = session.is_some_and(|session| session.released.contains(&sequence));
+        let taken = match ahead {
+            None => queue.index.take_head(),
+            Some(_) => queue.index.take_for_delivery(sequence),
+        };
+        let Some((item, content)) = taken else {
+            return;
+        };
+        queue.count_delivery(&item, &mut self.queues.counters);
+        let flags = DeliveryFlags::of(item.sequence);
+        self.queues.counters.manners.no_ack += u64::from(flags.qos == 0);
+        let marked = flags.qos > 0 && !flags.sent && item.durable;
+        let after = if marked {
+            queue.delivered(&item)
+        } else {
+            queue.moved.waits_for(&item)
+        };
+        // Wait for the commit: if a crash lost the record, another message would get the same
+        // packet identifier and the client would treat it as a duplicate.
+        let recorded = Some(item.origin.index).filter(|_| flags.qos == 2 && item.durable);
+        let after = after.max(owned).max(recorded.unwrap_or_default());
+        let (packet_id, after) = match queue.role.session_mut() {
+            Some(session) if flags.qos > 0 => {
+                let flight = &mut session.in_flight;
+                (
+                    flight.send(item.sequence, item.extent.total_bytes, is_released),
+                    after.max(flight.required_index()),
+                )
+            }
+            Some(_) | None => (0, after),
+        };
+        if is_released {
+            let output = SessionOutput::Release {
+                packet_id,
+                is_known: true,
+            };
+            cx.send_session(client.connection, 0, output);
+        } else {
+            let unacked = || queue.index.unacked_content(item.sequence);
+            if let Some(message) = content.as_ref().or_else(unacked) {
+                let out = (&item, packet_id, after, share_id);
+                let bytes = send_publish(cx, queue, client.connection, out, message);
+                if let Some(connection) = self
+                    .clients
+                    .connections
+                    .at_mut(client.slot, client.connection)
+                {
+                    connection.spend(bytes);
+                }
+            }
+        }
+        self.queues.pool.recycle(content);
+        if flags.qos == 0 {
+            self.sessions.settle_sent(&mut self.queues, at, &item);
+        }
+    }
+}
+
+impl Queues {
     pub(super) fn session_dispatch_stop(
         &self,
+        clients: &Clients,
         now: u64,
-        link: &SessionConnection,
-        (id, place): (QueueId, SlotIndex),
+        client: &SessionConnection,
+        (id, slot): (QueueId, SlotIndex),
     ) -> Option<DispatchStop> {
-        let queue = self.queues.by_id.at(place, id)?;
+        let queue = self.by_id.at(slot, id)?;
         let session = queue.role.session()?;
         let Some((head, body)) = queue.index.next() else {
             return Some(DispatchStop::End);
         };
-        let connection = self.clients.connections.at(link.slot, link.connection);
+        let connection = clients.connections.at(client.slot, client.connection);
         let credit = connection.map_or(0, |connection| connection.credit);
         if credit <= 0 {
             return Some(DispatchStop::End);
         }
-        let grant = DeliveryFlags::of(head.sequence);
-        if grant.qos > 0 && !session.has_room_for(link, head.sequence) {
+        let flags = DeliveryFlags::of(head.sequence);
+        if flags.qos > 0 && !session.has_room_for(client, head.sequence) {
             // A message that the client may have seen keeps its packet identifier.
-            let waits = session.is_window_full(link)
+            let waits = session.is_window_full(client)
                 || queue.index.is_exempt_from_expiry(head)
                 || session.in_flight.has_after(head.sequence);
             return Some(if waits {
@@ -119,130 +234,50 @@ impl Shard {
                 Some(DispatchStop::Revoked)
             }
             ContentState::InMemory => {
-                let is_due = head.durable && grant.qos > 0 && !grant.sent;
+                let is_due = head.durable && flags.qos > 0 && !flags.sent;
                 let due = queue.mark.due(head.sequence).filter(|_| is_due);
-                due.map(|_| DispatchStop::Mark(delivery_mark_end(queue, link, credit)))
+                due.map(|_| DispatchStop::Mark(delivery_mark_end(queue, client, credit)))
             }
             ContentState::OnDisk => Some(DispatchStop::Fetch { waits: true }),
             ContentState::Loading => Some(DispatchStop::End),
         }
     }
+}
 
+impl Sessions {
     #[cold]
-    fn discard_revoked(&mut self, at: (QueueId, SlotIndex)) {
-        let queue = self.queues.by_id.at_mut(at.1, at.0);
-        if let Some((item, _)) = queue.and_then(|queue| queue.index.take_head()) {
-            self.settle_sent(at, &item);
-            self.record_discard(at.0, DiscardReason::Revoked, 1);
-        }
-    }
-
-    #[cold]
-    fn renumber(&mut self, cx: &mut Context<'_>, at: (QueueId, SlotIndex), head: Sequence) {
-        let Some(session) = self.session(at) else {
-            return;
-        };
-        let shifts = session.in_flight.shifts_for(head);
-        let fact = Fact::Session {
-            session: at.0,
-            change: SessionChange::Renumbered { shifts },
-        };
-        self.record(cx, fact, self.is_session_recorded(at));
-    }
-
-    /// Delivers the head, or else the entry `ahead` out of order. The message must be in memory.
-    pub(super) fn deliver_entry(
+    fn discard_revoked(
         &mut self,
-        cx: &mut Context<'_>,
-        link: &SessionConnection,
+        queues: &mut Queues,
+        watch: &mut Watch,
         at: (QueueId, SlotIndex),
-        ahead: Option<Sequence>,
     ) {
-        let head = || Some(self.queues.by_id.at(at.1, at.0)?.index.head()?.sequence);
-        let Some(sequence) = ahead.or_else(head) else {
-            return;
-        };
-        let shared = Some(sequence).filter(|place| DeliveryFlags::of(*place).shared);
-        let share_id = shared.and_then(|sequence| self.shared_subscription_id(at, sequence));
-        let owned = shared.map_or(0, |sequence| self.detach_from_group(cx, at, sequence));
-        let Some(queue) = self.queues.by_id.at_mut(at.1, at.0) else {
-            return;
-        };
-        let session = queue.role.session();
-        let is_released = session.is_some_and(|session| session.released.contains(&sequence));
-        let taken = match ahead {
-            None => queue.index.take_head(),
-            Some(_) => queue.index.take_for_delivery(sequence),
-        };
-        let Some((item, content)) = taken else {
-            return;
-        };
-        queue.count_delivery(&item, &mut self.queues.counters);
-        let grant = DeliveryFlags::of(item.sequence);
-        self.queues.counters.manners.no_ack += u64::from(grant.qos == 0);
-        let marked = grant.qos > 0 && !grant.sent && item.durable;
-        let after = if marked {
-            queue.delivered(&item)
-        } else {
-            queue.moved.waits_for(&item)
-        };
-        // Wait for the commit: if a crash lost the record, another message would get the same
-        // packet identifier and the client would treat it as a duplicate.
-        let recorded = Some(item.origin.index).filter(|_| grant.qos == 2 && item.durable);
-        let after = after.max(owned).max(recorded.unwrap_or_default());
-        let (packet_id, after) = match queue.role.session_mut() {
-            Some(session) if grant.qos > 0 => {
-                let flight = &mut session.in_flight;
-                (
-                    flight.send(item.sequence, item.extent.total_bytes, is_released),
-                    after.max(flight.required_index()),
-                )
-            }
-            Some(_) | None => (0, after),
-        };
-        if is_released {
-            let output = SessionOutput::Release {
-                packet_id,
-                is_known: true,
-            };
-            cx.send_session(link.connection, 0, output);
-        } else {
-            let held = || queue.index.unacked_content(item.sequence);
-            if let Some(message) = content.as_ref().or_else(held) {
-                let out = (&item, packet_id, after, share_id);
-                let bytes = send_publish(cx, queue, link.connection, out, message);
-                if let Some(connection) =
-                    self.clients.connections.at_mut(link.slot, link.connection)
-                {
-                    connection.spend(bytes);
-                }
-            }
-        }
-        self.queues.pool.recycle(content);
-        if grant.qos == 0 {
-            self.settle_sent(at, &item);
+        let queue = queues.by_id.at_mut(at.1, at.0);
+        if let Some((item, _)) = queue.and_then(|queue| queue.index.take_head()) {
+            self.settle_sent(queues, at, &item);
+            watch.record_discard(queues, at.0, DiscardReason::Revoked, 1);
         }
     }
 
     /// Settles an entry that needs no acknowledgement, such as one sent with QoS 0.
-    fn settle_sent(&mut self, (id, place): (QueueId, SlotIndex), item: &Item) {
+    fn settle_sent(&mut self, queues: &mut Queues, (id, slot): (QueueId, SlotIndex), item: &Item) {
         if is_droppable(item, false) {
-            self.sessions.qos0.remove(id, item);
+            self.qos0.remove(id, item);
         }
         let sequence = item.sequence;
-        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
+        let Some(queue) = queues.by_id.at_mut(slot, id) else {
             return;
         };
         let mut settled = SettleContext {
-            releases: &mut self.queues.releases,
-            pool: &mut self.queues.pool,
-            settle_batch: &mut self.queues.settle_batch,
+            releases: &mut queues.releases,
+            pool: &mut queues.pool,
+            settle_batch: &mut queues.settle_batch,
         };
         if queue.auto_acknowledge(sequence, &mut settled) {
-            self.queues.counters.acknowledged += 1;
+            queues.counters.acknowledged += 1;
         }
         if DeliveryFlags::of(sequence).shared {
-            self.settle_assigned(id, sequence, Why::Acknowledged);
+            queues.settle_assigned(id, sequence, Why::Acknowledged);
         }
     }
 }

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use menzil_model::fact::{Entries, Entry, Extent, Origin, PublishedRef};
 use menzil_model::{ConnectionId, Message, Sequence};
 
-use super::super::Shard;
 use crate::api::{Body, Context};
 use crate::memory::MessagePool;
 use crate::mqtt::{
@@ -18,6 +17,10 @@ use crate::mqtt::{
     TopicPublish, TopicRoute, Verdict,
 };
 use crate::queue::{Item, Queue};
+use crate::shard::ShardSettings;
+use crate::shard::clients::Clients;
+use crate::shard::queues::Queues;
+use crate::shard::session::{SessionSettings, Sessions};
 
 /// What the fast path does with a PUBLISH for one session.
 #[derive(Clone, Copy, Debug)]
@@ -42,18 +45,20 @@ struct FastPublish<'a> {
     message: Option<Arc<Message>>,
 }
 
-impl Shard {
+impl Sessions {
     /// Publishes on the fast path and acknowledges. Returns false, having changed nothing, if the
     /// general path is needed.
     pub(super) fn publish_topic_fast(
         &mut self,
+        queues: &mut Queues,
+        clients: &mut Clients,
+        settings: &ShardSettings,
         cx: &mut Context<'_>,
         publisher: ConnectionId,
-        publish: &TopicPublish<'_>,
-        route: &TopicRoute,
+        (publish, route): (&TopicPublish<'_>, &TopicRoute),
     ) -> bool {
         let body = match publish.payload {
-            Body::Whole(body) if body.len() <= self.settings.chunk_bytes => body,
+            Body::Whole(body) if body.len() <= settings.chunk_bytes => body,
             Body::Whole(_) | Body::Parts(_) => return false,
         };
         let is_alone = route.queues.is_empty() && route.groups.is_empty();
@@ -67,65 +72,106 @@ impl Shard {
             origin: Origin::default(),
             message: None,
         };
-        let mut steps = std::mem::take(&mut self.sessions.steps);
+        let mut steps = std::mem::take(&mut self.steps);
         steps.clear();
-        steps.extend(
-            (route.sessions.iter())
-                .map_while(|target| self.fast_action_for(cx.now, publish, target)),
-        );
+        steps.extend((route.sessions.iter()).map_while(|target| {
+            queues.fast_action_for(clients, &settings.sessions, cx.now, publish, target)
+        }));
         let is_fast = steps.len() == route.sessions.len()
             && steps
                 .iter()
                 .any(|step| !matches!(step, FastAction::Dropped))
-            && (!route.has_durable || self.write_fast_topic_publish(cx, &mut fast, &steps));
+            && (!route.has_durable || queues.write_fast_topic_publish(cx, &mut fast, &steps));
         if is_fast {
-            self.queues.counters.routed += 1;
+            queues.counters.routed += 1;
             let verdict = (Verdict::Accepted, fast.origin.index);
-            self.acknowledge_topic_publish(cx, publisher, publish, verdict);
-            let after = fast.origin.index * u64::from(self.queues.is_replicated);
+            queues.acknowledge_topic_publish(cx, publisher, publish, verdict);
+            let after = fast.origin.index * u64::from(queues.is_replicated);
             for (target, step) in route.sessions.iter().zip(&steps) {
                 match step {
-                    FastAction::Deliver(link) => {
-                        self.deliver_topic_directly(
+                    FastAction::Deliver(client) => {
+                        queues.deliver_topic_directly(
+                            clients,
                             cx,
                             (publish, route),
-                            (target, link),
+                            (target, client),
                             (0, after),
                         );
                     }
-                    FastAction::DeliverUnacked(link, entry) => {
-                        let packet_id = self.add_session_unacked(&mut fast, target, entry);
-                        self.deliver_topic_directly(
+                    FastAction::DeliverUnacked(client, entry) => {
+                        let packet_id = queues.add_session_unacked(&mut fast, target, entry);
+                        queues.deliver_topic_directly(
+                            clients,
                             cx,
                             (publish, route),
-                            (target, link),
+                            (target, client),
                             (packet_id, after),
                         );
                     }
-                    FastAction::Enqueue(entry) => self.add_session_ready(&mut fast, target, entry),
-                    FastAction::Dropped => self.drop_offline((target.session, target.slot)),
+                    FastAction::Enqueue(entry) => {
+                        self.add_session_ready(queues, &mut fast, target, entry)
+                    }
+                    FastAction::Dropped => queues.drop_offline((target.session, target.slot)),
                 }
             }
         }
-        self.sessions.steps = steps;
+        self.steps = steps;
         is_fast
     }
 
+    /// Adds a ready entry to a session's queue.
+    fn add_session_ready(
+        &mut self,
+        queues: &mut Queues,
+        fast: &mut FastPublish<'_>,
+        target: &SessionTarget,
+        entry: &Entry,
+    ) {
+        let Some(queue) = queues.by_id.at_mut(target.slot, target.session) else {
+            return;
+        };
+        let mut item = Item::of(entry, fast.origin, fast.extent());
+        if queues.is_replicated {
+            queue.keep_transient(&mut item);
+        }
+        if DeliveryFlags::of(item.sequence).qos == 0 {
+            (self.qos0).add(queue, item.sequence, item.extent.total_bytes);
+        }
+        let is_behind = queue.index.ready_count() > 0;
+        queue.record_sequence(item.sequence);
+        queue.counters.entered += 1;
+        let reach = queues
+            .content
+            .resident_limit_for(queue, &item, queue.has_recipient());
+        (queue.index).insert_with(item, reach, || Some(fast.message(&mut queues.pool)));
+        if let Some(session) = queue.role.session_mut() {
+            session.record_enqueued(item.sequence);
+        }
+        if is_behind && item.expires_at.is_none() {
+            queues.update_content_memory(target.session, target.slot);
+        } else {
+            queues.schedule_queue_at(target.session, target.slot);
+        }
+    }
+}
+
+impl Queues {
     /// The sessions in which a PUBLISH on the general path overtakes waiting entries, and the
     /// others.
     pub(super) fn split_overtaking_targets(
         &self,
+        clients: &Clients,
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
     ) -> (Vec<(SessionTarget, SessionConnection)>, Vec<SessionTarget>) {
         let mut overtaken = Vec::new();
         let mut others = Vec::with_capacity(route.sessions.len());
         for target in &route.sessions {
-            let queue = self.queues.by_id.at(target.slot, target.session);
+            let queue = self.by_id.at(target.slot, target.session);
             match queue.and_then(|queue| {
-                self.overtaking_connection(queue, delivery_flags_for(publish, target))
+                clients.overtaking_connection(queue, delivery_flags_for(publish, target))
             }) {
-                Some(link) => overtaken.push((*target, link)),
+                Some(client) => overtaken.push((*target, client)),
                 None => others.push(*target),
             }
         }
@@ -136,63 +182,29 @@ impl Shard {
     #[inline]
     fn fast_action_for(
         &self,
+        clients: &Clients,
+        settings: &SessionSettings,
         now: u64,
         publish: &TopicPublish<'_>,
         target: &SessionTarget,
     ) -> Option<FastAction> {
-        let queue = self.queues.by_id.at(target.slot, target.session)?;
-        let grant = delivery_flags_for(publish, target);
-        let recipient = self.ready_connection(queue, queue.sequence_for(grant.bits(), now, 0));
+        let queue = self.by_id.at(target.slot, target.session)?;
+        let flags = delivery_flags_for(publish, target);
+        let recipient = clients.ready_connection(queue, queue.sequence_for(flags.bits(), now, 0));
         let entry = |sent| Entry {
             queue: target.session,
-            sequence: queue.sequence_for(DeliveryFlags { sent, ..grant }.bits(), now, 0),
+            sequence: queue.sequence_for(DeliveryFlags { sent, ..flags }.bits(), now, 0),
             expires_at: queue.expires_at(now, publish.ttl()),
-            durable: grant.qos > 0 && queue.is_durable(),
+            durable: flags.qos > 0 && queue.is_durable(),
         };
-        let waits = || grant.qos > 0 || queue.has_recipient() || self.settings.sessions.queue_qos0;
-        match recipient.or_else(|| self.overtaking_connection(queue, grant)) {
-            Some(link) if grant.qos == 0 => Some(FastAction::Deliver(link)),
-            Some(link) => Some(FastAction::DeliverUnacked(link, entry(true))),
+        let waits = || flags.qos > 0 || queue.has_recipient() || settings.queue_qos0;
+        match recipient.or_else(|| clients.overtaking_connection(queue, flags)) {
+            Some(client) if flags.qos == 0 => Some(FastAction::Deliver(client)),
+            Some(client) => Some(FastAction::DeliverUnacked(client, entry(true))),
             None if !waits() => Some(FastAction::Dropped),
             None if queue.would_exceed_limit(1, publish.total_bytes()) => None,
             None => Some(FastAction::Enqueue(entry(false))),
         }
-    }
-
-    /// Returns the session's connection if no entry is ready and the client can accept an entry
-    /// with this sequence now.
-    #[inline]
-    pub(super) fn ready_connection(
-        &self,
-        queue: &Queue,
-        place: Sequence,
-    ) -> Option<SessionConnection> {
-        let session = queue.role.session()?;
-        session.connection.filter(|link| {
-            queue.index.ready_count() == 0
-                && self.has_credit(link)
-                && (DeliveryFlags::of(place).qos == 0 || session.has_room_for(link, place))
-        })
-    }
-
-    /// Returns the session's connection if a QoS 0 message may overtake entries that wait only for
-    /// acknowledgements. Receive Maximum does not count QoS 0 (MQTT 5.0 §4.9).
-    fn overtaking_connection(
-        &self,
-        queue: &Queue,
-        grant: DeliveryFlags,
-    ) -> Option<SessionConnection> {
-        let session = queue.role.session().filter(|_| grant.qos == 0)?;
-        let head = queue.index.head()?.sequence;
-        session.connection.filter(|link| {
-            head > session.ordered_until && session.is_window_full(link) && self.has_credit(link)
-        })
-    }
-
-    #[inline]
-    pub(super) fn has_credit(&self, link: &SessionConnection) -> bool {
-        let connection = self.clients.connections.at(link.slot, link.connection);
-        connection.is_some_and(|connection| connection.credit > 0)
     }
 
     /// Writes the message to the journal if any entry is durable. Returns false on a full disk.
@@ -222,7 +234,7 @@ impl Shard {
         if !cx.log.has_room(published.extent.total_bytes) {
             return false;
         }
-        self.queues.settle_batch.write(cx.log);
+        self.settle_batch.write(cx.log);
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
         fast.origin.index = cx.log.append_published(&published, references);
         true
@@ -236,11 +248,11 @@ impl Shard {
         target: &SessionTarget,
         entry: &Entry,
     ) -> u16 {
-        let Some(queue) = self.queues.by_id.at_mut(target.slot, target.session) else {
+        let Some(queue) = self.by_id.at_mut(target.slot, target.session) else {
             return 0;
         };
         let item = Item::of(entry, fast.origin, fast.extent());
-        let message = (!item.is_stored()).then(|| fast.message(&mut self.queues.pool));
+        let message = (!item.is_stored()).then(|| fast.message(&mut self.pool));
         queue.record_sequence(item.sequence);
         queue.content.mark_used();
         queue.index.insert_unacked(item, message);
@@ -252,72 +264,37 @@ impl Shard {
         })
     }
 
-    /// Adds a ready entry to a session's queue.
-    fn add_session_ready(
-        &mut self,
-        fast: &mut FastPublish<'_>,
-        target: &SessionTarget,
-        entry: &Entry,
-    ) {
-        let Some(queue) = self.queues.by_id.at_mut(target.slot, target.session) else {
-            return;
-        };
-        let mut item = Item::of(entry, fast.origin, fast.extent());
-        if self.queues.is_replicated {
-            queue.keep_transient(&mut item);
-        }
-        if DeliveryFlags::of(item.sequence).qos == 0 {
-            (self.sessions.qos0).add(queue, item.sequence, item.extent.total_bytes);
-        }
-        let is_behind = queue.index.ready_count() > 0;
-        queue.record_sequence(item.sequence);
-        queue.counters.entered += 1;
-        let reach = self
-            .queues
-            .content
-            .resident_limit_for(queue, &item, queue.has_recipient());
-        (queue.index).insert_with(item, reach, || Some(fast.message(&mut self.queues.pool)));
-        if let Some(session) = queue.role.session_mut() {
-            session.record_enqueued(item.sequence);
-        }
-        if is_behind && item.expires_at.is_none() {
-            self.queues
-                .update_content_memory(target.session, target.slot);
-        } else {
-            self.queues.schedule_queue_at(target.session, target.slot);
-        }
-    }
-
     /// Sends a PUBLISH to a session's client without enqueuing it.
     #[inline]
     pub(super) fn deliver_topic_directly(
         &mut self,
+        clients: &mut Clients,
         cx: &mut Context<'_>,
         (publish, route): (&TopicPublish<'_>, &TopicRoute),
-        (target, link): (&SessionTarget, &SessionConnection),
+        (target, client): (&SessionTarget, &SessionConnection),
         (packet_id, after): (u16, u64),
     ) {
-        let Some(queue) = self.queues.by_id.at_mut(target.slot, target.session) else {
+        let Some(queue) = self.by_id.at_mut(target.slot, target.session) else {
             return;
         };
-        let grant = delivery_flags_for(publish, target);
+        let flags = delivery_flags_for(publish, target);
         queue.counters.entered += 1;
         queue.counters.delivered += 1;
-        self.queues.counters.delivered += 1;
-        queue.counters.acknowledged += u64::from(grant.qos == 0);
-        self.queues.counters.manners.no_ack += u64::from(grant.qos == 0);
-        self.queues.counters.acknowledged += u64::from(grant.qos == 0);
+        self.counters.delivered += 1;
+        queue.counters.acknowledged += u64::from(flags.qos == 0);
+        self.counters.manners.no_ack += u64::from(flags.qos == 0);
+        self.counters.acknowledged += u64::from(flags.qos == 0);
         let ids = match queue.role.session().map(|session| &session.subscriptions) {
             Some(subscriptions) if subscriptions.has_ids() => subscriptions.ids_of(publish.topic),
             Some(_) | None => SubscriptionIds::new(),
         };
         let copy = Copy {
-            to: link.connection,
+            to: client.connection,
             after,
             packet_id,
-            qos: grant.qos,
+            qos: flags.qos,
             dup: false,
-            retain: grant.retain,
+            retain: flags.retain,
             ids: &ids,
             expiry: publish.expiry,
             content: CopyContent::Passing {
@@ -326,9 +303,49 @@ impl Shard {
             },
         };
         cx.effects.deliver_copy(&copy);
-        if let Some(connection) = self.clients.connections.at_mut(link.slot, link.connection) {
+        if let Some(connection) = clients.connections.at_mut(client.slot, client.connection) {
             connection.spend(copy.credit_bytes());
         }
+    }
+}
+
+impl Clients {
+    /// Returns the session's connection if no entry is ready and the client can accept an entry
+    /// with this sequence now.
+    #[inline]
+    pub(super) fn ready_connection(
+        &self,
+        queue: &Queue,
+        sequence: Sequence,
+    ) -> Option<SessionConnection> {
+        let session = queue.role.session()?;
+        session.connection.filter(|client| {
+            queue.index.ready_count() == 0
+                && self.session_has_credit(client)
+                && (DeliveryFlags::of(sequence).qos == 0 || session.has_room_for(client, sequence))
+        })
+    }
+
+    /// Returns the session's connection if a QoS 0 message may overtake entries that wait only for
+    /// acknowledgements. Receive Maximum does not count QoS 0 (MQTT 5.0 §4.9).
+    fn overtaking_connection(
+        &self,
+        queue: &Queue,
+        flags: DeliveryFlags,
+    ) -> Option<SessionConnection> {
+        let session = queue.role.session().filter(|_| flags.qos == 0)?;
+        let head = queue.index.head()?.sequence;
+        session.connection.filter(|client| {
+            head > session.ordered_until
+                && session.is_window_full(client)
+                && self.session_has_credit(client)
+        })
+    }
+
+    #[inline]
+    pub(super) fn session_has_credit(&self, client: &SessionConnection) -> bool {
+        let connection = self.connections.at(client.slot, client.connection);
+        connection.is_some_and(|connection| connection.credit > 0)
     }
 }
 

@@ -11,6 +11,8 @@ use super::open::session_expires_at;
 use crate::api::Context;
 use crate::mqtt::{EndReason, Options, SearchBudget, SearchResult, SessionOutput};
 use crate::queue::Queue;
+use crate::shard::queues::Queues;
+use crate::shard::session::Sessions;
 use crate::topology::VIEW_PAGE_SLOTS;
 use crate::{Effects, Log};
 
@@ -92,17 +94,21 @@ impl Shard {
 
     /// Returns the session with this client identifier.
     pub fn view_session(&self, client_id: &[u8]) -> Option<SessionSummary> {
-        summary_of(self.queue_of_client(client_id)?)
+        summary_of(self.sessions.queue_of_client(&self.queues, client_id)?)
     }
 
     /// Returns the queue of a client's session, for [`Shard::peek`].
     pub fn session_queue(&self, client_id: &[u8]) -> Option<QueueId> {
-        self.sessions.clients.get(client_id).copied()
+        self.session_id(client_id)
     }
 
     /// Returns a session's first `count` subscriptions, sorted by filter.
     pub fn view_subscriptions(&self, client_id: &[u8], count: usize) -> Option<Vec<Subscription>> {
-        let session = self.queue_of_client(client_id)?.role.session()?;
+        let session = self
+            .sessions
+            .queue_of_client(&self.queues, client_id)?
+            .role
+            .session()?;
         let all = session.subscriptions.iter();
         let some = all
             .filter(|(_, one)| one.options != Options::WITHDRAWN)
@@ -127,13 +133,14 @@ impl Shard {
         let Some(id) = self.sessions.clients.get(client_id).copied() else {
             return;
         };
-        if let Some(link) = self
+        if let Some(client) = self
+            .queues
             .session_by_id(id)
             .and_then(|session| session.connection)
         {
             let output = SessionOutput::Ended(EndReason::Administrative);
-            cx.send_session(link.connection, 0, output);
-            self.disconnect_session(&mut cx, link.connection, (true, Some(0)));
+            cx.send_session(client.connection, 0, output);
+            self.disconnect_session(&mut cx, client.connection, (true, Some(0)));
         } else {
             self.end_session(&mut cx, id, true);
         }
@@ -182,9 +189,15 @@ impl Shard {
         }
         slice
     }
+}
 
-    fn queue_of_client(&self, client_id: &[u8]) -> Option<&Queue> {
-        self.queues.by_id.get(self.sessions.clients.get(client_id)?)
+impl Sessions {
+    pub(super) fn queue_of_client<'a>(
+        &self,
+        queues: &'a Queues,
+        client_id: &[u8],
+    ) -> Option<&'a Queue> {
+        queues.by_id.get(self.clients.get(client_id)?)
     }
 }
 

@@ -33,11 +33,14 @@ use crate::memory::SlotIndex;
 use crate::mqtt::{
     Groups, RetainedTopics, Session, SessionRequest, SubscriptionTree, Translation, shared_filter,
 };
+use crate::shard::clients::Clients;
+use crate::shard::queues::Queues;
 use crate::topology::TrieScratch;
 
 pub use assign::SharedStrategy;
 pub(super) use bridge::{Subscribers, with_topic_notes};
 pub use manage::{RetainedSlice, RetainedView, SessionSummary};
+pub(super) use publish::bridged_message;
 pub use restrict::{Permitted, SessionClient};
 pub use system::SessionStats;
 
@@ -143,7 +146,7 @@ impl Shard {
             self.open_session(cx, connection, &open);
             return;
         }
-        let Some(at) = self.session_of(connection) else {
+        let Some(at) = self.clients.session_of(connection) else {
             // The connection is being closed; requests that were already under way are ignored.
             return;
         };
@@ -179,57 +182,9 @@ impl Shard {
         }
     }
 
-    /// Returns the session of a connection.
-    fn session_of(&self, connection: ConnectionId) -> Option<(QueueId, SlotIndex)> {
-        self.clients.connections.get(&connection)?.session
-    }
-
-    fn session(&self, (id, place): (QueueId, SlotIndex)) -> Option<&Session> {
-        self.queues.by_id.at(place, id)?.role.session()
-    }
-
-    fn session_mut(&mut self, (id, place): (QueueId, SlotIndex)) -> Option<&mut Session> {
-        self.queues.by_id.at_mut(place, id)?.role.session_mut()
-    }
-
-    /// Whether changes to the session are written to the journal.
-    fn is_session_recorded(&self, (id, place): (QueueId, SlotIndex)) -> bool {
-        let queue = self.queues.by_id.at(place, id);
-        queue.is_some_and(|queue| queue.definition.durable)
-    }
-
-    /// Asserts that in-flight entries are unacknowledged in their queue, that packet identifiers
-    /// are unique, and that the tree holds all subscriptions.
     pub(super) fn check_sessions(&self) {
-        self.sessions.tree.check_invariants();
-        self.sessions.retained.check_invariants();
-        self.check_groups();
-        let mut subscriptions = 0;
-        for (id, queue) in self.queues.by_id.iter() {
-            let Some(session) = queue.role.session() else {
-                continue;
-            };
-            assert_eq!(self.sessions.clients.get(&session.client_id), Some(id));
-            let out = &session.in_flight;
-            out.check_invariants(|sequence| queue.index.is_unacked(sequence));
-            assert_eq!(out.len() as u64, queue.index.unsettled_count());
-            let all = session.subscriptions.iter();
-            subscriptions += all
-                .filter(|(filter, one)| {
-                    shared_filter(filter).is_none() && !one.options.is_suspended()
-                })
-                .count();
-            if let Some(link) = session.connection {
-                let connection = self.clients.connections.get(&link.connection);
-                let known = connection.and_then(|connection| connection.session);
-                assert_eq!(known.map(|(known, _)| known), Some(*id));
-                if let Some(at) = known {
-                    let halt = self.session_dispatch_stop(0, &link, at);
-                    assert!(halt.is_some(), "a session has an entry and a client");
-                }
-            }
-        }
-        assert_eq!(self.sessions.tree.len(), subscriptions + self.group_count());
+        self.sessions
+            .check_invariants(&self.queues, &self.clients, &self.settings.sessions);
     }
 
     /// Returns the number of topics that have a retained message.
@@ -240,5 +195,69 @@ impl Shard {
     /// Returns the number of subscriptions of all sessions.
     pub fn subscription_count(&self) -> u64 {
         self.sessions.tree.len() as u64
+    }
+}
+
+impl Clients {
+    /// Returns the session of a connection.
+    fn session_of(&self, connection: ConnectionId) -> Option<(QueueId, SlotIndex)> {
+        self.connections.get(&connection)?.session
+    }
+}
+
+impl Queues {
+    fn session(&self, (id, slot): (QueueId, SlotIndex)) -> Option<&Session> {
+        self.by_id.at(slot, id)?.role.session()
+    }
+
+    fn session_mut(&mut self, (id, slot): (QueueId, SlotIndex)) -> Option<&mut Session> {
+        self.by_id.at_mut(slot, id)?.role.session_mut()
+    }
+
+    /// Whether changes to the session are written to the journal.
+    fn is_session_recorded(&self, (id, slot): (QueueId, SlotIndex)) -> bool {
+        let queue = self.by_id.at(slot, id);
+        queue.is_some_and(|queue| queue.definition.durable)
+    }
+}
+
+impl Sessions {
+    /// Asserts that in-flight entries are unacknowledged in their queue, that packet identifiers
+    /// are unique, and that the tree holds all subscriptions.
+    pub(super) fn check_invariants(
+        &self,
+        queues: &Queues,
+        clients: &Clients,
+        settings: &SessionSettings,
+    ) {
+        self.tree.check_invariants();
+        self.retained.check_invariants();
+        self.check_groups(queues, clients, settings);
+        let mut subscriptions = 0;
+        for (id, queue) in queues.by_id.iter() {
+            let Some(session) = queue.role.session() else {
+                continue;
+            };
+            assert_eq!(self.clients.get(&session.client_id), Some(id));
+            let out = &session.in_flight;
+            out.check_invariants(|sequence| queue.index.is_unacked(sequence));
+            assert_eq!(out.len() as u64, queue.index.unsettled_count());
+            let all = session.subscriptions.iter();
+            subscriptions += all
+                .filter(|(filter, one)| {
+                    shared_filter(filter).is_none() && !one.options.is_suspended()
+                })
+                .count();
+            if let Some(client) = session.connection {
+                let connection = clients.connections.get(&client.connection);
+                let known = connection.and_then(|connection| connection.session);
+                assert_eq!(known.map(|(known, _)| known), Some(*id));
+                if let Some(at) = known {
+                    let stop = queues.session_dispatch_stop(clients, 0, &client, at);
+                    assert!(stop.is_some(), "a session has an entry and a client");
+                }
+            }
+        }
+        assert_eq!(self.tree.len(), subscriptions + self.groups.count());
     }
 }

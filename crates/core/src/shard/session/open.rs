@@ -7,6 +7,8 @@ use super::super::{DiscardReason, Shard};
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{EndReason, SessionConnection, SessionOpen, SessionOutput, SessionOwner};
+use crate::shard::queues::Queues;
+use crate::shard::session::{SessionSettings, Sessions};
 
 /// The expiry interval of a session that never expires.
 pub(super) const NEVER: u32 = u32::MAX;
@@ -22,11 +24,14 @@ impl Shard {
         connection: ConnectionId,
         open: &SessionOpen,
     ) {
-        if !self.has_room_to_open(cx, open) {
+        if !self
+            .sessions
+            .has_room_to_open(&self.queues, &self.settings.sessions, cx, open)
+        {
             cx.send_session(connection, 0, SessionOutput::Ended(EndReason::NoRoom));
             return;
         }
-        if self.would_replace_bridge(open) {
+        if self.sessions.would_replace_bridge(&self.queues, open) {
             let ended = SessionOutput::Ended(EndReason::Administrative);
             cx.send_session(connection, 0, ended);
             return;
@@ -34,10 +39,11 @@ impl Shard {
         self.open_connection(connection, open.user.clone(), false);
         if let Some(id) = self.sessions.clients.get(&open.client_id).copied() {
             // Another user must not get messages that were queued under the owner's permissions.
-            let session = self.session_by_id(id);
+            let session = self.queues.session_by_id(id);
             let is_foreign = session.is_some_and(|session| session.user != open.user);
             if is_foreign {
-                self.record_backlog_discard(id, DiscardReason::SessionReplaced);
+                self.watch
+                    .record_backlog_discard(&self.queues, id, DiscardReason::SessionReplaced);
             }
             self.take_over(cx, id, open.clean_start || is_foreign);
         }
@@ -52,18 +58,18 @@ impl Shard {
             return;
         };
         self.restrict_session(cx, at, open.rights.clone(), true);
-        let Some(place) = self.clients.connections.slot_of(&connection) else {
+        let Some(slot) = self.clients.connections.slot_of(&connection) else {
             return;
         };
-        if let Some(state) = self.clients.connections.at_mut(place, connection) {
+        if let Some(state) = self.clients.connections.at_mut(slot, connection) {
             state.session = Some(at);
             state.spend(self.sessions.qos0.reserved_credit());
         }
         let bytes_max = u32::try_from(self.settings.sessions.bytes_max).unwrap_or(u32::MAX);
-        if let Some(session) = self.session_mut(at) {
+        if let Some(session) = self.queues.session_mut(at) {
             session.connection = Some(SessionConnection {
                 connection,
-                slot: place,
+                slot,
                 receive_max: open.receive_max.max(1),
                 bytes_max,
                 repeats_refused: open.repeats_refused,
@@ -73,35 +79,9 @@ impl Shard {
             session_present: present.is_some(),
         };
         cx.send_session(connection, after.max(self.sessions.ended_index), output);
-        self.member_connected(at.0);
+        self.sessions.member_connected(&mut self.queues, at.0);
         self.queues.schedule_queue(at.0);
         self.queues.reset_timer(at.0);
-    }
-
-    /// The driver refuses such a client with a reason, unless the bridge started in between.
-    fn would_replace_bridge(&mut self, open: &SessionOpen) -> bool {
-        let known = self.sessions.clients.get(&open.client_id).copied();
-        let session = known.and_then(|id| self.session_by_id(id));
-        session.is_some_and(|session| {
-            session.user != open.user && session.user == SessionOwner::bridge().encode()
-        })
-    }
-
-    /// Whether the disk has room for this CONNECT. On a full disk a client may resume its session
-    /// to drain or end it, but anything that would enlarge checkpoints is refused.
-    fn has_room_to_open(&self, cx: &Context<'_>, open: &SessionOpen) -> bool {
-        let will = open.will.as_ref().map(|will| will.message.total_bytes());
-        let known = self.sessions.clients.get(&open.client_id);
-        let known = known.and_then(|id| self.queues.by_id.get(id));
-        let is_free = if known.is_some_and(|queue| queue.definition.durable) {
-            will.is_none_or(|bytes| bytes <= SMALL_WILL_BYTES)
-        } else {
-            will.is_none() && open.expiry.min(self.settings.sessions.expiry_max) == 0
-        };
-        is_free
-            || cx
-                .log
-                .may_grow(open.client_id.len() as u64 + will.unwrap_or(0))
     }
 
     /// Closes the session's connection in favour of a new one. With `ends`, also ends the session.
@@ -125,7 +105,7 @@ impl Shard {
         at: (QueueId, SlotIndex),
         open: &SessionOpen,
     ) -> ((QueueId, SlotIndex), u64) {
-        let state = self.initial_session_state(open);
+        let state = self.settings.sessions.initial_state(open);
         if let Some(queue) = self.queues.by_id.at_mut(at.1, at.0) {
             // A checkpoint does not record `revoked_below`.
             let end = queue.sequence_for(0, 0, 0);
@@ -137,21 +117,12 @@ impl Shard {
         (at, self.record_session_state(cx, at, state))
     }
 
-    fn initial_session_state(&self, open: &SessionOpen) -> SessionState {
-        SessionState {
-            expiry: open.expiry.min(self.settings.sessions.expiry_max),
-            left_at: None,
-            will: open.will.clone(),
-            exchange: open.exchange.clone(),
-        }
-    }
-
     fn create_session(
         &mut self,
         cx: &mut Context<'_>,
         open: &SessionOpen,
     ) -> Option<((QueueId, SlotIndex), u64)> {
-        let state = self.initial_session_state(open);
+        let state = self.settings.sessions.initial_state(open);
         let id = QueueId(self.next_queue);
         let durable = state.expiry > 0;
         let opened = SessionChange::Opened {
@@ -167,8 +138,8 @@ impl Shard {
             change,
         });
         let after = self.record(cx, Fact::Group(facts.to_vec()), is_written);
-        let place = self.queues.by_id.slot_of(&id)?;
-        Some(((id, place), after))
+        let slot = self.queues.by_id.slot_of(&id)?;
+        Some(((id, slot), after))
     }
 
     /// Records a session's expiry, will and disconnect time. Returns the journal index, or 0 if
@@ -180,9 +151,10 @@ impl Shard {
         state: SessionState,
     ) -> u64 {
         let had_will = self
+            .queues
             .session(at)
             .is_some_and(|session| session.state.will.is_some());
-        let is_written = self.is_session_recorded(at) || state.will.is_some() || had_will;
+        let is_written = self.queues.is_session_recorded(at) || state.will.is_some() || had_will;
         let fact = Fact::Session {
             session: at.0,
             change: SessionChange::State(state),
@@ -197,14 +169,14 @@ impl Shard {
         connection: ConnectionId,
         (with_will, expiry): (bool, Option<u32>),
     ) {
-        let Some(at) = self.session_of(connection) else {
+        let Some(at) = self.clients.session_of(connection) else {
             return;
         };
         let is_interrupted = self.clients.is_interrupted(connection);
         self.drop_connection(cx, connection);
         let now = cx.now;
         let expiry_max = self.settings.sessions.expiry_max;
-        let Some(session) = self.session_mut(at) else {
+        let Some(session) = self.queues.session_mut(at) else {
             return;
         };
         session.connection = None;
@@ -240,20 +212,25 @@ impl Shard {
 
     /// Deletes a session with its messages and subscriptions. With `with_will`, publishes its will.
     pub(super) fn end_session(&mut self, cx: &mut Context<'_>, id: QueueId, with_will: bool) {
-        let Some(place) = self.queues.by_id.slot_of(&id) else {
+        let Some(slot) = self.queues.by_id.slot_of(&id) else {
             return;
         };
-        let at = (id, place);
+        let at = (id, slot);
         let will = self
+            .queues
             .session(at)
             .and_then(|session| session.state.will.clone());
-        let had_will = self.session(at).is_some_and(|session| session.had_will);
+        let had_will = self
+            .queues
+            .session(at)
+            .is_some_and(|session| session.had_will);
         if let Some(will) = will.filter(|_| with_will) {
             self.publish_will(cx, id, &will, false);
         }
-        self.leave_groups(cx, at);
-        let shares = !self.shared_filters(id).is_empty();
-        let is_written = self.is_session_recorded(at) || had_will;
+        // No other member may get an entry that was sent with QoS 2 (MQTT-4.8.2-5).
+        self.return_to_groups(cx, at, |flags, was_sent, _| !was_sent || flags.qos == 1);
+        let shares = !self.queues.shared_filters(id).is_empty();
+        let is_written = self.queues.is_session_recorded(at) || had_will;
         let fact = Fact::Session {
             session: id,
             change: SessionChange::Ended,
@@ -267,11 +244,12 @@ impl Shard {
 
     /// Handles a session's timer: expires the session or publishes its delayed will.
     pub(in super::super) fn handle_session_timer(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let Some(place) = self.queues.by_id.slot_of(&id) else {
+        let Some(slot) = self.queues.by_id.slot_of(&id) else {
             return;
         };
-        let at = (id, place);
+        let at = (id, slot);
         let Some(session) = self
+            .queues
             .session(at)
             .filter(|session| session.connection.is_none())
         else {
@@ -281,7 +259,8 @@ impl Shard {
         if session_expires_at(&state).is_some_and(|end| end <= cx.now) {
             self.queues.counters.sessions_expired += 1;
             if state.expiry >= self.settings.sessions.expiry_max {
-                self.record_backlog_discard(id, DiscardReason::SessionExpiry);
+                self.watch
+                    .record_backlog_discard(&self.queues, id, DiscardReason::SessionExpiry);
             }
             self.end_session(cx, id, true);
             return;
@@ -303,11 +282,12 @@ impl Shard {
         let mut ids: Vec<QueueId> = self.sessions.clients.values().copied().collect();
         ids.sort_unstable();
         for id in ids {
-            let Some(place) = self.queues.by_id.slot_of(&id) else {
+            let Some(slot) = self.queues.by_id.slot_of(&id) else {
                 continue;
             };
             let state = self
-                .session((id, place))
+                .queues
+                .session((id, slot))
                 .map(|session| session.state.clone());
             // A disconnect time in the future means that the clock was set back.
             let leaves_now = |state: &SessionState| state.left_at.is_none_or(|at| at > cx.now);
@@ -334,6 +314,50 @@ impl Shard {
         }
         self.sessions.groups.keep_backlogs();
         self.delete_unused_groups(cx);
+    }
+}
+
+impl Sessions {
+    /// The driver refuses such a client with a reason, unless the bridge started in between.
+    fn would_replace_bridge(&self, queues: &Queues, open: &SessionOpen) -> bool {
+        let queue = self.queue_of_client(queues, &open.client_id);
+        let session = queue.and_then(|queue| queue.role.session());
+        session.is_some_and(|session| {
+            session.user != open.user && session.user == SessionOwner::bridge().encode()
+        })
+    }
+
+    /// Whether the disk has room for this CONNECT. On a full disk a client may resume its session
+    /// to drain or end it, but anything that would enlarge checkpoints is refused.
+    fn has_room_to_open(
+        &self,
+        queues: &Queues,
+        settings: &SessionSettings,
+        cx: &Context<'_>,
+        open: &SessionOpen,
+    ) -> bool {
+        let will = open.will.as_ref().map(|will| will.message.total_bytes());
+        let known = self.queue_of_client(queues, &open.client_id);
+        let is_free = if known.is_some_and(|queue| queue.definition.durable) {
+            will.is_none_or(|bytes| bytes <= SMALL_WILL_BYTES)
+        } else {
+            will.is_none() && open.expiry.min(settings.expiry_max) == 0
+        };
+        is_free
+            || cx
+                .log
+                .may_grow(open.client_id.len() as u64 + will.unwrap_or(0))
+    }
+}
+
+impl SessionSettings {
+    fn initial_state(&self, open: &SessionOpen) -> SessionState {
+        SessionState {
+            expiry: open.expiry.min(self.expiry_max),
+            left_at: None,
+            will: open.will.clone(),
+            exchange: open.exchange.clone(),
+        }
     }
 }
 

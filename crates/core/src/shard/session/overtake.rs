@@ -15,13 +15,15 @@ use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{DeliveryFlags, Member, SessionConnection};
 use crate::queue::session_sequence;
+use crate::shard::queues::Queues;
+use crate::shard::session::{SessionSettings, Sessions};
 
 impl Shard {
     /// Sends messages from the session's next group, unless it is its own backlog's turn.
     pub(super) fn serve_next_group(
         &mut self,
         cx: &mut Context<'_>,
-        link: &SessionConnection,
+        client: &SessionConnection,
         at: (QueueId, SlotIndex),
     ) {
         let Some(queue) = self.queues.by_id.at(at.1, at.0) else {
@@ -33,53 +35,92 @@ impl Shard {
         };
         // With a short backlog the groups assign in order, and assigned entries go first.
         if queue.index.ready_count() < ASSIGNED_READY_MAX
-            || session.is_window_full(link)
-            || !self.has_credit(link)
+            || session.is_window_full(client)
+            || !self.clients.session_has_credit(client)
             || !session
                 .assigned
                 .keys()
-                .all(|lent| queue.index.is_unacked(*lent))
+                .all(|assigned| queue.index.is_unacked(*assigned))
         {
             return;
         }
         let groups = session.subscriptions.shared();
-        let groups = groups.filter_map(|filter| self.group_to_send_ahead(cx.now, filter, at.0));
+        let groups = groups.filter_map(|filter| {
+            self.sessions.group_to_send_ahead(
+                &self.queues,
+                &self.settings.sessions,
+                cx.now,
+                filter,
+                at.0,
+            )
+        });
         let later = groups.filter(|((id, _), _)| *id > session.last_group);
         if let Some((group, member)) = later.min_by_key(|((id, _), _)| *id) {
-            while self.send_ahead(cx, link, group, (at.0, member)) {}
+            while self.send_ahead(cx, client, group, (at.0, member)) {}
             self.queues.schedule_queue_at(group.0, group.1);
-        } else if let Some(session) = self.session_mut(at) {
+        } else if let Some(session) = self.queues.session_mut(at) {
             session.last_group = QueueId(0);
         }
     }
 
+    /// Sends the head of the group's queue to the member. Returns false if it could not.
+    fn send_ahead(
+        &mut self,
+        cx: &mut Context<'_>,
+        client: &SessionConnection,
+        group: (QueueId, SlotIndex),
+        (id, member): (QueueId, Member),
+    ) -> bool {
+        let has_room = self.queues.by_id.at(member.slot, id).is_some_and(|queue| {
+            let next = session_sequence(queue.next_sequence, 0);
+            (queue.role.session()).is_some_and(|session| session.has_room_for(client, next))
+        });
+        if !self.queues.may_send_ahead(cx.now, group, member)
+            || !self.queues.ensure_head_loaded(cx, group.0, group.1)
+            || !has_room
+            || !self.clients.session_has_credit(client)
+        {
+            return false;
+        }
+        let assigned = self.assign_head(cx, group, (id, member), None);
+        if assigned.is_some() {
+            self.deliver_entry(cx, client, (id, member.slot), assigned);
+        }
+        assigned.is_some()
+    }
+}
+
+impl Sessions {
     /// Returns the group's queue, if its head may be sent ahead to this member.
     fn group_to_send_ahead(
         &self,
+        queues: &Queues,
+        settings: &SessionSettings,
         now: u64,
         filter: &Bytes,
         session: QueueId,
     ) -> Option<((QueueId, SlotIndex), Member)> {
-        let group = self.sessions.groups.get(filter)?;
-        let is_sticky = self.settings.sessions.shared_strategy == SharedStrategy::Sticky;
-        let mut line = group
+        let group = self.groups.get(filter)?;
+        let is_sticky = settings.shared_strategy == SharedStrategy::Sticky;
+        let mut rotation = group
             .rotation()
             .take(if is_sticky { 1 } else { usize::MAX });
         let id = group.queue?;
-        let queue = (id, self.queues.by_id.slot_of(&id)?);
+        let queue = (id, queues.by_id.slot_of(&id)?);
         // An empty group is not worth a search for the member.
-        self.queues.by_id.at(queue.1, id)?.index.head()?;
-        let (_, member) = line.find(|(id, _)| *id == session)?;
-        (self.may_send_ahead(now, queue, member)).then_some((queue, member))
+        queues.by_id.at(queue.1, id)?.index.head()?;
+        let (_, member) = rotation.find(|(id, _)| *id == session)?;
+        (queues.may_send_ahead(now, queue, member)).then_some((queue, member))
     }
+}
 
+impl Queues {
     /// Whether the group's head may be sent ahead to this member.
-    fn may_send_ahead(&self, now: u64, (id, place): (QueueId, SlotIndex), member: Member) -> bool {
+    fn may_send_ahead(&self, now: u64, (id, slot): (QueueId, SlotIndex), member: Member) -> bool {
         let queue = self
-            .queues
             .by_id
-            .at(place, id)
-            .filter(|_| !self.queues.over_limit.is_suspended(id));
+            .at(slot, id)
+            .filter(|_| !self.over_limit.is_suspended(id));
         queue
             .and_then(|queue| queue.index.head())
             .is_some_and(|head| {
@@ -89,31 +130,5 @@ impl Shard {
                     < 2
                     && !head.has_expired(now)
             })
-    }
-
-    /// Sends the head of the group's queue to the member. Returns false if it could not.
-    fn send_ahead(
-        &mut self,
-        cx: &mut Context<'_>,
-        link: &SessionConnection,
-        group: (QueueId, SlotIndex),
-        (id, member): (QueueId, Member),
-    ) -> bool {
-        let has_room = self.queues.by_id.at(member.slot, id).is_some_and(|queue| {
-            let next = session_sequence(queue.next_sequence, 0);
-            (queue.role.session()).is_some_and(|session| session.has_room_for(link, next))
-        });
-        if !self.may_send_ahead(cx.now, group, member)
-            || !self.queues.ensure_head_loaded(cx, group.0, group.1)
-            || !has_room
-            || !self.has_credit(link)
-        {
-            return false;
-        }
-        let lent = self.assign_head(cx, group, (id, member), None);
-        if lent.is_some() {
-            self.deliver_entry(cx, link, (id, member.slot), lent);
-        }
-        lent.is_some()
     }
 }

@@ -8,7 +8,10 @@ use std::sync::Arc;
 use menzil_model::ConnectionId;
 
 use super::super::{DiscardReason, Shard};
+use crate::budget::Budget;
 use crate::mqtt::{Glob, SessionTarget, TopicPublish, TopicRoute};
+use crate::shard::queues::Queues;
+use crate::shard::watch::Watch;
 
 /// A session may always use this much work, which is about that of a delivery.
 const GUARANTEED_STEPS: u64 = 1024;
@@ -20,18 +23,44 @@ impl Shard {
     /// Limits the wildcard subscriptions of that connection's session to topics that match one of
     /// the patterns. They are not recorded, so the session must end with its connection.
     pub fn set_session_patterns(&mut self, connection: ConnectionId, patterns: Arc<[Arc<Glob>]>) {
-        let at = self.session_of(connection);
-        if let Some(session) = at.and_then(|at| self.session_mut(at)) {
+        let at = self.clients.session_of(connection);
+        if let Some(session) = at.and_then(|at| self.queues.session_mut(at)) {
             session.patterns = (!patterns.is_empty()).then_some(patterns);
             self.sessions.has_patterns = true;
             self.topology.invalidate_routes();
         }
     }
 
-    /// [`Shard::match_patterns`] within the budget. If that is too small for all sessions, those
+    /// The sessions and shared subscriptions that a publish will be routed to. The route is kept
+    /// for [`Shard::publish_topic`], which must follow.
+    pub fn count_subscribers(
+        &mut self,
+        connection: ConnectionId,
+        publish: &TopicPublish<'_>,
+    ) -> usize {
+        let Some(at) = self.clients.session_of(connection) else {
+            return 0;
+        };
+        let route = self.topic_route(at, publish);
+        let count = route.sessions.len() + route.groups.len();
+        if let Some(session) = self.queues.session_mut(at) {
+            session.route = Some(route);
+        }
+        count
+    }
+}
+
+impl Queues {
+    /// [`Self::match_patterns`] within the budget. If that is too small for all sessions, those
     /// that need more than an equal share of it miss the message.
     #[inline(never)]
-    pub(super) fn match_patterns_in_budget(&mut self, topic: &[u8], route: &mut TopicRoute) {
+    pub(super) fn match_patterns_in_budget(
+        &mut self,
+        budget: &mut Budget,
+        watch: &mut Watch,
+        topic: &[u8],
+        route: &mut TopicRoute,
+    ) {
         let steps_of = |this: &Self, target: &SessionTarget| {
             let session = this.session((target.session, target.slot));
             session.map_or(0, |session| session.pattern_steps(topic))
@@ -39,19 +68,19 @@ impl Shard {
         let all = route.sessions.iter().map(|target| steps_of(self, target));
         let costly = all.filter(|steps| *steps > GUARANTEED_STEPS);
         let (count, steps) = costly.fold((0, 0), |(count, sum), steps| (count + 1, sum + steps));
-        if steps > self.budget.remaining() {
-            let share = (self.budget.remaining() / count).max(GUARANTEED_STEPS);
+        if steps > budget.remaining() {
+            let share = (budget.remaining() / count).max(GUARANTEED_STEPS);
             route.is_single_use = true;
             route.sessions.retain(|target| {
                 let fits = steps_of(self, target) <= share;
                 if !fits {
-                    self.record_discard(target.session, DiscardReason::PatternWork, 1);
+                    watch.record_discard(self, target.session, DiscardReason::PatternWork, 1);
                 }
                 fits
             });
         }
         let steps = self.match_patterns(topic, route);
-        self.budget.spend(steps);
+        budget.spend(steps);
     }
 
     /// Removes from a route the sessions whose patterns exclude the topic. Returns the work done.
@@ -70,23 +99,5 @@ impl Shard {
             is_admitted
         });
         all_steps
-    }
-
-    /// The sessions and shared subscriptions that a publish will be routed to. The route is kept
-    /// for [`Shard::publish_topic`], which must follow.
-    pub fn count_subscribers(
-        &mut self,
-        connection: ConnectionId,
-        publish: &TopicPublish<'_>,
-    ) -> usize {
-        let Some(at) = self.session_of(connection) else {
-            return 0;
-        };
-        let route = self.topic_route(at, publish);
-        let count = route.sessions.len() + route.groups.len();
-        if let Some(session) = self.session_mut(at) {
-            session.route = Some(route);
-        }
-        count
     }
 }

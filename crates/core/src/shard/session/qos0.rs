@@ -13,6 +13,8 @@ use super::super::Shard;
 use crate::api::Context;
 use crate::mqtt::{DeliveryFlags, Group};
 use crate::queue::{Item, Queue, counter_range};
+use crate::shard::clients::Clients;
+use crate::shard::queues::Queues;
 use crate::{Effects, Log};
 
 /// Memory that a queued message takes in addition to its own bytes, approximately.
@@ -221,22 +223,11 @@ impl Shard {
         room
     }
 
-    /// False for a session without credit: nothing can be sent to it, whatever its head is.
-    fn can_deliver_head(&self, id: QueueId) -> bool {
-        let session = self
-            .queues
-            .by_id
-            .get(&id)
-            .and_then(|queue| queue.role.session());
-        session.is_none_or(|session| {
-            session
-                .connection
-                .is_some_and(|link| self.has_credit(&link))
-        })
-    }
-
     fn drop_oldest_qos0(&mut self, log: &mut dyn Log, id: QueueId, wanted_bytes: u64) {
-        let is_qos0_group = self.group_of(id).is_some_and(Group::is_qos0);
+        let is_qos0_group = self
+            .sessions
+            .group_of(&self.queues, id)
+            .is_some_and(Group::is_qos0);
         let backlogs = &mut self.sessions.qos0;
         let (Some(queue), Some(backlog)) =
             (self.queues.by_id.get(&id), backlogs.by_queue.get_mut(&id))
@@ -274,9 +265,21 @@ impl Shard {
         self.sessions.qos0.is_dropping = true;
         self.record_lazy(log, Fact::Settled { queue, ranges, why }, durable);
         self.sessions.qos0.is_dropping = false;
-        if self.can_deliver_head(id) {
+        if self.queues.can_deliver_head(&self.clients, id) {
             self.resume_in_next_call(id);
         }
+    }
+}
+
+impl Queues {
+    /// False for a session without credit: nothing can be sent to it, whatever its head is.
+    fn can_deliver_head(&self, clients: &Clients, id: QueueId) -> bool {
+        let session = self.by_id.get(&id).and_then(|queue| queue.role.session());
+        session.is_none_or(|session| {
+            session
+                .connection
+                .is_some_and(|client| clients.session_has_credit(&client))
+        })
     }
 }
 

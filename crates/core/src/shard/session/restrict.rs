@@ -21,6 +21,8 @@ use crate::mqtt::{
     EndReason, Group, Options, SessionOutput, SessionOwner, SessionTarget, Subscribed, TopicNotes,
     TopicRights, shared_filter,
 };
+use crate::shard::queues::Queues;
+use crate::shard::session::Sessions;
 use crate::{Effects, Log, Right};
 
 /// The properties of a session that determine its client's permissions.
@@ -50,7 +52,7 @@ impl Shard {
 
     /// The session whose client has that connection.
     pub fn session_of_connection(&self, connection: ConnectionId) -> Option<QueueId> {
-        self.session_of(connection).map(|(id, _)| id)
+        self.clients.session_of(connection).map(|(id, _)| id)
     }
 
     /// The client of that session.
@@ -60,8 +62,8 @@ impl Shard {
             session: id,
             client_id: session.client_id.clone(),
             owner: SessionOwner::decode(&session.user),
-            exchange: Name::cut(self.session_exchange(id)),
-            connection: session.connection.map(|link| link.connection),
+            exchange: Name::cut(self.settings.sessions.exchange_of(&self.queues, id)),
+            connection: session.connection.map(|client| client.connection),
         })
     }
 
@@ -113,10 +115,10 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
-        let Some(at) = self.queues.by_id.slot_of(&id).map(|place| (id, place)) else {
+        let Some(at) = self.queues.by_id.slot_of(&id).map(|slot| (id, slot)) else {
             return;
         };
-        let subscriptions = self.session(at).map(|one| one.subscriptions.iter());
+        let subscriptions = self.queues.session(at).map(|one| one.subscriptions.iter());
         let subscriptions: Vec<_> = subscriptions.into_iter().flatten().cloned().collect();
         for (filter, subscribed) in subscriptions {
             if let Some(is_permitted) = may(Right::Read, &filter) {
@@ -151,7 +153,7 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        if let Some((id, _)) = self.session_of(connection) {
+        if let Some((id, _)) = self.clients.session_of(connection) {
             let mut may = |right, text: &[u8]| Some(may(right, text));
             self.review_permissions(now, (id, &mut may), log, effects);
         }
@@ -167,7 +169,10 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         if let Some(id) = self.session_id(client_id)
-            && self.session_by_id(id).is_some_and(|one| one.user == *user)
+            && self
+                .queues
+                .session_by_id(id)
+                .is_some_and(|one| one.user == *user)
         {
             let mut may = |right, text: &[u8]| {
                 (right == Right::Read && shared_filter(text).is_some()).then(|| may_read(text))
@@ -211,13 +216,13 @@ impl Shard {
         };
         self.review_permissions(now, (id, &mut may), log, effects);
         let mut cx = Context { now, log, effects };
-        let Some(session) = self.session_by_id(id) else {
+        let Some(session) = self.queues.session_by_id(id) else {
             return;
         };
-        if let Some(link) = session.connection {
+        if let Some(client) = session.connection {
             let output = SessionOutput::Ended(EndReason::UserDeleted);
-            cx.send_session(link.connection, 0, output);
-            self.disconnect_session(&mut cx, link.connection, (false, None));
+            cx.send_session(client.connection, 0, output);
+            self.disconnect_session(&mut cx, client.connection, (false, None));
         }
         self.end_session(&mut cx, id, false);
         self.process_pending(&mut cx);
@@ -236,21 +241,22 @@ impl Shard {
         if !self.sessions.has_rules {
             return;
         }
-        let Some(session) = self.session_mut(at) else {
+        let Some(session) = self.queues.session_mut(at) else {
             return;
         };
         let before = std::mem::replace(&mut session.rights, rights.clone());
         if before != rights && session.subscriptions.len() > 0 {
             self.topology.invalidate_routes();
         }
-        for filter in self.shared_filters(at.0) {
+        for filter in self.queues.shared_filters(at.0) {
             let is_suspended = self
+                .queues
                 .session(at)
                 .is_some_and(|one| one.is_suspended(&filter));
             let group = self.sessions.groups.get(&filter);
             let was_suspended = group.is_some_and(|group| group.is_suspended(at.0));
             if is_suspended != was_suspended && (is_suspended || may_resume) {
-                self.apply_joined(at, &filter);
+                self.sessions.apply_joined(&self.queues, at, &filter);
                 self.topology.invalidate_routes();
                 self.membership_changed(cx, at, &filter);
             }
@@ -258,51 +264,6 @@ impl Shard {
         if let Some(rights) = rights {
             self.review_will(cx, at, |topic| rights.may_write(topic));
         }
-    }
-
-    /// Removes from a route the sessions whose rules exclude the topic, and the groups
-    /// without a permitted member.
-    #[inline]
-    pub(super) fn retain_permitted(
-        &self,
-        topic: &[u8],
-        sessions: &mut Vec<SessionTarget>,
-        groups: &mut Vec<(QueueId, SlotIndex)>,
-    ) {
-        if self.sessions.has_rules {
-            sessions.retain(|target| {
-                let session = self.session((target.session, target.slot));
-                let rights = session.and_then(|session| session.rights.as_deref());
-                rights.is_none_or(|rights| rights.may_read(topic))
-            });
-        }
-        if !groups.is_empty() {
-            groups.retain(|(id, _)| self.group_of(*id).is_some_and(Group::accepts_messages));
-        }
-    }
-
-    /// The change that ends a subscription. A suspended one is kept as withdrawn while messages
-    /// are queued, so that unsubscribing does not release them.
-    pub(super) fn unsubscribe_change(
-        &self,
-        at: (QueueId, SlotIndex),
-        filter: Bytes,
-    ) -> SessionChange {
-        let queue = self.queues.by_id.at(at.1, at.0);
-        let has_backlog = queue.is_some_and(|queue| queue.index.len() > 0);
-        let subscribed = self
-            .session(at)
-            .and_then(|one| one.subscriptions.get(&filter));
-        let is_suspended = subscribed.is_some_and(|one| one.options.is_suspended());
-        if is_suspended && has_backlog && shared_filter(&filter).is_none() {
-            let (options, id) = (Options::WITHDRAWN.0, 0);
-            return SessionChange::Subscribed(Subscription {
-                filter,
-                options,
-                id,
-            });
-        }
-        SessionChange::Unsubscribed { filter }
     }
 
     fn review_subscription(
@@ -328,7 +289,7 @@ impl Shard {
         } else {
             return;
         };
-        let (session, is_written) = (at.0, self.is_session_recorded(at));
+        let (session, is_written) = (at.0, self.queues.is_session_recorded(at));
         self.record(cx, Fact::Session { session, change }, is_written);
         if shared_filter(&filter).is_some() {
             self.membership_changed(cx, at, &filter);
@@ -341,7 +302,7 @@ impl Shard {
         at: (QueueId, SlotIndex),
         may_write: impl FnOnce(&[u8]) -> bool,
     ) {
-        if let Some(session) = self.session(at)
+        if let Some(session) = self.queues.session(at)
             && let Some(will) = &session.state.will
             && !may_write(
                 TopicNotes::read(will.message.notes())
@@ -354,5 +315,58 @@ impl Shard {
             self.record_session_state(cx, at, state);
             self.queues.reset_timer(at.0);
         }
+    }
+}
+
+impl Sessions {
+    /// Removes from a route the sessions whose rules exclude the topic, and the groups
+    /// without a permitted member.
+    #[inline]
+    pub(super) fn retain_permitted(
+        &self,
+        queues: &Queues,
+        topic: &[u8],
+        sessions: &mut Vec<SessionTarget>,
+        groups: &mut Vec<(QueueId, SlotIndex)>,
+    ) {
+        if self.has_rules {
+            sessions.retain(|target| {
+                let session = queues.session((target.session, target.slot));
+                let rights = session.and_then(|session| session.rights.as_deref());
+                rights.is_none_or(|rights| rights.may_read(topic))
+            });
+        }
+        if !groups.is_empty() {
+            groups.retain(|(id, _)| {
+                self.group_of(queues, *id)
+                    .is_some_and(Group::accepts_messages)
+            });
+        }
+    }
+}
+
+impl Queues {
+    /// The change that ends a subscription. A suspended one is kept as withdrawn while messages
+    /// are queued, so that unsubscribing does not release them.
+    pub(super) fn unsubscribe_change(
+        &self,
+        at: (QueueId, SlotIndex),
+        filter: Bytes,
+    ) -> SessionChange {
+        let queue = self.by_id.at(at.1, at.0);
+        let has_backlog = queue.is_some_and(|queue| queue.index.len() > 0);
+        let subscribed = self
+            .session(at)
+            .and_then(|one| one.subscriptions.get(&filter));
+        let is_suspended = subscribed.is_some_and(|one| one.options.is_suspended());
+        if is_suspended && has_backlog && shared_filter(&filter).is_none() {
+            let (options, id) = (Options::WITHDRAWN.0, 0);
+            return SessionChange::Subscribed(Subscription {
+                filter,
+                options,
+                id,
+            });
+        }
+        SessionChange::Unsubscribed { filter }
     }
 }

@@ -20,6 +20,7 @@ use crate::mqtt::{
     SearchResult, TopicNotes, TopicPublish, shared_filter,
 };
 use crate::queue::{records_of, session_sequence};
+use crate::shard::session::{SessionSettings, Sessions};
 
 /// The size of a retained message in a checkpoint, without its topic.
 const RETAINED_OVERHEAD_BYTES: u64 = 40;
@@ -65,25 +66,34 @@ impl Shard {
     pub(in super::super) fn admit_retained(
         &mut self,
         cx: &Context<'_>,
-        held: &HeldPublish,
+        publish: &HeldPublish,
         bytes: u64,
-        intake: &mut Admission,
+        admission: &mut Admission,
     ) {
-        let notes = held.retain.then(|| TopicNotes::read(held.message.notes()));
+        let notes = publish
+            .retain
+            .then(|| TopicNotes::read(publish.message.notes()));
         let Some(notes) = notes.flatten() else {
             return;
         };
-        let kept = (held.message.body_bytes() > 0).then(|| Kept {
-            expires_at: held.ttl.map(|ttl| cx.now.saturating_add(ttl)),
+        let kept = (publish.message.body_bytes() > 0).then(|| Kept {
+            expires_at: publish.ttl.map(|ttl| cx.now.saturating_add(ttl)),
             qos: notes.qos,
             ..Kept::default()
         });
         let before = self.sessions.retained.get(notes.topic);
         let before = before.map(|kept| kept.extent.total_bytes);
-        let limit = kept.and_then(|_| self.retained_limit(before, held.message.total_bytes()));
+        let limit = kept.and_then(|_| {
+            self.sessions.retained_limit(
+                &self.settings.sessions,
+                before,
+                publish.message.total_bytes(),
+            )
+        });
         if let Some(reason) = limit {
             let topic = Bytes::copy_from_slice(notes.topic);
-            self.record_discard_from(DiscardSource::Topic(topic), reason, 1);
+            self.watch
+                .record_discard_from(DiscardSource::Topic(topic), reason, 1);
         }
         // A deletion frees space, so it may use the reserve of a full disk.
         let is_taken = kept.is_none()
@@ -92,9 +102,9 @@ impl Shard {
                 && (before.is_some() || cx.log.may_grow(notes.topic.len() as u64));
         if is_taken {
             let topic = Bytes::copy_from_slice(notes.topic);
-            intake.companions.push(Fact::Retained { topic, kept });
+            admission.companions.push(Fact::Retained { topic, kept });
         } else {
-            intake.is_not_retained = true;
+            admission.is_not_retained = true;
         }
     }
 
@@ -105,49 +115,6 @@ impl Shard {
             && self.sessions.retained.get(publish.topic).is_some()
     }
 
-    /// The limit that forbids retaining a message of that size in place of one of `before` bytes.
-    fn retained_limit(&self, before: Option<u64>, total_bytes: u64) -> Option<DiscardReason> {
-        let (rules, sessions) = (&self.settings.sessions, &self.sessions);
-        let bytes = sessions.retained_bytes - before.unwrap_or(0) + total_bytes;
-        // If the limits were lowered, existing messages can still be replaced.
-        if before.is_none() && sessions.retained.len() as u64 >= rules.retained_max {
-            return Some(DiscardReason::RetainedTopics);
-        }
-        let is_over = bytes > rules.retained_bytes_max.max(sessions.retained_bytes);
-        is_over.then_some(DiscardReason::RetainedBytes)
-    }
-
-    /// Returns the fact that starts sending retained messages to a new subscription, unless none
-    /// can match. It must be recorded with the subscription.
-    pub(super) fn start_retained_fact(
-        &self,
-        session: QueueId,
-        filter: &Bytes,
-        options: Options,
-    ) -> Option<Fact> {
-        let retained = &self.sessions.retained;
-        if shared_filter(filter).is_some() || retained.len() == 0 {
-            return None;
-        }
-        let mut left = SearchBudget {
-            topics: 1,
-            bytes: 0,
-            seeks: QUICK_CHECK_SEEKS,
-        };
-        let SearchResult {
-            found,
-            resume_after: behind,
-        } = retained.find(filter, None, &mut left);
-        (!found.is_empty() || behind.is_some()).then(|| Fact::Session {
-            session,
-            change: SessionChange::RetainedBehind {
-                filter: filter.clone(),
-                options: options.0,
-                topic: Bytes::new(),
-            },
-        })
-    }
-
     /// Enqueues more retained messages if the session's queue has room.
     pub(in super::super) fn refill_session(
         &mut self,
@@ -155,6 +122,7 @@ impl Shard {
         at: (QueueId, SlotIndex),
     ) {
         let subscriptions = self
+            .queues
             .session(at)
             .map_or(0, |session| session.retained_cursors.len());
         for _ in 0..subscriptions {
@@ -300,6 +268,55 @@ impl Shard {
             return Some(0);
         }
         self.sessions.retained_expiry.first().map(|(at, _)| *at)
+    }
+}
+
+impl Sessions {
+    /// The limit that forbids retaining a message of that size in place of one of `before` bytes.
+    fn retained_limit(
+        &self,
+        settings: &SessionSettings,
+        before: Option<u64>,
+        total_bytes: u64,
+    ) -> Option<DiscardReason> {
+        let bytes = self.retained_bytes - before.unwrap_or(0) + total_bytes;
+        // If the limits were lowered, existing messages can still be replaced.
+        if before.is_none() && self.retained.len() as u64 >= settings.retained_max {
+            return Some(DiscardReason::RetainedTopics);
+        }
+        let is_over = bytes > settings.retained_bytes_max.max(self.retained_bytes);
+        is_over.then_some(DiscardReason::RetainedBytes)
+    }
+
+    /// Returns the fact that starts sending retained messages to a new subscription, unless none
+    /// can match. It must be recorded with the subscription.
+    pub(super) fn start_retained_fact(
+        &self,
+        session: QueueId,
+        filter: &Bytes,
+        options: Options,
+    ) -> Option<Fact> {
+        let retained = &self.retained;
+        if shared_filter(filter).is_some() || retained.len() == 0 {
+            return None;
+        }
+        let mut left = SearchBudget {
+            topics: 1,
+            bytes: 0,
+            seeks: QUICK_CHECK_SEEKS,
+        };
+        let SearchResult {
+            found,
+            resume_after: behind,
+        } = retained.find(filter, None, &mut left);
+        (!found.is_empty() || behind.is_some()).then(|| Fact::Session {
+            session,
+            change: SessionChange::RetainedBehind {
+                filter: filter.clone(),
+                options: options.0,
+                topic: Bytes::new(),
+            },
+        })
     }
 }
 

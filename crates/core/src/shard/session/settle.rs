@@ -8,6 +8,7 @@ use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{DeliveryFlags, EndReason, InFlight, Session, SessionOutput};
 use crate::queue::SettleContext;
+use crate::shard::queues::Queues;
 
 impl Shard {
     /// Handles PUBACK for a QoS 1 message. An unknown packet identifier is ignored.
@@ -30,14 +31,14 @@ impl Shard {
         packet_id: u16,
         is_meant: impl FnOnce(&InFlight) -> bool,
     ) {
-        let Some(session) = self.session_mut(at) else {
+        let Some(session) = self.queues.session_mut(at) else {
             return;
         };
         match session.in_flight.find(packet_id) {
             Some((found, &mut one)) if is_meant(&one) => {
                 session.in_flight.remove_at(found);
                 session.released.remove(&one.sequence);
-                self.settle_in_session(at, one.sequence);
+                self.queues.settle_in_session(at, one.sequence);
             }
             Some(_) => self.end_for_wrong_ack(cx, connection),
             None => {}
@@ -61,7 +62,7 @@ impl Shard {
         packet_id: u16,
         is_refused: bool,
     ) {
-        let Some(session) = self.session_mut(at) else {
+        let Some(session) = self.queues.session_mut(at) else {
             return;
         };
         let Some((found, one)) = session.in_flight.find(packet_id) else {
@@ -83,18 +84,18 @@ impl Shard {
         let was_released = std::mem::replace(&mut one.is_released, true);
         if is_refused && !was_released {
             session.in_flight.remove_at(found);
-            self.settle_in_session(at, sequence);
+            self.queues.settle_in_session(at, sequence);
             return;
         }
         // For a transient session, the in-flight state is sufficient.
-        let after = if was_released || !self.is_session_recorded(at) {
+        let after = if was_released || !self.queues.is_session_recorded(at) {
             0
         } else {
             let fact = Fact::Session {
                 session: at.0,
                 change: SessionChange::DeliveryReceived { sequence },
             };
-            let is_written = self.is_unacked_durable(at, sequence);
+            let is_written = self.queues.is_unacked_durable(at, sequence);
             self.record(cx, fact, is_written)
         };
         let output = SessionOutput::Release {
@@ -102,11 +103,6 @@ impl Shard {
             is_known: true,
         };
         cx.send_session(connection, after, output);
-    }
-
-    fn is_unacked_durable(&self, (id, place): (QueueId, SlotIndex), sequence: Sequence) -> bool {
-        let queue = self.queues.by_id.at(place, id);
-        queue.is_some_and(|queue| queue.index.is_durable(sequence))
     }
 
     /// Handles PUBCOMP, which frees the packet identifier.
@@ -127,7 +123,7 @@ impl Shard {
         (connection, at): (ConnectionId, (QueueId, SlotIndex)),
         packet_id: u16,
     ) {
-        let Some(session) = self.session_mut(at) else {
+        let Some(session) = self.queues.session_mut(at) else {
             return;
         };
         let received = session.received.remove(&packet_id);
@@ -139,7 +135,7 @@ impl Shard {
                     session: at.0,
                     change: SessionChange::PacketReleased { packet_id },
                 };
-                let is_written = self.is_session_recorded(at);
+                let is_written = self.queues.is_session_recorded(at);
                 self.record(cx, fact, is_written)
             }
         };
@@ -149,29 +145,36 @@ impl Shard {
         };
         cx.send_session(connection, after, output);
     }
+}
+
+impl Queues {
+    fn is_unacked_durable(&self, (id, slot): (QueueId, SlotIndex), sequence: Sequence) -> bool {
+        let queue = self.by_id.at(slot, id);
+        queue.is_some_and(|queue| queue.index.is_durable(sequence))
+    }
 
     /// Removes an acknowledged entry from a session's queue.
-    fn settle_in_session(&mut self, (id, place): (QueueId, SlotIndex), sequence: Sequence) {
-        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
+    fn settle_in_session(&mut self, (id, slot): (QueueId, SlotIndex), sequence: Sequence) {
+        let Some(queue) = self.by_id.at_mut(slot, id) else {
             return;
         };
         let mut settled = SettleContext {
-            releases: &mut self.queues.releases,
-            pool: &mut self.queues.pool,
-            settle_batch: &mut self.queues.settle_batch,
+            releases: &mut self.releases,
+            pool: &mut self.pool,
+            settle_batch: &mut self.settle_batch,
         };
         if queue.acknowledge_in_session(sequence, &mut settled) {
-            self.queues.counters.acknowledged += 1;
+            self.counters.acknowledged += 1;
         }
         if DeliveryFlags::of(sequence).shared {
             self.settle_assigned(id, sequence, Why::Acknowledged);
         }
-        let Some(queue) = self.queues.by_id.at(place, id) else {
+        let Some(queue) = self.by_id.at(slot, id) else {
             return;
         };
         let shares = |session: &Session| session.subscriptions.has_shared();
         if queue.index.ready_count() > 0 || queue.role.session().is_some_and(shares) {
-            self.queues.schedule_queue_at(id, place);
+            self.schedule_queue_at(id, slot);
         }
     }
 }

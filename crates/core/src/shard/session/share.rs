@@ -12,6 +12,9 @@ use crate::mqtt::{
     plain_filter, shared_filter,
 };
 use crate::queue::{Queue, RemovalCounter, counter_range};
+use crate::shard::clients::Clients;
+use crate::shard::queues::Queues;
+use crate::shard::session::{SessionSettings, Sessions};
 
 impl Shard {
     /// Creates the missing groups of these subscriptions. Returns the journal index to wait for.
@@ -24,7 +27,9 @@ impl Shard {
             let group = self.sessions.groups.get(filter);
             if group.is_none_or(|group| group.queue.is_none()) {
                 let id = QueueId(self.next_queue + made.len() as u64);
-                made.push(Fact::QueueDeclared(self.queue_for_group(id, filter)));
+                let is_taken = |name: &[u8]| self.queue_id(name).is_some();
+                let definition = self.settings.sessions.queue_for_group(id, filter, is_taken);
+                made.push(Fact::QueueDeclared(definition));
             }
         }
         match made.len() {
@@ -33,41 +38,8 @@ impl Shard {
         }
     }
 
-    /// Returns the arguments of a group's queue. It always has the current session limits, not
-    /// those from when it was created.
     pub(in super::super) fn arguments_of_group(&self, filter: &[u8]) -> Table {
-        let rules = &self.settings.sessions;
-        let number = |number: u64| Value::I64(i64::try_from(number).unwrap_or(i64::MAX));
-        let overflow: &[u8] = match rules.limit {
-            super::SessionLimit::DropOldest => b"drop-head",
-            super::SessionLimit::DropNewest | super::SessionLimit::Disconnect => b"reject-publish",
-        };
-        let arguments = TableBuilder::new()
-            .field("x-max-length", number(rules.messages_max))
-            .field("x-max-length-bytes", number(rules.bytes_max))
-            .field("x-overflow", Value::LongString(overflow))
-            .field(
-                &String::from_utf8_lossy(GROUP_ARGUMENT),
-                Value::LongString(filter),
-            );
-        arguments.build()
-    }
-
-    fn queue_for_group(&self, id: QueueId, filter: &Bytes) -> QueueDefinition {
-        let mut name = name_of_group(filter);
-        if self.queue_id(name.as_bytes()).is_some() {
-            // Another filter has the same hash.
-            let other = [filter.as_ref(), &id.0.to_be_bytes()].concat();
-            name = name_of_group(&other);
-        }
-        QueueDefinition {
-            id,
-            name,
-            durable: true,
-            exclusive: false,
-            auto_delete: false,
-            arguments: self.arguments_of_group(filter),
-        }
+        self.settings.sessions.arguments_of_group(filter)
     }
 
     pub(in super::super) fn apply_group_declared(&mut self, queue: Queue, filter: &Bytes) {
@@ -96,130 +68,12 @@ impl Shard {
         self.topology.invalidate_routes();
     }
 
-    /// Adds a session to a group, or updates its membership.
-    pub(super) fn apply_joined(&mut self, (id, place): (QueueId, SlotIndex), filter: &Bytes) {
-        let Some(queue) = self.queues.by_id.at(place, id) else {
-            return;
-        };
-        let Some(session) = queue.role.session() else {
-            return;
-        };
-        let subscribed = session.subscriptions.get(filter);
-        let member = Member {
-            slot: place,
-            options: subscribed.map(|one| one.options).unwrap_or_default(),
-            durable: queue.definition.durable,
-            is_suspended: session.is_suspended(filter),
-        };
-        let has_client = session.connection.is_some();
-        self.sessions.groups.join(filter, id, member, has_client);
-    }
-
-    /// Applies an assignment from a group: the entries become unacknowledged in the group's queue.
-    pub(super) fn apply_assigned(&mut self, id: QueueId, group: QueueId, entries: &[Lent]) {
-        let Some(session) = self.session_by_id(id) else {
-            return;
-        };
-        for lent in entries {
-            let link = GroupAssignment {
-                group,
-                group_sequence: lent.there,
-                durable: true,
-            };
-            session.assigned.insert(lent.here, link);
-        }
-        let Some(queue) = self.queues.by_id.get_mut(&group) else {
-            return;
-        };
-        for lent in entries {
-            if !queue.index.is_unacked(lent.there) {
-                // The end of a delay is not recorded, so after a restart the entry may be delayed.
-                queue.index.end_delay(lent.there);
-                queue.index.take_for_delivery(lent.there);
-            }
-        }
-    }
-
-    /// Returns assigned entries to their groups' queues.
-    pub(super) fn apply_unassigned(&mut self, origin: Origin, id: QueueId, entries: &[GivenBack]) {
-        for given in entries {
-            let Some(queue) = self.queues.by_id.get_mut(&id) else {
-                return;
-            };
-            let session = queue.role.session_mut();
-            let Some(link) = session.and_then(|session| session.assigned.remove(&given.sequence))
-            else {
-                continue;
-            };
-            let mut gone = RemovalCounter {
-                count: 0,
-                releases: &mut self.queues.releases,
-            };
-            queue.index.remove(given.sequence, &mut gone);
-            queue.uncount_entered(gone.count);
-            let Some(group) = self.queues.by_id.get_mut(&link.group) else {
-                continue;
-            };
-            if !given.was_sent {
-                group.index.requeue_unsent(link.group_sequence);
-            } else if group.requeue(link.group_sequence) {
-                group.counters.requeued += 1;
-                group.mark.cover(link.group_sequence, origin.index);
-            }
-        }
-    }
-
-    /// Removes a session's settled entry from its group's queue too.
     pub(in super::super) fn settle_assigned(&mut self, id: QueueId, sequence: Sequence, why: Why) {
-        let link = (self.queues.by_id.get_mut(&id))
-            .and_then(|queue| queue.role.session_mut()?.assigned.remove(&sequence));
-        if let Some(link) = link {
-            self.settle_in_group(link, why);
-        }
+        self.queues.settle_assigned(id, sequence, why);
     }
 
-    /// Settles an assigned entry in its group's queue. This is recorded separately only if the
-    /// assignment was not durable; otherwise the session's record implies it.
-    pub(in super::super) fn settle_in_group(&mut self, link: GroupAssignment, why: Why) {
-        let Some(queue) = self.queues.by_id.get_mut(&link.group) else {
-            return;
-        };
-        let there = link.group_sequence;
-        let Some(durable) =
-            (queue.index).settle(there, &mut self.queues.releases, &mut self.queues.pool)
-        else {
-            return;
-        };
-        let counters = &mut queue.counters;
-        *match why {
-            Why::Acknowledged => &mut counters.acknowledged,
-            Why::Rejected => &mut counters.rejected,
-            Why::Expired => &mut counters.expired,
-            Why::Overflow => &mut counters.overflowed,
-            Why::Purged => &mut counters.purged,
-            Why::Damaged => &mut counters.damaged,
-            Why::DeliveryLimit => &mut counters.limited,
-        } += 1;
-        if durable && !link.durable {
-            self.queues
-                .settle_batch
-                .add_range(link.group, counter_range(there), why);
-        }
-    }
-
-    /// Returns the subscription identifier for an entry that a group assigned.
-    pub(super) fn shared_subscription_id(
-        &self,
-        at: (QueueId, SlotIndex),
-        sequence: Sequence,
-    ) -> Option<u32> {
-        let session = self
-            .session(at)
-            .filter(|session| session.subscriptions.has_ids())?;
-        let link = session.assigned.get(&sequence)?;
-        let filter = self.queues.by_id.get(&link.group)?.role.shared_filter()?;
-        let subscribed = session.subscriptions.get(filter)?;
-        Some(subscribed.id).filter(|id| *id != 0)
+    pub(in super::super) fn settle_in_group(&mut self, assignment: GroupAssignment, why: Why) {
+        self.queues.settle_in_group(assignment, why);
     }
 
     /// Before a QoS 0 or 2 message with an unrecorded assignment is sent, removes it from the
@@ -231,25 +85,27 @@ impl Shard {
         at: (QueueId, SlotIndex),
         sequence: Sequence,
     ) -> u64 {
-        let Some(session) = self.session_mut(at) else {
+        let Some(session) = self.queues.session_mut(at) else {
             return 0;
         };
-        let Some(link) = session.assigned.get(&sequence).copied() else {
+        let Some(assignment) = session.assigned.get(&sequence).copied() else {
             return 0;
         };
-        let queue = self.queues.by_id.get(&link.group);
-        let may_go_to_others = DeliveryFlags::of(sequence).qos == 1 || link.durable;
+        let queue = self.queues.by_id.get(&assignment.group);
+        let may_go_to_others = DeliveryFlags::of(sequence).qos == 1 || assignment.durable;
         if may_go_to_others
-            || !queue.is_some_and(|queue| queue.index.is_durable(link.group_sequence))
+            || !queue.is_some_and(|queue| queue.index.is_durable(assignment.group_sequence))
         {
             return 0;
         }
-        if let Some(session) = self.session_mut(at) {
+        if let Some(session) = self.queues.session_mut(at) {
             session.assigned.remove(&sequence);
         }
         let fact = Fact::Settled {
-            queue: link.group,
-            ranges: [counter_range(link.group_sequence)].into_iter().collect(),
+            queue: assignment.group,
+            ranges: [counter_range(assignment.group_sequence)]
+                .into_iter()
+                .collect(),
             why: Why::Acknowledged,
         };
         self.record(cx, fact, true)
@@ -257,7 +113,7 @@ impl Shard {
 
     /// Returns to their groups the assigned entries that `which` selects. Its arguments are the
     /// entry's QoS and flags, whether it was sent, and its group.
-    fn return_to_groups(
+    pub(super) fn return_to_groups(
         &mut self,
         cx: &mut Context<'_>,
         at: (QueueId, SlotIndex),
@@ -310,7 +166,7 @@ impl Shard {
         let queue = group.and_then(|group| group.queue);
         self.return_to_groups(cx, at, |_, was_sent, from| !was_sent && Some(from) == queue);
         self.delete_unused_groups(cx);
-        self.touch_group(filter);
+        self.sessions.schedule_group(&mut self.queues, filter);
     }
 
     /// Handles the suspension or resumption of a session's membership of a group.
@@ -324,18 +180,15 @@ impl Shard {
         let queue = group.filter(|group| group.is_suspended(at.0));
         if let Some(queue) = queue.and_then(|group| group.queue) {
             // A connected client can still acknowledge what it was sent.
-            let is_offline = self.session(at).is_some_and(|one| one.connection.is_none());
-            self.return_to_groups(cx, at, |grant, was_sent, from| {
-                from == queue && (!was_sent || is_offline && grant.qos == 1)
+            let is_offline = self
+                .queues
+                .session(at)
+                .is_some_and(|one| one.connection.is_none());
+            self.return_to_groups(cx, at, |flags, was_sent, from| {
+                from == queue && (!was_sent || is_offline && flags.qos == 1)
             });
         }
-        self.touch_group(filter);
-    }
-
-    /// Returns an ending session's unacknowledged entries to their groups, except those sent with
-    /// QoS 2, which no other member may get (MQTT-4.8.2-5).
-    pub(super) fn leave_groups(&mut self, cx: &mut Context<'_>, at: (QueueId, SlotIndex)) {
-        self.return_to_groups(cx, at, |grant, was_sent, _| !was_sent || grant.qos == 1);
+        self.sessions.schedule_group(&mut self.queues, filter);
     }
 
     /// Deletes the groups that have no members, except those that keep a backlog.
@@ -352,58 +205,35 @@ impl Shard {
                     .by_id
                     .get(&id)
                     .map(|one| one.index.ready_count());
-                self.record_discard(id, DiscardReason::GroupEnded, ready.unwrap_or(0));
+                self.watch.record_discard(
+                    &self.queues,
+                    id,
+                    DiscardReason::GroupEnded,
+                    ready.unwrap_or(0),
+                );
                 self.delete_queue(cx, id);
             }
         }
     }
 
-    /// Returns the group that owns the queue.
-    pub(super) fn group_of(&self, queue: QueueId) -> Option<&Group> {
-        let filter = self.queues.by_id.get(&queue)?.role.shared_filter()?;
-        self.sessions.groups.get(filter)
-    }
-
     /// Whether the queue belongs to a group that has members.
     pub(in super::super) fn group_has_members(&self, queue: QueueId) -> bool {
-        self.group_of(queue).is_some_and(Group::has_members)
-    }
-
-    /// Adds a connected session to the rotation of each of its groups.
-    pub(super) fn member_connected(&mut self, id: QueueId) {
-        for filter in self.shared_filters(id) {
-            self.sessions.groups.member_connected(&filter, id);
-            self.touch_group(&filter);
-        }
-    }
-
-    /// Schedules delivery from a group whose connected members changed.
-    fn touch_group(&mut self, filter: &[u8]) {
-        let group = self.sessions.groups.get(filter);
-        if let Some(queue) = group.and_then(|group| group.queue) {
-            self.queues.schedule_queue(queue);
-        }
+        self.sessions
+            .group_of(&self.queues, queue)
+            .is_some_and(Group::has_members)
     }
 
     /// Handles a member's disconnect: returns its unsent entries, and those sent out of order, to
     /// their groups.
     pub(super) fn member_disconnected(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let Some(place) = self.queues.by_id.slot_of(&id) else {
+        let Some(slot) = self.queues.by_id.slot_of(&id) else {
             return;
         };
-        for filter in self.shared_filters(id) {
+        for filter in self.queues.shared_filters(id) {
             self.sessions.groups.member_disconnected(&filter, id);
-            self.membership_changed(cx, (id, place), &filter);
+            self.membership_changed(cx, (id, slot), &filter);
         }
-        self.return_to_groups(cx, (id, place), |grant, was_sent, _| {
-            !was_sent || grant.sent
-        });
-    }
-
-    pub(super) fn shared_filters(&self, id: QueueId) -> Vec<Bytes> {
-        let queue = self.queues.by_id.get(&id);
-        let session = queue.and_then(|queue| queue.role.session());
-        session.map_or_else(Vec::new, Session::shared_filters)
+        self.return_to_groups(cx, (id, slot), |flags, was_sent, _| !was_sent || flags.sent);
     }
 
     /// Returns the number of groups whose queues are in the subscription tree.
@@ -425,28 +255,243 @@ impl Shard {
             .filter(|link| self.queues.by_id.contains_key(&link.group))
             .count() as u64
     }
+}
+
+impl SessionSettings {
+    /// Returns the arguments of a group's queue. It always has the current session limits, not
+    /// those from when it was created.
+    pub(in super::super) fn arguments_of_group(&self, filter: &[u8]) -> Table {
+        let rules = self;
+        let number = |number: u64| Value::I64(i64::try_from(number).unwrap_or(i64::MAX));
+        let overflow: &[u8] = match rules.limit {
+            super::SessionLimit::DropOldest => b"drop-head",
+            super::SessionLimit::DropNewest | super::SessionLimit::Disconnect => b"reject-publish",
+        };
+        let arguments = TableBuilder::new()
+            .field("x-max-length", number(rules.messages_max))
+            .field("x-max-length-bytes", number(rules.bytes_max))
+            .field("x-overflow", Value::LongString(overflow))
+            .field(
+                &String::from_utf8_lossy(GROUP_ARGUMENT),
+                Value::LongString(filter),
+            );
+        arguments.build()
+    }
+
+    fn queue_for_group(
+        &self,
+        id: QueueId,
+        filter: &Bytes,
+        is_taken: impl FnOnce(&[u8]) -> bool,
+    ) -> QueueDefinition {
+        let mut name = name_of_group(filter);
+        if is_taken(name.as_bytes()) {
+            // Another filter has the same hash.
+            let other = [filter.as_ref(), &id.0.to_be_bytes()].concat();
+            name = name_of_group(&other);
+        }
+        QueueDefinition {
+            id,
+            name,
+            durable: true,
+            exclusive: false,
+            auto_delete: false,
+            arguments: self.arguments_of_group(filter),
+        }
+    }
+}
+
+impl Sessions {
+    /// Adds a session to a group, or updates its membership.
+    pub(super) fn apply_joined(
+        &mut self,
+        queues: &Queues,
+        (id, slot): (QueueId, SlotIndex),
+        filter: &Bytes,
+    ) {
+        let Some(queue) = queues.by_id.at(slot, id) else {
+            return;
+        };
+        let Some(session) = queue.role.session() else {
+            return;
+        };
+        let subscribed = session.subscriptions.get(filter);
+        let member = Member {
+            slot,
+            options: subscribed.map(|one| one.options).unwrap_or_default(),
+            durable: queue.definition.durable,
+            is_suspended: session.is_suspended(filter),
+        };
+        let has_client = session.connection.is_some();
+        self.groups.join(filter, id, member, has_client);
+    }
+
+    /// Returns the group that owns the queue.
+    pub(super) fn group_of(&self, queues: &Queues, queue: QueueId) -> Option<&Group> {
+        let filter = queues.by_id.get(&queue)?.role.shared_filter()?;
+        self.groups.get(filter)
+    }
+
+    /// Adds a connected session to the rotation of each of its groups.
+    pub(super) fn member_connected(&mut self, queues: &mut Queues, id: QueueId) {
+        for filter in queues.shared_filters(id) {
+            self.groups.member_connected(&filter, id);
+            self.schedule_group(queues, &filter);
+        }
+    }
+
+    /// Schedules delivery from a group whose connected members changed.
+    fn schedule_group(&self, queues: &mut Queues, filter: &[u8]) {
+        let group = self.groups.get(filter);
+        if let Some(queue) = group.and_then(|group| group.queue) {
+            queues.schedule_queue(queue);
+        }
+    }
 
     /// Asserts that assigned entries are unacknowledged in their group's queue, and that no group
     /// has an entry that a member could accept.
-    pub(super) fn check_groups(&self) {
-        self.sessions.groups.check_invariants();
-        for queue in self.queues.by_id.values() {
+    pub(super) fn check_groups(
+        &self,
+        queues: &Queues,
+        clients: &Clients,
+        settings: &SessionSettings,
+    ) {
+        self.groups.check_invariants();
+        for queue in queues.by_id.values() {
             let Some(session) = queue.role.session() else {
                 continue;
             };
-            for (sequence, link) in &session.assigned {
-                let group = self.queues.by_id.get(&link.group);
-                assert!(group.is_none_or(|group| group.index.is_unacked(link.group_sequence)));
+            for (sequence, assignment) in &session.assigned {
+                let group = queues.by_id.get(&assignment.group);
+                assert!(
+                    group.is_none_or(|group| group.index.is_unacked(assignment.group_sequence))
+                );
                 assert!(queue.index.items().any(|item| item.sequence == *sequence));
             }
         }
-        for (filter, group) in self.sessions.groups.iter() {
+        for (filter, group) in self.groups.iter() {
             if let Some(id) = group.queue
-                && let Some(place) = self.queues.by_id.slot_of(&id)
+                && let Some(slot) = queues.by_id.slot_of(&id)
             {
-                assert!(!self.can_assign(0, (id, place), filter), "a group has both");
+                assert!(
+                    !self.can_assign(queues, clients, settings, 0, (id, slot), filter),
+                    "a group has both"
+                );
             }
         }
+    }
+}
+
+impl Queues {
+    /// Applies an assignment from a group: the entries become unacknowledged in the group's queue.
+    pub(super) fn apply_assigned(&mut self, id: QueueId, group: QueueId, entries: &[Lent]) {
+        let Some(session) = self.session_by_id(id) else {
+            return;
+        };
+        for lent in entries {
+            let assignment = GroupAssignment {
+                group,
+                group_sequence: lent.there,
+                durable: true,
+            };
+            session.assigned.insert(lent.here, assignment);
+        }
+        let Some(queue) = self.by_id.get_mut(&group) else {
+            return;
+        };
+        for lent in entries {
+            if !queue.index.is_unacked(lent.there) {
+                // The end of a delay is not recorded, so after a restart the entry may be delayed.
+                queue.index.end_delay(lent.there);
+                queue.index.take_for_delivery(lent.there);
+            }
+        }
+    }
+
+    /// Returns assigned entries to their groups' queues.
+    pub(super) fn apply_unassigned(&mut self, origin: Origin, id: QueueId, entries: &[GivenBack]) {
+        for given in entries {
+            let Some(queue) = self.by_id.get_mut(&id) else {
+                return;
+            };
+            let session = queue.role.session_mut();
+            let Some(assignment) =
+                session.and_then(|session| session.assigned.remove(&given.sequence))
+            else {
+                continue;
+            };
+            let mut gone = RemovalCounter {
+                count: 0,
+                releases: &mut self.releases,
+            };
+            queue.index.remove(given.sequence, &mut gone);
+            queue.uncount_entered(gone.count);
+            let Some(group) = self.by_id.get_mut(&assignment.group) else {
+                continue;
+            };
+            if !given.was_sent {
+                group.index.requeue_unsent(assignment.group_sequence);
+            } else if group.requeue(assignment.group_sequence) {
+                group.counters.requeued += 1;
+                group.mark.cover(assignment.group_sequence, origin.index);
+            }
+        }
+    }
+
+    /// Removes a session's settled entry from its group's queue too.
+    pub(in super::super) fn settle_assigned(&mut self, id: QueueId, sequence: Sequence, why: Why) {
+        let assignment = (self.by_id.get_mut(&id))
+            .and_then(|queue| queue.role.session_mut()?.assigned.remove(&sequence));
+        if let Some(assignment) = assignment {
+            self.settle_in_group(assignment, why);
+        }
+    }
+
+    /// Settles an assigned entry in its group's queue. This is recorded separately only if the
+    /// assignment was not durable; otherwise the session's record implies it.
+    pub(in super::super) fn settle_in_group(&mut self, assignment: GroupAssignment, why: Why) {
+        let Some(queue) = self.by_id.get_mut(&assignment.group) else {
+            return;
+        };
+        let there = assignment.group_sequence;
+        let Some(durable) = (queue.index).settle(there, &mut self.releases, &mut self.pool) else {
+            return;
+        };
+        let counters = &mut queue.counters;
+        *match why {
+            Why::Acknowledged => &mut counters.acknowledged,
+            Why::Rejected => &mut counters.rejected,
+            Why::Expired => &mut counters.expired,
+            Why::Overflow => &mut counters.overflowed,
+            Why::Purged => &mut counters.purged,
+            Why::Damaged => &mut counters.damaged,
+            Why::DeliveryLimit => &mut counters.limited,
+        } += 1;
+        if durable && !assignment.durable {
+            self.settle_batch
+                .add_range(assignment.group, counter_range(there), why);
+        }
+    }
+
+    /// Returns the subscription identifier for an entry that a group assigned.
+    pub(super) fn shared_subscription_id(
+        &self,
+        at: (QueueId, SlotIndex),
+        sequence: Sequence,
+    ) -> Option<u32> {
+        let session = self
+            .session(at)
+            .filter(|session| session.subscriptions.has_ids())?;
+        let assignment = session.assigned.get(&sequence)?;
+        let filter = self.by_id.get(&assignment.group)?.role.shared_filter()?;
+        let subscribed = session.subscriptions.get(filter)?;
+        Some(subscribed.id).filter(|id| *id != 0)
+    }
+
+    pub(super) fn shared_filters(&self, id: QueueId) -> Vec<Bytes> {
+        let queue = self.by_id.get(&id);
+        let session = queue.and_then(|queue| queue.role.session());
+        session.map_or_else(Vec::new, Session::shared_filters)
     }
 }
 

@@ -9,7 +9,7 @@ use menzil_model::{ConnectionId, Fact, QueueId};
 use super::super::Shard;
 use crate::api::Context;
 use crate::memory::SlotIndex;
-use crate::mqtt::{Filter, Options, SessionOutput, shared_filter};
+use crate::mqtt::{Filter, Groups, Options, SessionOutput, shared_filter};
 
 /// Quota exceeded (MQTT 5.0 §3.9.3).
 const QUOTA_EXCEEDED: u8 = 0x97;
@@ -23,26 +23,30 @@ struct PendingGroups {
     joined: BTreeSet<Bytes>,
     /// Groups whose queues must be created.
     to_create: BTreeSet<Bytes>,
+    /// The number of queues that the virtual host's limit still allows.
+    to_create_max: Option<u64>,
+}
+
+impl PendingGroups {
+    /// Counts a shared filter. Returns false if it would exceed the limit on groups or queues.
+    fn admit(&mut self, filter: &Bytes, groups: &Groups) -> bool {
+        if self.joined.len() >= GROUPS_MAX && !self.joined.contains(filter) {
+            return false;
+        }
+        let group = groups.get(filter);
+        if group.is_none_or(|group| group.queue.is_none()) && !self.to_create.contains(filter) {
+            let count = self.to_create.len() as u64;
+            if self.to_create_max.is_some_and(|limit| count >= limit) {
+                return false;
+            }
+            self.to_create.insert(filter.clone());
+        }
+        self.joined.insert(filter.clone());
+        true
+    }
 }
 
 impl Shard {
-    /// Counts a shared filter. Returns false if it would exceed the limit on groups or queues.
-    fn admit_share(&self, filter: &Bytes, shares: &mut PendingGroups) -> bool {
-        if shares.joined.len() >= GROUPS_MAX && !shares.joined.contains(filter) {
-            return false;
-        }
-        let group = self.sessions.groups.get(filter);
-        if group.is_none_or(|group| group.queue.is_none()) && !shares.to_create.contains(filter) {
-            let count = (self.counted_queues() + shares.to_create.len()) as u64;
-            if self.terms.queues_max.is_some_and(|limit| count >= limit) {
-                return false;
-            }
-            shares.to_create.insert(filter.clone());
-        }
-        shares.joined.insert(filter.clone());
-        true
-    }
-
     pub(super) fn subscribe(
         &mut self,
         cx: &mut Context<'_>,
@@ -50,7 +54,7 @@ impl Shard {
         (packet_id, id): (u16, u32),
         filters: Vec<Filter>,
     ) {
-        let Some(session) = self.session(at) else {
+        let Some(session) = self.queues.session(at) else {
             return;
         };
         let mut codes = Vec::with_capacity(filters.len());
@@ -60,6 +64,8 @@ impl Shard {
         let mut shares = PendingGroups {
             joined: session.subscriptions.shared().cloned().collect(),
             to_create: BTreeSet::new(),
+            to_create_max: (self.terms.queues_max)
+                .map(|limit| limit.saturating_sub(self.counted_queues() as u64)),
         };
         let mut room =
             (self.settings.sessions.subscriptions_max).saturating_sub(session.subscriptions.len());
@@ -77,10 +83,10 @@ impl Shard {
             }
             // The reserve of a full disk must not be used to enlarge checkpoints.
             bytes += filter.len() as u64;
-            let is_kept = self.is_session_recorded(at);
+            let is_kept = self.queues.is_session_recorded(at);
             let fits = || cx.log.has_room(bytes) && cx.log.may_grow(filter.len() as u64);
             if is_new && (room == 0 || is_kept && !fits())
-                || shared_filter(&filter).is_some() && !self.admit_share(&filter, &mut shares)
+                || shared_filter(&filter).is_some() && !shares.admit(&filter, &self.sessions.groups)
             {
                 codes.push(QUOTA_EXCEEDED);
                 continue;
@@ -89,7 +95,7 @@ impl Shard {
             codes.push(options.qos());
             let handling = options.retain_handling();
             if handling == 0 || handling == 1 && is_new {
-                wanted.extend(self.start_retained_fact(at.0, &filter, options));
+                wanted.extend(self.sessions.start_retained_fact(at.0, &filter, options));
                 of_system.extend(filter.starts_with(b"$SYS/").then(|| filter.clone()));
             }
             let subscription = Subscription {
@@ -104,13 +110,13 @@ impl Shard {
         }
         facts.append(&mut wanted);
         let made = self.create_missing_groups(cx, &facts);
-        let is_written = self.is_session_recorded(at);
+        let is_written = self.queues.is_session_recorded(at);
         let after = match facts.len() {
             0 => 0,
             _ => self.record(cx, Fact::Group(facts), is_written),
         };
         let after = after.max(made);
-        self.member_connected(at.0);
+        self.sessions.member_connected(&mut self.queues, at.0);
         let output = SessionOutput::Subscribed { packet_id, codes };
         cx.send_session(connection, after, output);
         for filter in of_system {
@@ -126,7 +132,7 @@ impl Shard {
         packet_id: u16,
         filters: Vec<Bytes>,
     ) {
-        let Some(session) = self.session(at) else {
+        let Some(session) = self.queues.session(at) else {
             return;
         };
         let mut gone = BTreeSet::new();
@@ -139,10 +145,10 @@ impl Shard {
             .collect();
         let fact = |filter| Fact::Session {
             session: at.0,
-            change: self.unsubscribe_change(at, filter),
+            change: self.queues.unsubscribe_change(at, filter),
         };
         let facts: Vec<Fact> = gone.iter().cloned().map(fact).collect();
-        let is_written = self.is_session_recorded(at);
+        let is_written = self.queues.is_session_recorded(at);
         let after = match facts.len() {
             0 => 0,
             _ => self.record(cx, Fact::Group(facts), is_written),

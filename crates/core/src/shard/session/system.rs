@@ -10,6 +10,7 @@ use menzil_model::QueueId;
 use super::super::Shard;
 use super::super::publish::{Admission, Pending};
 use super::super::summary::QUEUES_COUNTED;
+use super::publish::message_of_topic;
 use crate::api::{Body, Context, Effects, Log};
 use crate::delivery::HeldPublish;
 use crate::memory::SlotIndex;
@@ -88,7 +89,7 @@ impl Shard {
         mut route: TopicRoute,
     ) {
         route.sessions.retain(|target| {
-            let session = self.session((target.session, target.slot));
+            let session = self.queues.session((target.session, target.slot));
             session.is_some_and(|session| session.connection.is_some())
         });
         let publish = TopicPublish {
@@ -100,21 +101,33 @@ impl Shard {
             expiry: None,
             payload: Body::Whole(value.as_bytes()),
         };
-        let message = Arc::new(self.message_of_topic(QueueId(0), &publish, &route));
+        let message = Arc::new(message_of_topic(
+            &self.queues,
+            &self.settings,
+            QueueId(0),
+            &publish,
+            &route,
+        ));
         let sessions = std::mem::take(&mut route.sessions);
-        let held = HeldPublish::of_topic(message, &publish, sessions, &route);
-        let (pending, mut intake) = (Pending::default(), Admission::default());
-        self.admit_to_sessions(cx, &held, &pending, &mut intake);
+        let outgoing = HeldPublish::of_topic(message, &publish, sessions, &route);
+        let (pending, mut admission) = (Pending::default(), Admission::default());
+        self.admit_to_sessions(cx, &outgoing, &pending, &mut admission);
         // A `$SYS/` message never displaces a client's message.
-        intake.entries.retain(|entry| {
+        admission.entries.retain(|entry| {
             let queue = self.queues.by_id.get(&entry.queue);
             queue.is_some_and(|queue| !queue.would_exceed_limit(1, publish.total_bytes()))
         });
-        for backlog in &held.targets {
-            let room = (&pending, held.message.total_bytes());
-            self.check_backlog(cx, (*backlog, &held), room, &mut intake);
+        for backlog in &outgoing.targets {
+            let room = (&pending, outgoing.message.total_bytes());
+            self.check_backlog(cx, (*backlog, &outgoing), room, &mut admission);
         }
-        self.enqueue_message(cx, held.message, intake, &pending, (Vec::new(), false));
+        self.enqueue_message(
+            cx,
+            outgoing.message,
+            admission,
+            &pending,
+            (Vec::new(), false),
+        );
     }
 
     /// Counts the sessions in [`QUEUES_COUNTED`] queue slots from `from`. Returns false at the end.

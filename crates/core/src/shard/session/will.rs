@@ -6,6 +6,7 @@ use menzil_model::{Fact, QueueId};
 use super::super::Shard;
 use crate::api::{Body, Context};
 use crate::mqtt::{TopicNotes, TopicPublish};
+use crate::shard::queues::Queues;
 
 impl Shard {
     /// Publishes a session's will. With `force_persistent`, durable queues store it whatever its QoS,
@@ -38,18 +39,13 @@ impl Shard {
         let must_last = must_last && cx.log.has_room(will.message.total_bytes());
         self.publish_for_session(cx, session, &publish, must_last);
     }
+}
 
+impl Queues {
     /// Returns the fact that removes a session's will. It shares a record with the will message,
     /// whose deliveries wait for the commit, so a crash neither loses nor repeats a will.
     pub(super) fn will_removed_fact(&self, session: QueueId) -> Option<Fact> {
-        let mut state = self
-            .queues
-            .by_id
-            .get(&session)?
-            .role
-            .session()?
-            .state
-            .clone();
+        let mut state = self.by_id.get(&session)?.role.session()?.state.clone();
         state.will = None;
         let change = SessionChange::State(state);
         Some(Fact::Session { session, change })

@@ -21,7 +21,8 @@ impl Shard {
     ) -> Result<ReadArguments, Refusal> {
         let arguments = ReadArguments::parse(stream, arguments, self.to_wall_clock(cx.now))?;
         if let Some(name) = &arguments.name {
-            self.check_room_for_link(stream, name)?;
+            self.queues
+                .check_room_for_link(&self.topology, stream, name)?;
         }
         if channel.link.is_some() {
             Ok(arguments)
@@ -38,10 +39,10 @@ impl Shard {
     pub(in crate::shard) fn add_stream_consumer(
         &mut self,
         id: QueueId,
-        taker: ConsumerRef,
+        consumer_ref: ConsumerRef,
         arguments: ReadArguments,
     ) {
-        let Some((queue, stream)) = self.stream(id) else {
+        let Some((queue, stream)) = self.queues.stream(id) else {
             return;
         };
         let stored = arguments
@@ -49,7 +50,10 @@ impl Shard {
             .as_ref()
             .and_then(|name| stream.consumers.get(name));
         let next = stored.map_or_else(
-            || self.resolve_start_offset(id, arguments.start),
+            || {
+                self.queues
+                    .resolve_start_offset(&self.settings, id, arguments.start)
+            },
             |last| last.wrapping_add(1),
         );
         let progress = arguments.name.map(|name| Progress {
@@ -67,13 +71,13 @@ impl Shard {
             delivered: 0,
             is_in_rotation: false,
             role: Role::Consumer {
-                consumer: Some(taker),
+                consumer: Some(consumer_ref),
                 messages: None,
                 selector: Selector::default(),
                 progress,
             },
         };
-        self.streams.add(id, taker.consumer, reader);
+        self.streams.add(id, consumer_ref.consumer, reader);
     }
 
     /// A named consumer stays until its deliveries are settled, so that they still count.
@@ -97,7 +101,7 @@ impl Shard {
 
     /// If the channel is a shovel's that reads this stream, returns its undelivered message count.
     pub(in crate::shard) fn link_backlog(&self, key: ChannelKey, id: QueueId) -> Option<u64> {
-        let (queue, stream) = self.stream(id)?;
+        let (queue, stream) = self.queues.stream(id)?;
         let consumer = self.clients.channels.get(&key)?.consumers.values().next()?;
         self.clients.consumers.get(consumer)?.ids.as_ref()?;
         let next = self.streams.readers.get(&id)?.get(consumer)?.cursor.next;

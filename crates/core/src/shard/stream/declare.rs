@@ -9,8 +9,9 @@ use super::Shard;
 use crate::api::{Context, QueueDeclare};
 use crate::shard::exchange::DeletedObject;
 use crate::shard::queue::{check_new_queue, check_same_queue, new_definition};
+use crate::shard::queues::Queues;
 use crate::stream::{Pairs, StreamError, queue_arguments};
-use crate::topology::{RoutingKeys, Targets};
+use crate::topology::{RoutingKeys, Targets, Topology};
 
 /// The most partitions of a super stream, as in RabbitMQ.
 const PARTITIONS_MAX: usize = 1000;
@@ -117,7 +118,11 @@ impl Shard {
                 "the exchange is not a super stream: it lacks the argument x-super-stream",
             ));
         }
-        for partition in self.partitions(name).ok_or(StreamError::NoStream)? {
+        for partition in self
+            .queues
+            .partitions(&self.topology, name)
+            .ok_or(StreamError::NoStream)?
+        {
             self.delete_queue(cx, partition);
         }
         if let Some(exchange) = self.topology.exchange(name) {
@@ -126,12 +131,12 @@ impl Shard {
         }
         Ok(())
     }
+}
 
+impl Queues {
     /// The streams that are bound to an exchange, in the order of their partitions.
-    pub(super) fn partitions(&self, exchange: &[u8]) -> Option<Vec<QueueId>> {
-        let bindings = self
-            .topology
-            .ranked_bindings_from(self.topology.exchange(exchange)?.id);
+    pub(super) fn partitions(&self, topology: &Topology, exchange: &[u8]) -> Option<Vec<QueueId>> {
+        let bindings = topology.ranked_bindings_from(topology.exchange(exchange)?.id);
         let streams = bindings.filter_map(|(rank, binding)| {
             let Destination::Queue(id) = binding.destination else {
                 return None;
@@ -153,12 +158,13 @@ impl Shard {
     /// The streams to which an exchange routes a key.
     pub(super) fn route_to_streams(
         &self,
+        topology: &Topology,
         exchange: &[u8],
         routing_key: &[u8],
     ) -> Option<Vec<QueueId>> {
-        let (exchange, mut targets) = (self.topology.exchange(exchange)?.id, Targets::default());
+        let (exchange, mut targets) = (topology.exchange(exchange)?.id, Targets::default());
         let keys = RoutingKeys::one(routing_key);
-        let _routed = (self.topology).route(exchange, &keys, &Properties::default(), &mut targets);
+        let _routed = (topology).route(exchange, &keys, &Properties::default(), &mut targets);
         let queues = targets.queues().iter().copied();
         Some(queues.filter(|id| self.stream(*id).is_some()).collect())
     }

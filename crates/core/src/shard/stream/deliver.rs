@@ -14,10 +14,11 @@ use crate::api::forwarding::{SYNC_PERIOD, repeated_max};
 use crate::api::{Context, DELIVERY_OVERHEAD_BYTES, Delivering, DeliveryContent};
 use crate::budget::Budget;
 use crate::delivery::{ConsumerId, ConsumerRef, Delivery};
-use crate::shard::DiscardReason;
+use crate::shard::queues::Queues;
+use crate::shard::{DiscardReason, ShardSettings};
 use crate::stream::{
     Batch, Chunk, Cursor, Filter, Loaded, Reader, ReaderRotation, Role, StreamMessages,
-    StreamOutput, Subscription, with_offset,
+    StreamOutput, Streams, Subscription, with_offset,
 };
 
 /// The protocol counts the entries of a chunk in 16 bits.
@@ -79,7 +80,7 @@ impl Shard {
         }
         if self.budget.is_spent() {
             self.streams.unfinished.insert(id);
-        } else if let Some(source) = self.stream_snapshot(id) {
+        } else if let Some(source) = self.queues.stream_snapshot(id) {
             self.serve_waiting_readers(cx, &source, &mut line, &mut readers);
         }
         self.streams.rotations.insert(id, line);
@@ -133,50 +134,43 @@ impl Shard {
         }
     }
 
-    fn stream_snapshot(&self, id: QueueId) -> Option<StreamSnapshot> {
-        let (queue, stream) = self.stream(id)?;
-        Some(StreamSnapshot {
-            id,
-            name: queue.definition.name.clone(),
-            first: stream.first,
-            end: queue.end_offset(),
-            copied_index: stream.copied_index,
-            last_entry: (stream.last_entry, stream.index),
-        })
-    }
-
     fn serve_reader(&mut self, cx: &mut Context<'_>, source: &StreamSnapshot, reader: &mut Reader) {
-        let halt = match reader.role {
+        let stop = match reader.role {
             Role::Consumer {
-                consumer: Some(taker),
+                consumer: Some(consumer_ref),
                 ..
-            } => self.serve_consumer(cx, source, reader, taker),
+            } => self.serve_consumer(cx, source, reader, consumer_ref),
             Role::Consumer { consumer: None, .. } => StopReason::Full,
             Role::Subscription(_) => self.serve_subscription(cx, source, reader),
         };
-        if halt == StopReason::Postponed {
+        if stop == StopReason::Postponed {
             self.streams.unfinished.insert(source.id);
-        } else if halt == StopReason::Full && reader.cursor.next >= source.end {
+        } else if stop == StopReason::Full && reader.cursor.next >= source.end {
             // The reader stops being served, so free the entries that it has consumed now.
             reader.cursor.peek(source.first);
         }
         let missed = std::mem::take(&mut reader.cursor.missed);
         if missed > 0 {
-            self.record_discard(source.id, DiscardReason::StreamRetention, missed);
+            self.watch.record_discard(
+                &self.queues,
+                source.id,
+                DiscardReason::StreamRetention,
+                missed,
+            );
         }
         let idle_bytes_max = self.streams.idle_bytes_max();
-        if halt == StopReason::Full && reader.cursor.window_bytes() > idle_bytes_max {
+        if stop == StopReason::Full && reader.cursor.window_bytes() > idle_bytes_max {
             reader.drop_read_ahead(source.end);
         }
         // A reader that has just been served will soon want more, so its next run is read ahead.
         let may_read_ahead = reader.delivered > 0 && reader.cursor.window_bytes() > 0;
-        if (halt == StopReason::Starved || may_read_ahead)
+        if (stop == StopReason::Starved || may_read_ahead)
             && let Some(queue) = self.queues.by_id.get(&source.id)
         {
             let wanted = (reader.cursor).request_next_run(
                 &queue.index,
                 queue.end_offset(),
-                self.stream_run_bytes(),
+                self.streams.read_bytes_max(&self.settings),
             );
             if let Some(last) = wanted.last() {
                 self.streams.tails.record_read(source.id, last.sequence.0);
@@ -191,7 +185,7 @@ impl Shard {
         cx: &mut Context<'_>,
         source: &StreamSnapshot,
         reader: &mut Reader,
-        taker: ConsumerRef,
+        consumer_ref: ConsumerRef,
     ) -> StopReason {
         let Reader {
             cursor,
@@ -210,15 +204,18 @@ impl Shard {
             return StopReason::Full;
         };
         let has_room = |this: &Self| {
-            let consumer = this.clients.consumers.at(taker.slot, taker.consumer);
+            let consumer = this
+                .clients
+                .consumers
+                .at(consumer_ref.slot, consumer_ref.consumer);
             consumer.is_some_and(|consumer| this.clients.can_take(consumer))
         };
         let no_ack = self
             .clients
             .consumers
-            .at(taker.slot, taker.consumer)
+            .at(consumer_ref.slot, consumer_ref.consumer)
             .is_some_and(|one| one.no_ack);
-        let halt = loop {
+        let stop = loop {
             if !has_room(self) {
                 break StopReason::Full;
             }
@@ -246,7 +243,12 @@ impl Shard {
                 *messages = None;
             }
             let Some(message) = message else {
-                self.record_discard(source.id, DiscardReason::StreamUndecodable, count);
+                self.watch.record_discard(
+                    &self.queues,
+                    source.id,
+                    DiscardReason::StreamUndecodable,
+                    count,
+                );
                 self.budget.spend(CONVERSION_STEPS);
                 continue;
             };
@@ -272,23 +274,26 @@ impl Shard {
                 since_resume: is_resumed.then_some(*delivered),
             };
             *delivered += 1;
-            self.deliver_from_stream(cx, (source.id, taker), position, &message);
+            self.deliver_from_stream(cx, (source.id, consumer_ref), position, &message);
         };
         if let Some(messages) = messages {
             messages.pause();
         }
-        halt
+        stop
     }
 
     fn deliver_from_stream(
         &mut self,
         cx: &mut Context<'_>,
-        (id, taker): (QueueId, ConsumerRef),
+        (id, consumer_ref): (QueueId, ConsumerRef),
         position: Position,
         message: &Arc<Message>,
     ) -> Option<()> {
-        let consumer = self.clients.consumers.at(taker.slot, taker.consumer)?;
-        let (to, no_ack, queue_place) = (
+        let consumer = self
+            .clients
+            .consumers
+            .at(consumer_ref.slot, consumer_ref.consumer)?;
+        let (to, no_ack, slot) = (
             consumer.channel,
             consumer.no_ack,
             self.queues.by_id.slot_of(&id)?,
@@ -298,7 +303,7 @@ impl Shard {
             .channels
             .at_mut(consumer.channel_slot, to)?
             .next_tag();
-        let (queue, offset) = (self.queues.by_id.at_mut(queue_place, id)?, position.offset);
+        let (queue, offset) = (self.queues.by_id.at_mut(slot, id)?, position.offset);
         let message_id;
         let mut delivering = Delivering {
             to,
@@ -330,23 +335,19 @@ impl Shard {
         }
         self.clients.charge_credit(to.connection, message);
         if no_ack {
-            self.count_chunk(id, 1);
+            self.queues.count_chunk(id, 1);
             return Some(());
         }
-        self.queues
-            .by_id
-            .at_mut(queue_place, id)?
-            .counters
-            .delivered += 1;
+        self.queues.by_id.at_mut(slot, id)?.counters.delivered += 1;
         self.queues.counters.delivered += 1;
-        let (sequence, consumer) = (Sequence(offset), Some(taker));
+        let (sequence, consumer) = (Sequence(offset), Some(consumer_ref));
         self.track_unacked(
             cx.now,
-            taker,
+            consumer_ref,
             Delivery {
                 tag,
                 queue: id,
-                queue_slot: queue_place,
+                queue_slot: slot,
                 sequence,
                 consumer,
             },
@@ -379,74 +380,25 @@ impl Shard {
                 .is_some_and(|one| one.credit > 0)
         {
             skip_filtered(cursor, filter.as_ref(), source.first, &mut self.budget);
-            let Some((chunk, after)) =
-                self.next_chunk(source, subscription, cursor, filter.as_ref())
-            else {
+            let Some((chunk, after)) = self.streams.next_chunk(
+                &self.settings,
+                source,
+                subscription,
+                cursor,
+                filter.as_ref(),
+            ) else {
                 return StopReason::Starved;
             };
             let count = cursor.next - chunk.from;
             subscription.credit -= 1;
             *delivered += count;
-            self.count_chunk(source.id, count);
+            self.queues.count_chunk(source.id, count);
             if let Some(connection) = self.clients.connections.get_mut(&to) {
                 connection.spend(chunk.credit_bytes);
             }
             cx.send_stream(to, after, StreamOutput::Chunk(chunk));
         }
         StopReason::Full
-    }
-
-    /// Takes consecutive entries from the cursor. Also returns the index that commits them.
-    fn next_chunk(
-        &self,
-        source: &StreamSnapshot,
-        subscription: &Subscription,
-        cursor: &mut Cursor,
-        filter: Option<&Filter>,
-    ) -> Option<(Chunk, u64)> {
-        let bytes_max = self
-            .streams
-            .clients
-            .get(&subscription.connection)?
-            .chunk_bytes;
-        let Loaded { start, time, .. } = cursor.peek(source.first)?;
-        let mut chunk = Chunk {
-            subscription: subscription.number,
-            time_ms: self.to_wall_clock(time),
-            last_entry: source.last_entry,
-            credit_bytes: 0,
-            entries: Vec::new(),
-            start,
-            from: cursor.next,
-        };
-        let (mut after, mut entries, mut end) = (source.copied_index, 0, start);
-        while let Some(entry) = cursor.peek(source.first).filter(|entry| entry.start == end) {
-            let bytes =
-                chunk.credit_bytes + entry.message.total_bytes() + 2 * DELIVERY_OVERHEAD_BYTES;
-            entries += Batch::of(entry.message).map_or(1, |batch| batch.entries);
-            let fits = bytes <= bytes_max && entries <= CHUNK_ENTRIES_MAX;
-            if !(chunk.entries.is_empty()
-                || fits && filter.is_none_or(|one| one.matches(entry.message)))
-            {
-                break;
-            }
-            chunk.entries.push(Arc::clone(entry.message));
-            (chunk.credit_bytes, after, end) = (bytes, after.max(entry.index), entry.end);
-            cursor.next = end;
-        }
-        Some((chunk, after))
-    }
-
-    /// Chunks count as deliveries with automatic acknowledgement.
-    fn count_chunk(&mut self, id: QueueId, count: u64) {
-        if let Some(queue) = self.queues.by_id.get_mut(&id) {
-            queue.counters.delivered += count;
-            queue.counters.acknowledged += count;
-            queue.delivery_counters.no_ack += count;
-        }
-        self.queues.counters.delivered += count;
-        self.queues.counters.acknowledged += count;
-        self.queues.counters.manners.no_ack += count;
     }
 
     /// Passes the result of a read to the readers, and drops entries that are damaged.
@@ -476,6 +428,72 @@ impl Shard {
             }
         }
         self.queues.schedule_queue(id);
+    }
+}
+
+impl Queues {
+    fn stream_snapshot(&self, id: QueueId) -> Option<StreamSnapshot> {
+        let (queue, stream) = self.stream(id)?;
+        Some(StreamSnapshot {
+            id,
+            name: queue.definition.name.clone(),
+            first: stream.first,
+            end: queue.end_offset(),
+            copied_index: stream.copied_index,
+            last_entry: (stream.last_entry, stream.index),
+        })
+    }
+
+    /// Chunks count as deliveries with automatic acknowledgement.
+    fn count_chunk(&mut self, id: QueueId, count: u64) {
+        if let Some(queue) = self.by_id.get_mut(&id) {
+            queue.counters.delivered += count;
+            queue.counters.acknowledged += count;
+            queue.delivery_counters.no_ack += count;
+        }
+        self.counters.delivered += count;
+        self.counters.acknowledged += count;
+        self.counters.manners.no_ack += count;
+    }
+}
+
+impl Streams {
+    /// Takes consecutive entries from the cursor. Also returns the index that commits them.
+    fn next_chunk(
+        &self,
+        settings: &ShardSettings,
+        source: &StreamSnapshot,
+        subscription: &Subscription,
+        cursor: &mut Cursor,
+        filter: Option<&Filter>,
+    ) -> Option<(Chunk, u64)> {
+        let bytes_max = self.clients.get(&subscription.connection)?.chunk_bytes;
+        let Loaded { start, time, .. } = cursor.peek(source.first)?;
+        let mut chunk = Chunk {
+            subscription: subscription.number,
+            time_ms: time.saturating_sub(settings.clock_lead_ms),
+            last_entry: source.last_entry,
+            credit_bytes: 0,
+            entries: Vec::new(),
+            start,
+            from: cursor.next,
+        };
+        let (mut after, mut entries, mut end) = (source.copied_index, 0, start);
+        while let Some(entry) = cursor.peek(source.first).filter(|entry| entry.start == end) {
+            let bytes =
+                chunk.credit_bytes + entry.message.total_bytes() + 2 * DELIVERY_OVERHEAD_BYTES;
+            entries += Batch::of(entry.message).map_or(1, |batch| batch.entries);
+            let fits = bytes <= bytes_max && entries <= CHUNK_ENTRIES_MAX;
+            if !(chunk.entries.is_empty()
+                || fits && filter.is_none_or(|one| one.matches(entry.message)))
+            {
+                break;
+            }
+            chunk.entries.push(Arc::clone(entry.message));
+            (chunk.credit_bytes, after, end) = (bytes, after.max(entry.index), entry.end);
+            cursor.next = end;
+        }
+        Some((chunk, after))
     }
 }
 

@@ -17,7 +17,10 @@ use menzil_model::{Fact, Message, QueueId, Sequence};
 use super::Shard;
 use crate::api::{Context, Effects, Log};
 use crate::queue::{Item, Queue, RemovalCounter};
-use crate::stream::{StartOffset, Stream};
+use crate::shard::ShardSettings;
+use crate::shard::queues::Queues;
+use crate::stream::{StartOffset, Stream, Streams};
+use crate::topology::Topology;
 
 pub use request::StreamOutcome;
 
@@ -27,14 +30,7 @@ const DROP_BATCH_MAX: usize = 4096;
 impl Shard {
     /// Looks up a stream by name.
     pub fn stream_id(&self, name: &[u8]) -> Option<QueueId> {
-        self.topology
-            .queue(name)
-            .filter(|id| self.stream(*id).is_some())
-    }
-
-    fn stream(&self, id: QueueId) -> Option<(&Queue, &Stream)> {
-        let queue = self.queues.by_id.get(&id)?;
-        Some((queue, queue.role.stream()?))
+        self.queues.stream_id(&self.topology, name)
     }
 
     /// Appends an entry. Its message stays in memory only for the readers that are at the end.
@@ -45,7 +41,7 @@ impl Shard {
         message: Option<&Arc<Message>>,
         is_only_target: bool,
     ) {
-        let run_bytes = self.stream_run_bytes();
+        let run_bytes = self.streams.read_bytes_max(&self.settings);
         let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return;
         };
@@ -92,7 +88,7 @@ impl Shard {
     /// Writes the newest entries again as one record, if a replay would read each on its own.
     fn regroup(&mut self, cx: &mut Context<'_>, id: QueueId) -> Option<u64> {
         let tail = self.streams.tails.take_scattered(id)?;
-        let (queue, stream) = self.stream(id)?;
+        let (queue, stream) = self.queues.stream(id)?;
         let sizes = tail.entries.iter().map(|(item, _)| item.content_cost());
         let bytes = sizes.sum();
         let is_intact = tail.start >= stream.first && tail.end() == queue.end_offset();
@@ -123,28 +119,6 @@ impl Shard {
             .into_iter()
             .chain(again);
         Some(self.record(cx, Fact::Group(facts.collect()), true))
-    }
-
-    fn stream_run_bytes(&self) -> u64 {
-        self.streams.run_bytes(self.settings.content_bytes_max / 2)
-    }
-
-    /// Returns the offset at which a reader starts.
-    fn resolve_start_offset(&self, id: QueueId, start: StartOffset) -> u64 {
-        let Some((queue, stream)) = self.stream(id) else {
-            return 0;
-        };
-        let offset = match start {
-            StartOffset::First => 0,
-            StartOffset::Last => stream.last_entry,
-            StartOffset::Next => queue.end_offset(),
-            StartOffset::Offset(offset) => offset,
-            StartOffset::Time(at) => {
-                let at = at.saturating_add(self.settings.clock_lead_ms);
-                queue.index.last_before(at).map_or(0, |sequence| sequence.0)
-            }
-        };
-        offset.max(stream.first)
     }
 
     /// Serves readers and schedules retention, at the end of a call that changed the stream.
@@ -191,8 +165,8 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> Option<u64> {
-        let id = self.stream_id(name)?;
-        let (queue, stream) = self.stream(id)?;
+        let id = self.queues.stream_id(&self.topology, name)?;
+        let (queue, stream) = self.queues.stream(id)?;
         let before = before.min(queue.end_offset());
         let count = before.saturating_sub(stream.first);
         if count > 0 {
@@ -208,6 +182,47 @@ impl Shard {
             self.process_pending(&mut cx);
         }
         Some(count)
+    }
+}
+
+impl Queues {
+    /// Looks up a stream by name.
+    pub(in crate::shard) fn stream_id(&self, topology: &Topology, name: &[u8]) -> Option<QueueId> {
+        topology.queue(name).filter(|id| self.stream(*id).is_some())
+    }
+
+    fn stream(&self, id: QueueId) -> Option<(&Queue, &Stream)> {
+        let queue = self.by_id.get(&id)?;
+        Some((queue, queue.role.stream()?))
+    }
+
+    /// Returns the offset at which a reader starts.
+    fn resolve_start_offset(
+        &self,
+        settings: &ShardSettings,
+        id: QueueId,
+        start: StartOffset,
+    ) -> u64 {
+        let Some((queue, stream)) = self.stream(id) else {
+            return 0;
+        };
+        let offset = match start {
+            StartOffset::First => 0,
+            StartOffset::Last => stream.last_entry,
+            StartOffset::Next => queue.end_offset(),
+            StartOffset::Offset(offset) => offset,
+            StartOffset::Time(at) => {
+                let at = at.saturating_add(settings.clock_lead_ms);
+                queue.index.last_before(at).map_or(0, |sequence| sequence.0)
+            }
+        };
+        offset.max(stream.first)
+    }
+}
+
+impl Streams {
+    fn read_bytes_max(&self, settings: &ShardSettings) -> u64 {
+        self.run_bytes(settings.content_bytes_max / 2)
     }
 }
 

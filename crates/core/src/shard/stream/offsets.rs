@@ -10,7 +10,11 @@ use super::Shard;
 use crate::api::forwarding::is_link_name;
 use crate::api::{ChannelKey, Log, Refusal, Warning};
 use crate::delivery::ConsumerRef;
+use crate::shard::clients::Clients;
+use crate::shard::queues::Queues;
+use crate::shard::watch::Watch;
 use crate::stream::{NAMES_MAX, Stream, owned_link, owner_change, owner_of};
+use crate::topology::Topology;
 
 impl Shard {
     /// Sets or removes the stored offset of a named consumer. Returns false if the disk is full.
@@ -21,7 +25,11 @@ impl Shard {
         offset: Option<u64>,
         log: &mut dyn Log,
     ) -> bool {
-        let Some((queue, stream)) = self.stream(id).filter(|_| owned_link(&name).is_none()) else {
+        let Some((queue, stream)) = self
+            .queues
+            .stream(id)
+            .filter(|_| owned_link(&name).is_none())
+        else {
             return true;
         };
         let current = stream.consumers.get(&name).copied();
@@ -45,7 +53,7 @@ impl Shard {
             && !is_link_name(name.as_bytes())
             && let Some(name) = consumer_to_evict(stream)
         {
-            self.warn_name_evicted(id, &name);
+            self.watch.warn_name_evicted(&self.queues, id, &name);
             changes.push(StreamChange::Consumer { name, offset: None });
         }
         changes.push(StreamChange::Consumer { name, offset });
@@ -53,38 +61,21 @@ impl Shard {
         true
     }
 
-    /// Refuses the offset of one more link, because none can be forgotten.
-    pub(super) fn check_room_for_link(&self, stream: &Name, link: &Name) -> Result<(), Refusal> {
-        let found = self.stream_id(stream.as_bytes());
-        let is_full = found
-            .and_then(|id| self.stream(id))
-            .is_some_and(|(_, one)| {
-                one.owners.len() >= NAMES_MAX && !one.consumers.contains_key(link)
-            });
-        if is_full && is_link_name(link.as_bytes()) {
-            return Err(Refusal::LimitReached {
-                what: "offsets of links in one stream (see `menzil ctl reset_offset --delete`)",
-                limit: NAMES_MAX as u64,
-            });
-        }
-        Ok(())
-    }
-
     /// Makes the user of a link's consumer the owner of its offset.
     pub(super) fn claim_offset(
         &mut self,
         log: &mut dyn Log,
         (id, link): (QueueId, &Name),
-        taker: ConsumerRef,
+        consumer_ref: ConsumerRef,
     ) -> Option<()> {
         is_link_name(link.as_bytes()).then_some(())?;
-        let owner = self.channel_owner_hash(
+        let owner = self.clients.channel_owner_hash(
             self.clients
                 .consumers
-                .at(taker.slot, taker.consumer)?
+                .at(consumer_ref.slot, consumer_ref.consumer)?
                 .channel,
         )?;
-        let (_, stream) = self.stream(id)?;
+        let (_, stream) = self.queues.stream(id)?;
         if stream.consumers.contains_key(link) && stream.owners.get(link) != Some(&owner) {
             self.record_changes(log, id, vec![owner_change(link, Some(owner))]);
         }
@@ -98,24 +89,9 @@ impl Shard {
         stream: &Name,
         link: &Name,
     ) -> bool {
-        let found = self.stream_id(stream.as_bytes());
-        let owner = found.and_then(|id| self.stream(id)?.1.owners.get(link).copied());
-        owner.is_some() && owner != self.channel_owner_hash(key)
-    }
-
-    fn channel_owner_hash(&self, key: ChannelKey) -> Option<u64> {
-        Some(owner_of(
-            &self.clients.connections.get(&key.connection)?.user,
-        ))
-    }
-
-    pub(super) fn warn_name_evicted(&mut self, id: QueueId, name: &Name) {
-        if let Some(queue) = self.queues.by_id.get(&id) {
-            let (stream, name) = (queue.definition.name.clone(), name.clone());
-            self.watch
-                .warnings
-                .add(Warning::NameForgotten { stream, name });
-        }
+        let found = self.queues.stream_id(&self.topology, stream.as_bytes());
+        let owner = found.and_then(|id| self.queues.stream(id)?.1.owners.get(link).copied());
+        owner.is_some() && owner != self.clients.channel_owner_hash(key)
     }
 
     /// Writes one record, which needs no sync of its own.
@@ -125,6 +101,45 @@ impl Shard {
         self.queues.settle_batch.write(log);
         let index = log.append_lazy(&fact);
         self.apply(index, fact);
+    }
+}
+
+impl Queues {
+    /// Refuses the offset of one more link, because none can be forgotten.
+    pub(super) fn check_room_for_link(
+        &self,
+        topology: &Topology,
+        stream: &Name,
+        link: &Name,
+    ) -> Result<(), Refusal> {
+        let found = self.stream_id(topology, stream.as_bytes());
+        let is_full = found
+            .and_then(|id| self.stream(id))
+            .is_some_and(|(_, one)| {
+                one.owners.len() >= NAMES_MAX && !one.consumers.contains_key(link)
+            });
+        if is_full && is_link_name(link.as_bytes()) {
+            return Err(Refusal::LimitReached {
+                what: "offsets of links in one stream (see `menzil ctl reset_offset --delete`)",
+                limit: NAMES_MAX as u64,
+            });
+        }
+        Ok(())
+    }
+}
+
+impl Clients {
+    fn channel_owner_hash(&self, key: ChannelKey) -> Option<u64> {
+        Some(owner_of(&self.connections.get(&key.connection)?.user))
+    }
+}
+
+impl Watch {
+    pub(super) fn warn_name_evicted(&mut self, queues: &Queues, id: QueueId, name: &Name) {
+        if let Some(queue) = queues.by_id.get(&id) {
+            let (stream, name) = (queue.definition.name.clone(), name.clone());
+            self.warnings.add(Warning::NameForgotten { stream, name });
+        }
     }
 }
 

@@ -9,46 +9,13 @@ use menzil_model::{ConnectionId, Fact, Name, QueueId, Sequence};
 use super::Shard;
 use crate::api::{Context, Effects, Log};
 use crate::shard::publish::extent_of;
-use crate::stream::{BatchBuilder, NAMES_MAX, Publisher, StreamError, StreamOutput, StreamPublish};
+use crate::shard::queues::Queues;
+use crate::shard::watch::Watch;
+use crate::stream::{
+    BatchBuilder, NAMES_MAX, Publisher, StreamError, StreamOutput, StreamPublish, Streams,
+};
 
 impl Shard {
-    pub(super) fn declare_publisher(
-        &mut self,
-        connection: ConnectionId,
-        (number, name): (u8, Name),
-        stream: QueueId,
-    ) -> Result<(), StreamError> {
-        let client = self.client_of(connection, stream)?;
-        let has_name = |other: &Publisher| other.stream == stream && other.name == name;
-        if client.publishers.contains_key(&number) {
-            client.release(stream);
-            return Err(StreamError::Invalid(
-                "the publisher ID is in use on this connection",
-            ));
-        }
-        if !name.is_empty() && client.publishers.values().any(has_name) {
-            return Err(StreamError::Invalid(
-                "this connection has a publisher of that name for the stream",
-            ));
-        }
-        let publisher = Publisher {
-            stream,
-            name,
-            gap: None,
-            confirmed: 0,
-            errored: 0,
-        };
-        client.publishers.insert(number, publisher);
-        Ok(())
-    }
-
-    pub(super) fn delete_publisher(&mut self, connection: ConnectionId, number: u8) -> Option<()> {
-        let client = self.streams.clients.get_mut(&connection)?;
-        let publisher = client.publishers.remove(&number)?;
-        client.release(publisher.stream);
-        Some(())
-    }
-
     /// Appends entries of one publisher, and answers each. Returns the last error, for the log.
     pub fn publish_to_stream(
         &mut self,
@@ -67,14 +34,17 @@ impl Shard {
         let mut publisher = publishers.and_then(|all| all.remove(&number));
         let mut last_error = None;
         while !publishes.is_empty() {
-            let last_id = publisher.as_ref().and_then(|one| self.last_id(one));
+            let last_id = publisher
+                .as_ref()
+                .and_then(|one| self.queues.last_publish_id(one));
             let (count, result) = match &mut publisher {
                 Some(publisher) => self.append_batch(&mut cx, publisher, publishes),
                 None => (publishes.len(), Err(StreamError::NoPublisher)),
             };
             let (answered, rest) = publishes.split_at(count);
             publishes = rest;
-            self.count_publishes(publisher.as_mut(), answered, result.is_ok());
+            self.queues
+                .count_stream_publishes(publisher.as_mut(), answered, result.is_ok());
             let mut ids: Vec<_> = answered.iter().map(|publish| publish.id).collect();
             // The Rust client stops at an identifier that was confirmed before, so each comes
             // once, and those of duplicates last, as in RabbitMQ.
@@ -102,11 +72,6 @@ impl Shard {
         last_error
     }
 
-    fn last_id(&self, publisher: &Publisher) -> Option<u64> {
-        let (_, stream) = self.stream(publisher.stream)?;
-        stream.publishers.get(&publisher.name).map(|last| last.id)
-    }
-
     /// Stores or refuses the first entries. Returns how many, and the index that commits them.
     fn append_batch(
         &mut self,
@@ -114,11 +79,11 @@ impl Shard {
         publisher: &mut Publisher,
         publishes: &[StreamPublish<'_>],
     ) -> (usize, Result<u64, StreamError>) {
-        let Some((_, stream)) = self.stream(publisher.stream) else {
+        let Some((_, stream)) = self.queues.stream(publisher.stream) else {
             return (publishes.len(), Err(StreamError::NoPublisher));
         };
         let is_named = !publisher.name.is_empty();
-        let mut last_id = self.last_id(publisher);
+        let mut last_id = self.queues.last_publish_id(publisher);
         let (mut batch, mut count, mut first_id, mut duplicates) =
             (BatchBuilder::default(), 0, None, 0);
         for publish in publishes {
@@ -183,7 +148,9 @@ impl Shard {
             id: last_id,
             offset: end - 1,
         };
-        let changes = self.publisher_changes(cx, publisher, last)?;
+        let changes = self
+            .queues
+            .publisher_changes(&mut self.watch, cx, publisher, last)?;
         let entry = Entry {
             queue: id,
             sequence: Sequence(end),
@@ -207,11 +174,59 @@ impl Shard {
         self.queues.schedule_queue(id);
         Ok(self.record(cx, fact, true))
     }
+}
+
+impl Streams {
+    pub(super) fn declare_publisher(
+        &mut self,
+        queues: &Queues,
+        connection: ConnectionId,
+        (number, name): (u8, Name),
+        stream: QueueId,
+    ) -> Result<(), StreamError> {
+        let client = self.client_of(queues, connection, stream)?;
+        let has_name = |other: &Publisher| other.stream == stream && other.name == name;
+        if client.publishers.contains_key(&number) {
+            client.release(stream);
+            return Err(StreamError::Invalid(
+                "the publisher ID is in use on this connection",
+            ));
+        }
+        if !name.is_empty() && client.publishers.values().any(has_name) {
+            return Err(StreamError::Invalid(
+                "this connection has a publisher of that name for the stream",
+            ));
+        }
+        let publisher = Publisher {
+            stream,
+            name,
+            gap: None,
+            confirmed: 0,
+            errored: 0,
+        };
+        client.publishers.insert(number, publisher);
+        Ok(())
+    }
+
+    pub(super) fn delete_publisher(&mut self, connection: ConnectionId, number: u8) -> Option<()> {
+        let client = self.clients.get_mut(&connection)?;
+        let publisher = client.publishers.remove(&number)?;
+        client.release(publisher.stream);
+        Some(())
+    }
+}
+
+impl Queues {
+    fn last_publish_id(&self, publisher: &Publisher) -> Option<u64> {
+        let (_, stream) = self.stream(publisher.stream)?;
+        stream.publishers.get(&publisher.name).map(|last| last.id)
+    }
 
     /// Returns the changes to record for a named publisher. At the limit on names, the publisher
     /// that has been idle longest is forgotten.
     fn publisher_changes(
-        &mut self,
+        &self,
+        watch: &mut Watch,
         cx: &Context<'_>,
         publisher: &Publisher,
         last: LastPublish,
@@ -234,14 +249,14 @@ impl Shard {
         if is_new && stream.publishers.len() >= NAMES_MAX {
             let oldest = stream.publishers.iter().min_by_key(|(_, last)| last.offset);
             if let Some(name) = oldest.map(|(name, _)| name.clone()) {
-                self.warn_name_evicted(publisher.stream, &name);
+                watch.warn_name_evicted(self, publisher.stream, &name);
                 changes.push(StreamChange::Publisher { name, last: None });
             }
         }
         Ok(changes)
     }
 
-    fn count_publishes(
+    fn count_stream_publishes(
         &mut self,
         publisher: Option<&mut Publisher>,
         publishes: &[StreamPublish<'_>],
@@ -251,13 +266,13 @@ impl Shard {
             .iter()
             .map(|one| u64::from(one.entry.messages))
             .sum();
-        self.queues.counters.published += messages;
+        self.counters.published += messages;
         if is_stored {
-            self.queues.counters.routed += messages;
-            self.queues.counters.confirmed += messages;
+            self.counters.routed += messages;
+            self.counters.confirmed += messages;
         } else {
-            self.queues.counters.refused += messages;
-            self.queues.counters.nacked += messages;
+            self.counters.refused += messages;
+            self.counters.nacked += messages;
         }
         if let Some(publisher) = publisher {
             let counter = if is_stored {

@@ -7,7 +7,11 @@ use super::Shard;
 use crate::api::Right::{self, Configure, Read, Write};
 use crate::api::forwarding::is_link_name;
 use crate::api::{Context, Effects, Log, Subject};
-use crate::stream::{BEFORE_FIRST, Client, StreamAction, StreamError, StreamOutput, StreamReply};
+use crate::shard::queues::Queues;
+use crate::stream::{
+    BEFORE_FIRST, Client, StreamAction, StreamError, StreamOutput, StreamReply, Streams,
+};
+use crate::topology::Topology;
 
 /// Says whether the user has a permission; `None` while that is being looked up.
 type PermissionCheck<'a> = &'a mut dyn FnMut(Subject<'_>) -> Option<bool>;
@@ -44,7 +48,10 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> StreamOutcome {
         let mut cx = Context { now, log, effects };
-        let result = match self.check_stream_permissions(action, may) {
+        let result = match self
+            .queues
+            .check_stream_permissions(&self.topology, action, may)
+        {
             None => return StreamOutcome::Deferred,
             Some(false) => Err(StreamError::AccessRefused),
             Some(true) => self.execute_stream_action(&mut cx, connection, action, may),
@@ -61,29 +68,18 @@ impl Shard {
             )
         };
         if is_answered {
-            let after = self.topology_index.max(self.index_revealed_by(action));
+            let after = self
+                .topology_index
+                .max(self.queues.index_revealed_by(&self.topology, action));
             cx.send_stream(connection, after, StreamOutput::Reply { tag, result });
         }
         if let (StreamAction::Subscribe { subscription, .. }, StreamOutcome::Done) =
             (action, &outcome)
         {
-            self.elect_for(&mut cx, connection, *subscription);
+            self.streams.elect_for(&mut cx, connection, *subscription);
         }
         self.process_pending(&mut cx);
         outcome
-    }
-
-    /// The journal index of the offsets that the reply to a request reveals.
-    fn index_revealed_by(&self, action: &StreamAction<'_>) -> u64 {
-        let (StreamAction::QuerySequence { stream, .. }
-        | StreamAction::QueryOffset { stream, .. }
-        | StreamAction::ResolveOffset { stream, .. }
-        | StreamAction::Stats { stream }) = action
-        else {
-            return 0;
-        };
-        let found = self.stream_id(stream).and_then(|id| self.stream(id));
-        found.map_or(0, |(_, stream)| stream.index)
     }
 
     fn execute_stream_action(
@@ -93,22 +89,28 @@ impl Shard {
         action: &StreamAction<'_>,
         may: PermissionCheck<'_>,
     ) -> Result<StreamReply, StreamError> {
-        let find = |name: &[u8]| self.stream_id(name).ok_or(StreamError::NoStream);
-        let state = |name: &[u8]| self.stream(find(name)?).ok_or(StreamError::NoStream);
+        let find = |name: &[u8]| {
+            self.queues
+                .stream_id(&self.topology, name)
+                .ok_or(StreamError::NoStream)
+        };
+        let state = |name: &[u8]| self.queues.stream(find(name)?).ok_or(StreamError::NoStream);
         match *action {
             StreamAction::DeclarePublisher {
                 publisher,
                 name,
                 stream,
             } => {
-                self.declare_publisher(
+                self.streams.declare_publisher(
+                    &self.queues,
                     connection,
                     (publisher, parse_reference(name)?),
                     find(stream)?,
                 )?;
             }
             StreamAction::DeletePublisher { publisher } => {
-                self.delete_publisher(connection, publisher)
+                self.streams
+                    .delete_publisher(connection, publisher)
                     .ok_or(StreamError::NoPublisher)?;
             }
             StreamAction::QuerySequence { name, stream } => {
@@ -130,18 +132,26 @@ impl Shard {
                 )?;
             }
             StreamAction::Unsubscribe { subscription } => {
-                self.unsubscribe_from_stream(cx, connection, subscription)
+                self.streams
+                    .unsubscribe(cx, connection, subscription)
                     .ok_or(StreamError::NoSubscription)?;
             }
             StreamAction::Credit {
                 subscription,
                 credit,
             } => {
-                self.add_chunk_credit(connection, subscription, credit)
+                self.streams
+                    .add_chunk_credit(&mut self.queues, connection, subscription, credit)
                     .ok_or(StreamError::NoSubscription)?;
             }
             StreamAction::Updated { correlation, start } => {
-                self.complete_update(cx, (connection, correlation), start);
+                self.streams.complete_update(
+                    &mut self.queues,
+                    &self.settings,
+                    cx,
+                    (connection, correlation),
+                    start,
+                );
             }
             StreamAction::StoreOffset { name, .. } if is_link_name(name) => {
                 return Err(StreamError::Invalid(
@@ -163,7 +173,9 @@ impl Shard {
             StreamAction::ResolveOffset { stream, start } => {
                 let end = state(stream)?.0.end_offset();
                 return Ok(StreamReply::Number(
-                    self.resolve_start_offset(find(stream)?, start).min(end),
+                    self.queues
+                        .resolve_start_offset(&self.settings, find(stream)?, start)
+                        .min(end),
                 ));
             }
             StreamAction::Stats { stream } => {
@@ -192,10 +204,16 @@ impl Shard {
                 routing_key,
                 super_stream,
             } => {
-                return self.stream_names_reply(self.route_to_streams(super_stream, routing_key));
+                return self.queues.stream_names_reply(self.queues.route_to_streams(
+                    &self.topology,
+                    super_stream,
+                    routing_key,
+                ));
             }
             StreamAction::Partitions { super_stream } => {
-                return self.stream_names_reply(self.partitions(super_stream));
+                return self
+                    .queues
+                    .stream_names_reply(self.queues.partitions(&self.topology, super_stream));
             }
             StreamAction::CreateSuper {
                 name,
@@ -210,6 +228,74 @@ impl Shard {
         Ok(StreamReply::Done)
     }
 
+    /// Ends the use of streams for which a connection has lost a permission that it needs.
+    pub(in crate::shard) fn review_stream_client(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        may: &mut dyn FnMut(Subject<'_>) -> bool,
+    ) {
+        let Some(client) = self.streams.clients.get(&connection) else {
+            return;
+        };
+        let writes = client.publishers.values().map(|one| (one.stream, Write));
+        let uses = writes.chain(
+            client
+                .subscriptions
+                .values()
+                .map(|(stream, _)| (*stream, Read)),
+        );
+        let refused = uses.filter(|(stream, right)| {
+            let name = client.streams.get(stream);
+            name.is_some_and(|name| !may(Subject::Queue(name.as_bytes(), *right)))
+        });
+        for (stream, _) in refused.collect::<Vec<_>>() {
+            self.streams
+                .leave_stream(self.topology_index, cx, connection, stream);
+        }
+    }
+
+    /// Tells the clients of a stream that it is deleted.
+    pub(in crate::shard) fn end_stream_clients(&mut self, cx: &mut Context<'_>, stream: QueueId) {
+        self.streams.remove_all(stream);
+        let clients =
+            (self.streams.clients.iter()).filter(|(_, one)| one.streams.contains_key(&stream));
+        for connection in clients.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.streams
+                .leave_stream(self.topology_index, cx, connection, stream);
+        }
+    }
+
+    pub(in crate::shard) fn close_stream_client(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+    ) {
+        while let Some(client) = self.streams.clients.get(&connection)
+            && let Some(number) = client.subscriptions.keys().next()
+        {
+            self.streams.unsubscribe(cx, connection, *number);
+        }
+        self.streams.clients.remove(&connection);
+    }
+}
+
+impl Queues {
+    /// The journal index of the offsets that the reply to a request reveals.
+    fn index_revealed_by(&self, topology: &Topology, action: &StreamAction<'_>) -> u64 {
+        let (StreamAction::QuerySequence { stream, .. }
+        | StreamAction::QueryOffset { stream, .. }
+        | StreamAction::ResolveOffset { stream, .. }
+        | StreamAction::Stats { stream }) = action
+        else {
+            return 0;
+        };
+        let found = self
+            .stream_id(topology, stream)
+            .and_then(|id| self.stream(id));
+        found.map_or(0, |(_, stream)| stream.index)
+    }
+
     fn stream_names_reply(
         &self,
         streams: Option<Vec<QueueId>>,
@@ -219,12 +305,13 @@ impl Shard {
     }
 
     fn stream_names(&self, streams: Vec<QueueId>) -> impl Iterator<Item = &Name> {
-        (streams.into_iter()).filter_map(|id| Some(&self.queues.by_id.get(&id)?.definition.name))
+        (streams.into_iter()).filter_map(|id| Some(&self.by_id.get(&id)?.definition.name))
     }
 
     /// Whether the user has the permissions that RabbitMQ requires for a request.
     fn check_stream_permissions(
         &self,
+        topology: &Topology,
         action: &StreamAction<'_>,
         may: PermissionCheck<'_>,
     ) -> Option<bool> {
@@ -252,7 +339,7 @@ impl Shard {
                 super_stream,
             } => {
                 let exchange = may(Subject::exchange(super_stream, Write));
-                let streams = names(self.route_to_streams(super_stream, routing_key));
+                let streams = names(self.route_to_streams(topology, super_stream, routing_key));
                 all_permitted(
                     streams
                         .map(|name| may(Subject::Queue(name, Write)))
@@ -261,7 +348,7 @@ impl Shard {
             }
             StreamAction::Partitions { super_stream } => {
                 let exchange = read_or_write(|right| may(Subject::exchange(super_stream, right)));
-                let streams = names(self.partitions(super_stream));
+                let streams = names(self.partitions(topology, super_stream));
                 all_permitted(streams.map(|name| may_use(name, may)).chain([exchange]))
             }
             StreamAction::CreateSuper {
@@ -270,7 +357,7 @@ impl Shard {
                 ..
             } => may_manage(name, partitions.iter().copied(), may),
             StreamAction::DeleteSuper { name } => {
-                may_manage(name, names(self.partitions(name)), may)
+                may_manage(name, names(self.partitions(topology, name)), may)
             }
             StreamAction::DeletePublisher { .. }
             | StreamAction::Unsubscribe { .. }
@@ -278,67 +365,34 @@ impl Shard {
             | StreamAction::Updated { .. } => Some(true),
         }
     }
+}
 
+impl Streams {
     /// The state of a connection that is about to use a stream.
     pub(super) fn client_of(
         &mut self,
+        queues: &Queues,
         connection: ConnectionId,
         stream: QueueId,
     ) -> Result<&mut Client, StreamError> {
         let both = self
-            .streams
             .clients
             .get_mut(&connection)
-            .zip(self.queues.by_id.get(&stream));
+            .zip(queues.by_id.get(&stream));
         let (client, queue) = both.ok_or(StreamError::NoStream)?;
         client.streams.insert(stream, queue.definition.name.clone());
         Ok(client)
     }
 
-    /// Ends the use of streams for which a connection has lost a permission that it needs.
-    pub(in crate::shard) fn review_stream_client(
-        &mut self,
-        cx: &mut Context<'_>,
-        connection: ConnectionId,
-        may: &mut dyn FnMut(Subject<'_>) -> bool,
-    ) {
-        let Some(client) = self.streams.clients.get(&connection) else {
-            return;
-        };
-        let writes = client.publishers.values().map(|one| (one.stream, Write));
-        let uses = writes.chain(
-            client
-                .subscriptions
-                .values()
-                .map(|(stream, _)| (*stream, Read)),
-        );
-        let refused = uses.filter(|(stream, right)| {
-            let name = client.streams.get(stream);
-            name.is_some_and(|name| !may(Subject::Queue(name.as_bytes(), *right)))
-        });
-        for (stream, _) in refused.collect::<Vec<_>>() {
-            self.leave_stream(cx, connection, stream);
-        }
-    }
-
-    /// Tells the clients of a stream that it is deleted.
-    pub(in crate::shard) fn end_stream_clients(&mut self, cx: &mut Context<'_>, stream: QueueId) {
-        self.streams.remove_all(stream);
-        let clients =
-            (self.streams.clients.iter()).filter(|(_, one)| one.streams.contains_key(&stream));
-        for connection in clients.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.leave_stream(cx, connection, stream);
-        }
-    }
-
     /// Ends a connection's publishers and subscriptions on one stream, and tells its client.
     fn leave_stream(
         &mut self,
+        topology_index: u64,
         cx: &mut Context<'_>,
         connection: ConnectionId,
         stream: QueueId,
     ) -> Option<()> {
-        let client = self.streams.clients.get_mut(&connection)?;
+        let client = self.clients.get_mut(&connection)?;
         let name = client.streams.remove(&stream)?;
         client
             .publishers
@@ -348,27 +402,10 @@ impl Shard {
             .iter()
             .filter(|(_, (other, _))| *other == stream);
         for number in subscriptions.map(|(number, _)| *number).collect::<Vec<_>>() {
-            self.unsubscribe_from_stream(cx, connection, number);
+            self.unsubscribe(cx, connection, number);
         }
-        cx.send_stream(
-            connection,
-            self.topology_index,
-            StreamOutput::Unavailable(name),
-        );
+        cx.send_stream(connection, topology_index, StreamOutput::Unavailable(name));
         Some(())
-    }
-
-    pub(in crate::shard) fn close_stream_client(
-        &mut self,
-        cx: &mut Context<'_>,
-        connection: ConnectionId,
-    ) {
-        while let Some(client) = self.streams.clients.get(&connection)
-            && let Some(number) = client.subscriptions.keys().next()
-        {
-            self.unsubscribe_from_stream(cx, connection, *number);
-        }
-        self.streams.clients.remove(&connection);
     }
 }
 

@@ -9,8 +9,10 @@ use super::Shard;
 use super::request::parse_reference;
 use crate::api::Context;
 use crate::delivery::ConsumerId;
+use crate::shard::ShardSettings;
+use crate::shard::queues::Queues;
 use crate::stream::{
-    Activity, Cursor, Filter, Pairs, Reader, Role, StartOffset, StreamError, StreamOutput,
+    Activity, Cursor, Filter, Pairs, Reader, Role, StartOffset, StreamError, StreamOutput, Streams,
     Subscription, table_of,
 };
 
@@ -35,7 +37,8 @@ impl Shard {
                 "a single active consumer needs the property name",
             ));
         }
-        let partitions = find(b"super-stream").and_then(|name| self.partitions(name));
+        let partitions =
+            find(b"super-stream").and_then(|name| self.queues.partitions(&self.topology, name));
         let subscription = Subscription {
             connection,
             number,
@@ -57,14 +60,14 @@ impl Shard {
             .filter(|(key, _)| key.starts_with(b"filter."));
         let values = values.map(|(_, value)| *value).collect();
         let reader = Reader {
-            cursor: self.cursor_at(stream, start),
+            cursor: self.queues.cursor_at(&self.settings, stream, start),
             filter: Filter::new(values, find(b"match-unfiltered") == Some(b"true")),
             delivered: 0,
             is_in_rotation: false,
             role: Role::Subscription(subscription),
         };
         let id = ConsumerId(self.clients.next_consumer);
-        let client = self.client_of(connection, stream)?;
+        let client = self.streams.client_of(&self.queues, connection, stream)?;
         if client.subscriptions.contains_key(&number) {
             client.release(stream);
             return Err(StreamError::SubscriptionExists);
@@ -76,23 +79,44 @@ impl Shard {
         Ok(())
     }
 
-    fn cursor_at(&self, stream: QueueId, start: StartOffset) -> Cursor {
+    /// The connection has credit again. Its subscriptions take turns to use it first.
+    pub(in crate::shard) fn touch_subscriptions(&mut self, connection: ConnectionId) {
+        let Some(client) = self.streams.clients.get_mut(&connection) else {
+            return;
+        };
+        let mut streams: Vec<_> = client
+            .subscriptions
+            .values()
+            .map(|(stream, _)| *stream)
+            .collect();
+        client.rotation = (client.rotation + 1) % streams.len().max(1);
+        streams.rotate_left(client.rotation);
+        for stream in streams {
+            self.queues.schedule_queue(stream);
+        }
+    }
+}
+
+impl Queues {
+    fn cursor_at(&self, settings: &ShardSettings, stream: QueueId, start: StartOffset) -> Cursor {
         Cursor::new(
-            self.resolve_start_offset(stream, start),
-            self.resolve_start_offset(stream, StartOffset::Next),
+            self.resolve_start_offset(settings, stream, start),
+            self.resolve_start_offset(settings, stream, StartOffset::Next),
         )
     }
+}
 
-    pub(super) fn unsubscribe_from_stream(
+impl Streams {
+    pub(super) fn unsubscribe(
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
         number: u8,
     ) -> Option<()> {
-        let client = self.streams.clients.get_mut(&connection)?;
+        let client = self.clients.get_mut(&connection)?;
         let (stream, id) = client.subscriptions.remove(&number)?;
         client.release(stream);
-        let reader = self.streams.remove(stream, id);
+        let reader = self.remove(stream, id);
         if let Some(group) = reader
             .as_ref()
             .and_then(|one| one.subscription()?.group.as_ref())
@@ -104,19 +128,15 @@ impl Shard {
 
     pub(super) fn add_chunk_credit(
         &mut self,
+        queues: &mut Queues,
         connection: ConnectionId,
         number: u8,
         credit: u16,
     ) -> Option<()> {
-        let (stream, id) = *self
-            .streams
-            .clients
-            .get(&connection)?
-            .subscriptions
-            .get(&number)?;
-        let subscription = self.streams.get_mut(stream, id)?.subscription_mut()?;
+        let (stream, id) = *self.clients.get(&connection)?.subscriptions.get(&number)?;
+        let subscription = self.get_mut(stream, id)?.subscription_mut()?;
         subscription.credit = subscription.credit.saturating_add(credit.into());
-        self.queues.schedule_queue(stream);
+        queues.schedule_queue(stream);
         Some(())
     }
 
@@ -127,18 +147,8 @@ impl Shard {
         connection: ConnectionId,
         number: u8,
     ) -> Option<()> {
-        let (stream, id) = *self
-            .streams
-            .clients
-            .get(&connection)?
-            .subscriptions
-            .get(&number)?;
-        let group = self
-            .streams
-            .get_mut(stream, id)?
-            .subscription()?
-            .group
-            .clone()?;
+        let (stream, id) = *self.clients.get(&connection)?.subscriptions.get(&number)?;
+        let group = self.get_mut(stream, id)?.subscription()?.group.clone()?;
         self.elect(cx, stream, &group)
     }
 
@@ -146,7 +156,6 @@ impl Shard {
     /// partition of a super stream the n-th, so that the members share the partitions.
     fn elect(&mut self, cx: &mut Context<'_>, stream: QueueId, group: &Name) -> Option<()> {
         let members = self
-            .streams
             .of(stream)
             .filter_map(|(id, one)| Some((*id, one.subscription()?)));
         let members: Vec<_> = members
@@ -162,12 +171,11 @@ impl Shard {
             Some(_) => return None,
         };
         let member = self
-            .streams
             .readers
             .get_mut(&stream)?
             .get_mut(&id)?
             .subscription_mut()?;
-        let client = self.streams.clients.get_mut(&member.connection)?;
+        let client = self.clients.get_mut(&member.connection)?;
         client.last_correlation = client.last_correlation.wrapping_add(1);
         let (subscription, correlation) = (member.number, client.last_correlation);
         member.activity = if is_active {
@@ -190,6 +198,8 @@ impl Shard {
     /// Handles a client's response to a consumer update. An unexpected response is ignored.
     pub(super) fn complete_update(
         &mut self,
+        queues: &mut Queues,
+        settings: &ShardSettings,
         cx: &mut Context<'_>,
         (connection, correlation): (ConnectionId, u32),
         start: Option<StartOffset>,
@@ -198,19 +208,9 @@ impl Shard {
             Activity::Activating(correlation),
             Activity::Deactivating(correlation),
         ];
-        let mut own = self
-            .streams
-            .clients
-            .get(&connection)?
-            .subscriptions
-            .values();
+        let mut own = self.clients.get(&connection)?.subscriptions.values();
         let (stream, id, member) = own.find_map(|&(stream, id)| {
-            let member = self
-                .streams
-                .readers
-                .get(&stream)?
-                .get(&id)?
-                .subscription()?;
+            let member = self.readers.get(&stream)?.get(&id)?.subscription()?;
             awaited
                 .contains(&member.activity)
                 .then_some((stream, id, member))
@@ -218,33 +218,16 @@ impl Shard {
         let is_active = member.activity == Activity::Activating(correlation);
         let (group, cursor) = (
             member.group.clone()?,
-            self.cursor_at(stream, start.unwrap_or(member.start)),
+            queues.cursor_at(settings, stream, start.unwrap_or(member.start)),
         );
-        let reader = self.streams.get_mut(stream, id)?;
+        let reader = self.get_mut(stream, id)?;
         reader.cursor = cursor;
         reader.subscription_mut()?.activity = if is_active {
             Activity::Active
         } else {
             Activity::Inactive
         };
-        self.queues.schedule_queue(stream);
+        queues.schedule_queue(stream);
         self.elect(cx, stream, &group)
-    }
-
-    /// The connection has credit again. Its subscriptions take turns to use it first.
-    pub(in crate::shard) fn touch_subscriptions(&mut self, connection: ConnectionId) {
-        let Some(client) = self.streams.clients.get_mut(&connection) else {
-            return;
-        };
-        let mut streams: Vec<_> = client
-            .subscriptions
-            .values()
-            .map(|(stream, _)| *stream)
-            .collect();
-        client.rotation = (client.rotation + 1) % streams.len().max(1);
-        streams.rotate_left(client.rotation);
-        for stream in streams {
-            self.queues.schedule_queue(stream);
-        }
     }
 }

@@ -6,22 +6,23 @@ use super::Shard;
 use crate::delivery::ConsumerId;
 use crate::memory::READ_BATCH_BYTES_MAX;
 use crate::queue::Queue;
+use crate::shard::clients::Clients;
 use crate::stream::{
     BEFORE_FIRST, PublisherView, Reader, ReaderKind, ReaderView, Role, StartOffset, StreamRun,
-    StreamSummary, StreamView,
+    StreamSummary, StreamView, Streams,
 };
 
 impl Shard {
     /// Returns a view of the named stream.
     pub fn view_stream(&self, name: &[u8]) -> Option<StreamView> {
-        let id = self.stream_id(name)?;
-        let (queue, stream) = self.stream(id)?;
+        let id = self.queues.stream_id(&self.topology, name)?;
+        let (queue, stream) = self.queues.stream(id)?;
         Some(StreamView {
             summary: self.stream_summary(queue)?,
             readers: self
                 .streams
                 .of(id)
-                .filter_map(|(_, one)| self.reader_view(queue, one))
+                .filter_map(|(_, one)| self.clients.reader_view(queue, one))
                 .collect(),
             offsets: (stream.consumers.clone().into_iter())
                 .filter(|(_, offset)| *offset != BEFORE_FIRST)
@@ -34,7 +35,7 @@ impl Shard {
 
     /// The stored offset of a named consumer.
     pub fn stored_offset(&self, stream: QueueId, name: &Name) -> Option<u64> {
-        self.stream(stream)?.1.consumers.get(name).copied()
+        self.queues.stream(stream)?.1.consumers.get(name).copied()
     }
 
     /// The publishers and subscriptions of a connection of the stream protocol.
@@ -53,7 +54,7 @@ impl Shard {
             })
         });
         let readers = client.subscriptions.values().filter_map(|(stream, id)| {
-            self.reader_view(
+            self.clients.reader_view(
                 self.queues.by_id.get(stream)?,
                 self.streams.readers.get(stream)?.get(id)?,
             )
@@ -63,8 +64,8 @@ impl Shard {
 
     /// The entries of a stream from a position on: enough for `count` messages, or one run.
     pub fn browse_stream(&self, name: &[u8], start: StartOffset, count: u64) -> Option<StreamRun> {
-        let id = self.stream_id(name)?;
-        let from = self.resolve_start_offset(id, start);
+        let id = self.queues.stream_id(&self.topology, name)?;
+        let from = self.queues.resolve_start_offset(&self.settings, id, start);
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for item in self
             .queues
@@ -102,40 +103,42 @@ impl Shard {
         })
     }
 
+    /// Counts a queue's consumers, including subscriptions of the stream protocol.
+    pub(in crate::shard) fn consumer_count(&self, queue: &Queue) -> u64 {
+        let subscriptions = queue
+            .role
+            .stream()
+            .map(|_| self.streams.subscription_count_of(queue.definition.id));
+        (queue.consumers.count() + subscriptions.unwrap_or(0)) as u64
+    }
+}
+
+impl Streams {
     /// Returns the number of messages that wait for a consumer.
     pub(in crate::shard) fn backlog_of(&self, queue: &Queue, consumer: ConsumerId) -> u64 {
         let reader = self
-            .streams
             .readers
             .get(&queue.definition.id)
             .and_then(|all| all.get(&consumer));
         reader.map_or_else(|| queue.index.ready_count(), |reader| lag(queue, reader))
     }
 
-    /// Counts a queue's consumers, including subscriptions of the stream protocol.
-    pub(in crate::shard) fn consumer_count(&self, queue: &Queue) -> u64 {
-        let subscriptions = queue
-            .role
-            .stream()
-            .map(|_| self.subscription_count_of(queue.definition.id));
-        (queue.consumers.count() + subscriptions.unwrap_or(0)) as u64
-    }
-
     fn subscription_count_of(&self, id: QueueId) -> usize {
-        self.streams
-            .of(id)
+        self.of(id)
             .filter(|(_, one)| one.subscription().is_some())
             .count()
     }
+}
 
+impl Clients {
     fn reader_view(&self, queue: &Queue, reader: &Reader) -> Option<ReaderView> {
         let (kind, name) = match &reader.role {
             Role::Consumer {
-                consumer: taker,
+                consumer: consumer_ref,
                 progress,
                 ..
             } => {
-                let consumer = self.clients.consumers.get(&(*taker)?.consumer)?;
+                let consumer = self.consumers.get(&(*consumer_ref)?.consumer)?;
                 let (channel, tag) = (consumer.channel, consumer.tag.clone());
                 (
                     ReaderKind::Consumer { channel, tag },

@@ -7,6 +7,9 @@ use bytes::Bytes;
 use menzil_model::{Name, QueueId};
 
 use super::Shard;
+use crate::shard::queues::Queues;
+use crate::shard::session::{SessionSettings, Sessions};
+use crate::shard::watch::Watch;
 
 /// Messages that one session or queue lost for one reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -184,7 +187,6 @@ impl Shard {
         .collect()
     }
 
-    /// Records that a queue or session discarded `count` messages.
     #[cold]
     pub(in super::super) fn record_discard(
         &mut self,
@@ -192,43 +194,18 @@ impl Shard {
         reason: DiscardReason,
         count: u64,
     ) {
-        let Some(queue) = self.queues.by_id.get(&id) else {
-            return;
-        };
-        let source = match queue.role.session() {
-            Some(session) => DiscardSource::Session(session.client_id.clone()),
-            None => DiscardSource::Queue(queue.definition.name.clone()),
-        };
-        self.record_discard_from(source, reason, count);
+        self.watch.record_discard(&self.queues, id, reason, count);
     }
 
-    /// As [`Shard::record_discard`], for everything in a queue that is about to be deleted.
-    pub(in super::super) fn record_backlog_discard(&mut self, id: QueueId, reason: DiscardReason) {
-        let count = self
-            .queues
-            .by_id
-            .get(&id)
-            .map_or(0, |queue| queue.index.len());
-        self.record_discard(id, reason, count);
-    }
-
-    /// As [`Shard::record_discard`], for a session or shared subscription at one of its limits.
-    /// `pending` counts entries that it has accepted but not yet enqueued.
     pub(in super::super) fn record_session_limit(&mut self, id: QueueId, pending: u64, count: u64) {
-        self.queues.counters.session_limit_dropped += count;
-        let ready = self
-            .queues
-            .by_id
-            .get(&id)
-            .map(|queue| queue.index.ready_count());
-        let reason = if self.sessions.qos0.is_dropping {
-            DiscardReason::Qos0Memory
-        } else if ready.unwrap_or(0) + pending >= self.settings.sessions.messages_max {
-            DiscardReason::SessionMessages
-        } else {
-            DiscardReason::SessionBytes
-        };
-        self.record_discard(id, reason, count);
+        self.watch.record_session_limit(
+            &mut self.queues,
+            &self.sessions,
+            &self.settings.sessions,
+            id,
+            pending,
+            count,
+        );
     }
 
     #[cold]
@@ -238,7 +215,72 @@ impl Shard {
         reason: DiscardReason,
         count: u64,
     ) {
-        let discards = &mut self.watch.discards;
+        self.watch.record_discard_from(source, reason, count);
+    }
+}
+
+impl Watch {
+    /// Records that a queue or session discarded `count` messages.
+    #[cold]
+    pub(in super::super) fn record_discard(
+        &mut self,
+        queues: &Queues,
+        id: QueueId,
+        reason: DiscardReason,
+        count: u64,
+    ) {
+        let Some(queue) = queues.by_id.get(&id) else {
+            return;
+        };
+        let source = match queue.role.session() {
+            Some(session) => DiscardSource::Session(session.client_id.clone()),
+            None => DiscardSource::Queue(queue.definition.name.clone()),
+        };
+        self.record_discard_from(source, reason, count);
+    }
+
+    /// As [`Self::record_discard`], for everything in a queue that is about to be deleted.
+    pub(in super::super) fn record_backlog_discard(
+        &mut self,
+        queues: &Queues,
+        id: QueueId,
+        reason: DiscardReason,
+    ) {
+        let count = queues.by_id.get(&id).map_or(0, |queue| queue.index.len());
+        self.record_discard(queues, id, reason, count);
+    }
+
+    /// As [`Self::record_discard`], for a session or shared subscription at one of its limits.
+    /// `pending` counts entries that it has accepted but not yet enqueued.
+    pub(in super::super) fn record_session_limit(
+        &mut self,
+        queues: &mut Queues,
+        sessions: &Sessions,
+        settings: &SessionSettings,
+        id: QueueId,
+        pending: u64,
+        count: u64,
+    ) {
+        queues.counters.session_limit_dropped += count;
+        let ready = queues.by_id.get(&id).map(|queue| queue.index.ready_count());
+        let reason = if sessions.qos0.is_dropping {
+            DiscardReason::Qos0Memory
+        } else if ready.unwrap_or(0) + pending >= settings.messages_max {
+            DiscardReason::SessionMessages
+        } else {
+            DiscardReason::SessionBytes
+        };
+        self.record_discard(queues, id, reason, count);
+    }
+
+    #[cold]
+    pub(in super::super) fn record_discard_from(
+        &mut self,
+        source: DiscardSource,
+        reason: DiscardReason,
+        count: u64,
+    ) {
+        let discards = &mut self.discards;
         let mut key = (source, reason);
         if discards.len() >= DISCARDS_MAX && !discards.contains_key(&key) {
             key.0 = DiscardSource::Others;

@@ -6,6 +6,8 @@ use menzil_model::{ExchangeId, Fact, QueueId, Value};
 use super::{Notice, Shard};
 use crate::api::ChannelKey;
 use crate::delivery::Consumer;
+use crate::shard::queues::Queues;
+use crate::topology::Topology;
 
 impl Shard {
     #[inline]
@@ -16,7 +18,7 @@ impl Shard {
     /// Emits a fact's events. Call it before applying the fact, while deleted objects have names.
     pub(in super::super) fn emit_fact_events(&mut self, fact: &Fact) {
         for part in fact.parts() {
-            if let Some(mut notice) = self.event_of(part) {
+            if let Some(mut notice) = event_of(&self.queues, &self.topology, part) {
                 notice.connection = self.watch.actor;
                 self.watch.notices.push(notice);
             }
@@ -38,7 +40,9 @@ impl Shard {
                 .text("consumer_tag", consumer.tag.as_bytes())
                 .text(
                     "queue",
-                    self.name_of_queue(consumer.queue).unwrap_or_default(),
+                    self.queues
+                        .name_of_queue(consumer.queue)
+                        .unwrap_or_default(),
                 )
                 .with(
                     "channel",
@@ -54,66 +58,69 @@ impl Shard {
             self.watch.notices.push(notice);
         }
     }
+}
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "most facts are no events")]
-    fn event_of(&self, fact: &Fact) -> Option<Notice> {
-        let named = |what, name: &[u8]| Notice::event(what).text("name", name);
-        Some(match fact {
-            Fact::ExchangeDeclared(exchange) => named("exchange.created", exchange.name.as_bytes())
-                .text("type", exchange.kind.name().as_bytes())
-                .with("durable", Value::Bool(exchange.durable))
-                .with("auto_delete", Value::Bool(exchange.auto_delete))
-                .with("internal", Value::Bool(exchange.internal))
-                .with("arguments", Value::Table(exchange.arguments.fields())),
-            Fact::ExchangeDeleted { id } => named("exchange.deleted", self.name_of_exchange(*id)?),
-            Fact::QueueDeclared(queue) if !queue.id.is_backlog() => {
-                named("queue.created", queue.name.as_bytes())
-                    .with("durable", Value::Bool(queue.durable))
-                    .with("auto_delete", Value::Bool(queue.auto_delete))
-                    .with("exclusive", Value::Bool(queue.exclusive))
-                    .with("arguments", Value::Table(queue.arguments.fields()))
-            }
-            Fact::QueueDeleted { id } => named("queue.deleted", self.name_of_queue(*id)?),
-            Fact::Bound(binding) => self.event_of_binding("binding.created", binding)?,
-            Fact::Unbound(binding) => self.event_of_binding("binding.deleted", binding)?,
-            Fact::PolicySet(policy) => named("policy.set", policy.name.as_bytes())
-                .text("pattern", &policy.pattern)
-                .text("apply-to", policy.apply_to.name().as_bytes())
-                .with("priority", Value::I64(policy.priority))
-                .with("definition", Value::Table(policy.definition.fields()))
-                .with("operator", Value::Bool(policy.is_operator)),
-            Fact::PolicyCleared { name, is_operator } => {
-                named("policy.cleared", name.as_bytes()).with("operator", Value::Bool(*is_operator))
-            }
-            _ => return None,
-        })
-    }
+#[expect(clippy::wildcard_enum_match_arm, reason = "most facts are no events")]
+fn event_of(queues: &Queues, topology: &Topology, fact: &Fact) -> Option<Notice> {
+    let named = |what, name: &[u8]| Notice::event(what).text("name", name);
+    Some(match fact {
+        Fact::ExchangeDeclared(exchange) => named("exchange.created", exchange.name.as_bytes())
+            .text("type", exchange.kind.name().as_bytes())
+            .with("durable", Value::Bool(exchange.durable))
+            .with("auto_delete", Value::Bool(exchange.auto_delete))
+            .with("internal", Value::Bool(exchange.internal))
+            .with("arguments", Value::Table(exchange.arguments.fields())),
+        Fact::ExchangeDeleted { id } => named("exchange.deleted", name_of_exchange(topology, *id)?),
+        Fact::QueueDeclared(queue) if !queue.id.is_backlog() => {
+            named("queue.created", queue.name.as_bytes())
+                .with("durable", Value::Bool(queue.durable))
+                .with("auto_delete", Value::Bool(queue.auto_delete))
+                .with("exclusive", Value::Bool(queue.exclusive))
+                .with("arguments", Value::Table(queue.arguments.fields()))
+        }
+        Fact::QueueDeleted { id } => named("queue.deleted", queues.name_of_queue(*id)?),
+        Fact::Bound(binding) => event_of_binding(queues, topology, "binding.created", binding)?,
+        Fact::Unbound(binding) => event_of_binding(queues, topology, "binding.deleted", binding)?,
+        Fact::PolicySet(policy) => named("policy.set", policy.name.as_bytes())
+            .text("pattern", &policy.pattern)
+            .text("apply-to", policy.apply_to.name().as_bytes())
+            .with("priority", Value::I64(policy.priority))
+            .with("definition", Value::Table(policy.definition.fields()))
+            .with("operator", Value::Bool(policy.is_operator)),
+        Fact::PolicyCleared { name, is_operator } => {
+            named("policy.cleared", name.as_bytes()).with("operator", Value::Bool(*is_operator))
+        }
+        _ => return None,
+    })
+}
 
-    fn event_of_binding(&self, what: &str, binding: &Binding) -> Option<Notice> {
-        let (kind, name) = match binding.destination {
-            Destination::Queue(id) => ("queue", self.name_of_queue(id)?),
-            Destination::Exchange(id) => ("exchange", self.name_of_exchange(id)?),
-        };
-        let notice = Notice::event(what)
-            .text("source_kind", b"exchange")
-            .text("source_name", self.name_of_exchange(binding.source)?)
-            .text("destination_kind", kind.as_bytes())
-            .text("destination_name", name)
-            .text("routing_key", binding.key.as_bytes())
-            .with("arguments", Value::Table(binding.arguments.fields()));
-        Some(notice)
-    }
+fn event_of_binding(
+    queues: &Queues,
+    topology: &Topology,
+    what: &str,
+    binding: &Binding,
+) -> Option<Notice> {
+    let (kind, name) = match binding.destination {
+        Destination::Queue(id) => ("queue", queues.name_of_queue(id)?),
+        Destination::Exchange(id) => ("exchange", name_of_exchange(topology, id)?),
+    };
+    let notice = Notice::event(what)
+        .text("source_kind", b"exchange")
+        .text("source_name", name_of_exchange(topology, binding.source)?)
+        .text("destination_kind", kind.as_bytes())
+        .text("destination_name", name)
+        .text("routing_key", binding.key.as_bytes())
+        .with("arguments", Value::Table(binding.arguments.fields()));
+    Some(notice)
+}
 
-    fn name_of_exchange(&self, id: ExchangeId) -> Option<&[u8]> {
-        Some(self.topology.exchange_by_id(id)?.name.as_bytes())
-    }
+fn name_of_exchange(topology: &Topology, id: ExchangeId) -> Option<&[u8]> {
+    Some(topology.exchange_by_id(id)?.name.as_bytes())
+}
 
+impl Queues {
     fn name_of_queue(&self, id: QueueId) -> Option<&[u8]> {
-        let queue = self
-            .queues
-            .by_id
-            .get(&id)
-            .filter(|queue| queue.role.is_named())?;
+        let queue = self.by_id.get(&id).filter(|queue| queue.role.is_named())?;
         Some(queue.definition.name.as_bytes())
     }
 }

@@ -3,6 +3,9 @@
 use menzil_model::{Map, QueueId};
 
 use super::Shard;
+use crate::shard::queues::Queues;
+use crate::shard::session::Sessions;
+use crate::shard::watch::Watch;
 
 impl Shard {
     /// Sets whether memory or disk is near its watermark. Growth is measured from that moment.
@@ -18,32 +21,35 @@ impl Shard {
     pub fn take_growth_bytes(&mut self) -> u64 {
         std::mem::take(&mut self.watch.growth_bytes)
     }
+}
 
+impl Watch {
     pub(super) fn count_queue_growth(
         &mut self,
+        queues: &Queues,
         targets: impl Iterator<Item = QueueId>,
         bytes: u64,
     ) {
         let mut growing = 0;
         for id in targets {
-            let Some(queue) = self.queues.by_id.get(&id) else {
+            let Some(queue) = queues.by_id.get(&id) else {
                 continue;
             };
-            let held = queue.index.ready_bytes()
+            let backlog_bytes = queue.index.ready_bytes()
                 + queue.index.unsettled_bytes()
                 + queue.index.len() * ENTRY_BYTES;
-            let floor = self.watch.floors.entry(id).or_insert(held);
-            growing += u64::from(is_growing(held, floor));
+            let floor = self.floors.entry(id).or_insert(backlog_bytes);
+            growing += u64::from(is_growing(backlog_bytes, floor));
         }
         if growing > 0 {
-            self.watch.growth_bytes += bytes + growing * ENTRY_BYTES;
+            self.growth_bytes += bytes + growing * ENTRY_BYTES;
         }
     }
 
     /// Counts growth of the retained messages, which are treated as one queue.
-    pub(super) fn count_retained_growth(&mut self, bytes: u64) {
-        if is_growing(self.sessions.retained_bytes, &mut self.watch.retained_floor) {
-            self.watch.growth_bytes += bytes;
+    pub(super) fn count_retained_growth(&mut self, sessions: &Sessions, bytes: u64) {
+        if is_growing(sessions.retained_bytes, &mut self.retained_floor) {
+            self.growth_bytes += bytes;
         }
     }
 }

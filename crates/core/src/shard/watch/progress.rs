@@ -42,7 +42,9 @@ impl Shard {
             last_turn: consumer.last_served,
             channel_settled: to_settle.saturating_sub(channel.deliveries.len() as u64),
             channel_acks: consumed.ack,
-            queue_ready: self.backlog_of(self.queues.by_id.get(&consumer.queue)?, *id),
+            queue_ready: self
+                .streams
+                .backlog_of(self.queues.by_id.get(&consumer.queue)?, *id),
             is_alone: channel.consumers.len() == 1,
             no_ack: view.no_ack,
             is_blocked: view.is_blocked,

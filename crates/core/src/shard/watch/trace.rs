@@ -6,26 +6,30 @@ use menzil_model::{ConnectionId, Message, Name, Properties, QueueId, Table, Tabl
 use super::{Notice, NoticeKind, Shard, Watch};
 use crate::api::ChannelKey;
 use crate::headers::is_trace;
+use crate::shard::queues::Queues;
 
 impl Shard {
     /// Turns the firehose on or off.
     pub fn set_tracing(&mut self, is_tracing: bool) {
         self.watch.is_tracing = is_tracing;
     }
+}
 
+impl Watch {
     pub(super) fn trace_publish(
         &mut self,
+        queues: &Queues,
         from: (ConnectionId, u16),
         message: &Message,
         targets: impl Iterator<Item = QueueId>,
     ) {
         let queues = targets
-            .filter_map(|id| self.queues.by_id.get(&id))
+            .filter_map(|id| queues.by_id.get(&id))
             .filter(|queue| queue.role.is_named());
         let names = queues.map(|queue| queue.definition.name.as_bytes());
         let mut notice = trace([b"publish.", message.exchange()], from, message);
         notice.headers = notice.headers.texts("routed_queues", names);
-        self.watch.notices.push(notice);
+        self.notices.push(notice);
     }
 }
 

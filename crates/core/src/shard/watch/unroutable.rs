@@ -11,6 +11,9 @@ use super::frequent::{FrequentKeys, UnroutableKey};
 use super::sample::{Samples, UnroutableSample};
 use crate::api::{Body, PublishRef};
 use crate::delivery::HeldPublish;
+use crate::shard::clients::Clients;
+use crate::shard::watch::Watch;
+use crate::topology::Topology;
 
 /// A message that reaches only a queue whose name has this prefix is counted as captured.
 pub const CAPTURE_PREFIX: &str = "menzil.unroutable.";
@@ -231,7 +234,13 @@ impl Shard {
                 UnroutableFate::Dropped
             },
         };
-        self.record_unroutable_message(now, Some(from), &missed);
+        self.watch.record_unroutable_message(
+            &self.clients,
+            &self.topology,
+            self.to_wall_clock(now),
+            Some(from),
+            &missed,
+        );
     }
 
     /// Records a delayed message that is unroutable in `exchange` when it is due.
@@ -243,7 +252,13 @@ impl Shard {
     ) {
         let mut missed = UnroutableMessage::of(message, UnroutableFate::Dropped);
         missed.exchange = exchange.as_bytes();
-        self.record_unroutable_message(now, None, &missed);
+        self.watch.record_unroutable_message(
+            &self.clients,
+            &self.topology,
+            self.to_wall_clock(now),
+            None,
+            &missed,
+        );
     }
 
     /// Records the message if it reaches only a capture queue. A capture queue has a length limit,
@@ -264,27 +279,36 @@ impl Shard {
             && !held.message.exchange().is_empty()
         {
             let missed = UnroutableMessage::of(&held.message, UnroutableFate::Captured);
-            self.record_unroutable_message(now, from, &missed);
+            self.watch.record_unroutable_message(
+                &self.clients,
+                &self.topology,
+                self.to_wall_clock(now),
+                from,
+                &missed,
+            );
         }
     }
+}
 
+impl Watch {
     #[cold]
     fn record_unroutable_message(
         &mut self,
-        now: u64,
+        clients: &Clients,
+        topology: &Topology,
+        at: u64,
         from: Option<ConnectionId>,
         missed: &UnroutableMessage<'_>,
     ) {
-        let at = self.to_wall_clock(now);
-        let unroutable = &mut self.watch.unroutable;
+        let unroutable = &mut self.unroutable;
         let table = match unroutable.tables.get_mut(missed.exchange) {
             Some(table) => Some(table),
-            None => (self.topology.exchange(missed.exchange))
+            None => (topology.exchange(missed.exchange))
                 .and_then(|exchange| unroutable.admit(&exchange.name, exchange.id, at)),
         };
         let Some(table) = table else { return };
         table.count(missed, at);
-        let connections = &self.clients.connections;
+        let connections = &clients.connections;
         let publisher = || from.and_then(|id| Some((id, connections.get(&id)?.user.clone())));
         table.samples.offer(missed, at, publisher);
     }
