@@ -6,13 +6,12 @@ use bytes::Bytes;
 use menzil_model::fact::{Extent, Kept, Origin, QueueDefinition, SessionChange};
 use menzil_model::{Name, QueueId, Sequence, Table};
 
-use super::super::Shard;
+use super::super::queues::Queues;
+use super::super::{Shard, ShardSettings};
+use super::Sessions;
 use super::open::{session_expires_at, will_due_at};
 use crate::mqtt::{Options, RetainedCursor, Session, Subscribed, Subscriber, shared_filter};
 use crate::queue::{Item, Overflow, Queue, Settings};
-use crate::shard::ShardSettings;
-use crate::shard::queues::Queues;
-use crate::shard::session::Sessions;
 use crate::topology::Topology;
 
 impl Shard {
@@ -96,10 +95,10 @@ impl Shard {
                 }
             }
             SessionChange::Lent { group, entries } => {
-                self.queues.apply_assigned(id, group, &entries)
+                self.queues.apply_assigned(id, group, &entries);
             }
             SessionChange::GivenBack { entries } => {
-                self.queues.apply_unassigned(origin, id, &entries)
+                self.queues.apply_unassigned(origin, id, &entries);
             }
             SessionChange::RetainedBehind {
                 filter,

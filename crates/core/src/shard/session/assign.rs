@@ -11,17 +11,17 @@ use menzil_model::fact::{Entry, Lent, Packed, SessionChange, StoredEntry};
 use menzil_model::{Fact, Message, QueueId, Sequence};
 
 use super::super::Shard;
+use super::super::clients::Clients;
 use super::super::publish::Pending;
+use super::super::queues::Queues;
 use super::publish::SessionAdmission;
 use super::qos0::is_droppable;
+use super::{SessionSettings, Sessions};
 use crate::api::Context;
 use crate::delivery::HeldPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{DeliveryFlags, Group, GroupAssignment, Member, TopicNotes};
 use crate::queue::{Item, records_of, session_sequence};
-use crate::shard::clients::Clients;
-use crate::shard::queues::Queues;
-use crate::shard::session::{SessionSettings, Sessions};
 
 pub use menzil_model::mqtt::SharedStrategy;
 
@@ -113,8 +113,8 @@ impl Shard {
     }
 
     /// Assigns the group's head to a member and returns its sequence in the member's queue. A
-    /// durable assignment is added to `assignments`. Without `assignments`, the caller must send the entry at
-    /// once, out of order.
+    /// durable assignment is added to `assignments`. Without `assignments`, the caller must send
+    /// the entry at once, out of order.
     pub(super) fn assign_head(
         &mut self,
         cx: &mut Context<'_>,
@@ -227,14 +227,13 @@ impl Shard {
             return;
         }
         let mut facts = Vec::new();
-        for (session, assignments) in &assignments {
+        for (session, batch) in &assignments {
             let queue = *session;
-            let Some(entries) = Packed::pack(assignments.iter().map(|assignment| assignment.entry))
-            else {
+            let Some(entries) = Packed::pack(batch.iter().map(|one| one.entry)) else {
                 continue;
             };
             facts.push(Fact::Copied { queue, entries });
-            let entries = assignments.iter().map(|assignment| Lent {
+            let entries = batch.iter().map(|assignment| Lent {
                 here: assignment.entry.sequence,
                 there: assignment.group_sequence,
             });
@@ -243,12 +242,12 @@ impl Shard {
                 session: queue,
                 change: SessionChange::Lent { group, entries },
             });
-            facts.extend(self.queues.assignment_delivery_mark(queue, assignments));
+            facts.extend(self.queues.assignment_delivery_mark(queue, batch));
         }
         self.record(cx, Fact::Group(facts), true);
-        for (session, assignments) in assignments {
+        for (session, batch) in assignments {
             if let Some(queue) = self.queues.by_id.get_mut(&session) {
-                for assignment in assignments {
+                for assignment in batch {
                     queue
                         .index
                         .attach_content(assignment.entry.sequence, assignment.content);

@@ -9,16 +9,16 @@ use std::borrow::Cow;
 
 use menzil_model::{Message, Name, Properties, QueueId, Value};
 
+use super::super::ingest::Ingest;
+use super::super::queues::Queues;
 use super::super::{DiscardReason, Shard};
+use super::{SessionSettings, Sessions};
 use crate::memory::SlotIndex;
 use crate::mqtt::{
     RETAIN_HEADER, Sender, SessionOwner, SessionTarget, TopicMatch, TopicNotes, TopicPublish,
     TopicRoute, from_amqp, plain_text, to_amqp,
 };
 use crate::routing::Route;
-use crate::shard::ingest::Ingest;
-use crate::shard::queues::Queues;
-use crate::shard::session::{SessionSettings, Sessions};
 use crate::topology::{RouteDependency, RoutingKeys, Targets, TrieScratch};
 
 /// Reusable buffers for routing MQTT publishes through the exchange.

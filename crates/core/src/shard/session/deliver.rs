@@ -5,7 +5,11 @@ use std::sync::Arc;
 use menzil_model::fact::{SessionChange, Why};
 use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
+use super::super::clients::Clients;
+use super::super::queues::Queues;
+use super::super::watch::Watch;
 use super::super::{DiscardReason, Shard};
+use super::Sessions;
 use super::qos0::is_droppable;
 use crate::api::{Context, DELIVERY_OVERHEAD_BYTES};
 use crate::memory::SlotIndex;
@@ -13,10 +17,6 @@ use crate::mqtt::{
     Copy, CopyContent, DeliveryFlags, SessionConnection, SessionOutput, SubscriptionIds, TopicNotes,
 };
 use crate::queue::{ContentState, Item, Queue, SettleContext};
-use crate::shard::clients::Clients;
-use crate::shard::queues::Queues;
-use crate::shard::session::Sessions;
-use crate::shard::watch::Watch;
 
 /// Why the head of a session's queue cannot be delivered right away.
 pub(super) enum DispatchStop {
@@ -73,7 +73,7 @@ impl Shard {
                 }
                 Some(DispatchStop::Revoked) => {
                     self.sessions
-                        .discard_revoked(&mut self.queues, &mut self.watch, (id, slot))
+                        .discard_revoked(&mut self.queues, &mut self.watch, (id, slot));
                 }
                 Some(DispatchStop::Mark(below)) => {
                     self.record(cx, Fact::Delivering { queue: id, below }, true);

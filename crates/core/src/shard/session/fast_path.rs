@@ -10,6 +10,10 @@ use std::sync::Arc;
 use menzil_model::fact::{Entries, Entry, Extent, Origin, PublishedRef};
 use menzil_model::{ConnectionId, Message, Sequence};
 
+use super::super::ShardSettings;
+use super::super::clients::Clients;
+use super::super::queues::Queues;
+use super::{SessionSettings, Sessions};
 use crate::api::{Body, Context};
 use crate::memory::MessagePool;
 use crate::mqtt::{
@@ -17,10 +21,6 @@ use crate::mqtt::{
     TopicPublish, TopicRoute, Verdict,
 };
 use crate::queue::{Item, Queue};
-use crate::shard::ShardSettings;
-use crate::shard::clients::Clients;
-use crate::shard::queues::Queues;
-use crate::shard::session::{SessionSettings, Sessions};
 
 /// What the fast path does with a PUBLISH for one session.
 #[derive(Clone, Copy, Debug)]
@@ -109,7 +109,7 @@ impl Sessions {
                         );
                     }
                     FastAction::Enqueue(entry) => {
-                        self.add_session_ready(queues, &mut fast, target, entry)
+                        self.add_session_ready(queues, &mut fast, target, entry);
                     }
                     FastAction::Dropped => queues.drop_offline((target.session, target.slot)),
                 }

@@ -6,13 +6,13 @@ use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::super::Shard;
 use super::super::peek::PeekedEntry;
+use super::super::queues::Queues;
+use super::Sessions;
 use super::apply::retained_item;
 use super::open::session_expires_at;
 use crate::api::Context;
 use crate::mqtt::{EndReason, Options, SearchBudget, SearchResult, SessionOutput};
 use crate::queue::Queue;
-use crate::shard::queues::Queues;
-use crate::shard::session::Sessions;
 use crate::topology::VIEW_PAGE_SLOTS;
 use crate::{Effects, Log};
 

@@ -28,13 +28,13 @@ use bytes::Bytes;
 use menzil_model::{ConnectionId, Map, Name, QueueId};
 
 use super::Shard;
+use super::clients::Clients;
+use super::queues::Queues;
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
     Groups, RetainedTopics, Session, SessionRequest, SubscriptionTree, Translation, shared_filter,
 };
-use crate::shard::clients::Clients;
-use crate::shard::queues::Queues;
 use crate::topology::TrieScratch;
 
 pub use assign::SharedStrategy;

@@ -3,12 +3,12 @@
 use menzil_model::fact::{SessionChange, SessionState};
 use menzil_model::{ConnectionId, Fact, QueueId};
 
+use super::super::queues::Queues;
 use super::super::{DiscardReason, Shard};
+use super::{SessionSettings, Sessions};
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{EndReason, SessionConnection, SessionOpen, SessionOutput, SessionOwner};
-use crate::shard::queues::Queues;
-use crate::shard::session::{SessionSettings, Sessions};
 
 /// The expiry interval of a session that never expires.
 pub(super) const NEVER: u32 = u32::MAX;

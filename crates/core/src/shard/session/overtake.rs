@@ -10,13 +10,13 @@ use bytes::Bytes;
 use menzil_model::QueueId;
 
 use super::super::Shard;
+use super::super::queues::Queues;
 use super::assign::{ASSIGNED_READY_MAX, SharedStrategy};
+use super::{SessionSettings, Sessions};
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{DeliveryFlags, Member, SessionConnection};
 use crate::queue::session_sequence;
-use crate::shard::queues::Queues;
-use crate::shard::session::{SessionSettings, Sessions};
 
 impl Shard {
     /// Sends messages from the session's next group, unless it is its own backlog's turn.

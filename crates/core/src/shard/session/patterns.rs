@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use menzil_model::ConnectionId;
 
+use super::super::queues::Queues;
+use super::super::watch::Watch;
 use super::super::{DiscardReason, Shard};
 use crate::budget::Budget;
 use crate::mqtt::{Glob, SessionTarget, TopicPublish, TopicRoute};
-use crate::shard::queues::Queues;
-use crate::shard::watch::Watch;
 
 /// A session may always use this much work, which is about that of a delivery.
 const GUARANTEED_STEPS: u64 = 1024;

@@ -5,9 +5,13 @@ use std::sync::Arc;
 use menzil_model::fact::{Entry, SessionChange};
 use menzil_model::{ConnectionId, Fact, Message, QueueId};
 
-use super::super::Shard;
+use super::super::clients::Clients;
 use super::super::publish::{Admission, Pending};
+use super::super::queues::Queues;
+use super::super::watch::Watch;
+use super::super::{Shard, ShardSettings};
 use super::bridge::amqp_properties;
+use super::{SessionSettings, Sessions};
 use crate::api::{Context, Effects, Log};
 use crate::delivery::HeldPublish;
 use crate::memory::SlotIndex;
@@ -15,11 +19,6 @@ use crate::mqtt::{
     DeliveryFlags, EndReason, Group, SessionOutput, SessionOwner, SessionTarget, TopicMatch,
     TopicNotes, TopicPublish, TopicRoute, Verdict,
 };
-use crate::shard::ShardSettings;
-use crate::shard::clients::Clients;
-use crate::shard::queues::Queues;
-use crate::shard::session::{SessionSettings, Sessions};
-use crate::shard::watch::Watch;
 
 /// The parts of a shard that decide whether a session or group accepts a message.
 pub(super) struct SessionAdmission<'a> {

@@ -10,11 +10,11 @@ use menzil_model::fact::{Ranges, Why};
 use menzil_model::{ConnectionId, Fact, QueueId, Sequence};
 
 use super::super::Shard;
+use super::super::clients::Clients;
+use super::super::queues::Queues;
 use crate::api::Context;
 use crate::mqtt::{DeliveryFlags, Group};
 use crate::queue::{Item, Queue, counter_range};
-use crate::shard::clients::Clients;
-use crate::shard::queues::Queues;
 use crate::{Effects, Log};
 
 /// Memory that a queued message takes in addition to its own bytes, approximately.

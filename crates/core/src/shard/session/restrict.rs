@@ -15,14 +15,14 @@ use menzil_model::fact::{SessionChange, Subscription};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::super::Shard;
+use super::super::queues::Queues;
+use super::Sessions;
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
     EndReason, Group, Options, SessionOutput, SessionOwner, SessionTarget, Subscribed, TopicNotes,
     TopicRights, shared_filter,
 };
-use crate::shard::queues::Queues;
-use crate::shard::session::Sessions;
 use crate::{Effects, Log, Right};
 
 /// The properties of a session that determine its client's permissions.

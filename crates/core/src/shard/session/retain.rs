@@ -12,6 +12,7 @@ use menzil_model::{Fact, QueueId};
 use super::super::publish::Admission;
 use super::super::{DiscardReason, DiscardSource, Shard};
 use super::apply::retained_item;
+use super::{SessionSettings, Sessions};
 use crate::api::Context;
 use crate::delivery::HeldPublish;
 use crate::memory::SlotIndex;
@@ -20,7 +21,6 @@ use crate::mqtt::{
     SearchResult, TopicNotes, TopicPublish, shared_filter,
 };
 use crate::queue::{records_of, session_sequence};
-use crate::shard::session::{SessionSettings, Sessions};
 
 /// The size of a retained message in a checkpoint, without its topic.
 const RETAINED_OVERHEAD_BYTES: u64 = 40;

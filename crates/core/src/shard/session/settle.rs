@@ -4,11 +4,11 @@ use menzil_model::fact::{SessionChange, Why};
 use menzil_model::{ConnectionId, Fact, QueueId, Sequence};
 
 use super::super::Shard;
+use super::super::queues::Queues;
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{DeliveryFlags, EndReason, InFlight, Session, SessionOutput};
 use crate::queue::SettleContext;
-use crate::shard::queues::Queues;
 
 impl Shard {
     /// Handles PUBACK for a QoS 1 message. An unknown packet identifier is ignored.

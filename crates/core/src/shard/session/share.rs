@@ -4,7 +4,10 @@ use bytes::Bytes;
 use menzil_model::fact::{GivenBack, Lent, Origin, QueueDefinition, SessionChange, Why};
 use menzil_model::{Fact, QueueId, Sequence, Table, TableBuilder, Value};
 
+use super::super::clients::Clients;
+use super::super::queues::Queues;
 use super::super::{DiscardReason, Shard};
+use super::{SessionSettings, Sessions};
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
@@ -12,9 +15,6 @@ use crate::mqtt::{
     plain_filter, shared_filter,
 };
 use crate::queue::{Queue, RemovalCounter, counter_range};
-use crate::shard::clients::Clients;
-use crate::shard::queues::Queues;
-use crate::shard::session::{SessionSettings, Sessions};
 
 impl Shard {
     /// Creates the missing groups of these subscriptions. Returns the journal index to wait for.

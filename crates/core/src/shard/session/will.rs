@@ -4,9 +4,9 @@ use menzil_model::fact::{SessionChange, Will};
 use menzil_model::{Fact, QueueId};
 
 use super::super::Shard;
+use super::super::queues::Queues;
 use crate::api::{Body, Context};
 use crate::mqtt::{TopicNotes, TopicPublish};
-use crate::shard::queues::Queues;
 
 impl Shard {
     /// Publishes a session's will. With `force_persistent`, durable queues store it whatever its QoS,

@@ -124,11 +124,21 @@ impl Shard {
                 credit,
                 ref properties,
             } => {
-                self.subscribe_to_stream(
-                    (connection, subscription),
-                    (find(stream)?, start),
+                let (key, stream) = ((connection, subscription), find(stream)?);
+                let reader = self.queues.new_subscription(
+                    &self.topology,
+                    &self.settings,
+                    key,
+                    (stream, start),
                     credit,
                     properties,
+                )?;
+                (self.streams).subscribe(
+                    &mut self.queues,
+                    &mut self.clients,
+                    key,
+                    stream,
+                    reader,
                 )?;
             }
             StreamAction::Unsubscribe { subscription } => {

@@ -10,20 +10,44 @@ use super::request::parse_reference;
 use crate::api::Context;
 use crate::delivery::ConsumerId;
 use crate::shard::ShardSettings;
+use crate::shard::clients::Clients;
 use crate::shard::queues::Queues;
 use crate::stream::{
     Activity, Cursor, Filter, Pairs, Reader, Role, StartOffset, StreamError, StreamOutput, Streams,
     Subscription, table_of,
 };
+use crate::topology::Topology;
 
 impl Shard {
-    pub(super) fn subscribe_to_stream(
-        &mut self,
+    /// The connection has credit again. Its subscriptions take turns to use it first.
+    pub(in crate::shard) fn touch_subscriptions(&mut self, connection: ConnectionId) {
+        let Some(client) = self.streams.clients.get_mut(&connection) else {
+            return;
+        };
+        let mut streams: Vec<_> = client
+            .subscriptions
+            .values()
+            .map(|(stream, _)| *stream)
+            .collect();
+        client.rotation = (client.rotation + 1) % streams.len().max(1);
+        streams.rotate_left(client.rotation);
+        for stream in streams {
+            self.queues.schedule_queue(stream);
+        }
+    }
+}
+
+impl Queues {
+    /// Builds the reader for a subscription from the properties of its request.
+    pub(super) fn new_subscription(
+        &self,
+        topology: &Topology,
+        settings: &ShardSettings,
         (connection, number): (ConnectionId, u8),
         (stream, start): (QueueId, StartOffset),
         credit: u16,
         properties: &Pairs<'_>,
-    ) -> Result<(), StreamError> {
+    ) -> Result<Reader, StreamError> {
         let find = |key: &[u8]| {
             properties
                 .iter()
@@ -37,8 +61,7 @@ impl Shard {
                 "a single active consumer needs the property name",
             ));
         }
-        let partitions =
-            find(b"super-stream").and_then(|name| self.queues.partitions(&self.topology, name));
+        let partitions = find(b"super-stream").and_then(|name| self.partitions(topology, name));
         let subscription = Subscription {
             connection,
             number,
@@ -59,45 +82,15 @@ impl Shard {
             .iter()
             .filter(|(key, _)| key.starts_with(b"filter."));
         let values = values.map(|(_, value)| *value).collect();
-        let reader = Reader {
-            cursor: self.queues.cursor_at(&self.settings, stream, start),
+        Ok(Reader {
+            cursor: self.cursor_at(settings, stream, start),
             filter: Filter::new(values, find(b"match-unfiltered") == Some(b"true")),
             delivered: 0,
             is_in_rotation: false,
             role: Role::Subscription(subscription),
-        };
-        let id = ConsumerId(self.clients.next_consumer);
-        let client = self.streams.client_of(&self.queues, connection, stream)?;
-        if client.subscriptions.contains_key(&number) {
-            client.release(stream);
-            return Err(StreamError::SubscriptionExists);
-        }
-        client.subscriptions.insert(number, (stream, id));
-        self.clients.next_consumer += 1;
-        self.streams.add(stream, id, reader);
-        self.queues.schedule_queue(stream);
-        Ok(())
+        })
     }
 
-    /// The connection has credit again. Its subscriptions take turns to use it first.
-    pub(in crate::shard) fn touch_subscriptions(&mut self, connection: ConnectionId) {
-        let Some(client) = self.streams.clients.get_mut(&connection) else {
-            return;
-        };
-        let mut streams: Vec<_> = client
-            .subscriptions
-            .values()
-            .map(|(stream, _)| *stream)
-            .collect();
-        client.rotation = (client.rotation + 1) % streams.len().max(1);
-        streams.rotate_left(client.rotation);
-        for stream in streams {
-            self.queues.schedule_queue(stream);
-        }
-    }
-}
-
-impl Queues {
     fn cursor_at(&self, settings: &ShardSettings, stream: QueueId, start: StartOffset) -> Cursor {
         Cursor::new(
             self.resolve_start_offset(settings, stream, start),
@@ -107,6 +100,28 @@ impl Queues {
 }
 
 impl Streams {
+    /// Adds the reader of a new subscription, unless the connection already uses its number.
+    pub(super) fn subscribe(
+        &mut self,
+        queues: &mut Queues,
+        clients: &mut Clients,
+        (connection, number): (ConnectionId, u8),
+        stream: QueueId,
+        reader: Reader,
+    ) -> Result<(), StreamError> {
+        let id = ConsumerId(clients.next_consumer);
+        let client = self.client_of(queues, connection, stream)?;
+        if client.subscriptions.contains_key(&number) {
+            client.release(stream);
+            return Err(StreamError::SubscriptionExists);
+        }
+        client.subscriptions.insert(number, (stream, id));
+        clients.next_consumer += 1;
+        self.add(stream, id, reader);
+        queues.schedule_queue(stream);
+        Ok(())
+    }
+
     pub(super) fn unsubscribe(
         &mut self,
         cx: &mut Context<'_>,
