@@ -471,7 +471,7 @@ impl Streams {
         let Loaded { start, time, .. } = cursor.peek(source.first)?;
         let mut chunk = Chunk {
             subscription: subscription.number,
-            time_ms: time.saturating_sub(settings.clock_lead_ms),
+            time_ms: settings.to_wall_clock(time),
             last_entry: source.last_entry,
             credit_bytes: 0,
             entries: Vec::new(),

@@ -3,6 +3,7 @@
 mod consume;
 mod declare;
 mod deliver;
+mod invariants;
 mod offsets;
 mod publish;
 mod request;

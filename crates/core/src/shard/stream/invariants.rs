@@ -1,0 +1,119 @@
+//! Consistency checks of the readers and clients of streams, for tests and the simulation.
+
+use std::collections::BTreeSet;
+
+use menzil_model::QueueId;
+
+use crate::shard::clients::Clients;
+use crate::shard::queues::Queues;
+use crate::stream::{Activity, Role, Streams};
+
+impl Streams {
+    /// Asserts that readers, rotations and stream protocol clients agree with each other and with
+    /// the queues, connections and consumers that they refer to.
+    #[expect(dead_code, reason = "`Shard::check_invariants` does not call it yet")]
+    pub(in crate::shard) fn check_invariants(&self, queues: &Queues, clients: &Clients) {
+        for queue in queues.by_id.values() {
+            if let Some(stream) = queue.role.stream() {
+                assert!(
+                    stream.first <= queue.end_offset(),
+                    "a stream starts after its end"
+                );
+            }
+        }
+        assert_eq!(self.rotations.len(), self.readers.len());
+        for (id, readers) in &self.readers {
+            assert!(!readers.is_empty(), "a stream has an empty map of readers");
+            assert!(is_stream(queues, *id), "a reader has no stream");
+            self.check_rotation(*id);
+            self.check_readers(clients, *id);
+        }
+        self.check_clients(queues, clients);
+    }
+
+    /// Asserts that a reader is in the rotation once if it is marked so, and otherwise not at all.
+    /// The rotation may also list removed readers, which it skips when their turn comes.
+    fn check_rotation(&self, stream: QueueId) {
+        let rotation = self.rotations.get(&stream);
+        assert!(rotation.is_some(), "a stream has readers but no rotation");
+        let mut waiting = BTreeSet::new();
+        for id in rotation.into_iter().flat_map(|rotation| &rotation.waiting) {
+            assert!(waiting.insert(id), "a reader is in the rotation twice");
+        }
+        for (id, reader) in self.of(stream) {
+            assert_eq!(reader.is_in_rotation, waiting.contains(id));
+        }
+    }
+
+    /// Asserts that each reader belongs to a consumer or a client, and that at most one member of
+    /// a single active consumer group is not inactive.
+    fn check_readers(&self, clients: &Clients, stream: QueueId) {
+        let mut active_groups = BTreeSet::new();
+        for (id, reader) in self.of(stream) {
+            match &reader.role {
+                Role::Consumer {
+                    consumer: Some(consumer),
+                    ..
+                } => {
+                    assert_eq!(consumer.consumer, *id);
+                    let consumer = clients.consumers.at(consumer.slot, *id);
+                    assert_eq!(consumer.map(|consumer| consumer.queue), Some(stream));
+                }
+                Role::Consumer {
+                    consumer: None,
+                    progress,
+                    ..
+                } => {
+                    assert!(
+                        progress.is_some(),
+                        "a cancelled consumer without a name has a reader"
+                    );
+                }
+                Role::Subscription(subscription) => {
+                    let client = self.clients.get(&subscription.connection);
+                    let listed = client.and_then(|one| one.subscriptions.get(&subscription.number));
+                    assert_eq!(listed, Some(&(stream, *id)));
+                    if let Some(group) = &subscription.group
+                        && subscription.activity != Activity::Inactive
+                    {
+                        assert!(
+                            active_groups.insert(group),
+                            "a group has two active members"
+                        );
+                    }
+                }
+            }
+        }
+    }
+
+    /// Asserts that each client is connected, that each of its subscriptions has a reader, and
+    /// that it lists exactly the streams that its publishers and subscriptions use.
+    fn check_clients(&self, queues: &Queues, clients: &Clients) {
+        for (connection, client) in &self.clients {
+            assert!(
+                clients.connections.contains_key(connection),
+                "a stream client has no connection"
+            );
+            let mut used: BTreeSet<_> = client.publishers.values().map(|one| one.stream).collect();
+            for (stream, id) in client.subscriptions.values() {
+                let reader = self.readers.get(stream).and_then(|readers| readers.get(id));
+                assert!(reader.is_some(), "a subscription has no reader");
+                used.insert(*stream);
+            }
+            assert_eq!(used, client.streams.keys().copied().collect());
+            assert!(
+                used.iter().all(|id| is_stream(queues, *id)),
+                "a client uses a deleted stream"
+            );
+        }
+    }
+}
+
+/// Whether the stream exists, or was deleted and its clients are about to be notified.
+fn is_stream(queues: &Queues, id: QueueId) -> bool {
+    queues.stream(id).is_some()
+        || queues
+            .scheduled_queues
+            .iter()
+            .any(|(other, _)| *other == id)
+}
