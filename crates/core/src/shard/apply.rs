@@ -158,11 +158,11 @@ impl Shard {
         self.next_queue = self.next_queue.max(id.number() + 1);
         if id.is_backlog() {
             self.ingest.declared(&definition);
-            let (entries, shelf) = (
+            let (entries, page_budget) = (
                 self.settings.index_page_entries,
                 Arc::clone(&self.queues.page_budget),
             );
-            let queue = Queue::new(definition, Arc::default(), entries, shelf);
+            let queue = Queue::new(definition, Arc::default(), entries, page_budget);
             self.queues.add_queue(queue);
             return;
         }
@@ -175,18 +175,18 @@ impl Shard {
             &self.policies,
             &mut self.watch.warnings,
         ));
-        let (entries, shelf) = (
+        let (entries, page_budget) = (
             self.settings.index_page_entries,
             Arc::clone(&self.queues.page_budget),
         );
         if let Some(filter) = group {
-            let queue = Queue::of_group(definition, settings, filter.clone(), entries, shelf);
+            let queue = Queue::of_group(definition, settings, filter.clone(), entries, page_budget);
             self.apply_group_declared(queue, &filter);
             return;
         }
         self.topology
             .declare_queue_name(definition.name.clone(), id);
-        let queue = Queue::new(definition, settings, entries, shelf);
+        let queue = Queue::new(definition, settings, entries, page_budget);
         self.queues.add_queue(queue);
     }
 

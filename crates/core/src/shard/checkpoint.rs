@@ -396,7 +396,7 @@ impl Queues {
         };
         let copy = queue.and_then(FrozenQueue::of);
         match draft.queues.get_mut(at) {
-            Some(place) => *place = copy,
+            Some(frozen) => *frozen = copy,
             None => draft.queues.push(copy),
         }
         true

@@ -88,7 +88,7 @@ impl Shard {
         self.clients.next_consumer += 1;
         let durable = queue.definition.durable;
         let head = queue.next_delivery_sequence();
-        let (Some(channel_place), Some(connection_place)) = (
+        let (Some(channel_slot), Some(connection_slot)) = (
             self.clients.channels.slot_of(&key),
             self.clients.connections.slot_of(&key.connection),
         ) else {
@@ -100,8 +100,8 @@ impl Shard {
         let ids = has_ids.then(|| Box::new(self.id_source(cx, (id, reader), consume.entropy)));
         let consumer = Consumer {
             channel: key,
-            channel_slot: channel_place,
-            connection_slot: connection_place,
+            channel_slot,
+            connection_slot,
             tag: tag.clone(),
             queue: id,
             no_ack,
@@ -115,10 +115,10 @@ impl Shard {
             arguments,
         };
         self.emit_consumer_event("consumer.created", &consumer);
-        let place = self.clients.consumers.insert(consumer_id, consumer);
+        let slot = self.clients.consumers.insert(consumer_id, consumer);
         let recipient = ConsumerRef {
             consumer: consumer_id,
-            slot: place,
+            slot,
         };
         if let Some(queue) = self.queues.by_id.get_mut(&id) {
             queue.consumers.add(recipient, asked.priority);

@@ -153,8 +153,8 @@ impl DeadLetterState {
             let Some(queue) = queues.by_id.get_mut(&source) else {
                 continue;
             };
-            if let Some(dying) = queue.pending_dead_letters.as_deref_mut() {
-                dying.wake(id);
+            if let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() {
+                pending_letters.wake(id);
             }
             if let Some(overdue) = queue.overdue.as_deref_mut() {
                 overdue.wake(id);
@@ -173,10 +173,10 @@ impl DeadLetterState {
         &mut self,
         cx: &mut Context<'_>,
         queues: &mut Queues,
-        verdict: Option<u64>,
+        nack_id: Option<u64>,
         index: u64,
     ) {
-        let Some(id) = verdict else {
+        let Some(id) = nack_id else {
             return;
         };
         let Some(held) = self.held_nacks.get_mut(&id) else {
@@ -225,21 +225,23 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
-        place: SlotIndex,
+        slot: SlotIndex,
     ) -> bool {
-        let mut moved = self.queues.dead_letter_overflow(id, place);
-        if let Some(dying) = self.queues.pending_dead_letters_mut(id, place) {
-            dying.read_completed();
+        let mut moved = self.queues.dead_letter_overflow(id, slot);
+        if let Some(pending_letters) = self.queues.pending_dead_letters_mut(id, slot) {
+            pending_letters.read_completed();
         }
         loop {
-            let Some(queue) = self.queues.by_id.at_mut(place, id) else {
+            let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
                 return false;
             };
-            queue.pending_dead_letters.take_if(|dying| dying.len() == 0);
-            let Some(dying) = queue.pending_dead_letters.as_deref_mut() else {
+            queue
+                .pending_dead_letters
+                .take_if(|pending_letters| pending_letters.len() == 0);
+            let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() else {
                 return moved;
             };
-            let Some(attempt) = dying.next(cx.now) else {
+            let Some(attempt) = pending_letters.next(cx.now) else {
                 return moved;
             };
             if !self.dead_letter_state.has_budget() {
@@ -247,12 +249,12 @@ impl Shard {
                 return false;
             }
             match queue.index.dead_letter_content(attempt.sequence) {
-                DeadLetterContent::Removed => dying.remove(attempt),
+                DeadLetterContent::Removed => pending_letters.remove(attempt),
                 remains @ (DeadLetterContent::Loading | DeadLetterContent::OnDisk) => {
-                    let continues = dying.await_read(attempt, cx.now + RETRY_AFTER);
+                    let continues = pending_letters.await_read(attempt, cx.now + RETRY_AFTER);
                     if matches!(remains, DeadLetterContent::OnDisk) {
                         self.queues
-                            .fetch_pending_dead_letters(cx, (id, place), attempt);
+                            .fetch_pending_dead_letters(cx, (id, slot), attempt);
                     }
                     if !continues {
                         return moved;
@@ -260,13 +262,13 @@ impl Shard {
                 }
                 DeadLetterContent::InMemory(message) => {
                     self.dead_letter_state.spend(&message);
-                    match self.dead_letter_entry(cx, (id, place), attempt, &message) {
+                    match self.dead_letter_entry(cx, (id, slot), attempt, &message) {
                         MoveResult::Done => {
-                            self.queues.remove_pending_dead_letter((id, place), attempt);
+                            self.queues.remove_pending_dead_letter((id, slot), attempt);
                         }
                         MoveResult::Refused(by) => {
                             self.queues
-                                .postpone_dead_letter(cx, (id, place), attempt, &by);
+                                .postpone_dead_letter(cx, (id, slot), attempt, &by);
                             for by in by {
                                 let weight =
                                     self.queues.by_id.get(&by).map(|by| by.weight_of(&message));
@@ -288,12 +290,12 @@ impl Shard {
     fn dead_letter_entry(
         &mut self,
         cx: &mut Context<'_>,
-        (id, place): (QueueId, SlotIndex),
+        (id, slot): (QueueId, SlotIndex),
         attempt: Attempt,
         message: &Message,
     ) -> MoveResult {
         let (sequence, reason) = (attempt.sequence, attempt.reason);
-        let Some(queue) = self.queues.by_id.at(place, id) else {
+        let Some(queue) = self.queues.by_id.at(slot, id) else {
             return MoveResult::Done;
         };
         let annotated = super::requeue::annotated(queue, sequence, message);
@@ -321,46 +323,47 @@ impl Shard {
             ranges: Ranges::from_slice(&[range]),
             why: reason.why(),
         };
-        let (held, intake, pending) =
+        let (held, admission, pending) =
             match self.route_dead_letter(cx, id, reason, (message, is_durable)) {
                 DeadLetterRoute::Queues { held, atomic } => {
-                    let dying = self
+                    let pending_letters = self
                         .queues
-                        .pending_dead_letters_mut(id, place)
+                        .pending_dead_letters_mut(id, slot)
                         .filter(|_| waits);
-                    let by = dying.map(|dying| dying.blocked_by(attempt, &held.targets));
+                    let by = pending_letters
+                        .map(|pending_letters| pending_letters.blocked_by(attempt, &held.targets));
                     if let Some(by) = by.filter(|by| !by.is_empty()) {
                         return MoveResult::Refused(by);
                     }
                     let mut pending = Pending::default();
                     pending.chunks = chunks;
                     self.make_room(cx, &held.targets);
-                    let intake = self.check_admission(cx, &held, atomic, &mut pending);
-                    (held, intake, pending)
+                    let admission = self.check_admission(cx, &held, atomic, &mut pending);
+                    (held, admission, pending)
                 }
                 DeadLetterRoute::Unroutable | DeadLetterRoute::Cycle if is_strict => {
                     return MoveResult::Refused(Vec::new());
                 }
-                address @ (DeadLetterRoute::Unroutable | DeadLetterRoute::Cycle) => {
-                    self.drop_dead_letter(id, &address);
+                route @ (DeadLetterRoute::Unroutable | DeadLetterRoute::Cycle) => {
+                    self.drop_dead_letter(id, &route);
                     self.record_lazy(cx.log, settled, is_durable);
                     return MoveResult::Done;
                 }
             };
-        if intake.is_disk_full {
+        if admission.is_disk_full {
             // The disk is full. The entry keeps its existing record until the move can be written.
             return MoveResult::Refused(Vec::new());
         }
-        if !intake.refused_by.is_empty() {
+        if !admission.refused_by.is_empty() {
             if waits {
-                return MoveResult::Refused(intake.refused_by.clone());
+                return MoveResult::Refused(admission.refused_by.clone());
             }
             self.queues.counters.dead_letters_refused += 1;
             self.record_discard(id, DiscardReason::DeadLetterRefused, 1);
         }
-        self.schedule_refused_move(&intake, &held, None);
+        self.schedule_refused_move(&admission, &held, None);
         let settled = (vec![settled], is_durable);
-        self.enqueue_dead_letter(cx, id, held.message, intake, &pending, settled);
+        self.enqueue_dead_letter(cx, id, held.message, admission, &pending, settled);
         MoveResult::Done
     }
 
@@ -368,22 +371,22 @@ impl Shard {
     /// requeued in this call, and removes those that have expired or exceed the limit.
     pub(super) fn make_room(&mut self, cx: &mut Context<'_>, targets: &[QueueId]) {
         for id in targets {
-            let Some(place) = self.queues.by_id.slot_of(id) else {
+            let Some(slot) = self.queues.by_id.slot_of(id) else {
                 continue;
             };
-            let queue = self.queues.by_id.at(place, *id);
+            let queue = self.queues.by_id.at(slot, *id);
             let waits =
                 queue.is_some_and(|queue| queue.is_limited() && queue.index.ready_count() > 0);
             if waits {
                 if self.queues.over_limit.is_suspended(*id) {
-                    self.trim(cx, *id, place);
+                    self.trim(cx, *id, slot);
                     // Any resulting dead letters are moved when the queue is next processed.
-                    self.queues.schedule_queue_at(*id, place);
+                    self.queues.schedule_queue_at(*id, slot);
                 }
-                self.dispatch(cx, *id, place);
+                self.dispatch(cx, *id, slot);
                 self.expire_now(cx, *id);
-                if self.queues.dead_letter_overflow(*id, place) {
-                    self.queues.schedule_queue_at(*id, place);
+                if self.queues.dead_letter_overflow(*id, slot) {
+                    self.queues.schedule_queue_at(*id, slot);
                 }
             }
         }
@@ -392,21 +395,21 @@ impl Shard {
     /// Like [`Shard::schedule_refused_copies`], for a message that the broker moves.
     pub(super) fn schedule_refused_move(
         &mut self,
-        intake: &Admission,
+        admission: &Admission,
         held: &HeldPublish,
-        verdict: Option<u64>,
+        nack_id: Option<u64>,
     ) {
         let message = (&held.message, held.persistent);
-        self.schedule_refused_copies(&intake.dead_letters, message, verdict);
+        self.schedule_refused_copies(&admission.dead_letters, message, nack_id);
     }
 
     /// Schedules a refused message for the dead-letter exchange of each queue in `by`. The held
-    /// nack `verdict`, if any, also waits for these copies.
+    /// nack `nack_id`, if any, also waits for these copies.
     fn schedule_refused_copies(
         &mut self,
         by: &[QueueId],
         (message, was_durable): (&Arc<Message>, bool),
-        verdict: Option<u64>,
+        nack_id: Option<u64>,
     ) {
         for by in by {
             let letters = &mut self.dead_letter_state;
@@ -421,9 +424,9 @@ impl Shard {
                 by: *by,
                 message: Arc::clone(message),
                 was_durable,
-                nack_id: verdict,
+                nack_id,
             });
-            if let Some(held) = verdict.and_then(|id| letters.held_nacks.get_mut(&id)) {
+            if let Some(held) = nack_id.and_then(|id| letters.held_nacks.get_mut(&id)) {
                 held.copies_left += 1;
             }
         }
@@ -476,27 +479,27 @@ impl Shard {
     /// none.
     fn dead_letter_refused_copy(&mut self, cx: &mut Context<'_>, refused: &Refused) -> u64 {
         let (id, message) = (refused.by, (&*refused.message, refused.was_durable));
-        let address = self.route_dead_letter(cx, id, Reason::MaxLength, message);
-        let DeadLetterRoute::Queues { held, atomic } = address else {
-            self.drop_dead_letter(id, &address);
+        let route = self.route_dead_letter(cx, id, Reason::MaxLength, message);
+        let DeadLetterRoute::Queues { held, atomic } = route else {
+            self.drop_dead_letter(id, &route);
             return 0;
         };
         let mut pending = Pending::default();
         self.make_room(cx, &held.targets);
-        let intake = self.check_admission(cx, &held, atomic, &mut pending);
-        if !intake.refused_by.is_empty() {
+        let admission = self.check_admission(cx, &held, atomic, &mut pending);
+        if !admission.refused_by.is_empty() {
             self.queues.counters.dead_letters_refused += 1;
             self.record_discard(id, DiscardReason::DeadLetterRefused, 1);
         }
-        self.schedule_refused_move(&intake, &held, refused.nack_id);
+        self.schedule_refused_move(&admission, &held, refused.nack_id);
         let nothing = (Vec::new(), false);
-        self.enqueue_dead_letter(cx, id, held.message, intake, &pending, nothing)
+        self.enqueue_dead_letter(cx, id, held.message, admission, &pending, nothing)
     }
 
     /// Counts and reports a dead letter that has no queue to go to.
-    fn drop_dead_letter(&mut self, source: QueueId, address: &DeadLetterRoute) {
+    fn drop_dead_letter(&mut self, source: QueueId, route: &DeadLetterRoute) {
         self.queues.counters.dead_letters_dropped += 1;
-        let reason = match address {
+        let reason = match route {
             DeadLetterRoute::Cycle => DiscardReason::DeadLetterCycle,
             DeadLetterRoute::Unroutable | DeadLetterRoute::Queues { .. } => {
                 DiscardReason::DeadLetterUnroutable
@@ -511,17 +514,17 @@ impl Shard {
         cx: &mut Context<'_>,
         source: QueueId,
         dead_letter: Arc<Message>,
-        intake: Admission,
+        admission: Admission,
         pending: &Pending,
         also: (Vec<Fact>, bool),
     ) -> u64 {
-        if !intake.entries.is_empty() {
+        if !admission.entries.is_empty() {
             self.queues.counters.dead_lettered += 1;
             if let Some(queue) = self.queues.by_id.get_mut(&source) {
                 queue.counters.dead_lettered += 1;
             }
         }
-        self.enqueue_message(cx, dead_letter, intake, pending, also)
+        self.enqueue_message(cx, dead_letter, admission, pending, also)
     }
 
     /// Builds a dead letter and routes it. The flag in `message` says whether it was stored on
@@ -535,10 +538,10 @@ impl Shard {
     ) -> DeadLetterRoute {
         let mut targets = std::mem::take(&mut self.targets);
         let queue = self.queues.by_id.get(&id);
-        let address = queue
+        let route = queue
             .map(|queue| self.find_dead_letter_route(cx, queue, (reason, message), &mut targets));
         self.targets = targets;
-        address.unwrap_or(DeadLetterRoute::Unroutable)
+        route.unwrap_or(DeadLetterRoute::Unroutable)
     }
 
     fn find_dead_letter_route(
@@ -611,11 +614,11 @@ impl Queues {
     /// Marks an unacknowledged entry for dead-lettering.
     pub(super) fn mark_for_dead_letter(
         &mut self,
-        (id, place): (QueueId, SlotIndex),
+        (id, slot): (QueueId, SlotIndex),
         sequence: Sequence,
         why: Reason,
     ) {
-        let Some(queue) = self.by_id.at_mut(place, id) else {
+        let Some(queue) = self.by_id.at_mut(slot, id) else {
             return;
         };
         queue
@@ -623,7 +626,7 @@ impl Queues {
             .get_or_insert_default()
             .push(sequence, why);
         queue.settled(sequence);
-        self.schedule_queue_at(id, place);
+        self.schedule_queue_at(id, slot);
     }
 
     /// Marks ready entries for dead-lettering. The caller respects the limit on pending dead
@@ -638,9 +641,9 @@ impl Queues {
             return;
         };
         sequences.sort_unstable();
-        let dying = queue.pending_dead_letters.get_or_insert_default();
+        let pending_letters = queue.pending_dead_letters.get_or_insert_default();
         for sequence in &sequences {
-            dying.push(*sequence, why);
+            pending_letters.push(*sequence, why);
         }
         let ranges = ranges_of(sequences);
         queue.index.take_for_dead_letter(&ranges);
@@ -658,19 +661,19 @@ impl Queues {
         if let Some(groups) = &mut queue.groups {
             groups.remove_ranges(ranges);
         }
-        let dying = queue.pending_dead_letters.get_or_insert_default();
+        let pending_letters = queue.pending_dead_letters.get_or_insert_default();
         for sequence in sequences {
-            dying.push_recorded(sequence, reason);
+            pending_letters.push_recorded(sequence, reason);
         }
     }
 
     /// Records, once per entry, which dead letters could not be moved immediately.
-    pub(super) fn record_waiting_dead_letters(&mut self, id: QueueId, place: SlotIndex) {
-        let queue = self.by_id.at_mut(place, id);
+    pub(super) fn record_waiting_dead_letters(&mut self, id: QueueId, slot: SlotIndex) {
+        let queue = self.by_id.at_mut(slot, id);
         if let Some(queue) = queue
-            && let Some(dying) = queue.pending_dead_letters.as_deref_mut()
+            && let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut()
         {
-            for (sequence, reason) in dying.take_unrecorded_if_blocked() {
+            for (sequence, reason) in pending_letters.take_unrecorded_if_blocked() {
                 if queue.index.is_durable(sequence) {
                     self.settle_batch
                         .add_dead_letter(id, sequence, reason.why());
@@ -683,9 +686,9 @@ impl Queues {
     pub(super) fn record_pending_dead_letters(&mut self) {
         for id in self.durable_queues() {
             if let Some(queue) = self.by_id.get_mut(&id)
-                && let Some(dying) = queue.pending_dead_letters.as_deref_mut()
+                && let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut()
             {
-                for (sequence, reason) in dying.take_unrecorded() {
+                for (sequence, reason) in pending_letters.take_unrecorded() {
                     if queue.index.is_durable(sequence) {
                         self.settle_batch
                             .add_dead_letter(id, sequence, reason.why());
@@ -697,8 +700,8 @@ impl Queues {
 
     /// Marks entries at the head of a queue for dead-lettering while the queue exceeds its length
     /// limit. Returns true if any were marked, so that the head has changed.
-    pub(super) fn dead_letter_overflow(&mut self, id: QueueId, place: SlotIndex) -> bool {
-        let Some(queue) = self.by_id.at(place, id) else {
+    pub(super) fn dead_letter_overflow(&mut self, id: QueueId, slot: SlotIndex) -> bool {
+        let Some(queue) = self.by_id.at(slot, id) else {
             return false;
         };
         let room = queue.dead_letter_capacity();
@@ -724,19 +727,19 @@ impl Queues {
         sheds
     }
 
-    fn remove_pending_dead_letter(&mut self, (id, place): (QueueId, SlotIndex), attempt: Attempt) {
-        if let Some(dying) = self.pending_dead_letters_mut(id, place) {
-            dying.remove(attempt);
+    fn remove_pending_dead_letter(&mut self, (id, slot): (QueueId, SlotIndex), attempt: Attempt) {
+        if let Some(pending_letters) = self.pending_dead_letters_mut(id, slot) {
+            pending_letters.remove(attempt);
         }
     }
 
     fn pending_dead_letters_mut(
         &mut self,
         id: QueueId,
-        place: SlotIndex,
+        slot: SlotIndex,
     ) -> Option<&mut PendingDeadLetters> {
         self.by_id
-            .at_mut(place, id)?
+            .at_mut(slot, id)?
             .pending_dead_letters
             .as_deref_mut()
     }
@@ -745,20 +748,20 @@ impl Queues {
     fn postpone_dead_letter(
         &mut self,
         cx: &Context<'_>,
-        (id, place): (QueueId, SlotIndex),
+        (id, slot): (QueueId, SlotIndex),
         attempt: Attempt,
         by: &[QueueId],
     ) {
-        let Some(queue) = self.by_id.at_mut(place, id) else {
+        let Some(queue) = self.by_id.at_mut(slot, id) else {
             return;
         };
-        let Some(dying) = queue.pending_dead_letters.as_deref_mut() else {
+        let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() else {
             return;
         };
-        if dying.is_unrecorded(attempt) && queue.index.is_durable(attempt.sequence) {
+        if pending_letters.is_unrecorded(attempt) && queue.index.is_durable(attempt.sequence) {
             (self.settle_batch).add_dead_letter(id, attempt.sequence, attempt.reason.why());
         }
-        for sequence in dying.postpone(attempt, by, cx.now + RETRY_AFTER) {
+        for sequence in pending_letters.postpone(attempt, by, cx.now + RETRY_AFTER) {
             queue.index.evict_dead_letter(sequence);
         }
     }
@@ -767,7 +770,7 @@ impl Queues {
     fn fetch_pending_dead_letters(
         &mut self,
         cx: &mut Context<'_>,
-        (id, place): (QueueId, SlotIndex),
+        (id, slot): (QueueId, SlotIndex),
         attempt: Attempt,
     ) {
         let max = ReadLimits {
@@ -775,15 +778,15 @@ impl Queues {
             bytes: self.content.read_batch_bytes(),
             below: Sequence(u64::MAX),
         };
-        let Some(queue) = self.by_id.at_mut(place, id) else {
+        let Some(queue) = self.by_id.at_mut(slot, id) else {
             return;
         };
-        let Some(dying) = queue.pending_dead_letters.as_deref() else {
+        let Some(pending_letters) = queue.pending_dead_letters.as_deref() else {
             return;
         };
         let wanted = queue
             .index
-            .request_dead_letter_reads(dying.read_batch(attempt).into_iter(), max);
+            .request_dead_letter_reads(pending_letters.read_batch(attempt).into_iter(), max);
         self.fetch(cx, id, wanted);
     }
 }

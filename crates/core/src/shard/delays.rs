@@ -200,8 +200,9 @@ impl Queues {
     ) {
         let id = QueueId::store_of(exchange.id, StorePurpose::Delay);
         if exchange.delays() && !self.by_id.contains_key(&id) {
-            let (entries, shelf) = (settings.index_page_entries, Arc::clone(&self.page_budget));
-            let queue = Queue::delay_store(exchange, entries, shelf);
+            let (entries, page_budget) =
+                (settings.index_page_entries, Arc::clone(&self.page_budget));
+            let queue = Queue::delay_store(exchange, entries, page_budget);
             self.add_queue(queue);
         }
     }

@@ -27,11 +27,11 @@ impl<'a> ConsumerLookup<'a, '_> {
     pub(super) fn find(&self, queue: &Queue) -> Option<(usize, ConsumerRef, &'a Consumer)> {
         let mut at = 0;
         loop {
-            let taker = *queue.consumers.eligible().get(at)?;
-            if let Some(consumer) = self.consumers.at(taker.slot, taker.consumer)
+            let recipient = *queue.consumers.eligible().get(at)?;
+            if let Some(consumer) = self.consumers.at(recipient.slot, recipient.consumer)
                 && self.can_take(consumer)
             {
-                return Some((at, taker, consumer));
+                return Some((at, recipient, consumer));
             }
             at += 1;
         }
@@ -106,18 +106,18 @@ impl<'a> DeliveryTarget<'a> {
     /// Looks up the consumer and marks it as the most recently served on its connection.
     #[inline]
     fn find(
-        taker: ConsumerRef,
+        recipient: ConsumerRef,
         consumers: &'a mut Slots<ConsumerId, Consumer>,
         connections: &'a mut Slots<ConnectionId, Connection>,
         channels: &'a mut Slots<ChannelKey, Channel>,
     ) -> Option<Self> {
-        let consumer = consumers.at_mut(taker.slot, taker.consumer)?;
+        let consumer = consumers.at_mut(recipient.slot, recipient.consumer)?;
         let key = consumer.channel;
         let connection = connections.at_mut(consumer.connection_slot, key.connection)?;
         connection.dispatch_count += 1;
         consumer.last_served = connection.dispatch_count;
         Some(Self {
-            recipient: taker,
+            recipient,
             connection,
             channel: channels.at_mut(consumer.channel_slot, key)?,
             consumer,
@@ -135,11 +135,11 @@ impl<'a> DeliveryTarget<'a> {
     fn deliver(
         &mut self,
         cx: &mut Context<'_>,
-        (queue, place): (&mut Queue, SlotIndex),
+        (queue, slot): (&mut Queue, SlotIndex),
         outcome: &mut DeliveryContext<'_>,
     ) {
         if let Some(taken) = queue.index.take_head() {
-            self.send_delivery(cx, (queue, place), outcome, taken);
+            self.send_delivery(cx, (queue, slot), outcome, taken);
         }
     }
 
@@ -148,7 +148,7 @@ impl<'a> DeliveryTarget<'a> {
     fn send_delivery(
         &mut self,
         cx: &mut Context<'_>,
-        (queue, place): (&mut Queue, SlotIndex),
+        (queue, slot): (&mut Queue, SlotIndex),
         outcome: &mut DeliveryContext<'_>,
         (item, content): (Item, Option<Arc<Message>>),
     ) {
@@ -209,7 +209,7 @@ impl<'a> DeliveryTarget<'a> {
         self.channel.deliveries.insert(Delivery {
             tag,
             queue: queue.definition.id,
-            queue_slot: place,
+            queue_slot: slot,
             sequence: item.sequence,
             consumer: Some(self.recipient),
         });
@@ -226,14 +226,14 @@ pub(super) struct Dispatcher<'a> {
 
 impl Shard {
     /// Delivers until the queue is empty, no consumer has capacity, or the head is not in memory.
-    pub(super) fn dispatch(&mut self, cx: &mut Context<'_>, id: QueueId, place: SlotIndex) {
+    pub(super) fn dispatch(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) {
         if self.queues.over_limit.is_suspended(id) {
             return;
         }
         loop {
-            match self.dispatcher().dispatch_ready(cx, id, place) {
+            match self.dispatcher().dispatch_ready(cx, id, slot) {
                 DispatchStop::End => return,
-                DispatchStop::Grouped => return self.dispatch_grouped(cx, id, place),
+                DispatchStop::Grouped => return self.dispatch_grouped(cx, id, slot),
                 DispatchStop::Expired => {
                     if !self.expire_now(cx, id) {
                         return;
@@ -243,7 +243,7 @@ impl Shard {
                 DispatchStop::Fetch { waits } => {
                     self.queues.fetch_next_messages(cx, id);
                     if waits {
-                        return self.clients.reserve_for_head(&self.queues, id, place);
+                        return self.clients.reserve_for_head(&self.queues, id, slot);
                     }
                 }
             }
@@ -256,10 +256,10 @@ impl Shard {
     pub(super) fn take_for_delivery(
         &mut self,
         cx: &mut Context<'_>,
-        (id, place): (QueueId, SlotIndex),
+        (id, slot): (QueueId, SlotIndex),
         which: Option<(Sequence, Group)>,
     ) -> Option<(Item, u64, Option<Arc<Message>>)> {
-        let queue = self.queues.by_id.at_mut(place, id)?;
+        let queue = self.queues.by_id.at_mut(slot, id)?;
         let item = match which {
             None => queue.index.head().copied(),
             Some((sequence, _)) => queue.index.entry(sequence).map(|(item, ..)| item),
@@ -268,7 +268,7 @@ impl Shard {
         if durable && queue.mark.due(sequence).is_some() {
             self.advance_delivery_mark(cx, id, sequence);
         }
-        let queue = self.queues.by_id.at_mut(place, id)?;
+        let queue = self.queues.by_id.at_mut(slot, id)?;
         let (item, content) = match which {
             None => queue.index.take_head()?,
             Some(_) => queue.index.take_for_delivery(sequence)?,
@@ -309,9 +309,9 @@ impl Shard {
         }
     }
 
-    pub(super) fn track_unacked(&mut self, now: u64, taker: ConsumerRef, delivery: Delivery) {
+    pub(super) fn track_unacked(&mut self, now: u64, recipient: ConsumerRef, delivery: Delivery) {
         self.clients
-            .track_unacked(&mut self.queues, now, taker, delivery);
+            .track_unacked(&mut self.queues, now, recipient, delivery);
     }
 }
 
@@ -322,20 +322,20 @@ impl Dispatcher<'_> {
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
-        place: SlotIndex,
+        slot: SlotIndex,
     ) -> DispatchStop {
         let Some(queue) = self
             .queues
             .by_id
-            .at_mut(place, id)
+            .at_mut(slot, id)
             .filter(|one| !one.role.is_stream())
         else {
             return DispatchStop::End;
         };
         if queue.consumers.has_dispatch_rules() {
             let consumers = &self.clients.consumers;
-            queue.consumers.elect(|taker| {
-                let consumer = consumers.at(taker.slot, taker.consumer);
+            queue.consumers.elect(|recipient| {
+                let consumer = consumers.at(recipient.slot, recipient.consumer);
                 consumer.is_some_and(|consumer| consumer.unsettled > 0)
             });
             if queue.groups.is_some() {
@@ -347,12 +347,12 @@ impl Dispatcher<'_> {
             if let Some(DispatchStop::End | DispatchStop::Expired) = halt {
                 return halt.unwrap_or(DispatchStop::End);
             }
-            let takers = ConsumerLookup {
+            let lookup = ConsumerLookup {
                 consumers: &self.clients.consumers,
                 connections: &self.clients.connections,
                 channels: &self.clients.channels,
             };
-            let Some((at, taker, _)) = takers.find(queue) else {
+            let Some((at, recipient, _)) = lookup.find(queue) else {
                 return DispatchStop::End;
             };
             if let Some(halt) = halt {
@@ -363,7 +363,7 @@ impl Dispatcher<'_> {
             queue.consumers.rotate_past(at);
             let is_alone = queue.consumers.eligible().len() == 1;
             let Some(mut receiver) = DeliveryTarget::find(
-                taker,
+                recipient,
                 &mut self.clients.consumers,
                 &mut self.clients.connections,
                 &mut self.clients.channels,
@@ -381,7 +381,7 @@ impl Dispatcher<'_> {
                 },
             };
             loop {
-                receiver.deliver(cx, (queue, place), &mut outcome);
+                receiver.deliver(cx, (queue, slot), &mut outcome);
                 if !is_alone || !receiver.can_take() {
                     break;
                 }
@@ -397,26 +397,26 @@ impl Dispatcher<'_> {
     pub(super) fn deliver_grouped(
         &mut self,
         cx: &mut Context<'_>,
-        (id, place): (QueueId, SlotIndex),
+        (id, slot): (QueueId, SlotIndex),
         (sequence, group): (Sequence, Group),
-        taker: ConsumerRef,
+        recipient: ConsumerRef,
     ) -> bool {
         let Some(mut receiver) = DeliveryTarget::find(
-            taker,
+            recipient,
             &mut self.clients.consumers,
             &mut self.clients.connections,
             &mut self.clients.channels,
         ) else {
             return false;
         };
-        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
+        let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
             return false;
         };
         let Some(taken) = queue.index.take_for_delivery(sequence) else {
             return false;
         };
         if let Some(groups) = &mut queue.groups {
-            let holder = (!receiver.consumer.no_ack).then_some(taker.consumer);
+            let holder = (!receiver.consumer.no_ack).then_some(recipient.consumer);
             groups.record_delivery(sequence, group, holder);
         }
         let mut outcome = DeliveryContext {
@@ -429,7 +429,7 @@ impl Dispatcher<'_> {
                 settle_batch: &mut self.queues.settle_batch,
             },
         };
-        receiver.send_delivery(cx, (queue, place), &mut outcome, taken);
+        receiver.send_delivery(cx, (queue, slot), &mut outcome, taken);
         true
     }
 }
@@ -456,12 +456,12 @@ impl Clients {
     }
 
     /// Reserves capacity for the next consumer while the head's message is read from disk.
-    fn reserve_for_head(&mut self, queues: &Queues, id: QueueId, place: SlotIndex) {
-        if let Some(queue) = queues.by_id.at(place, id)
+    fn reserve_for_head(&mut self, queues: &Queues, id: QueueId, slot: SlotIndex) {
+        if let Some(queue) = queues.by_id.at(slot, id)
             && let Some((head, ContentState::Loading)) = queue.index.next()
-            && let Some((_, taker, _)) = self.consumer_lookup().find(queue)
+            && let Some((_, recipient, _)) = self.consumer_lookup().find(queue)
         {
-            self.reserve_for_consumer(queues, taker, head.extent.total_bytes);
+            self.reserve_for_consumer(queues, recipient, head.extent.total_bytes);
         }
     }
 
@@ -470,19 +470,19 @@ impl Clients {
         &mut self,
         queues: &mut Queues,
         now: u64,
-        taker: ConsumerRef,
+        recipient: ConsumerRef,
         delivery: Delivery,
     ) {
-        let Some(consumer) = self.consumers.at_mut(taker.slot, taker.consumer) else {
+        let Some(consumer) = self.consumers.at_mut(recipient.slot, recipient.consumer) else {
             return;
         };
         let is_unarmed = consumer.record_delivery(delivery.tag, now);
-        let (place, key) = (consumer.channel_slot, consumer.channel);
+        let (slot, key) = (consumer.channel_slot, consumer.channel);
         if is_unarmed {
-            self.pending_ack_timers.push(taker.consumer);
+            self.pending_ack_timers.push(recipient.consumer);
             queues.schedule_queue_at(delivery.queue, delivery.queue_slot);
         }
-        if let Some(channel) = self.channels.at_mut(place, key) {
+        if let Some(channel) = self.channels.at_mut(slot, key) {
             channel.consumer_unacked += 1;
             channel.deliveries.insert(delivery);
         }

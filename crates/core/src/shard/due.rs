@@ -115,20 +115,20 @@ impl Queue {
 impl Shard {
     /// Routes a store's due messages, and requests a read of those that are due soon.
     pub(super) fn send_due(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let mut room = SendBudget {
+        let mut budget = SendBudget {
             messages: SENT_PER_CALL,
             bytes: SENT_BYTES_PER_CALL,
         };
         let queue = self.queues.by_id.get(&id);
         if queue.is_some_and(|queue| queue.unused_since <= cx.now)
-            && self.send_overdue(cx, id, &mut room)
+            && self.send_overdue(cx, id, &mut budget)
         {
-            self.send_ready(cx, id, &mut room);
+            self.send_ready(cx, id, &mut budget);
         }
     }
 
     /// Retries refused messages. Returns false if retries remain that must precede newer messages.
-    fn send_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, room: &mut SendBudget) -> bool {
+    fn send_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, budget: &mut SendBudget) -> bool {
         loop {
             let Some(queue) = self.queues.by_id.get_mut(&id) else {
                 return false;
@@ -162,7 +162,7 @@ impl Shard {
             let Some(item) = queue.index.unacked_item(sequence).copied() else {
                 return false;
             };
-            if !room.take(&message) {
+            if !budget.take(&message) {
                 return false;
             }
             match self.route_due_message(cx, id, item, &message) {
@@ -186,7 +186,7 @@ impl Shard {
         }
     }
 
-    fn send_ready(&mut self, cx: &mut Context<'_>, id: QueueId, room: &mut SendBudget) {
+    fn send_ready(&mut self, cx: &mut Context<'_>, id: QueueId, budget: &mut SendBudget) {
         loop {
             let Some(queue) = self.queues.by_id.get(&id) else {
                 return;
@@ -219,7 +219,7 @@ impl Shard {
             let Some(message) = content.filter(|_| due_at <= cx.now).cloned() else {
                 return;
             };
-            if !room.take(&message) {
+            if !budget.take(&message) {
                 return;
             }
             match self.route_due_message(cx, id, item, &message) {
@@ -268,8 +268,8 @@ impl Shard {
         let held = &route.held;
         let mut pending = Pending::default();
         self.make_room(cx, &held.targets);
-        let intake = self.check_admission(cx, held, route.atomic, &mut pending);
-        left.extend(self.queues.remaining_queues(&intake, route.atomic));
+        let admission = self.check_admission(cx, held, route.atomic, &mut pending);
+        left.extend(self.queues.remaining_queues(&admission, route.atomic));
         let notes = Notes::of(&held.message).with_pending_queues(&left);
         let stays = route.atomic
             || left.len() == target_count
@@ -278,10 +278,11 @@ impl Shard {
         if !left.is_empty() && stays {
             return SendResult::Refused(left);
         }
-        self.queues.counters.routed += u64::from(!route.is_remainder && intake.reaches_a_queue());
+        self.queues.counters.routed +=
+            u64::from(!route.is_remainder && admission.reaches_a_queue());
         self.record_if_captured(cx.now, None, held);
         pending.chunks = self.queues.chunks_to_share(&item);
-        self.schedule_refused_move(&intake, held, None);
+        self.schedule_refused_move(&admission, held, None);
         let gone = settled(id, item.sequence, Why::Acknowledged);
         let also = if left.is_empty() {
             self.queues.counters.undelayed += 1;
@@ -294,7 +295,7 @@ impl Shard {
             let (rest, durable) = self.queues.remainder_fact(cx, (id, item), rest);
             (vec![gone, rest], item.durable || durable)
         };
-        self.enqueue_message(cx, route.held.message, intake, &pending, also);
+        self.enqueue_message(cx, route.held.message, admission, &pending, also);
         if left.is_empty() {
             SendResult::Removed
         } else {
@@ -467,11 +468,11 @@ impl Queues {
 
     /// Returns the queues that must still get the message. A queue that refused it and dead-letters
     /// it is excluded, unless routing is atomic.
-    fn remaining_queues(&self, intake: &Admission, atomic: bool) -> Vec<QueueId> {
-        let refused = intake.refused_by.iter().copied();
+    fn remaining_queues(&self, admission: &Admission, atomic: bool) -> Vec<QueueId> {
+        let refused = admission.refused_by.iter().copied();
         let is_left = |id: &QueueId| {
             let queue = self.by_id.get(id);
-            let dies = intake.dead_letters.contains(id)
+            let dies = admission.dead_letters.contains(id)
                 && queue.is_some_and(Queue::has_dead_letter_exchange);
             queue.is_some() && (atomic || !dies)
         };

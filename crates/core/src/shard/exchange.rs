@@ -87,8 +87,8 @@ impl Shard {
                 }
                 queue.recovered(now);
             }
-            if let Some(place) = self.queues.by_id.slot_of(&id) {
-                self.queues.suspend_if_over_limit(id, place);
+            if let Some(slot) = self.queues.by_id.slot_of(&id) {
+                self.queues.suspend_if_over_limit(id, slot);
             }
             self.queues.schedule_queue(id);
         }
@@ -178,13 +178,13 @@ impl Shard {
         let to = Destination::Exchange(destination.id);
         check_binding(source, to, bind.routing_key.as_bytes(), &bind.arguments)?;
         let bound = binding_between(source, destination, bind);
-        let asker = Requester {
+        let requester = Requester {
             channel: Some(key),
             nowait: bind.nowait,
             reply: Reply::ExchangeBindOk,
             method: (40, 30),
         };
-        self.record_bound(cx, bound, asker)
+        self.record_bound(cx, bound, requester)
     }
 
     pub(super) fn unbind_exchange(
@@ -215,7 +215,7 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         (binding, durable): (Binding, bool),
-        asker: Requester,
+        requester: Requester,
     ) -> Result<(), Refusal> {
         if !self.sweep.is_up_to_date() {
             // A policy that enables retention may not have been applied to this exchange yet.
@@ -226,7 +226,7 @@ impl Shard {
             ensure_disk_space(cx, durable, &binding.arguments)?;
             self.watch.routing_changes.0 += 1;
             if let Some(from) = from {
-                self.start_replay(cx, (binding, durable), from, asker);
+                self.start_replay(cx, (binding, durable), from, requester);
                 return Ok(());
             }
             if !durable {
@@ -234,7 +234,7 @@ impl Shard {
             }
             self.record(cx, Fact::Bound(binding), durable);
         }
-        self.answer_bind(cx, &asker, Ok(()));
+        self.answer_bind(cx, &requester, Ok(()));
         Ok(())
     }
 

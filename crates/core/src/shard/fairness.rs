@@ -39,8 +39,8 @@ impl Shard {
         if !was_blocked || connection.credit <= 0 {
             return;
         }
-        if let Some((session, place)) = connection.session {
-            self.queues.schedule_queue_at(session, place);
+        if let Some((session, slot)) = connection.session {
+            self.queues.schedule_queue_at(session, slot);
         }
         self.queues
             .schedule_in_order(service_order(self.clients.consumers_of_connection(id)));
@@ -72,8 +72,8 @@ impl Shard {
             channel.reserved.retain(|queue| *queue != id);
             was_full
         });
-        if let Some(place) = self.queues.by_id.slot_of(&id) {
-            self.dispatch(cx, id, place);
+        if let Some(slot) = self.queues.by_id.slot_of(&id) {
+            self.dispatch(cx, id, slot);
         }
         self.resume_parked(cx, id);
         if was_full {
@@ -91,8 +91,8 @@ impl Queues {
     /// capacity.
     fn schedule_in_order(&mut self, turns: ServiceOrder) {
         for (id, _) in turns.into_iter().rev() {
-            if let Some(place) = self.by_id.slot_of(&id) {
-                self.scheduled_queues.push_front((id, place));
+            if let Some(slot) = self.by_id.slot_of(&id) {
+                self.scheduled_queues.push_front((id, slot));
             }
         }
     }

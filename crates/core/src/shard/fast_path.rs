@@ -78,11 +78,11 @@ impl Shard {
     pub(super) fn publish_fast_cached(
         &mut self,
         cx: &mut Context<'_>,
-        (key, place): (ChannelKey, SlotIndex),
+        (key, slot): (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
     ) -> bool {
         let generation = self.topology.generation();
-        let Some(open) = self.clients.channels.at_mut(place, key) else {
+        let Some(open) = self.clients.channels.at_mut(slot, key) else {
             return false;
         };
         let confirm = match &open.mode {
@@ -100,8 +100,8 @@ impl Shard {
             if !last.is_plain || !last.has_properties_of(publish) {
                 return false;
             }
-            let place = (publish.exchange, publish.routing_key);
-            let Some(cached) = self.route_cache.find(generation, place) else {
+            let address = (publish.exchange, publish.routing_key);
+            let Some(cached) = self.route_cache.find(generation, address) else {
                 return false;
             };
             self.next_route += 1;
@@ -119,7 +119,7 @@ impl Shard {
             .dispatcher()
             .publish_fast(cx, key, publish, &route, confirm);
         self.queues.counters.published += u64::from(is_published);
-        if let Some(open) = self.clients.channels.at_mut(place, key) {
+        if let Some(open) = self.clients.channels.at_mut(slot, key) {
             if is_published {
                 let copies = route.targets.len() - route.stores;
                 open.publishes.count(copies, false);
@@ -186,9 +186,9 @@ impl Dispatcher<'_> {
         &mut self,
         cx: &mut Context<'_>,
         fast: &mut FastPublish<'_>,
-        (id, place): (QueueId, SlotIndex),
+        (id, slot): (QueueId, SlotIndex),
     ) -> bool {
-        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
+        let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
             return false;
         };
         if queue.index.ready_count() > 0 || queue.consumers.eligible().is_empty() {
@@ -205,12 +205,12 @@ impl Dispatcher<'_> {
         if durable && queue.mark.due(sequence).is_some() {
             return false;
         }
-        let takers = ConsumerLookup {
+        let lookup = ConsumerLookup {
             consumers: &self.clients.consumers,
             connections: &self.clients.connections,
             channels: &self.clients.channels,
         };
-        let Some((at, recipient, consumer)) = takers.find(queue) else {
+        let Some((at, recipient, consumer)) = lookup.find(queue) else {
             return false;
         };
         if consumer.ids.is_some() {
@@ -277,13 +277,7 @@ impl Dispatcher<'_> {
                 self.queues.settle_batch.add_auto_ack(id, sequence);
             }
         } else {
-            self.track_direct_delivery(
-                cx.now,
-                fast,
-                (id, place),
-                &entry,
-                (recipient, delivery_tag),
-            );
+            self.track_direct_delivery(cx.now, fast, (id, slot), &entry, (recipient, delivery_tag));
         }
         true
     }
@@ -294,23 +288,23 @@ impl Dispatcher<'_> {
         &mut self,
         now: u64,
         fast: &mut FastPublish<'_>,
-        (id, place): (QueueId, SlotIndex),
+        (id, slot): (QueueId, SlotIndex),
         entry: &Entry,
         (recipient, tag): (ConsumerRef, DeliveryTag),
     ) {
         let item = fast.item(entry);
         let message = (!item.is_stored()).then(|| fast.message(&mut self.queues.pool));
-        if let Some(queue) = self.queues.by_id.at_mut(place, id) {
+        if let Some(queue) = self.queues.by_id.at_mut(slot, id) {
             queue.content.mark_used();
             queue.index.insert_unacked(item, message);
             if queue.content.is_outdated(&queue.index) {
-                self.queues.update_content_memory(id, place);
+                self.queues.update_content_memory(id, slot);
             }
         }
         let delivery = Delivery {
             tag,
             queue: id,
-            queue_slot: place,
+            queue_slot: slot,
             sequence: entry.sequence,
             consumer: Some(recipient),
         };
@@ -359,10 +353,10 @@ impl Queues {
     fn enqueue_fast(
         &mut self,
         fast: &mut FastPublish<'_>,
-        (id, place): (QueueId, SlotIndex),
+        (id, slot): (QueueId, SlotIndex),
         entry: &Entry,
     ) {
-        let Some(queue) = self.by_id.at_mut(place, id) else {
+        let Some(queue) = self.by_id.at_mut(slot, id) else {
             return;
         };
         let had_ready = queue.index.ready_count() > 0;
@@ -389,10 +383,10 @@ impl Queues {
             // No dispatch is needed: a consumer with capacity would have taken the previous
             // message.
             if item.is_stored() || queue.content.is_outdated(&queue.index) {
-                self.update_content_memory(id, place);
+                self.update_content_memory(id, slot);
             }
         } else {
-            self.schedule_queue_at(id, place);
+            self.schedule_queue_at(id, slot);
         }
     }
 
@@ -400,10 +394,10 @@ impl Queues {
     pub(super) fn entry_for(
         &self,
         cx: &Context<'_>,
-        (id, place): (QueueId, SlotIndex),
+        (id, slot): (QueueId, SlotIndex),
         route: &Route,
     ) -> Option<Entry> {
-        let queue = self.by_id.at(place, id)?;
+        let queue = self.by_id.at(slot, id)?;
         let (sequence, expires_at) = if route.has_ttl_or_order {
             let expires_at = queue.expires_at(cx.now, route.ttl);
             (queue.sequence_for(route.priority, cx.now, 0), expires_at)

@@ -108,9 +108,9 @@ impl Queues {
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
-        place: SlotIndex,
+        slot: SlotIndex,
     ) -> bool {
-        let Some(queue) = self.by_id.at(place, id) else {
+        let Some(queue) = self.by_id.at(slot, id) else {
             return false;
         };
         match queue.index.next().map(|(_, body)| body) {
@@ -161,8 +161,8 @@ impl Queues {
 
     /// Updates the queue's memory accounting, and evicts messages if the shard exceeds its limit.
     #[inline]
-    pub(super) fn update_content_memory(&mut self, id: QueueId, place: SlotIndex) {
-        if let Some(queue) = self.by_id.at_mut(place, id) {
+    pub(super) fn update_content_memory(&mut self, id: QueueId, slot: SlotIndex) {
+        if let Some(queue) = self.by_id.at_mut(slot, id) {
             let bytes = queue.content.measure(&queue.index);
             self.content.record_usage(id, &mut queue.content, bytes);
         }

@@ -41,8 +41,8 @@ impl Shard {
     }
 
     fn answer_get(&mut self, cx: &mut Context<'_>, key: ChannelKey, id: QueueId, no_ack: bool) {
-        if let Some(place) = self.queues.by_id.slot_of(&id)
-            && !self.trim(cx, id, place)
+        if let Some(slot) = self.queues.by_id.slot_of(&id)
+            && !self.trim(cx, id, slot)
         {
             self.clients.park(key, BlockedOn::Get { queue: id, no_ack });
             return;
@@ -78,13 +78,13 @@ impl Shard {
             self.clients.park(key, BlockedOn::Get { queue: id, no_ack });
             return;
         }
-        let Some(place) = self.queues.by_id.slot_of(&id) else {
+        let Some(slot) = self.queues.by_id.slot_of(&id) else {
             return;
         };
         let is_grouped =
-            (self.queues.by_id.at(place, id)).is_some_and(|queue| queue.groups.is_some());
+            (self.queues.by_id.at(slot, id)).is_some_and(|queue| queue.groups.is_some());
         let which = if is_grouped {
-            match self.find_unheld_entry(cx, id, place) {
+            match self.find_unheld_entry(cx, id, slot) {
                 GroupSearch::Nothing => {
                     self.clients.answer_empty(cx, &mut self.queues, key, id);
                     return;
@@ -95,13 +95,13 @@ impl Shard {
                 }
                 GroupSearch::Entry(sequence, group) => Some((sequence, group)),
             }
-        } else if self.queues.ensure_head_loaded(cx, id, place) {
+        } else if self.queues.ensure_head_loaded(cx, id, slot) {
             None
         } else {
             let head = self
                 .queues
                 .by_id
-                .at(place, id)
+                .at(slot, id)
                 .and_then(|queue| queue.index.next());
             if let Some((head, ContentState::Loading)) = head {
                 self.clients
@@ -110,10 +110,10 @@ impl Shard {
             self.clients.park(key, BlockedOn::Get { queue: id, no_ack });
             return;
         };
-        let Some((item, after, content)) = self.take_for_delivery(cx, (id, place), which) else {
+        let Some((item, after, content)) = self.take_for_delivery(cx, (id, slot), which) else {
             return;
         };
-        let Some(queue) = self.queues.by_id.at(place, id) else {
+        let Some(queue) = self.queues.by_id.at(slot, id) else {
             return;
         };
         let held = || queue.index.unacked_content(item.sequence).cloned();
@@ -135,7 +135,7 @@ impl Shard {
             channel.deliveries.insert(Delivery {
                 tag: delivery_tag,
                 queue: id,
-                queue_slot: place,
+                queue_slot: slot,
                 sequence: item.sequence,
                 consumer: None,
             });
@@ -153,7 +153,7 @@ impl Shard {
         };
         cx.send(key, after, output);
         if no_ack {
-            self.queues.settle_auto_acked((id, place), item.sequence);
+            self.queues.settle_auto_acked((id, slot), item.sequence);
             self.clients
                 .count_get(&mut self.queues, key, id, |manners| manners.get_no_ack += 1);
         } else {
@@ -226,12 +226,12 @@ impl Queues {
     fn expiry_blocked(&self, now: u64, id: QueueId) -> Option<bool> {
         let queue = self.by_id.get(&id)?;
         let is_over = |at: u64| at <= now;
-        let dying = queue
+        let pending_letters = queue
             .pending_dead_letters
             .as_deref()
-            .filter(|dying| dying.room() == 0)?;
+            .filter(|pending_letters| pending_letters.room() == 0)?;
         let is_expired = queue.index.head()?.expires_at.is_some_and(is_over);
-        is_expired.then(|| dying.is_stuck())
+        is_expired.then(|| pending_letters.is_stuck())
     }
 }
 

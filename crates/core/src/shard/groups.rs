@@ -31,17 +31,17 @@ pub(super) enum GroupSearch {
 impl Shard {
     /// Delivers until no entry is eligible, no consumer has capacity, or a message is not in
     /// memory.
-    pub(super) fn dispatch_grouped(&mut self, cx: &mut Context<'_>, id: QueueId, place: SlotIndex) {
-        let at = (id, place);
-        let next = |queues: &Queues, clients: &Clients| queues.next_group_step(clients, id, place);
+    pub(super) fn dispatch_grouped(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) {
+        let at = (id, slot);
+        let next = |queues: &Queues, clients: &Clients| queues.next_group_step(clients, id, slot);
         while let (GroupSearch::Entry(sequence, group), holder) =
             self.queues
                 .find_entry(cx, &mut self.clients, &mut self.dead_letter_state, at, next)
         {
-            let continues = if self.queues.has_expired(cx.now, id, place, sequence) {
+            let continues = if self.queues.has_expired(cx.now, id, slot, sequence) {
                 self.expire_now(cx, id)
             } else if self.prepare_grouped_entry(cx, at, sequence, group) {
-                let recipient = self.queues.recipient_for(&self.clients, id, place, holder);
+                let recipient = self.queues.recipient_for(&self.clients, id, slot, holder);
                 recipient.is_some_and(|recipient| {
                     self.dispatcher()
                         .deliver_grouped(cx, at, (sequence, group), recipient)
@@ -62,10 +62,10 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
-        place: SlotIndex,
+        slot: SlotIndex,
     ) -> GroupSearch {
         let next = |queues: &Queues, _: &Clients| {
-            Some(queues.by_id.at(place, id)?.groups.as_deref()?.next_free())
+            Some(queues.by_id.at(slot, id)?.groups.as_deref()?.next_free())
         };
         match self
             .queues
@@ -73,13 +73,13 @@ impl Shard {
                 cx,
                 &mut self.clients,
                 &mut self.dead_letter_state,
-                (id, place),
+                (id, slot),
                 next,
             )
             .0
         {
             GroupSearch::Entry(sequence, group)
-                if !self.prepare_grouped_entry(cx, (id, place), sequence, group) =>
+                if !self.prepare_grouped_entry(cx, (id, slot), sequence, group) =>
             {
                 GroupSearch::Pending
             }
@@ -91,11 +91,11 @@ impl Shard {
     fn prepare_grouped_entry(
         &mut self,
         cx: &mut Context<'_>,
-        (id, place): (QueueId, SlotIndex),
+        (id, slot): (QueueId, SlotIndex),
         sequence: Sequence,
         group: Group,
     ) -> bool {
-        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
+        let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
             return false;
         };
         let Some((item, _, body)) = queue.index.entry(sequence) else {
@@ -108,7 +108,7 @@ impl Shard {
                 let groups = queue.groups.as_deref();
                 let run = groups.map(|groups| groups.waiting_from(sequence, group, GROUP_RUN_MAX));
                 self.queues
-                    .fetch_sequences(cx, id, place, &run.unwrap_or_default());
+                    .fetch_sequences(cx, id, slot, &run.unwrap_or_default());
                 return false;
             }
         }
@@ -120,8 +120,8 @@ impl Shard {
 }
 
 impl Queues {
-    fn has_expired(&mut self, now: u64, id: QueueId, place: SlotIndex, sequence: Sequence) -> bool {
-        let queue = self.by_id.at_mut(place, id);
+    fn has_expired(&mut self, now: u64, id: QueueId, slot: SlotIndex, sequence: Sequence) -> bool {
+        let queue = self.by_id.at_mut(slot, id);
         let entry = queue.and_then(|queue| queue.index.entry(sequence));
         entry.is_some_and(|(item, ..)| item.has_expired(now))
     }
@@ -130,7 +130,7 @@ impl Queues {
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
-        place: SlotIndex,
+        slot: SlotIndex,
         run: &[Sequence],
     ) {
         let max = ReadLimits {
@@ -138,7 +138,7 @@ impl Queues {
             bytes: self.content.read_batch_bytes(),
             below: Sequence(u64::MAX),
         };
-        let queue = self.by_id.at_mut(place, id);
+        let queue = self.by_id.at_mut(slot, id);
         let wanted = queue.map(|queue| queue.index.request_reads_for(run, max));
         self.fetch(cx, id, wanted.unwrap_or_default());
     }
@@ -180,11 +180,11 @@ impl Queues {
         &self,
         clients: &Clients,
         id: QueueId,
-        place: SlotIndex,
+        slot: SlotIndex,
     ) -> Option<GroupStep> {
-        let queue = self.by_id.at(place, id)?;
-        let takers = clients.consumer_lookup();
-        takers.find(queue)?;
+        let queue = self.by_id.at(slot, id)?;
+        let lookup = clients.consumer_lookup();
+        lookup.find(queue)?;
         let is_in_line = |consumer| {
             let mut line = queue.consumers.eligible().iter();
             !queue.consumers.is_single_active()
@@ -193,7 +193,7 @@ impl Queues {
         let groups = queue.groups.as_deref()?;
         Some(groups.next(|consumer| {
             let state = clients.consumers.get(&consumer);
-            state.is_some_and(|state| takers.can_take(state)) && is_in_line(consumer)
+            state.is_some_and(|state| lookup.can_take(state)) && is_in_line(consumer)
         }))
     }
 
@@ -202,19 +202,16 @@ impl Queues {
         &mut self,
         clients: &Clients,
         id: QueueId,
-        place: SlotIndex,
+        slot: SlotIndex,
         holder: Option<ConsumerId>,
     ) -> Option<ConsumerRef> {
         if let Some(consumer) = holder {
-            let place = clients.consumers.slot_of(&consumer)?;
-            return Some(ConsumerRef {
-                consumer,
-                slot: place,
-            });
+            let slot = clients.consumers.slot_of(&consumer)?;
+            return Some(ConsumerRef { consumer, slot });
         }
-        let queue = self.by_id.at_mut(place, id)?;
-        let takers = clients.consumer_lookup();
-        let (at, recipient, _) = takers.find(queue)?;
+        let queue = self.by_id.at_mut(slot, id)?;
+        let lookup = clients.consumer_lookup();
+        let (at, recipient, _) = lookup.find(queue)?;
         queue.consumers.rotate_past(at);
         Some(recipient)
     }
@@ -223,19 +220,19 @@ impl Queues {
     fn reserve_for_grouped_entry(
         &mut self,
         clients: &mut Clients,
-        (id, place): (QueueId, SlotIndex),
+        (id, slot): (QueueId, SlotIndex),
         sequence: Sequence,
         holder: Option<ConsumerId>,
     ) {
-        let queue = self.by_id.at_mut(place, id);
+        let queue = self.by_id.at_mut(slot, id);
         let Some((item, _, ContentState::Loading)) =
             queue.and_then(|queue| queue.index.entry(sequence))
         else {
             return;
         };
         let recipient = match holder {
-            Some(_) => self.recipient_for(clients, id, place, holder),
-            None => (self.by_id.at(place, id))
+            Some(_) => self.recipient_for(clients, id, slot, holder),
+            None => (self.by_id.at(slot, id))
                 .and_then(|queue| Some(clients.consumer_lookup().find(queue)?.1)),
         };
         if let Some(recipient) = recipient {

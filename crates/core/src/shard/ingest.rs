@@ -187,8 +187,8 @@ impl Shard {
         let Some(backlog) = self.ingest.backlogs.get_mut(&id) else {
             return;
         };
-        let place = *backlog.rules.get_or_insert(self.ingest.rules.len());
-        match self.ingest.rules.get_mut(place) {
+        let position = *backlog.rules.get_or_insert(self.ingest.rules.len());
+        match self.ingest.rules.get_mut(position) {
             Some(own) => {
                 own.topics.extend(rule.topics);
                 own.bindings.extend(rule.bindings);
@@ -221,11 +221,11 @@ impl Shard {
                 .or_insert(*id);
         }
         let all = std::mem::take(&mut self.ingest.rules);
-        for (place, rules) in all.iter().enumerate() {
+        for (position, rules) in all.iter().enumerate() {
             let id = ids.get(rules.collection.as_str()).copied();
             let id = id.unwrap_or_else(|| self.declare_backlog(cx, &rules.collection));
             if let Some(backlog) = self.ingest.backlogs.get_mut(&id) {
-                backlog.rules = Some(place);
+                backlog.rules = Some(position);
             }
             for filter in &rules.topics {
                 topics.add_group(filter, (id, SlotIndex::default()));
@@ -259,7 +259,7 @@ impl Shard {
         cx: &Context<'_>,
         (id, held): (QueueId, &HeldPublish),
         (pending, bytes): (&Pending, u64),
-        intake: &mut Admission,
+        admission: &mut Admission,
     ) {
         let received_at = self.settings.to_wall_clock(cx.now);
         // A transaction or a delayed message may have been routed before its rule was deleted.
@@ -277,7 +277,7 @@ impl Shard {
                 received_at,
                 is_by_topic,
             };
-            intake.entries.push(Entry {
+            admission.entries.push(Entry {
                 queue: id,
                 sequence: Sequence(queue.next_sequence.max(received_at * 1000) + behind),
                 expires_at: Some(receipt.encode()),
@@ -290,8 +290,8 @@ impl Shard {
             self.record_discard_from(source, DiscardReason::IngestBacklog, 1);
         } else {
             queue.counters.refused += 1;
-            intake.is_disk_full |= !is_full;
-            intake.refused_by.push(id);
+            admission.is_disk_full |= !is_full;
+            admission.refused_by.push(id);
         }
     }
 

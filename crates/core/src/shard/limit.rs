@@ -79,36 +79,36 @@ impl OverLimit {
 impl Shard {
     /// Continues requeueing, then removes a batch of excess entries from the head of the queue.
     /// Returns false if work remains for later.
-    pub(super) fn trim(&mut self, cx: &mut Context<'_>, id: QueueId, place: SlotIndex) -> bool {
+    pub(super) fn trim(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) -> bool {
         if !self.queues.over_limit.is_suspended(id) {
             return true;
         }
-        if !self.continue_requeues(id, place) {
+        if !self.continue_requeues(id, slot) {
             self.dead_letter_state.resume_in_next_call(id);
             return false;
         }
         self.expire_now(cx, id);
-        let Some(queue) = self.queues.by_id.at(place, id) else {
+        let Some(queue) = self.queues.by_id.at(slot, id) else {
             return true;
         };
         if queue.has_dead_letter_exchange() {
-            self.queues.dead_letter_overflow(id, place);
+            self.queues.dead_letter_overflow(id, slot);
         } else {
             let before = queue.index.ready_count();
             self.drop_overflow(cx, id, self.queues.over_limit.drops);
-            let queue = self.queues.by_id.at(place, id);
+            let queue = self.queues.by_id.at(slot, id);
             let left = queue.map_or(0, |queue| queue.index.ready_count());
             let dropped = usize::try_from(before - left).unwrap_or(usize::MAX);
             self.queues.over_limit.drops = self.queues.over_limit.drops.saturating_sub(dropped);
         }
-        let queue = self.queues.by_id.at(place, id);
+        let queue = self.queues.by_id.at(slot, id);
         let is_done = queue.is_none_or(|queue| !queue.needs_trim());
         if is_done {
             self.queues
                 .over_limit
                 .queues
                 .insert(id, LimitState::Trimmed);
-        } else if !self.queues.dead_letters((id, place)) {
+        } else if !self.queues.dead_letters((id, slot)) {
             self.dead_letter_state.resume_in_next_call(id);
         }
         is_done
@@ -132,8 +132,8 @@ impl Shard {
 
 impl Queues {
     /// Suspends the queue's deliveries if requeued entries have pushed it over its limit.
-    pub(super) fn suspend_if_over_limit(&mut self, id: QueueId, place: SlotIndex) {
-        let queue = self.by_id.at(place, id);
+    pub(super) fn suspend_if_over_limit(&mut self, id: QueueId, slot: SlotIndex) {
+        let queue = self.by_id.at(slot, id);
         if queue.is_some_and(|queue| queue.drops_head() && queue.would_exceed_limit(0, 0)) {
             self.over_limit.suspend(id);
         }
@@ -145,8 +145,8 @@ impl Queue {
     /// letters are at their limit and blocked by a queue that refuses them.
     fn needs_trim(&self) -> bool {
         let waits = |queue: &Self| {
-            let dying = queue.pending_dead_letters.as_deref();
-            dying.is_some_and(PendingDeadLetters::is_stuck)
+            let pending_letters = queue.pending_dead_letters.as_deref();
+            pending_letters.is_some_and(PendingDeadLetters::is_stuck)
         };
         self.drops_head()
             && self.would_exceed_limit(0, 0)

@@ -220,10 +220,10 @@ impl Shard {
                 .get_mut(self.clients.consumers.get(id)?.queue, *id)
         });
         if let Some(Role::Consumer {
-            selector: place, ..
+            selector: current, ..
         }) = reader.map(|reader| &mut reader.role)
         {
-            *place = selector;
+            *current = selector;
         }
         Ok(())
     }
@@ -441,10 +441,10 @@ impl Clients {
         queues: &Queues,
         key: ChannelKey,
         confirm: Option<u64>,
-        intake: &Admission,
+        admission: &Admission,
     ) {
         if let Some(sequence) = confirm.filter(|_| self.is_link(key)) {
-            let first = intake
+            let first = admission
                 .refused_by
                 .first()
                 .and_then(|id| queues.by_id.get(id));
@@ -455,7 +455,7 @@ impl Clients {
                 LinkOutput::Rejected {
                     sequence,
                     queue,
-                    is_disk_full: intake.is_disk_full,
+                    is_disk_full: admission.is_disk_full,
                 },
             );
         }

@@ -289,11 +289,11 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
-        if let Some(place) = self.clients.channel_slot(channel)
+        if let Some(slot) = self.clients.channel_slot(channel)
             && (self.watch.observes_publishes()
-                || !self.publish_fast_cached(&mut cx, (channel, place), publish))
+                || !self.publish_fast_cached(&mut cx, (channel, slot), publish))
         {
-            self.publish_slow(&mut cx, (channel, place), publish);
+            self.publish_slow(&mut cx, (channel, slot), publish);
         }
         self.process_pending(&mut cx);
     }
@@ -303,16 +303,16 @@ impl Shard {
     fn publish_slow(
         &mut self,
         cx: &mut Context<'_>,
-        (key, place): (ChannelKey, SlotIndex),
+        (key, slot): (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
     ) {
-        match self.clients.channels.at(place, key) {
+        match self.clients.channels.at(slot, key) {
             None => {}
             Some(open) if open.blocked.is_some() => {
                 self.request(cx, key, Request::Publish(publish.to_owned()));
             }
             Some(_) => {
-                if let Err(refusal) = self.publish(cx, (key, place), publish) {
+                if let Err(refusal) = self.publish(cx, (key, slot), publish) {
                     self.refuse(cx, key, refusal, PUBLISH);
                 }
             }
@@ -417,7 +417,7 @@ impl Shard {
         match request {
             Request::Publish(publish) => match self.clients.channel_slot(key) {
                 None => Ok(()),
-                Some(place) => self.publish(cx, (key, place), &publish.borrowed()),
+                Some(slot) => self.publish(cx, (key, slot), &publish.borrowed()),
             },
             Request::Ack {
                 delivery_tag,
@@ -516,8 +516,8 @@ impl Shard {
 
     fn process_scheduled_queues(&mut self, cx: &mut Context<'_>) {
         loop {
-            while let Some((id, place)) = self.queues.scheduled_queues.pop_front() {
-                self.process_queue(cx, id, place);
+            while let Some((id, slot)) = self.queues.scheduled_queues.pop_front() {
+                self.process_queue(cx, id, slot);
                 if self.links.are_waiting() {
                     self.notify_links(cx, id);
                 }
@@ -529,16 +529,16 @@ impl Shard {
         }
     }
 
-    fn process_queue(&mut self, cx: &mut Context<'_>, id: QueueId, place: SlotIndex) {
-        self.queues.end_retry_delays(cx.now, id, place);
-        if self.queues.over_limit.is_tracked(id) && self.trim(cx, id, place) {
+    fn process_queue(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) {
+        self.queues.end_retry_delays(cx.now, id, slot);
+        if self.queues.over_limit.is_tracked(id) && self.trim(cx, id, slot) {
             self.queues.over_limit.forget(id);
             self.resume_parked(cx, id);
         }
-        self.dispatch(cx, id, place);
-        self.dispatch_group(cx, id, place);
-        self.dispatch_session(cx, id, place);
-        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
+        self.dispatch(cx, id, slot);
+        self.dispatch_group(cx, id, slot);
+        self.dispatch_session(cx, id, slot);
+        let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
             return self.end_stream_clients(cx, id);
         };
         if queue.role.is_stream() {
@@ -555,22 +555,22 @@ impl Shard {
         }
         if queue.has_deadlines() || queue.has_dead_letter_exchange() {
             if self.expire_now(cx, id) {
-                self.dispatch(cx, id, place);
-                self.dispatch_group(cx, id, place);
-                self.dispatch_session(cx, id, place);
-                if let Some(queue) = self.queues.by_id.at_mut(place, id) {
+                self.dispatch(cx, id, slot);
+                self.dispatch_group(cx, id, slot);
+                self.dispatch_session(cx, id, slot);
+                if let Some(queue) = self.queues.by_id.at_mut(slot, id) {
                     queue.record_lag(cx.now);
                 }
             }
-            let has_moved = self.move_dead_letters(cx, id, place);
-            self.queues.record_waiting_dead_letters(id, place);
+            let has_moved = self.move_dead_letters(cx, id, slot);
+            self.queues.record_waiting_dead_letters(id, slot);
             if has_moved {
                 self.resume_parked(cx, id);
-                self.queues.schedule_queue_at(id, place);
+                self.queues.schedule_queue_at(id, slot);
             }
             self.queues.reset_timer(id);
         }
-        self.queues.update_content_memory(id, place);
+        self.queues.update_content_memory(id, slot);
         if self.dead_letter_state.has_blocked_sources() {
             self.dead_letter_state
                 .wake_blocked_sources(&mut self.queues, id);
@@ -612,15 +612,15 @@ impl Shard {
 impl Queues {
     /// Schedules a queue for processing at the end of the call.
     fn schedule_queue(&mut self, queue: QueueId) {
-        if let Some(place) = self.by_id.slot_of(&queue) {
-            self.schedule_queue_at(queue, place);
+        if let Some(slot) = self.by_id.slot_of(&queue) {
+            self.schedule_queue_at(queue, slot);
         }
     }
 
     /// Like `Queues::schedule_queue`, for a queue whose slot is known.
-    fn schedule_queue_at(&mut self, queue: QueueId, place: SlotIndex) {
-        if self.scheduled_queues.back() != Some(&(queue, place)) {
-            self.scheduled_queues.push_back((queue, place));
+    fn schedule_queue_at(&mut self, queue: QueueId, slot: SlotIndex) {
+        if self.scheduled_queues.back() != Some(&(queue, slot)) {
+            self.scheduled_queues.push_back((queue, slot));
         }
     }
 }
@@ -632,19 +632,19 @@ impl Clients {
 
     /// Looks up a channel, using the cached slot of the last lookup if possible.
     fn channel_mut(&mut self, key: ChannelKey) -> Option<&mut Channel> {
-        let place = self.channel_slot(key)?;
-        self.channels.at_mut(place, key)
+        let slot = self.channel_slot(key)?;
+        self.channels.at_mut(slot, key)
     }
 
     fn channel_slot(&mut self, key: ChannelKey) -> Option<SlotIndex> {
-        if let Some((last, place)) = self.last_channel
+        if let Some((last, slot)) = self.last_channel
             && last == key
         {
-            return Some(place);
+            return Some(slot);
         }
-        let place = self.channels.slot_of(&key)?;
-        self.last_channel = Some((key, place));
-        Some(place)
+        let slot = self.channels.slot_of(&key)?;
+        self.last_channel = Some((key, slot));
+        Some(slot)
     }
 
     fn select_confirm(

@@ -120,12 +120,13 @@ impl Shard {
                 .consumers
                 .get(&id)
                 .and_then(|one| self.queues.by_id.get(&one.queue));
-            let mut asker = PermissionChecker {
+            let mut requester = PermissionChecker {
                 shard: self,
                 key,
                 is_permitted: may,
             };
-            let Some(Err(refusal)) = queue.map(|queue| asker.queue(&queue.definition.name, Read))
+            let Some(Err(refusal)) =
+                queue.map(|queue| requester.queue(&queue.definition.name, Read))
             else {
                 continue;
             };

@@ -175,11 +175,11 @@ impl Shard {
     fn publish_routed(
         &mut self,
         cx: &mut Context<'_>,
-        (key, place): (ChannelKey, SlotIndex),
+        (key, slot): (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
         route: &Route,
     ) -> Result<(), Refusal> {
-        let Some(channel) = self.clients.channels.at_mut(place, key) else {
+        let Some(channel) = self.clients.channels.at_mut(slot, key) else {
             return Ok(());
         };
         // A retained message does not count as dropped, but a mandatory one is still returned.
@@ -301,35 +301,36 @@ impl Shard {
         id: Option<PublishId>,
     ) {
         let mut pending = Pending::default();
-        let mut intake = self.check_admission(cx, &held, is_atomic || id.is_some(), &mut pending);
-        if confirm.is_some() && intake.is_refused() {
-            intake.withdraw_from_backlogs();
+        let mut admission =
+            self.check_admission(cx, &held, is_atomic || id.is_some(), &mut pending);
+        if confirm.is_some() && admission.is_refused() {
+            admission.withdraw_from_backlogs();
         }
-        self.queues.counters.routed += u64::from(intake.reaches_a_queue());
+        self.queues.counters.routed += u64::from(admission.reaches_a_queue());
         let nothing = (Vec::new(), false);
-        if !intake.is_refused() {
-            let is_written = intake.is_written();
+        if !admission.is_refused() {
+            let is_written = admission.is_written();
             if let (Some(id), true) = (id, is_written) {
-                intake.companions.push(id.to_fact());
+                admission.companions.push(id.to_fact());
             }
-            let index = self.enqueue_message(cx, held.message, intake, &pending, nothing);
+            let index = self.enqueue_message(cx, held.message, admission, &pending, nothing);
             if let Some(id) = id {
                 self.forwarded.remember(id, is_written, index);
             }
             return self.queues.confirm(cx, key, confirm, index, true);
         }
         self.queues.counters.refused += 1;
-        if id.is_some() && !intake.is_disk_full {
-            for queue in &intake.refused_by {
+        if id.is_some() && !admission.is_disk_full {
+            for queue in &admission.refused_by {
                 if let Some(queue) = self.queues.by_id.get_mut(queue) {
                     queue.counters.refused_of_links += 1;
                 }
             }
         }
         self.clients
-            .send_rejection_reason(cx, &self.queues, key, confirm, &intake);
-        let (by, message) = (intake.dead_letters.clone(), Arc::clone(&held.message));
-        let index = self.enqueue_message(cx, held.message, intake, &pending, nothing);
+            .send_rejection_reason(cx, &self.queues, key, confirm, &admission);
+        let (by, message) = (admission.dead_letters.clone(), Arc::clone(&held.message));
+        let index = self.enqueue_message(cx, held.message, admission, &pending, nothing);
         self.schedule_refused_publish(cx, (key, confirm), index, (&by, &message));
     }
 
@@ -341,20 +342,20 @@ impl Shard {
         atomic: bool,
         pending: &mut Pending,
     ) -> Admission {
-        let mut intake = Admission::default();
+        let mut admission = Admission::default();
         let mut keys = SmallVec::new();
         let bytes = pending.durable_bytes + held.message.total_bytes();
         let persistent = self.queues.is_persistent(held);
         for id in &held.targets {
             if id.is_backlog() {
-                self.check_backlog(cx, (*id, held), (pending, bytes), &mut intake);
+                self.check_backlog(cx, (*id, held), (pending, bytes), &mut admission);
                 continue;
             }
             let Some(queue) = self.queues.by_id.get(id) else {
                 // The queue was deleted before the transaction's commit. Refuse, so that the loss
                 // is not silent.
                 if !id.is_store() {
-                    intake.refused_by.push(*id);
+                    admission.refused_by.push(*id);
                 }
                 continue;
             };
@@ -368,7 +369,7 @@ impl Shard {
             if let Some(after) = original {
                 // Checked before the limits: a duplicate was already accepted and must not be
                 // refused.
-                intake.duplicates.add(*id, after);
+                admission.duplicates.add(*id, after);
                 continue;
             }
             let overflow = queue.settings.overflow;
@@ -378,10 +379,10 @@ impl Shard {
                     .is_full(&self.clients, *id, pending, &held.message);
             let is_disk_full = !is_full && durable && !cx.log.has_room(bytes);
             if is_full || is_disk_full {
-                intake.is_disk_full |= is_disk_full;
-                intake.refused_by.push(*id);
+                admission.is_disk_full |= is_disk_full;
+                admission.refused_by.push(*id);
                 if is_full && overflow == Overflow::RejectPublishDeadLetter {
-                    intake.dead_letters.push(*id);
+                    admission.dead_letters.push(*id);
                 }
                 if let Some(queue) = self.queues.by_id.get_mut(id) {
                     queue.counters.refused += 1;
@@ -399,7 +400,7 @@ impl Shard {
                 (cx.now, held.ttl)
             };
             let behind = pending.of(*id).len() as u64;
-            intake.entries.push(Entry {
+            admission.entries.push(Entry {
                 queue: *id,
                 sequence: queue.sequence_for(held.priority, at, behind),
                 expires_at: queue.expires_at(cx.now, ttl),
@@ -412,17 +413,17 @@ impl Shard {
                 }
             }
         }
-        if !intake.refused_by.is_empty() && atomic {
-            intake.entries.clear();
+        if !admission.refused_by.is_empty() && atomic {
+            admission.entries.clear();
             keys.clear();
         } else {
-            self.admit_to_sessions(cx, held, pending, &mut intake);
-            self.admit_retained(cx, held, bytes, &mut intake);
+            self.admit_to_sessions(cx, held, pending, &mut admission);
+            self.admit_retained(cx, held, bytes, &mut admission);
         }
-        if intake.is_written() {
+        if admission.is_written() {
             pending.durable_bytes = bytes;
         }
-        for entry in &intake.entries {
+        for entry in &admission.entries {
             if let Some(queue) = self.queues.by_id.get(&entry.queue)
                 && (pending.is_transaction || queue.is_limited())
             {
@@ -430,8 +431,8 @@ impl Shard {
                 pending.add(entry.queue, entry.sequence, weight, entry.durable);
             }
         }
-        intake.keys = keys_of(cx.now, keys);
-        intake
+        admission.keys = keys_of(cx.now, keys);
+        admission
     }
 
     /// Enqueues the message in all accepting queues with one record. The record also holds the
@@ -441,25 +442,25 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         message: Arc<Message>,
-        intake: Admission,
+        admission: Admission,
         pending: &Pending,
         (also, is_also_durable): (Vec<Fact>, bool),
     ) -> u64 {
-        self.queues.count_duplicates(&intake.duplicates);
-        let after = intake.duplicates.after;
-        if !intake.is_accepted() {
+        self.queues.count_duplicates(&admission.duplicates);
+        let after = admission.duplicates.after;
+        if !admission.is_accepted() {
             return self.record_together(cx, also, is_also_durable).max(after);
         }
-        let entries = &intake.entries;
+        let entries = &admission.entries;
         for entry in entries {
             self.queues.schedule_queue(entry.queue);
         }
         self.queues.count_delayed(entries);
-        let durable = intake.is_written();
+        let durable = admission.is_written();
         let moved =
             (!also.is_empty()).then(|| (entries.clone(), self.queues.prior_move_index(&also)));
         let dropped = self.queues.overflow_facts(&self.clients, pending);
-        let (published, companions) = intake.into_facts(cx, message, pending.chunks, 0);
+        let (published, companions) = admission.into_facts(cx, message, pending.chunks, 0);
         if dropped.is_empty() && also.is_empty() && companions.is_empty() {
             return self.record(cx, published, durable).max(after);
         }

@@ -287,13 +287,13 @@ impl Shard {
         let (binding, exchange, durable) = self.queues.binding_of(&self.topology, bind, queue)?;
         let (to, binding_key) = (binding.destination, binding.key.as_bytes());
         check_binding(exchange, to, binding_key, &bind.arguments)?;
-        let asker = Requester {
+        let requester = Requester {
             channel: Some(key),
             nowait: bind.nowait,
             reply: Reply::QueueBindOk,
             method: (50, 20),
         };
-        self.record_bound(cx, (binding, durable), asker)
+        self.record_bound(cx, (binding, durable), requester)
     }
 
     pub(super) fn unbind_queue(

@@ -87,7 +87,7 @@ impl Shard {
         cx: &mut Context<'_>,
         (binding, durable): (Binding, bool),
         from: ReplayStart,
-        asker: Requester,
+        requester: Requester,
     ) {
         let name_of = |destination| match self.queues.object_of(&self.topology, destination) {
             Object::Queue(name) | Object::Exchange(name) => name,
@@ -118,7 +118,7 @@ impl Shard {
             kept.readers += 1;
         }
         let mut replay = Replay {
-            requester: asker,
+            requester,
             binding,
             durable,
             ends,
@@ -259,9 +259,9 @@ impl Shard {
         for found in replay.found.values_mut() {
             found.seal(page, &self.queues.page_budget, before);
         }
-        for (place, mut found) in std::mem::take(&mut replay.live) {
+        for (key, mut found) in std::mem::take(&mut replay.live) {
             found.seal(page, &self.queues.page_budget, false);
-            replay.found.entry(place).or_default().append(found);
+            replay.found.entry(key).or_default().append(found);
         }
         let done = self.enqueue_replayed(cx, &mut replay);
         if let Some(queue) = self.queues.by_id.get_mut(&replay.store)
@@ -279,13 +279,18 @@ impl Shard {
     pub(super) fn answer_bind(
         &mut self,
         cx: &mut Context<'_>,
-        asker: &Requester,
+        requester: &Requester,
         done: Result<(), Refusal>,
     ) {
-        let Some(key) = asker.channel else { return };
+        let Some(key) = requester.channel else { return };
         match done {
-            Ok(()) => cx.reply(key, asker.nowait, self.topology_index, asker.reply.clone()),
-            Err(refusal) => self.refuse(cx, key, refusal, asker.method),
+            Ok(()) => cx.reply(
+                key,
+                requester.nowait,
+                self.topology_index,
+                requester.reply.clone(),
+            ),
+            Err(refusal) => self.refuse(cx, key, refusal, requester.method),
         }
     }
 
@@ -366,9 +371,9 @@ impl Shard {
 
     /// Dispatches replayed entries to consumers before the length limit drops the excess.
     fn dispatch_replayed(&mut self, cx: &mut Context<'_>, queue: QueueId) {
-        if let Some(place) = self.queues.by_id.slot_of(&queue) {
-            self.dispatch(cx, queue, place);
-            self.queues.suspend_if_over_limit(queue, place);
+        if let Some(slot) = self.queues.by_id.slot_of(&queue) {
+            self.dispatch(cx, queue, slot);
+            self.queues.suspend_if_over_limit(queue, slot);
         }
         self.queues.schedule_queue(queue);
     }

@@ -62,8 +62,8 @@ impl Clients {
             else {
                 return false;
             };
-            let takers = queue.consumers.iter_all();
-            let mut consumers = takers.filter_map(|one| self.consumers.at(one.slot, one.consumer));
+            let all = queue.consumers.iter_all();
+            let mut consumers = all.filter_map(|one| self.consumers.at(one.slot, one.consumer));
             consumers.any(|consumer| node_of(consumer.channel.connection) == Some(node))
         }
     }

@@ -38,8 +38,8 @@ impl DelayedRetry {
 impl Shard {
     /// Requeues a delivery, or defers that if this call's requeue budget is used up.
     pub(super) fn requeue(&mut self, now: u64, delivery: &Delivery, has_failed: bool) {
-        let (id, place) = (delivery.queue, delivery.queue_slot);
-        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
+        let (id, slot) = (delivery.queue, delivery.queue_slot);
+        let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
             return;
         };
         let one = DeferredRequeue {
@@ -51,18 +51,18 @@ impl Shard {
             return;
         }
         if self.queues.over_limit.try_charge_requeue() {
-            self.requeue_entry(now, (id, place), one);
+            self.requeue_entry(now, (id, slot), one);
         } else {
             queue.defer_requeue(one, now);
             self.queues.over_limit.suspend(id);
         }
-        self.queues.schedule_queue_at(id, place);
+        self.queues.schedule_queue_at(id, slot);
     }
 
     /// Continues a queue's deferred requeues within this call's budget. Returns false if more
     /// remain.
-    pub(super) fn continue_requeues(&mut self, id: QueueId, place: SlotIndex) -> bool {
-        while let Some(queue) = self.queues.by_id.at_mut(place, id)
+    pub(super) fn continue_requeues(&mut self, id: QueueId, slot: SlotIndex) -> bool {
+        while let Some(queue) = self.queues.by_id.at_mut(slot, id)
             && queue.requeuing.is_some()
         {
             if !self.queues.over_limit.try_charge_requeue() {
@@ -70,7 +70,7 @@ impl Shard {
                 return false;
             }
             if let Some((one, at)) = queue.next_requeue() {
-                self.requeue_entry(at, (id, place), one);
+                self.requeue_entry(at, (id, slot), one);
             }
         }
         true
@@ -78,32 +78,32 @@ impl Shard {
 
     /// Completes all deferred requeues of a queue.
     pub(super) fn finish_requeues(&mut self, id: QueueId) {
-        let Some(place) = self.queues.by_id.slot_of(&id) else {
+        let Some(slot) = self.queues.by_id.slot_of(&id) else {
             return;
         };
-        while let Some(queue) = self.queues.by_id.at_mut(place, id)
+        while let Some(queue) = self.queues.by_id.at_mut(slot, id)
             && let Some((one, at)) = queue.next_requeue()
         {
             queue.index.pack_requeued();
-            self.requeue_entry(at, (id, place), one);
+            self.requeue_entry(at, (id, slot), one);
         }
     }
 
-    fn requeue_entry(&mut self, now: u64, (id, place): (QueueId, SlotIndex), one: DeferredRequeue) {
-        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
+    fn requeue_entry(&mut self, now: u64, (id, slot): (QueueId, SlotIndex), one: DeferredRequeue) {
+        let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
             return;
         };
         let is_back = if queue.settings.counts_requeues {
-            self.requeue_counted(now, (id, place), one.sequence, one.has_failed)
+            self.requeue_counted(now, (id, slot), one.sequence, one.has_failed)
         } else {
             queue.requeue(one.sequence)
         };
         if is_back {
-            if let Some(queue) = self.queues.by_id.at_mut(place, id) {
+            if let Some(queue) = self.queues.by_id.at_mut(slot, id) {
                 queue.counters.requeued += 1;
             }
             self.queues.counters.requeued += 1;
-            self.queues.suspend_if_over_limit(id, place);
+            self.queues.suspend_if_over_limit(id, slot);
         }
     }
 
@@ -112,11 +112,11 @@ impl Shard {
     fn requeue_counted(
         &mut self,
         now: u64,
-        (id, place): (QueueId, SlotIndex),
+        (id, slot): (QueueId, SlotIndex),
         sequence: Sequence,
         has_failed: bool,
     ) -> bool {
-        let Some(queue) = self.queues.by_id.at_mut(place, id) else {
+        let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
             return false;
         };
         let Some(item) = queue.index.unacked_item(sequence) else {
@@ -127,10 +127,9 @@ impl Shard {
         if limit.is_some_and(|limit| u64::from(failed) > limit) {
             if queue.has_dead_letter_exchange() {
                 self.queues
-                    .mark_for_dead_letter((id, place), sequence, Reason::DeliveryLimit);
+                    .mark_for_dead_letter((id, slot), sequence, Reason::DeliveryLimit);
             } else {
-                self.queues
-                    .settle((id, place), sequence, Why::DeliveryLimit);
+                self.queues.settle((id, slot), sequence, Why::DeliveryLimit);
                 self.record_discard(id, DiscardReason::DeliveryLimit, 1);
             }
             return false;
@@ -216,8 +215,8 @@ impl Shard {
 
 impl Queues {
     /// Makes entries ready whose retry delay has ended.
-    pub(super) fn end_retry_delays(&mut self, now: u64, id: QueueId, place: SlotIndex) {
-        if let Some(queue) = self.by_id.at_mut(place, id)
+    pub(super) fn end_retry_delays(&mut self, now: u64, id: QueueId, slot: SlotIndex) {
+        if let Some(queue) = self.by_id.at_mut(slot, id)
             && queue.index.has_delayed()
         {
             let before = queue.index.ready_count();
@@ -225,7 +224,7 @@ impl Queues {
             // Check only if a delay ended: other new entries are dispatched before the limit
             // applies.
             if queue.index.ready_count() > before {
-                self.suspend_if_over_limit(id, place);
+                self.suspend_if_over_limit(id, slot);
             }
         }
     }

@@ -49,16 +49,16 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> Result<(), MoveError> {
         let mut cx = Context { now, log, effects };
-        let place = self.clients.channel_slot(key);
+        let slot = self.clients.channel_slot(key);
         let delivery = self
             .clients
             .channel(key)
             .and_then(|open| open.deliveries.take(tag));
-        let (place, delivery) = place.zip(delivery).ok_or(MoveError::Unroutable)?;
+        let (slot, delivery) = slot.zip(delivery).ok_or(MoveError::Unroutable)?;
         let moved = self.reroute_delivery(&mut cx, &delivery, message);
         if moved.is_ok() {
             self.clients
-                .release_prefetch(&mut self.queues, (key, place), &delivery);
+                .release_prefetch(&mut self.queues, (key, slot), &delivery);
             self.queues.schedule_queue(delivery.queue);
         } else if let Some(open) = self.clients.channel(key) {
             open.deliveries.insert(delivery);
@@ -151,11 +151,11 @@ impl Shard {
         if item.is_stored() {
             pending.chunks = self.queues.chunks_to_share(item);
         }
-        let intake = self.check_admission(cx, &held, true, &mut pending);
-        if intake.is_refused() {
+        let admission = self.check_admission(cx, &held, true, &mut pending);
+        if admission.is_refused() {
             return Err(MoveError::Refused);
         }
-        if !intake.reaches_a_queue() {
+        if !admission.reaches_a_queue() {
             return Err(MoveError::Unroutable);
         }
         let settled = Fact::Settled {
@@ -166,7 +166,7 @@ impl Shard {
         self.enqueue_message(
             cx,
             held.message,
-            intake,
+            admission,
             &pending,
             (vec![settled], item.durable),
         );

@@ -19,10 +19,10 @@ impl Shard {
     /// one.
     pub(super) fn route_of(
         &mut self,
-        (key, place): (ChannelKey, SlotIndex),
+        (key, slot): (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
     ) -> Result<Box<Route>, Refusal> {
-        let open = self.clients.channels.at_mut(place, key);
+        let open = self.clients.channels.at_mut(slot, key);
         let generation = self.topology.generation();
         let mut route = match open.and_then(|open| open.route.take()) {
             Some(route) if route.is_for(generation, publish) => return Ok(route),
@@ -46,14 +46,14 @@ impl Shard {
         publish: &PublishRef<'_>,
         route: &mut Route,
     ) -> Result<(), Refusal> {
-        let Some((exchange, place)) = self.topology.exchange_with_slot(publish.exchange) else {
+        let Some((exchange, slot)) = self.topology.exchange_with_slot(publish.exchange) else {
             let name = Name::cut(publish.exchange);
             return Err(Refusal::NotFound(Object::Exchange(name)));
         };
         if exchange.internal {
             return Err(Refusal::InternalExchange(Name::cut(publish.exchange)));
         }
-        route.exchange = place;
+        route.exchange = slot;
         route.atomic = is_atomic(&exchange.arguments);
         let exchange = exchange.id;
         let properties = Properties::of_stored(publish.properties);
@@ -155,10 +155,10 @@ impl Queues {
             atomic: route.atomic,
         };
         for (id, at) in &mut route.targets {
-            let place = self.by_id.slot_of(id);
-            *at = place.unwrap_or_default();
+            let slot = self.by_id.slot_of(id);
+            *at = slot.unwrap_or_default();
             (known.queue, known.slot) = (*id, *at);
-            let Some(queue) = place.and_then(|place| self.by_id.at(place, *id)) else {
+            let Some(queue) = slot.and_then(|slot| self.by_id.at(slot, *id)) else {
                 known.is_unlimited = false;
                 continue;
             };
@@ -177,8 +177,8 @@ impl Queues {
 
 impl Clients {
     /// Stores the route in the channel for its next publish.
-    pub(super) fn keep_route(&mut self, (key, place): (ChannelKey, SlotIndex), route: Box<Route>) {
-        if let Some(channel) = self.channels.at_mut(place, key)
+    pub(super) fn keep_route(&mut self, (key, slot): (ChannelKey, SlotIndex), route: Box<Route>) {
+        if let Some(channel) = self.channels.at_mut(slot, key)
             && route.is_worth_keeping()
         {
             channel.route = Some(route);

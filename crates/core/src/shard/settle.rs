@@ -19,10 +19,10 @@ impl Shard {
         key: ChannelKey,
         tags: &[DeliveryTag],
     ) -> Result<(), Refusal> {
-        let Some(place) = self.clients.channel_slot(key) else {
+        let Some(slot) = self.clients.channel_slot(key) else {
             return Ok(());
         };
-        let Some(channel) = self.clients.channels.at_mut(place, key) else {
+        let Some(channel) = self.clients.channels.at_mut(slot, key) else {
             return Ok(());
         };
         if channel.prefetch_channel != 0
@@ -37,7 +37,7 @@ impl Shard {
         let mut rest = tags.iter();
         let mut next = take_next(channel, &mut rest)?;
         while let Some(first) = next {
-            let Some(channel) = self.clients.channels.at_mut(place, key) else {
+            let Some(channel) = self.clients.channels.at_mut(slot, key) else {
                 return Ok(());
             };
             let mut queue = self.queues.by_id.at_mut(first.queue_slot, first.queue);
@@ -116,16 +116,16 @@ impl Shard {
         multiple: bool,
         verdict: Settlement,
     ) -> Result<(), Refusal> {
-        let Some(place) = self.clients.channel_slot(key) else {
+        let Some(slot) = self.clients.channel_slot(key) else {
             return Ok(());
         };
-        let Some(channel) = self.clients.channels.at_mut(place, key) else {
+        let Some(channel) = self.clients.channels.at_mut(slot, key) else {
             return Ok(());
         };
         let unknown = Refusal::UnknownDeliveryTag(tag);
         if !multiple {
             let delivery = channel.deliveries.take(tag).ok_or(unknown)?;
-            self.settle_or_hold(cx, (key, place), &delivery, verdict);
+            self.settle_or_hold(cx, (key, slot), &delivery, verdict);
             return Ok(());
         }
         let deliveries = if tag.0 == 0 {
@@ -136,7 +136,7 @@ impl Shard {
             return Err(unknown);
         };
         for delivery in &deliveries {
-            self.settle_or_hold(cx, (key, place), delivery, verdict);
+            self.settle_or_hold(cx, (key, slot), delivery, verdict);
         }
         Ok(())
     }
@@ -145,11 +145,11 @@ impl Shard {
     fn settle_or_hold(
         &mut self,
         cx: &mut Context<'_>,
-        (key, place): (ChannelKey, SlotIndex),
+        (key, slot): (ChannelKey, SlotIndex),
         delivery: &Delivery,
         verdict: Settlement,
     ) {
-        let Some(channel) = self.clients.channels.at_mut(place, key) else {
+        let Some(channel) = self.clients.channels.at_mut(slot, key) else {
             return;
         };
         channel.acknowledged += u64::from(verdict == Settlement::Acknowledge);
@@ -161,7 +161,7 @@ impl Shard {
             return;
         }
         self.clients
-            .release_prefetch(&mut self.queues, (key, place), delivery);
+            .release_prefetch(&mut self.queues, (key, slot), delivery);
         self.apply_verdict(cx, delivery, verdict);
     }
 
@@ -176,17 +176,17 @@ impl Shard {
         if self.settle_in_stream(delivery, verdict) {
             return;
         }
-        let place = (delivery.queue, delivery.queue_slot);
+        let queue = (delivery.queue, delivery.queue_slot);
         match verdict {
             Settlement::Acknowledge => {
                 self.queues
-                    .settle(place, delivery.sequence, Why::Acknowledged);
+                    .settle(queue, delivery.sequence, Why::Acknowledged);
             }
-            Settlement::Reject if self.queues.dead_letters(place) => {
+            Settlement::Reject if self.queues.dead_letters(queue) => {
                 self.queues
-                    .mark_for_dead_letter(place, delivery.sequence, Reason::Rejected);
+                    .mark_for_dead_letter(queue, delivery.sequence, Reason::Rejected);
             }
-            Settlement::Reject => self.queues.settle(place, delivery.sequence, Why::Rejected),
+            Settlement::Reject => self.queues.settle(queue, delivery.sequence, Why::Rejected),
             Settlement::Requeue => self.requeue(cx.now, delivery, false),
             Settlement::Fail => self.requeue(cx.now, delivery, true),
         }
@@ -202,15 +202,15 @@ impl Shard {
         if !requeue {
             return Err(Refusal::RecoverWithoutRequeue);
         }
-        let Some(place) = self.clients.channel_slot(key) else {
+        let Some(slot) = self.clients.channel_slot(key) else {
             return Ok(());
         };
-        let Some(channel) = self.clients.channels.at_mut(place, key) else {
+        let Some(channel) = self.clients.channels.at_mut(slot, key) else {
             return Ok(());
         };
         for delivery in channel.deliveries.take_all() {
             self.clients
-                .release_prefetch(&mut self.queues, (key, place), &delivery);
+                .release_prefetch(&mut self.queues, (key, slot), &delivery);
             self.apply_verdict(cx, &delivery, Settlement::Requeue);
         }
         cx.reply(key, !reply, 0, Reply::RecoverOk);
@@ -224,10 +224,10 @@ impl Clients {
     pub(super) fn release_prefetch(
         &mut self,
         queues: &mut Queues,
-        (key, place): (ChannelKey, SlotIndex),
+        (key, slot): (ChannelKey, SlotIndex),
         delivery: &Delivery,
     ) {
-        let Some(channel) = self.channels.at_mut(place, key) else {
+        let Some(channel) = self.channels.at_mut(slot, key) else {
             return;
         };
         let Some(recipient) = delivery.consumer else {
@@ -249,8 +249,8 @@ impl Clients {
 }
 
 impl Queues {
-    pub(super) fn dead_letters(&self, (id, place): (QueueId, SlotIndex)) -> bool {
-        let queue = self.by_id.at(place, id);
+    pub(super) fn dead_letters(&self, (id, slot): (QueueId, SlotIndex)) -> bool {
+        let queue = self.by_id.at(slot, id);
         queue.is_some_and(Queue::has_dead_letter_exchange)
     }
 }

@@ -114,8 +114,8 @@ impl Queues {
         if self.by_id.contains_key(&id) {
             return;
         }
-        let (entries, shelf) = (settings.index_page_entries, Arc::clone(&self.page_budget));
-        let queue = Queue::store(exchange, retention, entries, shelf);
+        let (entries, page_budget) = (settings.index_page_entries, Arc::clone(&self.page_budget));
+        let queue = Queue::store(exchange, retention, entries, page_budget);
         self.add_queue(queue);
     }
 

@@ -16,12 +16,12 @@ const HELD_ENTRY_BYTES: u64 = 64;
 
 /// An upper bound for the record of a transaction; `None` if it stores no message, because
 /// settles are never refused.
-fn record_bytes_max(transaction: &Transaction, intakes: &[Admission]) -> Option<u64> {
-    let publishes = transaction.publishes.iter().zip(intakes);
-    let written = publishes.filter(|(_, intake)| intake.is_written());
-    let bytes = written.map(|(held, intake)| {
-        let places = (1 + intake.entries.len() + intake.companions.len()) as u64;
-        held.message.total_bytes() + places * HELD_ENTRY_BYTES
+fn record_bytes_max(transaction: &Transaction, admissions: &[Admission]) -> Option<u64> {
+    let publishes = transaction.publishes.iter().zip(admissions);
+    let written = publishes.filter(|(_, admission)| admission.is_written());
+    let bytes = written.map(|(held, admission)| {
+        let entries = (1 + admission.entries.len() + admission.companions.len()) as u64;
+        held.message.total_bytes() + entries * HELD_ENTRY_BYTES
     });
     let settles = transaction.settles.len() as u64 * HELD_ENTRY_BYTES;
     Some(bytes.reduce(u64::saturating_add)? + settles)
@@ -35,23 +35,23 @@ impl Shard {
     ) -> Result<(), Refusal> {
         let transaction = self.clients.take_transaction(key)?;
         let mut pending = Pending::of_transaction();
-        let mut intakes = Vec::new();
+        let mut admissions = Vec::new();
         for held in &transaction.publishes {
-            let intake = self.check_admission(cx, held, false, &mut pending);
-            if intake.is_refused() {
+            let admission = self.check_admission(cx, held, false, &mut pending);
+            if admission.is_refused() {
                 self.queues.counters.refused += 1;
                 self.clients.restore_settles(key, &transaction);
                 return Err(Refusal::TransactionRefused);
             }
-            intakes.push(intake);
+            admissions.push(admission);
         }
-        let bytes = record_bytes_max(&transaction, &intakes);
+        let bytes = record_bytes_max(&transaction, &admissions);
         if bytes.is_some_and(|bytes| !cx.log.has_room_for_record(bytes)) {
             self.queues.counters.refused += 1;
             self.clients.restore_settles(key, &transaction);
             return Err(Refusal::TransactionRefused);
         }
-        let index = self.record_transaction(cx, &transaction, intakes, &pending);
+        let index = self.record_transaction(cx, &transaction, admissions, &pending);
         for held in transaction.publishes.iter().filter(|held| held.unroutable) {
             self.queues.counters.unroutable_returned += 1;
             cx.send(
@@ -66,9 +66,9 @@ impl Shard {
             self.send_replies(cx, &held.replies, DeliveryContent::Stored(&held.message));
         }
         for held in &transaction.settles {
-            if let Some(place) = self.clients.channel_slot(key) {
+            if let Some(slot) = self.clients.channel_slot(key) {
                 self.clients
-                    .release_prefetch(&mut self.queues, (key, place), &held.delivery);
+                    .release_prefetch(&mut self.queues, (key, slot), &held.delivery);
             }
             self.queues.schedule_queue(held.delivery.queue);
             if !self.queues.is_recorded(held) {
@@ -85,27 +85,27 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         transaction: &Transaction,
-        intakes: Vec<Admission>,
+        admissions: Vec<Admission>,
         pending: &Pending,
     ) -> u64 {
         let mut durable = Vec::new();
         let mut volatile = Vec::new();
         let mut after = 0;
-        for (held, intake) in transaction.publishes.iter().zip(intakes) {
-            self.queues.counters.routed += u64::from(intake.reaches_a_queue());
-            self.queues.count_duplicates(&intake.duplicates);
-            after = after.max(intake.duplicates.after);
-            if !intake.is_accepted() {
+        for (held, admission) in transaction.publishes.iter().zip(admissions) {
+            self.queues.counters.routed += u64::from(admission.reaches_a_queue());
+            self.queues.count_duplicates(&admission.duplicates);
+            after = after.max(admission.duplicates.after);
+            if !admission.is_accepted() {
                 continue;
             }
-            for entry in &intake.entries {
+            for entry in &admission.entries {
                 self.queues.schedule_queue(entry.queue);
             }
-            self.queues.count_delayed(&intake.entries);
-            let is_written = intake.is_written();
+            self.queues.count_delayed(&admission.entries);
+            let is_written = admission.is_written();
             let message = Arc::clone(&held.message);
             let (fact, companions) =
-                intake.into_facts(cx, message, Chunks::default(), durable.len());
+                admission.into_facts(cx, message, Chunks::default(), durable.len());
             if is_written {
                 durable.push(fact);
                 durable.extend(companions);
@@ -277,9 +277,9 @@ impl Clients {
             return Ok(());
         };
         // Each future entry takes some memory and some space in the record.
-        let places = publish.targets.len() + publish.sessions.len() + publish.groups.len();
-        let places = places as u64 * HELD_ENTRY_BYTES;
-        transaction.bytes += publish.message.total_bytes() + places;
+        let entries = publish.targets.len() + publish.sessions.len() + publish.groups.len();
+        let entries = entries as u64 * HELD_ENTRY_BYTES;
+        transaction.bytes += publish.message.total_bytes() + entries;
         if transaction.bytes > bytes_max {
             return Err(Refusal::TransactionTooLarge {
                 bytes: transaction.bytes,

@@ -139,9 +139,9 @@ impl Shard {
         else {
             return false;
         };
-        let takers = queue.consumers.eligible().iter();
+        let eligible = queue.consumers.eligible().iter();
         let mut consumers =
-            takers.filter_map(|recipient| self.clients.consumers.get(&recipient.consumer));
+            eligible.filter_map(|recipient| self.clients.consumers.get(&recipient.consumer));
         queue.message_count() == 0
             && consumers.any(|one| one.priority >= 0 && self.clients.can_take(one))
     }
