@@ -10,12 +10,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use menzil_model::fact::{Range, Ranges, Why};
-use menzil_model::{Fact, Message, QueueId, Sequence};
+use menzil_model::{Fact, Message, QueueId, Sequence, Set};
 
 use super::publish::{Admission, Pending};
 use super::reroute::moved_properties;
 use super::route::is_atomic;
-use super::{DiscardReason, Queues, Shard};
+use super::{Clients, DiscardReason, Queues, Shard};
 use crate::api::{ChannelKey, Context};
 use crate::delivery::{HeldPublish, ranges_of};
 use crate::headers::{Death, Notes, Reason, death, delay_of};
@@ -188,6 +188,73 @@ impl DeadLetterState {
             && let Some(held) = self.held_nacks.remove(&id)
         {
             queues.confirm(cx, held.channel, Some(held.sequence), held.after, false);
+        }
+    }
+
+    /// Checks the invariants of dead-lettering; for tests.
+    pub(super) fn check_invariants(&self, queues: &Queues, clients: &Clients) {
+        let bytes: u64 = self
+            .refused
+            .iter()
+            .map(|one| one.message.total_bytes())
+            .sum();
+        assert_eq!(
+            self.refused_bytes, bytes,
+            "the size of the refused publishes is wrong"
+        );
+        assert!(
+            self.refused.len() <= REFUSED_MAX && bytes <= REFUSED_BYTES_MAX,
+            "the refused publishes exceed their limit"
+        );
+        let mut copies: BTreeMap<u64, usize> = BTreeMap::new();
+        for id in self.refused.iter().filter_map(|one| one.nack_id) {
+            assert!(
+                id < self.next_nack_id,
+                "a copy refers to an unassigned nack"
+            );
+            *copies.entry(id).or_default() += 1;
+        }
+        for (id, held) in &self.held_nacks {
+            assert_eq!(
+                copies.get(id),
+                Some(&held.copies_left),
+                "a held nack waits for the wrong number of copies"
+            );
+            assert!(
+                clients.channels.contains_key(&held.channel),
+                "a nack is held for a closed channel"
+            );
+        }
+        // These two lists may name deleted queues, which are skipped when they are reached.
+        let blocked: Set<_> = self
+            .waiting
+            .iter()
+            .map(|one| (one.by, one.source))
+            .collect();
+        assert_eq!(
+            blocked.len(),
+            self.waiting.len(),
+            "a source queue waits twice for the same queue"
+        );
+        assert!(blocked.len() <= WAITING_MAX, "too many source queues wait");
+        let unfinished: Set<_> = self.unfinished.iter().collect();
+        assert_eq!(
+            unfinished.len(),
+            self.unfinished.len(),
+            "a queue is scheduled twice for the next call"
+        );
+        for queue in queues.by_id.values() {
+            let Some(pending_letters) = queue.pending_dead_letters.as_deref() else {
+                continue;
+            };
+            // The entry may be gone: its record was damaged, or a later fact settled it.
+            for (sequence, _) in pending_letters.recorded() {
+                assert!(
+                    queue.index.is_unacked(sequence) || !queue.index.has(sequence),
+                    "a pending dead letter of queue {} is ready for delivery",
+                    queue.definition.name
+                );
+            }
         }
     }
 }

@@ -97,6 +97,54 @@ impl Delays {
             });
         }
     }
+
+    /// Checks the invariants of delayed delivery; for tests.
+    pub(super) fn check_invariants(&self, queues: &Queues, topology: &Topology) {
+        assert!(
+            self.unroutable.len() <= UNROUTABLE_DELAYED_MAX,
+            "the sample of unroutable delayed messages exceeds its limit"
+        );
+        for exchange in topology.exchanges().filter(|exchange| exchange.delays()) {
+            let store = queues
+                .by_id
+                .get(&QueueId::store_of(exchange.id, StorePurpose::Delay));
+            assert!(
+                store.is_some_and(Queue::delays),
+                "exchange {} has no delay store",
+                exchange.name
+            );
+        }
+        for queue in queues.by_id.values() {
+            let name = &queue.definition.name;
+            if !queue.delays() {
+                assert!(
+                    queue.overdue.is_none(),
+                    "queue {name} has overdue messages but is not a delay store"
+                );
+                continue;
+            }
+            assert!(
+                queue.consumers.is_unused() && queue.pending_dead_letters.is_none(),
+                "the delay store of {name} has consumers or dead letters"
+            );
+            // The only unacknowledged entries of a delay store are its overdue messages.
+            assert!(
+                queue.index.unsettled_count() == 0 || queue.overdue_at().is_some(),
+                "the overdue messages of {name} have no retry time"
+            );
+            // A cancelled message stays in its wait list until it is retried.
+            if let Some((_, next)) = queue
+                .overdue
+                .as_deref()
+                .and_then(|overdue| overdue.next(u64::MAX))
+            {
+                assert!(
+                    queue.index.is_unacked(next) || !queue.index.has(next),
+                    "an overdue message of {name} is also ready"
+                );
+            }
+        }
+    }
 }
 
 impl Shard {

@@ -176,6 +176,9 @@ impl Shard {
             .check_invariants(self.queues.by_id.values().map(|queue| queue.content));
         self.clients
             .check_deliveries(&self.queues, self.assigned_count());
+        self.dead_letter_state
+            .check_invariants(&self.queues, &self.clients);
+        self.delays.check_invariants(&self.queues, &self.topology);
         self.replays.check_invariants(&self.queues);
         self.check_sessions();
         self.clients.check_consumers(&self.queues);
