@@ -30,7 +30,7 @@ use menzil_model::Escaped;
 use menzil_node::changes::ChangeError;
 use menzil_node::commit_log::NotLeader;
 use menzil_node::driver::Node;
-use menzil_node::driver::shard_driver::{ShardDriver, Touched};
+use menzil_node::driver::shard_driver::{FlushList, ShardDriver};
 
 use ignored::Ignored;
 use syntax::{Place, read};
@@ -153,7 +153,7 @@ pub(crate) fn parse_into(bytes: &[u8], vhost: &str) -> Result<Parsed, ImportErro
 /// Waits until all of it is on disk, and has reached every object. Not for tasks.
 pub fn finish(node: &Node, shard: &ShardDriver) -> Result<(), NotLeader> {
     loop {
-        let mut touched = Touched::new();
+        let mut touched = FlushList::new();
         let mut batch = shard.batch(node);
         let is_applying = batch.is_applying_policies();
         if is_applying {

@@ -89,13 +89,14 @@ pub(crate) fn of_server(
         let topology = shard.topology();
         let route = |exchange: &str, key: &str| {
             let explanation = message.explain(&topology, exchange, key)?;
-            let collections = shard.look(|shard| message.collections(shard, exchange, key));
+            let collections = shard.inspect(|shard| message.collections(shard, exchange, key));
             Ok(Route::new(explanation, collections))
         };
         (many(question, lines, route)?, None)
     } else {
         // For one key, this holds the shard for less time than a copy of the topology does.
-        let route = shard.look(|shard| message.route(shard, &question.exchange, &question.key))?;
+        let route =
+            shard.inspect(|shard| message.route(shard, &question.exchange, &question.key))?;
         (
             one(&route, question),
             Some(RouteExplanation::new(&route, &question.key)),

@@ -2,12 +2,12 @@
 //! not for tasks.
 
 use menzil_base::log;
-use menzil_core::{PolicyMistake, Refusal};
+use menzil_core::{PolicyError, Refusal};
 use menzil_model::fact::PolicyDefinition;
 use menzil_model::{Name, text_of};
 use menzil_node::commit_log::NotLeader;
 use menzil_node::driver::Node;
-use menzil_node::driver::shard_driver::{ShardDriver, Touched};
+use menzil_node::driver::shard_driver::{FlushList, ShardDriver};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -19,12 +19,12 @@ pub(crate) fn set(
     shard: &ShardDriver,
     (name, is_operator): (&str, bool),
     parts: &PolicyParts,
-) -> Result<Result<PolicyDefinition, Vec<PolicyMistake>>, NotLeader> {
+) -> Result<Result<PolicyDefinition, Vec<PolicyError>>, NotLeader> {
     let policy = match definitions::policy_of(name, is_operator, parts) {
         Ok(policy) => policy,
         mistakes @ Err(_) => return Ok(mistakes),
     };
-    let mut touched = Touched::new();
+    let mut touched = FlushList::new();
     let done = shard.batch(node).set_policy(policy.clone(), &mut touched);
     node.flush(&mut touched);
     if let Err(refusal) = done {
@@ -40,7 +40,7 @@ pub(crate) fn clear(
     shard: &ShardDriver,
     (name, is_operator): (&str, bool),
 ) -> Result<bool, NotLeader> {
-    let mut touched = Touched::new();
+    let mut touched = FlushList::new();
     let was_there = Name::new(name.as_bytes()).is_some_and(|name| {
         shard
             .batch(node)
@@ -99,9 +99,9 @@ fn finish(
 }
 
 /// A refusal without the code that it has for clients.
-fn mistake_of(refusal: &Refusal, shard: &ShardDriver) -> PolicyMistake {
+fn mistake_of(refusal: &Refusal, shard: &ShardDriver) -> PolicyError {
     let text = text_of(&menzil_amqp::refusal::violation(refusal, shard.name.as_bytes()).detail);
-    PolicyMistake {
+    PolicyError {
         plain: text.clone(),
         text,
     }

@@ -15,7 +15,7 @@ pub(crate) fn all(node: &Node, shards: &[Arc<ShardDriver>]) -> Value {
     let journal = node.journal.counters();
     let (bytes_in, bytes_out) = node.socket_bytes();
     let mut open: BTreeMap<_, u64> = Protocol::all().map(|protocol| (protocol, 0)).collect();
-    for link in node.links.lock().values() {
+    for link in node.connections.lock().values() {
         *open.entry(link.protocol).or_default() += 1;
     }
     let mut connections = json!({
@@ -54,7 +54,7 @@ pub(crate) fn all(node: &Node, shards: &[Arc<ShardDriver>]) -> Value {
             "cold_files": journal.cold_files,
             "records_evacuated": journal.records_evacuated,
             "evacuation_bytes": journal.evacuation_bytes,
-            "evacuation_debt_bytes": node.journal.evacuation_debt_bytes(),
+            "evacuation_debt_bytes": node.journal.reclamation_debt_bytes(),
             "reads": journal.reads,
             "read_bytes": journal.read_bytes,
             "commit_us": journal.commit_us,
@@ -81,7 +81,7 @@ fn histogram(bounds: &[u64], counts: &[u64]) -> Value {
 }
 
 fn of_shard(shard: &ShardDriver) -> Value {
-    let (objects, counters, queues) = shard.numbers();
+    let (objects, counters, queues) = shard.stats();
     json!({
         "name": text_of(shard.name.as_bytes()),
         "appended": shard.marks.appended(),

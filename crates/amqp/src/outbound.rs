@@ -13,7 +13,7 @@ mod template;
 use std::io::IoSlice;
 
 use menzil_core::{
-    ConnectionOutput, Delivering, Effect, Outbox, Output, Reply, Sending, credit_bytes,
+    ConnectionOutput, Delivering, Effect, Outbox, Output, Reply, SendBuffer, credit_bytes,
 };
 use menzil_model::wire::Writer;
 use menzil_model::{ChannelId, Message, Name};
@@ -294,7 +294,7 @@ impl Outbound {
     /// Moves pending bytes into `sending` if its previous contents have been sent. Unlike with
     /// [`Outbound::transmit`], the caller can write them without holding the lock. It then calls
     /// [`Outbound::has_sent`].
-    pub fn hand_over(&mut self, sending: &mut Sending) {
+    pub fn hand_over(&mut self, sending: &mut SendBuffer) {
         sending.take_over(&mut self.outbox);
     }
 

@@ -1,7 +1,7 @@
 //! Maps the core's refusals to AMQP reply codes and texts; no other module does. The texts match
 //! RabbitMQ 4.3 exactly wherever it has the same error.
 
-use menzil_core::{Given, Object, Refusal};
+use menzil_core::{ArgumentValue, Object, Refusal};
 
 use crate::violation::{Code, Violation};
 
@@ -362,15 +362,15 @@ fn kind_and_name(object: &Object) -> (&'static [u8], &[u8]) {
 
 /// Formats one value of an "inequivalent arg" error. RabbitMQ names the type only if the other
 /// value is absent.
-fn format_given(side: &Given, other: &Given) -> String {
+fn format_given(side: &ArgumentValue, other: &ArgumentValue) -> String {
     match side {
-        Given::Flag(flag) => format!("'{flag}'"),
-        Given::Value { text, kind } if *other == Given::Absent => {
+        ArgumentValue::Flag(flag) => format!("'{flag}'"),
+        ArgumentValue::Value { text, kind } if *other == ArgumentValue::Absent => {
             format!("the value '{text}' of type '{kind}'")
         }
         // RabbitMQ prints `none` for an absent argument, and for a void compared with a value.
-        Given::Absent | Given::Value { kind: "void", .. } => "none".to_owned(),
-        Given::Value { text, .. } => format!("'{text}'"),
+        ArgumentValue::Absent | ArgumentValue::Value { kind: "void", .. } => "none".to_owned(),
+        ArgumentValue::Value { text, .. } => format!("'{text}'"),
     }
 }
 
@@ -404,16 +404,18 @@ mod tests {
 
     #[test]
     fn each_refusal_has_the_expected_code_and_text() {
-        let value = |text: &str| Given::Value {
+        let value = |text: &str| ArgumentValue::Value {
             text: text.to_owned(),
             kind: "long",
         };
         let inequivalent =
-            |argument: &'static str, received: Given, current: Given| Refusal::Inequivalent {
-                object: queue(),
-                argument: Name::from(argument),
-                received,
-                current,
+            |argument: &'static str, received: ArgumentValue, current: ArgumentValue| {
+                Refusal::Inequivalent {
+                    object: queue(),
+                    argument: Name::from(argument),
+                    received,
+                    current,
+                }
             };
         let exchange = || Object::Exchange(Name::from("x"));
         let table = [
@@ -463,7 +465,11 @@ mod tests {
                  property value does not match that of the original declaration.",
             ),
             (
-                inequivalent("durable", Given::Flag(true), Given::Flag(false)),
+                inequivalent(
+                    "durable",
+                    ArgumentValue::Flag(true),
+                    ArgumentValue::Flag(false),
+                ),
                 "406 PRECONDITION_FAILED - inequivalent arg 'durable' for queue 'q' in vhost '/': \
                  received 'true' but current is 'false'",
             ),
@@ -473,7 +479,7 @@ mod tests {
                  '/': received '5' but current is '6'",
             ),
             (
-                inequivalent("x-max-length", Given::Absent, value("5")),
+                inequivalent("x-max-length", ArgumentValue::Absent, value("5")),
                 "406 PRECONDITION_FAILED - inequivalent arg 'x-max-length' for queue 'q' in vhost \
                  '/': received none but current is the value '5' of type 'long'",
             ),

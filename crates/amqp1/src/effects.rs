@@ -1,7 +1,7 @@
 //! Passes the shard's effects to the links that they are for.
 
 use menzil_core::{
-    Carried, Delivering, Effect, LinkOutput, Output, Refusal, Reply, Terminus, credit_bytes,
+    Delivering, DeliveryContent, Effect, LinkOutput, Output, Refusal, Reply, Terminus, credit_bytes,
 };
 use menzil_model::ChannelId;
 
@@ -35,7 +35,7 @@ impl Endpoint {
                 consumer_tag,
                 delivery_tag: *delivery_tag,
                 redelivered: *redelivered,
-                content: Carried::Stored(message),
+                content: DeliveryContent::Stored(message),
                 properties: properties.as_deref(),
             }),
             Output::GetOk { message, .. } => self.cx.wire.credit += credit_bytes(message),

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use menzil_amqp1_codec::{Items, Value, code};
-use menzil_core::Sending;
+use menzil_core::SendBuffer;
 use menzil_model::ChannelId;
 use menzil_model::wire::Writer as _;
 
@@ -294,7 +294,7 @@ impl Endpoint {
     }
 
     /// Moves what is to be sent to `sending`, if that is empty.
-    pub fn hand_over(&mut self, sending: &mut Sending) {
+    pub fn hand_over(&mut self, sending: &mut SendBuffer) {
         sending.take_over(&mut self.cx.wire.outbox);
     }
 

@@ -2,7 +2,7 @@
 
 use menzil_amqp1_codec::{Envelope, Value, Wrapping, write_map};
 use menzil_core::forwarding::MessageId;
-use menzil_core::{Body, Carried, Delivering, LinkRequest, Request};
+use menzil_core::{Body, Delivering, DeliveryContent, LinkRequest, Request};
 use menzil_model::Name;
 use menzil_model::wire::Writer as _;
 
@@ -52,8 +52,10 @@ impl Last {
     #[inline]
     fn wrap<'a>(&mut self, delivery: &Delivering<'a>) -> (&Wrapping, Body<'a>) {
         let (is_same, body) = match delivery.content {
-            Carried::Passing { publish, envelope } => (self.number == Some(envelope), publish.body),
-            Carried::Stored(message) => {
+            DeliveryContent::Passing { publish, envelope } => {
+                (self.number == Some(envelope), publish.body)
+            }
+            DeliveryContent::Stored(message) => {
                 let is_same = self.lengths == message.envelope_lengths().into()
                     && self.bytes == message.envelope();
                 (
@@ -78,11 +80,11 @@ impl Last {
         (self.number, self.lengths) = (None, (0, 0, 0));
         let is_usual = !delivery.redelivered && delivery.properties.is_none();
         let (exchange, routing_key, properties) = match delivery.content {
-            Carried::Passing { publish, envelope } => {
+            DeliveryContent::Passing { publish, envelope } => {
                 self.number = is_usual.then_some(envelope);
                 (publish.exchange, publish.routing_key, publish.properties)
             }
-            Carried::Stored(message) => {
+            DeliveryContent::Stored(message) => {
                 if is_usual {
                     self.lengths = message.envelope_lengths().into();
                     message.envelope().clone_into(&mut self.bytes);

@@ -90,7 +90,7 @@ fn out_of_reach(shard: &ShardDriver) -> Error {
 
 fn entries(shard: &ShardDriver, backlog: QueueId, after: Sequence) -> Vec<PeekedEntry> {
     let first = Sequence(after.0 + 1);
-    let slice = shard.look(|shard| shard.peek(backlog, EntryState::Ready, first, MESSAGES_MAX));
+    let slice = shard.inspect(|shard| shard.peek(backlog, EntryState::Ready, first, MESSAGES_MAX));
     let mut entries = slice.map(QueueSlice::open).unwrap_or_default();
     let mut bytes = 0;
     let fitting = entries.iter().take_while(|entry| {

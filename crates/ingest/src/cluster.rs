@@ -147,7 +147,7 @@ impl Leader {
 
     /// Of the collections that exist now.
     fn generations(&self) -> Vec<(CollectionName, Generation)> {
-        let backlogs = self.shard.look(Shard::backlogs).into_iter();
+        let backlogs = self.shard.inspect(Shard::backlogs).into_iter();
         let all = backlogs.map(|one| (one.collection, self.generation(one.id)));
         all.collect()
     }
@@ -163,7 +163,7 @@ pub(crate) fn approve_if_empty(node: &Node, shard: &ShardDriver) {
     else {
         return;
     };
-    shard.look(|shard| {
+    shard.inspect(|shard| {
         if shard.backlogs().is_empty() {
             leadership.approve_voters(voters);
         }

@@ -151,14 +151,17 @@ impl Feeder {
         let node = &ingest.node;
         let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
         let mut has_more = false;
-        for backlog in shard.look(Shard::backlogs) {
+        for backlog in shard.inspect(Shard::backlogs) {
             self.report_refusals(shard, &backlog);
             let last = self.outcomes.lock().get(&backlog.id).cloned();
             if matches!(&last, Some((Err(_), at)) if at.elapsed() < RETRY_AFTER) {
                 continue;
             }
             let mut writers = self.writers.lock();
-            if shard.look(|shard| shard.next_arrival(backlog.id)).is_none() {
+            if shard
+                .inspect(|shard| shard.next_arrival(backlog.id))
+                .is_none()
+            {
                 continue;
             }
             let target = Target {

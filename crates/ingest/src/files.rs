@@ -191,7 +191,7 @@ pub fn open_store(node: &Node) -> Result<Store, String> {
     }
     let dir = data_dir.display();
     let failed = |error: Error| format!("data directory {dir}: {error}");
-    let vhosts = (node.shards.all()).map(|one| (one.name.clone(), one.look(Shard::backlogs)));
+    let vhosts = (node.shards.all()).map(|one| (one.name.clone(), one.inspect(Shard::backlogs)));
     let files = Files::open(data_dir, node.cluster.is_some(), vhosts).map_err(failed)?;
     let problems = files.prepare().map_err(failed)?;
     if problems.is_empty() {

@@ -41,7 +41,7 @@ impl Ingest {
         shard: &Arc<ShardDriver>,
         wanted: impl Fn(&CollectionName) -> bool,
     ) -> Result<(), Lag> {
-        let mut targets = shard.look(Shard::backlogs);
+        let mut targets = shard.inspect(Shard::backlogs);
         targets.retain(|one| wanted(&one.collection));
         let mut is_confirmed = self.node.cluster.is_none();
         let wait = async {
@@ -84,7 +84,7 @@ impl Ingest {
             lag.get_or_insert_with(blank).error = Some(error.to_string());
         }
         let feeder = self.feeder(shard);
-        for now in shard.look(Shard::backlogs) {
+        for now in shard.inspect(Shard::backlogs) {
             let Some(target) = targets.iter().find(|target| target.id == now.id) else {
                 continue;
             };

@@ -147,7 +147,7 @@ impl Ingest {
 
     /// In a cluster, a file may have collections that were deleted while its node was away.
     fn has_collections(&self, shard: &ShardDriver) -> bool {
-        !shard.look(Shard::backlogs).is_empty()
+        !shard.inspect(Shard::backlogs).is_empty()
             || self.store.has_file(&text_of(shard.name.as_bytes()))
     }
 
@@ -165,7 +165,7 @@ impl Ingest {
 
     fn needs_feeder(&self, vhost: &Name) -> bool {
         let shard = self.node.shards.get(vhost.as_bytes());
-        shard.is_some_and(|shard| !shard.look(Shard::backlogs).is_empty())
+        shard.is_some_and(|shard| !shard.inspect(Shard::backlogs).is_empty())
             || self.is_being_deleted(vhost)
     }
 
@@ -234,7 +234,7 @@ impl Ingest {
     pub fn backlogs(&self, shard: &ShardDriver) -> Vec<Backlog> {
         let feeder = self.feeder(shard);
         let damage = self.file(&shard.name).and_then(|file| file.damage());
-        let views = shard.look(Shard::backlogs).into_iter();
+        let views = shard.inspect(Shard::backlogs).into_iter();
         let backlogs = views.map(|view| Backlog {
             error: (feeder.as_ref().and_then(|one| one.status(view.id)?.err()))
                 .or_else(|| damage.clone()),
@@ -252,7 +252,7 @@ impl Ingest {
     pub fn drop_collection(&self, shard: &ShardDriver, name: &CollectionName) -> Result<(), Error> {
         let feeder = self.feeder(shard);
         let mut writers = feeder.as_ref().map(|feeder| feeder.writers.lock());
-        let mut backlogs = shard.look(Shard::backlogs).into_iter();
+        let mut backlogs = shard.inspect(Shard::backlogs).into_iter();
         let backlog = backlogs.find(|one| one.collection == *name);
         if backlog
             .as_ref()
@@ -294,7 +294,7 @@ impl Ingest {
         else {
             return false;
         };
-        (shard.look(Shard::backlogs).iter()).all(|one| one.collection == *name)
+        (shard.inspect(Shard::backlogs).iter()).all(|one| one.collection == *name)
             && match sink.collections() {
                 Ok(tables) => tables.iter().all(|one| one.name == *name),
                 Err(_) => file.damage().is_some(),

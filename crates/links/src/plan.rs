@@ -251,7 +251,10 @@ impl Planner<'_> {
     }
 
     fn add_federation(&self, plans: &mut Plans) {
-        let (policies, outline) = (self.shard.look(Shard::view_policies), self.shard.outline());
+        let (policies, outline) = (
+            self.shard.inspect(Shard::view_policies),
+            self.shard.outline(),
+        );
         for exchange in &outline.exchanges {
             // RabbitMQ does not federate internal exchanges either.
             let selected = if exchange.internal {
@@ -291,8 +294,8 @@ impl Planner<'_> {
             BTreeSet::new(),
         );
         // In one turn, so that no binding is missed because another one moves.
-        self.shard.look(|shard| {
-            let parts = (0..).step_by(menzil_core::VIEWED_AT_ONCE);
+        self.shard.inspect(|shard| {
+            let parts = (0..).step_by(menzil_core::VIEW_PAGE_SLOTS);
             let views = parts.map_while(|from| shard.topology().view_bindings(&which, from));
             all.extend(
                 views

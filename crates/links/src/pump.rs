@@ -274,7 +274,7 @@ impl Pump {
         let is_wanted = consumer.on_demand_of.as_ref().is_none_or(|queue| {
             self.cx
                 .shard
-                .look(|shard| shard.has_idle_consumer(queue.as_bytes()))
+                .inspect(|shard| shard.has_idle_consumer(queue.as_bytes()))
         });
         // A new consumer has a new prefetch count, so it waits until the last one's are settled.
         if is_wanted == self.is_consuming || is_wanted && self.window.len() > 0 {

@@ -318,7 +318,7 @@ impl Inputs {
             shard: Leadership(Arc::clone(shard)),
             federated: has_upstreams.then(|| {
                 (
-                    shard.look(|shard| shard.topology().generation()),
+                    shard.inspect(|shard| shard.topology().generation()),
                     shard.policies(),
                 )
             }),

@@ -1,7 +1,7 @@
 //! Identities and permission checks.
 //!
 //! A login yields an [`Identity`], whichever backend accepted it and whichever protocol it used.
-//! Every permission check is an [`Ask`], answered by the identity's [`Authority`].
+//! Every permission check is an [`PermissionCheck`], answered by the identity's [`Authority`].
 
 mod attempts;
 mod authority;
@@ -13,8 +13,8 @@ mod owner;
 pub(crate) use attempts::Logins;
 #[cfg(feature = "auth-http")]
 pub(crate) use authority::Lookup;
-pub use authority::{Ask, Authority};
-pub use guard::Guard;
+pub use authority::{Authority, PermissionCheck};
+pub use guard::PermissionCache;
 pub use identity::Identity;
 pub(crate) use internal::certificate_only;
 pub use internal::known;

@@ -58,7 +58,7 @@ impl Alarm {
     }
 
     /// The log messages for raising and for clearing the alarm.
-    pub(crate) fn lines(self) -> (&'static str, &'static str) {
+    pub(crate) fn log_messages(self) -> (&'static str, &'static str) {
         match self {
             Self::Memory => (
                 "memory alarm raised: usage is above memory_high_watermark; publishers are \
@@ -91,25 +91,25 @@ pub(crate) const MAJORITY_DISK_LOW: u8 = 16;
 pub struct Alarms {
     /// One bit for each raised alarm.
     pub(crate) raised: AtomicU8,
-    pub(crate) is_tight: AtomicBool,
+    pub(crate) is_near_limit: AtomicBool,
     /// Whether any connection may have bytes charged for throttling; see [`Flow`].
-    pub(crate) has_debtors: AtomicBool,
+    pub(crate) has_throttled: AtomicBool,
     /// Locked for a whole check, so that an older reading never overwrites a newer one.
     pub(crate) watermarks: Mutex<Watermarks>,
     pub(crate) reading: Mutex<Reading>,
     /// Limits repeated log lines, such as those about connections that ended while blocked.
-    pub lines: RateLimiter,
+    pub log_limiter: RateLimiter,
 }
 
 impl Alarms {
     pub(crate) fn new(settings: &Settings) -> Self {
         Self {
             raised: AtomicU8::new(0),
-            is_tight: AtomicBool::new(false),
-            has_debtors: AtomicBool::new(false),
+            is_near_limit: AtomicBool::new(false),
+            has_throttled: AtomicBool::new(false),
             watermarks: Mutex::new(Watermarks::new(settings)),
             reading: Mutex::default(),
-            lines: RateLimiter::default(),
+            log_limiter: RateLimiter::default(),
         }
     }
 
@@ -145,8 +145,8 @@ impl Alarms {
     }
 
     /// Whether memory use or free disk space is near its watermark.
-    pub fn is_tight(&self) -> bool {
-        self.is_tight.load(Ordering::Relaxed)
+    pub fn is_near_limit(&self) -> bool {
+        self.is_near_limit.load(Ordering::Relaxed)
     }
 
     /// The most recent reading of memory and disk space.
@@ -171,7 +171,7 @@ impl Alarms {
     }
 
     /// Marks the connection as a publisher, and blocks it if a watermark is exceeded.
-    pub fn catch(&self, flow: &Flow) {
+    pub fn on_publish(&self, flow: &Flow) {
         flow.publisher.store(true, Ordering::Relaxed);
         if self.is_past_watermark() {
             flow.is_blocked.store(true, Ordering::Relaxed);
@@ -181,9 +181,9 @@ impl Alarms {
     /// Charges the connection for bytes published to growing queues, which throttles it.
     pub(crate) fn charge(&self, flow: &Flow, bytes: u64) {
         if bytes > 0 {
-            flow.owed_bytes
-                .fetch_add(bytes.min(OWED_BYTES_MAX), Ordering::AcqRel);
-            self.has_debtors.store(true, Ordering::Release);
+            flow.charged_bytes
+                .fetch_add(bytes.min(CHARGED_BYTES_MAX), Ordering::AcqRel);
+            self.has_throttled.store(true, Ordering::Release);
         }
     }
 
@@ -193,7 +193,7 @@ impl Alarms {
     /// A watermark alarm blocks only at the next publish, so a client that published earlier and
     /// now only consumes keeps running. A journal alarm blocks publishers at once, because the
     /// journal would have to refuse their messages.
-    pub fn blocks(&self, flow: &Flow) -> Option<&'static str> {
+    pub fn blocked_reason(&self, flow: &Flow) -> Option<&'static str> {
         let is_urgent = || self.is_raised(Alarm::DiskFull) || self.is_raised(Alarm::DiskStalled);
         let reason = self.reason().filter(|_| {
             flow.is_blocked.load(Ordering::Relaxed)
@@ -208,7 +208,7 @@ impl Alarms {
         match self.reason() {
             Some(_) if flow.is_blocked.load(Ordering::Relaxed) => "blocked",
             Some(_) => "blocking",
-            None if flow.is_slowed() || flow.held_back.load(Ordering::Relaxed) => "flow",
+            None if flow.is_throttled() || flow.is_paused.load(Ordering::Relaxed) => "flow",
             None => "running",
         }
     }
@@ -220,33 +220,33 @@ pub struct Flow {
     /// The connection has published, so alarms apply to it.
     pub publisher: AtomicBool,
     /// Whether the connection is in the list of publishers that wait for the journal to catch up.
-    pub(crate) held_back: AtomicBool,
+    pub(crate) is_paused: AtomicBool,
     pub is_blocked: AtomicBool,
     /// Bytes published to growing queues that throttling has not yet delayed the connection for.
-    owed_bytes: AtomicU64,
+    charged_bytes: AtomicU64,
 }
 
 impl Flow {
-    pub fn is_slowed(&self) -> bool {
-        self.owed_bytes.load(Ordering::Acquire) > BYTES_PER_LOOK
+    pub fn is_throttled(&self) -> bool {
+        self.charged_bytes.load(Ordering::Acquire) > THROTTLE_BYTES_PER_TICK
     }
 
     /// Deducts `bytes` from the connection's charge. Returns true if it was throttled, and so must
     /// be woken.
-    pub(crate) fn forgive(&self, bytes: u64) -> bool {
+    pub(crate) fn reduce_charge(&self, bytes: u64) -> bool {
         let less = |owed: u64| (owed > 0).then(|| owed.saturating_sub(bytes));
         let before = self
-            .owed_bytes
+            .charged_bytes
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, less);
-        before.is_ok_and(|owed| owed > BYTES_PER_LOOK)
+        before.is_ok_and(|owed| owed > THROTTLE_BYTES_PER_TICK)
     }
 }
 
 /// At ten checks a second, a throttled connection may publish 1 MB a second.
-pub(crate) const BYTES_PER_LOOK: u64 = 100_000;
+pub(crate) const THROTTLE_BYTES_PER_TICK: u64 = 100_000;
 
 /// Limits the throttling delay to five seconds, however large a message was.
-const OWED_BYTES_MAX: u64 = 50 * BYTES_PER_LOOK;
+const CHARGED_BYTES_MAX: u64 = 50 * THROTTLE_BYTES_PER_TICK;
 
 /// Memory use, free disk space and their watermarks, in bytes. 0 if the system does not report a
 /// value.

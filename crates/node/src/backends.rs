@@ -117,7 +117,7 @@ impl Backends {
                 Ok(identity) => {
                     self.internal
                         .users
-                        .may_come(identity.name.as_bytes(), claim.from)?;
+                        .check_source_address(identity.name.as_bytes(), claim.from)?;
                     return Ok(identity);
                 }
                 Err(why) if refused == LoginRefused::Credentials || why.is_temporary() => {

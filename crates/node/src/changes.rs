@@ -1,6 +1,6 @@
 //! Changes to the catalog: users, permissions, virtual hosts, limits and parameters.
 //!
-//! A change is made on a [`Draft`]. Its differences are one journal record, and take effect once
+//! A change is made on a [`CatalogDraft`]. Its differences are one journal record, and take effect once
 //! that record is committed (ADR 0019).
 
 mod audit;
@@ -14,9 +14,9 @@ mod placement;
 mod users;
 mod vhosts;
 
-pub use commit::Turn;
+pub use commit::CatalogLock;
 pub(crate) use commit::take_effect;
-pub use draft::{ChangeError, Draft, change, check_new_name};
+pub use draft::{CatalogDraft, ChangeError, change, check_new_name};
 pub(crate) use grant::serve as serve_turns;
 pub use vhosts::{Description, VHOST_LIMITS, delete_vhost};
 

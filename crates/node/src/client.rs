@@ -26,9 +26,9 @@ use menzil_core::{
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Message, Name};
 use tokio::sync::mpsc;
 
-use crate::access::{Guard, Identity, Subject};
+use crate::access::{Identity, PermissionCache, Subject};
 use crate::driver::Node;
-use crate::driver::shard_driver::{Batch, ShardDriver, Touched};
+use crate::driver::shard_driver::{Batch, FlushList, ShardDriver};
 use crate::users::Tag;
 
 pub use dead_letters::{DeadLetterReplay, DeadLettersReplayed, Resume};
@@ -43,7 +43,7 @@ pub struct Client {
     node: Arc<Node>,
     shard: Arc<ShardDriver>,
     key: ChannelKey,
-    guard: Option<Box<Guard>>,
+    guard: Option<Box<PermissionCache>>,
     /// Each output, with the index that must be committed first.
     outputs: mpsc::UnboundedReceiver<(u64, Output)>,
     /// The output that waits for its commit.
@@ -104,7 +104,7 @@ impl Client {
         let (mailbox, outputs) = mpsc::unbounded_channel();
         shard.clients.lock().insert(connection, mailbox);
         let mut client = Self {
-            guard: Guard::of(identity, &shard.name, None, node.clock.now_ms()),
+            guard: PermissionCache::of(identity, &shard.name, None, node.clock.now_ms()),
             node,
             shard,
             key,
@@ -185,7 +185,7 @@ impl Client {
             return Err(Failure::Unavailable(MAINTENANCE));
         }
         loop {
-            if let Some(why) = self.node.why_blocked() {
+            if let Some(why) = self.node.blocked_reason() {
                 return Err(Failure::Unavailable(why));
             }
             if !self.node.is_journal_behind() || !self.node.sleep(RETRY_AFTER).await {
@@ -245,7 +245,7 @@ impl Client {
     async fn if_permitted<T>(
         &mut self,
         request: Request,
-        work: impl FnOnce(Request, &mut Batch<'_>, &mut Touched) -> T,
+        work: impl FnOnce(Request, &mut Batch<'_>, &mut FlushList) -> T,
     ) -> Result<T, Failure> {
         self.if_all_permitted([request], |[request], batch, touched| {
             work(request, batch, touched)
@@ -256,9 +256,9 @@ impl Client {
     async fn if_all_permitted<R: AsRef<[Request]>, T>(
         &mut self,
         requests: R,
-        work: impl FnOnce(R, &mut Batch<'_>, &mut Touched) -> T,
+        work: impl FnOnce(R, &mut Batch<'_>, &mut FlushList) -> T,
     ) -> Result<T, Failure> {
-        let mut touched = Touched::new();
+        let mut touched = FlushList::new();
         if let Some(guard) = &mut self.guard {
             guard.trim(self.node.clock.now_ms());
             guard.forget_failures();
@@ -341,8 +341,8 @@ impl Client {
         self.in_batch(|batch, touched| batch.execute(command, touched));
     }
 
-    fn in_batch<T>(&self, work: impl FnOnce(&mut Batch<'_>, &mut Touched) -> T) -> T {
-        self.shard.in_one_turn(&self.node, work)
+    fn in_batch<T>(&self, work: impl FnOnce(&mut Batch<'_>, &mut FlushList) -> T) -> T {
+        self.shard.with_batch(&self.node, work)
     }
 
     fn refused(&self, refusal: &Refusal) -> Failure {

@@ -62,7 +62,7 @@ impl CommitLog {
     /// Starts the commit of delayed records now, if `index` is not committed yet.
     fn hurry(&self, marks: &CommitMarks, index: u64) {
         if marks.leadership().is_none() && marks.committed() < index {
-            self.journal.hurry();
+            self.journal.request_commit();
         }
     }
 

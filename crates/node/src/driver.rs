@@ -38,20 +38,20 @@ use crate::alarms::{Alarm, Alarms};
 use crate::backends::Backends;
 use crate::events::Events;
 use crate::users::Users;
-use fetcher::Fetches;
-use link::Link;
-use shard_driver::Touched;
+use fetcher::FetchQueue;
+use link::ConnectionHandle;
+use shard_driver::FlushList;
 
 pub(crate) use commit::commit_loop;
 
 /// Publishers are paused when the prepared segments have less free space than this.
-const LOW_ROOM_BYTES: u64 = 256 << 10;
+const FREE_SEGMENT_BYTES_MIN: u64 = 256 << 10;
 
 /// Publishers are paused when more than this many segments of dead bytes await space reclamation.
-const DEBT_SEGMENTS_MAX: u64 = 8;
+const UNRECLAIMED_SEGMENTS_MAX: u64 = 8;
 
 /// How many times one flush may return credit and send the resulting deliveries (ADR 0001).
-const ROUNDS_MAX: u32 = 4;
+const CREDIT_ROUNDS_MAX: u32 = 4;
 
 /// A bound listener.
 pub struct Endpoint {
@@ -68,10 +68,10 @@ pub struct Node {
     pub(crate) backends: Backends,
     pub clock: Clock,
     /// Notified to request a graceful shutdown, as SIGTERM does.
-    pub stop_asked: Notify,
+    pub stop_requested: Notify,
     pub maintenance: crate::maintenance::Maintenance,
     /// Limits the log lines about AMQP clients that are refused a virtual host or an object.
-    pub refusals_logged: menzil_base::rate_limit::RateLimiter,
+    pub refusal_log_limiter: menzil_base::rate_limit::RateLimiter,
     pub users: Arc<Users>,
     pub catalog: Arc<crate::catalog::Store>,
     pub logins: crate::access::Logins,
@@ -81,12 +81,12 @@ pub struct Node {
     pub cluster: Option<crate::cluster::Cluster>,
     /// For reading, disk space, checkpoints and statistics. Appends go through `log`.
     pub journal: Arc<Journal<OsDisk>>,
-    pub(crate) pause: pause::Pause,
+    pub(crate) pause: pause::ReservePause,
     /// In a cluster, the virtual hosts that this node leads.
     pub shards: shards::Shards,
-    pub(crate) fetches: Fetches,
+    pub(crate) fetches: FetchQueue,
     pub pager: Arc<crate::pager::Pager>,
-    pub links: Mutex<HashMap<ConnectionId, Arc<Link>>>,
+    pub connections: Mutex<HashMap<ConnectionId, Arc<ConnectionHandle>>>,
     pub connections_accepted: AtomicU64,
     pub connections_refused: AtomicU64,
     /// The number of MQTT publishes denied for lack of permission.
@@ -97,9 +97,9 @@ pub struct Node {
     /// Bytes of half-received messages of all connections.
     pub assembling_bytes: AtomicU64,
     /// Publishers that are paused until the journal catches up.
-    pub(crate) held_back: Mutex<Vec<Arc<Link>>>,
+    pub(crate) paused_publishers: Mutex<Vec<Arc<ConnectionHandle>>>,
     /// Notified when a publisher is paused to wait for the journal.
-    pub(crate) publisher_waits: Notify,
+    pub(crate) publisher_paused: Notify,
     pub alarms: Alarms,
     pub events: Events,
     pub discards: crate::discards::Discards,
@@ -119,8 +119,8 @@ pub struct Node {
 
 impl Node {
     /// Forgets a closed connection, and keeps its byte counts in the node's totals.
-    pub fn remove_link(&self, link: &Link) {
-        let mut links = self.links.lock();
+    pub fn remove_connection(&self, link: &ConnectionHandle) {
+        let mut links = self.connections.lock();
         links.remove(&link.id);
         (self.bytes_in).fetch_add(link.bytes_in.load(Ordering::Relaxed), Ordering::Relaxed);
         (self.bytes_out).fetch_add(link.bytes_out.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -129,7 +129,7 @@ impl Node {
     /// Bytes read from and written to all connections, including closed ones.
     pub fn socket_bytes(&self) -> (u64, u64) {
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        let links = self.links.lock();
+        let links = self.connections.lock();
         let closed = (load(&self.bytes_in), load(&self.bytes_out));
         links.values().fold(closed, |(read, written), link| {
             (read + load(&link.bytes_in), written + load(&link.bytes_out))
@@ -138,19 +138,19 @@ impl Node {
 
     /// Flushes every connection in the list and returns delivery credit to the shards, until no
     /// connection has output left.
-    pub fn flush(&self, touched: &mut Touched) {
+    pub fn flush(&self, touched: &mut FlushList) {
         let mut rounds = 0;
         while let Some(link) = touched.pop() {
             link.flush(self);
             if link.take_has_requests() {
-                self.ask_for(&link, touched);
+                self.execute_outbound_requests(&link, touched);
             }
-            if !link.has_drained(self.credit_step(&link)) {
+            if !link.has_drained(self.credit_return_threshold(&link)) {
                 continue;
             }
-            if rounds < ROUNDS_MAX {
+            if rounds < CREDIT_ROUNDS_MAX {
                 rounds += 1;
-                self.give_back(&link, touched);
+                self.return_credit(&link, touched);
             } else {
                 // A fast consumer with a long backlog would occupy this thread indefinitely. Its
                 // own task continues from here, and yields between rounds.
@@ -160,12 +160,12 @@ impl Node {
     }
 
     /// Sends the output of links that waited for a commit.
-    pub(crate) fn release(&self, released: &mut Touched) {
+    pub(crate) fn flush_committed(&self, released: &mut FlushList) {
         for link in &*released {
-            link.released();
+            link.clear_awaits_commit();
         }
         self.flush(released);
-        self.let_publishers_go_on();
+        self.resume_publishers();
     }
 
     /// Whether every node can read what that feature level added. Always true on a single node.
@@ -194,7 +194,7 @@ impl Node {
             .collect()
     }
 
-    fn credit_step(&self, link: &Link) -> u64 {
+    fn credit_return_threshold(&self, link: &ConnectionHandle) -> u64 {
         let usual = self.settings.delivery_credit_bytes.0 / 2;
         let reduced = self.subscriber_memory.credit_step();
         let reduced = reduced.filter(|_| link.protocol.is_mqtt());
@@ -202,8 +202,8 @@ impl Node {
     }
 
     /// Returns a connection's delivery credit to its shard once half of it is used.
-    fn give_back(&self, link: &Link, touched: &mut Touched) {
-        let bytes = link.take_drained(self.credit_step(link));
+    fn return_credit(&self, link: &ConnectionHandle, touched: &mut FlushList) {
+        let bytes = link.take_drained(self.credit_return_threshold(link));
         if bytes == 0 {
             return;
         }
@@ -215,7 +215,7 @@ impl Node {
     }
 
     /// Executes the requests that a connection's outbound has queued for its shard.
-    fn ask_for(&self, link: &Link, touched: &mut Touched) {
+    fn execute_outbound_requests(&self, link: &ConnectionHandle, touched: &mut FlushList) {
         let requests = link.outbound().take_requests();
         let Some(shard) = link.shard().filter(|_| !requests.is_empty()) else {
             return;
@@ -232,14 +232,14 @@ impl Node {
     }
 
     /// Returns true if the publisher must pause until the journal catches up. It is woken then.
-    pub fn hold_back(&self, link: &Arc<Link>) -> bool {
+    pub fn pause_if_journal_behind(&self, link: &Arc<ConnectionHandle>) -> bool {
         if !self.is_journal_behind() {
             return false;
         }
-        if !link.flow.held_back.swap(true, Ordering::AcqRel) {
-            self.held_back.lock().push(Arc::clone(link));
-            self.publisher_waits.notify_one();
-            self.journal.hurry();
+        if !link.flow.is_paused.swap(true, Ordering::AcqRel) {
+            self.paused_publishers.lock().push(Arc::clone(link));
+            self.publisher_paused.notify_one();
+            self.journal.request_commit();
         }
         // The journal may have caught up before the connection was added to the list.
         self.is_journal_behind()
@@ -252,7 +252,7 @@ impl Node {
     }
 
     /// Whether `pending_bytes` and the connection's unsent bytes together exceed the outbox limit.
-    pub fn is_over(&self, pending_bytes: usize, link: &Link) -> bool {
+    pub fn exceeds_outbox_limit(&self, pending_bytes: usize, link: &ConnectionHandle) -> bool {
         let sending = link.pending_bytes.load(Ordering::Acquire);
         pending_bytes as u64 + sending > self.outbox_bytes_max()
     }
@@ -265,46 +265,48 @@ impl Node {
         self.journal.pending_bytes().max(uncommitted) >= settings.journal_pending_bytes_max.0
             || !self
                 .journal
-                .has_room(LOW_ROOM_BYTES.min(settings.segment_bytes.0 / 4))
-            || self.journal.evacuation_debt_bytes() > DEBT_SEGMENTS_MAX * settings.segment_bytes.0
+                .has_room(FREE_SEGMENT_BYTES_MIN.min(settings.segment_bytes.0 / 4))
+            || self.journal.reclamation_debt_bytes()
+                > UNRECLAIMED_SEGMENTS_MAX * settings.segment_bytes.0
             || self.pager.is_behind()
     }
 
     /// Writes paged messages until the server stops.
     pub(crate) fn write_paged(&self) {
         let is_disk_short = || self.alarms.is_disk_raised();
-        (self.pager).run(is_disk_short, || self.let_publishers_go_on());
+        (self.pager).run(is_disk_short, || self.resume_publishers());
     }
 
     /// Wakes the publishers that wait for the journal, if it has caught up.
-    pub(crate) fn let_publishers_go_on(&self) {
-        let mut waiting = self.held_back.lock();
+    pub(crate) fn resume_publishers(&self) {
+        let mut waiting = self.paused_publishers.lock();
         if waiting.is_empty() || self.is_journal_behind() {
             return;
         }
         for link in waiting.drain(..) {
-            link.flow.held_back.store(false, Ordering::Release);
+            link.flow.is_paused.store(false, Ordering::Release);
             link.wake.notify_one();
         }
     }
 
     /// The reason that `connection.blocked` reports, if publishers are blocked.
-    pub(crate) fn why_blocked(&self) -> Option<&'static str> {
+    pub(crate) fn blocked_reason(&self) -> Option<&'static str> {
         self.alarms.reason()
     }
 
     /// Makes every connection's task check its state again.
     pub(crate) fn wake_connections(&self) {
-        for link in self.links.lock().values() {
+        for link in self.connections.lock().values() {
             link.wake.notify_one();
         }
     }
 
     /// The number of connections that have opened a virtual host. Port probes do not count.
-    pub fn clients(&self) -> usize {
-        let links = self.links.lock();
-        let is_client =
-            |link: &&Arc<Link>| link.shard().is_some() || link.is_forwarded.load(Ordering::Relaxed);
+    pub fn client_count(&self) -> usize {
+        let links = self.connections.lock();
+        let is_client = |link: &&Arc<ConnectionHandle>| {
+            link.shard().is_some() || link.is_forwarded.load(Ordering::Relaxed)
+        };
         links.values().filter(is_client).count()
     }
 
@@ -324,14 +326,14 @@ impl Node {
     /// Call it before the node closes its clients. See [`menzil_core::Shard::interrupt`].
     pub fn interrupt_clients(&self) {
         for shard in self.shards.all() {
-            shard.in_one_turn(self, |batch, _| batch.interrupt_all());
+            shard.with_batch(self, |batch, _| batch.interrupt_all());
         }
     }
 
     /// Whether maintenance mode refuses the client. Until it closes connections, the node still
     /// serves the clients of other nodes, which can use no other leader.
-    pub fn refuses(&self, link: &Link) -> bool {
-        self.maintenance.refuses(link.entry.is_some())
+    pub fn refuses(&self, link: &ConnectionHandle) -> bool {
+        self.maintenance.refuses(link.tunnel_origin.is_some())
     }
 
     /// As [`Node::refuses`] for in-process clients. In a cluster their requests come from any node.

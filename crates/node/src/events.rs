@@ -27,18 +27,18 @@ pub struct Events {
 
 #[derive(Default)]
 struct Mailbox {
-    letters: VecDeque<Letter>,
+    letters: VecDeque<PendingEvent>,
     bytes: usize,
 }
 
-struct Letter {
+struct PendingEvent {
     notice: Notice,
     virtual_host: Name,
     /// The commit that must complete before the event is published.
     after: Option<(CommitMarks, u64)>,
 }
 
-impl Letter {
+impl PendingEvent {
     fn is_due(&self) -> bool {
         self.after
             .as_ref()
@@ -46,7 +46,7 @@ impl Letter {
     }
 
     /// Whether the reported change was committed, and not lost in a change of leader.
-    fn is_true(&self) -> bool {
+    fn is_committed(&self) -> bool {
         (self.after.as_ref()).is_none_or(|(marks, index)| marks.committed() >= *index)
     }
 }
@@ -82,7 +82,7 @@ impl Events {
     }
 
     /// Queues a login event. For HTTP, where every request is a login, only failures are reported.
-    pub(crate) fn raise_of_login(
+    pub(crate) fn raise_login_event(
         &self,
         user: &Name,
         from: IpAddr,
@@ -101,7 +101,7 @@ impl Events {
     }
 
     /// Queues an event or trace from a shard. An event waits until `after` is committed.
-    pub(crate) fn pass_on(
+    pub(crate) fn queue_from_shard(
         &self,
         vhost: &Name,
         notice: Notice,
@@ -110,7 +110,7 @@ impl Events {
         let notice = notice.text("vhost", vhost.as_bytes());
         match notice.kind {
             NoticeKind::Event => self.post_event(notice, Some((marks.clone(), after))),
-            NoticeKind::Trace => self.post(Letter {
+            NoticeKind::Trace => self.post(PendingEvent {
                 notice,
                 virtual_host: vhost.clone(),
                 after: None,
@@ -121,7 +121,7 @@ impl Events {
     fn post_event(&self, notice: Notice, after: Option<(CommitMarks, u64)>) {
         if let Some(virtual_host) = self.virtual_host.clone() {
             let notice = notice.with("timestamp_in_ms", Value::I64(system_ms().cast_signed()));
-            self.post(Letter {
+            self.post(PendingEvent {
                 notice,
                 virtual_host,
                 after,
@@ -129,7 +129,7 @@ impl Events {
         }
     }
 
-    fn post(&self, letter: Letter) {
+    fn post(&self, letter: PendingEvent) {
         // Traces leave room for events.
         let bytes_max = match letter.notice.kind {
             NoticeKind::Event => MAILBOX_BYTES_MAX,
@@ -161,9 +161,9 @@ impl Events {
         let count = first
             .take_while(|letter| letter.virtual_host == host && letter.is_due())
             .count();
-        let due: Vec<Letter> = mailbox.letters.drain(..count).collect();
+        let due: Vec<PendingEvent> = mailbox.letters.drain(..count).collect();
         mailbox.bytes -= due.iter().map(|one| one.notice.bytes()).sum::<usize>();
-        let due = due.into_iter().filter(Letter::is_true);
+        let due = due.into_iter().filter(PendingEvent::is_committed);
         Some((host, due.map(|letter| letter.notice).collect()))
     }
 }

@@ -28,7 +28,7 @@ pub async fn login_to(
     attempt: Attempt<'_>,
     session: Option<Session<'_>>,
 ) -> Result<Identity, LoginRefused> {
-    let trial = Trial::begin(node, &attempt)?;
+    let trial = PendingLogin::begin(node, &attempt)?;
     let verdict = tokio::select! {
         biased;
         verdict = authenticate(node, attempt, session) => verdict,
@@ -116,7 +116,7 @@ pub async fn login_certified(
     let is_storable = first.as_bytes().len() < Name::BYTES_MAX;
     let is_unknown = matches!(verdict, Err(LoginRefused::Credentials));
     if is_unknown && any_user && protocol.is_mqtt() && is_storable {
-        let allowed = node.users.may_come(first.as_bytes(), from);
+        let allowed = node.users.check_source_address(first.as_bytes(), from);
         verdict = allowed.map(|()| certificate_only(&node.users, first));
     }
     let user = verdict.as_ref().map_or(first, |identity| &identity.name);
@@ -131,7 +131,7 @@ pub async fn login_certified(
 
 /// A login in progress. Its password counts as a guess until it is verified, so that neither
 /// concurrent nor abandoned attempts can exceed the limit.
-pub struct Trial<'a> {
+pub struct PendingLogin<'a> {
     node: &'a Node,
     protocol: Protocol,
     user: Name,
@@ -142,7 +142,7 @@ pub struct Trial<'a> {
     password: u64,
 }
 
-impl<'a> Trial<'a> {
+impl<'a> PendingLogin<'a> {
     /// Fails if the address has used up its guesses for that user.
     pub fn begin(node: &'a Node, attempt: &Attempt<'_>) -> Result<Self, LoginRefused> {
         let hasher = &node.logins.hasher;
@@ -195,7 +195,7 @@ fn record(
     ) {
         node.logins.count(protocol, refused.is_none());
         node.events
-            .raise_of_login(user, from, protocol, refused.is_none());
+            .raise_login_event(user, from, protocol, refused.is_none());
     }
 }
 

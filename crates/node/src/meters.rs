@@ -19,7 +19,7 @@ use crate::meters::histogram::{Histogram, MICROSECONDS};
 pub struct Totals {
     pub counters: Counters,
     pub meters: Meters,
-    pub latencies: ByAnswer,
+    pub latencies: LatencyHistograms,
     pub routing: RoutingCost,
     pub pages_out: u64,
     pub pages_in: u64,
@@ -28,15 +28,15 @@ pub struct Totals {
 
 impl Totals {
     /// Outcomes of MQTT publishes, including wills.
-    pub fn mqtt(&self) -> Fates {
-        let mut fates = Fates::of_wills(&self.counters);
+    pub fn mqtt(&self) -> PublishCounters {
+        let mut fates = PublishCounters::of_wills(&self.counters);
         fates += self.meters.mqtt;
         fates
     }
 
     /// Outcomes of all other publishes.
-    pub fn amqp(&self) -> Fates {
-        Fates::of(&self.counters)
+    pub fn amqp(&self) -> PublishCounters {
+        PublishCounters::of(&self.counters)
             .minus(self.meters.mqtt)
             .minus(self.meters.stream)
             .minus(self.meters.amqp1)
@@ -50,16 +50,16 @@ pub struct Meters {
     pub amqp1_sizes: Histogram,
     pub mqtt_sizes: Histogram,
     /// MQTT's part of the shard's counters, without wills.
-    pub mqtt: Fates,
+    pub mqtt: PublishCounters,
     /// The stream protocol's part.
-    pub stream: Fates,
+    pub stream: PublishCounters,
     /// The part of AMQP 1.0.
-    pub amqp1: Fates,
+    pub amqp1: PublishCounters,
 }
 
 /// Counters of publish outcomes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Fates {
+pub struct PublishCounters {
     pub published: u64,
     pub routed: u64,
     pub dropped: u64,
@@ -67,7 +67,7 @@ pub struct Fates {
     pub nacked: u64,
 }
 
-impl Fates {
+impl PublishCounters {
     /// The outcomes of all publishes except wills, which can be published in any connection's
     /// batch.
     pub fn of(counters: &Counters) -> Self {
@@ -107,12 +107,12 @@ impl Fates {
 
 add_by_field!(Totals: counters meters latencies routing pages_out pages_in traffic);
 add_by_field!(Meters: amqp_sizes amqp1_sizes mqtt_sizes mqtt stream amqp1);
-add_by_field!(Fates: published routed dropped confirmed nacked);
-add_by_field!(ByAnswer: amqp_confirm amqp1_confirm mqtt_confirm stream_confirm declare bind);
+add_by_field!(PublishCounters: published routed dropped confirmed nacked);
+add_by_field!(LatencyHistograms: amqp_confirm amqp1_confirm mqtt_confirm stream_confirm declare bind);
 
 /// The kind of reply whose latency is measured.
 #[derive(Clone, Copy, Debug)]
-pub enum Answer {
+pub enum ReplyKind {
     AmqpConfirm,
     Amqp1Confirm,
     MqttConfirm,
@@ -124,8 +124,8 @@ pub enum Answer {
 /// A latency measurement for the replies to one socket read: from before the shard is locked until
 /// the batch's records are committed.
 #[derive(Debug)]
-pub(crate) struct Wait {
-    pub(crate) answer: Answer,
+pub(crate) struct PendingLatency {
+    pub(crate) answer: ReplyKind,
     pub(crate) count: u64,
     pub(crate) since: Instant,
     pub(crate) index: u64,
@@ -135,12 +135,12 @@ pub(crate) struct Wait {
 #[derive(Debug, Default)]
 pub struct Latencies {
     /// Measurements that wait for a commit, in index order.
-    waits: VecDeque<Wait>,
-    pub histograms: ByAnswer,
+    waits: VecDeque<PendingLatency>,
+    pub histograms: LatencyHistograms,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ByAnswer {
+pub struct LatencyHistograms {
     pub amqp_confirm: Histogram,
     pub amqp1_confirm: Histogram,
     pub mqtt_confirm: Histogram,
@@ -150,7 +150,7 @@ pub struct ByAnswer {
 }
 
 impl Latencies {
-    pub(crate) fn begin(&mut self, wait: Wait, committed: u64) {
+    pub(crate) fn begin(&mut self, wait: PendingLatency, committed: u64) {
         if wait.index <= committed {
             self.end(&wait, Instant::now());
         } else if self.waits.len() < WAITS_MAX {
@@ -164,15 +164,15 @@ impl Latencies {
         }
     }
 
-    fn end(&mut self, wait: &Wait, now: Instant) {
+    fn end(&mut self, wait: &PendingLatency, now: Instant) {
         let took = u64::try_from(now.duration_since(wait.since).as_micros()).unwrap_or(u64::MAX);
         let histogram = match wait.answer {
-            Answer::AmqpConfirm => &mut self.histograms.amqp_confirm,
-            Answer::Amqp1Confirm => &mut self.histograms.amqp1_confirm,
-            Answer::MqttConfirm => &mut self.histograms.mqtt_confirm,
-            Answer::StreamConfirm => &mut self.histograms.stream_confirm,
-            Answer::Declare => &mut self.histograms.declare,
-            Answer::Bind => &mut self.histograms.bind,
+            ReplyKind::AmqpConfirm => &mut self.histograms.amqp_confirm,
+            ReplyKind::Amqp1Confirm => &mut self.histograms.amqp1_confirm,
+            ReplyKind::MqttConfirm => &mut self.histograms.mqtt_confirm,
+            ReplyKind::StreamConfirm => &mut self.histograms.stream_confirm,
+            ReplyKind::Declare => &mut self.histograms.declare,
+            ReplyKind::Bind => &mut self.histograms.bind,
         };
         histogram.observe(&MICROSECONDS, took, wait.count);
     }

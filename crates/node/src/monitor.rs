@@ -48,7 +48,7 @@ fn set(node: &Node, mut alarms: [(Alarm, bool, &[log::Field<'_>]); 2]) {
         if node.alarms.is_raised(alarm) == is_raised {
             continue;
         }
-        let (begins, ends) = alarm.lines();
+        let (begins, ends) = alarm.log_messages();
         let event = if is_raised {
             node.alarms.raised.fetch_or(alarm as u8, Ordering::AcqRel);
             log::error(begins, fields);

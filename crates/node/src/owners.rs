@@ -124,7 +124,7 @@ pub(crate) fn review(node: &Node, shard: &ShardDriver) {
     }
     for (exchange, why) in denied_captures(node, vhost) {
         let policy = capture_name(&exchange);
-        if shard.in_one_turn(node, |batch, touched| {
+        if shard.with_batch(node, |batch, touched| {
             batch.clear_policy(&policy, false, touched)
         }) {
             log::warn(

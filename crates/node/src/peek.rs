@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use menzil_core::{
-    EntryState, Holder, PeekedEntry, QueueHead, StartOffset, StreamMessages, StreamRun, Targets,
-    Wanted,
+    EntryState, FetchRequest, Holder, PeekedEntry, QueueHead, StartOffset, StreamMessages,
+    StreamRun, Targets,
 };
 use menzil_model::fact::{read_chunk, read_without_chunks};
 use menzil_model::{Map, Message, Name, QueueId, Sequence};
@@ -66,7 +66,7 @@ impl Cursor {
         let (mut holders, mut from) = (Vec::new(), 0);
         while holders.len() < sequences.len()
             && let Some((some, next)) =
-                (self.shard).look(|shard| shard.holders(self.queue, sequences, from))
+                (self.shard).inspect(|shard| shard.holders(self.queue, sequences, from))
         {
             holders.extend(some);
             from = next;
@@ -78,7 +78,7 @@ impl Cursor {
         let Some(first) = self.after.0.checked_add(1).map(Sequence) else {
             return Vec::new();
         };
-        let slice = (self.shard).look(|shard| shard.peek(self.queue, self.state, first, count));
+        let slice = (self.shard).inspect(|shard| shard.peek(self.queue, self.state, first, count));
         slice.map(menzil_core::QueueSlice::open).unwrap_or_default()
     }
 
@@ -117,7 +117,7 @@ pub fn stream_messages<'a>(
 ) -> Option<(u64, impl Iterator<Item = StreamMessage> + 'a)> {
     let stream = name.clone();
     let browse =
-        move |start| shard.look(|shard| shard.browse_stream(stream.as_bytes(), start, count));
+        move |start| shard.inspect(|shard| shard.browse_stream(stream.as_bytes(), start, count));
     let first = browse(start)?;
     let from = first.from;
     let next = move |run: &StreamRun| browse(StartOffset::Offset(run.entries.last()?.0.sequence.0));
@@ -146,7 +146,9 @@ pub fn durable_messages<'a>(
     queue: QueueId,
     body_bytes: u64,
 ) -> impl Iterator<Item = (PeekedEntry, Arc<Message>)> + 'a {
-    let end = shard.look(|shard| shard.next_arrival(queue)).unwrap_or(0);
+    let end = shard
+        .inspect(|shard| shard.next_arrival(queue))
+        .unwrap_or(0);
     let mut first = Sequence(0);
     let runs = std::iter::from_fn(move || {
         let mut run = run_of_all_states(shard, queue, first)?;
@@ -173,7 +175,7 @@ fn run_of_all_states(
     first: Sequence,
 ) -> Option<Vec<PeekedEntry>> {
     use EntryState::{Ready, Retrying, Unacknowledged};
-    let slices = shard.look(|shard| {
+    let slices = shard.inspect(|shard| {
         [Ready, Unacknowledged, Retrying]
             .map(|state| shard.peek(queue, state, first, RUN_MESSAGES_MAX))
     });
@@ -241,7 +243,7 @@ fn read_checked(
 fn read_start(
     node: &Node,
     shard: &ShardDriver,
-    wanted: &Wanted,
+    wanted: &FetchRequest,
     body_bytes: u64,
 ) -> Option<Arc<Message>> {
     let origin = wanted.origin.fact();
@@ -276,7 +278,7 @@ pub fn heads_with_sources(shard: &ShardDriver) -> Vec<(QueueHead, u64)> {
     let routes: Vec<_> = routes.into_iter().collect();
     let (mut sources, mut scratch) = (Map::<QueueId, u64>::default(), Targets::new());
     for some in routes.chunks(ROUTES_AT_ONCE) {
-        shard.look(|shard| {
+        shard.inspect(|shard| {
             for ((exchange, key), count) in some {
                 let mut targets = shard.dead_letter_targets(exchange, key.as_ref(), &mut scratch);
                 targets.sort_unstable();

@@ -30,7 +30,7 @@ pub use availability::check_commits;
 pub use joining::new_token;
 
 use crate::cluster::Cluster;
-use crate::driver::shard_driver::{ShardDriver, Touched};
+use crate::driver::shard_driver::{FlushList, ShardDriver};
 use crate::driver::{Node, fetcher};
 
 /// How long a stopping node waits for others to take over its groups.
@@ -108,13 +108,13 @@ pub(crate) fn stop(cluster: &Cluster) {
 }
 
 fn release_loop(node: &Node, committed: Receiver<Arc<ShardDriver>>) {
-    let mut released = Touched::new();
+    let mut released = FlushList::new();
     while let Ok(first) = committed.recv() {
         let now = Instant::now();
         for shard in std::iter::once(first).chain(committed.try_iter()) {
             shard.take_committed(now, &mut released);
         }
-        node.release(&mut released);
+        node.flush_committed(&mut released);
     }
     drop(committed);
 }

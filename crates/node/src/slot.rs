@@ -9,10 +9,10 @@ use std::sync::Arc;
 use menzil_amqp::OpenError;
 use menzil_model::{ChannelId, Name};
 
-use crate::access::{Ask, Identity};
+use crate::access::{Identity, PermissionCheck};
 use crate::catalog::Limits;
 use crate::driver::Node;
-use crate::driver::link::Link;
+use crate::driver::link::ConnectionHandle;
 
 /// A connection's share of the connection and channel limits, released when it is dropped.
 pub struct ConnectionSlot {
@@ -28,9 +28,9 @@ impl ConnectionSlot {
     /// no longer leads the virtual host.
     pub async fn take(
         node: &Arc<Node>,
-        link: &Link,
+        link: &ConnectionHandle,
         identity: &Identity,
-        ask: Ask<'_>,
+        ask: PermissionCheck<'_>,
     ) -> Result<Self, OpenError> {
         let shard = node.shards.get(ask.vhost).ok_or_else(|| {
             let group = (node.cluster.as_ref()).and_then(|one| one.group_of(ask.vhost));
@@ -145,7 +145,7 @@ fn user_limit(node: &Node, user: &Name, limit: &str) -> Option<u64> {
 }
 
 /// The reason why the connection must be closed, if any, in RabbitMQ's words.
-pub fn close_reason(node: &Node, link: &Link, identity: &Identity) -> Option<String> {
+pub fn close_reason(node: &Node, link: &ConnectionHandle, identity: &Identity) -> Option<String> {
     if let Some(shard) = link.shard().filter(|shard| shard.is_deleted()) {
         let deleted = || format!("vhost '{}' is deleted", shard.name);
         return Some(failover_reason(node, link).unwrap_or_else(deleted));
@@ -163,7 +163,7 @@ pub fn close_reason(node: &Node, link: &Link, identity: &Identity) -> Option<Str
 }
 
 /// The reason to close a connection whose virtual host this node has stopped leading.
-pub fn failover_reason(node: &Node, link: &Link) -> Option<String> {
+pub fn failover_reason(node: &Node, link: &ConnectionHandle) -> Option<String> {
     let shard = link.shard().filter(|shard| shard.is_deleted())?;
     let group = node.cluster.as_ref()?.group_of(shard.name.as_bytes())?;
     (group == shard.marks.leadership()?.group).then(|| lost_leader_text(&shard.name))

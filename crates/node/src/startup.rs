@@ -29,7 +29,7 @@ use crate::backends::Backends;
 use crate::catalog::Catalog;
 use crate::commit_log::CommitLog;
 use crate::connection_counts::ConnectionCounts;
-use crate::driver::pause::Pause;
+use crate::driver::pause::ReservePause;
 use crate::driver::recovery::{Recovered, Recovery};
 use crate::driver::{Node, fetcher};
 use crate::events::Events;
@@ -130,27 +130,27 @@ impl Startup {
             this: this.clone(),
             cluster,
             clock,
-            stop_asked: tokio::sync::Notify::new(),
-            refusals_logged: menzil_base::rate_limit::RateLimiter::default(),
+            stop_requested: tokio::sync::Notify::new(),
+            refusal_log_limiter: menzil_base::rate_limit::RateLimiter::default(),
             maintenance: crate::maintenance::Maintenance::default(),
             catalog: Arc::clone(&users.catalog),
             logins: access::Logins::default(),
             connection_counts: ConnectionCounts::default(),
             users,
             journal,
-            pause: Pause::new(call.clone()),
+            pause: ReservePause::new(call.clone()),
             shards,
-            fetches: fetcher::Fetches::default(),
+            fetches: fetcher::FetchQueue::default(),
             pager,
-            links: parking_lot::Mutex::default(),
+            connections: parking_lot::Mutex::default(),
             connections_accepted: AtomicU64::new(0),
             connections_refused: AtomicU64::new(0),
             mqtt_denied: AtomicU64::new(0),
             bytes_in: AtomicU64::new(0),
             bytes_out: AtomicU64::new(0),
             assembling_bytes: AtomicU64::new(0),
-            held_back: parking_lot::Mutex::default(),
-            publisher_waits: tokio::sync::Notify::new(),
+            paused_publishers: parking_lot::Mutex::default(),
+            publisher_paused: tokio::sync::Notify::new(),
             log,
             alarms: Alarms::new(&settings),
             events: Events::new(&settings),
@@ -166,11 +166,11 @@ impl Startup {
             stopping,
             settings,
         });
-        monitor::watermarks::look(&node);
+        monitor::watermarks::check_now(&node);
         let watched = Arc::downgrade(&node);
         node.journal.on_room(move || {
             if let Some(node) = watched.upgrade() {
-                node.publisher_waits.notify_one();
+                node.publisher_paused.notify_one();
             }
         });
         let threads = Threads::start(&node, call, calls)
@@ -193,7 +193,7 @@ pub fn finish(node: &Node, rules: Option<&TopicRules>) {
 
 /// Commits the first facts of new virtual hosts, which exist only once those are on disk.
 fn commit_start(node: &Node) {
-    if node.journal.is_overdrawn() {
+    if node.journal.is_reserve_exhausted() {
         log::warn(
             "the disk is full: if startup stalls here, free some space",
             &[],

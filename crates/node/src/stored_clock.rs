@@ -12,7 +12,7 @@ use menzil_base::log;
 use menzil_model::Name;
 
 use crate::catalog::Catalog;
-use crate::changes::Turn;
+use crate::changes::CatalogLock;
 use crate::driver::Node;
 use crate::driver::recovery::Recovery;
 
@@ -48,7 +48,7 @@ pub(crate) fn renew(node: &Node) {
         return;
     }
     let nobody = Name::empty();
-    let turn = Turn::take(node, &nobody);
+    let turn = CatalogLock::take(node, &nobody);
     let (mut draft, now_ms) = (turn.draft(), node.clock.now_ms());
     if differs(now_ms) {
         draft.catalog.clock.set([], now_ms);

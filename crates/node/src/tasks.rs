@@ -21,7 +21,7 @@ use crate::{monitor, stored_clock};
 pub fn spawn_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
     let own = || Arc::clone(node);
     vec![
-        tokio::spawn(tend(own())),
+        tokio::spawn(supervise_vhost_tasks(own())),
         tokio::spawn(rehash::rehash_loop(own())),
         tokio::spawn(monitor::journal::watch(own())),
         tokio::spawn(monitor::watermarks::watch(own())),
@@ -40,15 +40,15 @@ async fn log_discards(node: Arc<Node>) {
 
 /// Starts and stops the tasks of virtual hosts as they are added and removed, until the server
 /// stops.
-async fn tend(node: Arc<Node>) {
+async fn supervise_vhost_tasks(node: Arc<Node>) {
     let mut running = BTreeMap::new();
     loop {
         let mut before = std::mem::take(&mut running);
         for shard in node.shards.all() {
-            let tenancy = shard.tenancy();
+            let tenancy = shard.instance_id();
             let tasks = before
                 .remove(&tenancy)
-                .unwrap_or_else(|| tasks_of(&node, shard));
+                .unwrap_or_else(|| spawn_vhost_tasks(&node, shard));
             running.insert(tenancy, tasks);
         }
         drop(before);
@@ -63,7 +63,7 @@ async fn tend(node: Arc<Node>) {
 }
 
 /// Starts the tasks of one virtual host. They end when the set is dropped.
-fn tasks_of(node: &Arc<Node>, shard: Arc<ShardDriver>) -> JoinSet<()> {
+fn spawn_vhost_tasks(node: &Arc<Node>, shard: Arc<ShardDriver>) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     tasks.spawn(timer::timer_loop(Arc::clone(node), Arc::clone(&shard)));
     tasks.spawn(sys_topics::system_loop(Arc::clone(node), shard));

@@ -55,7 +55,7 @@ pub struct Users {
 
 /// A fingerprint of a user's stored password, which changes when the password does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stamp([u8; 8]);
+pub struct PasswordFingerprint([u8; 8]);
 
 /// A keyed digest of user, stored hash and password.
 type Proof = [u8; 64];
@@ -146,24 +146,29 @@ impl Users {
         if !known {
             return Err(LoginRefused::Credentials);
         }
-        self.may_come(user, from)
+        self.check_source_address(user, from)
     }
 
     /// A fingerprint of the user's stored password, or `None` for an unknown user.
-    pub fn stamp(&self, user: &[u8]) -> Option<Stamp> {
+    pub fn stamp(&self, user: &[u8]) -> Option<PasswordFingerprint> {
         let proof = self.proof(user, &Secret::new(""));
         self.look(|all| all.account(user).map(drop))?;
-        proof.first_chunk().copied().map(Stamp)
+        proof.first_chunk().copied().map(PasswordFingerprint)
     }
 
     /// Whether a client that logged in with that stamp may stay connected. As in RabbitMQ, changing
     /// a password through the API disconnects nobody.
-    pub fn still_holds(&self, user: &[u8], stamp: Stamp, from: IpAddr) -> Result<(), LoginRefused> {
+    pub fn still_holds(
+        &self,
+        user: &[u8],
+        stamp: PasswordFingerprint,
+        from: IpAddr,
+    ) -> Result<(), LoginRefused> {
         let is_of_catalog = self.look(|all| matches!(all.account(user), Some(Account::Catalog(_))));
         if !is_of_catalog && self.stamp(user) != Some(stamp) {
             return Err(LoginRefused::Credentials);
         }
-        self.may_come(user, from)
+        self.check_source_address(user, from)
     }
 
     /// Whether any user has SCRAM keys.
@@ -192,7 +197,11 @@ impl Users {
     }
 
     /// Checks that the user may connect from the address `from`.
-    pub(crate) fn may_come(&self, user: &[u8], from: IpAddr) -> Result<(), LoginRefused> {
+    pub(crate) fn check_source_address(
+        &self,
+        user: &[u8],
+        from: IpAddr,
+    ) -> Result<(), LoginRefused> {
         if self.table().loopback_only.contains(user) && !is_loopback(from) {
             return Err(LoginRefused::NotLoopback);
         }

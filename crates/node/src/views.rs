@@ -6,7 +6,7 @@
 
 use menzil_core::{
     BindingView, Bindings, ChannelView, ConsumerProgress, ConsumerView, ExchangeView, QueueFlow,
-    QueueView, RetainedView, RoutingCost, SessionSummary, Shard, VIEWED_AT_ONCE,
+    QueueView, RetainedView, RoutingCost, SessionSummary, Shard, VIEW_PAGE_SLOTS,
 };
 
 pub use crate::driver::connection_view::{connection, connections};
@@ -97,7 +97,7 @@ pub fn retained(
     let mut next = Some(behind.to_vec());
     let slices = std::iter::from_fn(move || {
         let behind = next.take()?;
-        let slice = driver.look(|shard| shard.view_retained(filter, Some(&behind)));
+        let slice = driver.inspect(|shard| shard.view_retained(filter, Some(&behind)));
         next = slice.behind;
         Some(slice.found)
     });
@@ -108,8 +108,8 @@ fn in_slices<T>(
     driver: &ShardDriver,
     slice: impl Fn(&Shard, usize) -> Option<Vec<T>>,
 ) -> impl Iterator<Item = T> {
-    let places = (0..).step_by(VIEWED_AT_ONCE);
+    let places = (0..).step_by(VIEW_PAGE_SLOTS);
     places
-        .map_while(move |from| driver.look(|shard| slice(shard, from)))
+        .map_while(move |from| driver.inspect(|shard| slice(shard, from)))
         .flatten()
 }

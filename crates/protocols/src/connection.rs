@@ -27,7 +27,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use menzil_base::log;
-use menzil_node::access::Guard;
+use menzil_node::access::PermissionCache;
 
 use menzil_node::driver::link::Refused;
 use tokio::time::{Instant, Sleep};
@@ -52,7 +52,7 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     fn state(&mut self) -> &mut ConnectionState<Self::CloseReason>;
 
     /// The permission cache; `None` if the user may do everything.
-    fn guard(&mut self) -> Option<&mut Guard>;
+    fn guard(&mut self) -> Option<&mut PermissionCache>;
 
     /// Whether to read from the socket.
     fn wants_input(&self) -> bool;
@@ -240,7 +240,10 @@ fn on_timer(handler: &mut impl Handler) {
 /// Ends a connection whose socket has failed. An entry node sends `close_notify` only when its
 /// client has left, so a tunnel that ends without it was cut by that node's stop or failure.
 fn lose_socket<R>(state: &mut ConnectionState<R>, why: &str) {
-    let tunnel = state.link.records().filter(|_| state.link.entry.is_some());
+    let tunnel = state
+        .link
+        .tls_records()
+        .filter(|_| state.link.tunnel_origin.is_some());
     if tunnel.is_some_and(|records| !records.is_closed_by_peer())
         && let Some(shard) = state.link.shard()
     {

@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use menzil_base::tls::{Certificate, Details};
 use menzil_model::Name;
 use menzil_model::wire::{Reader, Writer as _};
-use menzil_node::driver::link::Entry;
+use menzil_node::driver::link::TunnelOrigin;
 
 /// The name of the service between nodes.
 pub(crate) const SERVICE: &str = "client";
@@ -24,7 +24,7 @@ pub(crate) struct Handover {
     pub(crate) vhost: Name,
     pub(crate) listener: String,
     pub(crate) peer: SocketAddr,
-    pub(crate) entry: Entry,
+    pub(crate) entry: TunnelOrigin,
     /// Everything that the client has sent after its PROXY header and TLS handshake.
     pub(crate) input: Vec<u8>,
 }
@@ -58,7 +58,7 @@ impl Handover {
             0 => None,
             _ => Some(tls(reader)?),
         };
-        let entry = Entry { node, local, tls };
+        let entry = TunnelOrigin { node, local, tls };
         Some(Self {
             vhost,
             listener,

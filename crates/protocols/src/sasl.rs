@@ -8,9 +8,9 @@ use menzil_base::Secret;
 use menzil_base::config::{Protocol, Settings};
 use menzil_base::login::{Attempt, LoginRefused};
 use menzil_model::{Escaped, Name};
-use menzil_node::access::{Ask, Identity};
+use menzil_node::access::{Identity, PermissionCheck};
 use menzil_node::driver::Node;
-use menzil_node::driver::link::Link;
+use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::login::{login, login_certified, login_proved};
 
 use crate::connection::{Handler, await_login};
@@ -25,7 +25,7 @@ pub(crate) struct Response {
 
 impl Response {
     /// The claimed user name; empty if the certificate names none.
-    pub(crate) fn user(&self, node: &Node, link: &Link) -> Vec<u8> {
+    pub(crate) fn user(&self, node: &Node, link: &ConnectionHandle) -> Vec<u8> {
         let anonymous = &node.settings.amqp_anonymous_user;
         match self.mechanism {
             Mechanism::Plain | Mechanism::AmqPlain => self.user.clone(),
@@ -60,7 +60,7 @@ impl Response {
         }))
     }
 
-    async fn check(self, node: &Node, link: &Link) -> Result<Identity, LoginRefused> {
+    async fn check(self, node: &Node, link: &ConnectionHandle) -> Result<Identity, LoginRefused> {
         // Only a token can be renewed. As in RabbitMQ, `connection.update-secret` succeeds for any
         // other login and changes nothing.
         if let Some(identity) = link.identity().filter(|now| now.expires_at_ms.is_none())
@@ -102,7 +102,7 @@ impl Response {
         }
         if let Some(shard) = link.shard()
             && !identity
-                .may(Ask::virtual_host(shard.name.as_bytes()))
+                .may(PermissionCheck::virtual_host(shard.name.as_bytes()))
                 .await
                 .ok_or(LoginRefused::Unreachable)?
         {
@@ -127,7 +127,7 @@ pub(crate) fn offered(settings: &Settings, has_certificate: bool) -> Vec<Mechani
 pub(crate) fn session_config(
     node: &Node,
     common: &Arc<SessionConfig>,
-    link: &Link,
+    link: &ConnectionHandle,
 ) -> Arc<SessionConfig> {
     let mut config = Arc::clone(common);
     if link.certificate().is_some() {

@@ -9,7 +9,7 @@ use menzil_base::log;
 use menzil_base::transport::Stream;
 use menzil_model::ConnectionId;
 use menzil_node::driver::Node;
-use menzil_node::driver::link::{Entry, Link};
+use menzil_node::driver::link::{ConnectionHandle, TunnelOrigin};
 use menzil_node::driver::outbound::Outbound;
 use menzil_node::sessions::TopicRules;
 
@@ -33,7 +33,7 @@ pub struct Incoming<'a> {
     /// The listener's name.
     pub listener: &'a str,
     /// `Some` if the stream is a tunnel from another node.
-    pub entry: Option<Box<Entry>>,
+    pub entry: Option<Box<TunnelOrigin>>,
 }
 
 impl Incoming<'_> {
@@ -54,11 +54,12 @@ impl Incoming<'_> {
         } = self;
         let number = node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1;
         let max = node.settings.connections_max;
-        let of_node = || (node.links.lock().len() >= max).then_some(max);
+        let of_node = || (node.connections.lock().len() >= max).then_some(max);
         let Some(limit) = limit_reached.or_else(of_node) else {
             let (reader, writer) = stream.into_split();
-            let mut link = Link::new((ConnectionId(number), peer, protocol), writer, outbound);
-            link.entry = entry;
+            let mut link =
+                ConnectionHandle::new((ConnectionId(number), peer, protocol), writer, outbound);
+            link.tunnel_origin = entry;
             return Some(ConnectionState::new(node, link, reader, listener));
         };
         let refused = node.connections_refused.fetch_add(1, Ordering::Relaxed);

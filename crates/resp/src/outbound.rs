@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::{
-    Body, Copy, CopyContent, Effect, Glob, Outbox, OwnedCopy, Sending, SessionOutput, TopicRights,
-    Verdict,
+    Body, Copy, CopyContent, Effect, Glob, Outbox, OwnedCopy, SendBuffer, SessionOutput,
+    TopicRights, Verdict,
 };
 use menzil_model::ConnectionId;
 
@@ -205,7 +205,7 @@ impl Outbound {
     }
 
     /// Moves encoded bytes to `sending`, if that is empty.
-    pub fn hand_over(&mut self, sending: &mut Sending) {
+    pub fn hand_over(&mut self, sending: &mut SendBuffer) {
         sending.take_over(&mut self.outbox);
     }
 

@@ -36,8 +36,8 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
         service.reload(own, rules.clone());
     }
     node.topic_rules.lock().clone_from(&rules);
-    for link in node.links.lock().values() {
-        link.ask_for_review();
+    for link in node.connections.lock().values() {
+        link.request_permission_check();
     }
     review::after_reload(node, rules.as_deref());
     let running = fixed(&node.settings);

@@ -189,14 +189,14 @@ impl Server {
             notify("READY=1");
             let signal = tokio::select! {
                 signal = stop.next(|| reload(&node, &services, sources)) => signal,
-                () = node.stop_asked.notified() => "ctl",
+                () = node.stop_requested.notified() => "ctl",
             };
             notify("STOPPING=1");
             log::info("stopping", &[("signal", &signal)]);
             tokio::select! {
                 () = stop_serving(&admin, tasks) => {}
                 signal = stop.next(|| ()) => {
-                    let left = node.links.lock().len();
+                    let left = node.connections.lock().len();
                     log::warn(
                         "second signal received: closing connections immediately",
                         &[("signal", &signal), ("connections", &left)],
@@ -334,7 +334,7 @@ async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
     for task in tasks {
         let _ = task.await;
     }
-    let left = node.links.lock().len();
+    let left = node.connections.lock().len();
     if left > 0 {
         log::info(
             "waiting for clients to answer connection.close; send a second signal to stop \
@@ -346,13 +346,13 @@ async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
         );
     }
     let waiting = async {
-        while !node.links.lock().is_empty() {
+        while !node.connections.lock().is_empty() {
             tokio::time::sleep(STOP_LOOK_EVERY).await;
         }
     };
     let patience = Duration::from_secs(node.settings.stop_seconds);
     if tokio::time::timeout(patience, waiting).await.is_err() {
-        let left = node.links.lock().len();
+        let left = node.connections.lock().len();
         log::warn(
             "connections did not close in time",
             &[("connections", &left)],

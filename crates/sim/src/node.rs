@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use menzil_core::{ChannelKey, Command, Effect, Rejection, Request, Shard, ShardSettings, Wanted};
+use menzil_core::{
+    ChannelKey, Command, Effect, FetchRequest, Rejection, Request, Shard, ShardSettings,
+};
 use menzil_journal::testing::{MemoryDisk, freeze_at};
 use menzil_journal::{CheckpointError, Freeze, Journal, Options, Space, StorageError};
 use menzil_model::fact::{Content, Origin, Published};
@@ -34,7 +36,7 @@ pub(crate) struct NodeSettings {
 #[derive(Clone, Debug)]
 pub(crate) struct Fetch {
     pub(crate) queue: QueueId,
-    pub(crate) wanted: Vec<Wanted>,
+    pub(crate) wanted: Vec<FetchRequest>,
 }
 
 /// A callback that receives each command before it is executed, and its effects afterwards.
@@ -196,7 +198,7 @@ impl Node {
     pub(crate) fn read(
         &self,
         fetch: &Fetch,
-        wanted: &Wanted,
+        wanted: &FetchRequest,
         number: u64,
     ) -> Result<Arc<Message>, String> {
         let mut origin = wanted.origin;
@@ -286,7 +288,7 @@ impl Node {
 
     /// Runs one step of space reclamation. Returns the number of records moved.
     pub(crate) fn evacuate(&self) -> Result<u64, String> {
-        let evacuated = self.journal.evacuate_step();
+        let evacuated = self.journal.reclaim_step();
         evacuated
             .map(|evacuated| evacuated.map_or(0, |evacuated| evacuated.records))
             .map_err(|error| error.to_string())

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use menzil_core::{Chunk, Effect, Outbox, Sending, StreamOutput};
+use menzil_core::{Chunk, Effect, Outbox, SendBuffer, StreamOutput};
 
 use crate::code::Code;
 use crate::command::Tag;
@@ -144,7 +144,7 @@ impl Outbound {
     }
 
     /// Moves encoded bytes to `sending`, if that is empty.
-    pub fn hand_over(&mut self, sending: &mut Sending) {
+    pub fn hand_over(&mut self, sending: &mut SendBuffer) {
         sending.take_over(&mut self.outbox);
     }
 

@@ -1,11 +1,11 @@
-use menzil_core::{Effect, Sending, StreamOutput};
+use menzil_core::{Effect, SendBuffer, StreamOutput};
 use menzil_model::ConnectionId;
 use proptest::prelude::*;
 
 use super::*;
 
 fn sent(outbound: &mut Outbound) -> Vec<u8> {
-    let mut sending = Sending::default();
+    let mut sending = SendBuffer::default();
     outbound.flush();
     outbound.hand_over(&mut sending);
     let mut slices = Vec::new();

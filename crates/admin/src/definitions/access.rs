@@ -6,7 +6,7 @@ use menzil_base::Secret;
 use menzil_base::password::{Hashing, StoredPassword};
 use menzil_node::catalog::link;
 use menzil_node::catalog::{self, Limits, TagList};
-use menzil_node::changes::{ChangeError, Description, Draft, VHOST_LIMITS};
+use menzil_node::changes::{CatalogDraft, ChangeError, Description, VHOST_LIMITS};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -91,9 +91,9 @@ pub(super) struct CatalogEntry {
 impl Entered {
     fn one(
         &mut self,
-        draft: &mut Draft<'_>,
+        draft: &mut CatalogDraft<'_>,
         (list, number, name): (&'static str, usize, &str),
-        enter: impl FnOnce(&mut Draft<'_>) -> Result<(), ChangeError>,
+        enter: impl FnOnce(&mut CatalogDraft<'_>) -> Result<(), ChangeError>,
     ) -> Result<(), ImportError> {
         let before = draft.change_count();
         enter(draft)
@@ -129,7 +129,7 @@ impl Access {
     pub(super) fn look_up(
         &self,
         entry: &CatalogEntry,
-        draft: &Draft<'_>,
+        draft: &CatalogDraft<'_>,
     ) -> Option<(Option<&str>, &str, bool)> {
         let (all, catalog, number) = (draft.directory(), &draft.catalog, entry.number);
         Some(match entry.list {
@@ -179,7 +179,7 @@ impl Access {
     }
 
     /// What the file has takes the place of what has its name; nothing is removed.
-    pub(super) fn enter(&self, draft: &mut Draft<'_>) -> Result<Entered, ImportError> {
+    pub(super) fn enter(&self, draft: &mut CatalogDraft<'_>) -> Result<Entered, ImportError> {
         let mut entered = Entered::default();
         for (number, one) in self.vhosts.iter().enumerate() {
             entered.one(draft, ("vhosts", number, &one.name), |draft| {
@@ -187,7 +187,7 @@ impl Access {
             })?;
         }
         // Where the settings say that there is no such user, what it is granted has nobody to go to.
-        let is_ruled_out = |draft: &Draft<'_>, user: &str| {
+        let is_ruled_out = |draft: &CatalogDraft<'_>, user: &str| {
             draft.check_changeable(user).is_err()
                 && draft.directory().account(user.as_bytes()).is_none()
         };
@@ -275,7 +275,7 @@ impl Access {
 }
 
 impl VirtualHost {
-    fn enter(&self, draft: &mut Draft<'_>) -> Result<(), ChangeError> {
+    fn enter(&self, draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
         draft.add_vhost(&self.name)?;
         draft.describe_vhost(&self.name, &self.beside)?;
         draft.describe_vhost(&self.name, &self.metadata)?;
@@ -286,7 +286,7 @@ impl VirtualHost {
 }
 
 impl User {
-    fn enter(&self, draft: &mut Draft<'_>) -> Result<(), ChangeError> {
+    fn enter(&self, draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
         if draft.check_changeable(&self.name).is_ok() {
             let hashing = self
                 .hashing_algorithm

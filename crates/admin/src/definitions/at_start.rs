@@ -8,8 +8,8 @@ use menzil_base::config::Settings;
 use menzil_base::log;
 use menzil_model::Name;
 use menzil_node::catalog::Catalog;
-use menzil_node::changes::Draft;
-use menzil_node::changes::Turn;
+use menzil_node::changes::CatalogDraft;
+use menzil_node::changes::CatalogLock;
 use menzil_node::driver::Node;
 use menzil_node::driver::recovery::Recovered;
 use menzil_node::users::Users;
@@ -60,12 +60,12 @@ pub(super) fn draft<'a>(
     settings: &'a Settings,
     users: &Users,
     recovered: &[Recovered],
-) -> Draft<'a> {
+) -> CatalogDraft<'a> {
     let named = settings
         .virtual_hosts
         .iter()
         .map(|name| Name::cut(name.as_bytes()));
-    Draft {
+    CatalogDraft {
         catalog: Catalog::clone(&users.catalog.read()),
         settings,
         table: users.table(),
@@ -81,7 +81,7 @@ pub(super) fn draft<'a>(
 /// Finishes an import that was cut short, then imports the setting's file.
 pub fn carry_out(node: &Node, parsed: Option<Parsed>) -> Result<(), String> {
     let by = Name::from("menzil");
-    if let Err(why) = finish_last(node, &Turn::take(node, &by)) {
+    if let Err(why) = finish_last(node, &CatalogLock::take(node, &by)) {
         // On a full disk, which only a running server can drain.
         log::error(
             "cannot finish an interrupted definitions import",

@@ -9,7 +9,7 @@ use menzil_model::{Name, Table, text_of};
 use menzil_node::access::Owner;
 use menzil_node::catalog::link::{INGEST_RULE, is_paused};
 use menzil_node::catalog::{Catalog, VirtualHost};
-use menzil_node::changes::Turn;
+use menzil_node::changes::CatalogLock;
 use menzil_node::changes::VHOST_LIMITS;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
@@ -44,7 +44,7 @@ pub(crate) struct Export {
 impl Export {
     /// Of the whole node or cluster, and never of half an import. Not for tasks.
     pub(crate) fn of_node(node: &Node, by: &Name) -> Result<Self, ImportError> {
-        let turn = Turn::take(node, by);
+        let turn = CatalogLock::take(node, by);
         turn.check_granted()?;
         if node.cluster.is_some() {
             finish_last(node, &turn)?;
@@ -89,7 +89,7 @@ impl Export {
 
     /// Of one virtual host, to be imported into any. Not for tasks.
     pub(crate) fn of_vhost(node: &Node, by: &Name, shard: &ShardDriver) -> Self {
-        let _turn = Turn::take(node, by);
+        let _turn = CatalogLock::take(node, by);
         let catalog = node.catalog.read();
         let vhost = catalog.vhost(shard.name.as_bytes());
         let mut export = Self::new(json!({

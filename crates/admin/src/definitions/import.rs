@@ -9,9 +9,9 @@
 use menzil_base::log;
 use menzil_core::{Definition, Refusal, Shard, ShardSettings};
 use menzil_model::Name;
-use menzil_node::changes::{Draft, Turn, unknown_vhost};
+use menzil_node::changes::{CatalogDraft, CatalogLock, unknown_vhost};
 use menzil_node::driver::Node;
-use menzil_node::driver::shard_driver::{ShardDriver, Touched};
+use menzil_node::driver::shard_driver::{FlushList, ShardDriver};
 use menzil_node::null_log::{NullLog, new_shard};
 use serde::Serialize;
 
@@ -43,7 +43,7 @@ pub(crate) fn import(
     mut parsed: Parsed,
     progress: Progress<'_>,
 ) -> Result<Imported, ImportError> {
-    let turn = Turn::take(node, by);
+    let turn = CatalogLock::take(node, by);
     turn.check_granted()?;
     // The catalog has room for one, and this one would make it forget the other.
     finish_last(node, &turn).map_err(|why| {
@@ -69,7 +69,7 @@ pub(crate) fn import(
 pub(super) type Checked = Result<(), ImportError>;
 
 /// Declares what is left of an import that a crash or a shutdown interrupted.
-pub(super) fn finish_last(node: &Node, turn: &Turn<'_>) -> Checked {
+pub(super) fn finish_last(node: &Node, turn: &CatalogLock<'_>) -> Checked {
     let catalog = node.catalog.read();
     let Some((_, objects)) = catalog.import.iter().next() else {
         return Ok(());
@@ -103,7 +103,7 @@ fn reserve<'a>(node: &'a Node, parsed: &Parsed) -> Result<Option<ImportSpace<'a>
 /// [`prepare`] with the virtual hosts of a running node.
 pub(super) fn prepare_on(
     node: &Node,
-    draft: &mut Draft<'_>,
+    draft: &mut CatalogDraft<'_>,
     parsed: &mut Parsed,
 ) -> Result<Imported, ImportError> {
     leaders::split(node, parsed)?;
@@ -112,14 +112,14 @@ pub(super) fn prepare_on(
             return leaders::check(node, vhost, plan);
         }
         let shard = node.shards.get(vhost.as_bytes())?;
-        Some(shard.look(|shard| check(shard, vhost, plan)))
+        Some(shard.inspect(|shard| check(shard, vhost, plan)))
     })
 }
 
 /// Enters the catalog's part into the draft and checks the rest. `in_shard` runs a check on a
 /// virtual host, if it is there yet.
 pub(super) fn prepare(
-    draft: &mut Draft<'_>,
+    draft: &mut CatalogDraft<'_>,
     parsed: &mut Parsed,
     in_shard: impl Fn(&str, &Plan) -> Option<Checked>,
 ) -> Result<Imported, ImportError> {
@@ -173,7 +173,7 @@ pub(super) fn refusal(shard: &Shard, vhost: &str, plan: &Plan) -> Option<(usize,
 /// The second half, after which the catalog forgets the objects.
 fn declare_all(
     node: &Node,
-    turn: &Turn<'_>,
+    turn: &CatalogLock<'_>,
     parsed: &Parsed,
     imported: &mut Imported,
     progress: Progress<'_>,
@@ -250,13 +250,13 @@ pub(super) fn declare(
             let why = "the server is shutting down; the import will finish at the next start";
             return Err(ImportError::not_now(why.to_owned()));
         }
-        let mut touched = Touched::new();
+        let mut touched = FlushList::new();
         let mut batch = shard.batch(node);
         let done: Vec<_> = some
             .iter()
             .map(|one| batch.define(*one, &mut touched))
             .collect();
-        batch.give_way();
+        batch.yield_lock();
         node.flush(&mut touched);
         for one in done {
             match one {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use menzil_cluster::NodeId;
-use menzil_core::VirtualHostTerms;
+use menzil_core::VirtualHostOptions;
 use menzil_node::cluster::{Cluster, Unavailable};
 use menzil_node::commit_log::NotLeader;
 use menzil_node::driver::Node;
@@ -221,7 +221,7 @@ fn carry_out(
     let plan = parsed.plans.get(vhost).unwrap_or(&empty);
     let done = match question.task {
         Task::Export => to_raw_value(&Export::objects_of(node, shard)),
-        Task::Check => to_raw_value(&shard.look(|shard| import::refusal(shard, vhost, plan))),
+        Task::Check => to_raw_value(&shard.inspect(|shard| import::refusal(shard, vhost, plan))),
         Task::Compare => to_raw_value(&preview::statuses(shard, plan)),
         Task::Declare => {
             let (_space, mut done) = (ImportSpace::reserve(node, &parsed)?, Imported::default());
@@ -238,7 +238,7 @@ fn parsed(question: &Question, file: &[u8]) -> Result<Parsed, ImportError> {
     // The catalog has the objects already.
     parsed.objects = None;
     for plan in parsed.plans.values_mut() {
-        plan.give_types(VirtualHostTerms {
+        plan.give_types(VirtualHostOptions {
             queues_max: question.queues_max,
             prefers_quorum: question.prefers_quorum,
         });

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use menzil_base::log;
 use menzil_model::Name;
-use menzil_node::changes::Turn;
+use menzil_node::changes::CatalogLock;
 use menzil_node::driver::Node;
 
 use super::import::finish_last;
@@ -35,7 +35,7 @@ pub async fn run(node: Arc<Node>, mut setting: Option<Parsed>) {
             if is_due {
                 return import_setting(&own, &by, parsed);
             }
-            let turn = Turn::take(&own, &by);
+            let turn = CatalogLock::take(&own, &by);
             turn.check_granted()?;
             finish_last(&own, &turn)
         });

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use menzil_base::config::IngestRule;
 use menzil_core::{
-    Definitions, ExchangeBind, ExchangeDeclare, PolicyMistake, PolicyRequest, QueueBind,
-    QueueDeclare, Shard, VirtualHostTerms,
+    Definitions, ExchangeBind, ExchangeDeclare, PolicyError, PolicyRequest, QueueBind,
+    QueueDeclare, Shard, VirtualHostOptions,
 };
 use menzil_model::fact::PolicyDefinition;
 use menzil_model::{Name, Table, Value};
@@ -27,7 +27,7 @@ pub(crate) const OPERATOR_POLICY: &str = "operator_policy";
 pub(crate) struct Plan {
     pub(crate) definitions: Definitions,
     /// Set by [`Plan::give_types`].
-    pub(super) terms: VirtualHostTerms,
+    pub(super) terms: VirtualHostOptions,
     /// In a cluster, the same objects as a file for the leader; `None` if there are none.
     pub(super) file: Option<Bytes>,
     policies: Vec<Place>,
@@ -80,10 +80,10 @@ impl Plan {
     }
 
     /// Queues that say no type get the default of their virtual host.
-    pub(super) fn give_types(&mut self, terms: VirtualHostTerms) {
+    pub(super) fn give_types(&mut self, terms: VirtualHostOptions) {
         self.terms = terms;
         for queue in &mut self.definitions.queues {
-            terms.give_type(queue);
+            terms.apply_default_type(queue);
         }
     }
 
@@ -356,10 +356,10 @@ pub(crate) fn policy_of(
     name: &str,
     is_operator: bool,
     parts: &PolicyParts,
-) -> Result<PolicyDefinition, Vec<PolicyMistake>> {
+) -> Result<PolicyDefinition, Vec<PolicyError>> {
     let unreadable = |what: String| {
         let plain = what.clone();
-        vec![PolicyMistake { text: what, plain }]
+        vec![PolicyError { text: what, plain }]
     };
     let part = |key: &str, value: &Option<Json>| {
         let field = value.as_ref().map(field_of).transpose();

@@ -2,7 +2,7 @@
 
 use menzil_core::{Definition, Shard};
 use menzil_model::{Name, text_of};
-use menzil_node::changes::Turn;
+use menzil_node::changes::CatalogLock;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use serde::{Deserialize, Serialize};
@@ -60,7 +60,7 @@ pub(crate) fn preview(
     by: &Name,
     mut parsed: Parsed,
 ) -> Result<ImportPreview, ImportError> {
-    let turn = Turn::take(node, by);
+    let turn = CatalogLock::take(node, by);
     turn.check_granted()?;
     let imported = prepare_on(node, &mut turn.draft(), &mut parsed)?;
     let current = turn.draft();
@@ -137,7 +137,7 @@ impl ImportPreview {
 pub(super) fn statuses(shard: &ShardDriver, plan: &Plan) -> Vec<Status> {
     let (all, mut found): (Vec<_>, _) = (plan.definitions.iter().collect(), Vec::new());
     for some in all.chunks(OBJECTS_AT_ONCE) {
-        shard.look(|shard| found.extend(some.iter().map(|one| status(shard, *one))));
+        shard.inspect(|shard| found.extend(some.iter().map(|one| status(shard, *one))));
     }
     found
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use menzil_base::config::Settings;
 use menzil_core::{Effective, Object, Shard, ShardSettings};
 use menzil_model::Name;
-use menzil_node::changes::{Draft, unknown_vhost};
+use menzil_node::changes::{CatalogDraft, unknown_vhost};
 use menzil_node::null_log::{NullLog, new_shard};
 use menzil_node::users::Users;
 use serde_json::{Map, Value, json};
@@ -66,7 +66,7 @@ impl Screened {
 }
 
 struct Trial<'a> {
-    draft: Draft<'a>,
+    draft: CatalogDraft<'a>,
     users: &'a Users,
     log: NullLog,
     result: Screened,

@@ -24,7 +24,7 @@ impl<'a> ImportSpace<'a> {
         for (vhost, plan) in &parsed.plans {
             let of = |shard: &Shard| shard.durable_additions(&plan.definitions);
             let shard = node.shards.get(vhost.as_bytes());
-            let additions = shard.map_or_else(|| of(&empty), |shard| shard.look(of));
+            let additions = shard.map_or_else(|| of(&empty), |shard| shard.inspect(of));
             let (count, bytes) = (additions.len(), additions.iter().sum::<u64>());
             record_bytes += bytes + count as u64 * RECORD_BYTES;
             record_bytes += count.div_ceil(OBJECTS_AT_ONCE) as u64 * COMMIT_BYTES;

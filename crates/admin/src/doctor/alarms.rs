@@ -31,7 +31,7 @@ pub(super) struct Holders {
 impl Holders {
     pub(super) fn new(node: &Node) -> Self {
         Self {
-            is_wanted: node.alarms.is_tight() || node.alarms.needs_consumers(),
+            is_wanted: node.alarms.is_near_limit() || node.alarms.needs_consumers(),
             by_memory: Vec::new(),
             by_disk: Vec::new(),
         }
@@ -135,7 +135,7 @@ impl Alarms {
             let finding = Finding::new(Kind::Alarm, object, text, fix.to_owned());
             report.add(Audience::Others, finding.serious_if(true));
         }
-        if node.alarms.is_tight() && !node.alarms.needs_consumers() {
+        if node.alarms.is_near_limit() && !node.alarms.needs_consumers() {
             report.add(Audience::Monitors, near_watermark(node, &reading, holders));
         }
     }

@@ -76,7 +76,9 @@ impl Exchanges {
                 report.add(host.audience(), expensive(&exchange, &track));
             }
             if is_hash {
-                let shares = host.shard.look(|shard| shares(shard, definition, queues));
+                let shares = host
+                    .shard
+                    .inspect(|shard| shares(shard, definition, queues));
                 let hot = hot_share(&shares, track.is_skewed);
                 track.is_skewed = hot.is_some();
                 if let Some(hot) = hot {
@@ -194,8 +196,8 @@ fn skewed(exchange: &ExchangeDefinition, hot: &Share, shares: &[Share]) -> Findi
 /// Reports the capture queues that hold messages, and returns them.
 fn captures(host: &Host<'_>, exchanges: &[ExchangeId], report: &mut Report) -> Set<QueueId> {
     let mut alternates = Vec::new();
-    for some in exchanges.chunks(menzil_core::VIEWED_AT_ONCE) {
-        host.shard.look(|shard| {
+    for some in exchanges.chunks(menzil_core::VIEW_PAGE_SLOTS) {
+        host.shard.inspect(|shard| {
             let found = some.iter().map(|id| shard.topology().alternate_of(*id));
             alternates.extend(found.flatten().cloned());
         });
@@ -204,7 +206,7 @@ fn captures(host: &Host<'_>, exchanges: &[ExchangeId], report: &mut Report) -> S
     alternates.dedup();
     let mut captures = Vec::new();
     for alternate in &alternates {
-        captures.extend(host.shard.look(|shard| captures_of(shard, alternate)));
+        captures.extend(host.shard.inspect(|shard| captures_of(shard, alternate)));
     }
     captures.sort_by(|a, b| a.name.cmp(&b.name));
     captures.dedup_by_key(|capture| capture.id);

@@ -93,7 +93,7 @@ impl Usage {
 const NODE: &str = "The node";
 
 fn of_node(node: &Node) -> Vec<Usage> {
-    let connections = node.links.lock().len() as u64;
+    let connections = node.connections.lock().len() as u64;
     let usage = |name, things, (used, limit), fix: &str| Usage {
         audience: Audience::Monitors,
         owner: NODE.to_owned(),
@@ -154,7 +154,7 @@ fn of_virtual_host(node: &Node, shard: &ShardDriver, connections: u64) -> Vec<Us
         all.push(usage(name, "connections", (connections, limit), fix(name)));
     }
     if let Some(limit) = limits.of(Named::QUEUES) {
-        let used = shard.look(|shard| shard.topology().queue_count()) as u64;
+        let used = shard.inspect(|shard| shard.topology().queue_count()) as u64;
         all.push(usage(
             Named::QUEUES,
             "queues",
@@ -167,7 +167,7 @@ fn of_virtual_host(node: &Node, shard: &ShardDriver, connections: u64) -> Vec<Us
             "Delete abandoned sessions, with the messages that they hold, or raise \
              `mqtt_sessions_max`. {RESTART}"
         );
-        let used = shard.look(Shard::session_count);
+        let used = shard.inspect(Shard::session_count);
         all.push(usage(
             "mqtt_sessions_max",
             "MQTT sessions",

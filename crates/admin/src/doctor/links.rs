@@ -79,7 +79,9 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
 /// Policies and sets that name an upstream or a set that does not exist.
 pub(super) fn examine_names(host: &Host<'_>, report: &mut Report) {
     let vhost = &host.shard.name;
-    let policies: Vec<_> = host.shard.look(|shard| shard.policies().cloned().collect());
+    let policies: Vec<_> = host
+        .shard
+        .inspect(|shard| shard.policies().cloned().collect());
     let catalog = host.node.catalog.read();
     let mut check = |(kind, name): (&str, &Name), component: &str, wanted: &[u8]| {
         let key = [vhost.as_bytes(), component.as_bytes(), wanted];

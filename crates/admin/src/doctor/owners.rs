@@ -24,7 +24,7 @@ pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
     }
     for (exchange, why) in denied_captures(host.node, vhost) {
         let queue = capture_name(&exchange);
-        if host.shard.numbers_of(queue.as_bytes()).is_none() {
+        if host.shard.queue_stats(queue.as_bytes()).is_none() {
             continue;
         }
         let text = format!(

@@ -1,7 +1,7 @@
 //! Questions about the topology around one queue or exchange. Each holds the shard briefly.
 
 use menzil_core::{
-    BindingView, Bindings, Object, RoutingKeys, Shard, Targets, Topology, VIEWED_AT_ONCE,
+    BindingView, Bindings, Object, RoutingKeys, Shard, Targets, Topology, VIEW_PAGE_SLOTS,
 };
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{Name, Properties};
@@ -39,7 +39,7 @@ pub(super) fn bound_queues(topology: &Topology, exchange: &Name) -> Vec<(Name, N
 /// The queues that a message without headers would reach, by name.
 pub(super) fn reached_queues(shard: &Shard, exchange: &Name, key: &Name) -> Vec<Name> {
     let targets = targets(shard.topology(), exchange, key);
-    let ids = targets.queues().iter().take(VIEWED_AT_ONCE);
+    let ids = targets.queues().iter().take(VIEW_PAGE_SLOTS);
     let queues = ids.filter_map(|id| shard.view_queue_by_id(*id));
     let mut names: Vec<_> = queues.map(|queue| queue.definition.name).collect();
     names.sort_unstable();

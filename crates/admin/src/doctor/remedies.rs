@@ -18,7 +18,7 @@ pub(super) const RESTART: &str =
 /// A command that adds `keys`, the members of a JSON object, to one queue. Only one policy applies
 /// to a queue, so the new one is layered and has the highest priority.
 pub(super) fn policy(shard: &ShardDriver, queue: &Name, purpose: &str, keys: &str) -> String {
-    let highest = shard.look(|shard| {
+    let highest = shard.inspect(|shard| {
         let policies = shard.policies().filter(|one| !one.is_operator);
         policies.map(|one| one.priority).max()
     });

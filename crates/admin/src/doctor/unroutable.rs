@@ -45,7 +45,7 @@ struct Nearest {
 impl Unroutable {
     pub(super) fn examine(&mut self, host: &Host<'_>, report: &mut Report) {
         let now_ms = host.shard.now_ms(host.node);
-        let mut exchanges = host.shard.look(|shard| shard.unroutable(now_ms));
+        let mut exchanges = host.shard.inspect(|shard| shard.unroutable(now_ms));
         exchanges.sort_by_key(|one| (Reverse(one.counts.dropped), one.first_at));
         let mut before = std::mem::take(&mut self.0);
         for exchange in exchanges {
@@ -86,7 +86,7 @@ fn observe(
         keys.insert(seen.key.clone(), key);
     }
     if keys.values().any(|key| !key.lost.is_over()) {
-        host.shard.look(|shard| {
+        host.shard.inspect(|shard| {
             for (name, key) in keys.iter_mut().filter(|(_, key)| !key.lost.is_over()) {
                 let targets = paths::targets(shard.topology(), &exchange.exchange, name);
                 // An exchange that retains messages can still replay them.
@@ -111,7 +111,7 @@ fn describe(
     (name, key): (&Name, &mut Key),
     others: u64,
 ) -> Option<Finding> {
-    let (kind, bindings, nearest, alternate) = host.shard.look(|shard| {
+    let (kind, bindings, nearest, alternate) = host.shard.inspect(|shard| {
         let topology = shard.topology();
         let definition = topology.exchange(exchange.as_bytes())?;
         let bindings = topology.count_from(definition.id);
@@ -204,7 +204,7 @@ fn fix(
 
 /// What a renamed key must be bound to, so that no queue of the old key misses its messages.
 fn destinations(host: &Host<'_>, exchange: &Name, meant: Option<&Name>) -> String {
-    let reached = |key| (host.shard).look(|shard| paths::reached_queues(shard, exchange, key));
+    let reached = |key| (host.shard).inspect(|shard| paths::reached_queues(shard, exchange, key));
     let queues = meant.map(reached).unwrap_or_default();
     let Some(meant) = meant.filter(|_| !queues.is_empty()) else {
         return "every queue that needs it".to_owned();

@@ -120,7 +120,7 @@ impl Reading {
     }
 
     pub(crate) fn of_virtual_host(shard: &ShardDriver, lengths: Lengths) -> Self {
-        let counters = shard.look(Shard::counters);
+        let counters = shard.inspect(Shard::counters);
         let own = [
             (Messages, "publish", counters.published),
             (Messages, "confirm", counters.confirmed),
@@ -140,7 +140,7 @@ impl Reading {
     }
 
     pub(crate) fn of_node(node: &Node) -> Self {
-        let open = node.links.lock().len() as u64;
+        let open = node.connections.lock().len() as u64;
         let refused = node.connections_refused.load(Ordering::Relaxed);
         let created = node
             .connections_accepted

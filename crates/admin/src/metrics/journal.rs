@@ -92,6 +92,6 @@ const COUNTERS: &[Family<Counters>] = &[
 const GAUGES: &[Family<Node>] = &[
     ("menzil_journal_pending_bytes", |node| node.journal.pending_bytes(),
         "Journal data not yet on disk."),
-    ("menzil_evacuation_debt_bytes", |node| node.journal.evacuation_debt_bytes(),
+    ("menzil_evacuation_debt_bytes", |node| node.journal.reclamation_debt_bytes(),
         "Obsolete journal data whose disk space is not yet reclaimed."),
 ];

@@ -142,7 +142,7 @@ const TROUBLES: &[Family<Node>] = &[
         "1 if free disk space is below the limit or the disk is full."),
     ("menzil_drained", |node| node.maintenance.is_draining().into(),
         "1 if the node is drained and refuses new connections."),
-    ("menzil_watermark_near", |node| node.alarms.is_tight().into(),
+    ("menzil_watermark_near", |node| node.alarms.is_near_limit().into(),
         "1 if a watermark is near and publishers to growing queues are throttled."),
     ("menzil_connections_refused_total", |node| node.connections_refused.load(Ordering::Relaxed),
         "Connections refused because of the connection limit."),

@@ -35,7 +35,7 @@ pub(super) fn write<'a>(
         "Messages after the stored offset of a named consumer.",
     );
     for ((labels, _), (shard, name)) in streams.iter().zip(names) {
-        let Some(stream) = shard.look(|shard| shard.view_stream(name.as_bytes())) else {
+        let Some(stream) = shard.inspect(|shard| shard.view_stream(name.as_bytes())) else {
             continue;
         };
         for (consumer, offset) in &stream.offsets {

@@ -4,7 +4,7 @@ use menzil_base::config::Protocol;
 use menzil_core::{Shard, Summary};
 use menzil_node::driver::Node;
 use menzil_node::meters::histogram::{BYTES, MICROSECONDS, Scale};
-use menzil_node::meters::{Fates, Totals};
+use menzil_node::meters::{PublishCounters, Totals};
 
 use super::page::{Family, Labels, Page, UNLABELLED, ratio};
 
@@ -14,7 +14,7 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
     page.group(&[]).singles(COUNTERS, totals);
     let shards = node.shards.all();
     let hosts: Vec<_> = shards
-        .map(|shard| shard.look(Shard::summary_of_objects))
+        .map(|shard| shard.inspect(Shard::summary_of_objects))
         .collect();
     let gauge = |value: fn(&Summary) -> u64| hosts.iter().map(value).sum::<u64>();
     for (name, value, help) in GAUGES {
@@ -105,7 +105,7 @@ const HISTOGRAMS: [(&str, Scale, &str); 4] = [
 ];
 
 #[rustfmt::skip]
-const FATES: &[Family<Fates>] = &[
+const FATES: &[Family<PublishCounters>] = &[
     ("rabbitmq_global_messages_received_total", |fates| fates.published,
         "Messages received from publishers."),
     ("rabbitmq_global_messages_received_confirm_total", |fates| fates.verdicts(),

@@ -8,7 +8,7 @@
 //! │ body: │ size │
 //! ```
 
-use menzil_core::{Body, Carried, Delivering};
+use menzil_core::{Body, Delivering, DeliveryContent};
 use menzil_model::wire::Writer;
 use menzil_model::{Name, Properties};
 
@@ -62,14 +62,14 @@ impl<'a> Envelope<'a> {
             return None;
         }
         let (envelope_number, parts, lengths, body) = match delivery.content {
-            Carried::Stored(message) if message.chunks().is_empty() => (
+            DeliveryContent::Stored(message) if message.chunks().is_empty() => (
                 0,
                 Parts::Contiguous(message.envelope()),
                 message.envelope_lengths(),
                 message.inline_body(),
             ),
-            Carried::Stored(_) => return None,
-            Carried::Passing { publish, envelope } => match publish.body {
+            DeliveryContent::Stored(_) => return None,
+            DeliveryContent::Passing { publish, envelope } => match publish.body {
                 Body::Whole(body) => {
                     let parts = [publish.exchange, publish.routing_key, publish.properties];
                     (

@@ -4,7 +4,9 @@ use std::io::IoSlice;
 use std::sync::Arc;
 
 use menzil_amqp::{Outbound, Outgoing};
-use menzil_core::{Body, Carried, ChannelKey, Delivering, Effect, Output, PublishRef, Reply};
+use menzil_core::{
+    Body, ChannelKey, Delivering, DeliveryContent, Effect, Output, PublishRef, Reply,
+};
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Message, Name};
 use proptest::prelude::*;
 
@@ -120,10 +122,10 @@ proptest! {
                 redelivered: step.redelivered,
                 properties: None,
                 content: if step.stored {
-                    Carried::Stored(&message)
+                    DeliveryContent::Stored(&message)
                 } else {
                     let envelope = step.envelope as u64 + 1;
-                    Carried::Passing { publish: &publish, envelope }
+                    DeliveryContent::Passing { publish: &publish, envelope }
                 },
             };
             immediate.deliver(&delivery);

@@ -1,7 +1,7 @@
 //! An endpoint on a real shard. The fuzz target `session` includes this file.
 
 use menzil_amqp1::{Action, Endpoint, Open, Scratch, Terms, split_frame};
-use menzil_core::{Command, Effect, Log, Sending, Shard, ShardSettings};
+use menzil_core::{Command, Effect, Log, SendBuffer, Shard, ShardSettings};
 use menzil_model::{ConnectionId, Fact, Name, Table};
 
 const CONNECTION: ConnectionId = ConnectionId(1);
@@ -140,7 +140,7 @@ impl Rig {
     pub(crate) fn output(&mut self, committed: u64) -> Vec<u8> {
         self.endpoint.committed(committed);
         self.endpoint.flush();
-        let mut sending = Sending::default();
+        let mut sending = SendBuffer::default();
         self.endpoint.hand_over(&mut sending);
         let bytes = sending.contiguous().unwrap_or_default().to_vec();
         let mut rest = bytes.as_slice();

@@ -114,7 +114,7 @@ impl<D: Disk> Replica<D> {
         let log = &self.node.raft.raft_log;
         let accepted = log.unstable_entries().iter().map(|entry| entry.data.len());
         let bytes = bytes + accepted.sum::<usize>() as u64;
-        !journal.is_overdrawn()
+        !journal.is_reserve_exhausted()
             && journal.pending_bytes() < PENDING_BYTES_MAX
             && (journal.has_reserve(bytes + bytes / 4)
                 || journal.space() == Space::Ample && journal.make_room(bytes))

@@ -12,4 +12,3 @@ pub(crate) struct ConsumerRef {
     pub(crate) consumer: ConsumerId,
     pub(crate) slot: SlotIndex,
 }
-

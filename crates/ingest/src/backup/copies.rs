@@ -48,7 +48,7 @@ pub(super) fn wait(
 /// `None` while this node changes between leader and follower.
 fn backlogs(ingest: &Ingest, cluster: &Cluster, vhost: &Name) -> Option<Vec<BacklogView>> {
     if let Some(shard) = ingest.node.shards.get(vhost.as_bytes()) {
-        let backlogs = shard.look(Shard::backlogs);
+        let backlogs = shard.inspect(Shard::backlogs);
         return (!shard.marks.is_over()).then_some(backlogs);
     }
     let group = cluster.group_of(vhost.as_bytes());

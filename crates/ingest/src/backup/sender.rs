@@ -83,7 +83,7 @@ impl<'a> Sender<'a> {
         let node = &self.ingest.node;
         let Some(cluster) = &node.cluster else {
             let all = node.shards.all();
-            let all = all.filter(|shard| !shard.look(Shard::backlogs).is_empty());
+            let all = all.filter(|shard| !shard.inspect(Shard::backlogs).is_empty());
             let sources = all.map(|shard| Source {
                 id: shard.id,
                 name: shard.name.clone(),
@@ -106,7 +106,7 @@ impl<'a> Sender<'a> {
             return super::copies::wait(self.ingest, cluster, &source.name);
         }
         let shard = node.shards.get(source.name.as_bytes());
-        let backlogs = shard.map_or_else(Vec::new, |shard| shard.look(Shard::backlogs));
+        let backlogs = shard.map_or_else(Vec::new, |shard| shard.inspect(Shard::backlogs));
         Ok(backlogs.into_iter().map(|one| one.collection).collect())
     }
 

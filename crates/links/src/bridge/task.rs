@@ -46,7 +46,7 @@ pub(crate) async fn run(
 async fn measure_lag(link: &Link, bridge: &Bridge, shard: &ShardDriver) {
     loop {
         sleep(SAMPLE_PERIOD).await;
-        let session = shard.look(|shard| shard.view_session(bridge.local_client_id.as_bytes()));
+        let session = shard.inspect(|shard| shard.view_session(bridge.local_client_id.as_bytes()));
         let mut status = link.status.lock();
         status.source_length =
             session.map(|one| one.ready + one.in_flight.saturating_sub(status.pending));

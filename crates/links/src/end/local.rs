@@ -6,7 +6,7 @@ use bytes::Bytes;
 use menzil_core::forwarding::{Identify, MessageId, is_transient};
 use menzil_core::{Output, Publish, Reply, Request};
 use menzil_model::{Message, Name};
-use menzil_node::access::{self, Ask, Identity};
+use menzil_node::access::{self, Identity, PermissionCheck};
 use menzil_node::client::{Client, Failure};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
@@ -43,7 +43,7 @@ impl Local {
         let mut identity = (opener.creator.as_ref())
             .map_or_else(Identity::owner, |user| access::absent(&node.users, user));
         identity.tags = identity.tags_now();
-        if !identity.may_now(Ask::virtual_host(vhost.as_bytes())) {
+        if !identity.may_now(PermissionCheck::virtual_host(vhost.as_bytes())) {
             let user = &identity.name;
             return Err(
                 format!("the link's creator '{user}' has no access to vhost '{vhost}'").into(),
@@ -75,7 +75,7 @@ impl Local {
     }
 
     pub(super) fn is_stream(&self, queue: &Name) -> bool {
-        (self.shard).look(|shard| shard.stream_id(queue.as_bytes()).is_some())
+        (self.shard).inspect(|shard| shard.stream_id(queue.as_bytes()).is_some())
     }
 
     pub(super) async fn call(&mut self, request: Request) -> Result<u32, Fault> {

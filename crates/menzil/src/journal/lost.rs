@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_cluster::is_replica_record;
-use menzil_journal::{Disk, Dumped, Report, remains};
+use menzil_journal::{Disk, Dumped, Report, damaged_payload};
 use menzil_model::fact::{Content, Destination};
 use menzil_model::wire::Reader;
 use menzil_model::{Class, Escaped, ExchangeId, Fact, Name, Position, QueueId, ShardId};
@@ -143,7 +143,7 @@ impl Names {
     /// What every damaged record of the report was.
     pub(crate) fn lost(&self, disk: &impl Disk, report: &Report) -> Lost {
         let told = report.quarantined.iter().filter_map(|one| {
-            let payload = remains(disk, &one.damage)?;
+            let payload = damaged_payload(disk, &one.damage)?;
             let text = self.guess(one.position.shard, one.class, &payload)?;
             Some((one.position, text))
         });

@@ -44,7 +44,13 @@ fn outboxes(client: &mut Client) {
     PostgresOutbox::failed(any(), client, 0, 0);
     PostgresOutbox::retry(any(), client, &[]);
     PostgresOutbox::discard(any(), client, &[]);
-    PostgresOutbox::relay(any(), || ready(any::<Result<Client, String>>()), any(), any(), drop);
+    PostgresOutbox::relay(
+        any(),
+        || ready(any::<Result<Client, String>>()),
+        any(),
+        any(),
+        drop,
+    );
     SqliteOutbox::open("");
     SqliteOutbox::relay(any(), any(), any(), drop);
 }

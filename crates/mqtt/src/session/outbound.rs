@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use menzil_core::{
-    Body, Copy, CopyContent, Effect, EndReason, Outbox, OwnedCopy, Sending, SessionOutput,
+    Body, Copy, CopyContent, Effect, EndReason, Outbox, OwnedCopy, SendBuffer, SessionOutput,
     SessionRequest, TopicRights, Verdict,
 };
 use menzil_model::ConnectionId;
@@ -358,7 +358,7 @@ impl Outbound {
 
     /// Moves pending bytes into `sending` if its previous contents have been sent. The caller
     /// writes them without holding the lock, then calls [`Outbound::has_sent`].
-    pub fn hand_over(&mut self, sending: &mut Sending) {
+    pub fn hand_over(&mut self, sending: &mut SendBuffer) {
         let before = self.outbox.pending_bytes();
         sending.take_over(&mut self.outbox);
         self.traffic.bytes += (before - self.outbox.pending_bytes()) as u64;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use menzil_core::{
-    Command, Copy, Effect, Effects, Log, Sending, SessionOutput, SessionRequest, Shard,
+    Command, Copy, Effect, Effects, Log, SendBuffer, SessionOutput, SessionRequest, Shard,
     ShardSettings, TopicPublish,
 };
 use menzil_model::fact::{read_chunk, read_message, read_short_message};
@@ -43,7 +43,7 @@ impl Log for MemoryLog {
 pub(crate) struct Peer {
     inbound: Inbound,
     outbound: Outbound,
-    sending: Sending,
+    sending: SendBuffer,
     /// Bytes sent to the client that the test has not taken yet.
     received: Vec<u8>,
     pub(crate) closed: Option<CloseReason>,
@@ -109,7 +109,7 @@ impl Broker {
         let peer = Peer {
             inbound: Inbound::new(Arc::clone(config), ConnectionId(id), self.now),
             outbound: Outbound::new(self.now),
-            sending: Sending::default(),
+            sending: SendBuffer::default(),
             received: Vec::new(),
             closed: None,
             denied: 0,

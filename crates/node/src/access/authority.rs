@@ -8,14 +8,14 @@ use menzil_core::{Right, Subject};
 
 /// A permission check: whether the user may access a subject in a virtual host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Ask<'a> {
+pub struct PermissionCheck<'a> {
     pub vhost: &'a [u8],
     pub subject: Subject<'a>,
     /// The client identifier, for an MQTT client.
     pub client_id: Option<&'a [u8]>,
 }
 
-impl<'a> Ask<'a> {
+impl<'a> PermissionCheck<'a> {
     pub fn virtual_host(vhost: &'a [u8]) -> Self {
         Self {
             vhost,
@@ -31,10 +31,10 @@ pub(crate) type Lookup<'a> = Pin<Box<dyn Future<Output = Option<bool>> + Send + 
 /// The source of one user's permissions. Connections cache its answers.
 pub trait Authority: Send + Sync {
     /// Returns the answer if it is available without waiting. The caller may hold a shard's lock.
-    fn answer(&self, ask: Ask<'_>) -> Option<bool>;
+    fn answer(&self, ask: PermissionCheck<'_>) -> Option<bool>;
 
     /// Fetches an answer that [`Authority::answer`] does not have, in bounded time.
-    fn look_up<'a>(&'a self, _ask: Ask<'a>) -> Lookup<'a> {
+    fn look_up<'a>(&'a self, _ask: PermissionCheck<'a>) -> Lookup<'a> {
         Box::pin(std::future::ready(Some(false)))
     }
 

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use menzil_model::Name;
 use menzil_model::wire::{Reader, Writer as _};
 
-use super::{Ask, Authority, Identity, Right, Subject};
+use super::{Authority, Identity, PermissionCheck, Right, Subject};
 
 /// A connection's cache of permission checks. It is replaced when the user's permissions change.
-pub struct Guard {
+pub struct PermissionCache {
     authority: Arc<dyn Authority>,
     vhost: Name,
     client_id: Option<Bytes>,
@@ -32,7 +32,7 @@ pub struct Guard {
     scratch: Vec<u8>,
 }
 
-impl Guard {
+impl PermissionCache {
     /// Creates the cache, or returns `None` if the user has full access to the virtual host.
     pub fn of(
         identity: &Identity,
@@ -58,7 +58,7 @@ impl Guard {
         })
     }
 
-    /// Checks a permission. `None` means that [`Guard::look_up`] must fetch the answer first.
+    /// Checks a permission. `None` means that [`PermissionCache::look_up`] must fetch the answer first.
     pub fn may(&mut self, subject: Subject<'_>) -> Option<bool> {
         write_subject(subject, &mut self.scratch);
         if let Some(answer) = self.answers.get(self.scratch.as_slice()) {
@@ -147,8 +147,8 @@ impl Guard {
         self.answers.insert(key, answer);
     }
 
-    fn ask<'a>(&'a self, subject: Subject<'a>) -> Ask<'a> {
-        Ask {
+    fn ask<'a>(&'a self, subject: Subject<'a>) -> PermissionCheck<'a> {
+        PermissionCheck {
             vhost: self.vhost.as_bytes(),
             subject,
             client_id: self.client_id.as_deref(),

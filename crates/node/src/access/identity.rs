@@ -7,8 +7,8 @@ use menzil_base::clock::Clock;
 use menzil_model::Name;
 
 use super::internal::Everything;
-use super::{Ask, Authority};
-use crate::users::Stamp;
+use super::{Authority, PermissionCheck};
+use crate::users::PasswordFingerprint;
 use crate::users::Tags;
 use crate::users::Users;
 
@@ -21,7 +21,7 @@ pub struct Identity {
     pub expires_at_ms: Option<u64>,
     pub authority: Arc<dyn Authority>,
     /// For an internal user, the fingerprint of the stored password at login.
-    pub stamp: Option<Stamp>,
+    pub stamp: Option<PasswordFingerprint>,
     /// The client gave no credentials, and `name` is the name used for anonymous clients.
     pub is_anonymous: bool,
     /// The user name that an anonymous client gave, if topic rules apply by it.
@@ -61,7 +61,7 @@ impl Identity {
     }
 
     /// Checks a permission, waiting for a backend if needed. `None` if the backend is unreachable.
-    pub async fn may(&self, ask: Ask<'_>) -> Option<bool> {
+    pub async fn may(&self, ask: PermissionCheck<'_>) -> Option<bool> {
         match self.authority.answer(ask) {
             Some(answer) => Some(answer),
             None => self.authority.look_up(ask).await,
@@ -69,7 +69,7 @@ impl Identity {
     }
 
     /// Checks a permission without waiting. Denies it if a backend would have to be asked.
-    pub fn may_now(&self, ask: Ask<'_>) -> bool {
+    pub fn may_now(&self, ask: PermissionCheck<'_>) -> bool {
         self.authority.answer(ask).unwrap_or(false)
     }
 

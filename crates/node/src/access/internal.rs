@@ -9,7 +9,7 @@ use menzil_model::Name;
 use parking_lot::Mutex;
 
 use super::Identity;
-use super::{Ask, Authority, Right, Subject};
+use super::{Authority, PermissionCheck, Right, Subject};
 use crate::catalog::{Expression, Permission};
 use crate::users::Tags;
 use crate::users::{Directory, Users};
@@ -18,7 +18,7 @@ use crate::users::{Directory, Users};
 pub(super) struct Everything;
 
 impl Authority for Everything {
-    fn answer(&self, _: Ask<'_>) -> Option<bool> {
+    fn answer(&self, _: PermissionCheck<'_>) -> Option<bool> {
         Some(true)
     }
 
@@ -54,7 +54,7 @@ impl Internal {
         }
     }
 
-    fn allows(&self, all: Directory<'_>, ask: Ask<'_>) -> bool {
+    fn allows(&self, all: Directory<'_>, ask: PermissionCheck<'_>) -> bool {
         let Some(permission) = self.permission(all, ask.vhost) else {
             return false;
         };
@@ -84,7 +84,7 @@ impl Internal {
         }
     }
 
-    fn allows_key(&self, expression: &Expression, ask: Ask<'_>, key: &[u8]) -> bool {
+    fn allows_key(&self, expression: &Expression, ask: PermissionCheck<'_>, key: &[u8]) -> bool {
         if !expression.has_variables() {
             return expression.is_match(key);
         }
@@ -97,7 +97,7 @@ impl Internal {
 }
 
 impl Authority for Internal {
-    fn answer(&self, ask: Ask<'_>) -> Option<bool> {
+    fn answer(&self, ask: PermissionCheck<'_>) -> Option<bool> {
         Some(self.users.look(|all| self.allows(all, ask)))
     }
 
@@ -140,7 +140,7 @@ pub fn known(
     protocol: Protocol,
 ) -> Result<Identity, LoginRefused> {
     let stamp = users.stamp(user).ok_or(LoginRefused::Credentials)?;
-    users.may_come(user, from)?;
+    users.check_source_address(user, from)?;
     if !protocol.is_mqtt() && users.is_mqtt_only(user) {
         return Err(LoginRefused::MqttOnly);
     }

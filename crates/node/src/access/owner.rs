@@ -10,7 +10,7 @@ use menzil_core::{Inclusion, Pattern};
 use menzil_model::{Escaped, Name};
 use tokio::runtime::Handle;
 
-use super::{Ask, Identity, Right, Subject, absent};
+use super::{Identity, PermissionCheck, Right, Subject, absent};
 use crate::users::{Tag, Users};
 
 /// A user with the current tags and permissions.
@@ -173,9 +173,9 @@ impl Owner {
     }
 
     pub fn check(&self, vhost: &[u8], subject: Subject<'_>) -> Result<(), Denial> {
-        let ask = Ask {
+        let ask = PermissionCheck {
             subject,
-            ..Ask::virtual_host(vhost)
+            ..PermissionCheck::virtual_host(vhost)
         };
         let look_up = || Handle::try_current().ok()?.block_on(self.identity.may(ask));
         match self.identity.authority.answer(ask).or_else(look_up) {

@@ -15,7 +15,7 @@ use menzil_model::Name;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 use super::{Backend, Claim, Proof, Verdict};
-use crate::access::{Ask, Authority, Identity, Lookup, Right, Subject};
+use crate::access::{Authority, Identity, Lookup, PermissionCheck, Right, Subject};
 use crate::users::Tags;
 
 /// The client of the authentication web service.
@@ -143,12 +143,12 @@ impl Backend for Arc<WebService> {
 }
 
 impl Authority for Admitted {
-    fn answer(&self, ask: Ask<'_>) -> Option<bool> {
+    fn answer(&self, ask: PermissionCheck<'_>) -> Option<bool> {
         (matches!(ask.subject, Subject::Topic { .. }) && self.service.topic.is_none())
             .then_some(true)
     }
 
-    fn look_up<'a>(&'a self, ask: Ask<'a>) -> Lookup<'a> {
+    fn look_up<'a>(&'a self, ask: PermissionCheck<'a>) -> Lookup<'a> {
         Box::pin(async move {
             let (service, user, ip) = (&self.service, self.name.as_bytes(), self.from.to_string());
             let (url, mut form) = match ask.subject {

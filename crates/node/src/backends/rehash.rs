@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::access::Identity;
-use crate::users::{Account, Stamp, Users};
+use crate::users::{Account, PasswordFingerprint, Users};
 
 /// Passwords that wait to be hashed again. No login waits for that.
 pub(crate) struct Rehashes {
     /// `None` unless `password_rehash` is set.
     hashing: Option<Hashing>,
-    pub(crate) waiting: Mutex<BTreeMap<Name, (Secret, Option<Stamp>)>>,
+    pub(crate) waiting: Mutex<BTreeMap<Name, (Secret, Option<PasswordFingerprint>)>>,
     pub(crate) came: Notify,
 }
 

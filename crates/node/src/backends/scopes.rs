@@ -10,7 +10,7 @@ use menzil_base::topic_pattern::has_wildcard;
 use menzil_model::Name;
 use percent_encoding::percent_decode_str;
 
-use crate::access::{Ask, Authority, Identity, Right, Subject};
+use crate::access::{Authority, Identity, PermissionCheck, Right, Subject};
 
 /// Resolves a `{word}` variable in a scope.
 pub(super) type Words<'a> = &'a dyn Fn(&str) -> Option<String>;
@@ -66,7 +66,7 @@ impl Authority for Grants {
         true
     }
 
-    fn answer(&self, Ask { vhost, subject, .. }: Ask<'_>) -> Option<bool> {
+    fn answer(&self, PermissionCheck { vhost, subject, .. }: PermissionCheck<'_>) -> Option<bool> {
         Some(match subject {
             Subject::VirtualHost => self.within(vhost).next().is_some(),
             Subject::Queue(name, right) | Subject::Exchange(name, right) => {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use menzil_base::password::StoredPassword;
-use menzil_core::{Right, VirtualHostTerms};
+use menzil_core::{Right, VirtualHostOptions};
 use serde::{Deserialize, Serialize};
 
 use super::Expression;
@@ -93,8 +93,8 @@ impl VirtualHost {
     }
 
     /// The limits and defaults that the shard needs.
-    pub fn terms(&self) -> VirtualHostTerms {
-        VirtualHostTerms {
+    pub fn terms(&self) -> VirtualHostOptions {
+        VirtualHostOptions {
             queues_max: self.limits.of(Limits::QUEUES),
             prefers_quorum: self.prefers_quorum,
         }

@@ -9,7 +9,7 @@ use crate::catalog::{Catalog, link};
 use crate::driver::Node;
 
 /// Logs each change in `changed`, and raises its event.
-pub(super) fn tell(node: &Node, by: &Name, before: &Catalog, changed: &Catalog) {
+pub(super) fn log_changes(node: &Node, by: &Name, before: &Catalog, changed: &Catalog) {
     let mut count = 0;
     let mut tell = |event: &'static str, fields: &[Field<'_>]| {
         let fields = [fields, &[("user_who_performed_action", by as _)]].concat();

@@ -11,12 +11,12 @@ use menzil_model::{Fact, Name, ShardId};
 use parking_lot::MutexGuard;
 use std::cell::RefCell;
 
-use super::{ChangeError, Draft};
+use super::{CatalogDraft, ChangeError};
 use crate::catalog::Catalog;
 use crate::driver::Node;
 
 /// The exclusive lock for changing the catalog, and for adding and deleting virtual hosts.
-pub struct Turn<'a> {
+pub struct CatalogLock<'a> {
     node: &'a Node,
     by: &'a Name,
     /// In a cluster, the cluster-wide lock, or the reason why this node did not get it.
@@ -24,7 +24,7 @@ pub struct Turn<'a> {
     _held: MutexGuard<'a, ()>,
 }
 
-impl<'a> Turn<'a> {
+impl<'a> CatalogLock<'a> {
     /// Waits until no other change is in progress. Blocks the thread.
     pub fn take(node: &'a Node, by: &'a Name) -> Self {
         let held = node.catalog.turn.lock();
@@ -75,9 +75,9 @@ impl<'a> Turn<'a> {
         self.check_granted()
     }
 
-    pub fn draft(&self) -> Draft<'a> {
+    pub fn draft(&self) -> CatalogDraft<'a> {
         let node = self.node;
-        Draft {
+        CatalogDraft {
             catalog: Catalog::clone(&node.catalog.read()),
             settings: &node.settings,
             table: node.users.table(),
@@ -103,7 +103,7 @@ impl<'a> Turn<'a> {
     }
 
     /// Commits a change. Returns once it is on disk and in effect.
-    pub fn commit(&self, mut draft: Draft<'_>) -> Result<(), ChangeError> {
+    pub fn commit(&self, mut draft: CatalogDraft<'_>) -> Result<(), ChangeError> {
         let (node, store) = (self.node, &self.node.catalog);
         self.check_granted()?;
         if let Some(cluster) = &node.cluster {
@@ -121,7 +121,7 @@ impl<'a> Turn<'a> {
         self.check_room((record.len() + added * NEW_VHOST_BYTES) as u64)?;
         if let Some(cluster) = &node.cluster {
             self.replicate(cluster, record)?;
-            super::audit::tell(node, self.by, &before, &draft.catalog);
+            super::audit::log_changes(node, self.by, &before, &draft.catalog);
             return Ok(());
         }
         if !node
@@ -144,7 +144,7 @@ impl<'a> Turn<'a> {
         *store.in_force.lock() = catalog;
         let changed = draft.catalog;
         take_effect(node, &changed);
-        super::audit::tell(node, self.by, &before, &changed);
+        super::audit::log_changes(node, self.by, &before, &changed);
         Ok(())
     }
 }
@@ -181,7 +181,7 @@ fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
 fn publish(node: &Node, changed: &Catalog) {
     for ([name], vhost) in changed.vhosts.changes() {
         match (node.shards.get(name.as_bytes()), vhost) {
-            (Some(shard), Some(vhost)) => shard.describe(vhost),
+            (Some(shard), Some(vhost)) => shard.apply_catalog_entry(vhost),
             (None, Some(vhost)) if node.cluster.is_none() => node.shards.add(node, name, vhost),
             _ => {}
         }
@@ -190,9 +190,9 @@ fn publish(node: &Node, changed: &Catalog) {
     if users.is_empty() {
         return;
     }
-    for link in node.links.lock().values() {
+    for link in node.connections.lock().values() {
         if link.identity().is_some_and(|who| users.contains(&who.name)) {
-            link.ask_for_review();
+            link.request_permission_check();
         }
     }
 }

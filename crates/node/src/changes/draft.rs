@@ -8,7 +8,7 @@ use menzil_base::config::Settings;
 use menzil_model::Name;
 use serde_json::Value;
 
-use super::Turn;
+use super::CatalogLock;
 use crate::catalog::{CLUSTER_NAME, Catalog};
 use crate::driver::Node;
 use crate::users::{Directory, UserTable};
@@ -60,9 +60,9 @@ impl From<String> for ChangeError {
 pub fn change<T>(
     node: &Node,
     by: &Name,
-    work: impl FnOnce(&mut Draft<'_>) -> Result<T, ChangeError>,
+    work: impl FnOnce(&mut CatalogDraft<'_>) -> Result<T, ChangeError>,
 ) -> Result<T, ChangeError> {
-    let turn = Turn::take(node, by);
+    let turn = CatalogLock::take(node, by);
     turn.check_granted()?;
     let mut draft = turn.draft();
     let done = work(&mut draft)?;
@@ -71,7 +71,7 @@ pub fn change<T>(
 }
 
 /// A modified copy of the catalog, with the settings that changes are validated against.
-pub struct Draft<'a> {
+pub struct CatalogDraft<'a> {
     pub catalog: Catalog,
     pub settings: &'a Settings,
     pub table: Arc<UserTable>,
@@ -79,7 +79,7 @@ pub struct Draft<'a> {
     pub vhosts: BTreeSet<Name>,
 }
 
-impl Draft<'_> {
+impl CatalogDraft<'_> {
     pub fn directory(&self) -> Directory<'_> {
         Directory {
             table: &self.table,

@@ -3,12 +3,12 @@
 use menzil_base::config::IngestRule;
 use menzil_model::Name;
 
-use super::{ChangeError, Draft};
+use super::{CatalogDraft, ChangeError};
 use crate::catalog::link::INGEST_RULE;
 use crate::ingest_rules;
 
-impl Draft<'_> {
-    /// Sets a rule, and returns whether it is new. Call [`Draft::check_ingest_rules`] after the last.
+impl CatalogDraft<'_> {
+    /// Sets a rule, and returns whether it is new. Call [`CatalogDraft::check_ingest_rules`] after the last.
     pub fn set_ingest_rule(
         &mut self,
         mut rule: IngestRule,
@@ -41,7 +41,7 @@ impl Draft<'_> {
         Ok(IngestRule::check_together(configured.iter().chain(stored))?)
     }
 
-    /// As [`Draft::check_ingest_rules`], if only the rule of that name was set.
+    /// As [`CatalogDraft::check_ingest_rules`], if only the rule of that name was set.
     pub fn check_ingest_rule(&self, vhost: &str, name: &str) -> Result<(), ChangeError> {
         let Some(rule) = self.catalog.ingest_rules.get([vhost, name]) else {
             return Ok(());

@@ -3,10 +3,10 @@
 use menzil_model::Name;
 use serde_json::Value;
 
-use super::{ChangeError, Draft};
+use super::{CatalogDraft, ChangeError};
 use crate::catalog::link::{self, LinkState};
 
-impl Draft<'_> {
+impl CatalogDraft<'_> {
     /// Sets a definition. Without `is_paused`, a new one runs and another stays as it is. Returns
     /// whether it is new.
     pub fn set_link(
@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn an_edit_does_not_pause_or_resume_what_0_1_0_stored() {
         let settings = Settings::default();
-        let mut draft = Draft {
+        let mut draft = CatalogDraft {
             catalog: Catalog::default(),
             settings: &settings,
             table: Users::new(&settings).unwrap().table(),

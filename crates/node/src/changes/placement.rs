@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use menzil_cluster::NodeId;
 
-use super::Draft;
+use super::CatalogDraft;
 use crate::catalog::cluster::{Group, VHOST_VOTERS};
 use crate::cluster::View;
 
@@ -18,7 +18,7 @@ struct Load<'a> {
     replicas: BTreeMap<NodeId, usize>,
 }
 
-impl Draft<'_> {
+impl CatalogDraft<'_> {
     pub(crate) fn place_groups(&mut self, view: &View) {
         let nodes = self.catalog.staying_nodes();
         let mut load = Load::new(view, &nodes);

@@ -7,14 +7,14 @@ use menzil_base::password::StoredPassword;
 use menzil_model::Name;
 
 use super::draft::{check_new_name, name_of};
-use super::{ChangeError, Draft};
+use super::{CatalogDraft, ChangeError};
 use crate::catalog::{Limits, Permission, TopicPermission, User};
 use crate::users::GUEST;
 
 /// How many deleted users a cluster remembers for virtual hosts that have no leader.
 const DELETED_USERS_MAX: usize = 100_000;
 
-impl Draft<'_> {
+impl CatalogDraft<'_> {
     /// Creates or updates a user. Returns true if the user is new.
     pub fn put_user(
         &mut self,

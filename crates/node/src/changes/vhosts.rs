@@ -8,9 +8,9 @@ use menzil_model::Name;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::Turn;
+use super::CatalogLock;
 use super::draft::{check_new_name, name_of};
-use super::{ChangeError, Draft};
+use super::{CatalogDraft, ChangeError};
 use crate::catalog::{Limits, TagList, VirtualHost};
 use crate::driver::Node;
 
@@ -27,7 +27,7 @@ pub struct Description {
     pub tracing: Option<bool>,
 }
 
-impl Draft<'_> {
+impl CatalogDraft<'_> {
     /// Creates a virtual host unless it exists. Returns true if it was created.
     pub fn add_vhost(&mut self, text: &str) -> Result<bool, ChangeError> {
         let name = name_of("name", text)?;
@@ -135,7 +135,7 @@ impl Draft<'_> {
 /// The contents are deleted first, so a crash may leave it empty, but never leaves its messages
 /// without the permissions that protected them.
 pub fn delete_vhost(node: &Node, by: &Name, name: &str) -> Result<(), ChangeError> {
-    let turn = Turn::take(node, by);
+    let turn = CatalogLock::take(node, by);
     let mut draft = turn.draft();
     turn.check_granted()?;
     let key = draft.vhost(name).map_err(|_| ChangeError::Absent)?;
@@ -163,7 +163,7 @@ pub fn delete_vhost(node: &Node, by: &Name, name: &str) -> Result<(), ChangeErro
     }
     let shard = node.shards.get(key.as_bytes()).ok_or(ChangeError::Absent)?;
     // A schema outlives its last collection, while a SQLite file does not.
-    if !shard.look(Shard::backlogs).is_empty() || !node.settings.ingest_url.is_empty() {
+    if !shard.inspect(Shard::backlogs).is_empty() || !node.settings.ingest_url.is_empty() {
         // The sink may be down, and a later virtual host of this name must not inherit documents.
         (draft.catalog.deleted_collections).set([shard.name.clone()], ());
         turn.commit(draft)?;

@@ -12,7 +12,7 @@ impl Client {
         if self.node.refuses_in_process() {
             return Err(MAINTENANCE);
         }
-        match self.node.why_blocked() {
+        match self.node.blocked_reason() {
             Some(why) => Err(why),
             None if self.node.is_journal_behind() => Ok(0),
             None => Ok(UNCONFIRMED_MAX.saturating_sub(self.published - self.confirmed)),

@@ -63,7 +63,9 @@ impl Client {
         &mut self,
         replay: DeadLetterReplay,
     ) -> Result<DeadLettersReplayed, Failure> {
-        let next_arrival = self.shard.look(|shard| shard.next_arrival(replay.queue_id));
+        let next_arrival = self
+            .shard
+            .inspect(|shard| shard.next_arrival(replay.queue_id));
         let start = replay.resume.unwrap_or_else(|| Resume {
             after: Sequence(0),
             end: next_arrival.unwrap_or_default(),

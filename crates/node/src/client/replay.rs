@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use menzil_base::log;
-use menzil_core::{Publish, Request, Stays};
+use menzil_core::{MoveError, Publish, Request};
 use menzil_model::{Message, Name};
 use serde::Serialize;
 
@@ -23,11 +23,11 @@ pub struct Replayed {
 
 impl Replayed {
     /// Counts one attempt. A failure is a missing permission.
-    pub(super) fn count(&mut self, outcome: &Result<Result<(), Stays>, Failure>) {
+    pub(super) fn count(&mut self, outcome: &Result<Result<(), MoveError>, Failure>) {
         match outcome {
             Ok(Ok(())) => self.replayed += 1,
-            Ok(Err(Stays::Unroutable)) => self.unroutable += 1,
-            Ok(Err(Stays::Refused)) => self.refused += 1,
+            Ok(Err(MoveError::Unroutable)) => self.unroutable += 1,
+            Ok(Err(MoveError::Refused)) => self.refused += 1,
             Err(_) => self.denied += 1,
         }
     }
@@ -68,7 +68,7 @@ impl Client {
     pub(super) fn finish_replay(&self, queue: &Name, done: &mut Replayed) {
         done.remaining = self
             .shard
-            .numbers_of(queue.as_bytes())
+            .queue_stats(queue.as_bytes())
             .map_or(0, |left| left.ready);
         log::info(
             "messages replayed",

@@ -58,7 +58,7 @@ impl Session {
 
     pub fn send(&self, requests: impl IntoIterator<Item = SessionRequest>) {
         let connection = self.connection;
-        self.shard.in_one_turn(&self.node, |batch, touched| {
+        self.shard.with_batch(&self.node, |batch, touched| {
             for request in requests {
                 batch.execute(
                     Command::Session {
@@ -72,7 +72,7 @@ impl Session {
     }
 
     pub fn publish(&self, publish: &TopicPublish<'_>) {
-        self.shard.in_one_turn(&self.node, |batch, touched| {
+        self.shard.with_batch(&self.node, |batch, touched| {
             batch.publish_topic(self.connection, publish, touched);
         });
     }
@@ -81,7 +81,7 @@ impl Session {
     pub fn why_blocked(&self) -> Option<&'static str> {
         let node = &self.node;
         (node.refuses_in_process().then_some(MAINTENANCE))
-            .or_else(|| node.why_blocked())
+            .or_else(|| node.blocked_reason())
             .or_else(|| node.is_journal_behind().then_some("the disk is behind"))
     }
 
@@ -109,7 +109,7 @@ impl Session {
         if let SessionOutput::Copy(copy) = &output {
             let connection = self.connection;
             let bytes = copy.borrowed(connection, after).credit_bytes();
-            self.shard.in_one_turn(&self.node, |batch, touched| {
+            self.shard.with_batch(&self.node, |batch, touched| {
                 batch.execute(Command::Drained { connection, bytes }, touched);
             });
         }

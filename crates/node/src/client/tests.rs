@@ -112,9 +112,9 @@ async fn deliveries_are_limited_by_credit_and_requeued_on_drop() {
         assert!(matches!(client.next().await, Ok(Output::Deliver { .. })));
     }
     let shard = Arc::clone(&client.shard);
-    assert_eq!(shard.numbers_of(b"q").unwrap().ready, 0);
+    assert_eq!(shard.queue_stats(b"q").unwrap().ready, 0);
     drop(client);
-    assert_eq!(shard.numbers_of(b"q").unwrap().ready, 500);
+    assert_eq!(shard.queue_stats(b"q").unwrap().ready, 500);
 }
 
 #[tokio::test]

@@ -21,19 +21,19 @@ use super::shard_driver::ShardDriver;
 use crate::alarms::Alarm;
 
 /// A request that wakes the checkpointer before its next periodic check.
-pub(crate) enum Call {
+pub(crate) enum CheckpointRequest {
     /// Renew the journal's disk reserve. Clients are paused until that is done.
-    Renew,
-    /// The journal has grown by a fraction of [`early_bytes`]. No further request of this kind is
+    RenewReserve,
+    /// The journal has grown by a fraction of [`early_checkpoint_bytes`]. No further request of this kind is
     /// sent while the token lives, so requests do not pile up during a slow checkpoint.
-    Grown {
+    JournalGrew {
         _token: Arc<()>,
     },
     Stop,
 }
 
 /// The time and size of the last checkpoint of all shards.
-struct Last {
+struct LastCheckpoint {
     /// Total bytes that the journal had written at that time.
     bytes: u64,
     /// The size of those checkpoints in bytes.
@@ -45,8 +45,8 @@ struct Last {
 }
 
 /// Writes checkpoints whenever they are due, until the server stops.
-pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<Call>) {
-    let mut last = Last {
+pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<CheckpointRequest>) {
+    let mut last = LastCheckpoint {
         bytes: node.journal.counters().bytes,
         size: 0,
         at_ms: node.clock.now_ms(),
@@ -62,19 +62,19 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<Call>) {
             .sum();
         node.journal
             .expect_checkpoint_bytes(expected + of_followers + node.catalog.checkpoint_bytes());
-        let until = Instant::now() + LOOK_EVERY;
+        let until = Instant::now() + CHECK_INTERVAL;
         let call = loop {
             match calls.recv_timeout(until.saturating_duration_since(Instant::now())) {
-                Ok(Call::Grown { .. }) if !last.is_due(node, expected) => {}
+                Ok(CheckpointRequest::JournalGrew { .. }) if !last.is_due(node, expected) => {}
                 call => break call,
             }
         };
         match call {
-            Ok(Call::Renew) => node.pause.end(renew_reserve(node)),
-            Ok(Call::Grown { .. }) | Err(RecvTimeoutError::Timeout) => {}
-            Ok(Call::Stop) | Err(RecvTimeoutError::Disconnected) => return,
+            Ok(CheckpointRequest::RenewReserve) => node.pause.end(renew_reserve(node)),
+            Ok(CheckpointRequest::JournalGrew { .. }) | Err(RecvTimeoutError::Timeout) => {}
+            Ok(CheckpointRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return,
         }
-        if !node.journal.is_overdrawn() {
+        if !node.journal.is_reserve_exhausted() {
             node.pause.rearm();
         } else if node.cluster.is_some() {
             // A follower has no client that would request the renewal.
@@ -95,11 +95,11 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<Call>) {
 /// The threshold for early checkpoints, which shorten recovery: a state below this size is
 /// checkpointed after this many journal bytes. `None` in a cluster, because a follower that lags
 /// behind a checkpoint needs a snapshot.
-pub(crate) fn early_bytes(node: &Node) -> Option<u64> {
+pub(crate) fn early_checkpoint_bytes(node: &Node) -> Option<u64> {
     (node.cluster.is_none()).then_some(node.settings.checkpoint_bytes.0 / 8)
 }
 
-impl Last {
+impl LastCheckpoint {
     fn is_due(&self, node: &Node, state_bytes: u64) -> bool {
         let bytes = node.journal.counters().bytes.saturating_sub(self.bytes);
         let age_ms = node.clock.now_ms().saturating_sub(self.at_ms);
@@ -116,7 +116,7 @@ impl Last {
             (node.cluster.as_ref()).is_some_and(|one| one.engine().wants_release());
         let is_early = |early: u64| state_bytes <= early && bytes >= early.saturating_add(costs);
         bytes >= node.settings.checkpoint_bytes.0.saturating_add(costs)
-            || early_bytes(node).is_some_and(is_early)
+            || early_checkpoint_bytes(node).is_some_and(is_early)
                 && age_ms >= self.took_ms * EARLY_PAUSE_FACTOR
             || bytes > 0 && age_ms >= age_ms_max
             || (unneeded > costs || has_dropped_replica) && age_ms >= RECLAIM_AGE_MS
@@ -139,7 +139,7 @@ impl Last {
 fn renew_reserve(node: &Node) -> bool {
     (0..RENEWAL_ROUNDS).any(|_| {
         checkpoint_all(node);
-        node.journal.renew_reserve().is_ok() && !node.journal.is_overdrawn()
+        node.journal.renew_reserve().is_ok() && !node.journal.is_reserve_exhausted()
     })
 }
 
@@ -158,18 +158,21 @@ fn checkpoint_shards(node: &Node) {
     if let Some(cluster) = &node.cluster {
         return replicas::checkpoint_all(node, cluster);
     }
-    if let Err(error) = checkpoint_others(node) {
-        log::warn(NOT_MADE, &[("why", &error.to_string())]);
+    if let Err(error) = checkpoint_vacant_and_catalog(node) {
+        log::warn(CHECKPOINT_FAILED, &[("why", &error.to_string())]);
     }
     for shard in node.shards.all() {
         if let Err(error) = checkpoint(node, &shard) {
-            log::warn(NOT_MADE, &[("virtual_host", &shard.name), ("why", &error)]);
+            log::warn(
+                CHECKPOINT_FAILED,
+                &[("virtual_host", &shard.name), ("why", &error)],
+            );
         }
     }
 }
 
 /// Checkpoints the shards that are not virtual hosts: the vacant shards and the catalog.
-fn checkpoint_others(node: &Node) -> Result<(), CheckpointError> {
+fn checkpoint_vacant_and_catalog(node: &Node) -> Result<(), CheckpointError> {
     let mut deleted = Vec::new();
     write_checkpoint_fact(&Fact::VirtualHostDeleted, &mut deleted);
     for freeze in node.shards.freeze_vacant(node) {
@@ -216,12 +219,12 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
         log::warn(WITHOUT_COUNTS, &[("virtual_host", &shard.name)]);
     }
     node.journal
-        .install_checkpoint(freeze, &without(&payload, &counts))
+        .install_checkpoint(freeze, &excluding_ranges(&payload, &counts))
         .map_err(|error| error.to_string())
 }
 
 /// Returns the parts of `bytes` outside `ranges`, which must be in ascending order.
-fn without<'a>(bytes: &'a [u8], ranges: &[Range<usize>]) -> Vec<&'a [u8]> {
+fn excluding_ranges<'a>(bytes: &'a [u8], ranges: &[Range<usize>]) -> Vec<&'a [u8]> {
     let starts = [0].into_iter().chain(ranges.iter().map(|range| range.end));
     let ends = ranges.iter().map(|range| range.start).chain([bytes.len()]);
     let around = starts.zip(ends).filter(|(start, end)| start < end);
@@ -232,7 +235,7 @@ fn without<'a>(bytes: &'a [u8], ranges: &[Range<usize>]) -> Vec<&'a [u8]> {
 
 const WITHOUT_COUNTS: &str =
     "no space for delivery counts and retry delays in a checkpoint: a restart now would reset them";
-const NOT_MADE: &str = "checkpoint failed; it will be retried";
+const CHECKPOINT_FAILED: &str = "checkpoint failed; it will be retried";
 /// A renewal takes two rounds of checkpoints. Two more may start before the journal's writer has
 /// switched segments.
 const RENEWAL_ROUNDS: usize = 4;
@@ -242,4 +245,4 @@ const FULL_AGE_MS_MAX: u64 = 1000;
 /// The longest time that reclaimable space waits for the checkpoint that frees it.
 const RECLAIM_AGE_MS: u64 = 3000;
 const TRIM_EVERY_MS: u64 = 10_000;
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -6,26 +6,26 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::Instant;
 
-use super::checkpointer::{Call, early_bytes};
+use super::checkpointer::{CheckpointRequest, early_checkpoint_bytes};
 use menzil_base::fatal::stop_node;
 use menzil_journal::StorageError;
 
 use super::Node;
-use super::shard_driver::Touched;
+use super::shard_driver::FlushList;
 
 /// Runs the journal until it is closed. A failed write or sync ends the process: the records may or
 /// may not be on disk, so they must not be confirmed.
-pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<Call>) {
-    let (mut released, mut grown_bytes) = (Touched::new(), 0);
+pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<CheckpointRequest>) {
+    let (mut released, mut grown_bytes) = (FlushList::new(), 0);
     let token = Arc::new(());
     let done = node.log.run(|commit| {
         grown_bytes += commit.bytes;
-        if early_bytes(node).is_some_and(|early| grown_bytes >= early / 4)
+        if early_checkpoint_bytes(node).is_some_and(|early| grown_bytes >= early / 4)
             && Arc::strong_count(&token) == 1
         {
             grown_bytes = 0;
             // The checkpointer is gone only during shutdown.
-            drop(checkpointer.send(Call::Grown {
+            drop(checkpointer.send(CheckpointRequest::JournalGrew {
                 _token: Arc::clone(&token),
             }));
         }
@@ -37,7 +37,7 @@ pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<Call>) {
                 shard.take_committed(now, &mut released);
             }
         }
-        node.release(&mut released);
+        node.flush_committed(&mut released);
     });
     match done {
         Ok(()) | Err(StorageError::Closed) => {}

@@ -11,11 +11,11 @@ use menzil_core::{Notice, NoticeKind};
 use menzil_model::{ChannelId, ConnectionId, Name, Table, Value, text_of};
 
 use crate::driver::Node;
-use crate::driver::link::Link;
+use crate::driver::link::ConnectionHandle;
 use crate::driver::shard_driver::ShardDriver;
 
 /// What is known about a connection once it is open.
-pub struct Opened {
+pub struct ConnectionInfo {
     pub at_ms: u64,
     /// The server's end of the socket.
     pub local: SocketAddr,
@@ -51,15 +51,16 @@ pub enum ClientInfo {
 /// An open connection. Do not store it: it keeps the socket open.
 #[derive(Clone)]
 pub struct ConnectionView {
-    pub link: Arc<Link>,
+    pub link: Arc<ConnectionHandle>,
     pub shard: Arc<ShardDriver>,
-    pub opened: Arc<Opened>,
+    pub opened: Arc<ConnectionInfo>,
 }
 
 /// All open connections, in no particular order.
 pub fn connections(node: &Node) -> impl Iterator<Item = ConnectionView> + use<> {
-    let links: Vec<_> = node.links.lock().values().cloned().collect();
-    let is_open = |link: &Arc<Link>| !link.is_closed.load(std::sync::atomic::Ordering::Relaxed);
+    let links: Vec<_> = node.connections.lock().values().cloned().collect();
+    let is_open =
+        |link: &Arc<ConnectionHandle>| !link.is_closed.load(std::sync::atomic::Ordering::Relaxed);
     links
         .into_iter()
         .filter(is_open)
@@ -67,11 +68,11 @@ pub fn connections(node: &Node) -> impl Iterator<Item = ConnectionView> + use<> 
 }
 
 pub fn connection(node: &Node, id: ConnectionId) -> Option<ConnectionView> {
-    ConnectionView::of(Arc::clone(node.links.lock().get(&id)?))
+    ConnectionView::of(Arc::clone(node.connections.lock().get(&id)?))
 }
 
 impl ConnectionView {
-    pub(crate) fn of(link: Arc<Link>) -> Option<Self> {
+    pub(crate) fn of(link: Arc<ConnectionHandle>) -> Option<Self> {
         let opened = link.opened.lock().clone()?;
         Some(Self {
             shard: Arc::clone(link.shard()?),
@@ -131,12 +132,12 @@ fn name_in(properties: &Table) -> Option<&[u8]> {
 
 impl Node {
     /// Raises an event about a connection, if it has been opened.
-    pub fn raise_of_connection(&self, routing_key: &str, link: &Arc<Link>) {
+    pub fn raise_connection_event(&self, routing_key: &str, link: &Arc<ConnectionHandle>) {
         let wanted = self.events.are_wanted().then(|| Arc::clone(link));
         let Some(connection) = wanted.and_then(ConnectionView::of) else {
             return;
         };
-        let notice = signed(Notice::event(routing_key), &connection)
+        let notice = with_node_and_user(Notice::event(routing_key), &connection)
             .text("name", connection.name().as_bytes())
             .text("protocol", connection.protocol().as_bytes())
             .text("peer_host", link.peer.ip().to_string().as_bytes())
@@ -152,12 +153,13 @@ impl Node {
             ClientInfo::Id(client_id) => notice.text("client_id", client_id),
         };
         let shard = &connection.shard;
-        self.events.pass_on(&shard.name, notice, (&shard.marks, 0));
+        self.events
+            .queue_from_shard(&shard.name, notice, (&shard.marks, 0));
     }
 }
 
 /// Adds the node's name and the connection's user to an event or trace message.
-pub(crate) fn signed(notice: Notice, connection: &ConnectionView) -> Notice {
+pub(crate) fn with_node_and_user(notice: Notice, connection: &ConnectionView) -> Notice {
     let user = connection.opened.user.as_bytes();
     let notice = notice
         .text("node", host::node_name().as_bytes())

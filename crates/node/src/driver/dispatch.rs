@@ -12,52 +12,52 @@ use menzil_core::{ChannelKey, Copy, Delivering, Effect, Effects, Output, Reply, 
 use menzil_model::{ChannelId, ConnectionId, Map};
 
 use super::Node;
-use super::link::{Link, OutboundGuard, Refused};
-use super::shard_driver::{ShardDriver, Touched};
+use super::link::{ConnectionHandle, OutboundGuard, Refused};
+use super::shard_driver::{FlushList, ShardDriver};
 
 /// Dispatches the effects of one command to their connections.
-pub(crate) struct Outlet<'a> {
+pub(crate) struct EffectDispatcher<'a> {
     pub(crate) now_ms: u64,
     pub(crate) node: &'a Node,
     pub(crate) driver: &'a ShardDriver,
-    pub(crate) links: &'a Map<ConnectionId, Arc<Link>>,
+    pub(crate) links: &'a Map<ConnectionId, Arc<ConnectionHandle>>,
     pub(crate) barrier: &'a mut menzil_cluster::Barrier,
-    pub(crate) open: &'a mut Open,
-    pub(crate) touched: &'a mut Touched,
+    pub(crate) open: &'a mut LockedOutbounds,
+    pub(crate) touched: &'a mut FlushList,
 }
 
-impl Outlet<'_> {
+impl EffectDispatcher<'_> {
     /// The locked outbound of a connection, or `None` if the connection is gone.
     #[inline]
     fn outbound(&mut self, to: ConnectionId) -> Option<&mut OutboundGuard> {
         match self.open.find(to) {
             Some(at) => self.open.get(at),
-            None => self.open_outbound(to),
+            None => self.lock_outbound(to),
         }
     }
 
     /// Sends output to an in-process client, which has no socket and waits for the commit itself.
     #[cold]
-    fn tell_client(&self, to: ConnectionId, after: u64, output: Output) {
+    fn send_to_client(&self, to: ConnectionId, after: u64, output: Output) {
         if let Some(mailbox) = self.driver.clients.lock().get(&to) {
             let _ = mailbox.send((after, output));
         }
     }
 
     #[cold]
-    fn tell_bridge(&self, to: ConnectionId, after: u64, output: SessionOutput) {
+    fn send_to_bridge(&self, to: ConnectionId, after: u64, output: SessionOutput) {
         if let Some(mailbox) = self.driver.bridges.lock().get(&to) {
             let _ = mailbox.send((after, output));
         }
     }
 
-    fn open_outbound(&mut self, to: ConnectionId) -> Option<&mut OutboundGuard> {
+    fn lock_outbound(&mut self, to: ConnectionId) -> Option<&mut OutboundGuard> {
         let link = self.links.get(&to)?;
         self.open.outbound(link, self.touched)
     }
 }
 
-impl Drop for Outlet<'_> {
+impl Drop for EffectDispatcher<'_> {
     /// This value lives for one command. A panic during the command may leave the shard half
     /// changed, so it stops the node even if the caller catches panics.
     #[inline]
@@ -76,7 +76,7 @@ pub(super) fn stop_if_panicking() {
     }
 }
 
-impl Effects for Outlet<'_> {
+impl Effects for EffectDispatcher<'_> {
     fn effect(&mut self, mut effect: Effect) {
         self.barrier.delay(&mut effect);
         if let Effect::Channel { after, .. }
@@ -88,10 +88,10 @@ impl Effects for Outlet<'_> {
         }
         let to = match &effect {
             Effect::Channel { to, output, .. } => {
-                if let Some(ended) = ended_by(to.channel, output)
+                if let Some(ended) = closure_in(to.channel, output)
                     && let Some(link) = self.links.get(&to.connection)
                 {
-                    link.refused(ended);
+                    link.push_refusal(ended);
                 }
                 to.connection
             }
@@ -105,10 +105,10 @@ impl Effects for Outlet<'_> {
                 if let Some(outbound) = self.outbound(to) {
                     outbound.handle(effect);
                 } else {
-                    self.tell_bridge(to, 0, SessionOutput::Ended(reason));
+                    self.send_to_bridge(to, 0, SessionOutput::Ended(reason));
                 }
                 if let Some(link) = self.links.get(&to) {
-                    link.refused(Refused::Session(reason));
+                    link.push_refusal(Refused::Session(reason));
                 }
                 return;
             }
@@ -116,16 +116,16 @@ impl Effects for Outlet<'_> {
             | Effect::Stream { to, .. }
             | Effect::Connection { to, .. } => *to,
             Effect::Fetch { .. } => {
-                self.node.fetches.push(self.driver.tenancy(), effect);
+                self.node.fetches.push(self.driver.instance_id(), effect);
                 return;
             }
         };
         if let Some(outbound) = self.outbound(to) {
             outbound.handle(effect);
         } else if let Effect::Channel { after, output, .. } = effect {
-            self.tell_client(to, after, output);
+            self.send_to_client(to, after, output);
         } else if let Effect::Session { after, output, .. } = effect {
-            self.tell_bridge(to, after, output);
+            self.send_to_bridge(to, after, output);
         }
     }
 
@@ -134,7 +134,7 @@ impl Effects for Outlet<'_> {
         if let Some(outbound) = self.outbound(delivery.to.connection) {
             outbound.deliver(delivery);
         } else {
-            self.tell_client(delivery.to.connection, delivery.after, delivery.output());
+            self.send_to_client(delivery.to.connection, delivery.after, delivery.output());
         }
     }
 
@@ -143,7 +143,7 @@ impl Effects for Outlet<'_> {
         if let Some(outbound) = self.outbound(copy.to) {
             outbound.deliver_copy(copy);
         } else {
-            self.tell_bridge(copy.to, copy.after, SessionOutput::Copy(copy.to_owned()));
+            self.send_to_bridge(copy.to, copy.after, SessionOutput::Copy(copy.to_owned()));
         }
     }
 
@@ -153,14 +153,14 @@ impl Effects for Outlet<'_> {
         if let Some(outbound) = self.outbound(to.connection) {
             outbound.confirm(to, after, sequence, accepted);
         } else {
-            self.tell_client(to.connection, after, Output::Confirm { sequence, accepted });
+            self.send_to_client(to.connection, after, Output::Confirm { sequence, accepted });
         }
     }
 }
 
 /// The outbounds that stay locked until the batch ends.
 #[derive(Default)]
-pub(super) struct Open {
+pub(super) struct LockedOutbounds {
     held: Vec<(ConnectionId, OutboundGuard)>,
     /// The index in `held` of the most recently used outbound.
     recent: usize,
@@ -168,7 +168,7 @@ pub(super) struct Open {
     pub(super) awaited: u64,
 }
 
-impl Open {
+impl LockedOutbounds {
     #[inline]
     fn wait_for(&mut self, index: u64) {
         self.awaited = self.awaited.max(index);
@@ -184,7 +184,7 @@ impl Open {
         } else if is_it(self.recent + 1) {
             self.recent + 1
         } else {
-            (0..LOOKED_THROUGH).find(|at| is_it(*at))?
+            (0..LINEAR_SEARCH_MAX).find(|at| is_it(*at))?
         };
         self.recent = at;
         Some(at)
@@ -198,20 +198,20 @@ impl Open {
     /// Locks the connection's outbound for the rest of the batch, and marks it for flushing.
     pub(crate) fn outbound(
         &mut self,
-        link: &Arc<Link>,
-        touched: &mut Touched,
+        link: &Arc<ConnectionHandle>,
+        touched: &mut FlushList,
     ) -> Option<&mut OutboundGuard> {
-        self.recent = link.held_at.load(Ordering::Relaxed);
+        self.recent = link.locked_index.load(Ordering::Relaxed);
         if (self.held.get(self.recent)).is_none_or(|(held, _)| *held != link.id) {
             if self.held.len() >= HELD_MAX {
                 self.held.clear();
             }
             self.recent = self.held.len();
-            link.held_at.store(self.recent, Ordering::Relaxed);
-            self.held.push((link.id, link.outbound_kept()));
+            link.locked_index.store(self.recent, Ordering::Relaxed);
+            self.held.push((link.id, link.lock_outbound_owned()));
             // Mark it only after locking: a thread that already has to flush it then waits for the
             // lock, and sends this output too.
-            if link.touch() {
+            if link.mark_for_flush() {
                 touched.push(Arc::clone(link));
             }
         }
@@ -219,14 +219,14 @@ impl Open {
     }
 
     /// Unlocks all outbounds.
-    pub(crate) fn close(&mut self) {
+    pub(crate) fn unlock_all(&mut self) {
         self.held.clear();
     }
 }
 
 /// The channel or connection closure in `output`, if any. The receiving side must apply it before
 /// its next input.
-fn ended_by(channel: ChannelId, output: &Output) -> Option<Refused> {
+fn closure_in(channel: ChannelId, output: &Output) -> Option<Refused> {
     if let Output::Reply(Reply::ChannelClosed) = output {
         return Some(Refused::ClosedByClient(channel));
     }
@@ -241,4 +241,4 @@ fn ended_by(channel: ChannelId, output: &Output) -> Option<Refused> {
 }
 
 const HELD_MAX: usize = 256;
-const LOOKED_THROUGH: usize = 4;
+const LINEAR_SEARCH_MAX: usize = 4;

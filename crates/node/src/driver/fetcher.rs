@@ -3,31 +3,31 @@
 //!
 //! Large bodies in memory share a budget of half the memory watermark. A read that would exceed it
 //! waits while others are served. So that stuck consumers cannot starve the rest, one waiting read
-//! is admitted anyway after each [`PATIENCE`] without room.
+//! is admitted anyway after each [`ADMISSION_TIMEOUT`] without room.
 
 mod replicas;
 
-pub(crate) use replicas::{ask_replicas, serve_records};
+pub(crate) use replicas::{read_from_replicas, serve_records};
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use menzil_base::log;
-use menzil_core::{Command, Effect, Wanted};
+use menzil_core::{Command, Effect, FetchRequest};
 use menzil_model::fact::{Origin, read_chunk, read_message, read_parts, read_short_message};
 use menzil_model::{FactIndex, Map, Message, Position, QueueId, Sequence, ShardId};
 use parking_lot::{Condvar, Mutex};
 
 use super::Node;
 use super::chunks::SharedChunks;
-use super::shard_driver::{ShardDriver, Touched};
+use super::shard_driver::{FlushList, ShardDriver};
 use crate::commit_log::FactReader;
 use crate::pager::{ReadRecord, shared_bytes};
 
 /// The queue of pending message reads. Shards limit how much they request.
 #[derive(Default)]
-pub(crate) struct Fetches {
+pub(crate) struct FetchQueue {
     backlog: Mutex<Backlog>,
     arrived: Condvar,
     chunks: SharedChunks,
@@ -47,16 +47,16 @@ struct Backlog {
 
 struct Fetch {
     shard: ShardId,
-    /// Together with `shard`, identifies the virtual host; see [`ShardDriver::tenancy`].
-    since: u64,
+    /// Together with `shard`, identifies the virtual host; see [`ShardDriver::instance_id`].
+    serial: u64,
     queue: QueueId,
-    wanted: Vec<Wanted>,
+    wanted: Vec<FetchRequest>,
     spare: Vec<Arc<Message>>,
     /// This read's share of [`Backlog::reserved_bytes`].
     reserved_bytes: u64,
 }
 
-impl Fetches {
+impl FetchQueue {
     /// Queues the read that an [`Effect::Fetch`] requests. Other effects are ignored.
     pub(crate) fn push(&self, (shard, since): (ShardId, u64), effect: Effect) {
         let Effect::Fetch {
@@ -69,7 +69,7 @@ impl Fetches {
         };
         let fetch = Fetch {
             shard,
-            since,
+            serial: since,
             queue,
             wanted,
             spare,
@@ -102,7 +102,7 @@ impl Fetches {
                 Some(fetch) if self.is_large(node, &fetch) => backlog.waiting.push_back(fetch),
                 Some(fetch) => return Some(fetch),
                 None if backlog.waiting.is_empty() => self.arrived.wait(&mut backlog),
-                None => _ = self.arrived.wait_for(&mut backlog, LOOK_EVERY),
+                None => _ = self.arrived.wait_for(&mut backlog, POLL_INTERVAL),
             }
         }
     }
@@ -114,7 +114,7 @@ impl Fetches {
         let room = budget_bytes(node).saturating_sub(used);
         let fits = |fetch: &Fetch| used == 0 || self.missing_bytes(node, fetch) <= room;
         let since = *backlog.stalled_since.get_or_insert_with(Instant::now);
-        let overdue = (since.elapsed() >= PATIENCE).then_some(0);
+        let overdue = (since.elapsed() >= ADMISSION_TIMEOUT).then_some(0);
         let at = overdue.or_else(|| backlog.waiting.iter().position(fits))?;
         let mut fetch = backlog.waiting.remove(at)?;
         if at == 0 {
@@ -133,13 +133,13 @@ impl Fetches {
     /// An upper bound on the bytes of chunks that the read adds to memory.
     fn missing_bytes(&self, node: &Node, fetch: &Fetch) -> u64 {
         let missing = fetch.wanted.iter().filter(|wanted| {
-            let key = ((fetch.shard, fetch.since), wanted.chunks.first);
+            let key = ((fetch.shard, fetch.serial), wanted.chunks.first);
             wanted.chunks.count > 0 && !self.chunks.contains(key)
         });
         let count: u64 = missing.map(|wanted| u64::from(wanted.chunks.count)).sum();
         let paged = fetch.wanted.iter().filter(|wanted| wanted.is_paged());
-        let paged = paged.filter_map(|Wanted { origin, .. }| {
-            let key = ((fetch.shard, fetch.since), origin.index);
+        let paged = paged.filter_map(|FetchRequest { origin, .. }| {
+            let key = ((fetch.shard, fetch.serial), origin.index);
             shared_bytes(*origin).filter(|_| !self.chunks.contains(key))
         });
         count * node.shards.settings.chunk_bytes as u64 + paged.sum::<u64>()
@@ -160,24 +160,24 @@ fn budget_bytes(node: &Node) -> u64 {
 const BUDGET_BYTES_MIN: u64 = 128 << 20;
 /// Reads below this fraction of the budget never wait.
 const LARGE_SHARE: u64 = 16;
-const PATIENCE: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Serves queued reads until the server stops.
 pub(crate) fn fetch_loop(node: &Arc<Node>) {
-    let mut touched = Touched::new();
+    let mut touched = FlushList::new();
     while let Some(mut fetch) = node.fetches.next(node) {
         let Some(shard) = node
             .shards
             .all()
-            .find(|shard| shard.tenancy() == (fetch.shard, fetch.since))
+            .find(|shard| shard.instance_id() == (fetch.shard, fetch.serial))
         else {
             node.fetches.release(&fetch);
             continue;
         };
         let spare = std::mem::take(&mut fetch.spare);
         let last = read_ahead_from(&fetch.wanted);
-        let ((messages, unread), wanted) = read_run(node, &shard, &fetch, spare);
+        let ((messages, unread), wanted) = read_batch(node, &shard, &fetch, spare);
         node.fetches.release(&fetch);
         let queue = fetch.queue;
         if !wanted.is_empty() {
@@ -200,7 +200,7 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
         let is_lost = batch.damaged() > damaged_before;
         drop(batch);
         if is_lost {
-            report(&shard, &unread);
+            log_unreadable(&shard, &unread);
         }
         node.flush(&mut touched);
         // Read ahead last, so that no delivery waits for it.
@@ -215,16 +215,20 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
 /// Reads messages on the calling thread, for a reader other than their queue. A message that is
 /// deleted, damaged or only on an unreachable replica is `None`. The flag is false if any is
 /// unreachable.
-pub(crate) fn read_now(node: &Node, shard: &ShardDriver, wanted: Vec<Wanted>) -> (Messages, bool) {
+pub(crate) fn read_now(
+    node: &Node,
+    shard: &ShardDriver,
+    wanted: Vec<FetchRequest>,
+) -> (Messages, bool) {
     let fetch = Fetch {
         shard: shard.id,
-        since: shard.tenancy().1,
+        serial: shard.instance_id().1,
         queue: QueueId(0),
         wanted,
         spare: Vec::new(),
         reserved_bytes: 0,
     };
-    let ((mut messages, _), postponed) = read_run(node, shard, &fetch, Vec::new());
+    let ((mut messages, _), postponed) = read_batch(node, shard, &fetch, Vec::new());
     if !postponed.is_empty() {
         let mut read = messages.into_iter().peekable();
         let all = fetch.wanted.iter().map(|one| {
@@ -238,19 +242,19 @@ pub(crate) fn read_now(node: &Node, shard: &ShardDriver, wanted: Vec<Wanted>) ->
 
 /// Returns the messages read, and those postponed because only an unreachable replica may have
 /// them.
-fn read_run(
+fn read_batch(
     node: &Node,
     shard: &ShardDriver,
     fetch: &Fetch,
     spare: Vec<Arc<Message>>,
-) -> (Read, Vec<Wanted>) {
+) -> (Read, Vec<FetchRequest>) {
     let marks = &shard.marks;
     let stored = fetch.wanted.iter().filter(|one| !one.is_paged());
     let last = stored.map(|one| one.origin.fact()).max();
     let Ok(facts) = node.log.facts_through(shard.id, marks, last) else {
         return (Read::default(), fetch.wanted.clone());
     };
-    let mut all = if fetch.wanted.iter().any(Wanted::is_paged) {
+    let mut all = if fetch.wanted.iter().any(FetchRequest::is_paged) {
         read_with_paged((node, facts), fetch, spare)
     } else {
         read((node, facts), fetch, spare)
@@ -266,7 +270,7 @@ type Source<'a> = (&'a Node, FactReader<'a>);
 
 /// The record after which to read ahead, if the wanted records are close together in the journal.
 /// Data after scattered records mostly belongs to other queues, and is not read ahead.
-fn read_ahead_from(wanted: &[Wanted]) -> Option<FactIndex> {
+fn read_ahead_from(wanted: &[FetchRequest]) -> Option<FactIndex> {
     let (first, last) = (wanted.first()?, wanted.last()?);
     let span = last.origin.index.checked_sub(first.origin.index)?;
     let records: u64 = wanted
@@ -276,7 +280,7 @@ fn read_ahead_from(wanted: &[Wanted]) -> Option<FactIndex> {
     (!last.is_paged() && span < 2 * records).then_some(last.origin.fact())
 }
 
-fn report(shard: &ShardDriver, unread: &[(u64, String)]) {
+fn log_unreadable(shard: &ShardDriver, unread: &[(u64, String)]) {
     for (index, why) in unread {
         let index = *index;
         let shard_id = shard.id;
@@ -304,10 +308,10 @@ type Messages = Vec<(Sequence, Option<Arc<Message>>)>;
 /// Reads a batch of messages of which some or all are in the pager.
 fn read_with_paged((node, facts): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
     let all = &fetch.wanted;
-    let (paged, wanted): (Vec<Wanted>, _) = all.iter().partition(|wanted| wanted.is_paged());
+    let (paged, wanted): (Vec<FetchRequest>, _) = all.iter().partition(|wanted| wanted.is_paged());
     let origins: Vec<_> = paged.iter().map(|wanted| wanted.origin).collect();
     let share = |index, read: &ReadRecord<'_>| {
-        let key = ((fetch.shard, fetch.since), index);
+        let key = ((fetch.shard, fetch.serial), index);
         node.fetches.chunks.get_or_read(key, read)
     };
     let mut paged = node.pager.read(&origins, &mut spare, share).into_iter();
@@ -345,7 +349,7 @@ fn read(source: Source<'_>, fetch: &Fetch, spare: Vec<Arc<Message>>) -> Read {
 fn read_in_order((_, facts): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
     let wanted = &fetch.wanted;
     let origins = wanted.iter().map(|one| one.origin.fact());
-    let absent = |wanted: &Wanted| (wanted.sequence, None);
+    let absent = |wanted: &FetchRequest| (wanted.sequence, None);
     let mut messages: Vec<_> = wanted.iter().map(absent).collect();
     let mut unread = Vec::new();
     facts.read_each(origins, &mut |at, record| {
@@ -397,7 +401,7 @@ fn read_any((node, facts): Source<'_>, fetch: &Fetch) -> Read {
             (decoded, parts) = (index, all.unwrap_or_default());
         }
         let known = parts.get(part as usize).filter(|_| is_inline).cloned();
-        let read = || message_of((node, facts), fetch, wanted, record);
+        let read = || load_message((node, facts), fetch, wanted, record);
         let message = match known.flatten().map_or_else(read, Ok) {
             Ok(message) => Some(message),
             Err(why) => {
@@ -410,25 +414,29 @@ fn read_any((node, facts): Source<'_>, fetch: &Fetch) -> Read {
     (messages, unread)
 }
 
-fn chunk_of((node, facts): Source<'_>, fetch: &Fetch, index: u64) -> Result<bytes::Bytes, String> {
+fn load_chunk(
+    (node, facts): Source<'_>,
+    fetch: &Fetch,
+    index: u64,
+) -> Result<bytes::Bytes, String> {
     let shard = fetch.shard;
-    let key = ((shard, fetch.since), index);
+    let key = ((shard, fetch.serial), index);
     node.fetches.chunks.get_or_read(key, || {
         let record = facts.read(FactIndex(index));
         read_chunk(&record.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
     })
 }
 
-fn message_of<'a>(
+fn load_message<'a>(
     source: Source<'_>,
     fetch: &Fetch,
-    wanted: &Wanted,
+    wanted: &FetchRequest,
     record: impl Fn(u64) -> Result<&'a Vec<u8>, String>,
 ) -> Result<Arc<Message>, String> {
     let chunks = wanted
         .chunks
         .indexes()
-        .map(|index| chunk_of(source, fetch, index))
+        .map(|index| load_chunk(source, fetch, index))
         .collect::<Result<_, String>>()?;
     let origin = wanted.origin;
     read_message(record(origin.index)?, origin.part, chunks).map_err(|error| error.to_string())

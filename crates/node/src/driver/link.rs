@@ -16,7 +16,7 @@ use menzil_base::tls::{Certificate, Details, Records};
 use menzil_base::transport::Writer;
 use menzil_base::websocket::Saying;
 use menzil_cluster::NodeId;
-use menzil_core::{EndReason, Sending};
+use menzil_core::{EndReason, SendBuffer};
 use menzil_model::{ChannelId, ConnectionId};
 use parking_lot::{ArcMutexGuard, Mutex, MutexGuard, RawMutex};
 use tokio::net::tcp::OwnedWriteHalf;
@@ -28,17 +28,17 @@ use super::shard_driver::ShardDriver;
 use super::websocket::Frames;
 use crate::access::Identity;
 use crate::alarms::Flow;
-use crate::driver::connection_view::Opened;
+use crate::driver::connection_view::ConnectionInfo;
 
 /// The sending side of a connection.
-pub struct Link {
+pub struct ConnectionHandle {
     pub id: ConnectionId,
     pub peer: SocketAddr,
-    /// The listener's protocol; see also [`Link::client_protocol`].
+    /// The listener's protocol; see also [`ConnectionHandle::client_protocol`].
     pub protocol: Protocol,
     is_amqp1: AtomicBool,
     /// `Some` if the client is connected to another node, and the socket is a tunnel from there.
-    pub entry: Option<Box<Entry>>,
+    pub tunnel_origin: Option<Box<TunnelOrigin>>,
     /// This node only copies the client's bytes to and from the leader of its virtual host.
     pub is_forwarded: AtomicBool,
     /// The client has been told that the connection is closed, so it is no longer listed.
@@ -46,15 +46,15 @@ pub struct Link {
     writer: Writer,
     outbound: Arc<Mutex<Outbound>>,
     /// Bytes being written, used by the thread that the combiner admits.
-    sending: Mutex<Leaving>,
+    sending: Mutex<SocketOutput>,
     combiner: Combiner,
     /// Set while a thread that queued output has yet to flush the connection.
-    touched: AtomicBool,
+    needs_flush: AtomicBool,
     /// The connection's index among the outbounds that a batch has locked. Read only with the shard
     /// locked.
-    pub(super) held_at: AtomicUsize,
+    pub(super) locked_index: AtomicUsize,
     /// Whether the connection is in its shard's list of connections that wait for a commit.
-    waits: AtomicBool,
+    awaits_commit: AtomicBool,
     /// The socket is full; the connection's task waits until it is writable.
     pub blocked: AtomicBool,
     /// Writing failed: the peer is gone.
@@ -75,10 +75,10 @@ pub struct Link {
     has_refusals: AtomicBool,
     identity: Mutex<Option<Identity>>,
     /// The user or the virtual host has changed, so permissions must be checked again.
-    wants_review: AtomicBool,
+    needs_permission_check: AtomicBool,
     shard: OnceLock<Arc<ShardDriver>>,
     /// Set when the handshake is complete, and again when a Redis client changes its user or name.
-    pub opened: Mutex<Option<Arc<Opened>>>,
+    pub opened: Mutex<Option<Arc<ConnectionInfo>>>,
     /// The reason, if an operator has asked to close the connection.
     closing: Mutex<Option<Box<str>>>,
     /// Bytes of partly received messages. Written by the connection's task.
@@ -89,7 +89,7 @@ pub struct Link {
 
 /// The node that a tunnelled client is connected to, and that end of its connection.
 #[derive(Clone, Debug)]
-pub struct Entry {
+pub struct TunnelOrigin {
     pub node: NodeId,
     /// The address that the client connected to.
     pub local: SocketAddr,
@@ -97,14 +97,14 @@ pub struct Entry {
 }
 
 /// Output that is being written to a socket.
-struct Leaving {
+struct SocketOutput {
     /// Bytes of the protocol.
-    bytes: Sending,
+    bytes: SendBuffer,
     /// The WebSocket frames that carry them.
     frames: Option<Box<Frames>>,
 }
 
-impl Leaving {
+impl SocketOutput {
     fn pending_bytes(&self) -> usize {
         let of_frames = self
             .frames
@@ -128,7 +128,7 @@ pub enum Refused {
     Session(EndReason),
 }
 
-impl Link {
+impl ConnectionHandle {
     pub fn new(
         (id, peer, protocol): (ConnectionId, SocketAddr, Protocol),
         writer: Writer,
@@ -139,19 +139,19 @@ impl Link {
             peer,
             protocol,
             is_amqp1: AtomicBool::new(false),
-            entry: None,
+            tunnel_origin: None,
             is_forwarded: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             writer,
             outbound: Arc::new(Mutex::new(outbound)),
-            sending: Mutex::new(Leaving {
-                bytes: Sending::default(),
+            sending: Mutex::new(SocketOutput {
+                bytes: SendBuffer::default(),
                 frames: matches!(protocol, Protocol::MqttWs).then(Box::default),
             }),
             combiner: Combiner::default(),
-            touched: AtomicBool::new(false),
-            held_at: AtomicUsize::new(0),
-            waits: AtomicBool::new(false),
+            needs_flush: AtomicBool::new(false),
+            locked_index: AtomicUsize::new(0),
+            awaits_commit: AtomicBool::new(false),
             blocked: AtomicBool::new(false),
             broken: AtomicBool::new(false),
             pending_bytes: AtomicU64::new(0),
@@ -163,7 +163,7 @@ impl Link {
             refusals: Mutex::default(),
             has_refusals: AtomicBool::new(false),
             identity: Mutex::default(),
-            wants_review: AtomicBool::new(false),
+            needs_permission_check: AtomicBool::new(false),
             shard: OnceLock::new(),
             opened: Mutex::default(),
             closing: Mutex::default(),
@@ -198,8 +198,8 @@ impl Link {
         self.outbound.lock()
     }
 
-    /// As [`Link::outbound`], but the guard does not borrow the connection.
-    pub(crate) fn outbound_kept(&self) -> OutboundGuard {
+    /// As [`ConnectionHandle::outbound`], but the guard does not borrow the connection.
+    pub(crate) fn lock_outbound_owned(&self) -> OutboundGuard {
         self.outbound.lock_arc()
     }
 
@@ -208,7 +208,7 @@ impl Link {
     }
 
     /// The TLS record layer, if the socket uses TLS.
-    pub fn records(&self) -> Option<&Records> {
+    pub fn tls_records(&self) -> Option<&Records> {
         self.writer.records.as_deref()
     }
 
@@ -219,7 +219,7 @@ impl Link {
 
     /// The address that the client connected to.
     pub fn local(&self) -> std::io::Result<SocketAddr> {
-        match &self.entry {
+        match &self.tunnel_origin {
             Some(entry) => Ok(entry.local),
             None => self.socket().local_addr(),
         }
@@ -227,9 +227,9 @@ impl Link {
 
     /// The result of the client's TLS handshake.
     pub fn tls(&self) -> Option<&Details> {
-        match &self.entry {
+        match &self.tunnel_origin {
             Some(entry) => entry.tls.as_ref(),
-            None => Some(&self.records()?.details),
+            None => Some(&self.tls_records()?.details),
         }
     }
 
@@ -246,17 +246,18 @@ impl Link {
     /// Called at login and at each re-authentication.
     pub fn set_identity(&self, identity: Identity) {
         *self.identity.lock() = Some(identity);
-        self.wants_review.store(true, Ordering::Release);
+        self.needs_permission_check.store(true, Ordering::Release);
     }
 
     /// Makes the connection check its permissions again before it processes more input.
-    pub fn ask_for_review(&self) {
-        self.wants_review.store(true, Ordering::Release);
+    pub fn request_permission_check(&self) {
+        self.needs_permission_check.store(true, Ordering::Release);
         self.wake.notify_one();
     }
 
-    pub fn take_review(&self) -> bool {
-        self.wants_review.load(Ordering::Acquire) && self.wants_review.swap(false, Ordering::AcqRel)
+    pub fn take_permission_check(&self) -> bool {
+        self.needs_permission_check.load(Ordering::Acquire)
+            && self.needs_permission_check.swap(false, Ordering::AcqRel)
     }
 
     /// The shard of the virtual host that the connection opened.
@@ -281,16 +282,18 @@ impl Link {
     }
 
     /// Marks the connection for flushing. Returns false if another thread will flush it anyway.
-    pub fn touch(&self) -> bool {
-        !self.touched.swap(true, Ordering::AcqRel)
+    pub fn mark_for_flush(&self) -> bool {
+        !self.needs_flush.swap(true, Ordering::AcqRel)
     }
 
     /// Writes pending output. On return it is written, another thread is writing it, or the
     /// connection's task has been told to wait for room in the socket.
     pub fn flush(self: &Arc<Self>, node: &Node) {
-        self.touched.store(false, Ordering::Release);
-        self.combiner
-            .enter(|| self.pump(node), || self.leave_to_own_task());
+        self.needs_flush.store(false, Ordering::Release);
+        self.combiner.enter(
+            || self.write_pending(node),
+            || self.defer_to_connection_task(),
+        );
     }
 
     /// Whether any output is unsent. Unlike `pending_bytes`, this includes output that another
@@ -320,7 +323,7 @@ impl Link {
     }
 
     /// Tells the connection's task that the shard refused a request.
-    pub(crate) fn refused(&self, refused: Refused) {
+    pub(crate) fn push_refusal(&self, refused: Refused) {
         self.refusals.lock().push(refused);
         self.has_refusals.store(true, Ordering::Release);
         self.wake.notify_one();
@@ -334,13 +337,13 @@ impl Link {
     }
 
     /// Records that the connection was removed from the list of those that wait for a commit.
-    pub(crate) fn released(&self) {
-        self.waits.store(false, Ordering::Release);
+    pub(crate) fn clear_awaits_commit(&self) {
+        self.awaits_commit.store(false, Ordering::Release);
     }
 
     /// Writes until nothing is left or the socket is full. The outbound is locked only to take its
     /// bytes, so a thread with output for the connection never waits for a write.
-    fn pump(self: &Arc<Self>, node: &Node) {
+    fn write_pending(self: &Arc<Self>, node: &Node) {
         let mut sending = self.sending.lock();
         let (mut has_sent, mut oversized) = (false, 0);
         let (pending, failed) = loop {
@@ -350,11 +353,11 @@ impl Link {
                 None => outbound.flush(),
             }
             if has_sent {
-                outbound.has_sent(node.clock.now_ms());
+                outbound.record_write(node.clock.now_ms());
             }
             self.drained
                 .fetch_add(outbound.take_credit(), Ordering::AcqRel);
-            outbound.hand_over(&mut sending.bytes);
+            outbound.move_output_to(&mut sending.bytes);
             if let Some((outbound, shard)) = outbound.mqtt().zip(self.shard()) {
                 let traffic = outbound.take_traffic();
                 oversized += traffic.oversized;
@@ -389,11 +392,11 @@ impl Link {
 
     /// Releases committed output. The link joins the waiting list before the commit index is read
     /// again, so a commit in between is either seen here or finds the entry. The flush precedes
-    /// `waits_for`, which considers only the oldest confirm.
+    /// `awaited_index`, which considers only the oldest confirm.
     fn release(self: &Arc<Self>, shard: &ShardDriver, outbound: &mut Outbound) {
         outbound.committed(shard.marks.committed());
         outbound.flush();
-        if outbound.waits_for().is_some() && !self.waits.swap(true, Ordering::AcqRel) {
+        if outbound.awaited_index().is_some() && !self.awaits_commit.swap(true, Ordering::AcqRel) {
             shard.waiting.lock().push(Arc::clone(self));
             outbound.committed(shard.marks.committed());
             outbound.flush();
@@ -402,21 +405,21 @@ impl Link {
 
     /// Leaves the remaining output to the connection's task, which waits until the socket is
     /// writable.
-    fn leave_to_own_task(&self) {
+    fn defer_to_connection_task(&self) {
         if !self.blocked.swap(true, Ordering::AcqRel) {
             self.wake.notify_one();
         }
     }
 
     /// Writes as much as the socket accepts. Returns false if nothing was written.
-    fn write(&self, sending: &mut Leaving) -> bool {
+    fn write(&self, sending: &mut SocketOutput) -> bool {
         match &mut sending.frames {
             None => self.write_plain(&mut sending.bytes),
             Some(frames) => self.write_framed(&mut sending.bytes, frames),
         }
     }
 
-    fn write_plain(&self, sending: &mut Sending) -> bool {
+    fn write_plain(&self, sending: &mut SendBuffer) -> bool {
         let mut has_sent = false;
         while sending.pending_bytes() > 0 {
             let written = if let Some(bytes) = sending.contiguous() {
@@ -426,7 +429,7 @@ impl Link {
                 sending.transmit(&mut slices);
                 self.writer.try_write(&slices)
             };
-            let Some(count) = self.written(written) else {
+            let Some(count) = self.handle_write_result(written) else {
                 break;
             };
             has_sent |= count > 0;
@@ -436,7 +439,7 @@ impl Link {
         has_sent
     }
 
-    fn write_framed(&self, sending: &mut Sending, frames: &mut Frames) -> bool {
+    fn write_framed(&self, sending: &mut SendBuffer, frames: &mut Frames) -> bool {
         let mut has_sent = false;
         loop {
             let drained = frames.fill(sending);
@@ -445,7 +448,9 @@ impl Link {
             if next.is_empty() {
                 return has_sent;
             }
-            let Some(count) = self.written(self.writer.try_write(&[IoSlice::new(next)])) else {
+            let Some(count) =
+                self.handle_write_result(self.writer.try_write(&[IoSlice::new(next)]))
+            else {
                 return has_sent;
             };
             has_sent |= count > 0;
@@ -455,14 +460,14 @@ impl Link {
 
     /// Handles the result of a write. Returns the byte count, or `None` if the socket is full or
     /// broken.
-    fn written(&self, written: std::io::Result<usize>) -> Option<usize> {
+    fn handle_write_result(&self, written: std::io::Result<usize>) -> Option<usize> {
         match written {
             Ok(count) => {
                 self.bytes_out.fetch_add(count as u64, Ordering::Relaxed);
                 Some(count)
             }
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
-                self.leave_to_own_task();
+                self.defer_to_connection_task();
                 None
             }
             Err(error) if error.kind() == std::io::ErrorKind::Interrupted => Some(0),
@@ -476,15 +481,15 @@ impl Link {
 
     /// Queues a WebSocket handshake reply or control frame for the next flush. Do not call it
     /// within a batch: that would lock `sending` after an outbound.
-    pub fn say(&self, saying: Saying) {
+    pub fn queue_websocket_control(&self, saying: Saying) {
         if let Some(frames) = &mut self.sending.lock().frames {
-            frames.say(saying);
+            frames.queue_control(saying);
         }
     }
 
     /// Sends a heartbeat if one is due, and frees the buffers of an idle connection.
-    pub fn rest(&self, now_ms: u64) {
-        self.outbound.lock().rest(now_ms);
+    pub fn on_idle(&self, now_ms: u64) {
+        self.outbound.lock().on_idle(now_ms);
         if let Some(mut sending) = self.sending.try_lock()
             && sending.pending_bytes() == 0
         {

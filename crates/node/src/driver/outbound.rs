@@ -3,7 +3,7 @@
 //! Effects and the session's replies go in and bytes come out, but never before the journal has
 //! committed what they depend on.
 
-use menzil_core::{ChannelKey, Copy, Delivering, Effect, Sending, SessionRequest};
+use menzil_core::{ChannelKey, Copy, Delivering, Effect, SendBuffer, SessionRequest};
 use menzil_model::ChannelId;
 
 pub enum Outbound {
@@ -125,7 +125,7 @@ impl Outbound {
     }
 
     /// The journal index that the oldest waiting output needs.
-    pub(crate) fn waits_for(&self) -> Option<u64> {
+    pub(crate) fn awaited_index(&self) -> Option<u64> {
         each!(self, outbound => outbound.waits_for())
     }
 
@@ -151,12 +151,12 @@ impl Outbound {
     }
 
     /// Moves encoded bytes to `sending`, if that is empty.
-    pub(crate) fn hand_over(&mut self, sending: &mut Sending) {
+    pub(crate) fn move_output_to(&mut self, sending: &mut SendBuffer) {
         each!(self, outbound => outbound.hand_over(sending));
     }
 
     /// Records a write to the socket.
-    pub(crate) fn has_sent(&mut self, now_ms: u64) {
+    pub(crate) fn record_write(&mut self, now_ms: u64) {
         match self {
             Self::Amqp(outbound) => outbound.has_sent(now_ms),
             Self::Amqp1(endpoint) => endpoint.has_sent(now_ms),
@@ -172,11 +172,11 @@ impl Outbound {
     }
 
     /// Sends a heartbeat if one is due, and frees the buffers of an idle connection.
-    pub(crate) fn rest(&mut self, now_ms: u64) {
+    pub(crate) fn on_idle(&mut self, now_ms: u64) {
         match self {
             Self::Amqp(outbound) => outbound.heartbeat(now_ms),
             Self::Amqp1(endpoint) => endpoint.rest(now_ms),
-            Self::Mqtt(outbound) => outbound.rest(),
+            Self::Mqtt(outbound) => outbound.shrink_buffers(),
             Self::Resp(outbound) => outbound.rest(),
             Self::Stream(outbound) => outbound.rest(now_ms),
         }

@@ -11,35 +11,35 @@ use menzil_base::log;
 use menzil_journal::{Journal, OsDisk};
 use parking_lot::{Condvar, Mutex};
 
-use super::checkpointer::Call;
+use super::checkpointer::CheckpointRequest;
 
 /// The longest pause, so that work that needs no disk is not blocked indefinitely.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Blocks the runtime's threads while the checkpointer renews the disk reserve.
-pub(crate) struct Pause {
-    checkpointer: Sender<Call>,
-    lasts: Mutex<bool>,
+pub(crate) struct ReservePause {
+    checkpointer: Sender<CheckpointRequest>,
+    is_active: Mutex<bool>,
     ended: Condvar,
     /// The last pause failed to renew the reserve. Only consumers can free space then, so no thread
     /// pauses.
-    is_in_vain: AtomicBool,
+    has_failed: AtomicBool,
 }
 
-impl Pause {
-    pub(crate) fn new(checkpointer: Sender<Call>) -> Self {
+impl ReservePause {
+    pub(crate) fn new(checkpointer: Sender<CheckpointRequest>) -> Self {
         Self {
             checkpointer,
-            lasts: Mutex::new(false),
+            is_active: Mutex::new(false),
             ended: Condvar::new(),
-            is_in_vain: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
         }
     }
 
     /// Blocks the thread while the reserve needs renewing. Call it before locking a shard.
     #[inline]
-    pub(super) fn keep(&self, journal: &Journal<OsDisk>) {
-        if journal.is_overdrawn() {
+    pub(super) fn wait_if_needed(&self, journal: &Journal<OsDisk>) {
+        if journal.is_reserve_exhausted() {
             self.wait();
         }
     }
@@ -47,13 +47,17 @@ impl Pause {
     #[cold]
     fn wait(&self) {
         // Threads outside the runtime only finish work in progress, and the renewal needs them.
-        if self.is_in_vain.load(Ordering::Acquire) || tokio::runtime::Handle::try_current().is_err()
+        if self.has_failed.load(Ordering::Acquire) || tokio::runtime::Handle::try_current().is_err()
         {
             return;
         }
-        let mut lasts = self.lasts.lock();
-        *lasts = *lasts || self.checkpointer.send(Call::Renew).is_ok();
-        if *lasts && self.ended.wait_for(&mut lasts, PATIENCE).timed_out() {
+        let mut lasts = self.is_active.lock();
+        *lasts = *lasts
+            || self
+                .checkpointer
+                .send(CheckpointRequest::RenewReserve)
+                .is_ok();
+        if *lasts && self.ended.wait_for(&mut lasts, PAUSE_MAX).timed_out() {
             self.give_up();
         }
     }
@@ -63,17 +67,17 @@ impl Pause {
         if !is_renewed {
             self.give_up();
         }
-        *self.lasts.lock() = false;
+        *self.is_active.lock() = false;
         self.ended.notify_all();
     }
 
     /// Enables pauses again, once the reserve is available.
     pub(super) fn rearm(&self) {
-        self.is_in_vain.store(false, Ordering::Release);
+        self.has_failed.store(false, Ordering::Release);
     }
 
     fn give_up(&self) {
-        if !self.is_in_vain.swap(true, Ordering::AcqRel) {
+        if !self.has_failed.swap(true, Ordering::AcqRel) {
             log::error(
                 "the disk is full and its reserved space is exhausted: consumers may be blocked \
                  too; free some space",

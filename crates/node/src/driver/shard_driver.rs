@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use menzil_cluster::{Barrier, Cut};
 use menzil_core::{
-    Census, ChannelKey, Command, Counters, Definition, Delay, DelaySummary, Effective, Frozen,
-    Object, Output, PublishRef, QUEUES_COUNTED, QUEUES_LOOKED_AT, QueueSummary, Refusal, Shard,
-    Stays, Summary, TopicPublish, Topology,
+    ChannelKey, Command, Counters, Definition, Delay, DelaySummary, Effective, Frozen, MoveError,
+    Object, Output, PublishRef, QUEUES_COUNTED, QUEUES_PER_SCAN, QueueSummary, Refusal,
+    SessionStats, Shard, Summary, TopicPublish, Topology,
 };
 use menzil_journal::Freeze;
 use menzil_model::fact::PolicyDefinition;
@@ -26,8 +26,8 @@ use tokio::sync::{Notify, mpsc};
 
 use self::lock::{TimedMutex, YieldingGuard};
 use super::Node;
-use super::dispatch::{Open, Outlet, stop_if_panicking};
-use super::link::{Link, OutboundGuard};
+use super::dispatch::{EffectDispatcher, LockedOutbounds, stop_if_panicking};
+use super::link::{ConnectionHandle, OutboundGuard};
 use crate::commit_log::{CommitMarks, ShardLog};
 use crate::meters::histogram::BYTES;
 use crate::meters::{Latencies, Meters};
@@ -43,7 +43,7 @@ pub struct ShardDriver {
     /// Distinguishes this driver from earlier and later drivers of the same shard.
     serial: u64,
     /// Connections whose output waits for a commit.
-    pub(crate) waiting: Mutex<Vec<Arc<Link>>>,
+    pub(crate) waiting: Mutex<Vec<Arc<ConnectionHandle>>>,
     /// Notified when the shard's next deadline is earlier than the one its timer is set to.
     pub(crate) timer: Notify,
     pub(crate) latencies: Mutex<Latencies>,
@@ -64,11 +64,11 @@ static NEXT_SERIAL: AtomicU64 = AtomicU64::new(0);
 
 struct State {
     shard: Shard,
-    links: Map<ConnectionId, Arc<Link>>,
+    connections: Map<ConnectionId, Arc<ConnectionHandle>>,
     /// Connections that are not read while a `basic.get` waits for the journal.
-    parked: Vec<Arc<Link>>,
+    parked: Vec<Arc<ConnectionHandle>>,
     /// The deadline that the timer is set to.
-    armed: u64,
+    timer_deadline: u64,
     meters: Meters,
     /// Replaces the journal once the virtual host is deleted.
     null_log: Option<crate::null_log::NullLog>,
@@ -83,9 +83,9 @@ impl ShardDriver {
             marks,
             state: TimedMutex::new(State {
                 shard,
-                links: Map::default(),
+                connections: Map::default(),
                 parked: Vec::new(),
-                armed: u64::MAX,
+                timer_deadline: u64::MAX,
                 meters: Meters::default(),
                 null_log: None,
             }),
@@ -110,7 +110,7 @@ impl ShardDriver {
     }
 
     /// Converts a shard time to system time, in milliseconds since 1970.
-    pub fn by_calendar(&self, node: &Node, at_ms: u64) -> u64 {
+    pub fn to_system_time(&self, node: &Node, at_ms: u64) -> u64 {
         self.marks.leadership().map_or_else(
             || node.clock.by_calendar(at_ms),
             |one| at_ms.saturating_sub(one.clock_lead_ms),
@@ -118,7 +118,7 @@ impl ShardDriver {
     }
 
     /// Moves the connections that waited for a commit to `released`. Called after each commit.
-    pub(crate) fn take_committed(&self, now: std::time::Instant, released: &mut Touched) {
+    pub(crate) fn take_committed(&self, now: std::time::Instant, released: &mut FlushList) {
         released.append(&mut self.waiting.lock());
         self.latencies.lock().committed(self.marks.committed(), now);
     }
@@ -131,7 +131,7 @@ impl ShardDriver {
 
     /// Locks the shard for a batch of commands. Do not await while the batch exists.
     pub fn batch<'a>(&'a self, node: &'a Node) -> Batch<'a> {
-        node.pause.keep(&node.journal);
+        node.pause.wait_if_needed(&node.journal);
         let state = self.state.lock().into_yielding();
         Batch {
             node,
@@ -140,14 +140,14 @@ impl ShardDriver {
             barrier: self.marks.barrier(),
             state,
             log: node.log.of(self.id, &self.marks),
-            open: Open::default(),
-            visit: None,
-            left: None,
+            open: LockedOutbounds::default(),
+            metrics: None,
+            removed_connection: None,
         }
     }
 
     /// Locks the shard for a short read, then passes the lock to a waiting thread.
-    pub fn look<T>(&self, at: impl FnOnce(&Shard) -> T) -> T {
+    pub fn inspect<T>(&self, at: impl FnOnce(&Shard) -> T) -> T {
         let state = self.state.lock();
         let seen = at(&state.shard);
         state.unlock_fair();
@@ -156,7 +156,7 @@ impl ShardDriver {
 
     /// Returns the virtual host's statistics, with the queues sorted by name. The lock is released
     /// between groups of queues, so the result is not an atomic snapshot.
-    pub fn numbers(&self) -> (Summary, Counters, Vec<QueueSummary>) {
+    pub fn stats(&self) -> (Summary, Counters, Vec<QueueSummary>) {
         let (mut summary, counters) = {
             let shard = &self.state.lock().shard;
             (shard.summary_of_objects(), shard.counters())
@@ -178,9 +178,9 @@ impl ShardDriver {
         (summary, counters, queues)
     }
 
-    /// As [`ShardDriver::numbers`] for MQTT sessions. Also returns the number of retained topics.
-    pub(crate) fn census(&self) -> (Census, Counters, u64) {
-        let (mut census, mut from) = (Census::default(), 0);
+    /// As [`ShardDriver::stats`] for MQTT sessions. Also returns the number of retained topics.
+    pub(crate) fn session_stats(&self) -> (SessionStats, Counters, u64) {
+        let (mut census, mut from) = (SessionStats::default(), 0);
         loop {
             let state = self.state.lock();
             if !state.shard.count_sessions(from, &mut census) {
@@ -192,7 +192,7 @@ impl ShardDriver {
     }
 
     /// The statistics of one queue, if it exists.
-    pub fn numbers_of(&self, queue: &[u8]) -> Option<QueueSummary> {
+    pub fn queue_stats(&self, queue: &[u8]) -> Option<QueueSummary> {
         self.state.lock().shard.queue_summary(queue)
     }
 
@@ -272,7 +272,7 @@ impl ShardDriver {
         let mut from = 0;
         while let Some(queue_bytes) = self.state.lock().shard.checkpoint_bytes_of_queues(from) {
             bytes += queue_bytes;
-            from += QUEUES_LOOKED_AT;
+            from += QUEUES_PER_SCAN;
         }
         bytes
     }
@@ -292,35 +292,35 @@ pub struct Batch<'a> {
     now_ms: u64,
     barrier: Barrier,
     log: ShardLog<'a>,
-    open: Open,
-    visit: Option<observe::Visit<'a>>,
+    open: LockedOutbounds,
+    metrics: Option<observe::BatchMetrics<'a>>,
     /// The connection that was removed during this batch.
-    left: Option<Arc<Link>>,
+    removed_connection: Option<Arc<ConnectionHandle>>,
     /// Dropped last: the thread that gets the shard may need the journal, which `log` holds.
     state: YieldingGuard<'a, State>,
 }
 
 /// Connections that have new output and must be flushed.
-pub type Touched = Vec<Arc<Link>>;
+pub type FlushList = Vec<Arc<ConnectionHandle>>;
 
 impl Batch<'_> {
     /// Ends a slice of long work. A thread that waits for the shard gets it before the next slice.
-    pub fn give_way(mut self) {
+    pub fn yield_lock(mut self) {
         self.state.yields = true;
     }
 
-    pub fn enter(&mut self, link: &Arc<Link>) {
-        self.state.links.insert(link.id, Arc::clone(link));
+    pub fn add_connection(&mut self, link: &Arc<ConnectionHandle>) {
+        self.state.connections.insert(link.id, Arc::clone(link));
     }
 
-    pub fn leave(&mut self, id: ConnectionId) {
-        if let Some(link) = self.state.links.remove(&id) {
-            self.left = Some(link);
+    pub fn remove_connection(&mut self, id: ConnectionId) {
+        if let Some(link) = self.state.connections.remove(&id) {
+            self.removed_connection = Some(link);
         }
     }
 
     /// Returns credit to the shard for the deliveries that the connection has sent.
-    pub fn give_back(&mut self, link: &Link, touched: &mut Touched) {
+    pub fn return_credit(&mut self, link: &ConnectionHandle, touched: &mut FlushList) {
         let bytes = link.take_drained(1);
         if bytes > 0 {
             let connection = link.id;
@@ -329,7 +329,7 @@ impl Batch<'_> {
     }
 
     /// Executes one command and dispatches its effects.
-    pub fn execute(&mut self, command: Command, touched: &mut Touched) {
+    pub fn execute(&mut self, command: Command, touched: &mut FlushList) {
         self.count(&command);
         let (shard, mut outlet, log) = self.parts(touched);
         shard.execute(outlet.now_ms, command, log, &mut outlet);
@@ -340,7 +340,7 @@ impl Batch<'_> {
         &mut self,
         channel: ChannelKey,
         publish: &PublishRef<'_>,
-        touched: &mut Touched,
+        touched: &mut FlushList,
     ) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.publish_in_place(outlet.now_ms, channel, publish, log, &mut outlet);
@@ -350,7 +350,7 @@ impl Batch<'_> {
     }
 
     /// As [`Batch::publish`], on a link of AMQP 1.0.
-    pub fn transfer(&mut self, transfer: &menzil_amqp1::Transfer<'_>, touched: &mut Touched) {
+    pub fn transfer(&mut self, transfer: &menzil_amqp1::Transfer<'_>, touched: &mut FlushList) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.expect_transfer(transfer.channel, transfer.delivery);
         shard.publish_in_place(
@@ -370,7 +370,7 @@ impl Batch<'_> {
         &mut self,
         connection: ConnectionId,
         publish: &TopicPublish<'_>,
-        touched: &mut Touched,
+        touched: &mut FlushList,
     ) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.publish_topic(outlet.now_ms, connection, publish, log, &mut outlet);
@@ -384,8 +384,8 @@ impl Batch<'_> {
         &mut self,
         delivery: (ChannelKey, DeliveryTag),
         message: &Arc<Message>,
-        touched: &mut Touched,
-    ) -> Result<(), Stays> {
+        touched: &mut FlushList,
+    ) -> Result<(), MoveError> {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.reroute(outlet.now_ms, delivery, message, log, &mut outlet)
     }
@@ -396,23 +396,23 @@ impl Batch<'_> {
         entry: (menzil_model::QueueId, Sequence),
         target: (menzil_core::ReplayTarget, &Name),
         message: &Arc<Message>,
-        touched: &mut Touched,
-    ) -> Option<Result<(), Stays>> {
+        touched: &mut FlushList,
+    ) -> Option<Result<(), MoveError>> {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.replay_dead_letter(outlet.now_ms, entry, target, message, log, &mut outlet)
     }
 
-    /// See [`Shard::tell`].
-    pub(crate) fn tell(&mut self, topic: &str, value: &str, touched: &mut Touched) {
+    /// See [`Shard::publish_sys_topic`].
+    pub(crate) fn publish_sys_topic(&mut self, topic: &str, value: &str, touched: &mut FlushList) {
         let (shard, mut outlet, log) = self.parts(touched);
-        shard.tell(outlet.now_ms, (topic, value), log, &mut outlet);
+        shard.set_system_topic(outlet.now_ms, (topic, value), log, &mut outlet);
     }
 
     /// See [`Shard::define`]. The caller has reserved the disk space, so a full disk refuses nothing.
     pub fn define(
         &mut self,
         definition: Definition<'_>,
-        touched: &mut Touched,
+        touched: &mut FlushList,
     ) -> Result<bool, Refusal> {
         self.log.is_reserved = true;
         let (shard, mut outlet, log) = self.parts(touched);
@@ -423,7 +423,7 @@ impl Batch<'_> {
     pub fn set_policy(
         &mut self,
         policy: PolicyDefinition,
-        touched: &mut Touched,
+        touched: &mut FlushList,
     ) -> Result<(), Refusal> {
         let (shard, mut outlet, log) = self.parts(touched);
         let done = shard.set_policy(outlet.now_ms, policy, log, &mut outlet);
@@ -431,7 +431,12 @@ impl Batch<'_> {
     }
 
     /// See [`Shard::clear_policy`]. False where there is no such policy.
-    pub fn clear_policy(&mut self, name: &Name, is_operator: bool, touched: &mut Touched) -> bool {
+    pub fn clear_policy(
+        &mut self,
+        name: &Name,
+        is_operator: bool,
+        touched: &mut FlushList,
+    ) -> bool {
         let (shard, mut outlet, log) = self.parts(touched);
         let done = shard.clear_policy(outlet.now_ms, name, is_operator, log, &mut outlet);
         done.is_some()
@@ -442,7 +447,7 @@ impl Batch<'_> {
         &mut self,
         exchange: &[u8],
         number: Sequence,
-        touched: &mut Touched,
+        touched: &mut FlushList,
     ) -> bool {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.cancel_delay(outlet.now_ms, exchange, number, log, &mut outlet)
@@ -453,14 +458,14 @@ impl Batch<'_> {
         self.state.shard.is_applying_policies()
     }
 
-    /// See [`Shard::has_foresight`].
-    pub fn has_foresight(&self) -> bool {
-        self.state.shard.has_foresight()
+    /// See [`Shard::can_prefetch_routes`].
+    pub fn can_prefetch_routes(&self) -> bool {
+        self.state.shard.should_prefetch()
     }
 
-    /// See [`Shard::foresee`].
-    pub fn foresee(&self, keys: &[(&[u8], &[u8])]) {
-        self.state.shard.foresee(keys);
+    /// See [`Shard::prefetch_routes`].
+    pub fn prefetch_routes(&self, keys: &[(&[u8], &[u8])]) {
+        self.state.shard.prefetch_routes(keys);
     }
 
     /// As [`Batch::execute`], for several acknowledgements.
@@ -468,37 +473,41 @@ impl Batch<'_> {
         &mut self,
         channel: ChannelKey,
         delivery_tags: &[DeliveryTag],
-        touched: &mut Touched,
+        touched: &mut FlushList,
     ) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.acknowledge_each(outlet.now_ms, channel, delivery_tags, log, &mut outlet);
     }
 
     /// Runs the shard's timed work that is due, such as message expiry.
-    pub fn expire(&mut self, touched: &mut Touched) {
+    pub fn expire(&mut self, touched: &mut FlushList) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.expire(outlet.now_ms, log, &mut outlet);
         drop(outlet);
         // The calling timer sleeps until this deadline.
-        self.state.armed = self.deadline();
+        self.state.timer_deadline = self.deadline();
     }
 
     /// Takes the delayed messages that reached no queue since the last call.
-    pub(crate) fn take_strays(&mut self) -> Vec<menzil_core::Stray> {
-        self.state.shard.take_strays()
+    pub(crate) fn take_unroutable_delayed(&mut self) -> Vec<menzil_core::UnroutableDelayed> {
+        self.state.shard.take_unroutable_delayed()
     }
 
     fn parts<'b>(
         &'b mut self,
-        touched: &'b mut Touched,
-    ) -> (&'b mut Shard, Outlet<'b>, &'b mut dyn menzil_core::Log) {
+        touched: &'b mut FlushList,
+    ) -> (
+        &'b mut Shard,
+        EffectDispatcher<'b>,
+        &'b mut dyn menzil_core::Log,
+    ) {
         let State {
             shard,
-            links,
+            connections: links,
             null_log,
             ..
         } = &mut *self.state;
-        let outlet = Outlet {
+        let outlet = EffectDispatcher {
             now_ms: self.now_ms,
             node: self.node,
             driver: self.driver,
@@ -517,8 +526,8 @@ impl Batch<'_> {
     /// only through this method.
     pub fn outbound(
         &mut self,
-        link: &Arc<Link>,
-        touched: &mut Touched,
+        link: &Arc<ConnectionHandle>,
+        touched: &mut FlushList,
     ) -> Option<&mut OutboundGuard> {
         self.open.outbound(link, touched)
     }
@@ -534,7 +543,7 @@ impl Batch<'_> {
     }
 
     /// Stops reading from a connection one of whose channels waits for the journal.
-    pub fn park(&mut self, link: &Arc<Link>) {
+    pub fn park(&mut self, link: &Arc<ConnectionHandle>) {
         if self.state.shard.parked_bytes(link.id).is_some()
             && !link.parked.swap(true, Ordering::AcqRel)
         {
@@ -558,7 +567,7 @@ impl Batch<'_> {
 impl Drop for Batch<'_> {
     fn drop(&mut self) {
         stop_if_panicking();
-        self.open.close();
+        self.open.unlock_all();
         if self.state.null_log.is_none() {
             self.update_qos0_limit();
             self.state.shard.finish(&mut self.log);
@@ -571,14 +580,14 @@ impl Drop for Batch<'_> {
         {
             proposal.reach(index);
         }
-        self.end_visit();
-        self.pass_notices_on();
+        self.record_metrics();
+        self.forward_events();
         if !self.state.parked.is_empty() {
             self.unpark();
         }
         let deadline = self.deadline();
-        if deadline < self.state.armed {
-            self.state.armed = deadline;
+        if deadline < self.state.timer_deadline {
+            self.state.timer_deadline = deadline;
             self.driver.timer.notify_one();
         }
     }

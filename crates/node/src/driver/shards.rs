@@ -71,7 +71,7 @@ impl Shards {
         let mut sum = *deleted;
         for driver in self.all().filter(|driver| !driver.is_deleted()) {
             sum += driver.totals();
-            let slices = (0..).map_while(|slice| driver.look(|shard| shard.traffic(slice)));
+            let slices = (0..).map_while(|slice| driver.inspect(|shard| shard.traffic(slice)));
             slices.for_each(|traffic| sum.traffic += traffic);
         }
         sum
@@ -85,7 +85,7 @@ impl Shards {
         let mut shard = Shard::new(self.settings.clone());
         shard.start(node.clock.now_ms(), name, &mut node.log.shard(id));
         let driver = ShardDriver::new(id, name.clone(), shard, node.log.marks(id));
-        driver.describe(described);
+        driver.apply_catalog_entry(described);
         self.insert(Arc::new(driver));
     }
 
@@ -141,9 +141,9 @@ impl Shards {
     fn remove(&self, node: &Node, driver: &ShardDriver) {
         Arc::make_mut(&mut self.all.write()).retain(|one| one.id != driver.id);
         self.changed.notify_one();
-        for link in node.links.lock().values() {
+        for link in node.connections.lock().values() {
             if link.shard().is_some_and(|shard| shard.is_deleted()) {
-                link.ask_for_review();
+                link.request_permission_check();
             }
         }
         driver.waiting.lock().clear();

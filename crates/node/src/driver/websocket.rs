@@ -5,7 +5,7 @@
 use std::io::IoSlice;
 
 use menzil_base::websocket::{BINARY, CLOSE, PONG, Saying};
-use menzil_core::Sending;
+use menzil_core::SendBuffer;
 
 /// WebSocket output that waits to be written to the socket.
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ pub(super) struct Frames {
 
 impl Frames {
     /// Queues a handshake response or a control frame.
-    pub(super) fn say(&mut self, saying: Saying) {
+    pub(super) fn queue_control(&mut self, saying: Saying) {
         match saying {
             Saying::Response(response) => self.bytes.extend_from_slice(&response),
             Saying::Refusal(response) => {
@@ -58,7 +58,7 @@ impl Frames {
 
     /// Once the previous frames are sent, builds the next ones from pending control frames and from
     /// `sending`. Returns the delivery credit of the bytes taken from `sending`.
-    pub(super) fn fill(&mut self, sending: &mut Sending) -> u64 {
+    pub(super) fn fill(&mut self, sending: &mut SendBuffer) -> u64 {
         if self.sent < self.bytes.len() || self.is_closed {
             return 0;
         }
@@ -77,7 +77,7 @@ impl Frames {
         0
     }
 
-    fn fill_from(&mut self, sending: &mut Sending) -> u64 {
+    fn fill_from(&mut self, sending: &mut SendBuffer) -> u64 {
         let count = sending.pending_bytes().min(FRAME_BYTES_MAX);
         header(BINARY, count, &mut self.bytes);
         let (mut left, mut credit) = (count, 0);
@@ -133,15 +133,15 @@ mod tests {
 
     use super::*;
 
-    fn sending(bytes: &[u8]) -> Sending {
-        let (mut outbox, mut sending) = (Outbox::default(), Sending::default());
+    fn sending(bytes: &[u8]) -> SendBuffer {
+        let (mut outbox, mut sending) = (Outbox::default(), SendBuffer::default());
         outbox.write(|out| out.extend_from_slice(bytes));
         sending.take_over(&mut outbox);
         sending
     }
 
     /// Returns all output, read in small pieces.
-    fn drain(frames: &mut Frames, sending: &mut Sending) -> Vec<u8> {
+    fn drain(frames: &mut Frames, sending: &mut SendBuffer) -> Vec<u8> {
         let mut out = Vec::new();
         loop {
             frames.fill(sending);
@@ -159,11 +159,11 @@ mod tests {
     #[test]
     fn pong_precedes_data_and_close_is_last() {
         let mut frames = Frames::default();
-        frames.say(Saying::Response(b"HTTP".to_vec()));
+        frames.queue_control(Saying::Response(b"HTTP".to_vec()));
         let mut waits = sending(&[7; 200]);
-        frames.say(Saying::Close(1000));
-        frames.say(Saying::Pong(b"a".to_vec()));
-        frames.say(Saying::Pong(b"b".to_vec()));
+        frames.queue_control(Saying::Close(1000));
+        frames.queue_control(Saying::Pong(b"a".to_vec()));
+        frames.queue_control(Saying::Pong(b"b".to_vec()));
         let out = drain(&mut frames, &mut waits);
         let mut expected = b"HTTP\x8A\x01b\x82\x7E\x00\xC8".to_vec();
         expected.extend_from_slice(&[7; 200]);
@@ -183,9 +183,9 @@ mod tests {
     #[test]
     fn nothing_is_sent_after_a_refused_handshake() {
         let mut frames = Frames::default();
-        frames.say(Saying::Refusal(b"no".to_vec()));
-        frames.say(Saying::Close(1000));
-        frames.say(Saying::Pong(Vec::new()));
+        frames.queue_control(Saying::Refusal(b"no".to_vec()));
+        frames.queue_control(Saying::Close(1000));
+        frames.queue_control(Saying::Pong(Vec::new()));
         assert_eq!(drain(&mut frames, &mut sending(b"")), b"no");
     }
 }

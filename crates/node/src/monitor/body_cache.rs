@@ -18,7 +18,7 @@ pub(crate) fn adjust(node: &Node) {
     let mut users = node.shards.all().count() as u64;
     if users.saturating_mul(full_bytes) > pool_bytes {
         let shards = node.shards.all();
-        let using = shards.filter(|shard| shard.look(Shard::content_bytes) > 0);
+        let using = shards.filter(|shard| shard.inspect(Shard::content_bytes) > 0);
         // Round to a power of two, so that the limit changes rarely.
         users = (using.count() as u64).next_power_of_two();
     }

@@ -17,13 +17,13 @@ pub(crate) async fn watch(node: Arc<Node>) {
         // Publishers also wait for new segments, which may become ready between commits, so check
         // periodically.
         tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
-            () = node.publisher_waits.notified() => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            () = node.publisher_paused.notified() => {}
             () = node.stopped() => return,
         }
-        node.let_publishers_go_on();
+        node.resume_publishers();
         let full = node.journal.space() == Space::Full;
-        let stalled = stall.looks_stalled(&node) && !full;
+        let stalled = stall.is_stalled(&node) && !full;
         let fields: &[log::Field<'_>] = &[("data_dir", &node.settings.data_dir.display())];
         set(
             &node,
@@ -44,7 +44,7 @@ struct Stall {
 
 impl Stall {
     /// Whether data has waited for the disk for [`STALLED_MS`] without any commit.
-    fn looks_stalled(&mut self, node: &Node) -> bool {
+    fn is_stalled(&mut self, node: &Node) -> bool {
         let batches = node.journal.counters().batches;
         let now_ms = node.clock.uptime_ms();
         if batches != self.batches || node.journal.pending_bytes() == 0 {
@@ -55,4 +55,4 @@ impl Stall {
 }
 
 const STALLED_MS: u64 = 1000;
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -38,7 +38,7 @@ fn divide_credit(node: &Node, applies: impl FnOnce(u64, u64) -> bool) {
     let (memory, watermark) = (&node.subscriber_memory, node.alarms.reading().memory_limit);
     let mut applied = memory.credit_cut_bytes.lock();
     let full_credit = node.settings.delivery_credit_bytes.0;
-    let connections = node.links.lock().len().max(1) as u64;
+    let connections = node.connections.lock().len().max(1) as u64;
     // A power of two changes rarely, and every change visits all connections.
     let fair_credit = 1_u64 << (watermark / 8 / connections).max(CREDIT_BYTES_MIN).ilog2();
     let cut_bytes = full_credit.saturating_sub(fair_credit);

@@ -12,7 +12,7 @@ use menzil_base::log;
 use menzil_model::{ConnectionId, Map};
 
 use crate::driver::Node;
-use crate::driver::link::Link;
+use crate::driver::link::ConnectionHandle;
 
 /// The state of one memory alarm.
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub(super) struct Uncommitted {
 
 impl Uncommitted {
     /// Called while the alarm is raised. It ends when `used_bytes` falls to `limit_bytes`.
-    pub(super) fn look(&mut self, node: &Node, used_bytes: u64, limit_bytes: u64) {
+    pub(super) fn check(&mut self, node: &Node, used_bytes: u64, limit_bytes: u64) {
         if self.surveyed_at.is_some_and(|at| at.elapsed() < GRACE) {
             return;
         }
@@ -47,8 +47,8 @@ impl Uncommitted {
     }
 
     /// The connections that made no progress since the last survey, with the bytes they hold.
-    fn survey(&mut self, node: &Node) -> Vec<(Arc<Link>, u64)> {
-        let links: Vec<_> = node.links.lock().values().cloned().collect();
+    fn survey(&mut self, node: &Node) -> Vec<(Arc<ConnectionHandle>, u64)> {
+        let links: Vec<_> = node.connections.lock().values().cloned().collect();
         let before = std::mem::take(&mut self.held);
         let holders = links.into_iter().filter_map(|link| {
             let bytes = Some(held_bytes(&link)).filter(|bytes| *bytes > 0)?;
@@ -60,17 +60,17 @@ impl Uncommitted {
     }
 }
 
-fn held_bytes(link: &Link) -> u64 {
+fn held_bytes(link: &ConnectionHandle) -> u64 {
     let shard = link
         .shard()
         .filter(|_| link.flow.publisher.load(Ordering::Relaxed));
-    let transactions = shard.map(|shard| shard.look(|shard| shard.transaction_bytes(link.id)));
+    let transactions = shard.map(|shard| shard.inspect(|shard| shard.transaction_bytes(link.id)));
     link.assembling_bytes.load(Ordering::Relaxed) + transactions.unwrap_or_default()
 }
 
-fn close(node: &Node, link: &Link, bytes: u64) {
+fn close(node: &Node, link: &ConnectionHandle, bytes: u64) {
     link.close(CLOSE_TEXT);
-    if node.alarms.lines.take(node.clock.uptime_ms()) {
+    if node.alarms.log_limiter.take(node.clock.uptime_ms()) {
         log::warn(
             "closing a connection whose open transactions or incomplete messages keep memory \
              over memory_high_watermark; none of them was acknowledged",

@@ -12,7 +12,7 @@ use menzil_base::log;
 
 use super::set;
 use super::uncommitted::Uncommitted;
-use crate::alarms::{Alarm, BYTES_PER_LOOK, Reading, Watermarks};
+use crate::alarms::{Alarm, Reading, THROTTLE_BYTES_PER_TICK, Watermarks};
 use crate::driver::Node;
 
 /// Takes a reading, and raises or clears the alarms.
@@ -50,10 +50,10 @@ fn check(marks: &mut Watermarks, node: &Node) {
     let of_disk = is_under(disk_free_limit, alarms.is_raised(Alarm::DiskLow));
     let (used, free): (log::Field<'_>, log::Field<'_>) =
         (("memory_used", &memory_used), ("disk_free", &disk_free));
-    let was_tight = alarms.is_tight();
+    let was_tight = alarms.is_near_limit();
     let is_tight =
         is_over(memory_tight, was_tight) || disk_free_limit > 0 && is_under(disk_tight, was_tight);
-    alarms.is_tight.store(is_tight, Ordering::Relaxed);
+    alarms.is_near_limit.store(is_tight, Ordering::Relaxed);
     match (was_tight, is_tight) {
         (false, true) => log::warn(
             "approaching a memory or disk limit: throttling publishers to growing queues",
@@ -84,7 +84,7 @@ fn margin(limit: u64, is_raised: bool) -> u64 {
 }
 
 /// Checks the watermarks now. Blocks the thread.
-pub(crate) fn look(node: &Node) {
+pub(crate) fn check_now(node: &Node) {
     check(&mut node.alarms.watermarks.lock(), node);
 }
 
@@ -105,30 +105,34 @@ pub fn change(node: &Node, memory: Option<Watermark>, disk: Option<Watermark>) {
 }
 
 /// The memory watermark as configured. Blocks the thread.
-pub fn of_memory(node: &Node) -> Watermark {
+pub fn memory_watermark(node: &Node) -> Watermark {
     node.alarms.watermarks.lock().memory
 }
 
-fn forgive(node: &Node) {
-    let is_tight = node.alarms.is_tight();
-    if !is_tight && !node.alarms.has_debtors.swap(false, Ordering::AcqRel) {
+fn reduce_charges(node: &Node) {
+    let is_tight = node.alarms.is_near_limit();
+    if !is_tight && !node.alarms.has_throttled.swap(false, Ordering::AcqRel) {
         return;
     }
-    let bytes = if is_tight { BYTES_PER_LOOK } else { u64::MAX };
-    for link in node.links.lock().values() {
-        if link.flow.forgive(bytes) {
+    let bytes = if is_tight {
+        THROTTLE_BYTES_PER_TICK
+    } else {
+        u64::MAX
+    };
+    for link in node.connections.lock().values() {
+        if link.flow.reduce_charge(bytes) {
             link.wake.notify_one();
         }
     }
 }
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const TOTAL_EVERY: Duration = Duration::from_secs(10);
 
 /// Takes readings, and lets throttled connections continue, until the server stops.
 pub(crate) async fn watch(node: Arc<Node>) {
     let mut uncommitted = Uncommitted::default();
-    while node.sleep(LOOK_EVERY).await {
+    while node.sleep(CHECK_INTERVAL).await {
         let own = Arc::clone(&node);
         let round = tokio::task::spawn_blocking(move || {
             adjust(&own);
@@ -140,7 +144,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
                 memory_limit,
                 ..
             } = own.alarms.reading();
-            uncommitted.look(&own, memory_used, memory_limit - margin(memory_limit, true));
+            uncommitted.check(&own, memory_used, memory_limit - margin(memory_limit, true));
             uncommitted
         });
         // A round that panics has logged it, and the next one may succeed.
@@ -149,13 +153,13 @@ pub(crate) async fn watch(node: Arc<Node>) {
             .await
             .and_then(Result::ok)
             .unwrap_or_default();
-        forgive(&node);
+        reduce_charges(&node);
     }
 }
 
 /// Takes a reading and adjusts the limits that depend on it. Blocks the thread.
 pub(crate) fn adjust(node: &Node) {
-    look(node);
+    check_now(node);
     super::subscribers::adjust(node);
     super::body_cache::adjust(node);
 }

@@ -131,7 +131,7 @@ fn transfer(node: &Node, cluster: &Cluster, view: &View, moves: &BTreeMap<GroupI
 fn transfer_here(node: &Node, cluster: &Cluster, transfers: &[(u64, NodeId)]) {
     for (group, to) in transfers {
         if let Some(shard) = node.shards.of_group(GroupId(*group)) {
-            shard.in_one_turn(node, |batch, _| batch.record_undelivered());
+            shard.with_batch(node, |batch, _| batch.record_undelivered());
         }
         cluster.engine().transfer(GroupId(*group), *to);
     }

@@ -100,7 +100,7 @@ fn promote(
         shard,
         marks,
     ));
-    driver.describe(catalog.vhost(name.as_bytes()));
+    driver.apply_catalog_entry(catalog.vhost(name.as_bytes()));
     sessions::review::after_promotion(node, &driver);
     node.shards.insert(driver);
     node.ingest_changed.notify_one();

@@ -70,7 +70,7 @@ async fn send(
         cluster.engine().check_snapshot_source(group, &outgoing)?;
         let own = Arc::clone(node);
         let read = spawn_blocking(move || {
-            let mut ask = |fact| fetcher::ask_replicas(&own, group, fact);
+            let mut ask = |fact| fetcher::read_from_replicas(&own, group, fact);
             let piece = outgoing.next_piece(&own.journal, &mut ask);
             piece.map(|piece| (outgoing, piece))
         });

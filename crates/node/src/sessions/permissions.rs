@@ -3,11 +3,11 @@
 use menzil_core::{Translation, plain_filter};
 use menzil_model::Name;
 
-use crate::access::{Guard, Right, Subject};
+use crate::access::{PermissionCache, Right, Subject};
 
 /// The permission checks of an MQTT client that lacks full access.
 pub struct Permissions {
-    pub guard: Box<Guard>,
+    pub guard: Box<PermissionCache>,
     exchange: Name,
     translation: Translation,
     /// The queues that RabbitMQ would create for the client's subscriptions.
@@ -17,7 +17,7 @@ pub struct Permissions {
 
 impl Permissions {
     pub fn new(
-        guard: Box<Guard>,
+        guard: Box<PermissionCache>,
         exchange: Name,
         translation: Translation,
         client_id: &[u8],

@@ -12,10 +12,10 @@ use menzil_model::Name;
 
 use super::permissions::Permissions;
 use super::{TopicRules, anonymous};
-use crate::access::{self, Guard};
+use crate::access::{self, PermissionCache};
 use crate::catalog::Catalog;
 use crate::driver::Node;
-use crate::driver::shard_driver::{Batch, Touched};
+use crate::driver::shard_driver::{Batch, FlushList};
 
 /// Reviews the sessions that a change of the catalog affects, and returns once that is on disk.
 pub(crate) fn after_change(node: &Node, changed: &Catalog) {
@@ -77,7 +77,7 @@ pub(crate) fn after_promotion(node: &Node, shard: &ShardDriver) {
 
 /// In a cluster, applies the deletions of users that are new to the shard. True if sessions ended.
 pub(crate) fn end_sessions_of_deleted(node: &Node, shard: &ShardDriver, catalog: &Catalog) -> bool {
-    let applied = shard.look(Shard::users_deleted_through);
+    let applied = shard.inspect(Shard::users_deleted_through);
     let new = || (catalog.deleted_users.iter()).filter(|(_, number)| **number > applied);
     let Some(last) = new().map(|(_, number)| *number).max() else {
         return false;
@@ -117,7 +117,7 @@ fn apply_permissions(
     node: &Node,
     (vhost, client): (&Name, &SessionClient),
     batch: &mut Batch<'_>,
-    touched: &mut Touched,
+    touched: &mut FlushList,
 ) {
     let (name, client_id) = (client.owner.name(), &client.client_id);
     let identity = if client.owner.is_anonymous() {
@@ -130,7 +130,7 @@ fn apply_permissions(
         access::absent(&node.users, name)
     };
     let translation = node.settings.mqtt_translation.into();
-    let mut permissions = Guard::of(
+    let mut permissions = PermissionCache::of(
         &identity,
         vhost,
         Some(client_id.clone()),

@@ -8,7 +8,7 @@ use menzil_base::log;
 use menzil_model::{Fact, Name};
 
 use crate::catalog::{Catalog, Expression, Permission};
-use crate::changes::{ChangeError, Draft};
+use crate::changes::{CatalogDraft, ChangeError};
 use crate::commit_log::CommitLog;
 use crate::driver::recovery::Recovery;
 use crate::users::{GUEST, Users};
@@ -19,7 +19,7 @@ pub(super) fn first_catalog(settings: &Settings, users: &Users) -> Result<Option
         return Ok(None);
     }
     let names = settings.virtual_hosts.iter();
-    let mut draft = Draft {
+    let mut draft = CatalogDraft {
         catalog: Catalog::default(),
         settings,
         table: users.table(),
@@ -30,7 +30,7 @@ pub(super) fn first_catalog(settings: &Settings, users: &Users) -> Result<Option
     Ok(Some(draft.catalog))
 }
 
-fn add_default_user(draft: &mut Draft<'_>) -> Result<(), ChangeError> {
+fn add_default_user(draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
     let settings = draft.settings;
     let user = settings.default_user.as_str();
     let vhost = Some(&settings.default_vhost).filter(|name| !name.is_empty());

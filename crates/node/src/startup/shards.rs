@@ -100,7 +100,7 @@ pub(super) fn start_shards(
             one.shard,
             commit_log.marks(one.id),
         );
-        driver.describe(recovery.catalog.vhost(one.name.as_bytes()));
+        driver.apply_catalog_entry(recovery.catalog.vhost(one.name.as_bytes()));
         shards.push(Arc::new(driver));
     }
     let report = journal.report();

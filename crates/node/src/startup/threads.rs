@@ -7,7 +7,7 @@ use std::{io, thread};
 
 use menzil_base::fatal::stop_node;
 
-use crate::driver::checkpointer::{self, Call};
+use crate::driver::checkpointer::{self, CheckpointRequest};
 use crate::driver::{Node, commit_loop, fetcher};
 
 /// The storage threads, which run until [`Threads::stop`].
@@ -17,19 +17,19 @@ pub struct Threads {
     replication: Vec<thread::JoinHandle<()>>,
     pager: thread::JoinHandle<()>,
     checkpointer: thread::JoinHandle<()>,
-    stop_checkpointer: mpsc::Sender<Call>,
+    stop_checkpointer: mpsc::Sender<CheckpointRequest>,
 }
 
 impl Threads {
     pub(super) fn start(
         node: &Arc<Node>,
-        stop_checkpointer: mpsc::Sender<Call>,
-        calls: mpsc::Receiver<Call>,
+        stop_checkpointer: mpsc::Sender<CheckpointRequest>,
+        calls: mpsc::Receiver<CheckpointRequest>,
     ) -> io::Result<Self> {
         let spawn = |name: &str, work: Box<dyn FnOnce(Arc<Node>) + Send>| {
             let node = Arc::clone(node);
             thread::Builder::new().name(name.to_owned()).spawn(move || {
-                let _watched = StopsWithoutIt;
+                let _watched = StopOnPanic;
                 work(node);
             })
         };
@@ -59,7 +59,7 @@ impl Threads {
         node.pager.stop();
         join(self.pager);
         // If the checkpointer is gone, it has already stopped the node.
-        let _ = self.stop_checkpointer.send(Call::Stop);
+        let _ = self.stop_checkpointer.send(CheckpointRequest::Stop);
         join(self.checkpointer);
         for shard in node.shards.all() {
             shard.stop(node);
@@ -75,9 +75,9 @@ impl Threads {
 }
 
 /// Stops the node if a storage thread panics, since the node would wait for that thread forever.
-struct StopsWithoutIt;
+struct StopOnPanic;
 
-impl Drop for StopsWithoutIt {
+impl Drop for StopOnPanic {
     fn drop(&mut self) {
         if thread::panicking() {
             stop_node("a thread failed: this is a bug, please report it");

@@ -9,7 +9,7 @@ use menzil_core::{Notice, NoticeKind};
 use menzil_model::Name;
 
 use crate::driver::Node;
-use crate::driver::shard_driver::Touched;
+use crate::driver::shard_driver::FlushList;
 
 /// Publishes queued events and traces until the server stops.
 pub(super) async fn announce_loop(node: Arc<Node>) {
@@ -18,9 +18,9 @@ pub(super) async fn announce_loop(node: Arc<Node>) {
         loop {
             match node.events.take_due() {
                 None => node.events.posted.notified().await,
-                Some((_, due)) if due.is_empty() => tokio::time::sleep(LOOK_EVERY).await,
+                Some((_, due)) if due.is_empty() => tokio::time::sleep(POLL_INTERVAL).await,
                 Some((host, due)) => {
-                    let own = relay.pass_on(&node, &host, due).await;
+                    let own = relay.forward(&node, &host, due).await;
                     announce(&node, &host, own);
                     tokio::task::yield_now().await;
                 }
@@ -33,7 +33,7 @@ pub(super) async fn announce_loop(node: Arc<Node>) {
 fn announce(node: &Node, virtual_host: &Name, notices: Vec<Notice>) {
     let shard = node.shards.get(virtual_host.as_bytes());
     let mut batch = shard.as_ref().map(|shard| shard.batch(node));
-    let mut touched = Touched::new();
+    let mut touched = FlushList::new();
     for notice in notices {
         let kind = notice.kind;
         // Drop traces during an alarm: consumers could not clear it if each delivery added a copy.
@@ -47,4 +47,4 @@ fn announce(node: &Node, virtual_host: &Name, notices: Vec<Notice>) {
     node.flush(&mut touched);
 }
 
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);

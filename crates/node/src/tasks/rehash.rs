@@ -11,7 +11,7 @@ use menzil_model::Name;
 use crate::catalog::User;
 use crate::changes::{self, ChangeError};
 use crate::driver::Node;
-use crate::users::Stamp;
+use crate::users::PasswordFingerprint;
 
 /// Runs until the server stops.
 pub(crate) async fn rehash_loop(node: Arc<Node>) {
@@ -40,7 +40,7 @@ fn rehash(
     node: &Node,
     name: &Name,
     password: &Secret,
-    stamp: Option<Stamp>,
+    stamp: Option<PasswordFingerprint>,
 ) -> Result<(), ChangeError> {
     let password = StoredPassword::of(password, node.settings.password_hashing)?;
     changes::change(node, name, |draft| {

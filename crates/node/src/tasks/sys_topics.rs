@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::driver::Node;
-use crate::driver::shard_driver::{ShardDriver, Touched};
+use crate::driver::shard_driver::{FlushList, ShardDriver};
 
 /// Publishes the tree at the configured interval until the server stops.
 pub(crate) async fn system_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
@@ -32,7 +32,7 @@ struct Tree {
 
 impl Tree {
     fn renew(&mut self, node: &Node, shard: &ShardDriver) {
-        let (census, counters, retained) = shard.census();
+        let (census, counters, retained) = shard.session_stats();
         let received = *shard.mqtt_received.lock();
         let sent = *shard.mqtt_sent.lock();
         let uptime = Duration::from_millis(node.clock.uptime_ms());
@@ -96,9 +96,11 @@ impl Tree {
             }
         }
 
-        let mut touched = Touched::new();
+        let mut touched = FlushList::new();
         for (topic, value) in &topics {
-            shard.batch(node).tell(topic, value, &mut touched);
+            shard
+                .batch(node)
+                .publish_sys_topic(topic, value, &mut touched);
         }
         node.flush(&mut touched);
     }

@@ -7,20 +7,20 @@ use std::sync::Arc;
 use menzil_base::log;
 
 use crate::driver::Node;
-use crate::driver::shard_driver::{ShardDriver, Touched};
+use crate::driver::shard_driver::{FlushList, ShardDriver};
 
 /// The shortest interval between log reports of undeliverable delayed messages, in milliseconds.
-const TOLD_EVERY: u64 = 1000;
+const LOG_INTERVAL_MS: u64 = 1000;
 
 /// The most messages logged in one report.
-const TOLD_AT_ONCE: usize = 8;
+const LOG_LINES_MAX: usize = 8;
 
 /// Runs until the server stops.
 pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
     let mut stopping = node.stopping.subscribe();
     let mut logged_ms = 0;
     loop {
-        let due_ms = do_what_is_due(&node, &shard, &mut logged_ms);
+        let due_ms = run_due_work(&node, &shard, &mut logged_ms);
         // With much work due, the next slice follows at once, so let other tasks run first.
         tokio::task::yield_now().await;
         let sleep = async {
@@ -40,19 +40,19 @@ pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
 }
 
 /// Runs one slice of the shard's timed work, and returns the next deadline.
-fn do_what_is_due(node: &Node, shard: &ShardDriver, logged_ms: &mut u64) -> u64 {
-    let mut touched = Touched::new();
+fn run_due_work(node: &Node, shard: &ShardDriver, logged_ms: &mut u64) -> u64 {
+    let mut touched = FlushList::new();
     let mut batch = shard.batch(node);
     batch.expire(&mut touched);
     let due_ms = batch.deadline();
     let now_ms = shard.now_ms(node);
-    let strays = if now_ms >= logged_ms.saturating_add(TOLD_EVERY) {
-        batch.take_strays()
+    let strays = if now_ms >= logged_ms.saturating_add(LOG_INTERVAL_MS) {
+        batch.take_unroutable_delayed()
     } else {
         Vec::new()
     };
     if due_ms <= now_ms {
-        batch.give_way();
+        batch.yield_lock();
     } else {
         drop(batch);
     }
@@ -60,7 +60,7 @@ fn do_what_is_due(node: &Node, shard: &ShardDriver, logged_ms: &mut u64) -> u64 
     if !strays.is_empty() {
         *logged_ms = now_ms;
     }
-    for stray in strays.iter().take(TOLD_AT_ONCE) {
+    for stray in strays.iter().take(LOG_LINES_MAX) {
         let what = if stray.refused {
             "a queue refused a delayed message when it was due; delivery will be retried"
         } else {

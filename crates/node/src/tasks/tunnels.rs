@@ -24,8 +24,8 @@ pub(super) async fn watch(node: Arc<Node>) {
 }
 
 fn wake(node: &Node) {
-    for link in node.links.lock().values() {
-        if link.entry.is_some() || link.is_forwarded.load(Ordering::Acquire) {
+    for link in node.connections.lock().values() {
+        if link.tunnel_origin.is_some() || link.is_forwarded.load(Ordering::Acquire) {
             link.wake.notify_one();
         }
     }

@@ -88,7 +88,7 @@ impl UserTable {
     pub(super) fn scram(&self, user: &[u8]) -> Option<ScramCredentials> {
         let ScramKeys(any) = self.any_scram.as_ref()?;
         // Compute them for every user, so that known and unknown users take the same time.
-        let made_up = ScramCredentials::made_up(&any.server_key, user, any.iterations);
+        let made_up = ScramCredentials::for_unknown_user(&any.server_key, user, any.iterations);
         Some(match self.entries.get(user) {
             Some(Entry::Own(User {
                 scram_sha_256: Some(keys),

@@ -12,7 +12,7 @@ use menzil_base::entropy::entropy;
 use menzil_base::log;
 use menzil_core::Command;
 use menzil_model::{Name, text_of};
-use menzil_node::access::Guard;
+use menzil_node::access::PermissionCache;
 use menzil_node::driver::Node;
 use menzil_node::driver::link::Refused;
 
@@ -46,7 +46,7 @@ impl Handler for Connection {
         &mut self.state
     }
 
-    fn guard(&mut self) -> Option<&mut Guard> {
+    fn guard(&mut self) -> Option<&mut PermissionCache> {
         self.permissions.guard.as_deref_mut()
     }
 
@@ -99,7 +99,7 @@ impl Handler for Connection {
     }
 
     fn review_permissions(&mut self) {
-        if self.state.link.take_review() {
+        if self.state.link.take_permission_check() {
             self.review();
         }
     }
@@ -168,7 +168,7 @@ impl Handler for Connection {
         }
         let deferred = self.actions.len();
         self.inbound.timeout(now_ms, &mut self.actions);
-        self.state.link.rest(now_ms);
+        self.state.link.on_idle(now_ms);
         if self.actions.len() > deferred {
             self.execute_actions();
         }
@@ -217,7 +217,7 @@ impl Connection {
         let config = sasl::session_config(&state.node, config, &state.link);
         let config = with_cluster_name(&state.node, config);
         let mut inbound = Inbound::new(config, state.link.id, since_ms);
-        if state.link.entry.is_some() {
+        if state.link.tunnel_origin.is_some() {
             inbound.set_replayed();
         }
         Self {
@@ -255,7 +255,7 @@ impl Connection {
             self.execute_actions();
         }
         if self.inbound.is_blocked() && self.actions.is_empty() {
-            self.state.node.alarms.catch(&self.state.link.flow);
+            self.state.node.alarms.on_publish(&self.state.link.flow);
         }
     }
 
@@ -346,7 +346,7 @@ impl Connection {
 
     /// Sends `connection.blocked` or `connection.unblocked` when the state has changed.
     fn notify_blocked(&mut self) {
-        let blocked = self.state.node.alarms.blocks(&self.state.link.flow);
+        let blocked = self.state.node.alarms.blocked_reason(&self.state.link.flow);
         if blocked.is_some() == self.blocked_sent {
             return;
         }

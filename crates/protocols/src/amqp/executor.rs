@@ -6,7 +6,7 @@ use menzil_amqp::{Action, CloseReason, Code, Outgoing, Sink, Violation};
 use menzil_base::Secret;
 use menzil_core::{ChannelKey, Command, PublishRef, Refusal, Request, Shard, Subject};
 use menzil_model::{DeliveryTag, Name};
-use menzil_node::access::Guard;
+use menzil_node::access::PermissionCache;
 use menzil_node::driver::shard_driver::Batch;
 use menzil_node::slot::ConnectionSlot;
 
@@ -16,7 +16,7 @@ use crate::sasl::Response;
 pub(crate) struct Executor<'a> {
     batch: LazyBatch<'a>,
     slot: &'a mut Option<ConnectionSlot>,
-    guard: Option<&'a mut Guard>,
+    guard: Option<&'a mut PermissionCache>,
     has_published: bool,
     /// Further actions are deferred until the client reads some output or a backend answers.
     holds: bool,
@@ -57,7 +57,7 @@ impl<'a> Executor<'a> {
     pub(crate) fn new(
         batch: LazyBatch<'a>,
         slot: &'a mut Option<ConnectionSlot>,
-        guard: Option<&'a mut Guard>,
+        guard: Option<&'a mut PermissionCache>,
     ) -> Self {
         Self {
             batch,
@@ -135,22 +135,22 @@ impl<'a> Executor<'a> {
         };
         let is_first = matches!(command, Command::ConnectionOpened { .. });
         if is_first {
-            batch.enter(link);
+            batch.add_connection(link);
         }
         batch.execute(command, touched);
-        if is_first && let Some(entry) = &link.entry {
+        if is_first && let Some(entry) = &link.tunnel_origin {
             batch.set_connection_node(link.id, entry.node);
         }
         batch.park(link);
         if asks_for_content
             && let Some(outbound) = batch.outbound(link, touched)
-            && node.is_over(outbound.pending_bytes(), link)
+            && node.exceeds_outbox_limit(outbound.pending_bytes(), link)
         {
             // A small request can fetch a large message, so defer the remaining input until the
             // client has read some output.
             self.holds = true;
         } else if last {
-            batch.leave(link.id);
+            batch.remove_connection(link.id);
         }
     }
 
@@ -241,12 +241,15 @@ impl Sink for Executor<'_> {
     }
 
     fn has_foresight(&self) -> bool {
-        self.batch.locked.as_ref().is_some_and(Batch::has_foresight)
+        self.batch
+            .locked
+            .as_ref()
+            .is_some_and(Batch::can_prefetch_routes)
     }
 
     fn foresee(&mut self, keys: &[(&[u8], &[u8])]) {
         if let Some(batch) = &self.batch.locked {
-            batch.foresee(keys);
+            batch.prefetch_routes(keys);
         }
     }
 }

@@ -256,7 +256,7 @@ impl Connection {
                 },
                 touched,
             );
-            batch.leave(link.id);
+            batch.remove_connection(link.id);
             drop(batch);
             if shard.marks.is_over() {
                 connection::discard_uncommitted(node, link);

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use menzil_amqp1::{Action, Endpoint, Fault, Transfer, condition, split_frame};
 use menzil_base::Secret;
 use menzil_core::{ChannelKey, Command, Publish, Refusal, Request, Shard, Subject};
-use menzil_node::access::Guard;
+use menzil_node::access::PermissionCache;
 use menzil_node::slot::ConnectionSlot;
 
 use super::connection::Work;
@@ -19,7 +19,7 @@ const ALARM_BYTES_MAX: u64 = 256 << 10;
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
     slot: &'a mut Option<ConnectionSlot>,
-    guard: Option<&'a mut Guard>,
+    guard: Option<&'a mut PermissionCache>,
     work: &'a mut Work,
     /// Logged after the shard is unlocked.
     denied: Vec<Refusal>,
@@ -41,7 +41,7 @@ impl<'a> Executor<'a> {
     pub(super) fn new(
         batch: LazyBatch<'a>,
         slot: &'a mut Option<ConnectionSlot>,
-        guard: Option<&'a mut Guard>,
+        guard: Option<&'a mut PermissionCache>,
         work: &'a mut Work,
     ) -> Self {
         Self {
@@ -200,7 +200,7 @@ impl<'a> Executor<'a> {
         if let Some(bytes) = &mut self.work.alarm_bytes {
             *bytes += publish.total_bytes();
             if *bytes > ALARM_BYTES_MAX {
-                node.alarms.catch(&link.flow);
+                node.alarms.on_publish(&link.flow);
                 return Err(Stop::Wait(Wait::Room));
             }
         }

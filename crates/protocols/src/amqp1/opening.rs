@@ -8,7 +8,7 @@ use menzil_core::{Command, Refusal};
 use menzil_model::{Name, text_of};
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::{self, ChannelHandshake, ClientInfo};
-use menzil_node::driver::link::Link;
+use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::slot::lost_leader_text;
 
 use super::connection::{Connection, Stage};
@@ -26,7 +26,7 @@ pub(crate) enum AuthRequest {
     Token(Secret),
 }
 
-pub(super) fn handshake(node: &Node, link: &Link) -> Handshake {
+pub(super) fn handshake(node: &Node, link: &ConnectionHandle) -> Handshake {
     let offered = sasl::offered(&node.settings, link.certificate().is_some());
     let frame_max = node
         .settings
@@ -39,7 +39,7 @@ pub(super) fn handshake(node: &Node, link: &Link) -> Handshake {
     )
 }
 
-pub(super) fn terms(node: &Node, link: &Link) -> Terms {
+pub(super) fn terms(node: &Node, link: &ConnectionHandle) -> Terms {
     let settings = &node.settings;
     Terms {
         connection: link.id,
@@ -94,7 +94,7 @@ impl Connection {
 
     /// If the client came through another node, that has sent the replies before `open`.
     fn reply(&mut self, bytes: &[u8]) {
-        if self.state.link.entry.is_none() {
+        if self.state.link.tunnel_origin.is_none() {
             self.endpoint(|one| one.send(bytes));
             self.state.flush();
         }
@@ -182,14 +182,14 @@ impl Connection {
             .unwrap_or_default();
         if let Some(shard) = link.shard() {
             let mut batch = shard.batch(node);
-            batch.enter(link);
+            batch.add_connection(link);
             let opened = Command::ConnectionOpened {
                 connection: link.id,
                 user: self.user.clone(),
                 cancel_notify: false,
             };
             batch.execute(opened, &mut self.state.touched);
-            if let Some(entry) = &link.entry {
+            if let Some(entry) = &link.tunnel_origin {
                 batch.set_connection_node(link.id, entry.node);
             }
         }

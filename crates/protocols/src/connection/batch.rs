@@ -7,25 +7,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use menzil_core::{ChannelKey, Refusal, Request, Shard, Subject};
-use menzil_node::access::Guard;
+use menzil_node::access::PermissionCache;
 use menzil_node::driver::Node;
-use menzil_node::driver::link::Link;
+use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::driver::outbound::Outbound;
-use menzil_node::driver::shard_driver::{Batch, Touched};
+use menzil_node::driver::shard_driver::{Batch, FlushList};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// A connection's batch, which locks the shard when it is first needed.
 pub(crate) struct LazyBatch<'a> {
     pub(crate) node: &'a Node,
-    pub(crate) link: &'a Arc<Link>,
+    pub(crate) link: &'a Arc<ConnectionHandle>,
     /// `Some` while the shard is locked.
     pub(crate) locked: Option<Batch<'a>>,
-    touched: &'a mut Touched,
+    touched: &'a mut FlushList,
     has_output: bool,
 }
 
 impl<'a> LazyBatch<'a> {
-    pub(crate) fn new(node: &'a Node, link: &'a Arc<Link>, touched: &'a mut Touched) -> Self {
+    pub(crate) fn new(
+        node: &'a Node,
+        link: &'a Arc<ConnectionHandle>,
+        touched: &'a mut FlushList,
+    ) -> Self {
         Self {
             node,
             link,
@@ -37,7 +41,7 @@ impl<'a> LazyBatch<'a> {
 
     /// Locks the shard, if the link has one yet, and returns the link's delivery credit to it.
     #[inline]
-    pub(crate) fn lock(&mut self) -> Option<(&mut Batch<'a>, &mut Touched)> {
+    pub(crate) fn lock(&mut self) -> Option<(&mut Batch<'a>, &mut FlushList)> {
         if self.is_overdrawn() {
             self.give_way();
             release_worker();
@@ -55,18 +59,21 @@ impl<'a> LazyBatch<'a> {
     #[cold]
     pub(crate) fn give_way(&mut self) {
         if let Some(batch) = self.locked.take() {
-            batch.give_way();
+            batch.yield_lock();
         }
         self.node.flush(self.touched);
     }
 
     /// Like [`Self::lock`], but no other client's command comes between this one and the last.
     #[inline]
-    pub(crate) fn keep_locked(&mut self) -> Option<(&mut Batch<'a>, &mut Touched)> {
+    pub(crate) fn keep_locked(&mut self) -> Option<(&mut Batch<'a>, &mut FlushList)> {
         let touched = &mut *self.touched;
         if self.locked.is_none() {
-            let mut batch = self.link.shard()?.batch_of(self.node, self.link);
-            batch.give_back(self.link, touched);
+            let mut batch = self
+                .link
+                .shard()?
+                .batch_for_connection(self.node, self.link);
+            batch.return_credit(self.link, touched);
             self.locked = Some(batch);
         }
         self.locked.as_mut().map(|batch| (batch, touched))
@@ -93,7 +100,7 @@ impl<'a> LazyBatch<'a> {
     /// if a backend has yet to answer. Refusals that are to be logged go to `denied`.
     pub(crate) fn permit(
         &mut self,
-        guard: &mut Guard,
+        guard: &mut PermissionCache,
         asked: (ChannelKey, Option<&Request>),
         check: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
         denied: &mut Vec<Refusal>,
@@ -108,7 +115,7 @@ impl<'a> LazyBatch<'a> {
             Ok(()) => Some(true),
             Err(_) if guard.has_unknown() => None,
             Err(refusal) => {
-                if node.refusals_logged.take(node.clock.uptime_ms()) {
+                if node.refusal_log_limiter.take(node.clock.uptime_ms()) {
                     denied.push(refusal.clone());
                 }
                 batch.deny(asked, refusal, touched);
@@ -120,7 +127,7 @@ impl<'a> LazyBatch<'a> {
     /// Unlocks the shard. The caller then flushes `touched`.
     pub(crate) fn finish(self) {
         drop(self.locked);
-        if self.has_output && self.link.touch() {
+        if self.has_output && self.link.mark_for_flush() {
             self.touched.push(Arc::clone(self.link));
         }
     }

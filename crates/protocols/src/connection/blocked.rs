@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use menzil_base::log;
 use menzil_node::driver::Node;
-use menzil_node::driver::link::Link;
+use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::slot::takes_last_places;
 use rustix::net::sockopt;
 use tokio::io::{Interest, Ready};
@@ -58,7 +58,7 @@ impl BlockedState {
     pub(super) fn check(
         &mut self,
         node: &Node,
-        link: &Link,
+        link: &ConnectionHandle,
         is_near_limit: impl FnOnce() -> bool,
     ) -> Option<CloseCause> {
         let socket = link.socket().as_ref();
@@ -66,7 +66,7 @@ impl BlockedState {
             self.end(socket);
             return None;
         }
-        if node.alarms.blocks(&link.flow).is_none() {
+        if node.alarms.blocked_reason(&link.flow).is_none() {
             if *self != Self::Newcomer {
                 self.end(socket);
             }
@@ -75,7 +75,7 @@ impl BlockedState {
         let now_ms = node.clock.now_ms();
         let check_at_ms = now_ms + CHECK_INTERVAL_MS;
         let is_node_near_limit = || {
-            let open = node.links.lock().len();
+            let open = node.connections.lock().len();
             takes_last_places(open as u64, node.settings.connections_max as u64)
         };
         *self = match *self {
@@ -106,12 +106,12 @@ impl BlockedState {
 }
 
 /// Counts and logs a connection that ended while blocked, because messages may have been lost.
-pub(super) fn report(node: &Node, link: &Link) {
+pub(super) fn report(node: &Node, link: &ConnectionHandle) {
     if !link.flow.is_blocked.load(Ordering::Relaxed) {
         return;
     }
     node.metrics.ended_blocked.fetch_add(1, Ordering::Relaxed);
-    if node.alarms.lines.take(node.clock.uptime_ms()) {
+    if node.alarms.log_limiter.take(node.clock.uptime_ms()) {
         log::warn(
             "a publisher's connection ended while an alarm blocked it; its unconfirmed messages \
              may be lost",

@@ -5,7 +5,7 @@
 //! or the end of an alarm stops the reading, and is then executed again.
 
 use menzil_core::Command;
-use menzil_node::access::Guard;
+use menzil_node::access::PermissionCache;
 
 use super::{
     Boundary, ConnectionState, End, Handler, Permissions, Revocation, ServerClose, catch_up,
@@ -133,7 +133,7 @@ impl<P: FrameHandler> Handler for P {
         self.parts_mut().0
     }
 
-    fn guard(&mut self) -> Option<&mut Guard> {
+    fn guard(&mut self) -> Option<&mut PermissionCache> {
         self.parts_mut().1.permissions.guard.as_deref_mut()
     }
 
@@ -186,7 +186,7 @@ impl<P: FrameHandler> Handler for P {
 
     fn review_permissions(&mut self) {
         let (state, framed) = self.parts_mut();
-        if state.link.shard().is_some() && state.link.take_review() {
+        if state.link.shard().is_some() && state.link.take_permission_check() {
             match framed.permissions.reload(state) {
                 Ok(()) => self.apply_permissions(),
                 Err(revocation) => self.on_revocation(revocation),
@@ -220,7 +220,7 @@ impl<P: FrameHandler> Handler for P {
     fn on_timer(&mut self, now_ms: u64) {
         let (state, framed) = self.parts();
         if framed.permissions.have_expired(now_ms) {
-            state.link.ask_for_review();
+            state.link.request_permission_check();
             self.review_permissions();
         }
         if timeout_at_ms(self).is_some_and(|at_ms| at_ms <= now_ms) {
@@ -228,7 +228,7 @@ impl<P: FrameHandler> Handler for P {
         }
         self.parts_mut().1.input.shrink_to_fit();
         self.free_buffers();
-        self.state().link.rest(now_ms);
+        self.state().link.on_idle(now_ms);
     }
 
     fn close(&mut self, cause: ServerClose<'_>) {

@@ -10,11 +10,11 @@ use std::pin::Pin;
 use std::task::Poll;
 
 use menzil_base::log;
-use menzil_node::driver::link::Link;
+use menzil_node::driver::link::ConnectionHandle;
 
 /// Runs a protocol session while the caller may hold the shard. Returns false if it panicked; the
 /// connection must then end.
-pub(crate) fn survives(link: &Link, work: impl FnOnce()) -> bool {
+pub(crate) fn survives(link: &ConnectionHandle, work: impl FnOnce()) -> bool {
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         work();
         #[cfg(test)]

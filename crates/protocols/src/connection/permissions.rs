@@ -2,7 +2,7 @@
 //!
 //! Connections with an MQTT session use [`crate::mqtt::Authorization`] instead.
 
-use menzil_node::access::Guard;
+use menzil_node::access::PermissionCache;
 use menzil_node::slot::close_reason;
 use menzil_node::users::Tag;
 
@@ -12,7 +12,7 @@ use super::ConnectionState;
 #[derive(Default)]
 pub(crate) struct Permissions {
     /// `None` if the user may do everything.
-    pub(crate) guard: Option<Box<Guard>>,
+    pub(crate) guard: Option<Box<PermissionCache>>,
     /// When the credentials expire.
     pub(crate) expires_at_ms: Option<u64>,
     pub(crate) is_impersonator: bool,
@@ -33,7 +33,7 @@ impl Permissions {
         let Some((identity, shard)) = link.identity().zip(link.shard()) else {
             return Ok(());
         };
-        self.guard = Guard::of(&identity, &shard.name, None, node.clock.now_ms());
+        self.guard = PermissionCache::of(&identity, &shard.name, None, node.clock.now_ms());
         let has_expired = identity.has_expired(&node.clock);
         if let Some(text) = close_reason(node, link, &identity) {
             self.expires_at_ms = None;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use menzil_model::{Name, text_of};
 use menzil_node::cluster::{Cluster, Unavailable};
 use menzil_node::driver::Node;
-use menzil_node::driver::link::{Entry, Link};
+use menzil_node::driver::link::{ConnectionHandle, TunnelOrigin};
 use menzil_node::replication::check_commits;
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::time::{Instant, timeout};
@@ -64,7 +64,11 @@ impl<R> ConnectionState<R> {
 
     /// Whether the client came through a node that is now unreachable.
     pub(super) fn is_entry_lost(&self) -> bool {
-        let both = self.link.entry.as_ref().zip(self.node.cluster.as_ref());
+        let both = self
+            .link
+            .tunnel_origin
+            .as_ref()
+            .zip(self.node.cluster.as_ref());
         both.is_some_and(|(entry, cluster)| !cluster.view().alive.contains(&entry.node))
     }
 
@@ -88,7 +92,7 @@ impl<R> ConnectionState<R> {
 }
 
 /// Waits until users and permissions are current. An error is the reason for the client.
-pub(crate) async fn await_catalog(node: &Node, link: &Link) -> Result<(), String> {
+pub(crate) async fn await_catalog(node: &Node, link: &ConnectionHandle) -> Result<(), String> {
     let Some(cluster) = &node.cluster else {
         return Ok(());
     };
@@ -101,7 +105,7 @@ pub(crate) async fn await_catalog(node: &Node, link: &Link) -> Result<(), String
 /// replaced by the next one.
 async fn reach(
     node: &Node,
-    link: &Link,
+    link: &ConnectionHandle,
     vhost: &Name,
     recording: Recording,
 ) -> Result<Option<Box<Tunnel>>, String> {
@@ -110,13 +114,13 @@ async fn reach(
     };
     let here = async { check_commits(node, cluster, vhost).await.map(|()| None) };
     // A client that came through a tunnel is never tunnelled further.
-    if link.entry.is_some() {
+    if link.tunnel_origin.is_some() {
         return here.await;
     }
     if node.maintenance.is_draining() {
         return Err(ServerClose::Maintenance.text().to_owned());
     }
-    let entry = Entry {
+    let entry = TunnelOrigin {
         node: cluster.me(),
         local: link.local().map_err(|error| error.to_string())?,
         tls: link.tls().cloned(),
@@ -195,7 +199,7 @@ fn deadline() -> Instant {
     Instant::now() + Duration::from_millis(PATIENCE_MS)
 }
 
-fn logged(node: &Node, link: &Link, why: String) -> String {
+fn logged(node: &Node, link: &ConnectionHandle, why: String) -> String {
     (node.logins).log_refusal(node.clock.uptime_ms(), &link.fields(&[("why", &why)]));
     why
 }

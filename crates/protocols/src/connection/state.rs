@@ -14,9 +14,9 @@ use menzil_core::Command;
 use menzil_model::Name;
 use menzil_node::alarms::Alarm;
 use menzil_node::driver::Node;
-use menzil_node::driver::connection_view::{Handshake, Opened};
-use menzil_node::driver::link::Link;
-use menzil_node::driver::shard_driver::Touched;
+use menzil_node::driver::connection_view::{ConnectionInfo, Handshake};
+use menzil_node::driver::link::ConnectionHandle;
+use menzil_node::driver::shard_driver::FlushList;
 use menzil_node::slot::ConnectionSlot;
 use tokio::io::{AsyncRead as _, ReadBuf};
 use tokio::net::tcp::OwnedReadHalf;
@@ -31,10 +31,10 @@ use super::{End, Logger};
 /// What every connection has. `R` is the protocol's reason for closing.
 pub(crate) struct ConnectionState<R> {
     pub(crate) node: Arc<Node>,
-    pub(crate) link: Arc<Link>,
+    pub(crate) link: Arc<ConnectionHandle>,
     reader: OwnedReadHalf,
     /// Links to flush. Kept between batches to reuse its memory.
-    pub(crate) touched: Touched,
+    pub(crate) touched: FlushList,
     blocked: BlockedState,
     /// Counts against the limits of the user and the virtual host.
     pub(crate) slot: Option<ConnectionSlot>,
@@ -58,11 +58,16 @@ pub(super) fn with_buffer<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
 
 impl<R> ConnectionState<R> {
     /// Registers the link with the node until this is dropped.
-    pub(crate) fn new(node: &Arc<Node>, link: Link, reader: OwnedReadHalf, listener: &str) -> Self {
+    pub(crate) fn new(
+        node: &Arc<Node>,
+        link: ConnectionHandle,
+        reader: OwnedReadHalf,
+        listener: &str,
+    ) -> Self {
         let link = Arc::new(link);
-        node.links.lock().insert(link.id, Arc::clone(&link));
+        node.connections.lock().insert(link.id, Arc::clone(&link));
         menzil_node::monitor::make_room_for_connection(node);
-        if link.entry.is_some() {
+        if link.tunnel_origin.is_some() {
             // The entry node may have been lost before the link was registered.
             link.wake.notify_one();
         }
@@ -72,7 +77,7 @@ impl<R> ConnectionState<R> {
             node: Arc::clone(node),
             link,
             reader,
-            touched: Touched::new(),
+            touched: FlushList::new(),
             blocked: BlockedState::new(node),
             slot: None,
             end: None,
@@ -96,7 +101,7 @@ impl<R> ConnectionState<R> {
         };
         let since_ms = self.link.opened.lock().as_ref().map(|opened| opened.at_ms);
         let at_ms = since_ms.unwrap_or_else(menzil_base::clock::system_ms);
-        let opened = Arc::new(Opened {
+        let opened = Arc::new(ConnectionInfo {
             at_ms,
             local,
             user,
@@ -106,7 +111,7 @@ impl<R> ConnectionState<R> {
         if since_ms.is_none() {
             self.node.metrics.opened.fetch_add(1, Ordering::Relaxed);
             self.node
-                .raise_of_connection("connection.created", &self.link);
+                .raise_connection_event("connection.created", &self.link);
         }
     }
 
@@ -122,7 +127,7 @@ impl<R> ConnectionState<R> {
         } else {
             READ_BYTES
         };
-        let read = if let Some(records) = self.link.records() {
+        let read = if let Some(records) = self.link.tls_records() {
             records.poll_read(cx, &mut self.reader, most, buffer)
         } else {
             let mut read = ReadBuf::new(buffer.get_mut(..most).unwrap_or_default());
@@ -200,9 +205,9 @@ impl<R> ConnectionState<R> {
         if !link.flow.publisher.load(Ordering::Relaxed) {
             return true;
         }
-        self.node.alarms.blocks(&link.flow).is_none()
-            && !link.flow.is_slowed()
-            && !self.node.hold_back(link)
+        self.node.alarms.blocked_reason(&link.flow).is_none()
+            && !link.flow.is_throttled()
+            && !self.node.pause_if_journal_behind(link)
     }
 
     /// Whether the peer must read some output before more of its input is processed.
@@ -249,7 +254,7 @@ impl<R> ConnectionState<R> {
             return;
         };
         let mut batch = shard.batch(&self.node);
-        batch.leave(self.link.id);
+        batch.remove_connection(self.link.id);
         if let Some(command) = last {
             batch.execute(command, &mut self.touched);
         }
@@ -297,7 +302,7 @@ impl<R> ConnectionState<R> {
         };
         let _ = tokio::time::timeout(LINGER_MAX, sent).await;
         let socket = link.socket().as_ref();
-        if let Some(records) = link.records() {
+        if let Some(records) = link.tls_records() {
             records.close(socket);
         }
         if rustix::net::shutdown(socket, rustix::net::Shutdown::Write).is_err() {
@@ -326,16 +331,16 @@ impl<R> Drop for ConnectionState<R> {
         self.count_assembling(0);
         let (node, link) = (&self.node, &self.link);
         blocked::report(node, link);
-        node.remove_link(link);
+        node.remove_connection(link);
         if link.opened.lock().is_some() {
             node.metrics.closed.fetch_add(1, Ordering::Relaxed);
-            node.raise_of_connection("connection.closed", link);
+            node.raise_connection_event("connection.closed", link);
         }
     }
 }
 
 /// Sends what is committed, after the shard's last commit, and drops what still waits.
-pub(crate) fn discard_uncommitted(node: &Node, link: &Arc<Link>) {
+pub(crate) fn discard_uncommitted(node: &Node, link: &Arc<ConnectionHandle>) {
     link.flush(node);
     link.outbound().discard_waiting();
 }

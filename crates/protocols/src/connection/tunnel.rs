@@ -13,7 +13,7 @@ use std::time::Duration;
 use menzil_base::tls::{READ_BYTES, Records};
 use menzil_base::transport::Writer;
 use menzil_model::Name;
-use menzil_node::driver::link::Link;
+use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::slot::lost_leader_text;
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::time::{Sleep, sleep, timeout};
@@ -108,7 +108,7 @@ impl Tunnel {
         &mut self,
         cx: &mut Context<'_>,
         handler: &mut impl Handler,
-        link: &Link,
+        link: &ConnectionHandle,
     ) -> Poll<()> {
         loop {
             let sent = self.poll_client(cx, handler.state());
@@ -150,7 +150,7 @@ impl Tunnel {
         &mut self,
         cx: &mut Context<'_>,
         handler: &impl Handler,
-        link: &Link,
+        link: &ConnectionHandle,
         stops: bool,
     ) -> Poll<bool> {
         ready!(self.to_client.poll_flush(cx, link.writer()));
@@ -183,7 +183,7 @@ impl Tunnel {
     }
 
     /// Sends the client the rest of the current frame, if the leader supplies it.
-    async fn finish_frame(&mut self, handler: &impl Handler, link: &Link) {
+    async fn finish_frame(&mut self, handler: &impl Handler, link: &ConnectionHandle) {
         loop {
             self.flush(link).await;
             if self.boundary.is_reached() {
@@ -196,7 +196,7 @@ impl Tunnel {
         }
     }
 
-    async fn flush(&mut self, link: &Link) {
+    async fn flush(&mut self, link: &ConnectionHandle) {
         poll_fn(|cx| self.to_client.poll_flush(cx, link.writer())).await;
     }
 }

@@ -4,8 +4,8 @@ use menzil_amqp::OpenError;
 use menzil_base::log;
 use menzil_core::Refusal;
 use menzil_model::{Name, text_of};
-use menzil_node::access::Ask;
-use menzil_node::driver::link::Link;
+use menzil_node::access::PermissionCheck;
+use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::slot::{ConnectionSlot, is_led_elsewhere};
 
 use super::{ConnectionState, Route};
@@ -35,7 +35,7 @@ impl<R> ConnectionState<R> {
             Route::Tunnel => return Err(NotOpened::Tunnelled),
             Route::Refused(why) => return Err(NotOpened::Unavailable(why)),
         }
-        let ask = Ask::virtual_host(vhost.as_bytes());
+        let ask = PermissionCheck::virtual_host(vhost.as_bytes());
         let slot = match self.link.identity() {
             Some(identity) => ConnectionSlot::take(&self.node, &self.link, &identity, ask).await,
             None => Err(OpenError::Refused),
@@ -56,7 +56,11 @@ impl<R> ConnectionState<R> {
 
     /// Logs why the virtual host was not opened, subject to a rate limit.
     pub(crate) fn log_open_error(&self, vhost: &Name, error: OpenError) {
-        if self.node.refusals_logged.take(self.node.clock.uptime_ms()) {
+        if self
+            .node
+            .refusal_log_limiter
+            .take(self.node.clock.uptime_ms())
+        {
             log_refusal(&self.link, vhost, why_not_opened(error));
         }
     }
@@ -76,14 +80,14 @@ pub(crate) fn why_not_opened(error: OpenError) -> &'static str {
 /// Logs a request that lacked a permission. The caller applies the log rate limit, and must not
 /// hold the shard.
 #[cold]
-pub(crate) fn log_denial(link: &Link, refusal: &Refusal) {
+pub(crate) fn log_denial(link: &ConnectionHandle, refusal: &Refusal) {
     if let Some(shard) = link.shard() {
         let violation = menzil_amqp::refusal::violation(refusal, shard.name.as_bytes());
         log_refusal(link, &shard.name, &text_of(&violation.detail));
     }
 }
 
-fn log_refusal(link: &Link, vhost: &Name, why: &str) {
+fn log_refusal(link: &ConnectionHandle, vhost: &Name, why: &str) {
     let user = link
         .identity()
         .map_or_else(Name::empty, |identity| identity.name.clone());

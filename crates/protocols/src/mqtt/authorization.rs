@@ -11,9 +11,9 @@ use menzil_core::TopicRights;
 use menzil_model::Name;
 use menzil_mqtt::Permission;
 use menzil_mqtt::codec::{ReasonCode, is_bridge_state};
-use menzil_node::access::{Ask, Guard, Identity, Right};
+use menzil_node::access::{Identity, PermissionCache, PermissionCheck, Right};
 use menzil_node::driver::Node;
-use menzil_node::driver::link::Link;
+use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::sessions::permissions::Permissions;
 use menzil_node::slot::close_reason;
 
@@ -46,7 +46,7 @@ impl Authorization {
         identity: Identity,
         client_id: &Bytes,
         service: &Service,
-        (node, link): (&Node, &Link),
+        (node, link): (&Node, &ConnectionHandle),
     ) -> Self {
         let (user, is_anonymous) = match &identity.unverified_name {
             Some(name) => (name.as_bytes(), false),
@@ -55,9 +55,9 @@ impl Authorization {
         let rules = service.reloadable().rules.clone();
         let topics = rules.map(|rules| Arc::new(rules.rights_of(client_id, user, is_anonymous)));
         let now_ms = node.clock.now_ms();
-        let guard = link
-            .shard()
-            .and_then(|shard| Guard::of(&identity, &shard.name, Some(client_id.clone()), now_ms));
+        let guard = link.shard().and_then(|shard| {
+            PermissionCache::of(&identity, &shard.name, Some(client_id.clone()), now_ms)
+        });
         let translation = node.settings.mqtt_translation.into();
         let new = |guard| Permissions::new(guard, service.exchange.clone(), translation, client_id);
         Self {
@@ -68,7 +68,12 @@ impl Authorization {
     }
 
     /// Why the login from that address is no longer valid, if it is not.
-    pub(crate) fn revocation(&self, node: &Node, link: &Link, from: IpAddr) -> Option<String> {
+    pub(crate) fn revocation(
+        &self,
+        node: &Node,
+        link: &ConnectionHandle,
+        from: IpAddr,
+    ) -> Option<String> {
         let identity = &self.identity;
         let user = identity.name.as_bytes();
         if let Some(stamp) = identity.stamp
@@ -77,7 +82,7 @@ impl Authorization {
             return Some(refused.advice().to_owned());
         }
         close_reason(node, link, identity).or_else(|| {
-            let ask = Ask::virtual_host(link.shard()?.name.as_bytes());
+            let ask = PermissionCheck::virtual_host(link.shard()?.name.as_bytes());
             let is_denied = identity.authority.answer(ask) == Some(false);
             is_denied.then(|| "the user's permissions were cleared".to_owned())
         })
@@ -87,7 +92,7 @@ impl Authorization {
         &self.identity.name
     }
 
-    pub(crate) fn guard(&mut self) -> Option<&mut Guard> {
+    pub(crate) fn guard(&mut self) -> Option<&mut PermissionCache> {
         Some(&mut self.permissions.as_mut()?.guard)
     }
 

@@ -13,7 +13,7 @@ use menzil_base::websocket::{Came, NORMAL, Saying, WebSocket};
 use menzil_core::{Command, EndReason};
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{CloseReason, Inbound, Login};
-use menzil_node::access::Guard;
+use menzil_node::access::PermissionCache;
 use menzil_node::driver::link::Refused;
 use menzil_node::slot::takes_last_places;
 
@@ -58,12 +58,13 @@ impl Handler for Connection {
         &mut self.state
     }
 
-    fn guard(&mut self) -> Option<&mut Guard> {
+    fn guard(&mut self) -> Option<&mut PermissionCache> {
         self.access.guard()
     }
 
     fn wants_input(&self) -> bool {
-        self.inbound.wants_bytes() && (self.inbound.is_skimming() || self.state.has_room())
+        self.inbound.wants_bytes()
+            && (self.inbound.is_scanning_for_disconnect() || self.state.has_room())
     }
 
     fn set_paused(&mut self, now_ms: u64, is_paused: bool) {
@@ -111,14 +112,14 @@ impl Handler for Connection {
 
     fn on_permissions_known(&mut self) {
         self.review_subscriptions();
-        self.inbound.ask_ahead();
+        self.inbound.enable_permission_precheck();
         self.decode(&[]);
     }
 
     fn handle_alarms(&mut self) -> bool {
         // Buffered input cannot continue before the backend has answered.
         let awaits_backend = self.guard().is_some_and(|guard| guard.has_unknown());
-        !awaits_backend && !self.inbound.is_skimming() && self.update_blocked()
+        !awaits_backend && !self.inbound.is_scanning_for_disconnect() && self.update_blocked()
     }
 
     fn on_refusal(&mut self, refused: Refused) {
@@ -148,7 +149,7 @@ impl Handler for Connection {
 
     fn on_timer(&mut self, now_ms: u64) {
         if self.access.identity.has_expired(&self.state.node.clock) {
-            self.state.link.ask_for_review();
+            self.state.link.request_permission_check();
             self.review();
         }
         self.in_batch(|inbound, executor| inbound.timeout(now_ms, executor));
@@ -156,7 +157,7 @@ impl Handler for Connection {
             self.decode(&[]);
             self.count_assembling();
         }
-        self.state.link.rest(now_ms);
+        self.state.link.on_idle(now_ms);
     }
 
     fn close(&mut self, cause: ServerClose<'_>) {
@@ -247,7 +248,7 @@ impl Connection {
     fn decode_frames(&mut self, websocket: &mut WebSocket, mut bytes: &mut [u8]) {
         let now_ms = self.state.now_ms();
         // A tunnel's first input begins with the upgrade, and the entry node has answered all of it.
-        let is_replayed = self.state.link.entry.is_some() && !websocket.is_open();
+        let is_replayed = self.state.link.tunnel_origin.is_some() && !websocket.is_open();
         let (mut sayings, mut end) = (Vec::new(), None);
         self.in_batch(|inbound, executor| {
             while let Some(came) = websocket.next(&mut bytes) {
@@ -272,7 +273,7 @@ impl Connection {
     fn send_control(&mut self, sayings: impl IntoIterator<Item = Saying>) {
         let mut has_output = false;
         for saying in sayings {
-            self.state.link.say(saying);
+            self.state.link.queue_websocket_control(saying);
             has_output = true;
         }
         if has_output {
@@ -309,7 +310,7 @@ impl Connection {
     /// Reads the rest of the input of a peer that is gone, so that its DISCONNECT is seen.
     fn skim(&mut self) {
         self.state.unblock();
-        self.inbound.skim();
+        self.inbound.scan_for_disconnect();
         self.decode_buffered();
     }
 
@@ -339,7 +340,7 @@ impl Connection {
         }
         let done = executor.finish();
         if self.inbound.is_blocked() {
-            node.alarms.catch(&link.flow);
+            node.alarms.on_publish(&link.flow);
         }
         if done.login.is_some() {
             self.login = done.login;

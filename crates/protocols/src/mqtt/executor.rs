@@ -101,7 +101,7 @@ impl Sink for Executor<'_> {
             return;
         };
         if let SessionRequest::Open(_) = &request {
-            batch.enter(link);
+            batch.add_connection(link);
         }
         let command = Command::Session {
             connection,
@@ -114,7 +114,7 @@ impl Sink for Executor<'_> {
         if !self.is_past_alarms && !self.makes_room(publish) {
             self.is_past_alarms = true;
             // A publish that began before an alarm is accepted; the next read waits.
-            self.batch.node.alarms.catch(&self.batch.link.flow);
+            self.batch.node.alarms.on_publish(&self.batch.link.flow);
         }
         let link = self.batch.link;
         if let Some((batch, touched)) = self.batch.lock() {

@@ -13,9 +13,9 @@ use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{AuthStep, Login, SCRAM_SHA_256, ScramExchange, ScramFirst};
 use menzil_node::access::{self, Identity};
 use menzil_node::driver::Node;
-use menzil_node::login::{Session, Trial, login_certified, login_to};
+use menzil_node::login::{PendingLogin, Session, login_certified, login_to};
 use menzil_node::sessions::anonymous;
-use menzil_node::users::{Stamp, Users};
+use menzil_node::users::{PasswordFingerprint, Users};
 
 use super::Service;
 use super::service::UnknownUser;
@@ -29,7 +29,7 @@ pub(crate) enum Progress {
 /// What the client's next AUTH is checked with.
 pub(crate) struct Challenge {
     exchange: ScramExchange,
-    stamp: Option<Stamp>,
+    stamp: Option<PasswordFingerprint>,
 }
 
 /// A refused login: the reason code for the client and the explanation for the log.
@@ -148,7 +148,7 @@ fn finish_scram(
         from,
         protocol: Protocol::Mqtt,
     };
-    let trial = Trial::begin(node, &attempt)?;
+    let trial = PendingLogin::begin(node, &attempt)?;
     let data = exchange.finish(&step.data).ok();
     let verdict = data.ok_or(LoginRefused::Credentials).and_then(|data| {
         let identity = access::known(&node.users, &user, from, Protocol::Mqtt)?;

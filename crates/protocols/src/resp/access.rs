@@ -11,7 +11,7 @@ use menzil_core::{Command, SessionOpen, SessionRequest};
 use menzil_model::{TableBuilder, Value};
 use menzil_mqtt::codec::{ReasonCode, Version};
 use menzil_mqtt::{Login, Secret};
-use menzil_node::access::{Ask, Identity};
+use menzil_node::access::{Identity, PermissionCheck};
 use menzil_node::driver::connection_view::{ClientInfo, Handshake};
 use menzil_node::sessions::anonymous;
 use menzil_node::slot::{ConnectionSlot, failover_reason, is_led_elsewhere, lost_leader_text};
@@ -80,9 +80,9 @@ impl Connection {
     /// Opens the virtual host and the session for that user.
     async fn open(&mut self, identity: Identity) -> Result<(), Refused> {
         let vhost = self.client.service.vhost.clone();
-        let ask = Ask {
+        let ask = PermissionCheck {
             client_id: Some(self.client.id.as_ref()),
-            ..Ask::virtual_host(vhost.as_bytes())
+            ..PermissionCheck::virtual_host(vhost.as_bytes())
         };
         // The connection must not count twice, and cannot stay once it has lost its slot.
         self.state.slot = None;
@@ -124,7 +124,7 @@ impl Connection {
             connection: link.id,
             request: SessionRequest::Open(Box::new(open)),
         };
-        batch.enter(link);
+        batch.add_connection(link);
         batch.execute(command, &mut self.state.touched);
         drop(batch);
         node.flush(&mut self.state.touched);
@@ -176,7 +176,7 @@ impl Connection {
     /// After a login, a reload or a change to its user, applies the current rules and permissions.
     pub(super) fn review(&mut self) {
         let (node, link, client) = (&self.state.node, &self.state.link, &mut self.client);
-        if !client.has_session || !link.take_review() {
+        if !client.has_session || !link.take_permission_check() {
             return;
         }
         if let Some(why) = failover_reason(node, link) {

@@ -10,7 +10,7 @@ use menzil_base::entropy::entropy;
 use menzil_base::log;
 use menzil_core::{Command, SessionRequest};
 use menzil_mqtt::Secret;
-use menzil_node::access::Guard;
+use menzil_node::access::PermissionCache;
 use menzil_node::driver::link::Refused;
 use menzil_resp::{Framer, Reply, Transaction};
 
@@ -79,7 +79,7 @@ impl Handler for Connection {
         &mut self.state
     }
 
-    fn guard(&mut self) -> Option<&mut Guard> {
+    fn guard(&mut self) -> Option<&mut PermissionCache> {
         self.client.access.guard()
     }
 
@@ -175,7 +175,7 @@ impl Handler for Connection {
     fn on_timer(&mut self, now_ms: u64) {
         let identity = &self.client.access.identity;
         if identity.has_expired(&self.state.node.clock) {
-            self.state.link.ask_for_review();
+            self.state.link.request_permission_check();
             self.review();
         }
         if now_ms < self.timer_at_ms {
@@ -185,7 +185,7 @@ impl Handler for Connection {
         if !self.client.is_logged_in && self.wait.is_none() {
             self.wait = Some(Wait::LateLogin);
         }
-        self.state.link.rest(now_ms);
+        self.state.link.on_idle(now_ms);
         // The protocol has no heartbeat. This is repeated because the end of an alarm undoes it.
         let _ = connection::probe(self.state.link.socket().as_ref());
     }

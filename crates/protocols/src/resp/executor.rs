@@ -234,8 +234,9 @@ impl<'a> Executor<'a> {
 
     fn check_alarms(&self) -> Result<(), Stop> {
         let (node, link) = (self.batch.node, self.batch.link);
-        node.alarms.catch(&link.flow);
-        if link.flow.is_blocked.load(Ordering::Relaxed) && node.alarms.blocks(&link.flow).is_some()
+        node.alarms.on_publish(&link.flow);
+        if link.flow.is_blocked.load(Ordering::Relaxed)
+            && node.alarms.blocked_reason(&link.flow).is_some()
         {
             return Err(Stop::Wait(Wait::Alarm));
         }

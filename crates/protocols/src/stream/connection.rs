@@ -146,7 +146,7 @@ impl FrameHandler for Connection {
 impl Connection {
     pub(super) fn new(state: ConnectionState<CloseReason>) -> Self {
         Self {
-            handshake: Handshake::new(&state.node.settings, state.link.entry.is_some()),
+            handshake: Handshake::new(&state.node.settings, state.link.tunnel_origin.is_some()),
             framed: Framed::new(state.now_ms()),
             state,
         }

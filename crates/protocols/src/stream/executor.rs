@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use menzil_base::log;
 use menzil_core::{StreamAction, StreamError, StreamOutcome, StreamPublish};
 use menzil_model::text_of;
-use menzil_node::access::Guard;
+use menzil_node::access::PermissionCache;
 use menzil_stream::{Code, Command, FrameError, Outgoing, Publishes, Tag, split_frame};
 
 use super::handshake::{AuthRequest, Handshake};
@@ -14,7 +14,7 @@ use crate::connection::{LazyBatch, Wait};
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
     handshake: &'a mut Handshake,
-    guard: Option<&'a mut Guard>,
+    guard: Option<&'a mut PermissionCache>,
     /// The last failure. It is logged after the shard is unlocked.
     failure: Option<(String, StreamError)>,
 }
@@ -47,7 +47,7 @@ impl<'a> Executor<'a> {
     pub(super) fn new(
         batch: LazyBatch<'a>,
         handshake: &'a mut Handshake,
-        guard: Option<&'a mut Guard>,
+        guard: Option<&'a mut PermissionCache>,
     ) -> Self {
         Self {
             batch,
@@ -99,7 +99,7 @@ impl<'a> Executor<'a> {
             | StreamError::SubscriptionExists
             | StreamError::NoOffset => return,
         };
-        if node.refusals_logged.take(node.clock.uptime_ms()) {
+        if node.refusal_log_limiter.take(node.clock.uptime_ms()) {
             let user = &self.handshake.user;
             let fields: [log::Field<'_>; 4] = [
                 ("user", user),
@@ -145,8 +145,8 @@ impl<'a> Executor<'a> {
         run: &mut Run<'i>,
     ) -> Result<(), Stop> {
         let (alarms, flow) = (&self.batch.node.alarms, &self.batch.link.flow);
-        alarms.catch(flow);
-        if flow.is_blocked.load(Ordering::Relaxed) && alarms.blocks(flow).is_some() {
+        alarms.on_publish(flow);
+        if flow.is_blocked.load(Ordering::Relaxed) && alarms.blocked_reason(flow).is_some() {
             return Err(Stop::Wait(Wait::Room));
         }
         if run.publisher != publishes.publisher {

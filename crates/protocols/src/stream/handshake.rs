@@ -7,7 +7,7 @@ use menzil_base::{Secret, host};
 use menzil_model::{Name, Table};
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::{self, ChannelHandshake, ClientInfo};
-use menzil_node::driver::link::Link;
+use menzil_node::driver::link::ConnectionHandle;
 use menzil_stream::{Code, Command, Outgoing, Tag};
 
 use super::connection::Connection;
@@ -267,7 +267,7 @@ impl Connection {
         };
         state.set_open(handshake.user.clone(), shown);
         // Its virtual host may have been deleted, or have lost its leader, before it was listed.
-        state.link.ask_for_review();
+        state.link.request_permission_check();
     }
 }
 
@@ -287,7 +287,7 @@ pub(crate) fn server_properties<'a>(
 
 /// Where the client is to open further connections: unless this node advertises a host, the
 /// address that it has reached. Every node serves every stream.
-fn endpoint(node: &Node, link: &Link) -> (String, u16) {
+fn endpoint(node: &Node, link: &ConnectionHandle) -> (String, u16) {
     let (settings, is_tls) = (&node.settings, link.tls().is_some());
     let reached = link.local().ok();
     let mut port = reached.map_or(0, |address| address.port());
@@ -296,7 +296,7 @@ fn endpoint(node: &Node, link: &Link) -> (String, u16) {
         host = reached
             .map(|address| address.ip().to_canonical().to_string())
             .unwrap_or_default();
-    } else if link.entry.is_some() {
+    } else if link.tunnel_origin.is_some() {
         let listening = node.listening.lock();
         let own =
             (listening.iter()).find(|one| one.protocol == Protocol::Stream && one.is_tls == is_tls);

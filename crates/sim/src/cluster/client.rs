@@ -144,7 +144,7 @@ impl Client {
             return Ok(());
         };
         let (connection, now_ms) = (link.connection, host.now_ms(env));
-        let is_served = host.paused_until <= env.step && !host.journal.is_overdrawn();
+        let is_served = host.paused_until <= env.step && !host.journal.is_reserve_exhausted();
         let Some(driver) = host.drivers.get_mut(&self.group) else {
             return Ok(());
         };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_cluster::{Leadership, Proposal};
-use menzil_core::{Body, Command, Effect, Log, Shard, TopicPublish, Wanted};
+use menzil_core::{Body, Command, Effect, FetchRequest, Log, Shard, TopicPublish};
 use menzil_journal::{Journal, Space};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
@@ -18,7 +18,7 @@ pub(super) struct Driver {
     journal: Arc<Journal<NodeDisk>>,
     /// The pending output of each connection, with the fact index that must commit first.
     pub(super) outputs: BTreeMap<ConnectionId, VecDeque<(u64, Effect)>>,
-    pub(super) fetches: VecDeque<(QueueId, Vec<Wanted>)>,
+    pub(super) fetches: VecDeque<(QueueId, Vec<FetchRequest>)>,
     /// Commands that run before the next batch.
     pub(super) queued: Vec<Input>,
     bug: Option<Bug>,

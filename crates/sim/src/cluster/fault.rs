@@ -250,7 +250,7 @@ impl World {
         (host.disk.memory).power_off_after(self.env.prng.below(operations_max));
         host.checkpoint_all();
         // The first error is the loss of power.
-        if host.journal.step().is_ok() && host.journal.evacuate_step().is_ok() {
+        if host.journal.step().is_ok() && host.journal.reclaim_step().is_ok() {
             drop((0..20).try_for_each(|_| host.run_storage(&mut self.env)));
         }
         self.stop(id, true);

@@ -236,7 +236,7 @@ impl Host {
             if env.is_recovering {
                 driver.shard.set_content_bytes_max(1 << 20);
             }
-            if driver.has_work(now_ms) && !self.journal.is_overdrawn() {
+            if driver.has_work(now_ms) && !self.journal.is_reserve_exhausted() {
                 driver.batch(now_ms, vec![Input::Expire]);
             }
         }

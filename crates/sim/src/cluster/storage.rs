@@ -85,7 +85,7 @@ impl Host {
                 is_removed.map(|is_removed| Stage::Released(shard, is_removed))
             }
             Job::RenewReserve => {
-                if self.journal.is_overdrawn() {
+                if self.journal.is_reserve_exhausted() {
                     // The writer reports a failure.
                     drop(self.journal.renew_reserve());
                 }

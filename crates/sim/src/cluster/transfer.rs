@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use menzil_cluster::{GroupId, Incoming, NodeId, Outgoing, RecordCopy, Staged};
-use menzil_core::{Command, Wanted};
+use menzil_core::{Command, FetchRequest};
 use menzil_model::FactIndex;
 use menzil_model::fact::{read_chunk, read_message};
 
@@ -152,7 +152,8 @@ impl World {
                 continue;
             };
             let (queue, mut messages) = (*queue, Vec::new());
-            let is_committed = |one: &Wanted| one.origin.index <= driver.leadership.committed();
+            let is_committed =
+                |one: &FetchRequest| one.origin.index <= driver.leadership.committed();
             if driver.leadership.is_over() || !wanted.iter().all(is_committed) {
                 continue;
             }
@@ -192,7 +193,7 @@ impl World {
         &self,
         id: NodeId,
         group: GroupId,
-        wanted: &Wanted,
+        wanted: &FetchRequest,
         repairs: &mut u64,
     ) -> Option<Vec<Vec<u8>>> {
         let host = &self.hosts[&id];

@@ -240,12 +240,12 @@ impl World {
                 }
             }
             9 if can_write => {
-                let is_due =
-                    host.journal.is_overdrawn() || env.prng.one_in(env.scenario.checkpoint_one_in);
+                let is_due = host.journal.is_reserve_exhausted()
+                    || env.prng.one_in(env.scenario.checkpoint_one_in);
                 if is_due && host.storage.is_idle() {
                     host.checkpoint_all();
                 } else if env.prng.one_in(10) {
-                    (host.journal.evacuate_step()).map_err(|why| why.to_string())?;
+                    (host.journal.reclaim_step()).map_err(|why| why.to_string())?;
                 }
             }
             _ => {}

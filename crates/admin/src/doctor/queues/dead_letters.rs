@@ -26,7 +26,7 @@ pub(super) fn sources_by_target<'a>(
             continue;
         };
         let mut targets =
-            (host.shard).look(|shard| shard.dead_letter_targets(exchange, key, &mut scratch));
+            (host.shard).inspect(|shard| shard.dead_letter_targets(exchange, key, &mut scratch));
         targets.sort_unstable();
         targets.dedup();
         for target in targets {

@@ -137,7 +137,7 @@ impl Suspect<'_> {
         let drops = |table: &Table, key: &[u8]| {
             matches!(table.find(key), Some(Value::LongString(b"drop-head")))
         };
-        let is_imposed = self.host.shard.look(|shard| {
+        let is_imposed = self.host.shard.inspect(|shard| {
             let mut policies = shard.policies();
             policies.any(|one| one.is_operator && drops(&one.definition, b"overflow"))
         });
@@ -185,7 +185,7 @@ impl Suspect<'_> {
             );
         };
         let targets = |shard: &Shard| shard.dead_letter_targets(exchange, key, &mut Targets::new());
-        if self.host.shard.look(targets).is_empty() {
+        if self.host.shard.inspect(targets).is_empty() {
             return " First make sure that the queue's dead-letter exchange leads to a queue, \
                     because other dead letters are dropped."
                 .to_owned();
@@ -307,7 +307,7 @@ impl Suspect<'_> {
     }
 
     fn inspect<T>(&self, look: impl FnOnce(&Shard) -> Option<T>) -> Option<T> {
-        self.is_inspected.then(|| self.host.shard.look(look))?
+        self.is_inspected.then(|| self.host.shard.inspect(look))?
     }
 
     fn name(&self) -> String {

@@ -11,7 +11,7 @@ use menzil_base::Secret;
 use menzil_base::config::Protocol;
 use menzil_base::login::{Attempt, LoginRefused};
 use menzil_model::{Name, text_of};
-use menzil_node::access::{Ask, Identity};
+use menzil_node::access::{Identity, PermissionCheck};
 use menzil_node::cluster::Unavailable;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::ConnectionView;
@@ -79,7 +79,7 @@ impl Caller {
     pub(crate) fn enters(&self, vhost: impl AsRef<[u8]>) -> bool {
         let vhost = vhost.as_ref();
         self.has(Tag::Administrator)
-            || self.identity.may_now(Ask::virtual_host(vhost))
+            || self.identity.may_now(PermissionCheck::virtual_host(vhost))
             || self.granted.iter().any(|one| one.as_bytes() == vhost)
     }
 
@@ -177,7 +177,7 @@ impl Caller {
         let mut granted = Vec::new();
         if !identity.tags.has(Tag::Administrator) {
             for vhost in node.vhost_names() {
-                let ask = Ask::virtual_host(vhost.as_bytes());
+                let ask = PermissionCheck::virtual_host(vhost.as_bytes());
                 if !identity.may_now(ask)
                     && identity.may(ask).await.ok_or(LoginRefused::Unreachable)?
                 {

@@ -193,7 +193,7 @@ pub(crate) async fn put_topic(
     // A slip of the pen would leave the exchange that was meant open to all keys.
     let shard = node.shards.get(vhost.as_bytes());
     if shard.is_some_and(|shard| {
-        shard.look(|shard| {
+        shard.inspect(|shard| {
             shard
                 .topology()
                 .exchange(body.exchange.as_bytes())

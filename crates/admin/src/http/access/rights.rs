@@ -2,7 +2,7 @@
 
 use menzil_base::login::LoginRefused;
 use menzil_model::Name;
-use menzil_node::access::{Ask, Identity, Right, Subject};
+use menzil_node::access::{Identity, PermissionCheck, Right, Subject};
 use menzil_node::users::Tag;
 
 use crate::http::prelude::*;
@@ -84,9 +84,9 @@ impl<'a> Target<'a> {
 }
 
 async fn may(identity: &Identity, vhost: &[u8], subject: Subject<'_>) -> Result<bool, ApiError> {
-    let ask = Ask {
+    let ask = PermissionCheck {
         subject,
-        ..Ask::virtual_host(vhost)
+        ..PermissionCheck::virtual_host(vhost)
     };
     Ok(identity.may(ask).await.ok_or(LoginRefused::Unreachable)?)
 }

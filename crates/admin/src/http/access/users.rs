@@ -5,7 +5,7 @@ use axum::http::header::IF_NONE_MATCH;
 use menzil_base::Secret;
 use menzil_base::password::{Hashing, StoredPassword};
 use menzil_node::catalog::{Limits, TagList};
-use menzil_node::changes::{ChangeError, Draft};
+use menzil_node::changes::{CatalogDraft, ChangeError};
 
 use crate::definitions::export;
 use crate::http::prelude::*;
@@ -131,7 +131,7 @@ impl UserBody {
     /// new. Passwords are hashed in the catalog's turn, so one at a time: each takes 19 MiB.
     fn enter(
         self,
-        draft: &mut Draft<'_>,
+        draft: &mut CatalogDraft<'_>,
         user: &str,
         (mut password, tags): (StoredPassword, Vec<String>),
     ) -> Result<bool, ChangeError> {
@@ -196,7 +196,11 @@ pub(crate) async fn bulk_delete(
 }
 
 /// A user with the tag `protected` is changed over the data folder's socket only.
-fn check_unprotected(draft: &Draft<'_>, user: &str, is_owner: bool) -> Result<(), ChangeError> {
+fn check_unprotected(
+    draft: &CatalogDraft<'_>,
+    user: &str,
+    is_owner: bool,
+) -> Result<(), ChangeError> {
     let user = draft.catalog.users.get([user]).filter(|_| !is_owner);
     if user.is_some_and(|user| user.tags.iter().any(|tag| tag == "protected")) {
         return Err("Protected users cannot be modified via the HTTP API"

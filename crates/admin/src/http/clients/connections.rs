@@ -184,7 +184,7 @@ impl Listed for Item<'_> {
             "ssl" => link.tls().is_some().into(),
             "timeout" => opened.handshake.timeout_seconds.into(),
             "send_pend" => link.pending_bytes.load(Ordering::Relaxed).into(),
-            "channels" => shard.look(|shard| shard.channel_count(link.id)).into(),
+            "channels" => shard.inspect(|shard| shard.channel_count(link.id)).into(),
             _ => match path.strip_prefix("client_properties.") {
                 Some(key) => client_property(&self.connection, key)?,
                 None => self
@@ -238,7 +238,7 @@ fn json(request: &ReadRequest, connection: &ConnectionView, rates: &Rates<'_>) -
     if let Some(channels) = &handshake.channels {
         let negotiated = json!({
             "auth_mechanism": channels.auth_mechanism,
-            "channels": shard.look(|shard| shard.channel_count(link.id)),
+            "channels": shard.inspect(|shard| shard.channel_count(link.id)),
             "channel_max": channels.channel_max,
             "frame_max": channels.frame_max,
         });

@@ -9,7 +9,7 @@ use std::pin::Pin;
 
 use menzil_cluster::NodeId;
 use menzil_model::Name;
-use menzil_node::access::{self, Ask, Authority, Identity, Right, Subject};
+use menzil_node::access::{self, Authority, Identity, PermissionCheck, Right, Subject};
 use menzil_node::cluster::Cluster;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -205,7 +205,7 @@ async fn answer(admin: &Admin, question: Question) -> Option<Value> {
                 },
                 _ => return None,
             };
-            let ask = Ask {
+            let ask = PermissionCheck {
                 vhost: &vhost,
                 subject,
                 client_id: client_id.as_deref(),
@@ -228,13 +228,13 @@ impl Authority for Remote {
         self.unrestricted.iter().any(|name| name == vhost)
     }
 
-    fn answer(&self, _: Ask<'_>) -> Option<bool> {
+    fn answer(&self, _: PermissionCheck<'_>) -> Option<bool> {
         None
     }
 
     fn look_up<'a>(
         &'a self,
-        ask: Ask<'a>,
+        ask: PermissionCheck<'a>,
     ) -> Pin<Box<dyn Future<Output = Option<bool>> + Send + 'a>> {
         let (kind, name, topic, right): (u8, &[u8], &[u8], _) = match ask.subject {
             Subject::VirtualHost => (0, b"", b"", Right::Read),

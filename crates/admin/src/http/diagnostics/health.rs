@@ -197,7 +197,10 @@ fn cut_off(node: &Node) -> Option<Reply> {
 }
 
 fn crowded(node: &Node) -> Option<Reply> {
-    let (count, reason) = (node.links.lock().len(), "node connection limit is reached");
+    let (count, reason) = (
+        node.connections.lock().len(),
+        "node connection limit is reached",
+    );
     (count >= node.settings.connections_max)
         .then(|| failed(&json!({"status": "failed", "reason": reason, "connections": count})))
 }

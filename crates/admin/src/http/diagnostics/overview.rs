@@ -33,7 +33,7 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
     for shard in &request.shards {
         let (lengths, objects) = (
             request.lengths(shard),
-            shard.look(Shard::summary_of_objects),
+            shard.inspect(Shard::summary_of_objects),
         );
         readings.push(Reading::of_virtual_host(shard, lengths));
         queues += lengths.queues;

@@ -23,7 +23,7 @@ pub(crate) async fn queue(
 }
 
 pub(crate) fn of_queue(node: &Node, vhost: &str, name: &str) -> Result<Value, ApiError> {
-    let queue = existing_shard(node, vhost)?.numbers_of(name.as_bytes());
+    let queue = existing_shard(node, vhost)?.queue_stats(name.as_bytes());
     let queue = queue.ok_or_else(|| missing_object("queue", name.as_bytes(), vhost))?;
     Ok(stats::of_queue(&queue))
 }

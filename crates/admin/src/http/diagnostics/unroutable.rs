@@ -95,7 +95,7 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
         .answer(move |request, rates| {
             let (shard, name) = (request.shard()?, &exchange.name);
             let now_ms = rates.now_ms(shard);
-            let seen = shard.look(|shard| shard.unroutable_of(now_ms, name.as_bytes()));
+            let seen = shard.inspect(|shard| shard.unroutable_of(now_ms, name.as_bytes()));
             ok(&UnroutableDetails {
                 summary: summary(shard, name, seen.as_ref()),
                 keys: seen
@@ -108,7 +108,7 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
 }
 
 fn summaries(shard: &ShardDriver, now_ms: u64) -> Vec<UnroutableSummary> {
-    let seen = shard.look(|shard| shard.unroutable(now_ms));
+    let seen = shard.inspect(|shard| shard.unroutable(now_ms));
     let mut all: Vec<_> = seen
         .iter()
         .map(|one| summary(shard, &one.exchange, Some(one)))
@@ -150,7 +150,7 @@ fn summary(
         top_key: seen
             .and_then(|seen| seen.keys.first())
             .map(|top| text(&top.key)),
-        capture: shard.look(|shard| Capture::of(shard, name)),
+        capture: shard.inspect(|shard| Capture::of(shard, name)),
     }
 }
 

@@ -90,13 +90,16 @@ pub(crate) async fn start(change: Change, Path((_, name)): Path<(String, Short)>
     let (vhost, asked) = (shard.name.clone(), exchange.clone());
     let check = move |_: &Node, owner: &Owner| check_capture(owner, &vhost, &asked);
     let creator = creator(&node, &change.caller, check).await?;
-    if let Some(obstacle) = shard.look(|shard| Capture::of(shard, &exchange)).obstacle {
+    if let Some(obstacle) = shard
+        .inspect(|shard| Capture::of(shard, &exchange))
+        .obstacle
+    {
         return Err(ApiError::bad_request(obstacle));
     }
     set_creator(&change, &exchange, creator).await?;
     ask_all(change, declarations(&capture_name(&exchange)).into()).await?;
     blocking(move || {
-        let state = || shard.look(|shard| Capture::of(shard, &exchange));
+        let state = || shard.inspect(|shard| Capture::of(shard, &exchange));
         if !state().active {
             set_policy(&node, &shard, &exchange)?;
         }
@@ -131,7 +134,7 @@ pub(crate) async fn stop(change: Change, Path((_, name)): Path<(String, Short)>)
     })
     .await?;
     set_creator(&change, &exchange, None).await?;
-    let state = || shard.look(|shard| Capture::of(shard, &exchange));
+    let state = || shard.inspect(|shard| Capture::of(shard, &exchange));
     if state().messages.unwrap_or(0) == 0 {
         let (if_unused, nowait) = (false, false);
         let deletions = vec![
@@ -225,7 +228,7 @@ fn declarations(name: &Name) -> [Request; 3] {
 /// Sets a layered policy above the one that applies now, from which it inherits the other keys.
 fn set_policy(node: &Node, shard: &ShardDriver, exchange: &Name) -> Result<(), ApiError> {
     let applied = shard
-        .look(Shard::view_policies)
+        .inspect(Shard::view_policies)
         .of_exchange(exchange)
         .policy;
     let mut all = shard.policies().into_iter();

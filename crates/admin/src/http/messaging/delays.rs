@@ -7,7 +7,7 @@ use menzil_base::log::{self, timestamp};
 use menzil_core::{Delay, DelaySummary, Right, Subject};
 use menzil_model::fact::read_routing_key;
 use menzil_model::{Name, Sequence};
-use menzil_node::driver::shard_driver::{ShardDriver, Touched};
+use menzil_node::driver::shard_driver::{FlushList, ShardDriver};
 use menzil_node::users::Tag;
 use serde::Serialize;
 
@@ -88,7 +88,7 @@ pub(crate) struct CancelResult {
 pub(crate) async fn list_exchanges(request: ReadRequest) -> Reply {
     let work = |request: &ReadRequest| {
         let all = request.shards.iter().flat_map(|shard| {
-            let due_at = move |at| timestamp(shard.by_calendar(&request.node, at));
+            let due_at = move |at| timestamp(shard.to_system_time(&request.node, at));
             shard.delays().into_iter().map(move |one| {
                 let exchange = DelayedExchange {
                     vhost: text(&shard.name),
@@ -277,7 +277,7 @@ fn of_listed(node: &Node, shard: &ShardDriver, one: &Listed, now: u64) -> Delaye
     let delay = &one.delay;
     DelayedMessage {
         body_bytes: delay.body_bytes,
-        due_at: timestamp(shard.by_calendar(node, delay.due_at)),
+        due_at: timestamp(shard.to_system_time(node, delay.due_at)),
         due_in_ms: delay.due_at.saturating_sub(now),
         exchange: text(&one.exchange),
         id: delay.id.0.to_string(),
@@ -331,7 +331,7 @@ pub(crate) fn cancel_all(
     }
     let (mut cancelled, mut absent) = (Vec::new(), Vec::new());
     for some in ids.chunks(CANCELLED_AT_ONCE) {
-        let mut touched = Touched::new();
+        let mut touched = FlushList::new();
         let mut batch = shard.batch(node);
         for id in some {
             let done = batch.cancel_delay(exchange, Sequence(*id), &mut touched);

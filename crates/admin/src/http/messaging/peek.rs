@@ -241,7 +241,8 @@ fn peeked(
         id: entry.sequence().0.to_string(),
         state,
         holder: None,
-        retry_at: (entry.retry_at).map(|at| timestamp(cursor.shard.by_calendar(&cursor.node, at))),
+        retry_at: (entry.retry_at)
+            .map(|at| timestamp(cursor.shard.to_system_time(&cursor.node, at))),
         message: QueueMessage {
             message_count,
             payload_bytes: entry.body_bytes(),

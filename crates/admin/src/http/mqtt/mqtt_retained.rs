@@ -177,7 +177,7 @@ fn shown(
         qos: retained.qos,
         payload_bytes: retained.payload_bytes,
         bytes: retained.total_bytes,
-        expires_at: retained.expires_at.map(|at| shard.by_calendar(node, at)),
+        expires_at: retained.expires_at.map(|at| shard.to_system_time(node, at)),
         content,
     }
 }

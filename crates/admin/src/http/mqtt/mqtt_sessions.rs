@@ -195,7 +195,7 @@ impl Listed for Item<'_> {
 fn one(request: &ReadRequest, client_id: &[u8]) -> Reply {
     let sees = reach(&request.node, &request.caller, Tag::Monitoring);
     let driver = request.shard()?;
-    let (session, subscriptions) = found(driver.look(|shard| {
+    let (session, subscriptions) = found(driver.inspect(|shard| {
         let session = shard.view_session(client_id);
         let session = session.filter(&sees)?;
         Some((
@@ -272,8 +272,8 @@ fn json(node: &Node, shard: &ShardDriver, session: &SessionSummary) -> Value {
         connection: connection.map(|one| one.name()),
         durable: session.durable,
         expiry_seconds: session.expiry,
-        disconnected_at: session.left_at.map(|at| shard.by_calendar(node, at)),
-        expires_at: session.ends_at.map(|at| shard.by_calendar(node, at)),
+        disconnected_at: session.left_at.map(|at| shard.to_system_time(node, at)),
+        expires_at: session.ends_at.map(|at| shard.to_system_time(node, at)),
         will: session.has_will,
         subscriptions: session.subscriptions,
         queued: session.ready,

@@ -83,7 +83,7 @@ pub(crate) fn read(
         let is_allowed = reader.may_read(topic)?;
         entries.push(
             is_allowed
-                .then(|| shard.look(|shard| shard.peek_retained(topic)))
+                .then(|| shard.inspect(|shard| shard.peek_retained(topic)))
                 .flatten(),
         );
     }

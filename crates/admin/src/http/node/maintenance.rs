@@ -33,7 +33,7 @@ struct Maintenance {
 pub(crate) async fn show(State(node): State<Arc<Node>>) -> Reply {
     ok(&Maintenance {
         being_drained: node.maintenance.is_draining(),
-        connections: node.clients(),
+        connections: node.client_count(),
         handing_over: (node.cluster.as_ref()).map(|cluster| {
             node.maintenance.closes_connections() && cluster.engine().is_handing_over()
         }),

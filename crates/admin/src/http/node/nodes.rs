@@ -166,7 +166,7 @@ pub(crate) async fn memory(State(node): State<Arc<Node>>, Path(name): Path<Strin
 fn memory_use(node: &Node) -> Value {
     let shards = node.shards.all();
     let all: Vec<_> = shards
-        .map(|one| one.look(Shard::summary_of_objects))
+        .map(|one| one.inspect(Shard::summary_of_objects))
         .collect();
     json!({ "memory": {
         "binary": all.iter().map(|one| one.content_bytes).sum::<u64>(),

@@ -28,7 +28,7 @@ pub(crate) async fn stop(
     if !query.flag("force") {
         menzil_node::operations::quorum::check_stop(&node).map_err(quorum_critical)?;
     }
-    node.stop_asked.notify_one();
+    node.stop_requested.notify_one();
     no_content()
 }
 

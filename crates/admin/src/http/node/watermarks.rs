@@ -40,7 +40,7 @@ pub(crate) async fn show_watermarks(State(node): State<Arc<Node>>) -> Reply {
     blocking(move || {
         let reading = node.alarms.reading();
         ok(&Watermarks {
-            memory_high_watermark: watermarks::of_memory(&node),
+            memory_high_watermark: watermarks::memory_watermark(&node),
             memory_used: reading.memory_used,
             memory_limit: reading.memory_limit,
             memory_total: reading.memory_total,

@@ -51,7 +51,7 @@ pub(crate) async fn copy(
     exchanges::find(&change.shard, &source)?;
     let (shard, source) = (Arc::clone(&change.shard), source.exchange());
     let (from, to) = (keys.from.name(), keys.to.name());
-    let collections = shard.look(|shard| missed_collections(shard, &source, &from, &to));
+    let collections = shard.inspect(|shard| missed_collections(shard, &source, &from, &to));
     let bindings = blocking(move || {
         let old = old_bindings(&shard, &source, &from);
         if old.len() > BINDINGS_MAX || old.iter().all(|binding| binding.source != source) {
@@ -96,8 +96,8 @@ fn old_bindings(shard: &ShardDriver, source: &Name, key: &Name) -> Vec<BindingVi
         .split(|byte| *byte == b'.')
         .any(|word| word == b"#")
     {
-        let matching =
-            shard.look(|shard| (shard.topology()).matching_bindings(source, key, BINDINGS_MAX + 1));
+        let matching = shard
+            .inspect(|shard| (shard.topology()).matching_bindings(source, key, BINDINGS_MAX + 1));
         let is_new = |binding: &BindingView| binding.source != *source || binding.key != *key;
         all.extend(matching.into_iter().filter(is_new));
     }

@@ -117,7 +117,7 @@ fn all(shard: &ShardDriver, which: &Bindings) -> Vec<BindingView> {
         Bindings::All => every_queue(),
         Bindings::From(name) if name.is_empty() => every_queue(),
         Bindings::To(Object::Queue(name)) => {
-            Vec::from_iter(shard.look(|shard| shard.view_queue(name.as_bytes())))
+            Vec::from_iter(shard.inspect(|shard| shard.view_queue(name.as_bytes())))
         }
         Bindings::From(_) | Bindings::To(Object::Exchange(_)) => Vec::new(),
     };

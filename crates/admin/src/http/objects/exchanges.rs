@@ -34,7 +34,7 @@ fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
     let policies: Vec<_> = request
         .shards
         .iter()
-        .map(|one| one.look(Shard::view_policies))
+        .map(|one| one.inspect(Shard::view_policies))
         .collect();
     let mut items = Vec::new();
     for (shard, policies) in request.shards.iter().zip(&policies) {
@@ -84,7 +84,7 @@ impl Listed for Item<'_> {
 pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let work = move |request: &ReadRequest, rates: &Rates<'_>| {
         let shard = request.shard()?;
-        let (exchange, policies) = (find(shard, &name)?, shard.look(Shard::view_policies));
+        let (exchange, policies) = (find(shard, &name)?, shard.inspect(Shard::view_policies));
         request.query.one(json(shard, &policies, &exchange, rates))
     };
     request.answer(work).await
@@ -155,7 +155,7 @@ pub(crate) async fn delete(
 }
 
 pub(crate) fn find(shard: &ShardDriver, name: &Short) -> Result<ExchangeView, ApiError> {
-    found(shard.look(|shard| shard.topology().view_exchange(name.exchange().as_bytes())))
+    found(shard.inspect(|shard| shard.topology().view_exchange(name.exchange().as_bytes())))
 }
 
 fn json(

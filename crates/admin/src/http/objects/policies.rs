@@ -1,6 +1,6 @@
 //! `/api/policies` and `/api/operator-policies`.
 
-use menzil_core::{PolicyMistake, PolicyReach, Right, Subject};
+use menzil_core::{PolicyError, PolicyReach, Right, Subject};
 use menzil_model::fact::PolicyDefinition;
 use menzil_node::access::{Denial, Owner};
 use menzil_node::driver::shard_driver::ShardDriver;
@@ -210,7 +210,7 @@ fn check_redirection(change: &Change, policy: &PolicyDefinition) -> Result<(), D
 /// The policy and the kinds of object that it can affect, or its errors in plain words.
 pub(crate) fn described(
     shard: &ShardDriver,
-    set: Result<PolicyDefinition, Vec<PolicyMistake>>,
+    set: Result<PolicyDefinition, Vec<PolicyError>>,
 ) -> Result<Value, ApiError> {
     let policy = set.map_err(invalid_in_plain_words)?;
     let PolicyReach { exchanges, queues } = PolicyReach::of(&policy);
@@ -220,13 +220,13 @@ pub(crate) fn described(
     Ok(shown)
 }
 
-pub(crate) fn invalid_in_plain_words(mistakes: Vec<PolicyMistake>) -> ApiError {
+pub(crate) fn invalid_in_plain_words(mistakes: Vec<PolicyError>) -> ApiError {
     let plain: Vec<String> = mistakes.into_iter().map(|mistake| mistake.plain).collect();
     ApiError::bad_request(plain.join("; "))
 }
 
 /// Each in RabbitMQ's words, which tools look for, and in plain ones.
-fn invalid(mistakes: Vec<PolicyMistake>) -> ApiError {
+fn invalid(mistakes: Vec<PolicyError>) -> ApiError {
     let mut lines: Vec<_> = mistakes
         .into_iter()
         .flat_map(|one| [one.text, one.plain])

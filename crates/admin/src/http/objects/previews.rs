@@ -97,7 +97,7 @@ pub(crate) async fn policy(
         let mut layered = shard.policies();
         layered.retain(|one| one.is_operator == policy.is_operator && is_layered(one));
         let layered: BTreeSet<_> = layered.into_iter().map(|one| one.name).collect();
-        let trial = shard.look(Shard::view_policies).trial(policy.clone());
+        let trial = shard.inspect(Shard::view_policies).trial(policy.clone());
         let queues = views::queues(&shard).map(|one| (one.definition.name.clone(), one));
         let exchanges = views::exchanges(&shard).map(|one| (one.definition.name, ()));
         let mut preview = PolicyPreview::default();

@@ -46,7 +46,7 @@ impl QueueSnapshot {
         // A queue can be deleted and declared again during the copy.
         order.dedup_by(|a, b| name(a) == name(b));
         Self {
-            policies: shard.look(Shard::view_policies),
+            policies: shard.inspect(Shard::view_policies),
             lengths: Lengths::of(queues.iter()),
             taken,
             queues,

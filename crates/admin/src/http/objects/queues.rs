@@ -84,7 +84,7 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
 
 fn one(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply {
     let (node, shard) = (&request.node, request.shard()?);
-    let (queue, policies) = (&find(shard, name)?, &shard.look(Shard::view_policies));
+    let (queue, policies) = (&find(shard, name)?, &shard.inspect(Shard::view_policies));
     let mut object = Item {
         name: &text(&queue.definition.name),
         shard,
@@ -219,7 +219,7 @@ pub(crate) async fn purge(change: Change, Path((_, name)): Path<(String, Short)>
 }
 
 pub(crate) fn find(shard: &ShardDriver, name: &Short) -> Result<QueueView, ApiError> {
-    found(shard.look(|shard| shard.view_queue(name.as_bytes())))
+    found(shard.inspect(|shard| shard.view_queue(name.as_bytes())))
 }
 
 /// The fields of a virtual host's replicated queues. Null on a single node.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use menzil_base::log::{self, timestamp};
 use menzil_core::{ReaderKind, ReaderView, Right, StreamView, Subject};
 use menzil_model::{Escaped, Name};
-use menzil_node::driver::shard_driver::{Batch, ShardDriver, Touched};
+use menzil_node::driver::shard_driver::{Batch, FlushList, ShardDriver};
 use menzil_node::views;
 
 use crate::http::prelude::*;
@@ -142,7 +142,7 @@ pub(crate) async fn tracking(
 /// Returns once the offsets in the view are on disk.
 async fn committed_view(request: &ReadRequest, name: &Short) -> Result<StreamView, ApiError> {
     let shard = request.shard()?;
-    let view = shard.look(|shard| shard.view_stream(name.as_bytes()));
+    let view = shard.inspect(|shard| shard.view_stream(name.as_bytes()));
     request.node.log.sync(&shard.marks).await?;
     view.ok_or_else(|| no_stream(shard, name))
 }
@@ -278,9 +278,9 @@ async fn store(change: &Change, name: &Short, consumer: Name, offset: Option<u64
 /// Runs `work` with the shard locked, and returns once its changes are on disk.
 async fn commit<T>(
     change: &Change,
-    work: impl FnOnce(&mut Batch<'_>, &mut Touched) -> T,
+    work: impl FnOnce(&mut Batch<'_>, &mut FlushList) -> T,
 ) -> Result<T, ApiError> {
-    let mut touched = Touched::new();
+    let mut touched = FlushList::new();
     let done = work(&mut change.shard.batch(&change.node), &mut touched);
     change.node.flush(&mut touched);
     change.node.log.sync(&change.shard.marks).await?;

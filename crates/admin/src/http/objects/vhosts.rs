@@ -3,7 +3,7 @@
 use menzil_base::host;
 use menzil_model::{Name, text_of};
 use menzil_node::catalog::{Permission, TagList};
-use menzil_node::changes::{self, ChangeError, Description, Draft};
+use menzil_node::changes::{self, CatalogDraft, ChangeError, Description};
 use menzil_node::driver::shard_driver::ShardDriver;
 
 use crate::definitions::export;
@@ -158,7 +158,7 @@ pub(crate) async fn patch(
 }
 
 impl VirtualHostBody {
-    fn enter(self, draft: &mut Draft<'_>, vhost: &str) -> Result<(), ChangeError> {
+    fn enter(self, draft: &mut CatalogDraft<'_>, vhost: &str) -> Result<(), ChangeError> {
         let said = Description {
             description: self.description,
             tags: self.tags,

@@ -2,7 +2,7 @@
 
 use menzil_base::login::LoginRefused;
 use menzil_node::access::{Denial, Owner};
-use menzil_node::changes::{self, ChangeError, Draft};
+use menzil_node::changes::{self, CatalogDraft, ChangeError};
 
 use super::change::missing;
 use crate::http::prelude::*;
@@ -11,7 +11,7 @@ use crate::http::prelude::*;
 pub(crate) async fn change<T: Send + 'static>(
     node: Arc<Node>,
     caller: Caller,
-    work: impl FnOnce(&mut Draft<'_>) -> Result<T, ChangeError> + Send + 'static,
+    work: impl FnOnce(&mut CatalogDraft<'_>) -> Result<T, ChangeError> + Send + 'static,
 ) -> Result<T, ApiError> {
     blocking(move || Ok(changes::change(&node, &caller.identity.name, work)?)).await
 }

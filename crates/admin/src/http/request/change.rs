@@ -7,7 +7,7 @@ use menzil_amqp::Code;
 use menzil_base::login::LoginRefused;
 use menzil_core::{Request, Subject};
 use menzil_model::{Escaped, text_of};
-use menzil_node::access::Ask;
+use menzil_node::access::PermissionCheck;
 use menzil_node::changes::unknown_vhost;
 use menzil_node::client::{Client, Failure};
 use menzil_node::commit_log::NotLeader;
@@ -48,9 +48,9 @@ impl FromRequestParts<Admin> for Change {
 impl Change {
     /// Whether the caller has a permission in the virtual host.
     pub(crate) async fn may(&self, subject: Subject<'_>) -> Result<bool, ApiError> {
-        let ask = Ask {
+        let ask = PermissionCheck {
             subject,
-            ..Ask::virtual_host(self.shard.name.as_bytes())
+            ..PermissionCheck::virtual_host(self.shard.name.as_bytes())
         };
         let answer = self.caller.identity.may(ask).await;
         Ok(answer.ok_or(LoginRefused::Unreachable)?)

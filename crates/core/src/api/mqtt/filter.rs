@@ -33,4 +33,3 @@ pub(crate) fn shared_filter(filter: &[u8]) -> Option<(&[u8], &[u8])> {
 pub fn plain_filter(filter: &[u8]) -> &[u8] {
     shared_filter(filter).map_or(filter, |(_, filter)| filter)
 }
-

@@ -63,4 +63,3 @@ impl Options {
         Self(self.0 & !3 | qos & 3)
     }
 }
-

@@ -3,7 +3,7 @@
 use menzil_base::log;
 use menzil_cluster::{Checkpoint, GroupId};
 
-use super::NOT_MADE;
+use super::CHECKPOINT_FAILED;
 use crate::cluster::Cluster;
 use crate::driver::Node;
 
@@ -12,7 +12,7 @@ pub(super) fn checkpoint_all(node: &Node, cluster: &Cluster) {
     for group in groups {
         let _storage = cluster.storage.lock();
         if let Err(why) = checkpoint_replica(node, cluster, group) {
-            log::warn(NOT_MADE, &[("group", &group.0), ("why", &why)]);
+            log::warn(CHECKPOINT_FAILED, &[("group", &group.0), ("why", &why)]);
         }
     }
     let vacant = cluster.engine().vacant_shards();
@@ -20,7 +20,7 @@ pub(super) fn checkpoint_all(node: &Node, cluster: &Cluster) {
         let _storage = cluster.storage.lock();
         match shard.release(&node.journal) {
             Ok(is_removed) => cluster.engine().released(&shard, is_removed),
-            Err(why) => log::warn(NOT_MADE, &[("why", &why)]),
+            Err(why) => log::warn(CHECKPOINT_FAILED, &[("why", &why)]),
         }
     }
     node.catalog.measure();

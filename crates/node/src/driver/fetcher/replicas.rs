@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use menzil_base::log;
 use menzil_cluster::{GroupId, NodeId, RecordCopy};
-use menzil_core::Wanted;
+use menzil_core::FetchRequest;
 use menzil_model::fact::{read_chunk, read_message};
 use menzil_model::{Message, RecordIndex};
 use menzil_peers::{PeerStream, Peers, read_frame, write_frame};
@@ -18,7 +18,7 @@ use crate::driver::Node;
 
 const SERVICE: &str = "record";
 const RECORD_BYTES_MAX: usize = 600 << 20;
-const PATIENCE: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The first byte of an answer.
@@ -32,7 +32,7 @@ pub(super) fn repair(
     group: GroupId,
     fetch: &Fetch,
     read: &mut Read,
-) -> Vec<Wanted> {
+) -> Vec<FetchRequest> {
     let mut postponed = Vec::new();
     let mut wanted = fetch.wanted.iter();
     read.0.retain_mut(|(_, message)| {
@@ -58,12 +58,15 @@ struct Postponed;
 fn read_from_any(
     (node, facts): Source<'_>,
     group: GroupId,
-    wanted: &Wanted,
+    wanted: &FetchRequest,
 ) -> Result<Option<Arc<Message>>, Postponed> {
     let mut records = Vec::new();
     for fact in wanted.chunks.facts().chain([wanted.origin.fact()]) {
         let own = facts.read(fact);
-        match own.map_or_else(|_| ask_replicas(node, group, fact.0), RecordCopy::Found) {
+        match own.map_or_else(
+            |_| read_from_replicas(node, group, fact.0),
+            RecordCopy::Found,
+        ) {
             RecordCopy::Found(record) => records.push(record),
             RecordCopy::Damaged => return Ok(None),
             RecordCopy::Unknown => return Err(Postponed),
@@ -88,7 +91,7 @@ pub(super) fn postpone(node: &Arc<Node>, fetch: Fetch) {
 }
 
 /// Asks the group's other members for a record. Blocks the thread.
-pub(crate) fn ask_replicas(node: &Node, group: GroupId, fact: u64) -> RecordCopy {
+pub(crate) fn read_from_replicas(node: &Node, group: GroupId, fact: u64) -> RecordCopy {
     let Some(cluster) = &node.cluster else {
         return RecordCopy::Damaged;
     };
@@ -97,8 +100,8 @@ pub(crate) fn ask_replicas(node: &Node, group: GroupId, fact: u64) -> RecordCopy
     };
     let (view, voters) = (cluster.view(), status.members.voters.into_iter());
     let answers = voters.filter(|id| *id != cluster.me()).map(|other| {
-        let asked = ask(Arc::clone(&cluster.peers), other, (group, fact));
-        let asked = async { tokio::time::timeout(PATIENCE, asked).await.ok()? };
+        let asked = request_record(Arc::clone(&cluster.peers), other, (group, fact));
+        let asked = async { tokio::time::timeout(REPLY_TIMEOUT, asked).await.ok()? };
         let answer = view
             .alive
             .contains(&other)
@@ -106,7 +109,8 @@ pub(crate) fn ask_replicas(node: &Node, group: GroupId, fact: u64) -> RecordCopy
         answer.flatten().unwrap_or(RecordCopy::Unknown)
     });
     let copy = RecordCopy::best(answers);
-    if matches!(copy, RecordCopy::Found(_)) && node.alarms.lines.take(node.clock.uptime_ms()) {
+    if matches!(copy, RecordCopy::Found(_)) && node.alarms.log_limiter.take(node.clock.uptime_ms())
+    {
         log::error(
             "a record is damaged on this node and was read from another; check the disk, and \
              replace this node",
@@ -116,7 +120,7 @@ pub(crate) fn ask_replicas(node: &Node, group: GroupId, fact: u64) -> RecordCopy
     copy
 }
 
-async fn ask(
+async fn request_record(
     peers: Arc<Peers>,
     other: NodeId,
     (group, fact): (GroupId, u64),
@@ -136,12 +140,12 @@ pub(crate) fn serve_records(node: &Arc<Node>, cluster: &Cluster) {
     cluster.peers.serve(SERVICE, move |_, stream| {
         let node = Arc::clone(&node);
         async move {
-            answer(node, stream).await;
+            serve_record(node, stream).await;
         }
     });
 }
 
-async fn answer(node: Arc<Node>, mut stream: PeerStream) -> Option<()> {
+async fn serve_record(node: Arc<Node>, mut stream: PeerStream) -> Option<()> {
     let question = read_frame(&mut stream, 16).await.ok()?;
     let group = GroupId(u64::from_be_bytes(*question.first_chunk()?));
     let fact = u64::from_be_bytes(*question.last_chunk()?);

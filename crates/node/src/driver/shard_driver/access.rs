@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use menzil_core::{ChannelKey, Log as _, Outline, Refusal, Request, Shard, Subject};
 use menzil_model::{ConnectionId, Fact, ShardId};
 
-use super::{Batch, ShardDriver, Touched};
+use super::{Batch, FlushList, ShardDriver};
 use crate::catalog::VirtualHost;
 use crate::driver::Node;
 use crate::meters::Totals;
@@ -13,13 +13,16 @@ use crate::null_log::NullLog;
 
 impl ShardDriver {
     /// Identifies this virtual host among all that have used, or will use, the same shard.
-    pub(crate) fn tenancy(&self) -> (ShardId, u64) {
+    pub(crate) fn instance_id(&self) -> (ShardId, u64) {
         (self.id, self.serial)
     }
 
     /// Applies the virtual host's limits, defaults and tracing flag from the catalog.
-    pub(crate) fn describe(&self, described: &VirtualHost) {
-        self.state.lock().shard.set_terms(described.terms());
+    pub(crate) fn apply_catalog_entry(&self, described: &VirtualHost) {
+        self.state
+            .lock()
+            .shard
+            .set_virtual_host_options(described.terms());
         self.set_tracing(described.tracing);
     }
 
@@ -60,14 +63,14 @@ impl Batch<'_> {
 
     /// See [`Shard::interrupt_all`].
     pub(crate) fn interrupt_all(&mut self) {
-        let mut touched = Touched::new();
+        let mut touched = FlushList::new();
         let (shard, _, log) = self.parts(&mut touched);
         shard.interrupt_all(log);
     }
 
     /// See [`Shard::record_undelivered`].
     pub(crate) fn record_undelivered(&mut self) {
-        let mut touched = Touched::new();
+        let mut touched = FlushList::new();
         let (shard, _, log) = self.parts(&mut touched);
         shard.record_undelivered(log);
     }
@@ -87,7 +90,7 @@ impl Batch<'_> {
         &mut self,
         asked: (ChannelKey, Option<&Request>),
         refusal: Refusal,
-        touched: &mut Touched,
+        touched: &mut FlushList,
     ) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.deny(outlet.now_ms, asked, refusal, log, &mut outlet);
@@ -98,7 +101,7 @@ impl Batch<'_> {
         &mut self,
         who: (ConnectionId, bool),
         may: &mut dyn FnMut(Subject<'_>) -> bool,
-        touched: &mut Touched,
+        touched: &mut FlushList,
     ) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.review_connection(outlet.now_ms, who, may, log, &mut outlet);

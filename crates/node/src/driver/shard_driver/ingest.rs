@@ -9,7 +9,7 @@ use crate::driver::Node;
 impl ShardDriver {
     /// See [`menzil_core::Shard::set_ingest_rules`].
     pub(crate) fn set_ingest_rules(&self, node: &Node, rules: Vec<CollectionRules>) {
-        self.in_one_turn(node, |batch, touched| {
+        self.with_batch(node, |batch, touched| {
             let (shard, outlet, log) = batch.parts(touched);
             shard.set_ingest_rules(outlet.now_ms, rules, log);
         });
@@ -17,7 +17,7 @@ impl ShardDriver {
 
     /// See [`menzil_core::Shard::add_ingest_rule`].
     pub(crate) fn add_ingest_rule(&self, node: &Node, rule: (CollectionRules, Option<u64>)) {
-        self.in_one_turn(node, |batch, touched| {
+        self.with_batch(node, |batch, touched| {
             let (shard, outlet, log) = batch.parts(touched);
             shard.add_ingest_rule(outlet.now_ms, rule, log);
         });
@@ -25,7 +25,7 @@ impl ShardDriver {
 
     /// See [`menzil_core::Shard::settle_backlog`].
     pub fn settle_backlog(&self, node: &Node, stored: (QueueId, Sequence), damaged: &[Sequence]) {
-        self.in_one_turn(node, |batch, touched| {
+        self.with_batch(node, |batch, touched| {
             let (shard, mut outlet, log) = batch.parts(touched);
             shard.settle_backlog(outlet.now_ms, stored, damaged, log, &mut outlet);
         });
@@ -33,7 +33,7 @@ impl ShardDriver {
 
     /// See [`menzil_core::Shard::delete_backlog`].
     pub fn delete_backlog(&self, node: &Node, collection: &CollectionName) {
-        self.in_one_turn(node, |batch, touched| {
+        self.with_batch(node, |batch, touched| {
             let (shard, outlet, log) = batch.parts(touched);
             shard.delete_backlog(outlet.now_ms, collection, log);
         });

@@ -12,12 +12,12 @@ use menzil_core::{
 };
 use menzil_model::{ConnectionId, Name, QueueId};
 
-use super::{Batch, ShardDriver, Touched};
+use super::{Batch, FlushList, ShardDriver};
 use crate::driver::Node;
-use crate::driver::link::Link;
+use crate::driver::link::ConnectionHandle;
 
 /// The number of sessions changed each time the shard is locked.
-const SESSIONS_AT_ONCE: usize = 16;
+const SESSIONS_PER_BATCH: usize = 16;
 
 impl ShardDriver {
     /// Ends the sessions of those users. False if they have none.
@@ -34,7 +34,7 @@ impl ShardDriver {
 
     /// See [`menzil_core::Shard::set_users_deleted_through`].
     pub(crate) fn set_users_deleted_through(&self, node: &Node, number: u64) {
-        self.in_one_turn(node, |batch, touched| {
+        self.with_batch(node, |batch, touched| {
             let (shard, mut outlet, log) = batch.parts(touched);
             shard.set_users_deleted_through(outlet.now_ms, number, log, &mut outlet);
         });
@@ -45,11 +45,11 @@ impl ShardDriver {
         &self,
         node: &Node,
         is_selected: impl Fn(&Name) -> bool,
-        change: impl Fn(&SessionClient, &mut Batch<'_>, &mut Touched),
+        change: impl Fn(&SessionClient, &mut Batch<'_>, &mut FlushList),
     ) -> bool {
-        let sessions = self.look(|shard| shard.sessions_of(is_selected));
-        for some in sessions.chunks(SESSIONS_AT_ONCE) {
-            self.in_one_turn(node, |batch, touched| {
+        let sessions = self.inspect(|shard| shard.sessions_of(is_selected));
+        for some in sessions.chunks(SESSIONS_PER_BATCH) {
+            self.with_batch(node, |batch, touched| {
                 for id in some {
                     if let Some(client) = batch.shard().session_client(*id) {
                         change(&client, batch, touched);
@@ -62,7 +62,7 @@ impl ShardDriver {
 
     /// See [`menzil_core::Shard::set_session_credit`].
     pub(crate) fn set_session_credit(&self, node: &Node, credit_bytes: u64) {
-        self.in_one_turn(node, |batch, touched| {
+        self.with_batch(node, |batch, touched| {
             let (shard, mut outlet, log) = batch.parts(touched);
             shard.set_session_credit(outlet.now_ms, credit_bytes, log, &mut outlet);
         });
@@ -72,7 +72,7 @@ impl ShardDriver {
     #[cold]
     pub(crate) fn report_oversized(&self, node: &Node, connection: ConnectionId, count: u64) {
         let client =
-            self.look(|shard| shard.session_client(shard.session_of_connection(connection)?));
+            self.inspect(|shard| shard.session_client(shard.session_of_connection(connection)?));
         let source = client.map(|client| DiscardSource::Session(client.client_id));
         let discard = Discard {
             source: source.unwrap_or(DiscardSource::Others),
@@ -92,7 +92,7 @@ impl ShardDriver {
     ) -> Result<usize, NotLeader> {
         let mut count = 0;
         for client_id in clients {
-            self.in_one_turn(node, |batch, touched| {
+            self.with_batch(node, |batch, touched| {
                 let (shard, mut outlet, log) = batch.parts(touched);
                 if shard
                     .view_session(&client_id)
@@ -111,7 +111,7 @@ impl ShardDriver {
     pub fn delete_retained(&self, node: &Node, filter: &[u8]) -> Result<Option<usize>, NotLeader> {
         let (mut count, mut behind) = (0, None::<Vec<u8>>);
         while !*node.stopping.borrow() {
-            let slice = self.in_one_turn(node, |batch, touched| {
+            let slice = self.with_batch(node, |batch, touched| {
                 let (shard, mut outlet, log) = batch.parts(touched);
                 shard.delete_retained(outlet.now_ms, (filter, behind.as_deref()), log, &mut outlet)
             });
@@ -126,15 +126,15 @@ impl ShardDriver {
         Ok(None)
     }
 
-    pub(crate) fn in_one_turn<T>(
+    pub(crate) fn with_batch<T>(
         &self,
         node: &Node,
-        work: impl FnOnce(&mut Batch<'_>, &mut Touched) -> T,
+        work: impl FnOnce(&mut Batch<'_>, &mut FlushList) -> T,
     ) -> T {
-        let mut touched = Touched::new();
+        let mut touched = FlushList::new();
         let mut batch = self.batch(node);
         let done = work(&mut batch, &mut touched);
-        batch.give_way();
+        batch.yield_lock();
         node.flush(&mut touched);
         done
     }
@@ -142,7 +142,7 @@ impl ShardDriver {
 
 impl Batch<'_> {
     /// See [`menzil_core::Shard::review_permissions`].
-    pub fn review_permissions(&mut self, id: QueueId, may: Permitted<'_>, touched: &mut Touched) {
+    pub fn review_permissions(&mut self, id: QueueId, may: Permitted<'_>, touched: &mut FlushList) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.review_permissions(outlet.now_ms, (id, may), log, &mut outlet);
     }
@@ -152,14 +152,19 @@ impl Batch<'_> {
         &mut self,
         id: QueueId,
         rights: Option<Arc<TopicRights>>,
-        touched: &mut Touched,
+        touched: &mut FlushList,
     ) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.review_rules(outlet.now_ms, (id, rights), log, &mut outlet);
     }
 
     /// See [`menzil_core::Shard::set_session_owner`].
-    pub fn set_session_owner(&mut self, id: QueueId, owner: &SessionOwner, touched: &mut Touched) {
+    pub fn set_session_owner(
+        &mut self,
+        id: QueueId,
+        owner: &SessionOwner,
+        touched: &mut FlushList,
+    ) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.set_session_owner(outlet.now_ms, (id, owner), log, &mut outlet);
     }
@@ -172,9 +177,9 @@ impl Batch<'_> {
     /// [`Batch::publish_topic`] for a Redis client, whose reply is the number of subscribers.
     pub fn publish_counted(
         &mut self,
-        link: &Arc<Link>,
+        link: &Arc<ConnectionHandle>,
         publish: &TopicPublish<'_>,
-        touched: &mut Touched,
+        touched: &mut FlushList,
     ) {
         // Dropping the dispatcher stops the node if the shard panics.
         let (shard, outlet, _) = self.parts(touched);

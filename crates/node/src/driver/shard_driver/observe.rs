@@ -5,32 +5,36 @@ use std::time::{Duration, Instant};
 use menzil_base::config::Protocol;
 use menzil_core::{Command, LinkRequest, Notice, Request};
 
-use super::{Batch, ShardDriver, State, Touched};
+use super::{Batch, FlushList, ShardDriver, State};
 use crate::driver::Node;
 use crate::driver::connection_view::ConnectionView;
-use crate::driver::connection_view::signed;
-use crate::driver::link::Link;
+use crate::driver::connection_view::with_node_and_user;
+use crate::driver::link::ConnectionHandle;
 use crate::meters::histogram::BYTES;
-use crate::meters::{Answer, Fates, Totals, Wait};
+use crate::meters::{PendingLatency, PublishCounters, ReplyKind, Totals};
 
 /// Measurements of a batch of commands from one connection.
-pub(super) struct Visit<'a> {
-    link: &'a Link,
+pub(super) struct BatchMetrics<'a> {
+    link: &'a ConnectionHandle,
     since: Instant,
-    before: Fates,
+    before: PublishCounters,
     declares: u64,
     binds: u64,
 }
 
 impl ShardDriver {
     /// As [`ShardDriver::batch`], for commands from one connection, which are measured.
-    pub fn batch_of<'a>(&'a self, node: &'a Node, link: &'a Link) -> Batch<'a> {
+    pub fn batch_for_connection<'a>(
+        &'a self,
+        node: &'a Node,
+        link: &'a ConnectionHandle,
+    ) -> Batch<'a> {
         let since = Instant::now();
         let mut batch = self.batch(node);
         let shard = &mut batch.state.shard;
-        shard.set_tight(node.alarms.is_tight());
-        let before = Fates::of(&shard.counters());
-        batch.visit = Some(Visit {
+        shard.set_near_watermark(node.alarms.is_near_limit());
+        let before = PublishCounters::of(&shard.counters());
+        batch.metrics = Some(BatchMetrics {
             link,
             since,
             before,
@@ -76,7 +80,7 @@ impl Batch<'_> {
     }
 
     /// See [`menzil_core::Shard::announce`].
-    pub(crate) fn announce(&mut self, notice: Notice, touched: &mut Touched) -> bool {
+    pub(crate) fn announce(&mut self, notice: Notice, touched: &mut FlushList) -> bool {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.announce(outlet.now_ms, notice, log, &mut outlet)
     }
@@ -85,7 +89,7 @@ impl Batch<'_> {
         let Command::Request { request, .. } = command else {
             return;
         };
-        match (request, &mut self.visit) {
+        match (request, &mut self.metrics) {
             (
                 Request::QueueDeclare(_)
                 | Request::ExchangeDeclare(_)
@@ -103,37 +107,37 @@ impl Batch<'_> {
         }
     }
 
-    pub(super) fn end_visit(&mut self) {
+    pub(super) fn record_metrics(&mut self) {
         let growth_bytes = self.state.shard.take_growth_bytes();
-        let Some(visit) = self.visit.take() else {
+        let Some(visit) = self.metrics.take() else {
             return;
         };
         self.node.alarms.charge(&visit.link.flow, growth_bytes);
-        let fates = Fates::of(&self.state.shard.counters()).minus(visit.before);
+        let fates = PublishCounters::of(&self.state.shard.counters()).minus(visit.before);
         let confirm = if visit.link.protocol.is_mqtt() {
             self.state.meters.mqtt += fates;
-            Answer::MqttConfirm
+            ReplyKind::MqttConfirm
         } else if visit.link.protocol == Protocol::Stream {
             self.state.meters.stream += fates;
-            Answer::StreamConfirm
+            ReplyKind::StreamConfirm
         } else if visit.link.client_protocol() == Protocol::Amqp1 {
             self.state.meters.amqp1 += fates;
-            Answer::Amqp1Confirm
+            ReplyKind::Amqp1Confirm
         } else {
-            Answer::AmqpConfirm
+            ReplyKind::AmqpConfirm
         };
         let (since, index) = (visit.since, self.log.awaited);
         for (answer, count) in [
             (confirm, fates.verdicts()),
-            (Answer::Declare, visit.declares),
-            (Answer::Bind, visit.binds),
+            (ReplyKind::Declare, visit.declares),
+            (ReplyKind::Bind, visit.binds),
         ] {
             if count > 0 {
                 // Read the commit index under the lock: a concurrent commit is either seen here or
                 // finds this entry.
                 let mut latencies = self.driver.latencies.lock();
                 latencies.begin(
-                    Wait {
+                    PendingLatency {
                         answer,
                         count,
                         since,
@@ -145,7 +149,7 @@ impl Batch<'_> {
         }
     }
 
-    pub(super) fn pass_notices_on(&mut self) {
+    pub(super) fn forward_events(&mut self) {
         let discards = self.state.shard.take_discards();
         if !discards.is_empty() {
             self.node.discards.add(&self.driver.name, discards);
@@ -155,18 +159,20 @@ impl Batch<'_> {
             self.node.discards.warn(&self.driver.name, warnings);
         }
         let (notices, after) = self.state.shard.take_notices();
-        let left = self.left.take();
+        let left = self.removed_connection.take();
         for mut notice in notices {
             let link = notice.connection.and_then(|id| {
                 let left = left.as_ref().filter(|link| link.id == id);
-                left.or_else(|| self.state.links.get(&id))
+                left.or_else(|| self.state.connections.get(&id))
             });
             if let Some(connection) = link.cloned().and_then(ConnectionView::of) {
-                notice =
-                    signed(notice, &connection).text("connection", connection.name().as_bytes());
+                notice = with_node_and_user(notice, &connection)
+                    .text("connection", connection.name().as_bytes());
             }
             let ShardDriver { name, marks, .. } = self.driver;
-            self.node.events.pass_on(name, notice, (marks, after));
+            self.node
+                .events
+                .queue_from_shard(name, notice, (marks, after));
         }
     }
 }

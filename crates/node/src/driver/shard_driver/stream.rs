@@ -5,13 +5,18 @@ use std::sync::Arc;
 use menzil_core::{StreamAction, StreamError, StreamOutcome, StreamPublish, Subject};
 use menzil_model::{ConnectionId, Name, QueueId};
 
-use super::{Batch, Touched};
-use crate::driver::link::Link;
+use super::{Batch, FlushList};
+use crate::driver::link::ConnectionHandle;
 
 impl Batch<'_> {
     /// See [`menzil_core::Shard::open_stream_client`].
-    pub fn open_stream_client(&mut self, link: &Arc<Link>, user: Name, chunk_bytes: u64) {
-        self.enter(link);
+    pub fn open_stream_client(
+        &mut self,
+        link: &Arc<ConnectionHandle>,
+        user: Name,
+        chunk_bytes: u64,
+    ) {
+        self.add_connection(link);
         (self.state.shard).open_stream_client(link.id, user, chunk_bytes);
     }
 
@@ -20,7 +25,7 @@ impl Batch<'_> {
         &mut self,
         request: (ConnectionId, u64, &StreamAction<'_>),
         may: &mut dyn FnMut(Subject<'_>) -> Option<bool>,
-        touched: &mut Touched,
+        touched: &mut FlushList,
     ) -> StreamOutcome {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.stream_request(outlet.now_ms, request, may, log, &mut outlet)
@@ -31,7 +36,7 @@ impl Batch<'_> {
         &mut self,
         from: (ConnectionId, u8),
         publishes: &[StreamPublish<'_>],
-        touched: &mut Touched,
+        touched: &mut FlushList,
     ) -> Option<StreamError> {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.publish_to_stream(outlet.now_ms, from, publishes, log, &mut outlet)
@@ -42,7 +47,7 @@ impl Batch<'_> {
         &mut self,
         name: &[u8],
         before: u64,
-        touched: &mut Touched,
+        touched: &mut FlushList,
     ) -> Option<u64> {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.truncate_stream(outlet.now_ms, (name, before), log, &mut outlet)
@@ -54,7 +59,7 @@ impl Batch<'_> {
         stream: QueueId,
         name: Name,
         offset: Option<u64>,
-        touched: &mut Touched,
+        touched: &mut FlushList,
     ) -> bool {
         let (shard, _, log) = self.parts(touched);
         shard.store_offset(stream, name, offset, log)

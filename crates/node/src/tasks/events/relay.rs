@@ -21,7 +21,7 @@ use crate::driver::Node;
 
 const SERVICE: &str = "events";
 /// How long events wait for a leader, and for its answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// An older connection may have been closed, and events written to it would be lost.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -55,7 +55,7 @@ impl Relay {
     }
 
     /// Returns the notices that this node must publish itself, or count as dropped.
-    pub(super) async fn pass_on(
+    pub(super) async fn forward(
         &mut self,
         node: &Node,
         vhost: &Name,
@@ -65,7 +65,7 @@ impl Relay {
         let Some(cluster) = node.cluster.as_ref().filter(|_| due.iter().any(is_event)) else {
             return due;
         };
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + LEADER_TIMEOUT;
         while node.shards.get(vhost.as_bytes()).is_none() {
             let frame = || encode(due.iter().filter(|notice| is_event(notice)));
             match self.send(cluster, vhost, frame).await {
@@ -101,7 +101,7 @@ impl Relay {
             write_frame(&mut stream, frame.as_bytes()).await.ok()?;
             read_frame(&mut stream, 1).await.ok()
         };
-        let answer = timeout(PATIENCE, exchange).await.ok()??;
+        let answer = timeout(LEADER_TIMEOUT, exchange).await.ok()??;
         self.stream = Some((leader, Instant::now(), stream));
         Some(answer.first() == Some(&1))
     }
@@ -118,7 +118,11 @@ impl Relay {
         {
             return Some((leader, stream));
         }
-        let opened = timeout(PATIENCE, Box::pin(cluster.peers.open(leader, SERVICE))).await;
+        let opened = timeout(
+            LEADER_TIMEOUT,
+            Box::pin(cluster.peers.open(leader, SERVICE)),
+        )
+        .await;
         Some((leader, Box::new(opened.ok()?.ok()?)))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use menzil_node::driver::link::Link;
+use menzil_node::driver::link::ConnectionHandle;
 use parking_lot::Mutex;
 
 pub(crate) type Planted = Mutex<Vec<SocketAddr>>;
@@ -13,7 +13,7 @@ pub(crate) static IN_SESSION: Planted = Mutex::new(Vec::new());
 /// Peers whose task panics while it reads the socket, as the decryption of TLS might.
 pub(crate) static IN_READ: Planted = Mutex::new(Vec::new());
 
-pub(crate) fn panic_if_planted(planted: &Planted, link: &Link) {
+pub(crate) fn panic_if_planted(planted: &Planted, link: &ConnectionHandle) {
     let is_planted = planted.lock().contains(&link.peer);
     assert!(!is_planted, "planted panic");
 }

@@ -5,7 +5,7 @@ use menzil_core::{SessionClient, SessionOwner, Shard};
 use menzil_model::Name;
 use menzil_mqtt::Login;
 use menzil_mqtt::codec::ReasonCode;
-use menzil_node::access::{Ask, Identity, Right};
+use menzil_node::access::{Identity, PermissionCheck, Right};
 use menzil_node::sessions::anonymous;
 use menzil_node::slot::{ConnectionSlot, is_led_elsewhere};
 use menzil_node::users::Account;
@@ -47,9 +47,9 @@ impl Connection {
         identity: Identity,
         vhost: &Name,
     ) -> Result<(), Refused> {
-        let ask = Ask {
+        let ask = PermissionCheck {
             client_id: Some(self.inbound.client_id()),
-            ..Ask::virtual_host(vhost.as_bytes())
+            ..PermissionCheck::virtual_host(vhost.as_bytes())
         };
         self.state.slot =
             Some(ConnectionSlot::take(&self.state.node, &self.state.link, &identity, ask).await?);
@@ -92,7 +92,7 @@ impl Connection {
     /// Whether its CONNECT would replace the session in which messages wait for a bridge.
     fn has_id_of_bridge(&self) -> bool {
         let client = self.state.link.shard().and_then(|shard| {
-            shard.look(|shard| shard.session_client(shard.session_id(self.inbound.client_id())?))
+            shard.inspect(|shard| shard.session_client(shard.session_id(self.inbound.client_id())?))
         });
         client.is_some_and(|client| client.owner == SessionOwner::bridge())
     }
@@ -102,7 +102,7 @@ impl Connection {
         let matters = self.access.permissions.is_some() && self.inbound.wants_to_resume();
         let shard = self.state.link.shard().filter(|_| matters);
         let session = shard.and_then(|shard| {
-            shard.look(|shard| shard.view_session(&self.own_session(shard)?.client_id))
+            shard.inspect(|shard| shard.view_session(&self.own_session(shard)?.client_id))
         });
         session.is_some_and(|session| session.subscriptions + session.ready + session.in_flight > 0)
     }
@@ -132,7 +132,7 @@ impl Connection {
         let client_id = self.inbound.client_id();
         self.access = Authorization::of(identity, client_id, &self.service, (node, link));
         if self.access.permissions.is_some() && !is_at_hand {
-            self.inbound.ask_ahead();
+            self.inbound.enable_permission_precheck();
         }
     }
 
@@ -144,7 +144,8 @@ impl Connection {
     /// After the connection has ended: applies permission changes that it had not seen yet, because
     /// the review of offline sessions may have skipped its session.
     pub(super) fn review_after_leaving(&mut self) {
-        let is_due = self.state.link.take_review() || self.service.reloads() != self.reloads;
+        let is_due =
+            self.state.link.take_permission_check() || self.service.reloads() != self.reloads;
         if is_due && self.state.link.opened.lock().is_some() {
             self.authorize(self.access.identity.clone());
             self.review_session(false);

@@ -172,7 +172,7 @@ impl Connection {
     pub(super) fn review(&mut self) {
         let (node, link, reloads) = (&self.state.node, &self.state.link, self.service.reloads());
         let is_reloaded = reloads != self.reloads;
-        if link.shard().is_none() || !link.take_review() && !is_reloaded {
+        if link.shard().is_none() || !link.take_permission_check() && !is_reloaded {
             return;
         }
         self.reloads = reloads;
@@ -196,7 +196,7 @@ impl Connection {
         };
         self.authorize(identity);
         if is_reloaded {
-            self.in_batch(|inbound, executor| inbound.rights_changed(executor));
+            self.in_batch(|inbound, executor| inbound.permissions_changed(executor));
         }
         self.review_subscriptions();
         if let Some(reason) = end {

@@ -1,6 +1,6 @@
 //! A copy of a virtual host's exchanges, queues and links, taken in slices.
 
-use menzil_core::{Bindings, Object, QueueFlow, VIEWED_AT_ONCE};
+use menzil_core::{Bindings, Object, QueueFlow, VIEW_PAGE_SLOTS};
 use menzil_model::{Map, Name};
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
@@ -127,8 +127,8 @@ impl<'a> Graph<'a> {
                     .then_some(Key::Exchange(shard.id, definition.id)),
             });
         }
-        let alternates = exchanges.chunks(VIEWED_AT_ONCE).flat_map(|slice| {
-            shard.look(|shard| {
+        let alternates = exchanges.chunks(VIEW_PAGE_SLOTS).flat_map(|slice| {
+            shard.inspect(|shard| {
                 let alternates = slice
                     .iter()
                     .map(|view| shard.topology().alternate_of(view.definition.id).cloned());
@@ -139,7 +139,7 @@ impl<'a> Graph<'a> {
             let to = alternate.and_then(|name| self.exchanges.get(&name));
             self.link(to.map(|to| (from, *to)), LinkKind::Alternate, None);
         }
-        for seen in shard.look(|shard| shard.unroutable(now_ms)) {
+        for seen in shard.inspect(|shard| shard.unroutable(now_ms)) {
             let index = self.exchanges.get(&seen.exchange);
             if let Some(point) = index.and_then(|index| self.points.get_mut(*index)) {
                 point.rate_unroutable = rate(seen.recent.dropped + seen.recent.returned);

@@ -35,7 +35,7 @@ pub(super) fn of(shard: &ShardDriver, seen: &UnroutableExchange) -> Vec<Unroutab
     let mut search = NearestSearch::default();
     let mut candidates: Map<Name, Vec<Taken>> = Map::default();
     let keys = seen.keys.iter().map(|one| {
-        let unrouted = shard.look(|shard| {
+        let unrouted = shard.inspect(|shard| {
             let topology = shard.topology();
             let probe = topology.probe(&seen.exchange, &one.key, Some(CAPTURE_PREFIX))?;
             let kind = topology.exchange(probe.last_bound.as_bytes())?.routes_as();

@@ -4,7 +4,7 @@ use base64ct::{Base64, Encoding as _};
 use menzil_core::{Right, Subject, UnroutableFate, UnroutableSample, strip_bcc};
 use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
 use menzil_model::{Value as Field, text_of};
-use menzil_node::access::Ask;
+use menzil_node::access::PermissionCheck;
 use menzil_node::driver::connection_view::{ClientInfo, ConnectionView};
 use menzil_node::views;
 use serde::Serialize;
@@ -46,16 +46,16 @@ pub(super) async fn of(
     let (shard, exchange, right) = (request.shard()?, definition.name.as_bytes(), Right::Read);
     let (identity, vhost) = (
         &request.caller.identity,
-        Ask::virtual_host(shard.name.as_bytes()),
+        PermissionCheck::virtual_host(shard.name.as_bytes()),
     );
     let subject = Subject::exchange(exchange, right);
     if !request.caller.enters(shard.name.as_bytes())
-        || identity.may(Ask { subject, ..vhost }).await != Some(true)
+        || identity.may(PermissionCheck { subject, ..vhost }).await != Some(true)
     {
         return Ok(None);
     }
     let mut shown = Vec::new();
-    for sample in shard.look(|shard| shard.unroutable_samples(exchange)) {
+    for sample in shard.inspect(|shard| shard.unroutable_samples(exchange)) {
         let key = sample.key.as_bytes();
         let subject = Subject::Topic {
             exchange,
@@ -63,7 +63,7 @@ pub(super) async fn of(
             right,
         };
         if definition.routes_as() != ExchangeKind::Topic
-            || identity.may(Ask { subject, ..vhost }).await == Some(true)
+            || identity.may(PermissionCheck { subject, ..vhost }).await == Some(true)
         {
             shown.push(message(request, &sample));
         }

@@ -105,7 +105,7 @@ impl Generator<'_> {
         let mut all = views::retained(shard, b"#", b"").peekable();
         while all.peek().is_some() {
             let some: Vec<_> = all.by_ref().take(RETAINED_AT_ONCE).collect();
-            let entries: Vec<_> = shard.look(|shard| {
+            let entries: Vec<_> = shard.inspect(|shard| {
                 let entries = some.iter().map(|one| shard.peek_retained(&one.topic));
                 entries.collect()
             });
@@ -130,7 +130,7 @@ impl Generator<'_> {
     }
 
     fn subscriptions(&mut self, client: &[u8]) -> ControlFlow<()> {
-        let all = (self.shard).look(|shard| shard.view_subscriptions(client, usize::MAX));
+        let all = (self.shard).inspect(|shard| shard.view_subscriptions(client, usize::MAX));
         all.into_iter().flatten().try_for_each(|one| {
             (self.emit)(json!({
                 "_kind": "sub",
@@ -142,7 +142,7 @@ impl Generator<'_> {
     }
 
     fn session_messages(&mut self, client: &[u8]) -> ControlFlow<()> {
-        let queue = self.shard.look(|shard| shard.session_queue(client));
+        let queue = self.shard.inspect(|shard| shard.session_queue(client));
         let Some(queue) = queue.filter(|_| self.wants("_kind", "msg")) else {
             return Continue(());
         };
@@ -213,7 +213,7 @@ impl Generator<'_> {
                 Object::Queue(name) => ("queue", name),
                 Object::Exchange(name) => ("to_exchange", name),
             };
-            if self.shard.look(|shard| is_durable(shard, &binding)) {
+            if self.shard.inspect(|shard| is_durable(shard, &binding)) {
                 (self.emit)(json!({
                     "_kind": "bind",
                     "exchange": text(&binding.source),

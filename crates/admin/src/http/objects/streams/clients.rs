@@ -216,7 +216,7 @@ fn is_stream(connection: &ConnectionView) -> bool {
 }
 
 fn view(connection: &ConnectionView) -> (Vec<PublisherView>, Vec<ReaderView>) {
-    let found = (connection.shard).look(|shard| shard.view_stream_client(connection.link.id));
+    let found = (connection.shard).inspect(|shard| shard.view_stream_client(connection.link.id));
     found.unwrap_or_default()
 }
 
@@ -289,7 +289,7 @@ pub(crate) fn as_consumers(
     stream: Option<&[u8]>,
 ) -> Vec<(ConsumerView, ConsumerProgress)> {
     let readers: Vec<_> = if let Some(name) = stream {
-        let found = shard.look(|shard| shard.view_stream(name));
+        let found = shard.inspect(|shard| shard.view_stream(name));
         found.map(|stream| stream.readers).unwrap_or_default()
     } else {
         let all =

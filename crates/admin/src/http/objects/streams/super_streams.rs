@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use menzil_core::{StreamAction, StreamError, StreamOutcome, Subject};
 use menzil_model::{ConnectionId, text_of};
-use menzil_node::access::Guard;
+use menzil_node::access::PermissionCache;
 
 use super::commit;
 use crate::http::prelude::*;
@@ -95,7 +95,7 @@ pub(crate) async fn delete(change: Change, Path((_, name)): Path<(String, Short)
 /// Makes the request with the caller's permissions, as a connection that gets no reply.
 async fn carry_out(change: &Change, action: &StreamAction<'_>) -> Reply {
     let (vhost, now_ms) = (&change.shard.name, change.node.clock.now_ms());
-    let mut guard = Guard::of(&change.caller.identity, vhost, None, now_ms);
+    let mut guard = PermissionCache::of(&change.caller.identity, vhost, None, now_ms);
     loop {
         let outcome = commit(change, |batch, touched| {
             let may = &mut |subject: Subject<'_>| {
