@@ -1,6 +1,7 @@
 //! The public Rust items of each release still exist. The test is that this program compiles.
 #![expect(deprecated, reason = "renamed items keep their released names")]
 #![expect(unused_imports, reason = "that they resolve is the test")]
+#![expect(elided_lifetimes_in_paths, reason = "the lists name no lifetimes")]
 
 // The types that stand for the type parameters in the lists.
 type D = menzil_journal::OsDisk;
