@@ -364,7 +364,7 @@ impl Shard {
     pub fn stop(&mut self, log: &mut dyn Log) {
         // Deferred requeues are completed first, so that their delivery counts are written.
         for id in self.queues.over_limit.suspended() {
-            self.finish_requeues(id);
+            self.queues.finish_requeues(&mut self.watch, id);
         }
         self.queues.record_pending_dead_letters();
         self.finish(log);

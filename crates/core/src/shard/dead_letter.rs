@@ -15,6 +15,7 @@ use menzil_model::{Fact, Message, QueueId, Sequence, Set};
 use super::publish::{Admission, Pending};
 use super::reroute::moved_properties;
 use super::route::is_atomic;
+use super::watch::Watch;
 use super::{Clients, DiscardReason, Queues, Shard};
 use crate::api::{ChannelKey, Context};
 use crate::delivery::{HeldPublish, ranges_of};
@@ -257,6 +258,77 @@ impl DeadLetterState {
             }
         }
     }
+
+    /// Like `schedule_refused_copies`, for a message that the broker moves.
+    pub(super) fn schedule_refused_move(
+        &mut self,
+        queues: &mut Queues,
+        watch: &mut Watch,
+        admission: &Admission,
+        held: &HeldPublish,
+        nack_id: Option<u64>,
+    ) {
+        let message = (&held.message, held.persistent);
+        self.schedule_refused_copies(queues, watch, &admission.dead_letters, message, nack_id);
+    }
+
+    /// Schedules a refused message for the dead-letter exchange of each queue in `by`. The held
+    /// nack `nack_id`, if any, also waits for these copies.
+    fn schedule_refused_copies(
+        &mut self,
+        queues: &mut Queues,
+        watch: &mut Watch,
+        by: &[QueueId],
+        (message, was_durable): (&Arc<Message>, bool),
+        nack_id: Option<u64>,
+    ) {
+        for by in by {
+            let bytes = self.refused_bytes + message.total_bytes();
+            if self.refused.len() >= REFUSED_MAX || bytes > REFUSED_BYTES_MAX {
+                queues.counters.dead_letters_dropped += 1;
+                watch.record_discard(queues, *by, DiscardReason::DeadLetterBacklog, 1);
+                continue;
+            }
+            self.refused_bytes = bytes;
+            self.refused.push_back(Refused {
+                by: *by,
+                message: Arc::clone(message),
+                was_durable,
+                nack_id,
+            });
+            if let Some(held) = nack_id.and_then(|id| self.held_nacks.get_mut(&id)) {
+                held.copies_left += 1;
+            }
+        }
+    }
+
+    /// Schedules dead-lettering of a publish that the queues in `by` refused. In confirm mode, the
+    /// nack is sent once the journal index `after` and all copies are committed.
+    pub(super) fn schedule_refused_publish(
+        &mut self,
+        cx: &mut Context<'_>,
+        queues: &mut Queues,
+        watch: &mut Watch,
+        (channel, sequence): (ChannelKey, Option<u64>),
+        after: u64,
+        (by, message): (&[QueueId], &Arc<Message>),
+    ) {
+        let Some(sequence) = sequence else {
+            self.schedule_refused_copies(queues, watch, by, (message, false), None);
+            return;
+        };
+        let id = self.next_nack_id;
+        self.next_nack_id += 1;
+        let held = HeldNack {
+            channel,
+            sequence,
+            after,
+            copies_left: 1,
+        };
+        self.held_nacks.insert(id, held);
+        self.schedule_refused_copies(queues, watch, by, (message, false), Some(id));
+        self.complete_refused_copy(cx, queues, Some(id), 0);
+    }
 }
 
 /// The result of routing a dead letter.
@@ -412,7 +484,7 @@ impl Shard {
                     return MoveResult::Refused(Vec::new());
                 }
                 route @ (DeadLetterRoute::Unroutable | DeadLetterRoute::Cycle) => {
-                    self.drop_dead_letter(id, &route);
+                    self.queues.drop_dead_letter(&mut self.watch, id, &route);
                     self.record_lazy(cx.log, settled, is_durable);
                     return MoveResult::Done;
                 }
@@ -428,7 +500,13 @@ impl Shard {
             self.queues.counters.dead_letters_refused += 1;
             self.record_discard(id, DiscardReason::DeadLetterRefused, 1);
         }
-        self.schedule_refused_move(&admission, &held, None);
+        self.dead_letter_state.schedule_refused_move(
+            &mut self.queues,
+            &mut self.watch,
+            &admission,
+            &held,
+            None,
+        );
         let settled = (vec![settled], is_durable);
         self.enqueue_dead_letter(cx, id, held.message, admission, &pending, settled);
         MoveResult::Done
@@ -459,73 +537,6 @@ impl Shard {
         }
     }
 
-    /// Like [`Shard::schedule_refused_copies`], for a message that the broker moves.
-    pub(super) fn schedule_refused_move(
-        &mut self,
-        admission: &Admission,
-        held: &HeldPublish,
-        nack_id: Option<u64>,
-    ) {
-        let message = (&held.message, held.persistent);
-        self.schedule_refused_copies(&admission.dead_letters, message, nack_id);
-    }
-
-    /// Schedules a refused message for the dead-letter exchange of each queue in `by`. The held
-    /// nack `nack_id`, if any, also waits for these copies.
-    fn schedule_refused_copies(
-        &mut self,
-        by: &[QueueId],
-        (message, was_durable): (&Arc<Message>, bool),
-        nack_id: Option<u64>,
-    ) {
-        for by in by {
-            let letters = &mut self.dead_letter_state;
-            let bytes = letters.refused_bytes + message.total_bytes();
-            if letters.refused.len() >= REFUSED_MAX || bytes > REFUSED_BYTES_MAX {
-                self.queues.counters.dead_letters_dropped += 1;
-                self.record_discard(*by, DiscardReason::DeadLetterBacklog, 1);
-                continue;
-            }
-            letters.refused_bytes = bytes;
-            letters.refused.push_back(Refused {
-                by: *by,
-                message: Arc::clone(message),
-                was_durable,
-                nack_id,
-            });
-            if let Some(held) = nack_id.and_then(|id| letters.held_nacks.get_mut(&id)) {
-                held.copies_left += 1;
-            }
-        }
-    }
-
-    /// Schedules dead-lettering of a publish that the queues in `by` refused. In confirm mode, the
-    /// nack is sent once the journal index `after` and all copies are committed.
-    pub(super) fn schedule_refused_publish(
-        &mut self,
-        cx: &mut Context<'_>,
-        (channel, sequence): (ChannelKey, Option<u64>),
-        after: u64,
-        (by, message): (&[QueueId], &Arc<Message>),
-    ) {
-        let Some(sequence) = sequence else {
-            self.schedule_refused_copies(by, (message, false), None);
-            return;
-        };
-        let id = self.dead_letter_state.next_nack_id;
-        self.dead_letter_state.next_nack_id += 1;
-        let held = HeldNack {
-            channel,
-            sequence,
-            after,
-            copies_left: 1,
-        };
-        self.dead_letter_state.held_nacks.insert(id, held);
-        self.schedule_refused_copies(by, (message, false), Some(id));
-        self.dead_letter_state
-            .complete_refused_copy(cx, &mut self.queues, Some(id), 0);
-    }
-
     /// Dead-letters one refused publish. Returns false if there is none or the budget is used up.
     pub(super) fn dead_letter_next_refused(&mut self, cx: &mut Context<'_>) -> bool {
         if !self.dead_letter_state.has_budget() {
@@ -548,7 +559,7 @@ impl Shard {
         let (id, message) = (refused.by, (&*refused.message, refused.was_durable));
         let route = self.route_dead_letter(cx, id, Reason::MaxLength, message);
         let DeadLetterRoute::Queues { held, atomic } = route else {
-            self.drop_dead_letter(id, &route);
+            self.queues.drop_dead_letter(&mut self.watch, id, &route);
             return 0;
         };
         let mut pending = Pending::default();
@@ -558,21 +569,15 @@ impl Shard {
             self.queues.counters.dead_letters_refused += 1;
             self.record_discard(id, DiscardReason::DeadLetterRefused, 1);
         }
-        self.schedule_refused_move(&admission, &held, refused.nack_id);
+        self.dead_letter_state.schedule_refused_move(
+            &mut self.queues,
+            &mut self.watch,
+            &admission,
+            &held,
+            refused.nack_id,
+        );
         let nothing = (Vec::new(), false);
         self.enqueue_dead_letter(cx, id, held.message, admission, &pending, nothing)
-    }
-
-    /// Counts and reports a dead letter that has no queue to go to.
-    fn drop_dead_letter(&mut self, source: QueueId, route: &DeadLetterRoute) {
-        self.queues.counters.dead_letters_dropped += 1;
-        let reason = match route {
-            DeadLetterRoute::Cycle => DiscardReason::DeadLetterCycle,
-            DeadLetterRoute::Unroutable | DeadLetterRoute::Queues { .. } => {
-                DiscardReason::DeadLetterUnroutable
-            }
-        };
-        self.record_discard(source, reason, 1);
     }
 
     /// Enqueues a dead letter in the queues that accepted it.
@@ -855,5 +860,17 @@ impl Queues {
             .index
             .request_dead_letter_reads(pending_letters.read_batch(attempt).into_iter(), max);
         self.fetch(cx, id, wanted);
+    }
+
+    /// Counts and reports a dead letter that has no queue to go to.
+    fn drop_dead_letter(&mut self, watch: &mut Watch, source: QueueId, route: &DeadLetterRoute) {
+        self.counters.dead_letters_dropped += 1;
+        let reason = match route {
+            DeadLetterRoute::Cycle => DiscardReason::DeadLetterCycle,
+            DeadLetterRoute::Unroutable | DeadLetterRoute::Queues { .. } => {
+                DiscardReason::DeadLetterUnroutable
+            }
+        };
+        watch.record_discard(self, source, reason, 1);
     }
 }

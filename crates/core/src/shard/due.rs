@@ -282,7 +282,13 @@ impl Shard {
             u64::from(!route.is_remainder && admission.reaches_a_queue());
         self.record_if_captured(cx.now, None, held);
         pending.chunks = self.queues.chunks_to_share(&item);
-        self.schedule_refused_move(&admission, held, None);
+        self.dead_letter_state.schedule_refused_move(
+            &mut self.queues,
+            &mut self.watch,
+            &admission,
+            held,
+            None,
+        );
         let gone = settled(id, item.sequence, Why::Acknowledged);
         let also = if left.is_empty() {
             self.queues.counters.undelayed += 1;

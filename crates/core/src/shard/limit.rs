@@ -83,7 +83,7 @@ impl Shard {
         if !self.queues.over_limit.is_suspended(id) {
             return true;
         }
-        if !self.continue_requeues(id, slot) {
+        if !self.queues.continue_requeues(&mut self.watch, id, slot) {
             self.dead_letter_state.resume_in_next_call(id);
             return false;
         }

@@ -226,7 +226,8 @@ impl Shard {
             }
         };
         let is_reply = !route.replies.is_empty();
-        let is_answered = is_reply && (transactional || self.send_routed_replies(cx, kept, route));
+        let is_answered =
+            is_reply && (transactional || self.dispatcher().send_routed_replies(cx, kept, route));
         let unroutable = route.is_unroutable() && !is_answered;
         if unroutable && !is_kept {
             self.queues.counters.unroutable_dropped += u64::from(!publish.mandatory);
@@ -331,7 +332,14 @@ impl Shard {
             .send_rejection_reason(cx, &self.queues, key, confirm, &admission);
         let (by, message) = (admission.dead_letters.clone(), Arc::clone(&held.message));
         let index = self.enqueue_message(cx, held.message, admission, &pending, nothing);
-        self.schedule_refused_publish(cx, (key, confirm), index, (&by, &message));
+        self.dead_letter_state.schedule_refused_publish(
+            cx,
+            &mut self.queues,
+            &mut self.watch,
+            (key, confirm),
+            index,
+            (&by, &message),
+        );
     }
 
     /// Checks which targets accept the message. No entry is enqueued yet.

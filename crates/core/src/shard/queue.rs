@@ -233,7 +233,7 @@ impl Shard {
             return Ok(());
         }
         let (id, name) = self.queue_for(key, name)?;
-        self.finish_requeues(id);
+        self.queues.finish_requeues(&mut self.watch, id);
         let Some(queue) = self.queues.by_id.get(&id) else {
             return Ok(());
         };

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use menzil_model::{Name, Properties};
 
-use super::{Clients, DiscardReason, DiscardSource, Shard};
+use super::deliver::Dispatcher;
+use super::{Clients, DiscardReason, DiscardSource};
 use crate::api::{
     Body, ChannelKey, Consume, Context, DIRECT_REPLY_TO, Delivering, DeliveryContent, PublishRef,
     Refusal, Reply, generated_name,
@@ -24,8 +25,8 @@ pub(super) fn is_reply_name(name: &[u8]) -> bool {
     name.starts_with(PREFIX.as_bytes())
 }
 
-impl Shard {
-    /// Like [`Shard::send_replies`], for a borrowed publish and the reply consumers in its route.
+impl Dispatcher<'_> {
+    /// Like `send_replies`, for a borrowed publish and the reply consumers in its route.
     pub(super) fn send_routed_replies(
         &mut self,
         cx: &mut Context<'_>,
@@ -84,7 +85,8 @@ impl Shard {
             .is_some_and(|one| one.link.is_some() && !one.has_room());
         if connection.credit <= -reply_bytes_max || has_no_credit {
             let source = DiscardSource::Queue(name.clone());
-            self.record_discard_from(source, DiscardReason::ReplyBacklog, 1);
+            self.watch
+                .record_discard_from(source, DiscardReason::ReplyBacklog, 1);
             return None;
         }
         let channel = self.clients.channels.get_mut(&to)?;

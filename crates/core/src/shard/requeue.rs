@@ -6,6 +6,7 @@ use menzil_model::table::write_value;
 use menzil_model::wire::Writer;
 use menzil_model::{DeliveryTag, Fact, Message, QueueId, Sequence, Table, Value};
 
+use super::watch::Watch;
 use super::{DiscardReason, Queues, Shard};
 use crate::api::{ChannelKey, Context, Refusal};
 use crate::delivery::Delivery;
@@ -36,121 +37,6 @@ impl DelayedRetry {
 }
 
 impl Shard {
-    /// Requeues a delivery, or defers that if this call's requeue budget is used up.
-    pub(super) fn requeue(&mut self, now: u64, delivery: &Delivery, has_failed: bool) {
-        let (id, slot) = (delivery.queue, delivery.queue_slot);
-        let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
-            return;
-        };
-        let one = DeferredRequeue {
-            sequence: delivery.sequence,
-            has_failed,
-        };
-        if queue.requeuing.is_some() {
-            queue.defer_requeue(one, now);
-            return;
-        }
-        if self.queues.over_limit.try_charge_requeue() {
-            self.requeue_entry(now, (id, slot), one);
-        } else {
-            queue.defer_requeue(one, now);
-            self.queues.over_limit.suspend(id);
-        }
-        self.queues.schedule_queue_at(id, slot);
-    }
-
-    /// Continues a queue's deferred requeues within this call's budget. Returns false if more
-    /// remain.
-    pub(super) fn continue_requeues(&mut self, id: QueueId, slot: SlotIndex) -> bool {
-        while let Some(queue) = self.queues.by_id.at_mut(slot, id)
-            && queue.requeuing.is_some()
-        {
-            if !self.queues.over_limit.try_charge_requeue() {
-                queue.index.pack_requeued();
-                return false;
-            }
-            if let Some((one, at)) = queue.next_requeue() {
-                self.requeue_entry(at, (id, slot), one);
-            }
-        }
-        true
-    }
-
-    /// Completes all deferred requeues of a queue.
-    pub(super) fn finish_requeues(&mut self, id: QueueId) {
-        let Some(slot) = self.queues.by_id.slot_of(&id) else {
-            return;
-        };
-        while let Some(queue) = self.queues.by_id.at_mut(slot, id)
-            && let Some((one, at)) = queue.next_requeue()
-        {
-            queue.index.pack_requeued();
-            self.requeue_entry(at, (id, slot), one);
-        }
-    }
-
-    fn requeue_entry(&mut self, now: u64, (id, slot): (QueueId, SlotIndex), one: DeferredRequeue) {
-        let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
-            return;
-        };
-        let is_back = if queue.settings.counts_requeues {
-            self.requeue_counted(now, (id, slot), one.sequence, one.has_failed)
-        } else {
-            queue.requeue(one.sequence)
-        };
-        if is_back {
-            if let Some(queue) = self.queues.by_id.at_mut(slot, id) {
-                queue.counters.requeued += 1;
-            }
-            self.queues.counters.requeued += 1;
-            self.queues.suspend_if_over_limit(id, slot);
-        }
-    }
-
-    /// Requeues an entry in a queue that counts deliveries. Returns false if the entry was not
-    /// requeued, for example because it exceeded the delivery limit.
-    fn requeue_counted(
-        &mut self,
-        now: u64,
-        (id, slot): (QueueId, SlotIndex),
-        sequence: Sequence,
-        has_failed: bool,
-    ) -> bool {
-        let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
-            return false;
-        };
-        let Some(item) = queue.index.unacked_item(sequence) else {
-            return false;
-        };
-        let failed = item.failed.saturating_add(u16::from(has_failed));
-        let limit = queue.settings.delivery_limit;
-        if limit.is_some_and(|limit| u64::from(failed) > limit) {
-            if queue.has_dead_letter_exchange() {
-                self.queues
-                    .mark_for_dead_letter((id, slot), sequence, Reason::DeliveryLimit);
-            } else {
-                self.queues.settle((id, slot), sequence, Why::DeliveryLimit);
-                self.record_discard(id, DiscardReason::DeliveryLimit, 1);
-            }
-            return false;
-        }
-        let delay = queue.settings.delayed_retry.delay(failed, has_failed);
-        let returned = Returned {
-            sequence,
-            failed,
-            acquired: item.acquired.saturating_add(1),
-            ready_at: delay.map(|delay| now.saturating_add(delay)),
-            group: match &queue.groups {
-                Some(groups) if delay.is_some() => groups.group_of_unacked(sequence),
-                Some(_) | None => None,
-            },
-        };
-        if item.durable {
-            self.queues.settle_batch.add_requeued(id, returned);
-        }
-        queue.apply_requeue(&returned)
-    }
-
     /// Adds headers to an unacknowledged entry. As in RabbitMQ, only quorum queues keep them.
     pub(super) fn annotate(
         &mut self,
@@ -227,6 +113,138 @@ impl Queues {
                 self.suspend_if_over_limit(id, slot);
             }
         }
+    }
+
+    /// Requeues a delivery, or defers that if this call's requeue budget is used up.
+    pub(super) fn requeue(
+        &mut self,
+        watch: &mut Watch,
+        now: u64,
+        delivery: &Delivery,
+        has_failed: bool,
+    ) {
+        let (id, slot) = (delivery.queue, delivery.queue_slot);
+        let Some(queue) = self.by_id.at_mut(slot, id) else {
+            return;
+        };
+        let one = DeferredRequeue {
+            sequence: delivery.sequence,
+            has_failed,
+        };
+        if queue.requeuing.is_some() {
+            queue.defer_requeue(one, now);
+            return;
+        }
+        if self.over_limit.try_charge_requeue() {
+            self.requeue_entry(watch, now, (id, slot), one);
+        } else {
+            queue.defer_requeue(one, now);
+            self.over_limit.suspend(id);
+        }
+        self.schedule_queue_at(id, slot);
+    }
+
+    /// Continues a queue's deferred requeues within this call's budget. Returns false if more
+    /// remain.
+    pub(super) fn continue_requeues(
+        &mut self,
+        watch: &mut Watch,
+        id: QueueId,
+        slot: SlotIndex,
+    ) -> bool {
+        while let Some(queue) = self.by_id.at_mut(slot, id)
+            && queue.requeuing.is_some()
+        {
+            if !self.over_limit.try_charge_requeue() {
+                queue.index.pack_requeued();
+                return false;
+            }
+            if let Some((one, at)) = queue.next_requeue() {
+                self.requeue_entry(watch, at, (id, slot), one);
+            }
+        }
+        true
+    }
+
+    /// Completes all deferred requeues of a queue.
+    pub(super) fn finish_requeues(&mut self, watch: &mut Watch, id: QueueId) {
+        let Some(slot) = self.by_id.slot_of(&id) else {
+            return;
+        };
+        while let Some(queue) = self.by_id.at_mut(slot, id)
+            && let Some((one, at)) = queue.next_requeue()
+        {
+            queue.index.pack_requeued();
+            self.requeue_entry(watch, at, (id, slot), one);
+        }
+    }
+
+    fn requeue_entry(
+        &mut self,
+        watch: &mut Watch,
+        now: u64,
+        (id, slot): (QueueId, SlotIndex),
+        one: DeferredRequeue,
+    ) {
+        let Some(queue) = self.by_id.at_mut(slot, id) else {
+            return;
+        };
+        let is_back = if queue.settings.counts_requeues {
+            self.requeue_counted(watch, now, (id, slot), one.sequence, one.has_failed)
+        } else {
+            queue.requeue(one.sequence)
+        };
+        if is_back {
+            if let Some(queue) = self.by_id.at_mut(slot, id) {
+                queue.counters.requeued += 1;
+            }
+            self.counters.requeued += 1;
+            self.suspend_if_over_limit(id, slot);
+        }
+    }
+
+    /// Requeues an entry in a queue that counts deliveries. Returns false if the entry was not
+    /// requeued, for example because it exceeded the delivery limit.
+    fn requeue_counted(
+        &mut self,
+        watch: &mut Watch,
+        now: u64,
+        (id, slot): (QueueId, SlotIndex),
+        sequence: Sequence,
+        has_failed: bool,
+    ) -> bool {
+        let Some(queue) = self.by_id.at_mut(slot, id) else {
+            return false;
+        };
+        let Some(item) = queue.index.unacked_item(sequence) else {
+            return false;
+        };
+        let failed = item.failed.saturating_add(u16::from(has_failed));
+        let limit = queue.settings.delivery_limit;
+        if limit.is_some_and(|limit| u64::from(failed) > limit) {
+            if queue.has_dead_letter_exchange() {
+                self.mark_for_dead_letter((id, slot), sequence, Reason::DeliveryLimit);
+            } else {
+                self.settle((id, slot), sequence, Why::DeliveryLimit);
+                watch.record_discard(self, id, DiscardReason::DeliveryLimit, 1);
+            }
+            return false;
+        }
+        let delay = queue.settings.delayed_retry.delay(failed, has_failed);
+        let returned = Returned {
+            sequence,
+            failed,
+            acquired: item.acquired.saturating_add(1),
+            ready_at: delay.map(|delay| now.saturating_add(delay)),
+            group: match &queue.groups {
+                Some(groups) if delay.is_some() => groups.group_of_unacked(sequence),
+                Some(_) | None => None,
+            },
+        };
+        if item.durable {
+            self.settle_batch.add_requeued(id, returned);
+        }
+        queue.apply_requeue(&returned)
     }
 }
 

@@ -187,8 +187,10 @@ impl Shard {
                     .mark_for_dead_letter(queue, delivery.sequence, Reason::Rejected);
             }
             Settlement::Reject => self.queues.settle(queue, delivery.sequence, Why::Rejected),
-            Settlement::Requeue => self.requeue(cx.now, delivery, false),
-            Settlement::Fail => self.requeue(cx.now, delivery, true),
+            Settlement::Requeue => self
+                .queues
+                .requeue(&mut self.watch, cx.now, delivery, false),
+            Settlement::Fail => self.queues.requeue(&mut self.watch, cx.now, delivery, true),
         }
     }
 

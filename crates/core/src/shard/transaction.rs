@@ -63,7 +63,11 @@ impl Shard {
             );
         }
         for held in &transaction.publishes {
-            self.send_replies(cx, &held.replies, DeliveryContent::Stored(&held.message));
+            self.dispatcher().send_replies(
+                cx,
+                &held.replies,
+                DeliveryContent::Stored(&held.message),
+            );
         }
         for held in &transaction.settles {
             if let Some(slot) = self.clients.channel_slot(key) {
