@@ -3,8 +3,8 @@
 
 use crate::BenchError;
 use crate::connection::Connection;
-use crate::engine::{Counts, Engine, Until};
-use crate::flow::{Unit, Who, links, phase, setup};
+use crate::engine::{AmqpEngine, Counts, Unit, Until};
+use crate::flow::{Who, links, phase, setup, with_topology};
 use crate::meter::Meter;
 use crate::options::Options;
 use crate::progress::Progress;
@@ -19,19 +19,7 @@ const REST: Duration = Duration::from_millis(500);
 
 /// A row for the storing, and one for what is done with it.
 pub(crate) fn measure(options: &Options, then: Then) -> Result<Vec<Row>, BenchError> {
-    let topology = Topology::of(options);
-    if !options.existing {
-        topology.declare(options)?;
-    }
-    let rows = run(options, &topology, then);
-    let deleted = if options.keep {
-        Ok(())
-    } else {
-        topology.delete(options)
-    };
-    let rows = rows?;
-    deleted?;
-    Ok(rows)
+    with_topology(options, |topology| run(options, topology, then))
 }
 
 fn run(options: &Options, topology: &Topology, then: Then) -> Result<Vec<Row>, BenchError> {
@@ -52,7 +40,7 @@ fn run(options: &Options, topology: &Topology, then: Then) -> Result<Vec<Row>, B
 
 fn store(options: &Options, topology: &Topology, messages: u64) -> Result<Row, BenchError> {
     let links = links(options, topology, Who::Publishers)?;
-    let mut engine = Engine::new(links, 0, options.backlog_max);
+    let mut engine = AmqpEngine::new(links, 0, options.backlog_max);
     let mut progress = Progress::new("store", options.common.quiet);
     let until = Until::Done(Counts {
         published: messages,
@@ -81,19 +69,14 @@ fn drain(options: &Options, topology: &Topology, queued: u64) -> Result<Row, Ben
         1
     };
     let links = links(options, topology, Who::Consumers)?;
-    let mut engine = Engine::new(links, copies, options.backlog_max);
+    let mut engine = AmqpEngine::new(links, copies, options.backlog_max);
     let mut progress = Progress::new("drain", options.common.quiet);
     let until = Until::Done(Counts {
         delivered: queued * copies,
         ..Counts::default()
     });
-    let row = phase(
-        &mut engine,
-        options,
-        until,
-        Unit::Delivered(copies),
-        &mut progress,
-    )?;
+    let unit = Unit::Delivered(copies);
+    let row = phase(&mut engine, options, until, unit, &mut progress)?;
     engine.close();
     Ok(row)
 }

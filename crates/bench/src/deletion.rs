@@ -2,8 +2,8 @@
 
 use crate::BenchError;
 use crate::connection::Connection;
-use crate::engine::{Engine, Until};
-use crate::flow::{Unit, Who, links, phase, setup};
+use crate::engine::{AmqpEngine, Engine, Unit, Until};
+use crate::flow::{Who, links, phase, setup};
 use crate::options::{ExchangeKind, Options};
 use crate::progress::Progress;
 use crate::report::Row;
@@ -43,7 +43,7 @@ fn run(
     doomed: &Topology,
     topology: &Topology,
 ) -> Result<Row, BenchError> {
-    let mut engine = Engine::new(
+    let mut engine = AmqpEngine::new(
         links(plain, topology, Who::Publishers)?,
         0,
         plain.backlog_max,

@@ -1,20 +1,26 @@
-//! The loop: one thread, every connection non-blocking, `poll` between turns.
+//! The load engine: one thread that serves all connections without blocking.
 //!
-//! A turn reads once from each readable socket, then writes once to each that has something to
-//! say, so that publishers and consumers keep pace whatever the broker does. Publishers pause
-//! where deliveries fall behind, and go on when half of the backlog is gone: in between the
-//! broker always has work, and nobody asks in a loop.
+//! [`Engine`] runs and measures the phases of a load. Each protocol supplies one step of the event
+//! loop: [`AmqpEngine`] with `poll`, which every platform has, and MQTT with `epoll`.
+//!
+//! A step reads once from each readable socket and then writes, so that publishers and consumers
+//! keep pace. Publishers pause when deliveries fall behind, and resume when half of the backlog is
+//! gone, so the broker always has work and the generator never spins.
 
 use crate::BenchError;
+use crate::cli::Common;
 use crate::histogram::Histogram;
 use crate::link::Link;
+use crate::meter::Meter;
+use crate::numbers::count;
 use crate::progress::{Progress, Shown};
 use crate::publisher::{Publisher, clock};
+use crate::report::{Latency, Row};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::time::{Duration, Instant};
 
-/// How long nothing may move before the run is given up.
-const STALL_SECONDS: u64 = 60;
+/// A run fails if its counters do not change for this long.
+const STALL: Duration = Duration::from_mins(1);
 
 /// What has happened so far.
 #[derive(Debug)]
@@ -116,9 +122,144 @@ pub(crate) enum Until {
     Done(Counts),
 }
 
-/// All connections under load, and what came of it.
+/// The messages that rate and cost are reported per.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Unit {
+    Published,
+    /// Confirmed or refused.
+    Settled,
+    /// Delivered this many times. A message that is still queued has not incurred its full cost.
+    Delivered(u64),
+}
+
+impl Unit {
+    /// The last stage that a message reaches.
+    pub(crate) fn of(deliveries: u64, confirms: bool) -> Self {
+        match deliveries {
+            0 if confirms => Self::Settled,
+            0 => Self::Published,
+            _ => Self::Delivered(deliveries),
+        }
+    }
+
+    pub(crate) fn count(self, counts: &Counts) -> u64 {
+        match self {
+            Self::Published => counts.published,
+            Self::Settled => counts.confirmed + counts.nacked,
+            Self::Delivered(queues) => counts.delivered / queues.max(1),
+        }
+    }
+}
+
+/// The connections of one protocol under load.
+pub(crate) trait Engine {
+    fn tally(&mut self) -> &mut Tally;
+
+    /// The rates that the progress line shows.
+    fn shown(&self) -> Shown;
+
+    /// Waits up to `wait_max` for a socket or a due message, then reads and writes once.
+    fn step(&mut self, wait_max: Duration) -> Result<(), BenchError>;
+
+    /// Called after each step of [`run`](Self::run).
+    fn after_step(&mut self, _activity: &Activity<Counts>) {}
+
+    /// Runs steps until the phase is over.
+    fn run(&mut self, until: Until, progress: &mut Progress) -> Result<(), BenchError> {
+        let mut counts = self.tally().counts();
+        progress.begin(self.shown(), counts, until);
+        let (start, mut activity) = (Instant::now(), Activity::new(counts));
+        loop {
+            let mut wait = Duration::from_secs(1);
+            match until {
+                Until::Elapsed(time) => wait = wait.min(time.saturating_sub(start.elapsed())),
+                Until::Done(target) if counts.reached(target) => break,
+                Until::Done(target) if activity.idle_for() >= STALL => {
+                    return Err(BenchError::Stalled {
+                        seconds: STALL.as_secs(),
+                        missing: counts.missing(target),
+                    });
+                }
+                Until::Done(_) => {}
+            }
+            if wait.is_zero() {
+                break;
+            }
+            self.step(wait)?;
+            counts = self.tally().counts();
+            activity.update(counts);
+            self.after_step(&activity);
+            progress.tick(counts);
+        }
+        progress.end();
+        match self.tally().misordered {
+            0 => Ok(()),
+            misordered => Err(BenchError::Misordered(misordered)),
+        }
+    }
+
+    /// Measures `phase`. The caller sets the row's scenario and setup.
+    fn measure(
+        &mut self,
+        options: &Common,
+        unit: Unit,
+        body_bytes: usize,
+        phase: impl FnOnce(&mut Self) -> Result<(), BenchError>,
+    ) -> Result<Row, BenchError> {
+        self.tally().latency.clear();
+        let before = self.tally().counts();
+        let meter = Meter::of(options.pid, options.data_dir.as_deref())?;
+        phase(self)?;
+        let reading = meter.stop()?;
+        let counts = self.tally().counts().since(before);
+        let done = unit.count(&counts);
+        Ok(Row {
+            unit: "messages",
+            counts,
+            done,
+            latency: Latency::of(&self.tally().latency),
+            body_bytes: Some(done * count(body_bytes)),
+            ..reading.row(String::new())
+        })
+    }
+}
+
+/// Records when counters last changed.
+pub(crate) struct Activity<T>(T, Instant);
+
+impl<T: PartialEq> Activity<T> {
+    pub(crate) fn new(counts: T) -> Self {
+        Self(counts, Instant::now())
+    }
+
+    pub(crate) fn update(&mut self, counts: T) {
+        if counts != self.0 {
+            *self = Self::new(counts);
+        }
+    }
+
+    pub(crate) fn idle_for(&self) -> Duration {
+        self.1.elapsed()
+    }
+}
+
+/// Shortens `wait` to end when a message is `due`. A message that is already due but not allowed
+/// waits for input instead.
+pub(crate) fn until_due(wait: Duration, due: Option<Duration>, now: u64) -> Duration {
+    let left = due.map(|due| due.saturating_sub(Duration::from_nanos(now)));
+    wait.min(left.filter(|left| !left.is_zero()).unwrap_or(wait))
+}
+
+pub(crate) fn poll_for(sockets: &mut [PollFd<'_>], wait: Duration) -> Result<(), BenchError> {
+    match poll(sockets, Some(&Timespec::try_from(wait).unwrap_or_default())) {
+        Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The AMQP 0-9-1 connections under load.
 #[derive(Debug)]
-pub(crate) struct Engine {
+pub(crate) struct AmqpEngine {
     pub(crate) tally: Tally,
     links: Vec<Link>,
     /// Deliveries that one publish leads to; 0 where nobody consumes.
@@ -130,74 +271,21 @@ pub(crate) struct Engine {
     ready: Vec<PollFlags>,
 }
 
-impl Engine {
-    pub(crate) fn new(links: Vec<Link>, deliveries_per_publish: u64, backlog_max: u64) -> Self {
-        Self {
-            tally: Tally::new(),
-            links,
-            deliveries_per_publish,
-            backlog_max,
-            paused: false,
-            epoch: Instant::now(),
-            ready: Vec::new(),
-        }
+impl Engine for AmqpEngine {
+    fn tally(&mut self) -> &mut Tally {
+        &mut self.tally
     }
 
-    /// Runs turns until the phase is over.
-    pub(crate) fn run(&mut self, until: Until, progress: &mut Progress) -> Result<(), BenchError> {
+    fn shown(&self) -> Shown {
         let publishers = || self.links.iter().flat_map(Link::publishers);
-        progress.begin(
-            Shown {
-                published: publishers().next().is_some(),
-                delivered: self.deliveries_per_publish > 0,
-                confirmed: publishers().any(Publisher::confirms),
-            },
-            self.tally.counts(),
-            until,
-        );
-        let start = Instant::now();
-        let (mut moved_at, mut moved) = (start, self.tally.counts());
-        loop {
-            let mut wait = Duration::from_secs(1);
-            match until {
-                Until::Elapsed(time) => {
-                    wait = wait.min(time.saturating_sub(start.elapsed()));
-                    if wait.is_zero() {
-                        break;
-                    }
-                }
-                Until::Done(target) => {
-                    let counts = self.tally.counts();
-                    if counts.reached(target) {
-                        break;
-                    }
-                    if moved_at.elapsed().as_secs() >= STALL_SECONDS {
-                        return Err(BenchError::Stalled {
-                            seconds: STALL_SECONDS,
-                            missing: counts.missing(target),
-                        });
-                    }
-                }
-            }
-            self.turn(wait)?;
-            if self.tally.counts() != moved {
-                (moved_at, moved) = (Instant::now(), self.tally.counts());
-            }
-            progress.tick(moved);
+        Shown {
+            published: publishers().next().is_some(),
+            delivered: self.deliveries_per_publish > 0,
+            confirmed: publishers().any(Publisher::confirms),
         }
-        progress.end();
-        if self.tally.misordered > 0 {
-            return Err(BenchError::Misordered(self.tally.misordered));
-        }
-        Ok(())
     }
 
-    /// Ends every connection in good order.
-    pub(crate) fn close(self) {
-        self.links.into_iter().for_each(Link::close);
-    }
-
-    fn turn(&mut self, wait_max: Duration) -> Result<(), BenchError> {
+    fn step(&mut self, wait_max: Duration) -> Result<(), BenchError> {
         self.wait(wait_max)?;
         let readable = PollFlags::IN | PollFlags::HUP | PollFlags::ERR;
         for (link, flags) in self.links.iter_mut().zip(&self.ready) {
@@ -221,6 +309,25 @@ impl Engine {
         }
         Ok(())
     }
+}
+
+impl AmqpEngine {
+    pub(crate) fn new(links: Vec<Link>, deliveries_per_publish: u64, backlog_max: u64) -> Self {
+        Self {
+            tally: Tally::new(),
+            links,
+            deliveries_per_publish,
+            backlog_max,
+            paused: false,
+            epoch: Instant::now(),
+            ready: Vec::new(),
+        }
+    }
+
+    /// Ends every connection in good order.
+    pub(crate) fn close(self) {
+        self.links.into_iter().for_each(Link::close);
+    }
 
     /// Polls every socket for what it is wanted for, until `wait_max` or the next message is due.
     fn wait(&mut self, wait_max: Duration) -> Result<(), BenchError> {
@@ -232,20 +339,12 @@ impl Engine {
             let mut flags = PollFlags::IN;
             if link.wants_to_write(now, room) {
                 flags |= PollFlags::OUT;
-            } else if let Some(due) = link.next_due() {
-                // A message that is due but not allowed waits for something to be read.
-                let left = due.saturating_sub(Duration::from_nanos(now));
-                if !left.is_zero() {
-                    wait = wait.min(left);
-                }
+            } else {
+                wait = until_due(wait, link.next_due(), now);
             }
             sockets.push(PollFd::new(link.stream(), flags));
         }
-        let timeout = Timespec::try_from(wait).unwrap_or_default();
-        match poll(&mut sockets, Some(&timeout)) {
-            Ok(_) | Err(rustix::io::Errno::INTR) => {}
-            Err(error) => return Err(error.into()),
-        }
+        poll_for(&mut sockets, wait)?;
         self.ready.clear();
         self.ready.extend(sockets.iter().map(PollFd::revents));
         Ok(())
@@ -273,7 +372,7 @@ mod tests {
 
     #[test]
     fn publishers_pause_at_the_backlog_and_go_on_at_half_of_it() {
-        let mut engine = Engine::new(Vec::new(), 2, 10);
+        let mut engine = AmqpEngine::new(Vec::new(), 2, 10);
         engine.tally.published = 9;
         assert_eq!(engine.room(), 1);
         engine.tally.published = 10;
@@ -283,7 +382,7 @@ mod tests {
         engine.tally.delivered = 10;
         assert_eq!(engine.room(), 5);
         // Nobody consumes: nothing to wait for.
-        assert_eq!(Engine::new(Vec::new(), 0, 1).room(), u64::MAX);
+        assert_eq!(AmqpEngine::new(Vec::new(), 0, 1).room(), u64::MAX);
     }
 
     #[test]

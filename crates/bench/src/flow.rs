@@ -3,39 +3,41 @@
 use crate::BenchError;
 use crate::connection::Connection;
 use crate::consumer::Consumer;
-use crate::engine::{Counts, Engine, Until};
+use crate::engine::{AmqpEngine, Counts, Engine, Unit, Until};
 use crate::link::{Link, Role};
-use crate::meter::Meter;
 use crate::numbers::{count, length};
 use crate::options::{Acks, ExchangeKind, Options};
 use crate::progress::Progress;
 use crate::publisher::{Limits, Marks, Publisher};
-use crate::report::{Latency, Row};
+use crate::report::Row;
 use crate::topology::Topology;
 use crate::wire::{self, Publish, id};
 
-/// Runs the load and deletes what it declared, whether it went well or not.
 pub(crate) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
+    with_topology(options, |topology| Ok(vec![run(options, topology)?]))
+}
+
+/// Declares the topology, runs `load`, and deletes the topology even if `load` fails.
+pub(crate) fn with_topology(
+    options: &Options,
+    load: impl FnOnce(&Topology) -> Result<Vec<Row>, BenchError>,
+) -> Result<Vec<Row>, BenchError> {
     let topology = Topology::of(options);
     if !options.existing {
         topology.declare(options)?;
     }
-    let row = run(options, &topology);
-    let deleted = if options.keep {
-        Ok(())
-    } else {
-        topology.delete(options)
-    };
-    let row = row?;
-    deleted?;
-    Ok(vec![row])
+    let rows = load(&topology);
+    let deleted = (!options.keep).then(|| topology.delete(options));
+    let rows = rows?;
+    deleted.transpose()?;
+    Ok(rows)
 }
 
 fn run(options: &Options, topology: &Topology) -> Result<Row, BenchError> {
     let held = Held::take(options)?;
     let links = links(options, topology, Who::Everybody)?;
     let deliveries = options.deliveries_per_publish();
-    let mut engine = Engine::new(links, deliveries, options.backlog_max);
+    let mut engine = AmqpEngine::new(links, deliveries, options.backlog_max);
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     let until = match options.common.message_count {
         None => {
@@ -49,70 +51,28 @@ fn run(options: &Options, topology: &Topology) -> Result<Row, BenchError> {
             nacked: 0,
         }),
     };
-    let row = phase(
-        &mut engine,
-        options,
-        until,
-        Unit::of(options),
-        &mut progress,
-    )?;
+    let row = phase(&mut engine, options, until, unit(options), &mut progress)?;
     engine.close();
     held.release(options)?;
     Ok(row)
 }
 
-/// The messages that rate and cost are given per.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Unit {
-    Published,
-    /// Confirmed or refused.
-    Settled,
-    /// Delivered from so many queues: what still lies there did not cost its whole price yet.
-    Delivered(u64),
-}
-
-impl Unit {
-    fn of(options: &Options) -> Self {
-        match options.deliveries_per_publish() {
-            0 if options.window.is_some() => Self::Settled,
-            0 => Self::Published,
-            deliveries => Self::Delivered(deliveries),
-        }
-    }
-
-    fn count(self, counts: &Counts) -> u64 {
-        match self {
-            Self::Published => counts.published,
-            Self::Settled => counts.confirmed + counts.nacked,
-            Self::Delivered(queues) => counts.delivered / queues.max(1),
-        }
-    }
+fn unit(options: &Options) -> Unit {
+    Unit::of(options.deliveries_per_publish(), options.window.is_some())
 }
 
 /// Measures one phase of a run.
 pub(crate) fn phase(
-    engine: &mut Engine,
+    engine: &mut AmqpEngine,
     options: &Options,
     until: Until,
     unit: Unit,
     progress: &mut Progress,
 ) -> Result<Row, BenchError> {
-    engine.tally.latency.clear();
-    let counts_before = engine.tally.counts();
-    let meter = Meter::start(options)?;
-    engine.run(until, progress)?;
-    let reading = meter.stop()?;
-    let counts = engine.tally.counts().since(counts_before);
-    let done = unit.count(&counts);
-    Ok(Row {
-        setup: setup(options),
-        unit: "messages",
-        counts,
-        done,
-        latency: Latency::of(&engine.tally.latency),
-        body_bytes: Some(done * count(options.body_bytes)),
-        ..reading.row(options.scenario.name.to_owned())
-    })
+    let run = |engine: &mut AmqpEngine| engine.run(until, progress);
+    let mut row = engine.measure(&options.common, unit, options.body_bytes, run)?;
+    (row.scenario, row.setup) = (options.scenario.name.to_owned(), setup(options));
+    Ok(row)
 }
 
 /// The load in words.
@@ -295,7 +255,7 @@ const LIVES: u64 = 256;
 const LIVES_STEP: u64 = 157;
 
 /// The part of `all` that falls to one of `shares`, so that they add up.
-fn share(all: u64, index: u64, shares: u64) -> u64 {
+pub(crate) fn share(all: u64, index: u64, shares: u64) -> u64 {
     all / shares + u64::from(index < all % shares)
 }
 
@@ -419,7 +379,7 @@ mod tests {
         };
         let of = |line: &str| {
             let options = Options::from_args(&crate::cli::split(line)).unwrap();
-            Unit::of(&options).count(&counts)
+            unit(&options).count(&counts)
         };
         assert_eq!(of(""), 60);
         assert_eq!(of("--exchange fanout --queues 3 --confirm 5"), 20);

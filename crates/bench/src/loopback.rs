@@ -9,7 +9,7 @@ use crate::BenchError;
 use crate::cli;
 use crate::connection::Connection;
 use crate::consumer::Consumer;
-use crate::engine::{Engine, Until};
+use crate::engine::{AmqpEngine, Engine, Until};
 use crate::link::{Link, Role};
 use crate::meter::Meter;
 use crate::numbers::{count, float, ratio};
@@ -155,7 +155,7 @@ fn measure<E: Running>(
         Link::new(publishing, vec![Role::Publisher(publisher)])?,
     ];
 
-    let mut engine = Engine::new(links, 1, BACKLOG_MAX);
+    let mut engine = AmqpEngine::new(links, 1, BACKLOG_MAX);
     let mut progress = Progress::new("loopback", options.quiet);
     engine.run(Until::Elapsed(options.warmup), &mut progress)?;
     engine.tally.latency.clear();

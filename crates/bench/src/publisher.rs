@@ -12,19 +12,39 @@ use crate::wire::{Fields, Frame, Kind, Publish, id};
 use std::ops::Range;
 use std::time::Duration;
 
-const TEMPLATE_BYTES: usize = 64 * 1024;
+pub(crate) const TEMPLATE_BYTES: usize = 64 * 1024;
 /// The time a message was sent at, at the front of its body.
 pub(crate) const STAMP_BYTES: usize = 8;
 
 /// What holds a publisher back.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Limits {
-    /// Messages without their confirm; `None` publishes without confirms.
-    pub(crate) window: Option<u64>,
+pub(crate) struct Limits<Window = Option<u64>> {
+    /// The maximum number of unconfirmed messages; `None` publishes without confirms.
+    pub(crate) window: Window,
     /// Messages per second over all publishers, and how many these are.
     pub(crate) rate: Option<(u64, u64)>,
     /// Messages in all.
     pub(crate) messages: Option<u64>,
+}
+
+impl<Window> Limits<Window> {
+    /// How many more messages the rate and the total allow after `submitted`.
+    pub(crate) fn allowed(&self, submitted: u64, now: u64) -> u64 {
+        let due = self.rate.map_or(u64::MAX, |(rate, publishers)| {
+            let due = u128::from(now) * u128::from(rate) / 1_000_000_000 / u128::from(publishers);
+            u64::try_from(due).unwrap_or(u64::MAX)
+        });
+        let limit = due.min(self.messages.unwrap_or(u64::MAX));
+        limit.saturating_sub(submitted)
+    }
+
+    /// When the rate allows the message after `submitted`, since the epoch.
+    pub(crate) fn next_due(&self, submitted: u64) -> Option<Duration> {
+        let (rate, publishers) = self.rate?;
+        let due = (u128::from(submitted) + 1) * u128::from(publishers) * 1_000_000_000;
+        let due = due.div_ceil(u128::from(rate));
+        Some(Duration::from_nanos(u64::try_from(due).unwrap_or(u64::MAX)))
+    }
 }
 
 /// What is written into each body.
@@ -121,25 +141,13 @@ impl Publisher {
         let window = self.limits.window.map_or(copies, |size| {
             size.saturating_sub(self.unconfirmed.outstanding())
         });
-        let left = self
-            .limits
-            .messages
-            .map_or(copies, |all| all.saturating_sub(self.submitted));
-        let due = self.limits.rate.map_or(copies, |(rate, publishers)| {
-            let due = u128::from(now) * u128::from(rate) / 1_000_000_000 / u128::from(publishers);
-            u64::try_from(due)
-                .unwrap_or(u64::MAX)
-                .saturating_sub(self.submitted)
-        });
-        copies.min(window).min(left).min(due).min(room)
+        let limit = self.limits.allowed(self.submitted, now);
+        copies.min(window).min(limit).min(room)
     }
 
     /// When the rate next allows a message, since the epoch.
     pub(crate) fn next_due(&self) -> Option<Duration> {
-        let (rate, publishers) = self.limits.rate?;
-        let due = (u128::from(self.submitted) + 1) * u128::from(publishers) * 1_000_000_000;
-        let due = due.div_ceil(u128::from(rate));
-        Some(Duration::from_nanos(u64::try_from(due).unwrap_or(u64::MAX)))
+        self.limits.next_due(self.submitted)
     }
 
     /// Takes the next `messages` for sent and returns where in the template they lie.
@@ -226,7 +234,7 @@ impl Publisher {
     }
 }
 
-fn fill(message: &mut [u8], at: usize, bytes: &[u8]) {
+pub(crate) fn fill(message: &mut [u8], at: usize, bytes: &[u8]) {
     if let Some(slot) = message.get_mut(at..at + bytes.len()) {
         slot.copy_from_slice(bytes);
     }

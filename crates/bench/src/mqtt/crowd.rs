@@ -1,11 +1,11 @@
 //! Many clients that each shake hands, perhaps subscribe, and stay or go: all at once as far as the
 //! rate and the number of open handshakes let them.
 
-use super::engine::Moved;
 use super::options::Options;
 use super::wire::{self, Accepted, DISCONNECT, Session, kind};
 use crate::BenchError;
 use crate::connection::Connection;
+use crate::engine::Activity;
 use crate::histogram::Histogram;
 use crate::numbers::{count, length, nanos};
 use crate::progress::Progress;
@@ -100,7 +100,7 @@ pub(crate) fn run(
         },
     };
     let start = Instant::now();
-    let mut moved = Moved::now(crowd.finished());
+    let mut activity = Activity::new(crowd.finished());
     let mut events = Vec::with_capacity(EVENTS_AT_ONCE);
     while crowd.finished() < crowd.plan.clients {
         let due = crowd.due(start.elapsed());
@@ -112,8 +112,8 @@ pub(crate) fn run(
             let data = event.data;
             crowd.advance(length(data.u64()));
         }
-        moved.look(crowd.finished());
-        if moved.still_for() >= PATIENCE && crowd.free.len() < OPEN_MAX {
+        activity.update(crowd.finished());
+        if activity.idle_for() >= PATIENCE && crowd.free.len() < OPEN_MAX {
             crowd.give_up();
         }
         let finished = crowd.finished();

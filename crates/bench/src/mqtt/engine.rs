@@ -1,32 +1,29 @@
-//! The loop: one thread, every connection non-blocking, `epoll` between turns.
+//! The MQTT part of the load engine, with `epoll`.
 //!
-//! A turn reads once from each readable socket and answers what came in one write, then lets each
-//! publisher that may send a run. Publishers pause where deliveries fall behind, and go on when
-//! half of the backlog is gone. Where nothing comes for a second while they are paused, what is
-//! missing is taken for lost, so that a broker that drops messages does not stop the run.
+//! A step reads once from each readable socket, replies in one write, and then lets each publisher
+//! send. If nothing arrives for a second while publishers are paused, the missing deliveries count
+//! as lost, so that a broker that drops messages does not stop the run.
 
 use super::link::{INPUT_BYTES, Link};
 use super::publisher::Publisher;
 use crate::BenchError;
-use crate::engine::{Counts, Tally, Until};
+use crate::engine::{Activity, Counts, Engine, Tally, Until, poll_for, until_due};
 use crate::progress::{Progress, Shown};
 use crate::publisher::clock;
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, EventData, EventFlags};
-use rustix::event::{PollFd, PollFlags, Timespec, epoll::Event, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, epoll::Event};
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 /// How long nothing may move before what is missing is given up.
 const SILENCE: Duration = Duration::from_secs(1);
-/// The same where every message must come.
-const STALL: Duration = Duration::from_mins(1);
 /// Below that a millisecond more would be seen.
 const FINE_WAIT: Duration = Duration::from_millis(100);
 const EVENTS_AT_ONCE: usize = 256;
 
-/// All connections under load, and what came of it.
-pub(crate) struct Engine {
+/// The MQTT connections under load.
+pub(crate) struct MqttEngine {
     pub(crate) tally: Tally,
     links: Vec<Link>,
     /// Which of them publish.
@@ -53,7 +50,49 @@ pub(crate) struct Engine {
     input: Vec<u8>,
 }
 
-impl Engine {
+impl Engine for MqttEngine {
+    fn tally(&mut self) -> &mut Tally {
+        &mut self.tally
+    }
+
+    fn shown(&self) -> Shown {
+        Shown {
+            published: !self.publishers.is_empty() && !self.stopped,
+            delivered: self.deliveries_per_publish > 0,
+            confirmed: self.all_publishers().any(Publisher::confirms),
+        }
+    }
+
+    fn step(&mut self, wait_max: Duration) -> Result<(), BenchError> {
+        self.wait(wait_max)?;
+        let mut events = std::mem::take(&mut self.events);
+        for event in events.drain(..) {
+            // The fields of an event are not aligned.
+            let (flags, data) = (event.flags, event.data);
+            let index = crate::numbers::length(data.u64());
+            let Some(link) = self.links.get_mut(index) else {
+                continue;
+            };
+            if flags.intersects(EventFlags::IN | EventFlags::HUP | EventFlags::ERR) {
+                link.read(&mut self.input, clock(self.epoch), &mut self.tally)?;
+            }
+            if link.has_output() && (!link.blocked || flags.contains(EventFlags::OUT)) {
+                link.flush()?;
+            }
+            self.watch(index)?;
+        }
+        self.events = events;
+        self.publish()
+    }
+
+    fn after_step(&mut self, activity: &Activity<Counts>) {
+        if self.paused && activity.idle_for() >= SILENCE {
+            self.written_off += self.behind();
+        }
+    }
+}
+
+impl MqttEngine {
     pub(crate) fn new(
         links: Vec<Link>,
         deliveries_per_publish: u64,
@@ -93,44 +132,6 @@ impl Engine {
         })
     }
 
-    /// Runs turns until the phase is over.
-    pub(crate) fn run(&mut self, until: Until, progress: &mut Progress) -> Result<(), BenchError> {
-        self.begin(until, progress);
-        let start = Instant::now();
-        let mut moved = Moved::now(self.tally.counts());
-        loop {
-            let mut wait = SILENCE;
-            match until {
-                Until::Elapsed(time) => {
-                    wait = wait.min(time.saturating_sub(start.elapsed()));
-                    if wait.is_zero() {
-                        break;
-                    }
-                }
-                Until::Done(target) => {
-                    let counts = self.tally.counts();
-                    if counts.reached(target) {
-                        break;
-                    }
-                    if moved.still_for() >= STALL {
-                        return Err(BenchError::Stalled {
-                            seconds: STALL.as_secs(),
-                            missing: counts.missing(target),
-                        });
-                    }
-                }
-            }
-            self.turn(wait)?;
-            moved.look(self.tally.counts());
-            if self.paused && moved.still_for() >= SILENCE {
-                self.written_off += self.behind();
-            }
-            progress.tick(self.tally.counts());
-        }
-        progress.end();
-        Ok(())
-    }
-
     /// Publishes no more, and waits until all is acknowledged and delivered, or nothing came for
     /// `silence`.
     pub(crate) fn settle(
@@ -163,17 +164,17 @@ impl Engine {
             delivered: self.expected(),
             ..Counts::default()
         };
-        self.begin(Until::Done(target), progress);
-        let mut moved = Moved::now(self.tally.counts());
+        progress.begin(self.shown(), self.tally.counts(), Until::Done(target));
+        let mut activity = Activity::new(self.tally.counts());
         // What was put into the output before is sent now.
         self.flush_all()?;
         while self.behind() > 0 || self.unacknowledged() > 0 || self.unwritten() {
-            let left = silence.saturating_sub(moved.still_for());
+            let left = silence.saturating_sub(activity.idle_for());
             if left.is_zero() {
                 break;
             }
-            self.turn(left)?;
-            moved.look(self.tally.counts());
+            self.step(left)?;
+            activity.update(self.tally.counts());
             progress.tick(self.tally.counts());
         }
         progress.end();
@@ -202,18 +203,6 @@ impl Engine {
     /// Ends every connection in good order.
     pub(crate) fn close(self) {
         Link::close_all(self.links);
-    }
-
-    fn begin(&self, until: Until, progress: &mut Progress) {
-        progress.begin(
-            Shown {
-                published: !self.publishers.is_empty() && !self.stopped,
-                delivered: self.deliveries_per_publish > 0,
-                confirmed: self.all_publishers().any(Publisher::confirms),
-            },
-            self.tally.counts(),
-            until,
-        );
     }
 
     fn all_publishers(&self) -> impl Iterator<Item = &Publisher> {
@@ -247,28 +236,6 @@ impl Engine {
 
     fn unwritten(&self) -> bool {
         self.links.iter().any(Link::has_output)
-    }
-
-    fn turn(&mut self, wait_max: Duration) -> Result<(), BenchError> {
-        self.wait(wait_max)?;
-        let mut events = std::mem::take(&mut self.events);
-        for event in events.drain(..) {
-            // The fields of an event are not aligned.
-            let (flags, data) = (event.flags, event.data);
-            let index = crate::numbers::length(data.u64());
-            let Some(link) = self.links.get_mut(index) else {
-                continue;
-            };
-            if flags.intersects(EventFlags::IN | EventFlags::HUP | EventFlags::ERR) {
-                link.read(&mut self.input, clock(self.epoch), &mut self.tally)?;
-            }
-            if link.has_output() && (!link.blocked || flags.contains(EventFlags::OUT)) {
-                link.flush()?;
-            }
-            self.watch(index)?;
-        }
-        self.events = events;
-        self.publish()
     }
 
     /// A run of each publisher, beginning with another one each time.
@@ -311,12 +278,7 @@ impl Engine {
         let mut wait = self.patience(wait_max);
         if wait < FINE_WAIT && !wait.is_zero() {
             // `epoll_wait` counts in milliseconds, `ppoll` in nanoseconds: so a rate has no bursts.
-            let mut all = [PollFd::new(&self.poll, PollFlags::IN)];
-            let timeout = Timespec::try_from(wait).unwrap_or_default();
-            match poll(&mut all, Some(&timeout)) {
-                Ok(_) | Err(rustix::io::Errno::INTR) => {}
-                Err(error) => return Err(error.into()),
-            }
+            poll_for(&mut [PollFd::new(&self.poll, PollFlags::IN)], wait)?;
             wait = Duration::ZERO;
         }
         let timeout = Timespec::try_from(wait).unwrap_or_default();
@@ -345,13 +307,7 @@ impl Engine {
             if publisher.allowed(now, room) > 0 {
                 return Duration::ZERO;
             }
-            if let Some(due) = publisher.next_due() {
-                // A message that is due but not allowed waits for something to be read.
-                let left = due.saturating_sub(Duration::from_nanos(now));
-                if !left.is_zero() {
-                    wait = wait.min(left);
-                }
-            }
+            wait = until_due(wait, publisher.next_due(), now);
         }
         wait
     }
@@ -377,38 +333,13 @@ impl Engine {
     }
 }
 
-/// Since when nothing came.
-pub(super) struct Moved<T> {
-    counts: T,
-    at: Instant,
-}
-
-impl<T: PartialEq> Moved<T> {
-    pub(super) fn now(counts: T) -> Self {
-        Self {
-            counts,
-            at: Instant::now(),
-        }
-    }
-
-    pub(super) fn look(&mut self, counts: T) {
-        if counts != self.counts {
-            *self = Self::now(counts);
-        }
-    }
-
-    pub(super) fn still_for(&self) -> Duration {
-        self.at.elapsed()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn publishers_pause_at_the_backlog_and_go_on_at_half_of_it() {
-        let mut engine = Engine::new(Vec::new(), 2, 20).unwrap();
+        let mut engine = MqttEngine::new(Vec::new(), 2, 20).unwrap();
         engine.tally.published = 9;
         assert_eq!(engine.room(), 1);
         engine.tally.published = 10;
@@ -421,12 +352,12 @@ mod tests {
         engine.tally.delivered = 23;
         assert_eq!((engine.lost(), engine.surplus()), (Some(0), 3));
         // Nobody is there: nothing to wait for.
-        assert_eq!(Engine::new(Vec::new(), 0, 1).unwrap().room(), u64::MAX);
+        assert_eq!(MqttEngine::new(Vec::new(), 0, 1).unwrap().room(), u64::MAX);
     }
 
     #[test]
     fn what_is_refused_or_given_up_is_not_waited_for() {
-        let mut engine = Engine::new(Vec::new(), 1, 20).unwrap();
+        let mut engine = MqttEngine::new(Vec::new(), 1, 20).unwrap();
         engine.tally.published = 20;
         assert_eq!(engine.room(), 0);
         engine.tally.nacked = 5;

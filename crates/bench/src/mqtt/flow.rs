@@ -1,6 +1,6 @@
 //! Messages that flow: publishers and subscribers at work for a time, or until all went through.
 
-use super::engine::Engine;
+use super::engine::MqttEngine;
 use super::link::{Link, Role};
 use super::names::Names;
 use super::options::Options;
@@ -8,11 +8,11 @@ use super::publisher::{Limits, Publisher, Turn};
 use super::subscriber::Subscriber;
 use super::wire::{Accepted, Publish, Session, Version};
 use crate::BenchError;
-use crate::engine::{Counts, Until};
-use crate::meter::Meter;
-use crate::numbers::{count, length};
+use crate::engine::{Counts, Engine, Unit, Until};
+use crate::flow::share;
+use crate::numbers::length;
 use crate::progress::Progress;
-use crate::report::{Latency, Row};
+use crate::report::Row;
 use std::time::Duration;
 
 /// How long nothing may come at the end before what is missing is lost.
@@ -25,16 +25,13 @@ pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
     let (publishers, window) = publishers(options, &names, Payload::Message)?;
     links.extend(publishers);
     let deliveries = options.deliveries_per_publish();
-    let mut engine = Engine::new(links, deliveries, options.backlog_max)?;
+    let mut engine = MqttEngine::new(links, deliveries, options.backlog_max)?;
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     if options.common.message_count.is_none() {
         engine.run(Until::Elapsed(options.common.warmup), &mut progress)?;
     }
-    let unit = match deliveries {
-        0 if options.publish_qos > 0 => Unit::Settled,
-        0 => Unit::Published,
-        _ => Unit::Delivered,
-    };
+    // Every delivery counts, not every message.
+    let unit = Unit::of(deliveries.min(1), options.publish_qos > 0);
     let row = phase(&mut engine, options, unit, &mut progress)?;
     engine.settle(SILENCE, &mut progress)?;
     let row = Row {
@@ -50,57 +47,27 @@ pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
     Ok(vec![row])
 }
 
-/// What rate and cost are given per.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Unit {
-    Published,
-    /// Acknowledged or refused.
-    Settled,
-    Delivered,
-}
-
-impl Unit {
-    fn count(self, counts: &Counts) -> u64 {
-        match self {
-            Self::Published => counts.published,
-            Self::Settled => counts.confirmed + counts.nacked,
-            Self::Delivered => counts.delivered,
-        }
-    }
-}
-
 /// Measures for the time that is given, or until all messages are through.
 pub(super) fn phase(
-    engine: &mut Engine,
+    engine: &mut MqttEngine,
     options: &Options,
     unit: Unit,
     progress: &mut Progress,
 ) -> Result<Row, BenchError> {
-    engine.tally.latency.clear();
-    let before = engine.tally.counts();
-    let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
-    match options.common.message_count {
-        None => engine.run(Until::Elapsed(options.common.measured), progress)?,
-        Some(messages) => {
-            let target = Counts {
-                published: messages,
-                ..Counts::default()
-            };
-            engine.run(Until::Done(target), progress)?;
-            engine.settle(SILENCE, progress)?;
-        }
-    }
-    let reading = meter.stop()?;
-    let counts = engine.tally.counts().since(before);
-    let done = unit.count(&counts);
-    Ok(Row {
-        unit: "messages",
-        counts,
-        done,
-        latency: Latency::of(&engine.tally.latency),
-        body_bytes: Some(done * count(options.payload_bytes)),
-        ..reading.row(options.scenario.name.to_owned())
-    })
+    let run = |engine: &mut MqttEngine| {
+        let Some(published) = options.common.message_count else {
+            return engine.run(Until::Elapsed(options.common.measured), progress);
+        };
+        let target = Counts {
+            published,
+            ..Counts::default()
+        };
+        engine.run(Until::Done(target), progress)?;
+        engine.settle(SILENCE, progress)
+    };
+    let mut row = engine.measure(&options.common, unit, options.payload_bytes, run)?;
+    options.scenario.name.clone_into(&mut row.scenario);
+    Ok(row)
 }
 
 /// The load in words.
@@ -268,11 +235,6 @@ fn publisher(
     Publisher::new(message, turn, limits, options.stamped)
 }
 
-/// The part of `all` that falls to one of `shares`, so that they add up.
-fn share(all: u64, index: u64, shares: u64) -> u64 {
-    all / shares + u64::from(index < all % shares)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -308,13 +270,5 @@ mod tests {
             setup(&parse("--scenario shared"), Some(20), Some(1)),
             "5.0 · QoS 1 · 100 B · 1→10 · one shared group · window 20"
         );
-    }
-
-    #[test]
-    fn shares_add_up() {
-        for (all, shares) in [(10, 3), (2, 3), (9, 3), (1_000_000, 7)] {
-            let sum: u64 = (0..shares).map(|index| share(all, index, shares)).sum();
-            assert_eq!(sum, all);
-        }
     }
 }

@@ -1,13 +1,13 @@
 //! Durable sessions that are away while messages are published, and come back for them.
 
-use super::engine::Engine;
-use super::flow::{self, Payload, Unit};
+use super::engine::MqttEngine;
+use super::flow::{self, Payload};
 use super::link::Link;
 use super::names::Names;
 use super::options::Options;
 use super::wire::Session;
 use crate::BenchError;
-use crate::engine::Until;
+use crate::engine::{Engine, Unit, Until};
 use crate::meter::Meter;
 use crate::progress::Progress;
 use crate::report::{Latency, Row};
@@ -50,7 +50,7 @@ pub(super) fn forget(options: &Options, names: &Names) -> Result<(), BenchError>
 
 fn run(options: &Options, names: &Names, granted: u8) -> Result<Vec<Row>, BenchError> {
     let (links, window) = flow::publishers(options, names, Payload::Message)?;
-    let mut engine = Engine::new(links, 0, 1)?;
+    let mut engine = MqttEngine::new(links, 0, 1)?;
     let mut progress = Progress::new("store", options.common.quiet);
     let stored = flow::phase(&mut engine, options, Unit::Settled, &mut progress)?;
     engine.settle(flow::SILENCE, &mut progress)?;
@@ -87,7 +87,7 @@ fn drain(options: &Options, names: &Names, accepted: u64) -> Result<Row, BenchEr
         link.role = flow::subscriber(options);
         links.push(link);
     }
-    let mut engine = Engine::new(links, 1, options.backlog_max)?;
+    let mut engine = MqttEngine::new(links, 1, options.backlog_max)?;
     engine.drain(deliveries, SILENCE, &mut progress)?;
     let reading = meter.stop()?;
     let row = Row {

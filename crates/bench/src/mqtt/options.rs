@@ -1,11 +1,11 @@
 //! The options of `menzil bench mqtt`.
 
 use super::names::TOPICS_MAX;
-use super::publisher::STAMP_BYTES;
 use super::scenario::{Kind, SCENARIOS};
 use super::wire::Version;
 use crate::BenchError;
 use crate::cli::{self, Common, bytes, count, listed, refuse};
+use crate::publisher::STAMP_BYTES;
 use crate::scenario::Scenario;
 use crate::stream::Tls;
 use crate::uri::split_port;

@@ -1,13 +1,13 @@
 //! The price of a PUBACK: publishes one by one, without and with a durable session that is away and
 //! that they are stored for.
 
-use super::engine::Engine;
+use super::engine::MqttEngine;
 use super::flow::{self, Payload};
 use super::names::Names;
 use super::offline;
 use super::options::Options;
 use crate::BenchError;
-use crate::engine::{Counts, Until};
+use crate::engine::{Counts, Engine, Until};
 use crate::meter::Meter;
 use crate::progress::Progress;
 use crate::report::{Latency, Row};
@@ -30,7 +30,7 @@ pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
 fn run(options: &Options, names: &Names, what: &str) -> Result<Row, BenchError> {
     let messages = options.common.message_count.unwrap_or(1);
     let (links, _) = flow::publishers(options, names, Payload::Message)?;
-    let mut engine = Engine::new(links, 0, 1)?;
+    let mut engine = MqttEngine::new(links, 0, 1)?;
     let mut progress = Progress::new(what, options.common.quiet);
     let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
     let target = Counts {

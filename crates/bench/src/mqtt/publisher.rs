@@ -9,23 +9,12 @@ use super::wire::{self, Packet, Publish, Version, first, kind};
 use crate::BenchError;
 use crate::engine::Tally;
 use crate::numbers::{count, length};
+use crate::publisher::{TEMPLATE_BYTES, fill};
 use std::ops::Range;
 use std::time::Duration;
 
-const TEMPLATE_BYTES: usize = 64 * 1024;
-/// The time a message was sent at, at the front of its payload.
-pub(crate) const STAMP_BYTES: usize = 8;
-
-/// What holds a publisher back.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Limits {
-    /// Publishes of QoS 1 and 2 whose exchange is not at its end.
-    pub(crate) window: u16,
-    /// Messages per second over all publishers, and how many these are.
-    pub(crate) rate: Option<(u64, u64)>,
-    /// Messages in all.
-    pub(crate) messages: Option<u64>,
-}
+/// The window counts the publishes of QoS 1 and 2 that are not complete.
+pub(crate) type Limits = crate::publisher::Limits<u16>;
 
 /// The topics that a publisher takes in turn.
 #[derive(Debug, Clone, Copy)]
@@ -92,22 +81,13 @@ impl Publisher {
         } else {
             copies
         };
-        let all = self.limits.messages;
-        let left = all.map_or(copies, |all| all.saturating_sub(self.submitted));
-        let due = self.limits.rate.map_or(copies, |(rate, publishers)| {
-            let due = u128::from(now) * u128::from(rate) / 1_000_000_000 / u128::from(publishers);
-            let due = u64::try_from(due).unwrap_or(u64::MAX);
-            due.saturating_sub(self.submitted)
-        });
-        copies.min(window).min(left).min(due).min(room)
+        let limit = self.limits.allowed(self.submitted, now);
+        copies.min(window).min(limit).min(room)
     }
 
     /// When the rate next allows a message, since the epoch.
     pub(crate) fn next_due(&self) -> Option<Duration> {
-        let (rate, publishers) = self.limits.rate?;
-        let due = (u128::from(self.submitted) + 1) * u128::from(publishers) * 1_000_000_000;
-        let due = due.div_ceil(u128::from(rate));
-        Some(Duration::from_nanos(u64::try_from(due).unwrap_or(u64::MAX)))
+        self.limits.next_due(self.submitted)
     }
 
     /// Takes the next `messages` for sent and returns where in the template they lie.
@@ -174,12 +154,6 @@ impl Publisher {
             tally.latency.record(now.saturating_sub(sent), 1);
         }
         Ok(())
-    }
-}
-
-fn fill(message: &mut [u8], at: usize, bytes: &[u8]) {
-    if let Some(slot) = message.get_mut(at..at + bytes.len()) {
-        slot.copy_from_slice(bytes);
     }
 }
 

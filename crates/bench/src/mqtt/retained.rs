@@ -1,6 +1,6 @@
 //! Retained messages: set, weighed, read by a subscriber of all, and deleted.
 
-use super::engine::Engine;
+use super::engine::MqttEngine;
 use super::flow::{self, Payload};
 use super::link::Link;
 use super::names::Names;
@@ -8,7 +8,7 @@ use super::options::Options;
 use super::scenario::Then;
 use super::wire::Session;
 use crate::BenchError;
-use crate::engine::{Counts, Until};
+use crate::engine::{Counts, Engine, Until};
 use crate::meter::Meter;
 use crate::numbers::count;
 use crate::progress::Progress;
@@ -36,7 +36,7 @@ pub(super) fn measure(options: &Options, then: Then) -> Result<Vec<Row>, BenchEr
 fn publish(options: &Options, names: &Names, payload: Payload) -> Result<Row, BenchError> {
     let all = options.retained_count;
     let (links, window) = flow::publishers(options, names, payload)?;
-    let mut engine = Engine::new(links, 0, 1)?;
+    let mut engine = MqttEngine::new(links, 0, 1)?;
     let label = if payload == Payload::Clear {
         "clear"
     } else {
@@ -78,7 +78,7 @@ fn read(options: &Options, names: &Names) -> Result<Row, BenchError> {
     link.role = flow::subscriber(options);
     // The first of them may come before the SUBACK.
     link.queue_subscribe(&names.all(), options.subscribe_qos);
-    let mut engine = Engine::new(vec![link], 1, 1)?;
+    let mut engine = MqttEngine::new(vec![link], 1, 1)?;
     engine.drain(options.retained_count, SILENCE, &mut progress)?;
     let reading = meter.stop()?;
     let row = Row {

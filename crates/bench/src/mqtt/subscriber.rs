@@ -1,9 +1,9 @@
 //! A subscriber: counts deliveries, takes latencies off stamped payloads, acknowledges.
 
-use super::publisher::STAMP_BYTES;
 use super::wire::{self, Packet, Version, first, kind};
 use crate::BenchError;
 use crate::engine::Tally;
+use crate::publisher::STAMP_BYTES;
 
 /// The state of one subscriber between packets.
 #[derive(Debug)]
