@@ -1,0 +1,4 @@
+//! Loads against stub brokers.
+
+mod amqp;
+mod mqtt;
