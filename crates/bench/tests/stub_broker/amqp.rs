@@ -1,17 +1,11 @@
 //! Flows and backlogs against a stub of a broker: one store for all queues, every message to every
 //! consumer. It refuses to go on where a frame is not what the standard asks for.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::indexing_slicing,
-    reason = "a test and its stub fail by panicking"
-)]
-
+use crate::{field, listen, report};
 use std::collections::HashMap;
 use std::io::{BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::net::TcpStream;
+use std::sync::Mutex;
 
 #[derive(Default)]
 struct Stub {
@@ -25,20 +19,6 @@ struct Consumer {
     stream: TcpStream,
     tag: Vec<u8>,
     delivery_tag: u64,
-}
-
-fn start() -> (u16, Arc<Mutex<Stub>>) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port();
-    let stub = Arc::new(Mutex::new(Stub::default()));
-    let shared = stub.clone();
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let stub = shared.clone();
-            std::thread::spawn(move || serve(stream, &stub));
-        }
-    });
-    (port, stub)
 }
 
 fn frame(kind: u8, channel: u16, payload: &[u8]) -> Vec<u8> {
@@ -168,7 +148,7 @@ impl Consumer {
 
 /// Runs the command line and returns the JSON text and the methods the stub received.
 fn run(words: &str) -> (String, HashMap<(u8, u8), u64>) {
-    let (port, stub) = start();
+    let (port, stub) = listen(Stub::default(), |stream, stub| _ = serve(stream, stub));
     let times = if words.contains("--messages") {
         ""
     } else {
@@ -178,15 +158,9 @@ fn run(words: &str) -> (String, HashMap<(u8, u8), u64>) {
         "amqp --uri amqp://127.0.0.1:{port} {times} --json --quiet --pid {} {words}",
         std::process::id(),
     );
-    let text = menzil_bench::report(line.split_whitespace().map(str::to_owned)).unwrap();
+    let text = report(&line).unwrap();
     let methods = stub.lock().unwrap().methods.clone();
     (text, methods)
-}
-
-/// The first value of a field; `None` where it is `null`.
-fn field(text: &str, name: &str) -> Option<f64> {
-    let (_, rest) = text.split_once(&format!("\"{name}\":")).unwrap();
-    rest.split([',', '}']).next().unwrap().parse().ok()
 }
 
 const EXCHANGE_DECLARE: (u8, u8) = (40, 10);
@@ -274,11 +248,6 @@ fn a_backlog_is_loaded_and_drained_to_the_last_message() {
 fn an_address_where_nobody_answers_is_named() {
     // Not one that was free a moment ago: another test's stub may get that.
     let address = "127.0.0.1:1";
-    let words = [
-        "amqp".to_owned(),
-        "--uri".to_owned(),
-        format!("amqp://{address}"),
-    ];
-    let error = menzil_bench::report(words).unwrap_err();
+    let error = report(&format!("amqp --uri amqp://{address}")).unwrap_err();
     assert!(error.to_string().contains(address), "{error}");
 }

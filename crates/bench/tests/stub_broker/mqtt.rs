@@ -2,15 +2,10 @@
 //! retained messages. It refuses to go on where a packet is not what the standard asks for, and
 //! loses messages where a test wants it to.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::indexing_slicing,
-    reason = "a test and its stub fail by panicking"
-)]
-
+use crate::{field, listen, report};
 use std::collections::{BTreeMap, HashMap};
 use std::io::{BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 
 #[derive(Default)]
@@ -45,26 +40,16 @@ struct Message {
 }
 
 fn start(stub: Stub) -> (u16, Arc<Mutex<Stub>>) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port();
-    let stub = Arc::new(Mutex::new(stub));
-    let shared = stub.clone();
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let stub = shared.clone();
-            std::thread::spawn(move || {
-                let client = serve(stream, &stub);
-                let mut stub = stub.lock().unwrap();
-                if let Some(session) = stub.sessions.get_mut(&client) {
-                    session.stream = None;
-                    if !session.durable {
-                        stub.sessions.remove(&client);
-                    }
-                }
-            });
+    listen(stub, |stream, stub| {
+        let client = serve(stream, stub);
+        let mut stub = stub.lock().unwrap();
+        if let Some(session) = stub.sessions.get_mut(&client) {
+            session.stream = None;
+            if !session.durable {
+                stub.sessions.remove(&client);
+            }
         }
-    });
-    (port, stub)
+    })
 }
 
 fn read_packet(reader: &mut impl Read) -> Option<(u8, Vec<u8>)> {
@@ -302,14 +287,8 @@ fn matches(filter: &[u8], topic: &[u8]) -> bool {
 fn run(stub: Stub, words: &str) -> (Vec<String>, Arc<Mutex<Stub>>) {
     let (port, stub) = start(stub);
     let line = format!("mqtt --connect 127.0.0.1:{port} --json --quiet {words}");
-    let text = menzil_bench::report(line.split_whitespace().map(str::to_owned)).unwrap();
+    let text = report(&line).unwrap();
     (text.lines().map(str::to_owned).collect(), stub)
-}
-
-/// The first value of a field; `None` where it is `null`.
-fn field(text: &str, name: &str) -> Option<f64> {
-    let (_, rest) = text.split_once(&format!("\"{name}\":")).unwrap();
-    rest.split([',', '}']).next().unwrap().parse().ok()
 }
 
 #[test]
@@ -432,10 +411,7 @@ fn a_refusal_and_an_address_where_nobody_answers_are_named() {
         ..Stub::default()
     };
     let (port, _) = start(refuses);
-    let answer = |line: String| {
-        let words = line.split_whitespace().map(str::to_owned);
-        menzil_bench::report(words).unwrap_err().to_string()
-    };
+    let answer = |line: String| report(&line).unwrap_err().to_string();
     let text = answer(format!("mqtt --connect 127.0.0.1:{port}"));
     assert!(text.contains("CONNECT") && text.contains("0x03"), "{text}");
     // Not one that was free a moment ago: another test's stub may get that.
