@@ -98,23 +98,14 @@ bench: build
 	$(MAKE) bench-streams bench-amqp1 bench-shovel
 
 bench-client: quick
-	scripts/bench-client
+	scripts/bench client
 
-bench-cluster: build
-	scripts/bench-cluster --write
-
-bench-amqp1: build
-	scripts/bench-amqp1 --write
-
-bench-shovel: build
-	scripts/bench-shovel --write
-
-bench-streams: build
-	scripts/bench-streams --write
+bench-cluster bench-amqp1 bench-shovel bench-streams: build
+	scripts/bench $(@:bench-%=%) --write
 
 bench-documents:
 	cargo build --profile quick --locked -p menzil -p menzil-documents --bins --example bare_insert
-	scripts/bench-documents --write
+	scripts/bench documents --write
 
 soak:
 	scripts/prerequisites test

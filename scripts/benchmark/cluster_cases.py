@@ -1,4 +1,4 @@
-"""The cases of scripts/bench-cluster. Each yields the rows of one table."""
+"""The cases of scripts/bench cluster. Each yields the rows of one table."""
 
 import asyncio
 import contextlib

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from .runner import CaseFailed, RabbitMq, discard, serving_process  # Also puts tests/interop on the path.
+from .runner import CaseFailed, RabbitMq, discard, serving_process
 
 import cluster
 import management

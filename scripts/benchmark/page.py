@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from . import ROOT
 from .cases import BEFORE, BROKERS, CLASSIC, LIBRARIES, MENZIL, MOSQUITTO, QUORUM
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "benchmarks.md"
+PAGE = ROOT / "docs" / "benchmarks.md"
 
 # By case key and broker, one result per round.
 Results = dict[str, dict[str, list[dict[str, Any]]]]

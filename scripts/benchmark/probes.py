@@ -1,4 +1,4 @@
-"""The clients of scripts/bench-cluster that the load generator cannot play: one that fails over, and a storm."""
+"""The clients of scripts/bench cluster that the load generator cannot play: one that fails over, and a storm."""
 
 import asyncio
 import contextlib
@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from .runner import CaseFailed  # Also puts tests/interop on the path.
+from .runner import CaseFailed
 
 import rawamqp
 

@@ -16,15 +16,13 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+import broker
+import install
+import peers
+import rawamqp
+
+from . import ROOT
 from .cases import BOTH, CLASSIC, LIBRARIES, MACHINE, MOSQUITTO, QUORUM, Case
-
-ROOT = Path(__file__).resolve().parent.parent.parent
-sys.path[:0] = [str(ROOT / "tests" / "interop"), str(ROOT / "tests" / "power_cut")]
-
-import broker  # noqa: E402
-import install  # noqa: E402
-import peers  # noqa: E402
-import rawamqp  # noqa: E402
 
 Result = dict[str, Any]
 MOSQUITTO_BINARY = "/usr/sbin/mosquitto"
@@ -276,6 +274,11 @@ def output_of(command: list[str], seconds_max: int = RUN_SECONDS_MAX) -> Any:
     if done.returncode:
         raise CaseFailed(f"exit code {done.returncode}: {done.stderr.strip()}")
     return json.loads(done.stdout)
+
+
+def generate(binary: Path, words: str, seconds_max: int = 900) -> list[Result]:
+    """The rows of `menzil bench WORDS`."""
+    return list(output_of([str(binary), "bench", *words.split(), "--json", "--quiet"], seconds_max))
 
 
 def serving_process(pid: int) -> int:

@@ -1,4 +1,4 @@
-"""Small inputs that ask for much work or memory, for the tests of budgets and for `scripts/bench-budgets`."""
+"""Small inputs that ask for much work or memory, for the tests of budgets and for `scripts/bench budgets`."""
 
 import base64
 import http.client

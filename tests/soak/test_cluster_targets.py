@@ -1,4 +1,4 @@
-"""Every case of scripts/bench-cluster meets its targets. This needs an otherwise idle machine."""
+"""Every case of scripts/bench cluster meets its targets. This needs an otherwise idle machine."""
 
 import subprocess
 
@@ -7,4 +7,4 @@ from command_line import binary
 
 
 def test_a_cluster_meets_its_targets():
-    assert subprocess.run([install.ROOT / "scripts" / "bench-cluster", "--binary", binary()]).returncode == 0
+    assert subprocess.run([install.ROOT / "scripts" / "bench", "cluster", "--binary", binary()]).returncode == 0

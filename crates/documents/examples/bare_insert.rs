@@ -1,4 +1,4 @@
-//! The baseline of `scripts/bench-documents`: a batched insert loop without a broker.
+//! The baseline of `scripts/bench documents`: a batched insert loop without a broker.
 //!
 //! `bare_insert FILE_OR_URL COUNT PADDING` inserts rows like the broker's, with the same table,
 //! index, batch size and durability, and prints the seconds that this took.

@@ -1,33 +1,25 @@
-#!/usr/bin/env python3
 """Measures the broker's CPU time per message of AMQP 1.0, beside Menzil's AMQP 0-9-1 and RabbitMQ's AMQP 1.0."""
 
-import argparse
 import contextlib
-import signal
 import statistics
-import sys
 from pathlib import Path
 from typing import Any
 
-from benchmark import page
-from benchmark.runner import ROOT, Menzil, discard, output_of, peers, serving_process
+from . import argument_parser, page
+from .runner import Menzil, discard, generate, peers, serving_process
 
 SCENARIOS = {"transient": "Settled", "manual-ack": "Each accepted by the consumer", "confirm": "Durable, with outcomes"}
 ROUNDS = 5
 
 
 def cost(binary: Path, node: Any, words: str) -> float:
-    command = [str(binary), "bench", *words.split(), "--json", "--quiet", f"--pid={serving_process(node.process.pid)}"]
-    return float(output_of(command, 900)[0]["broker_cpu_seconds_per_million"])
+    rows = generate(binary, f"{words} --pid={serving_process(node.process.pid)}")
+    return float(rows[0]["broker_cpu_seconds_per_million"])
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--binary", type=Path, default=ROOT / "target" / "release" / "menzil")
-    parser.add_argument("--write", action="store_true", help="rewrite the table in docs/benchmarks.md")
-    arguments = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    binary, rows = arguments.binary.resolve(), []
+    arguments = argument_parser(__doc__).parse_args()
+    binary, rows = arguments.binary, []
     with contextlib.ExitStack() as stack:
         ours, theirs = Menzil(binary, (), None), peers.serve.RabbitMq4()
         stack.callback(discard, ours)
@@ -47,7 +39,3 @@ def main() -> None:
     print(table)
     if arguments.write:
         page.publish("amqp1", f"with RabbitMQ {peers.RABBITMQ_VERSION}: medians of {ROUNDS} alternating rounds", table)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,7 +1,7 @@
-#!/usr/bin/env python3
 """Measures three Menzil nodes beside one Menzil node and three RabbitMQ nodes with quorum queues, all on loopback.
 
 Prints a table for each case, and exits with 1 if a case fails or misses a target.
+--write changes nothing if a case fails to run.
 """
 
 import argparse
@@ -9,21 +9,19 @@ import signal
 import sys
 import time
 import traceback
-from pathlib import Path
 
-from benchmark import page
-from benchmark.cluster_cases import CASES, FOLLOWER, FULL, LEADER, RABBITMQ, SHORT, SINGLE, Comparison, Row
-from benchmark.runner import ROOT, peers
+from . import argument_parser, exit_on, page
+from .cluster_cases import CASES, FOLLOWER, FULL, LEADER, RABBITMQ, SHORT, SINGLE, Comparison, Row
+from .runner import peers
 
 PLACES = (LEADER, FOLLOWER, RABBITMQ, SINGLE)
 
 
 def main() -> None:
     arguments = parse()
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, lambda number, _: sys.exit(128 + number))
+    exit_on(signal.SIGHUP)
     sizes = SHORT if arguments.short else FULL
-    with Comparison(arguments.binary.resolve(), sizes, not arguments.without_rabbitmq) as comparison:
+    with Comparison(arguments.binary, sizes, not arguments.without_rabbitmq) as comparison:
         results = {name: run(name, comparison) for name in arguments.cases or CASES}
     if arguments.write and all(results.values()):
         page.publish("cluster", f"with RabbitMQ {peers.RABBITMQ_VERSION}. Rates and latencies are medians of "
@@ -34,14 +32,12 @@ def main() -> None:
 
 def parse() -> argparse.Namespace:
     cases = "\n".join(f"  {name:<14}{case.__doc__}" for name, case in CASES.items())
-    parser = argparse.ArgumentParser(description=__doc__, epilog=f"cases:\n{cases}",
-                                     formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__)
+    parser.epilog = f"cases:\n{cases}"
     add = parser.add_argument
     add("cases", nargs="*", metavar="CASE", help="the cases to run (default: all)")
-    add("--binary", type=Path, default=ROOT / "target" / "release" / "menzil", help="the Menzil to measure")
     add("--short", action="store_true", help="fewer and shorter rounds, and a shorter queue for RabbitMQ")
     add("--without-rabbitmq", action="store_true", help="leave out RabbitMQ and the targets that refer to it")
-    add("--write", action="store_true", help="rewrite the table in docs/benchmarks.md, unless a case fails to run")
     arguments = parser.parse_args()
     if arguments.write and (arguments.cases or arguments.short or arguments.without_rabbitmq):
         parser.error("--write needs a full run: no CASE, --short or --without-rabbitmq")
@@ -92,7 +88,3 @@ def table(results: dict[str, list[Row]]) -> str:
     heading = ["Case and figure", *(place[0].upper() + place[1:] for place in PLACES), "Whole cluster", "Target"]
     return page.markdown(heading, [[f"`{name}`: {figure}", *(cells.get(place, "") for place in (*PLACES, "")), limit]
                                    for (name, figure, limit), cells in lines.items()])
-
-
-if __name__ == "__main__":
-    main()

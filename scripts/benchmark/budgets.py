@@ -1,32 +1,27 @@
-#!/usr/bin/env python3
 """Sends a node inputs that ask for much work or memory, and measures what another client notices.
 
 Each row has a new node whose data segment is limited to 1 GiB. It misses if the node stops, or if a confirm of the
 other client takes 100 ms or more. The exit status is 1 if a row missed.
 """
 
-import argparse
 import contextlib
 import multiprocessing
 import resource
-import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tests" / "interop"))
+import broker
+import costly_inputs as costly
+import postgres
+import rawamqp1
+import rawmqtt
+import rawresp
 
-import broker  # noqa: E402
-import costly_inputs as costly  # noqa: E402
-import postgres  # noqa: E402
-import rawamqp1  # noqa: E402
-import rawmqtt  # noqa: E402
-import rawresp  # noqa: E402
+from . import argument_parser
 
 MEMORY_BYTES_MAX = 1 << 30
 CONFIRM_SECONDS_MAX = 0.1
@@ -257,12 +252,10 @@ def measure(row: Row, binary: Path, scale: float) -> tuple[str, str, str]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--binary", type=Path, default=ROOT / "target" / "release" / "menzil")
+    parser = argument_parser(__doc__, write=False)
     parser.add_argument("--only", nargs="+", choices=ROWS, default=list(ROWS), help="the rows to run")
     parser.add_argument("--scale", type=float, default=1, help="shrink the inputs by this factor, to try the script")
     arguments = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     has_missed = False
     print("| Row | Input | Peak memory | Longest confirm | Result |\n|---|---|---|---|---|")
     for name in arguments.only:
@@ -274,7 +267,3 @@ def main() -> int:
         print(f"| {name} | {title} | {memory} | {confirm} | {f'missed: {miss}' if miss else 'met'} |", flush=True)
         has_missed |= bool(miss)
     return int(has_missed)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

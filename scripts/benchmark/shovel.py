@@ -1,18 +1,14 @@
-#!/usr/bin/env python3
 """Measures a shovel between two Menzils, beside one between two RabbitMQs and a direct publisher."""
 
-import argparse
 import contextlib
-import signal
 import statistics
 import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import Any
 
-from benchmark import page
-from benchmark.runner import ROOT, Menzil, discard, output_of, peers
+from . import argument_parser, page
+from .runner import Menzil, discard, generate, peers
 
 ROUNDS = 3
 BODY = b"x" * 100 + b"\n"
@@ -41,17 +37,12 @@ def shovel_rate(binary: Path, source: Any, destination: Any, count: int) -> floa
 
 
 def direct_rate(binary: Path, node: Any) -> float:
-    words = f"amqp --uri={uri(node)} --scenario=confirm"
-    return float(output_of([str(binary), "bench", *words.split(), "--json", "--quiet"], 300)[0]["per_second"])
+    return float(generate(binary, f"amqp --uri={uri(node)} --scenario=confirm", 300)[0]["per_second"])
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--binary", type=Path, default=ROOT / "target" / "release" / "menzil")
-    parser.add_argument("--write", action="store_true", help="rewrite the table in docs/benchmarks.md")
-    arguments = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    binary = arguments.binary.resolve()
+    arguments = argument_parser(__doc__).parse_args()
+    binary = arguments.binary
     with contextlib.ExitStack() as stack:
         ours, theirs = [Menzil(binary, (), None) for _ in "ab"], [peers.serve.RabbitMq4() for _ in "ab"]
         for node in ours:
@@ -70,7 +61,3 @@ def main() -> None:
     print(table)
     if arguments.write:
         page.publish("shovel", f"with RabbitMQ {peers.RABBITMQ_VERSION}: medians of {ROUNDS} alternating rounds", table)
-
-
-if __name__ == "__main__":
-    main()

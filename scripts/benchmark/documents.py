@@ -1,9 +1,7 @@
-#!/usr/bin/env python3
 """Measures collections on both sinks: the ingest rate beside a bare insert loop, an indexed lookup, a full export,
 and the broker's memory. It prints a table. `make bench-documents` builds it and runs it with --write.
 """
 
-import argparse
 import contextlib
 import json
 import os
@@ -17,14 +15,12 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tests" / "interop"))
+import broker
+import install
+import rawmqtt
+from postgres import Postgres
 
-import broker  # noqa: E402
-import install  # noqa: E402
-import rawmqtt  # noqa: E402
-from benchmark import page  # noqa: E402
-from postgres import Postgres  # noqa: E402
+from . import ROOT, argument_parser, page
 
 FIRST_SERIAL = 100_000_000  # All serial numbers have the same length.
 DOCUMENT = (b'{"serial":%d,"device":"probe-17","temperature":4.25,"humidity":61,"battery":3.61,"door":"closed",'
@@ -37,12 +33,11 @@ COLLECTION = "collections/%2F/readings"
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argument_parser(__doc__, build="")
     parser.add_argument("--build", choices=["quick", "release"], default="quick", help="the cargo profile")
     parser.add_argument("--sinks", nargs="+", choices=["SQLite", "PostgreSQL"], default=["SQLite", "PostgreSQL"])
     parser.add_argument("--documents", type=int, default=10_000_000, help="in the collection at the end")
     parser.add_argument("--rounds", type=int, default=5, help="of a tenth of the documents each, for the rates")
-    parser.add_argument("--write", action="store_true", help="rewrite the table in docs/benchmarks.md")
     arguments = parser.parse_args()
     if arguments.write and any(vars(arguments)[name] != parser.get_default(name)
                                for name in ("sinks", "documents", "rounds")):
@@ -167,7 +162,3 @@ def export(node: broker.Menzil, documents: int) -> float:
 def peak_mib(node: broker.Menzil) -> float:
     status = Path(f"/proc/{node.process.pid}/status").read_text()
     return int(status.split("VmHWM:")[1].split()[0]) / 1024
-
-
-if __name__ == "__main__":
-    main()

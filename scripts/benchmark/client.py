@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures confirmed publishes of 100 bytes on one connection: `menzil bench amqp`, menzil-client, lapin and amqprs,
 interleaved against one broker. It prints the table of docs/benchmarks.md. `make bench-client` builds and runs it.
 """
@@ -14,10 +13,9 @@ import tempfile
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tests" / "interop"))
+import broker
 
-import broker  # noqa: E402
+from . import ROOT, argument_parser
 
 GENERATOR = "menzil bench amqp"
 SLOW = ["lapin", "amqprs"]
@@ -28,8 +26,7 @@ PROGRAMS = ROOT / "target" / "clients"
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--binary", type=Path, default=ROOT / "target" / "quick" / "menzil")
+    parser = argument_parser(__doc__, "quick", write=False)
     parser.add_argument("--messages", type=int, default=2_000_000, help="in each run; a tenth for lapin and amqprs")
     parser.add_argument("--window", type=int, default=8192, help="unconfirmed messages; at most 8192")
     parser.add_argument("--rounds", type=int, default=5)
@@ -88,7 +85,3 @@ def print_build_times() -> None:
             began = time.monotonic()
             build(Path(directory), "--features", library)
             print(f"| {library} | {len(crates) - 1} | {time.monotonic() - began:.0f} s |", flush=True)
-
-
-if __name__ == "__main__":
-    main()

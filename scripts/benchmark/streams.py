@@ -1,22 +1,18 @@
-#!/usr/bin/env python3
 """Measures streams beside RabbitMQ's, with `menzil bench stream` and 100-byte messages. Needs 15 GB of disk."""
 
-import argparse
 import contextlib
 import random
-import signal
 import statistics
-import sys
 import time
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from benchmark import page
-from benchmark.runner import ROOT, Menzil, Result, broker, discard, evict, output_of, peers, serving_process
+import rawstream
 
-import rawstream  # isort: skip
+from . import argument_parser, page
+from .runner import Menzil, Result, broker, discard, evict, generate, peers, serving_process
 
 MENZIL, RABBITMQ = "Menzil", "RabbitMQ"
 Figures = Iterator[tuple[str, float]]
@@ -39,9 +35,7 @@ class Bench:
         discard(self.node)
 
     def load(self, arguments: str) -> list[Result]:
-        options = f"--connect=127.0.0.1:{self.port} --json --quiet --pid={self.pid()} {arguments}"
-        rows: list[Result] = output_of([str(self.binary), "bench", "stream", *options.split()], 900)
-        return rows
+        return generate(self.binary, f"stream --connect=127.0.0.1:{self.port} --pid={self.pid()} {arguments}")
 
     def pid(self) -> int:
         return serving_process(self.node.process.pid)
@@ -110,12 +104,8 @@ def seek(client: rawstream.Client, start: bytes) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--binary", type=Path, default=ROOT / "target" / "release" / "menzil")
-    parser.add_argument("--write", action="store_true", help="rewrite the table in docs/benchmarks.md")
-    arguments = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    binary, results = arguments.binary.resolve(), defaultdict[str, dict[str, list[float]]](lambda: defaultdict(list))
+    arguments = argument_parser(__doc__).parse_args()
+    binary, results = arguments.binary, defaultdict[str, dict[str, list[float]]](lambda: defaultdict(list))
 
     def note(label: str, figures: Figures) -> None:
         for title, value in figures:
@@ -137,7 +127,3 @@ def main() -> None:
     if arguments.write:
         page.publish("streams", f"with RabbitMQ {peers.RABBITMQ_VERSION}. The first five rows are medians of three "
                                 "alternating rounds of 10 million messages", table)
-
-
-if __name__ == "__main__":
-    main()
