@@ -16,12 +16,12 @@ from pathlib import Path
 import broker
 
 from . import ROOT, argument_parser
+from .runner import CLIENTS_MANIFEST, build_clients
 
 GENERATOR = "menzil bench amqp"
 SLOW = ["lapin", "amqprs"]
 LIBRARIES = ["menzil-client", *SLOW]
 MODES = {"persistent": 2, "transient": 1}
-MANIFEST = ["--locked", "--manifest-path", str(ROOT / "crates" / "bench" / "clients" / "Cargo.toml")]
 PROGRAMS = ROOT / "target" / "clients"
 
 
@@ -34,7 +34,7 @@ def main() -> None:
     arguments = parser.parse_args()
     if arguments.build_times:
         return print_build_times()
-    build(PROGRAMS, "--all-features")
+    build_clients(PROGRAMS, "-q", "--all-features")
     print("| Messages | Client | Per second | Share of the generator | Client CPU per message |")
     print("| --- | --- | --: | --: | --: |")
     with contextlib.closing(broker.Menzil(arguments.binary)) as node:
@@ -72,16 +72,12 @@ def children_cpu_seconds() -> float:
     return usage.ru_utime + usage.ru_stime
 
 
-def build(directory: Path, *options: str) -> None:
-    subprocess.run(["cargo", "build", "-q", "--release", *MANIFEST, "--target-dir", directory, *options], check=True)
-
-
 def print_build_times() -> None:
     print("| Library | Crates | Cold build |\n| --- | --: | --: |")
     for library in LIBRARIES:
-        tree = subprocess.check_output(["cargo", "tree", *MANIFEST, "--features", library, "--prefix", "none"])
+        tree = subprocess.check_output(["cargo", "tree", *CLIENTS_MANIFEST, f"--features={library}", "--prefix=none"])
         crates = {tuple(line.split()[:2]) for line in tree.splitlines()}
         with tempfile.TemporaryDirectory() as directory:
             began = time.monotonic()
-            build(Path(directory), "--features", library)
+            build_clients(Path(directory), "-q", "--features", library)
             print(f"| {library} | {len(crates) - 1} | {time.monotonic() - began:.0f} s |", flush=True)

@@ -31,6 +31,7 @@ RUN_SECONDS_MAX = 120
 SETTLE_SECONDS, SETTLE_BYTES = 3, 300 << 20
 OUT = ROOT / "target" / "bench"
 CLIENTS = Path(__file__).resolve().parent / "clients"
+CLIENTS_MANIFEST = ["--locked", "--manifest-path", str(ROOT / "crates" / "bench" / "clients" / "Cargo.toml")]
 
 
 class CaseFailed(Exception):
@@ -122,7 +123,8 @@ def install_client(library: str, lapin: Path | None) -> list[str]:
         return [str(install.python()), str(CLIENTS / "pika_client.py")]
     if library == "amqplib":
         return ["env", f"NODE_PATH={install.npm() / 'node_modules'}", "node", str(CLIENTS / "amqplib_client.js")]
-    return [str(lapin.resolve() if lapin else build_lapin())]
+    lapin = lapin or build_clients(ROOT / "target" / "lapin", "--features=lapin,futures-lite") / "lapin-measures"
+    return [str(lapin.resolve())]
 
 
 def build_commit(commit: str) -> Path:
@@ -139,12 +141,12 @@ def build_commit(commit: str) -> Path:
     return binary
 
 
-def build_lapin() -> Path:
-    target = ROOT / "target" / "lapin"
-    if subprocess.run(["cargo", "build", "--release", "--locked", "--target-dir", target,
-                       "--manifest-path", ROOT / "crates" / "bench" / "lapin" / "Cargo.toml"]).returncode:
-        sys.exit("cannot build the lapin client")
-    return target / "release" / "menzil-bench-lapin"
+def build_clients(directory: Path, *options: str) -> Path:
+    """Builds programs of crates/bench/clients, and returns the directory that has them."""
+    command = ["cargo", "build", "--release", *CLIENTS_MANIFEST, "--target-dir", str(directory), *options]
+    if subprocess.run(command).returncode:
+        sys.exit("cannot build the client programs")
+    return directory / "release"
 
 
 class Runner:

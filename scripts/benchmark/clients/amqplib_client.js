@@ -1,4 +1,4 @@
-// The measures of crates/bench/lapin through amqplib, with its default settings. Prints one JSON object.
+// The measures of lapin-measures.rs through amqplib, with its default settings. Prints one JSON object.
 //
 // Usage: node amqplib_client.js URI SECONDS [QUEUE-TYPE]
 

@@ -1,4 +1,4 @@
-"""The measures of crates/bench/lapin through pika, with its default settings. Prints one JSON object.
+"""The measures of lapin-measures.rs through pika, with its default settings. Prints one JSON object.
 
 Usage: pika_client.py URI SECONDS [QUEUE-TYPE]
 

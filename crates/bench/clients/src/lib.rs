@@ -1,4 +1,4 @@
-//! What the programs share. Each publishes to the queue `bench` and prints its rate:
+//! Shared by the programs of `scripts/bench client`, which publish to `bench` and print their rate:
 //!
 //! ```text
 //! PROGRAM PORT MESSAGES WINDOW DELIVERY-MODE

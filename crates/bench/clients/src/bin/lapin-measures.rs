@@ -2,7 +2,7 @@
 //! connection and on eight, and the way from end to end.
 //!
 //! ```text
-//! menzil-bench-lapin amqp://guest:guest@127.0.0.1:5672/%2f [SECONDS] [QUEUE-TYPE]
+//! lapin-measures amqp://guest:guest@127.0.0.1:5672/%2f [SECONDS] [QUEUE-TYPE]
 //! ```
 //! Prints one JSON object. The client is most of the cost here: compare brokers, and do not take
 //! the rates for what a broker can do.
