@@ -16,8 +16,9 @@ impl Shard {
     /// Removes a consumer and its timer from the shard.
     pub(super) fn take_consumer(&mut self, id: ConsumerId) -> Option<Consumer> {
         let consumer = self.clients.consumers.remove(&id)?;
-        self.emit_consumer_event("consumer.deleted", &consumer);
-        self.cancel_stream_consumer(consumer.queue, id);
+        self.watch
+            .emit_consumer_event(&self.queues, &self.settings, "consumer.deleted", &consumer);
+        self.streams.cancel_stream_consumer(consumer.queue, id);
         if let Some(at) = consumer.ack_timeout.as_ref().and_then(|watch| watch.timer) {
             self.clients.consumer_timers.remove(&(at, id));
         }

@@ -128,8 +128,13 @@ impl Shard {
                 }
             }
             Fact::Session { session, change } => self.apply_session(origin, session, change),
-            Fact::Retained { topic, kept } => self.apply_retained(origin, &topic, kept),
-            Fact::Stream { queue, change } => self.apply_stream_change(origin.index, queue, change),
+            Fact::Retained { topic, kept } => {
+                self.sessions
+                    .apply_retained(&mut self.queues, origin, &topic, kept);
+            }
+            Fact::Stream { queue, change } => {
+                self.queues.apply_stream_change(origin.index, queue, change);
+            }
             Fact::Group(_) => debug_assert!(false, "groups do not nest"),
             Fact::Numbering { exchange, queue } => {
                 self.next_exchange = self.next_exchange.max(exchange);
@@ -168,7 +173,7 @@ impl Shard {
         }
         let group = group_filter(&definition);
         if let Some(filter) = &group {
-            definition.arguments = self.arguments_of_group(filter);
+            definition.arguments = self.settings.sessions.arguments_of_group(filter);
         }
         let settings = Arc::new(settings_or_warn(
             &definition,
@@ -181,7 +186,12 @@ impl Shard {
         );
         if let Some(filter) = group {
             let queue = Queue::of_group(definition, settings, filter.clone(), entries, page_budget);
-            self.apply_group_declared(queue, &filter);
+            self.sessions.apply_group_declared(
+                &mut self.queues,
+                &mut self.topology,
+                queue,
+                &filter,
+            );
             return;
         }
         self.topology
@@ -200,11 +210,12 @@ impl Shard {
         self.topology.delete_queue(id);
         self.ingest.deleted(id);
         if let Some(filter) = queue.role.shared_filter() {
-            self.apply_group_deleted(&queue.definition, filter);
+            self.sessions
+                .apply_group_deleted(&mut self.topology, &queue.definition, filter);
         }
         if let Some(session) = queue.role.session_mut() {
             for (_, link) in std::mem::take(&mut session.assigned) {
-                self.settle_in_group(link, Why::Purged);
+                self.queues.settle_in_group(link, Why::Purged);
             }
         }
         self.queues.over_limit.forget(id);
@@ -254,7 +265,14 @@ impl Shard {
                 queue.record_key(WindowEntry { key, at, index }, entry.durable);
             }
             if queue.role.is_stream() {
-                self.apply_appended(entry.queue, item, message.as_ref(), last == 0);
+                self.streams.apply_appended(
+                    &mut self.queues,
+                    &self.settings,
+                    entry.queue,
+                    item,
+                    message.as_ref(),
+                    last == 0,
+                );
                 continue;
             }
             queue.record_sequence(entry.sequence);
@@ -336,10 +354,17 @@ impl Shard {
         // that a sink stores do not count as delivered.
         *of_shard += if is_store { 0 } else { count };
         if is_session_limit {
-            self.record_session_limit(id, 0, count);
+            self.watch.record_session_limit(
+                &mut self.queues,
+                &self.sessions,
+                &self.settings.sessions,
+                id,
+                0,
+                count,
+            );
         }
         for (sequence, _) in lent.unwrap_or_default() {
-            self.settle_assigned(id, sequence, why);
+            self.queues.settle_assigned(id, sequence, why);
         }
     }
 }

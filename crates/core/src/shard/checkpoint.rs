@@ -296,7 +296,7 @@ impl Shard {
             exchanges: exchanges.filter(|one| one.durable).cloned().collect(),
             queues,
             bindings: self.topology.snapshot_bindings(),
-            retained: self.snapshot_retained(),
+            retained: self.sessions.snapshot_retained(),
             forwarded: self.forwarded.freeze(),
             page_entries: self.settings.index_page_entries.max(1),
         }
@@ -312,7 +312,8 @@ impl Shard {
                 .index
                 .referenced_records(&mut |first, count| each(first, count, 1));
         }
-        self.for_each_retained_record(&mut |first, count| each(first, count, 1));
+        self.sessions
+            .for_each_retained_record(&mut |first, count| each(first, count, 1));
     }
 
     /// Estimates the size of a checkpoint in bytes, erring on the high side.
@@ -355,7 +356,7 @@ impl Shard {
             .all()
             .map(|policy| 320 + policy.pattern.len() + policy.definition.as_bytes().len())
             .sum();
-        let kept = self.retained_bytes_of_checkpoint() + self.forwarded.checkpoint_bytes();
+        let kept = self.sessions.retained_bytes_of_checkpoint() + self.forwarded.checkpoint_bytes();
         4096 + kept + 320 * objects + self.topology.arguments_bytes() + policies as u64
     }
 

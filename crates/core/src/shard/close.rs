@@ -114,7 +114,7 @@ impl Shard {
         let Some(state) = self.clients.connections.remove(&connection) else {
             return;
         };
-        self.close_stream_client(cx, connection);
+        self.streams.close_stream_client(cx, connection);
         for queue in state.owned {
             self.delete_queue(cx, queue);
         }
@@ -130,7 +130,8 @@ impl Shard {
         self.clients.last_channel = None;
         self.clients.channels.insert(key, Channel::default());
         cx.reply(key, false, 0, Reply::ChannelOpened);
-        self.emit_channel_event("channel.created", key);
+        self.watch
+            .emit_channel_event(&self.settings, "channel.created", key);
     }
 
     pub(super) fn close_channel(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
@@ -153,7 +154,8 @@ impl Shard {
         self.clients.parked.retain(|parked| *parked != key);
         self.queues.counters.channels_closed += 1;
         self.dead_letter_state.forget(key);
-        self.emit_channel_event("channel.closed", key);
+        self.watch
+            .emit_channel_event(&self.settings, "channel.closed", key);
         if let Some(at) = channel.get_timeouts.as_ref().and_then(|gets| gets.timer) {
             self.clients.channel_timers.remove(&(at, key));
         }

@@ -75,7 +75,16 @@ impl Shard {
         };
         let asked = ConsumeArguments::parse(&name, &arguments, queue.type_name())?;
         let reading = (queue.role.stream())
-            .map(|_| self.check_stream_consumer(cx, channel, (&name, no_ack), &arguments))
+            .map(|_| {
+                self.queues.check_stream_consumer(
+                    &self.topology,
+                    &self.settings,
+                    cx,
+                    channel,
+                    (&name, no_ack),
+                    &arguments,
+                )
+            })
             .transpose()?;
         let exclusive = exclusive && !queue.is_single_active_quorum() && reading.is_none();
         let is_refused = queue.consumers.is_single_active() || !queue.consumers.is_unused();
@@ -94,7 +103,8 @@ impl Shard {
         ) else {
             return Ok(());
         };
-        self.warn_of_arguments(ArgumentOwner::Consumer, &arguments, &Object::Queue(name));
+        self.watch
+            .warn_of_arguments(ArgumentOwner::Consumer, &arguments, &Object::Queue(name));
         let has_ids = arguments.find(forwarding::ARGUMENT.as_bytes()).is_some();
         let reader = reading.as_ref().and_then(|one| one.name.as_ref());
         let ids = has_ids.then(|| Box::new(self.id_source(cx, (id, reader), consume.entropy)));
@@ -114,7 +124,8 @@ impl Shard {
             ids,
             arguments,
         };
-        self.emit_consumer_event("consumer.created", &consumer);
+        self.watch
+            .emit_consumer_event(&self.queues, &self.settings, "consumer.created", &consumer);
         let slot = self.clients.consumers.insert(consumer_id, consumer);
         let recipient = ConsumerRef {
             consumer: consumer_id,
@@ -130,7 +141,13 @@ impl Shard {
             channel.reads_streams |= reading.is_some();
         }
         if let Some(arguments) = reading {
-            self.add_stream_consumer(id, recipient, arguments);
+            self.streams.add_stream_consumer(
+                &self.queues,
+                &self.settings,
+                id,
+                recipient,
+                arguments,
+            );
         } else if durable {
             self.advance_delivery_mark(cx, id, head);
         }

@@ -498,7 +498,8 @@ impl Shard {
                 return MoveResult::Refused(admission.refused_by.clone());
             }
             self.queues.counters.dead_letters_refused += 1;
-            self.record_discard(id, DiscardReason::DeadLetterRefused, 1);
+            self.watch
+                .record_discard(&self.queues, id, DiscardReason::DeadLetterRefused, 1);
         }
         self.dead_letter_state.schedule_refused_move(
             &mut self.queues,
@@ -567,7 +568,8 @@ impl Shard {
         let admission = self.check_admission(cx, &held, atomic, &mut pending);
         if !admission.refused_by.is_empty() {
             self.queues.counters.dead_letters_refused += 1;
-            self.record_discard(id, DiscardReason::DeadLetterRefused, 1);
+            self.watch
+                .record_discard(&self.queues, id, DiscardReason::DeadLetterRefused, 1);
         }
         self.dead_letter_state.schedule_refused_move(
             &mut self.queues,

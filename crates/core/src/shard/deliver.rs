@@ -308,11 +308,6 @@ impl Shard {
             settings: &self.settings,
         }
     }
-
-    pub(super) fn track_unacked(&mut self, now: u64, recipient: ConsumerRef, delivery: Delivery) {
-        self.clients
-            .track_unacked(&mut self.queues, now, recipient, delivery);
-    }
 }
 
 impl Dispatcher<'_> {

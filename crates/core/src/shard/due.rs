@@ -409,9 +409,17 @@ impl Shard {
             self.queues.counters.unroutable_delayed += 1;
             self.delays.sample(&self.queues, id, item, message, false);
             let exchange = self.queues.exchange_of_store(id);
-            self.record_unroutable_delayed(cx.now, &exchange, message);
+            self.watch.record_unroutable_delayed(
+                &self.clients,
+                &self.topology,
+                &self.settings,
+                cx.now,
+                &exchange,
+                message,
+            );
             let source = super::DiscardSource::Exchange(exchange);
-            self.record_discard_from(source, super::DiscardReason::DelayedUnroutable, 1);
+            self.watch
+                .record_discard_from(source, super::DiscardReason::DelayedUnroutable, 1);
         }
         let settled = settled(id, item.sequence, Why::Acknowledged);
         self.record_lazy(cx.log, settled, item.durable);

@@ -39,12 +39,12 @@ impl Shard {
         let of_channels = self.clients.channel_timers.first().map(|(at, _)| *at);
         let all = of_queues.into_iter().chain(of_consumers);
         let all = all.chain(of_channels).chain(self.queues.content.retry_at());
-        all.chain(self.retained_deadline()).min()
+        all.chain(self.sessions.retained_deadline()).min()
     }
 
     /// Whether any recovered message or deduplication key would live longer if the clock went back.
     pub fn depends_on_time(&self) -> bool {
-        self.retained_deadline().is_some()
+        self.sessions.retained_deadline().is_some()
             || self.queues.by_id.values().any(|queue| {
                 queue.index.next_expiry().is_some() && !queue.role.is_backlog()
                     || queue.index.delayed_count() > 0
@@ -154,10 +154,6 @@ impl Shard {
             log.append_lazy(&fact);
         }
         self.apply(0, fact);
-    }
-
-    pub(super) fn to_wall_clock(&self, at: u64) -> u64 {
-        self.settings.to_wall_clock(at)
     }
 }
 

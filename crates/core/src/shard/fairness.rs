@@ -44,7 +44,7 @@ impl Shard {
         }
         self.queues
             .schedule_in_order(service_order(self.clients.consumers_of_connection(id)));
-        self.touch_subscriptions(id);
+        self.streams.touch_subscriptions(&mut self.queues, id);
         self.resume(cx, |key, waiting| {
             key.connection == id && matches!(waiting, BlockedOn::Get { .. })
         });

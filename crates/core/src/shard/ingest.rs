@@ -287,7 +287,8 @@ impl Shard {
             queue.counters.entered += 1;
             queue.counters.overflowed += 1;
             let source = DiscardSource::Collection(queue.definition.name.clone());
-            self.record_discard_from(source, DiscardReason::IngestBacklog, 1);
+            self.watch
+                .record_discard_from(source, DiscardReason::IngestBacklog, 1);
         } else {
             queue.counters.refused += 1;
             admission.is_disk_full |= !is_full;

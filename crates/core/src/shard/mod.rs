@@ -491,9 +491,10 @@ impl Shard {
         if durable && fact.class() == menzil_model::Class::Topology {
             self.topology_index = index;
         }
-        self.warn_of_ignored_arguments(&fact);
-        if self.emits_events() {
-            self.emit_fact_events(&fact);
+        self.watch.warn_of_ignored_arguments(&fact);
+        if self.settings.emits_events() {
+            self.watch
+                .emit_fact_events(&self.queues, &self.topology, &fact);
         }
         self.apply(index, fact);
         index
@@ -539,7 +540,7 @@ impl Shard {
         self.dispatch_group(cx, id, slot);
         self.dispatch_session(cx, id, slot);
         let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
-            return self.end_stream_clients(cx, id);
+            return self.streams.end_stream_clients(self.topology_index, cx, id);
         };
         if queue.role.is_stream() {
             return self.process_stream(cx, id);

@@ -98,7 +98,8 @@ impl Shard {
                 may,
             );
         }
-        self.review_stream_client(&mut cx, connection, may);
+        self.streams
+            .review_stream_client(self.topology_index, &mut cx, connection, may);
         self.process_pending(&mut cx);
     }
 
@@ -298,7 +299,13 @@ impl PermissionChecker<'_> {
         self.queue_contents(queue, Read)?;
         if let Some(Value::LongString(link)) = arguments.find(ARGUMENT.as_bytes())
             && !self.key.connection.is_in_process()
-            && (self.shard).is_foreign_offset(self.key, queue, &Name::cut(link))
+            && self.shard.queues.is_foreign_offset(
+                &self.shard.clients,
+                &self.shard.topology,
+                self.key,
+                queue,
+                &Name::cut(link),
+            )
         {
             self.queue(queue, Configure)?;
         }

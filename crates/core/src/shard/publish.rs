@@ -165,7 +165,8 @@ impl Shard {
         let route = self.route_of(channel, publish)?;
         self.queues.counters.published += 1;
         if self.watch.observes_publishes() {
-            self.observe_publish(channel.0, publish, &route);
+            self.watch
+                .observe_publish(&self.queues, &self.settings, channel.0, publish, &route);
         }
         let done = self.publish_routed(cx, channel, publish, &route);
         self.clients.keep_route(channel, route);
@@ -231,7 +232,14 @@ impl Shard {
         let unroutable = route.is_unroutable() && !is_answered;
         if unroutable && !is_kept {
             self.queues.counters.unroutable_dropped += u64::from(!publish.mandatory);
-            self.record_unroutable(cx.now, key, publish);
+            self.watch.record_unroutable(
+                &self.clients,
+                &self.topology,
+                &self.settings,
+                cx.now,
+                key,
+                publish,
+            );
         }
         if unroutable && publish.mandatory && !transactional {
             self.queues.counters.unroutable_returned += 1;
@@ -426,7 +434,14 @@ impl Shard {
             keys.clear();
         } else {
             self.admit_to_sessions(cx, held, pending, &mut admission);
-            self.admit_retained(cx, held, bytes, &mut admission);
+            self.sessions.admit_retained(
+                &mut self.watch,
+                &self.settings.sessions,
+                cx,
+                held,
+                bytes,
+                &mut admission,
+            );
         }
         if admission.is_written() {
             pending.durable_bytes = bytes;

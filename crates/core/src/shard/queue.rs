@@ -45,7 +45,7 @@ impl Shard {
     /// default exchange does not route to.
     pub(super) fn queue_id(&self, name: &[u8]) -> Option<QueueId> {
         let routed = self.topology.queue(name);
-        routed.or_else(|| self.queue_of_group(name))
+        routed.or_else(|| self.sessions.queue_of_group(name))
     }
 
     pub(super) fn declare_queue(
@@ -70,7 +70,9 @@ impl Shard {
             self.declare_actively(cx, key, declare)?
         };
         self.queues.counters.queues_declared += 1;
-        let backlog = self.link_backlog(key, id);
+        let backlog = self
+            .streams
+            .link_backlog(&self.queues, &self.clients, key, id);
         let counts = self.queues.by_id.get_mut(&id).map(|queue| {
             // Every declaration renews `x-expires`, a passive one too.
             queue.unused_since = cx.now;
@@ -165,7 +167,7 @@ impl Shard {
                 let Some(queue) = self.queues.by_id.get(&id) else {
                     return Ok(());
                 };
-                if self.group_has_members(id) {
+                if self.sessions.group_has_members(&self.queues, id) {
                     // The queue of a shared subscription is deleted only when its last member
                     // leaves.
                     return Err(Refusal::ReservedPrefix(Object::Queue(name)));
@@ -173,7 +175,7 @@ impl Shard {
                 if if_empty && queue.message_count() > 0 {
                     return Err(Refusal::NotEmpty(name));
                 }
-                if if_unused && self.consumer_count(queue) > 0 {
+                if if_unused && self.streams.consumer_count(queue) > 0 {
                     return Err(Refusal::InUse(Object::Queue(name)));
                 }
                 let ready = queue.message_count();

@@ -173,7 +173,10 @@ impl Shard {
         delivery: &Delivery,
         verdict: Settlement,
     ) {
-        if self.settle_in_stream(delivery, verdict) {
+        if self
+            .streams
+            .settle_in_stream(&mut self.queues, delivery, verdict)
+        {
             return;
         }
         let queue = (delivery.queue, delivery.queue_slot);

@@ -125,7 +125,7 @@ impl Shard {
                 }
                 Role::Classic | Role::SharedSubscription(_) | Role::Stream(_) => {
                     summary.queues += 1;
-                    let one = summary_of(queue, self.consumer_count(queue));
+                    let one = summary_of(queue, self.streams.consumer_count(queue));
                     summary.messages += one.ready + one.unsettled;
                     queues.push(one);
                 }
@@ -143,7 +143,7 @@ impl Shard {
         self.queues
             .by_id
             .get(&id)
-            .map(|queue| summary_of(queue, self.consumer_count(queue)))
+            .map(|queue| summary_of(queue, self.streams.consumer_count(queue)))
     }
 
     /// Returns the shard's exchanges, queue names and bindings.
@@ -175,12 +175,14 @@ impl Shard {
             .content
             .check_invariants(self.queues.by_id.values().map(|queue| queue.content));
         self.clients
-            .check_deliveries(&self.queues, self.assigned_count());
+            .check_deliveries(&self.queues, self.queues.assigned_count());
         self.dead_letter_state
             .check_invariants(&self.queues, &self.clients);
         self.delays.check_invariants(&self.queues, &self.topology);
         self.replays.check_invariants(&self.queues);
-        self.check_sessions();
+        self.streams.check_invariants(&self.queues, &self.clients);
+        self.sessions
+            .check_invariants(&self.queues, &self.clients, &self.settings.sessions);
         self.clients.check_consumers(&self.queues);
         if !self.policies.is_empty() && self.sweep.is_up_to_date() {
             for queue in self

@@ -47,7 +47,7 @@ impl VirtualHostOptions {
 impl Shard {
     /// Returns the number of queues that count against `max-queues`.
     pub(super) fn counted_queues(&self) -> usize {
-        self.topology.queue_count() + self.group_count()
+        self.topology.queue_count() + self.sessions.group_count()
     }
 
     /// Sets the limits and defaults for future declarations.

@@ -95,27 +95,31 @@ impl Shard {
     pub fn index_pages_moved(&self) -> (u64, u64) {
         self.queues.page_budget.pages_moved()
     }
+}
 
+impl Watch {
     #[cold]
     pub(super) fn observe_publish(
         &mut self,
+        queues: &Queues,
+        settings: &ShardSettings,
         from: ChannelKey,
         publish: &PublishRef<'_>,
         route: &Route,
     ) {
-        if self.watch.is_near_watermark {
+        if self.is_near_watermark {
             let sessions = route.sessions.iter().map(|target| target.session);
             let groups = route.groups.iter().map(|(queue, _)| *queue);
-            self.watch.count_queue_growth(
-                &self.queues,
+            self.count_queue_growth(
+                queues,
                 route.queues().chain(sessions).chain(groups),
                 publish.total_bytes(),
             );
         }
-        if self.watch.is_tracing {
-            let message = publish.message(self.settings.chunk_bytes);
-            self.watch.trace_publish(
-                &self.queues,
+        if self.is_tracing {
+            let message = publish.message(settings.chunk_bytes);
+            self.trace_publish(
+                queues,
                 (from.connection, from.channel.number()),
                 &message,
                 route.queues(),

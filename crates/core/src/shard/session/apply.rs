@@ -128,9 +128,12 @@ impl Shard {
             }
         }
     }
+}
 
+impl Sessions {
     pub(in super::super) fn apply_retained(
         &mut self,
+        queues: &mut Queues,
         origin: Origin,
         topic: &Bytes,
         kept: Option<Kept>,
@@ -149,22 +152,22 @@ impl Shard {
         let before = match kept {
             Some(kept) => {
                 if let Some(at) = kept.expires_at {
-                    self.sessions.retained_expiry.insert((at, topic.clone()));
+                    self.retained_expiry.insert((at, topic.clone()));
                 }
-                self.sessions.retained_bytes += kept.extent.total_bytes;
-                self.sessions.retained.set(topic, kept)
+                self.retained_bytes += kept.extent.total_bytes;
+                self.retained.set(topic, kept)
             }
-            None => self.sessions.retained.clear(topic),
+            None => self.retained.clear(topic),
         };
         if let Some(before) = before {
-            self.sessions.retained_bytes -= before.extent.total_bytes;
+            self.retained_bytes -= before.extent.total_bytes;
             let ends = before
                 .expires_at
                 .filter(|at| kept.and_then(|kept| kept.expires_at) != Some(*at));
             if let Some(at) = ends {
-                self.sessions.retained_expiry.remove(&(at, topic.clone()));
+                self.retained_expiry.remove(&(at, topic.clone()));
             }
-            self.queues.releases.entry(&retained_item(&before));
+            queues.releases.entry(&retained_item(&before));
         }
     }
 }

@@ -182,11 +182,6 @@ impl Shard {
         }
     }
 
-    pub(super) fn check_sessions(&self) {
-        self.sessions
-            .check_invariants(&self.queues, &self.clients, &self.settings.sessions);
-    }
-
     /// Returns the number of topics that have a retained message.
     pub fn retained_count(&self) -> u64 {
         self.sessions.retained.len() as u64

@@ -21,6 +21,7 @@ use crate::mqtt::{
     SearchResult, TopicNotes, TopicPublish, shared_filter,
 };
 use crate::queue::{records_of, session_sequence};
+use crate::shard::watch::Watch;
 
 /// The size of a retained message in a checkpoint, without its topic.
 const RETAINED_OVERHEAD_BYTES: u64 = 40;
@@ -61,53 +62,6 @@ impl Searches {
 }
 
 impl Shard {
-    /// Decides whether to retain a message, which needs `bytes` of journal space. An empty payload
-    /// deletes the topic's retained message (MQTT-3.3.1-6).
-    pub(in super::super) fn admit_retained(
-        &mut self,
-        cx: &Context<'_>,
-        publish: &HeldPublish,
-        bytes: u64,
-        admission: &mut Admission,
-    ) {
-        let notes = publish
-            .retain
-            .then(|| TopicNotes::read(publish.message.notes()));
-        let Some(notes) = notes.flatten() else {
-            return;
-        };
-        let kept = (publish.message.body_bytes() > 0).then(|| Kept {
-            expires_at: publish.ttl.map(|ttl| cx.now.saturating_add(ttl)),
-            qos: notes.qos,
-            ..Kept::default()
-        });
-        let before = self.sessions.retained.get(notes.topic);
-        let before = before.map(|kept| kept.extent.total_bytes);
-        let limit = kept.and_then(|_| {
-            self.sessions.retained_limit(
-                &self.settings.sessions,
-                before,
-                publish.message.total_bytes(),
-            )
-        });
-        if let Some(reason) = limit {
-            let topic = Bytes::copy_from_slice(notes.topic);
-            self.watch
-                .record_discard_from(DiscardSource::Topic(topic), reason, 1);
-        }
-        // A deletion frees space, so it may use the reserve of a full disk.
-        let is_taken = kept.is_none()
-            || limit.is_none()
-                && cx.log.has_room(bytes)
-                && (before.is_some() || cx.log.may_grow(notes.topic.len() as u64));
-        if is_taken {
-            let topic = Bytes::copy_from_slice(notes.topic);
-            admission.companions.push(Fact::Retained { topic, kept });
-        } else {
-            admission.is_not_retained = true;
-        }
-    }
-
     /// Whether the PUBLISH deletes an existing retained message.
     pub fn clears_retained(&self, publish: &TopicPublish<'_>) -> bool {
         publish.retain
@@ -227,28 +181,6 @@ impl Shard {
         }
     }
 
-    /// Returns a snapshot of all retained messages.
-    pub(in super::super) fn snapshot_retained(&self) -> Vec<RetainedPage> {
-        self.sessions.retained.snapshot()
-    }
-
-    /// Calls `each` for the journal records that retained messages reference.
-    pub(in super::super) fn for_each_retained_record(&self, each: &mut dyn FnMut(u64, u64)) {
-        for piece in self.sessions.retained.snapshot() {
-            for (_, kept) in RetainedTopics::topics_of(&piece) {
-                records_of(&retained_item(&kept), &mut |first, count| {
-                    each(first, count);
-                });
-            }
-        }
-    }
-
-    /// Estimates the size of the retained messages in a checkpoint.
-    pub(in super::super) fn retained_bytes_of_checkpoint(&self) -> u64 {
-        let retained = &self.sessions.retained;
-        RETAINED_OVERHEAD_BYTES * retained.len() as u64 + retained.bytes()
-    }
-
     /// Deletes expired retained messages.
     pub(in super::super) fn expire_retained(&mut self, cx: &mut Context<'_>) {
         for _ in 0..EXPIRE_BATCH_MAX {
@@ -261,13 +193,80 @@ impl Shard {
             self.record(cx, Fact::Retained { topic, kept: None }, true);
         }
     }
+}
+
+impl Sessions {
+    /// Decides whether to retain a message, which needs `bytes` of journal space. An empty payload
+    /// deletes the topic's retained message (MQTT-3.3.1-6).
+    pub(in super::super) fn admit_retained(
+        &mut self,
+        watch: &mut Watch,
+        settings: &SessionSettings,
+        cx: &Context<'_>,
+        publish: &HeldPublish,
+        bytes: u64,
+        admission: &mut Admission,
+    ) {
+        let notes = publish
+            .retain
+            .then(|| TopicNotes::read(publish.message.notes()));
+        let Some(notes) = notes.flatten() else {
+            return;
+        };
+        let kept = (publish.message.body_bytes() > 0).then(|| Kept {
+            expires_at: publish.ttl.map(|ttl| cx.now.saturating_add(ttl)),
+            qos: notes.qos,
+            ..Kept::default()
+        });
+        let before = self.retained.get(notes.topic);
+        let before = before.map(|kept| kept.extent.total_bytes);
+        let limit =
+            kept.and_then(|_| self.retained_limit(settings, before, publish.message.total_bytes()));
+        if let Some(reason) = limit {
+            let topic = Bytes::copy_from_slice(notes.topic);
+            watch.record_discard_from(DiscardSource::Topic(topic), reason, 1);
+        }
+        // A deletion frees space, so it may use the reserve of a full disk.
+        let is_taken = kept.is_none()
+            || limit.is_none()
+                && cx.log.has_room(bytes)
+                && (before.is_some() || cx.log.may_grow(notes.topic.len() as u64));
+        if is_taken {
+            let topic = Bytes::copy_from_slice(notes.topic);
+            admission.companions.push(Fact::Retained { topic, kept });
+        } else {
+            admission.is_not_retained = true;
+        }
+    }
+
+    /// Returns a snapshot of all retained messages.
+    pub(in super::super) fn snapshot_retained(&self) -> Vec<RetainedPage> {
+        self.retained.snapshot()
+    }
+
+    /// Calls `each` for the journal records that retained messages reference.
+    pub(in super::super) fn for_each_retained_record(&self, each: &mut dyn FnMut(u64, u64)) {
+        for piece in self.retained.snapshot() {
+            for (_, kept) in RetainedTopics::topics_of(&piece) {
+                records_of(&retained_item(&kept), &mut |first, count| {
+                    each(first, count);
+                });
+            }
+        }
+    }
+
+    /// Estimates the size of the retained messages in a checkpoint.
+    pub(in super::super) fn retained_bytes_of_checkpoint(&self) -> u64 {
+        let retained = &self.retained;
+        RETAINED_OVERHEAD_BYTES * retained.len() as u64 + retained.bytes()
+    }
 
     /// Returns when the next retained message expires, or 0 if a search is waiting to resume.
     pub(in super::super) fn retained_deadline(&self) -> Option<u64> {
-        if !self.sessions.searches.waiting.is_empty() {
+        if !self.searches.waiting.is_empty() {
             return Some(0);
         }
-        self.sessions.retained_expiry.first().map(|(at, _)| *at)
+        self.retained_expiry.first().map(|(at, _)| *at)
     }
 }
 

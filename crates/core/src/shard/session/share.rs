@@ -15,6 +15,7 @@ use crate::mqtt::{
     plain_filter, shared_filter,
 };
 use crate::queue::{Queue, RemovalCounter, counter_range};
+use crate::topology::Topology;
 
 impl Shard {
     /// Creates the missing groups of these subscriptions. Returns the journal index to wait for.
@@ -36,44 +37,6 @@ impl Shard {
             0 => 0,
             _ => self.record(cx, Fact::Group(made), true),
         }
-    }
-
-    pub(in super::super) fn arguments_of_group(&self, filter: &[u8]) -> Table {
-        self.settings.sessions.arguments_of_group(filter)
-    }
-
-    pub(in super::super) fn apply_group_declared(&mut self, queue: Queue, filter: &Bytes) {
-        let (id, name) = (queue.definition.id, queue.definition.name.clone());
-        self.queues.add_queue(queue);
-        let Some(place) = self.queues.by_id.slot_of(&id) else {
-            return;
-        };
-        self.sessions.groups.set_queue(filter, name, id);
-        self.sessions
-            .tree
-            .add_group(plain_filter(filter), (id, place));
-        self.topology.invalidate_routes();
-    }
-
-    pub(in super::super) fn apply_group_deleted(
-        &mut self,
-        definition: &QueueDefinition,
-        filter: &Bytes,
-    ) {
-        let groups = &mut self.sessions.groups;
-        groups.remove_queue(filter, &definition.name);
-        let tree = &mut self.sessions.tree;
-        tree.remove_group(plain_filter(filter), definition.id);
-        self.sessions.qos0.remove_queue(definition.id);
-        self.topology.invalidate_routes();
-    }
-
-    pub(in super::super) fn settle_assigned(&mut self, id: QueueId, sequence: Sequence, why: Why) {
-        self.queues.settle_assigned(id, sequence, why);
-    }
-
-    pub(in super::super) fn settle_in_group(&mut self, assignment: GroupAssignment, why: Why) {
-        self.queues.settle_in_group(assignment, why);
     }
 
     /// Before a QoS 0 or 2 message with an unrecorded assignment is sent, removes it from the
@@ -216,13 +179,6 @@ impl Shard {
         }
     }
 
-    /// Whether the queue belongs to a group that has members.
-    pub(in super::super) fn group_has_members(&self, queue: QueueId) -> bool {
-        self.sessions
-            .group_of(&self.queues, queue)
-            .is_some_and(Group::has_members)
-    }
-
     /// Handles a member's disconnect: returns its unsent entries, and those sent out of order, to
     /// their groups.
     pub(super) fn member_disconnected(&mut self, cx: &mut Context<'_>, id: QueueId) {
@@ -235,24 +191,64 @@ impl Shard {
         }
         self.return_to_groups(cx, (id, slot), |flags, was_sent, _| !was_sent || flags.sent);
     }
+}
+
+impl Sessions {
+    pub(in super::super) fn apply_group_declared(
+        &mut self,
+        queues: &mut Queues,
+        topology: &mut Topology,
+        queue: Queue,
+        filter: &Bytes,
+    ) {
+        let (id, name) = (queue.definition.id, queue.definition.name.clone());
+        queues.add_queue(queue);
+        let Some(place) = queues.by_id.slot_of(&id) else {
+            return;
+        };
+        self.groups.set_queue(filter, name, id);
+        self.tree.add_group(plain_filter(filter), (id, place));
+        topology.invalidate_routes();
+    }
+
+    pub(in super::super) fn apply_group_deleted(
+        &mut self,
+        topology: &mut Topology,
+        definition: &QueueDefinition,
+        filter: &Bytes,
+    ) {
+        let groups = &mut self.groups;
+        groups.remove_queue(filter, &definition.name);
+        let tree = &mut self.tree;
+        tree.remove_group(plain_filter(filter), definition.id);
+        self.qos0.remove_queue(definition.id);
+        topology.invalidate_routes();
+    }
+
+    /// Whether the queue belongs to a group that has members.
+    pub(in super::super) fn group_has_members(&self, queues: &Queues, queue: QueueId) -> bool {
+        self.group_of(queues, queue).is_some_and(Group::has_members)
+    }
 
     /// Returns the number of groups whose queues are in the subscription tree.
     pub(in super::super) fn group_count(&self) -> usize {
-        self.sessions.groups.count()
+        self.groups.count()
     }
 
     /// Looks up a group's queue by name.
     pub(in super::super) fn queue_of_group(&self, name: &[u8]) -> Option<QueueId> {
-        self.sessions.groups.queue(name)
+        self.groups.queue(name)
     }
+}
 
+impl Queues {
     /// Returns the number of entries that groups have assigned to sessions.
     pub(in super::super) fn assigned_count(&self) -> u64 {
-        let sessions = self.queues.by_id.values();
+        let sessions = self.by_id.values();
         let sessions = sessions.filter_map(|queue| queue.role.session());
         let links = sessions.flat_map(|session| session.assigned.values());
         links
-            .filter(|link| self.queues.by_id.contains_key(&link.group))
+            .filter(|link| self.by_id.contains_key(&link.group))
             .count() as u64
     }
 }

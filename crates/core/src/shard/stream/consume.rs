@@ -8,21 +8,52 @@ use menzil_model::{Name, QueueId, Table};
 use super::Shard;
 use crate::api::{ChannelKey, Context, Log, Refusal};
 use crate::delivery::{Channel, ConsumerId, ConsumerRef, Delivery, Settlement};
-use crate::stream::{Cursor, Progress, ReadArguments, Reader, Role};
+use crate::shard::ShardSettings;
+use crate::shard::clients::Clients;
+use crate::shard::queues::Queues;
+use crate::stream::{Cursor, Progress, ReadArguments, Reader, Role, Streams};
+use crate::topology::Topology;
 
 impl Shard {
+    /// Stores what a named consumer has acknowledged. Returns whether its reader has ended.
+    pub(super) fn store_progress(
+        &mut self,
+        log: &mut dyn Log,
+        id: QueueId,
+        reader: &mut Reader,
+    ) -> bool {
+        let Role::Consumer {
+            consumer: taker,
+            progress: Some(progress),
+            ..
+        } = &mut reader.role
+        else {
+            return false;
+        };
+        if let Some(offset) = progress.advance(reader.cursor.next) {
+            self.store_offset(id, progress.name.clone(), Some(offset), log);
+        }
+        if let Some(taker) = *taker {
+            self.claim_offset(log, (id, &progress.name), taker);
+        }
+        taker.is_none() && progress.unacked.is_empty()
+    }
+}
+
+impl Queues {
     /// Checks a `basic.consume` for a stream.
     pub(in crate::shard) fn check_stream_consumer(
         &self,
+        topology: &Topology,
+        settings: &ShardSettings,
         cx: &Context<'_>,
         channel: &Channel,
         (stream, no_ack): (&Name, bool),
         arguments: &Table,
     ) -> Result<ReadArguments, Refusal> {
-        let arguments = ReadArguments::parse(stream, arguments, self.to_wall_clock(cx.now))?;
+        let arguments = ReadArguments::parse(stream, arguments, settings.to_wall_clock(cx.now))?;
         if let Some(name) = &arguments.name {
-            self.queues
-                .check_room_for_link(&self.topology, stream, name)?;
+            self.check_room_for_link(topology, stream, name)?;
         }
         if channel.link.is_some() {
             Ok(arguments)
@@ -34,15 +65,19 @@ impl Shard {
             Ok(arguments)
         }
     }
+}
 
+impl Streams {
     /// Starts a consumer after its stored offset, or else where its arguments say.
     pub(in crate::shard) fn add_stream_consumer(
         &mut self,
+        queues: &Queues,
+        settings: &ShardSettings,
         id: QueueId,
         consumer_ref: ConsumerRef,
         arguments: ReadArguments,
     ) {
-        let Some((queue, stream)) = self.queues.stream(id) else {
+        let Some((queue, stream)) = queues.stream(id) else {
             return;
         };
         let stored = arguments
@@ -50,10 +85,7 @@ impl Shard {
             .as_ref()
             .and_then(|name| stream.consumers.get(name));
         let next = stored.map_or_else(
-            || {
-                self.queues
-                    .resolve_start_offset(&self.settings, id, arguments.start)
-            },
+            || queues.resolve_start_offset(settings, id, arguments.start),
             |last| last.wrapping_add(1),
         );
         let progress = arguments.name.map(|name| Progress {
@@ -77,12 +109,12 @@ impl Shard {
                 progress,
             },
         };
-        self.streams.add(id, consumer_ref.consumer, reader);
+        self.add(id, consumer_ref.consumer, reader);
     }
 
     /// A named consumer stays until its deliveries are settled, so that they still count.
     pub(in crate::shard) fn cancel_stream_consumer(&mut self, stream: QueueId, id: ConsumerId) {
-        let Some(reader) = self.streams.get_mut(stream, id) else {
+        let Some(reader) = self.get_mut(stream, id) else {
             return;
         };
         if let Role::Consumer {
@@ -95,16 +127,22 @@ impl Shard {
             (*taker, *messages) = (None, None);
             reader.cursor = Cursor::new(reader.cursor.next, 0);
         } else {
-            self.streams.remove(stream, id);
+            self.remove(stream, id);
         }
     }
 
     /// If the channel is a shovel's that reads this stream, returns its undelivered message count.
-    pub(in crate::shard) fn link_backlog(&self, key: ChannelKey, id: QueueId) -> Option<u64> {
-        let (queue, stream) = self.queues.stream(id)?;
-        let consumer = self.clients.channels.get(&key)?.consumers.values().next()?;
-        self.clients.consumers.get(consumer)?.ids.as_ref()?;
-        let next = self.streams.readers.get(&id)?.get(consumer)?.cursor.next;
+    pub(in crate::shard) fn link_backlog(
+        &self,
+        queues: &Queues,
+        clients: &Clients,
+        key: ChannelKey,
+        id: QueueId,
+    ) -> Option<u64> {
+        let (queue, stream) = queues.stream(id)?;
+        let consumer = clients.channels.get(&key)?.consumers.values().next()?;
+        clients.consumers.get(consumer)?.ids.as_ref()?;
+        let next = self.readers.get(&id)?.get(consumer)?.cursor.next;
         Some(queue.end_offset().saturating_sub(next.max(stream.first)))
     }
 
@@ -113,21 +151,18 @@ impl Shard {
     #[inline]
     pub(in crate::shard) fn settle_in_stream(
         &mut self,
+        queues: &mut Queues,
         delivery: &Delivery,
         verdict: Settlement,
     ) -> bool {
-        let queue = self
-            .queues
-            .by_id
-            .at_mut(delivery.queue_slot, delivery.queue);
+        let queue = queues.by_id.at_mut(delivery.queue_slot, delivery.queue);
         let Some(queue) = queue.filter(|queue| queue.role.is_stream()) else {
             return false;
         };
         let acknowledged = u64::from(verdict == Settlement::Acknowledge);
         queue.counters.acknowledged += acknowledged;
-        self.queues.counters.acknowledged += acknowledged;
-        let reader =
-            (delivery.consumer).and_then(|one| self.streams.get_mut(delivery.queue, one.consumer));
+        queues.counters.acknowledged += acknowledged;
+        let reader = (delivery.consumer).and_then(|one| self.get_mut(delivery.queue, one.consumer));
         if let Some(Role::Consumer {
             progress: Some(progress),
             ..
@@ -141,33 +176,8 @@ impl Shard {
             } else {
                 progress.has_changed = true;
             }
-            self.queues
-                .schedule_queue_at(delivery.queue, delivery.queue_slot);
+            queues.schedule_queue_at(delivery.queue, delivery.queue_slot);
         }
         true
-    }
-
-    /// Stores what a named consumer has acknowledged. Returns whether its reader has ended.
-    pub(super) fn store_progress(
-        &mut self,
-        log: &mut dyn Log,
-        id: QueueId,
-        reader: &mut Reader,
-    ) -> bool {
-        let Role::Consumer {
-            consumer: taker,
-            progress: Some(progress),
-            ..
-        } = &mut reader.role
-        else {
-            return false;
-        };
-        if let Some(offset) = progress.advance(reader.cursor.next) {
-            self.store_offset(id, progress.name.clone(), Some(offset), log);
-        }
-        if let Some(taker) = *taker {
-            self.claim_offset(log, (id, &progress.name), taker);
-        }
-        taker.is_none() && progress.unacked.is_empty()
     }
 }

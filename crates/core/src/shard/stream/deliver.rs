@@ -14,7 +14,9 @@ use crate::api::forwarding::{SYNC_PERIOD, repeated_max};
 use crate::api::{Context, DELIVERY_OVERHEAD_BYTES, Delivering, DeliveryContent};
 use crate::budget::Budget;
 use crate::delivery::{ConsumerId, ConsumerRef, Delivery};
+use crate::shard::clients::Clients;
 use crate::shard::queues::Queues;
+use crate::shard::watch::Watch;
 use crate::shard::{DiscardReason, ShardSettings};
 use crate::stream::{
     Batch, Chunk, Cursor, Filter, Loaded, Reader, ReaderRotation, Role, StreamMessages,
@@ -61,6 +63,16 @@ struct Position {
     after: u64,
     /// The earlier deliveries of a consumer that started after a stored offset.
     since_resume: Option<u64>,
+}
+
+/// The parts of a shard that delivery to the readers of a stream uses.
+struct StreamDispatcher<'a> {
+    streams: &'a mut Streams,
+    queues: &'a mut Queues,
+    clients: &'a mut Clients,
+    budget: &'a mut Budget,
+    watch: &'a mut Watch,
+    settings: &'a ShardSettings,
 }
 
 impl Shard {
@@ -115,7 +127,15 @@ impl Shard {
             reader.is_in_rotation = false;
             if reader.is_active() {
                 let delivered = reader.delivered;
-                self.serve_reader(cx, source, reader);
+                let mut dispatcher = StreamDispatcher {
+                    streams: &mut self.streams,
+                    queues: &mut self.queues,
+                    clients: &mut self.clients,
+                    budget: &mut self.budget,
+                    watch: &mut self.watch,
+                    settings: &self.settings,
+                };
+                dispatcher.serve_reader(cx, source, reader);
                 idle_visits += u64::from(reader.delivered == delivered);
                 self.store_progress(cx.log, source.id, reader);
                 if reader.cursor.next < source.end {
@@ -134,6 +154,37 @@ impl Shard {
         }
     }
 
+    /// Passes the result of a read to the readers, and drops entries that are damaged.
+    pub(in crate::shard) fn fetched_for_stream(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        messages: &[(Sequence, Option<Arc<Message>>)],
+    ) {
+        for reader in self
+            .streams
+            .readers
+            .get_mut(&id)
+            .into_iter()
+            .flat_map(|all| all.values_mut())
+        {
+            reader.cursor.fill(messages);
+        }
+        for (sequence, _) in messages.iter().filter(|(_, message)| message.is_none()) {
+            if self
+                .queues
+                .by_id
+                .get(&id)
+                .is_some_and(|queue| queue.index.has_ready(*sequence))
+            {
+                self.drop_damaged(cx, id, *sequence);
+            }
+        }
+        self.queues.schedule_queue(id);
+    }
+}
+
+impl StreamDispatcher<'_> {
     fn serve_reader(&mut self, cx: &mut Context<'_>, source: &StreamSnapshot, reader: &mut Reader) {
         let stop = match reader.role {
             Role::Consumer {
@@ -152,7 +203,7 @@ impl Shard {
         let missed = std::mem::take(&mut reader.cursor.missed);
         if missed > 0 {
             self.watch.record_discard(
-                &self.queues,
+                self.queues,
                 source.id,
                 DiscardReason::StreamRetention,
                 missed,
@@ -170,7 +221,7 @@ impl Shard {
             let wanted = (reader.cursor).request_next_run(
                 &queue.index,
                 queue.end_offset(),
-                self.streams.read_bytes_max(&self.settings),
+                self.streams.read_bytes_max(self.settings),
             );
             if let Some(last) = wanted.last() {
                 self.streams.tails.record_read(source.id, last.sequence.0);
@@ -223,7 +274,7 @@ impl Shard {
                 break StopReason::Postponed;
             }
             if messages.is_none() {
-                skip_filtered(cursor, filter.as_ref(), source.first, &mut self.budget);
+                skip_filtered(cursor, filter.as_ref(), source.first, self.budget);
             }
             let from = cursor.next;
             let Some(entry) = cursor.peek(source.first) else {
@@ -232,7 +283,7 @@ impl Shard {
             let (index, end) = (entry.index, entry.end);
             let open = || StreamMessages::new(&source.name, entry.message, from, end);
             let rest = messages.get_or_insert_with(open);
-            if !rest.prepare(source.id, &mut self.streams.decompressed, &mut self.budget) {
+            if !rest.prepare(source.id, &mut self.streams.decompressed, self.budget) {
                 return StopReason::Postponed;
             }
             let (offset, message) = rest.next().unwrap_or((end - 1, None));
@@ -244,7 +295,7 @@ impl Shard {
             }
             let Some(message) = message else {
                 self.watch.record_discard(
-                    &self.queues,
+                    self.queues,
                     source.id,
                     DiscardReason::StreamUndecodable,
                     count,
@@ -254,7 +305,8 @@ impl Shard {
             };
             if !selector.is_empty() {
                 let (subject, mut steps) = ((message.exchange(), message.properties()), 0);
-                let matches = selector.matches(subject, self.to_wall_clock(cx.now), &mut steps);
+                let matches =
+                    selector.matches(subject, self.settings.to_wall_clock(cx.now), &mut steps);
                 self.budget.spend(steps);
                 if !matches {
                     (self.budget).spend(CONVERSION_STEPS + message.body_bytes() / 8);
@@ -341,7 +393,8 @@ impl Shard {
         self.queues.by_id.at_mut(slot, id)?.counters.delivered += 1;
         self.queues.counters.delivered += 1;
         let (sequence, consumer) = (Sequence(offset), Some(consumer_ref));
-        self.track_unacked(
+        self.clients.track_unacked(
+            self.queues,
             cx.now,
             consumer_ref,
             Delivery {
@@ -379,9 +432,9 @@ impl Shard {
                 .get(&to)
                 .is_some_and(|one| one.credit > 0)
         {
-            skip_filtered(cursor, filter.as_ref(), source.first, &mut self.budget);
+            skip_filtered(cursor, filter.as_ref(), source.first, self.budget);
             let Some((chunk, after)) = self.streams.next_chunk(
-                &self.settings,
+                self.settings,
                 source,
                 subscription,
                 cursor,
@@ -399,35 +452,6 @@ impl Shard {
             cx.send_stream(to, after, StreamOutput::Chunk(chunk));
         }
         StopReason::Full
-    }
-
-    /// Passes the result of a read to the readers, and drops entries that are damaged.
-    pub(in crate::shard) fn fetched_for_stream(
-        &mut self,
-        cx: &mut Context<'_>,
-        id: QueueId,
-        messages: &[(Sequence, Option<Arc<Message>>)],
-    ) {
-        for reader in self
-            .streams
-            .readers
-            .get_mut(&id)
-            .into_iter()
-            .flat_map(|all| all.values_mut())
-        {
-            reader.cursor.fill(messages);
-        }
-        for (sequence, _) in messages.iter().filter(|(_, message)| message.is_none()) {
-            if self
-                .queues
-                .by_id
-                .get(&id)
-                .is_some_and(|queue| queue.index.has_ready(*sequence))
-            {
-                self.drop_damaged(cx, id, *sequence);
-            }
-        }
-        self.queues.schedule_queue(id);
     }
 }
 

@@ -11,7 +11,6 @@ use crate::stream::{Activity, Role, Streams};
 impl Streams {
     /// Asserts that readers, rotations and stream protocol clients agree with each other and with
     /// the queues, connections and consumers that they refer to.
-    #[expect(dead_code, reason = "`Shard::check_invariants` does not call it yet")]
     pub(in crate::shard) fn check_invariants(&self, queues: &Queues, clients: &Clients) {
         for queue in queues.by_id.values() {
             if let Some(stream) = queue.role.stream() {

@@ -34,58 +34,6 @@ impl Shard {
         self.queues.stream_id(&self.topology, name)
     }
 
-    /// Appends an entry. Its message stays in memory only for the readers that are at the end.
-    pub(super) fn apply_appended(
-        &mut self,
-        id: QueueId,
-        item: Item,
-        message: Option<&Arc<Message>>,
-        is_only_target: bool,
-    ) {
-        let run_bytes = self.streams.read_bytes_max(&self.settings);
-        let Some(queue) = self.queues.by_id.get_mut(&id) else {
-            return;
-        };
-        let start = queue.end_offset();
-        if item.sequence.0 <= start {
-            // The entry was rewritten by a regrouping, so it is not new.
-            return queue.index.insert(item, None, 0);
-        }
-        if let Some(stream) = queue.role.stream_mut() {
-            stream.last_entry = start.min(item.sequence.0.saturating_sub(1));
-            stream.index = stream.index.max(item.origin.index);
-        }
-        queue.record_sequence(item.sequence);
-        queue.counters.entered += item.sequence.0.saturating_sub(start);
-        queue.index.insert(item, None, 0);
-        (self.streams.tails).add(id, start, item, message.filter(|_| is_only_target));
-        if let Some((message, readers)) = message.zip(self.streams.readers.get_mut(&id)) {
-            for reader in readers.values_mut().filter(|reader| reader.is_active()) {
-                reader.cursor.offer(start, &item, message, run_bytes);
-            }
-        }
-    }
-
-    pub(super) fn apply_stream_change(&mut self, index: u64, id: QueueId, change: StreamChange) {
-        let Some(queue) = self.queues.by_id.get_mut(&id) else {
-            return;
-        };
-        if let StreamChange::Regrouped { from } = change
-            && from >= queue.end_offset()
-        {
-            // It is beyond the end if the records of the last messages were damaged.
-            queue.record_sequence(Sequence(from));
-        } else if let StreamChange::Regrouped { from } = change {
-            let (first, last) = (Sequence(from.saturating_add(1)), Sequence(u64::MAX));
-            let (count, releases) = (0, &mut self.queues.releases);
-            let gone = &mut RemovalCounter { count, releases };
-            queue.index.remove_ranges(&[Range { first, last }], gone);
-        }
-        if let Some(stream) = queue.role.stream_mut() {
-            stream.apply(index, change);
-        }
-    }
-
     /// Writes the newest entries again as one record, if a replay would read each on its own.
     fn regroup(&mut self, cx: &mut Context<'_>, id: QueueId) -> Option<u64> {
         let tail = self.streams.tails.take_scattered(id)?;
@@ -183,6 +131,64 @@ impl Shard {
             self.process_pending(&mut cx);
         }
         Some(count)
+    }
+}
+
+impl Streams {
+    /// Appends an entry. Its message stays in memory only for the readers that are at the end.
+    pub(super) fn apply_appended(
+        &mut self,
+        queues: &mut Queues,
+        settings: &ShardSettings,
+        id: QueueId,
+        item: Item,
+        message: Option<&Arc<Message>>,
+        is_only_target: bool,
+    ) {
+        let run_bytes = self.read_bytes_max(settings);
+        let Some(queue) = queues.by_id.get_mut(&id) else {
+            return;
+        };
+        let start = queue.end_offset();
+        if item.sequence.0 <= start {
+            // The entry was rewritten by a regrouping, so it is not new.
+            return queue.index.insert(item, None, 0);
+        }
+        if let Some(stream) = queue.role.stream_mut() {
+            stream.last_entry = start.min(item.sequence.0.saturating_sub(1));
+            stream.index = stream.index.max(item.origin.index);
+        }
+        queue.record_sequence(item.sequence);
+        queue.counters.entered += item.sequence.0.saturating_sub(start);
+        queue.index.insert(item, None, 0);
+        (self.tails).add(id, start, item, message.filter(|_| is_only_target));
+        if let Some((message, readers)) = message.zip(self.readers.get_mut(&id)) {
+            for reader in readers.values_mut().filter(|reader| reader.is_active()) {
+                reader.cursor.offer(start, &item, message, run_bytes);
+            }
+        }
+    }
+}
+
+impl Queues {
+    pub(super) fn apply_stream_change(&mut self, index: u64, id: QueueId, change: StreamChange) {
+        let Some(queue) = self.by_id.get_mut(&id) else {
+            return;
+        };
+        if let StreamChange::Regrouped { from } = change
+            && from >= queue.end_offset()
+        {
+            // It is beyond the end if the records of the last messages were damaged.
+            queue.record_sequence(Sequence(from));
+        } else if let StreamChange::Regrouped { from } = change {
+            let (first, last) = (Sequence(from.saturating_add(1)), Sequence(u64::MAX));
+            let (count, releases) = (0, &mut self.releases);
+            let gone = &mut RemovalCounter { count, releases };
+            queue.index.remove_ranges(&[Range { first, last }], gone);
+        }
+        if let Some(stream) = queue.role.stream_mut() {
+            stream.apply(index, change);
+        }
     }
 }
 

@@ -82,18 +82,6 @@ impl Shard {
         Some(())
     }
 
-    /// Whether the stream has an offset for the link, and it is not that of the channel's user.
-    pub(in crate::shard) fn is_foreign_offset(
-        &self,
-        key: ChannelKey,
-        stream: &Name,
-        link: &Name,
-    ) -> bool {
-        let found = self.queues.stream_id(&self.topology, stream.as_bytes());
-        let owner = found.and_then(|id| self.queues.stream(id)?.1.owners.get(link).copied());
-        owner.is_some() && owner != self.clients.channel_owner_hash(key)
-    }
-
     /// Writes one record, which needs no sync of its own.
     fn record_changes(&mut self, log: &mut dyn Log, queue: QueueId, changes: Vec<StreamChange>) {
         let facts = changes.into_iter();
@@ -101,6 +89,22 @@ impl Shard {
         self.queues.settle_batch.write(log);
         let index = log.append_lazy(&fact);
         self.apply(index, fact);
+    }
+}
+
+impl Queues {
+    /// Whether the stream has an offset for the link, and it is not that of the channel's user.
+    pub(in crate::shard) fn is_foreign_offset(
+        &self,
+        clients: &Clients,
+        topology: &Topology,
+        key: ChannelKey,
+        stream: &Name,
+        link: &Name,
+    ) -> bool {
+        let found = self.stream_id(topology, stream.as_bytes());
+        let owner = found.and_then(|id| self.stream(id)?.1.owners.get(link).copied());
+        owner.is_some() && owner != clients.channel_owner_hash(key)
     }
 }
 

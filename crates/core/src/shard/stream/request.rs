@@ -237,15 +237,18 @@ impl Shard {
         }
         Ok(StreamReply::Done)
     }
+}
 
+impl Streams {
     /// Ends the use of streams for which a connection has lost a permission that it needs.
     pub(in crate::shard) fn review_stream_client(
         &mut self,
+        topology_index: u64,
         cx: &mut Context<'_>,
         connection: ConnectionId,
         may: &mut dyn FnMut(Subject<'_>) -> bool,
     ) {
-        let Some(client) = self.streams.clients.get(&connection) else {
+        let Some(client) = self.clients.get(&connection) else {
             return;
         };
         let writes = client.publishers.values().map(|one| (one.stream, Write));
@@ -260,19 +263,21 @@ impl Shard {
             name.is_some_and(|name| !may(Subject::Queue(name.as_bytes(), *right)))
         });
         for (stream, _) in refused.collect::<Vec<_>>() {
-            self.streams
-                .leave_stream(self.topology_index, cx, connection, stream);
+            self.leave_stream(topology_index, cx, connection, stream);
         }
     }
 
     /// Tells the clients of a stream that it is deleted.
-    pub(in crate::shard) fn end_stream_clients(&mut self, cx: &mut Context<'_>, stream: QueueId) {
-        self.streams.remove_all(stream);
-        let clients =
-            (self.streams.clients.iter()).filter(|(_, one)| one.streams.contains_key(&stream));
+    pub(in crate::shard) fn end_stream_clients(
+        &mut self,
+        topology_index: u64,
+        cx: &mut Context<'_>,
+        stream: QueueId,
+    ) {
+        self.remove_all(stream);
+        let clients = (self.clients.iter()).filter(|(_, one)| one.streams.contains_key(&stream));
         for connection in clients.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.streams
-                .leave_stream(self.topology_index, cx, connection, stream);
+            self.leave_stream(topology_index, cx, connection, stream);
         }
     }
 
@@ -281,12 +286,12 @@ impl Shard {
         cx: &mut Context<'_>,
         connection: ConnectionId,
     ) {
-        while let Some(client) = self.streams.clients.get(&connection)
+        while let Some(client) = self.clients.get(&connection)
             && let Some(number) = client.subscriptions.keys().next()
         {
-            self.streams.unsubscribe(cx, connection, *number);
+            self.unsubscribe(cx, connection, *number);
         }
-        self.streams.clients.remove(&connection);
+        self.clients.remove(&connection);
     }
 }
 

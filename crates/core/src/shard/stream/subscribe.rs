@@ -5,7 +5,6 @@
 
 use menzil_model::{ConnectionId, Name, QueueId};
 
-use super::Shard;
 use super::request::parse_reference;
 use crate::api::Context;
 use crate::delivery::ConsumerId;
@@ -18,10 +17,14 @@ use crate::stream::{
 };
 use crate::topology::Topology;
 
-impl Shard {
+impl Streams {
     /// The connection has credit again. Its subscriptions take turns to use it first.
-    pub(in crate::shard) fn touch_subscriptions(&mut self, connection: ConnectionId) {
-        let Some(client) = self.streams.clients.get_mut(&connection) else {
+    pub(in crate::shard) fn touch_subscriptions(
+        &mut self,
+        queues: &mut Queues,
+        connection: ConnectionId,
+    ) {
+        let Some(client) = self.clients.get_mut(&connection) else {
             return;
         };
         let mut streams: Vec<_> = client
@@ -32,7 +35,7 @@ impl Shard {
         client.rotation = (client.rotation + 1) % streams.len().max(1);
         streams.rotate_left(client.rotation);
         for stream in streams {
-            self.queues.schedule_queue(stream);
+            queues.schedule_queue(stream);
         }
     }
 }

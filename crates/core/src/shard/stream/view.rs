@@ -6,6 +6,7 @@ use super::Shard;
 use crate::delivery::ConsumerId;
 use crate::memory::READ_BATCH_BYTES_MAX;
 use crate::queue::Queue;
+use crate::shard::ShardSettings;
 use crate::shard::clients::Clients;
 use crate::stream::{
     BEFORE_FIRST, PublisherView, Reader, ReaderKind, ReaderView, Role, StartOffset, StreamRun,
@@ -18,7 +19,7 @@ impl Shard {
         let id = self.queues.stream_id(&self.topology, name)?;
         let (queue, stream) = self.queues.stream(id)?;
         Some(StreamView {
-            summary: self.stream_summary(queue)?,
+            summary: self.streams.stream_summary(&self.settings, queue)?,
             readers: self
                 .streams
                 .of(id)
@@ -76,7 +77,8 @@ impl Shard {
         {
             entries.push((
                 item.fetch_request(),
-                self.to_wall_clock(item.expires_at.unwrap_or_default()),
+                self.settings
+                    .to_wall_clock(item.expires_at.unwrap_or_default()),
             ));
             bytes += item.content_cost();
             if item.sequence.0 - from >= count || bytes >= READ_BATCH_BYTES_MAX {
@@ -85,20 +87,23 @@ impl Shard {
         }
         Some(StreamRun { from, entries })
     }
+}
 
+impl Streams {
     /// Returns a stream's statistics; `None` if the queue is not a stream.
-    pub(in crate::shard) fn stream_summary(&self, queue: &Queue) -> Option<StreamSummary> {
+    pub(in crate::shard) fn stream_summary(
+        &self,
+        settings: &ShardSettings,
+        queue: &Queue,
+    ) -> Option<StreamSummary> {
         let first_offset = queue.role.stream()?.first;
-        let lags = self
-            .streams
-            .of(queue.definition.id)
-            .map(|(_, one)| lag(queue, one));
+        let lags = self.of(queue.definition.id).map(|(_, one)| lag(queue, one));
         Some(StreamSummary {
             first_offset,
             next_offset: queue.end_offset(),
             bytes: queue.index.ready_total_bytes(),
             first_time_ms: (queue.index.head())
-                .and_then(|head| Some(self.to_wall_clock(head.expires_at?))),
+                .and_then(|head| Some(settings.to_wall_clock(head.expires_at?))),
             lag_max: lags.max().unwrap_or(0),
         })
     }
@@ -108,7 +113,7 @@ impl Shard {
         let subscriptions = queue
             .role
             .stream()
-            .map(|_| self.streams.subscription_count_of(queue.definition.id));
+            .map(|_| self.subscription_count_of(queue.definition.id));
         (queue.consumers.count() + subscriptions.unwrap_or(0)) as u64
     }
 }

@@ -186,37 +186,6 @@ impl Shard {
         })
         .collect()
     }
-
-    #[cold]
-    pub(in super::super) fn record_discard(
-        &mut self,
-        id: QueueId,
-        reason: DiscardReason,
-        count: u64,
-    ) {
-        self.watch.record_discard(&self.queues, id, reason, count);
-    }
-
-    pub(in super::super) fn record_session_limit(&mut self, id: QueueId, pending: u64, count: u64) {
-        self.watch.record_session_limit(
-            &mut self.queues,
-            &self.sessions,
-            &self.settings.sessions,
-            id,
-            pending,
-            count,
-        );
-    }
-
-    #[cold]
-    pub(in super::super) fn record_discard_from(
-        &mut self,
-        source: DiscardSource,
-        reason: DiscardReason,
-        count: u64,
-    ) {
-        self.watch.record_discard_from(source, reason, count);
-    }
 }
 
 impl Watch {

@@ -3,46 +3,64 @@
 use menzil_model::fact::{Binding, Destination};
 use menzil_model::{ExchangeId, Fact, QueueId, Value};
 
-use super::{Notice, Shard};
+use super::Notice;
 use crate::api::ChannelKey;
 use crate::delivery::Consumer;
+use crate::shard::ShardSettings;
 use crate::shard::queues::Queues;
+use crate::shard::watch::Watch;
 use crate::topology::Topology;
 
-impl Shard {
+impl ShardSettings {
     #[inline]
     pub(in super::super) fn emits_events(&self) -> bool {
-        self.settings.event_virtual_host.is_some()
+        self.event_virtual_host.is_some()
     }
+}
 
+impl Watch {
     /// Emits a fact's events. Call it before applying the fact, while deleted objects have names.
-    pub(in super::super) fn emit_fact_events(&mut self, fact: &Fact) {
+    pub(in super::super) fn emit_fact_events(
+        &mut self,
+        queues: &Queues,
+        topology: &Topology,
+        fact: &Fact,
+    ) {
         for part in fact.parts() {
-            if let Some(mut notice) = event_of(&self.queues, &self.topology, part) {
-                notice.connection = self.watch.actor;
-                self.watch.notices.push(notice);
+            if let Some(mut notice) = event_of(queues, topology, part) {
+                notice.connection = self.actor;
+                self.notices.push(notice);
             }
         }
     }
 
-    pub(in super::super) fn emit_channel_event(&mut self, what: &str, key: ChannelKey) {
-        if self.emits_events() {
+    pub(in super::super) fn emit_channel_event(
+        &mut self,
+        settings: &ShardSettings,
+        what: &str,
+        key: ChannelKey,
+    ) {
+        if settings.emits_events() {
             let number = Value::I32(key.channel.number().into());
             let mut notice = Notice::event(what).with("number", number);
             notice.connection = Some(key.connection);
-            self.watch.notices.push(notice);
+            self.notices.push(notice);
         }
     }
 
-    pub(in super::super) fn emit_consumer_event(&mut self, what: &str, consumer: &Consumer) {
-        if self.emits_events() {
+    pub(in super::super) fn emit_consumer_event(
+        &mut self,
+        queues: &Queues,
+        settings: &ShardSettings,
+        what: &str,
+        consumer: &Consumer,
+    ) {
+        if settings.emits_events() {
             let mut notice = Notice::event(what)
                 .text("consumer_tag", consumer.tag.as_bytes())
                 .text(
                     "queue",
-                    self.queues
-                        .name_of_queue(consumer.queue)
-                        .unwrap_or_default(),
+                    queues.name_of_queue(consumer.queue).unwrap_or_default(),
                 )
                 .with(
                     "channel",
@@ -55,7 +73,7 @@ impl Shard {
                     Value::I64(consumer.prefetch.cast_signed()),
                 );
             notice.connection = Some(consumer.channel.connection);
-            self.watch.notices.push(notice);
+            self.notices.push(notice);
         }
     }
 }

@@ -110,7 +110,7 @@ impl Shard {
         let properties = Properties {
             headers: Some(headers.as_bytes()),
             delivery_mode: is_event.then_some(2),
-            timestamp: is_event.then_some(self.to_wall_clock(now) / 1000),
+            timestamp: is_event.then_some(self.settings.to_wall_clock(now) / 1000),
             ..Properties::default()
         };
         let keys = RoutingKeys::one(notice.routing_key.as_bytes());

@@ -11,6 +11,7 @@ use super::frequent::{FrequentKeys, UnroutableKey};
 use super::sample::{Samples, UnroutableSample};
 use crate::api::{Body, PublishRef};
 use crate::delivery::HeldPublish;
+use crate::shard::ShardSettings;
 use crate::shard::clients::Clients;
 use crate::shard::watch::Watch;
 use crate::topology::Topology;
@@ -191,74 +192,23 @@ impl Shard {
     /// The exchanges that had unroutable messages since the process started; at most 256, in no
     /// particular order.
     pub fn unroutable(&self, now: u64) -> Vec<UnroutableExchange> {
-        let (tables, at) = (self.watch.unroutable.tables.iter(), self.to_wall_clock(now));
+        let (tables, at) = (
+            self.watch.unroutable.tables.iter(),
+            self.settings.to_wall_clock(now),
+        );
         tables.map(|(name, table)| table.view(name, at)).collect()
     }
 
     /// As [`Shard::unroutable`], for one exchange.
     pub fn unroutable_of(&self, now: u64, exchange: &[u8]) -> Option<UnroutableExchange> {
         let (name, table) = self.watch.unroutable.tables.get_key_value(exchange)?;
-        Some(table.view(name, self.to_wall_clock(now)))
+        Some(table.view(name, self.settings.to_wall_clock(now)))
     }
 
     /// The last unroutable messages of an exchange; at most 10, the newest first.
     pub fn unroutable_samples(&self, exchange: &[u8]) -> Vec<UnroutableSample> {
         let table = self.watch.unroutable.tables.get(exchange);
         table.map_or_else(Vec::new, |table| table.samples.view())
-    }
-
-    /// Records an unroutable publish that is dropped or returned.
-    #[cold]
-    pub(in super::super) fn record_unroutable(
-        &mut self,
-        now: u64,
-        key: crate::api::ChannelKey,
-        publish: &PublishRef<'_>,
-    ) {
-        let from = key.connection;
-        let is_link =
-            (self.clients.channels.get(&key)).is_some_and(|channel| channel.publish_ids.is_some());
-        let missed = UnroutableMessage {
-            exchange: publish.exchange,
-            key: publish.routing_key,
-            properties: publish.properties,
-            body_head: match publish.body {
-                Body::Whole(body) => body,
-                Body::Parts(parts) => parts.first().map(|part| &**part).unwrap_or_default(),
-            },
-            body_bytes: publish.body_bytes(),
-            // The HTTP API only reports `routed: false`, and discards the returned message.
-            fate: if publish.mandatory && (is_link || !from.is_in_process()) {
-                UnroutableFate::Returned
-            } else {
-                UnroutableFate::Dropped
-            },
-        };
-        self.watch.record_unroutable_message(
-            &self.clients,
-            &self.topology,
-            self.to_wall_clock(now),
-            Some(from),
-            &missed,
-        );
-    }
-
-    /// Records a delayed message that is unroutable in `exchange` when it is due.
-    pub(in super::super) fn record_unroutable_delayed(
-        &mut self,
-        now: u64,
-        exchange: &Name,
-        message: &Message,
-    ) {
-        let mut missed = UnroutableMessage::of(message, UnroutableFate::Dropped);
-        missed.exchange = exchange.as_bytes();
-        self.watch.record_unroutable_message(
-            &self.clients,
-            &self.topology,
-            self.to_wall_clock(now),
-            None,
-            &missed,
-        );
     }
 
     /// Records the message if it reaches only a capture queue. A capture queue has a length limit,
@@ -282,11 +232,73 @@ impl Shard {
             self.watch.record_unroutable_message(
                 &self.clients,
                 &self.topology,
-                self.to_wall_clock(now),
+                self.settings.to_wall_clock(now),
                 from,
                 &missed,
             );
         }
+    }
+}
+
+impl Watch {
+    /// Records an unroutable publish that is dropped or returned.
+    #[cold]
+    pub(in super::super) fn record_unroutable(
+        &mut self,
+        clients: &Clients,
+        topology: &Topology,
+        settings: &ShardSettings,
+        now: u64,
+        key: crate::api::ChannelKey,
+        publish: &PublishRef<'_>,
+    ) {
+        let from = key.connection;
+        let is_link =
+            (clients.channels.get(&key)).is_some_and(|channel| channel.publish_ids.is_some());
+        let missed = UnroutableMessage {
+            exchange: publish.exchange,
+            key: publish.routing_key,
+            properties: publish.properties,
+            body_head: match publish.body {
+                Body::Whole(body) => body,
+                Body::Parts(parts) => parts.first().map(|part| &**part).unwrap_or_default(),
+            },
+            body_bytes: publish.body_bytes(),
+            // The HTTP API only reports `routed: false`, and discards the returned message.
+            fate: if publish.mandatory && (is_link || !from.is_in_process()) {
+                UnroutableFate::Returned
+            } else {
+                UnroutableFate::Dropped
+            },
+        };
+        self.record_unroutable_message(
+            clients,
+            topology,
+            settings.to_wall_clock(now),
+            Some(from),
+            &missed,
+        );
+    }
+
+    /// Records a delayed message that is unroutable in `exchange` when it is due.
+    pub(in super::super) fn record_unroutable_delayed(
+        &mut self,
+        clients: &Clients,
+        topology: &Topology,
+        settings: &ShardSettings,
+        now: u64,
+        exchange: &Name,
+        message: &Message,
+    ) {
+        let mut missed = UnroutableMessage::of(message, UnroutableFate::Dropped);
+        missed.exchange = exchange.as_bytes();
+        self.record_unroutable_message(
+            clients,
+            topology,
+            settings.to_wall_clock(now),
+            None,
+            &missed,
+        );
     }
 }
 

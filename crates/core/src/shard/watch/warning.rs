@@ -5,13 +5,16 @@ use menzil_model::{Fact, Name, Table};
 use super::Shard;
 use crate::api::{Object, Warning};
 use crate::arguments::{ArgumentOwner, misplaced};
+use crate::shard::watch::Watch;
 
 impl Shard {
     /// The warnings since the last call.
     pub fn take_warnings(&mut self) -> Vec<Warning> {
         self.watch.warnings.take()
     }
+}
 
+impl Watch {
     /// Warns about the parts of a new definition that have no effect.
     pub(in super::super) fn warn_of_ignored_arguments(&mut self, fact: &Fact) {
         for part in fact.parts() {
@@ -32,7 +35,7 @@ impl Shard {
         object: &Object,
     ) {
         for argument in misplaced(holder, table) {
-            self.watch.warnings.add(Warning::IgnoredArgument {
+            self.warnings.add(Warning::IgnoredArgument {
                 object: object.clone(),
                 argument: Name::cut(argument),
             });
