@@ -5,6 +5,7 @@ use menzil_model::{DeliveryTag, QueueId};
 
 use super::expire::EXPIRED_PER_CALL;
 use super::method::NO_METHOD;
+use super::settle::Settler;
 use super::{Clients, Queues, Shard};
 use crate::api::{ChannelKey, Context, Output, Refusal};
 use crate::delivery::{Consumer, ConsumerId, Delivery, Mode, Settlement};
@@ -13,18 +14,6 @@ use crate::delivery::{Consumer, ConsumerId, Delivery, Mode, Settlement};
 const SETTLED_LATE_MAX: usize = 65_536;
 
 impl Shard {
-    /// Removes a consumer and its timer from the shard.
-    pub(super) fn take_consumer(&mut self, id: ConsumerId) -> Option<Consumer> {
-        let consumer = self.clients.consumers.remove(&id)?;
-        self.watch
-            .emit_consumer_event(&self.queues, &self.settings, "consumer.deleted", &consumer);
-        self.streams.cancel_stream_consumer(consumer.queue, id);
-        if let Some(at) = consumer.ack_timeout.as_ref().and_then(|watch| watch.timer) {
-            self.clients.consumer_timers.remove(&(at, id));
-        }
-        Some(consumer)
-    }
-
     /// Cancels a bounded number of consumers whose acknowledgement timeout has passed.
     pub(super) fn time_out_consumers(&mut self, cx: &mut Context<'_>) {
         let due = (self.clients.consumer_timers.iter()).take_while(|(at, _)| *at <= cx.now);
@@ -93,10 +82,16 @@ impl Shard {
         }
         channel.consumer_unacked -= back.len() as u64;
         for (_, id) in late {
-            self.cancel_and_notify(cx, *id);
+            if let Some(consumer) = self.clients.consumers.get(id) {
+                let consumer_tag = consumer.tag.clone();
+                let output = Output::Cancelled { consumer_tag };
+                cx.send(consumer.channel, self.topology_index, output);
+                self.remove_consumer(cx, *id);
+            }
         }
         for delivery in back {
-            self.apply_verdict(cx, &delivery, Settlement::Requeue);
+            self.settler()
+                .apply_verdict(cx, &delivery, Settlement::Requeue);
         }
         self.clients.schedule_channel_queues(&mut self.queues, key);
     }
@@ -130,15 +125,19 @@ impl Shard {
             }
         }
     }
+}
 
-    fn cancel_and_notify(&mut self, cx: &mut Context<'_>, id: ConsumerId) {
-        let Some(consumer) = self.clients.consumers.get(&id) else {
-            return;
-        };
-        let consumer_tag = consumer.tag.clone();
-        let output = Output::Cancelled { consumer_tag };
-        cx.send(consumer.channel, self.topology_index, output);
-        self.remove_consumer(cx, id);
+impl Settler<'_> {
+    /// Removes a consumer and its timer from the shard.
+    pub(super) fn take_consumer(&mut self, id: ConsumerId) -> Option<Consumer> {
+        let consumer = self.clients.consumers.remove(&id)?;
+        self.watch
+            .emit_consumer_event(self.queues, self.settings, "consumer.deleted", &consumer);
+        self.streams.cancel_stream_consumer(consumer.queue, id);
+        if let Some(at) = consumer.ack_timeout.as_ref().and_then(|watch| watch.timer) {
+            self.clients.consumer_timers.remove(&(at, id));
+        }
+        Some(consumer)
     }
 }
 

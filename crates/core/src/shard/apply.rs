@@ -6,11 +6,16 @@ use std::sync::Arc;
 use menzil_model::fact::{Origin, Packed, Published, QueueDefinition, Range, SeenKey, Why};
 use menzil_model::{Fact, Name, QueueId, Sequence, StorePurpose};
 
-use super::{Queues, Shard, auto_delete, deleted_users};
+use super::policy::Sweep;
+use super::session::Sessions;
+use super::watch::Watch;
+use super::{Queues, Shard, ShardSettings, auto_delete, deleted_users};
 use crate::memory::SlotIndex;
 use crate::mqtt::group_filter;
 use crate::policy::settings_or_warn;
 use crate::queue::{Item, Queue, RemovalCounter, WindowEntry};
+use crate::stream::Streams;
+use crate::topology::Topology;
 
 impl Shard {
     /// Applies a fact. `index` is the index of its journal record, or 0 if it has no record. During
@@ -47,7 +52,7 @@ impl Shard {
                 self.queues.apply_stores_declared(&self.settings, &exchange);
                 self.topology.declare_exchange(exchange);
                 if !self.policies.is_empty() {
-                    self.refresh_exchange(id);
+                    self.refresher().refresh_exchange(id);
                 }
             }
             Fact::ExchangeDeleted { id } => {
@@ -89,7 +94,14 @@ impl Shard {
                     self.users_deleted_through = number;
                 }
             }
-            Fact::Published(published) => self.apply_published(origin, published),
+            Fact::Published(published) => self.queues.apply_published(
+                &self.settings,
+                &self.topology,
+                &mut self.sweep,
+                &mut self.streams,
+                origin,
+                published,
+            ),
             Fact::Page { queue, entries } | Fact::Copied { queue, entries } => {
                 self.queues.ensure_store_exists(
                     &self.settings,
@@ -104,7 +116,14 @@ impl Shard {
             Fact::Forwarded { link, keep, ids } => {
                 self.forwarded.add(origin.index, link, keep, &ids);
             }
-            Fact::Settled { queue, ranges, why } => self.apply_settled(queue, &ranges, why),
+            Fact::Settled { queue, ranges, why } => self.queues.apply_settled(
+                &mut self.watch,
+                &self.sessions,
+                &self.settings,
+                queue,
+                &ranges,
+                why,
+            ),
             Fact::Delivering { queue, below } => {
                 self.queues.apply_delivering(origin.index, queue, below);
             }
@@ -231,142 +250,6 @@ impl Shard {
             releases: &mut self.queues.releases,
         });
     }
-
-    fn apply_published(&mut self, origin: Origin, published: Published) {
-        let Published {
-            mut message,
-            extent,
-            entries,
-            keys,
-        } = published;
-        let stored = entries.iter().any(|entry| entry.durable);
-        let origin = if stored { origin } else { Origin::default() };
-        let last = entries.len().saturating_sub(1);
-        for (at, entry) in entries.iter().enumerate() {
-            let mut item = Item::of(entry, origin, extent);
-            if entry.queue.is_store() {
-                self.queues.ensure_store_exists(
-                    &self.settings,
-                    &self.topology,
-                    &mut self.sweep,
-                    entry.queue,
-                );
-            }
-            let Some(queue) = self.queues.by_id.get_mut(&entry.queue) else {
-                self.queues.releases.entry(&item);
-                continue;
-            };
-            if self.queues.is_replicated {
-                queue.keep_transient(&mut item);
-            }
-            let key = keys.as_deref().and_then(|keys| keys.in_queue(entry.queue));
-            if let (Some(keys), Some(key)) = (keys.as_deref(), key) {
-                let (at, index) = (keys.at, if entry.durable { origin.index } else { 0 });
-                queue.record_key(WindowEntry { key, at, index }, entry.durable);
-            }
-            if queue.role.is_stream() {
-                self.streams.apply_appended(
-                    &mut self.queues,
-                    &self.settings,
-                    entry.queue,
-                    item,
-                    message.as_ref(),
-                    last == 0,
-                );
-                continue;
-            }
-            queue.record_sequence(entry.sequence);
-            queue.counters.entered += 1;
-            let content = if at == last {
-                message.take()
-            } else {
-                message.clone()
-            };
-            let reach = if queue.delays() && item.is_stored() {
-                queue.resident_limit_for_delayed(item.sequence)
-            } else {
-                self.queues
-                    .content
-                    .resident_limit_for(queue, &item, queue.has_recipient())
-            };
-            if let Some(session) = queue.role.session_mut() {
-                session.record_enqueued(item.sequence);
-            }
-            if queue.has_replay_readers()
-                && let Some(message) = &content
-            {
-                self.queues
-                    .arrived
-                    .push((entry.queue, item, Arc::clone(message)));
-            }
-            queue.index.insert(item, content, reach);
-            if let Some(groups) = &mut queue.groups {
-                groups.record_insert(item.sequence);
-            }
-        }
-    }
-
-    fn apply_settled(&mut self, queue: QueueId, ranges: &[Range], why: Why) {
-        let Some(queue) = self.queues.by_id.get_mut(&queue) else {
-            return;
-        };
-        let mut gone = RemovalCounter {
-            count: 0,
-            releases: &mut self.queues.releases,
-        };
-        queue.index.remove_ranges(ranges, &mut gone);
-        let mut count = gone.count;
-        let id = queue.definition.id;
-        let mut is_store =
-            queue.role.is_exchange_store() || queue.role.is_backlog() && why == Why::Acknowledged;
-        if let (
-            Some(stream),
-            [
-                Range {
-                    first: Sequence(0),
-                    last,
-                },
-            ],
-        ) = (queue.role.stream_mut(), ranges)
-        {
-            (count, is_store) = (last.0.saturating_sub(stream.first), true);
-            stream.first += count;
-        }
-        let session = queue.role.session_mut();
-        let lent = session.map(|session| session.remove_entries(ranges));
-        if let Some(groups) = &mut queue.groups {
-            groups.remove_ranges(ranges);
-        }
-        let is_session_limit =
-            why == Why::Overflow && (lent.is_some() || queue.role.shared_filter().is_some());
-        let (queue, shard) = (&mut queue.counters, &mut self.queues.counters);
-        let (of_queue, of_shard) = match why {
-            Why::Acknowledged => (&mut queue.acknowledged, &mut shard.acknowledged),
-            Why::Rejected => (&mut queue.rejected, &mut shard.rejected),
-            Why::Expired => (&mut queue.expired, &mut shard.expired),
-            Why::Overflow => (&mut queue.overflowed, &mut shard.overflowed),
-            Why::DeliveryLimit => (&mut queue.limited, &mut shard.limited),
-            Why::Damaged => (&mut queue.damaged, &mut shard.damaged),
-            Why::Purged => (&mut queue.purged, &mut 0),
-        };
-        *of_queue += count;
-        // Entries that an exchange or a stream stops retaining do not count as lost, and entries
-        // that a sink stores do not count as delivered.
-        *of_shard += if is_store { 0 } else { count };
-        if is_session_limit {
-            self.watch.record_session_limit(
-                &mut self.queues,
-                &self.sessions,
-                &self.settings.sessions,
-                id,
-                0,
-                count,
-            );
-        }
-        for (sequence, _) in lent.unwrap_or_default() {
-            self.queues.settle_assigned(id, sequence, why);
-        }
-    }
 }
 
 impl Queues {
@@ -458,6 +341,143 @@ impl Queues {
             entries.for_each(|entry| groups.record_insert(entry.sequence));
         }
         queue.index.load(entries, summary);
+    }
+
+    fn apply_published(
+        &mut self,
+        settings: &ShardSettings,
+        topology: &Topology,
+        sweep: &mut Sweep,
+        streams: &mut Streams,
+        origin: Origin,
+        published: Published,
+    ) {
+        let Published {
+            mut message,
+            extent,
+            entries,
+            keys,
+        } = published;
+        let stored = entries.iter().any(|entry| entry.durable);
+        let origin = if stored { origin } else { Origin::default() };
+        let last = entries.len().saturating_sub(1);
+        for (at, entry) in entries.iter().enumerate() {
+            let mut item = Item::of(entry, origin, extent);
+            if entry.queue.is_store() {
+                self.ensure_store_exists(settings, topology, sweep, entry.queue);
+            }
+            let Some(queue) = self.by_id.get_mut(&entry.queue) else {
+                self.releases.entry(&item);
+                continue;
+            };
+            if self.is_replicated {
+                queue.keep_transient(&mut item);
+            }
+            let key = keys.as_deref().and_then(|keys| keys.in_queue(entry.queue));
+            if let (Some(keys), Some(key)) = (keys.as_deref(), key) {
+                let (at, index) = (keys.at, if entry.durable { origin.index } else { 0 });
+                queue.record_key(WindowEntry { key, at, index }, entry.durable);
+            }
+            if queue.role.is_stream() {
+                streams.apply_appended(
+                    self,
+                    settings,
+                    entry.queue,
+                    item,
+                    message.as_ref(),
+                    last == 0,
+                );
+                continue;
+            }
+            queue.record_sequence(entry.sequence);
+            queue.counters.entered += 1;
+            let content = if at == last {
+                message.take()
+            } else {
+                message.clone()
+            };
+            let reach = if queue.delays() && item.is_stored() {
+                queue.resident_limit_for_delayed(item.sequence)
+            } else {
+                self.content
+                    .resident_limit_for(queue, &item, queue.has_recipient())
+            };
+            if let Some(session) = queue.role.session_mut() {
+                session.record_enqueued(item.sequence);
+            }
+            if queue.has_replay_readers()
+                && let Some(message) = &content
+            {
+                self.arrived.push((entry.queue, item, Arc::clone(message)));
+            }
+            queue.index.insert(item, content, reach);
+            if let Some(groups) = &mut queue.groups {
+                groups.record_insert(item.sequence);
+            }
+        }
+    }
+
+    fn apply_settled(
+        &mut self,
+        watch: &mut Watch,
+        sessions: &Sessions,
+        settings: &ShardSettings,
+        queue: QueueId,
+        ranges: &[Range],
+        why: Why,
+    ) {
+        let Some(queue) = self.by_id.get_mut(&queue) else {
+            return;
+        };
+        let mut gone = RemovalCounter {
+            count: 0,
+            releases: &mut self.releases,
+        };
+        queue.index.remove_ranges(ranges, &mut gone);
+        let mut count = gone.count;
+        let id = queue.definition.id;
+        let mut is_store =
+            queue.role.is_exchange_store() || queue.role.is_backlog() && why == Why::Acknowledged;
+        if let (
+            Some(stream),
+            [
+                Range {
+                    first: Sequence(0),
+                    last,
+                },
+            ],
+        ) = (queue.role.stream_mut(), ranges)
+        {
+            (count, is_store) = (last.0.saturating_sub(stream.first), true);
+            stream.first += count;
+        }
+        let session = queue.role.session_mut();
+        let lent = session.map(|session| session.remove_entries(ranges));
+        if let Some(groups) = &mut queue.groups {
+            groups.remove_ranges(ranges);
+        }
+        let is_session_limit =
+            why == Why::Overflow && (lent.is_some() || queue.role.shared_filter().is_some());
+        let (queue, shard) = (&mut queue.counters, &mut self.counters);
+        let (of_queue, of_shard) = match why {
+            Why::Acknowledged => (&mut queue.acknowledged, &mut shard.acknowledged),
+            Why::Rejected => (&mut queue.rejected, &mut shard.rejected),
+            Why::Expired => (&mut queue.expired, &mut shard.expired),
+            Why::Overflow => (&mut queue.overflowed, &mut shard.overflowed),
+            Why::DeliveryLimit => (&mut queue.limited, &mut shard.limited),
+            Why::Damaged => (&mut queue.damaged, &mut shard.damaged),
+            Why::Purged => (&mut queue.purged, &mut 0),
+        };
+        *of_queue += count;
+        // Entries that an exchange or a stream stops retaining do not count as lost, and entries
+        // that a sink stores do not count as delivered.
+        *of_shard += if is_store { 0 } else { count };
+        if is_session_limit {
+            watch.record_session_limit(self, sessions, &settings.sessions, id, 0, count);
+        }
+        for (sequence, _) in lent.unwrap_or_default() {
+            self.settle_assigned(id, sequence, why);
+        }
     }
 }
 

@@ -6,7 +6,7 @@
 use menzil_model::{ExchangeId, Fact, Name};
 
 use super::Shard;
-use super::exchange::DeletedObject;
+use super::exchange::{DeletedObject, cascade_deleted_exchanges};
 use crate::api::Context;
 use crate::topology::Topology;
 
@@ -28,7 +28,7 @@ impl Shard {
     pub(super) fn delete_unbound_exchanges(&mut self, cx: &mut Context<'_>) {
         for id in self.transiently_bound.clone() {
             if self.transiently_bound.contains(&id) && !self.topology.has_bindings_from(id) {
-                let gone = self.cascade_deleted_exchanges(DeletedObject::Exchange(id));
+                let gone = cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(id));
                 self.record_deleted(cx, None, &gone);
             }
         }

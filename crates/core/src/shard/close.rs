@@ -4,33 +4,11 @@ use std::collections::BTreeSet;
 
 use menzil_model::{ConnectionId, Name};
 
-use super::{Clients, Connection, Shard};
+use super::{Clients, Connection, Shard, ShardSettings};
 use crate::api::{ChannelKey, ConnectionOutput, Context, Log, Reply, Request};
 use crate::delivery::{Channel, Mode, Settlement};
 
 impl Shard {
-    pub(super) fn open_connection(
-        &mut self,
-        connection: ConnectionId,
-        user: Name,
-        cancel_notify: bool,
-    ) {
-        let credit = i64::try_from(self.settings.credit_bytes).unwrap_or(i64::MAX);
-        let state = Connection {
-            user,
-            is_impersonator: false,
-            cancel_notify,
-            is_interrupted: false,
-            node: 0,
-            credit,
-            dispatch_count: 0,
-            channels: BTreeSet::new(),
-            owned: BTreeSet::new(),
-            session: None,
-        };
-        self.clients.connections.insert(connection, state);
-    }
-
     /// Marks a connection as about to close because of a node, not because of its client. Closing
     /// it then destroys nothing that a crash would keep: no delivery counts as failed, no durable
     /// auto-delete queue is deleted, and its will is stored in durable queues.
@@ -174,14 +152,19 @@ impl Shard {
             Settlement::Fail
         };
         for delivery in channel.deliveries.iter() {
-            self.apply_verdict(cx, delivery, verdict);
+            self.settler().apply_verdict(cx, delivery, verdict);
         }
-        if let Some(link) = &channel.link {
-            self.detach(cx, key, link);
+        if let Some(link) = &channel.link
+            && let Some((id, _)) = link.queue
+        {
+            self.links.forget(id, key);
+            if link.is_temporary {
+                self.delete_queue(cx, id);
+            }
         }
         if let Mode::Transaction(transaction) = channel.mode {
             for held in transaction.settles {
-                self.apply_verdict(cx, &held.delivery, verdict);
+                self.settler().apply_verdict(cx, &held.delivery, verdict);
             }
         }
     }
@@ -190,5 +173,28 @@ impl Shard {
 impl Clients {
     pub(super) fn is_interrupted(&self, connection: ConnectionId) -> bool {
         (self.connections.get(&connection)).is_some_and(|connection| connection.is_interrupted)
+    }
+
+    pub(super) fn open_connection(
+        &mut self,
+        settings: &ShardSettings,
+        connection: ConnectionId,
+        user: Name,
+        cancel_notify: bool,
+    ) {
+        let credit = i64::try_from(settings.credit_bytes).unwrap_or(i64::MAX);
+        let state = Connection {
+            user,
+            is_impersonator: false,
+            cancel_notify,
+            is_interrupted: false,
+            node: 0,
+            credit,
+            dispatch_count: 0,
+            channels: BTreeSet::new(),
+            owned: BTreeSet::new(),
+            session: None,
+        };
+        self.connections.insert(connection, state);
     }
 }

@@ -2,6 +2,7 @@
 
 use menzil_model::{Name, QueueId};
 
+use super::settle::Settler;
 use super::{Clients, Queues, Shard};
 use crate::api::{
     ChannelKey, Consume, Context, DIRECT_REPLY_TO, Object, Output, Refusal, Reply, forwarding,
@@ -185,7 +186,7 @@ impl Shard {
 
     /// Removes a consumer. An auto-delete queue is deleted with its last consumer.
     pub(super) fn remove_consumer(&mut self, cx: &mut Context<'_>, id: ConsumerId) {
-        let Some(consumer) = self.take_consumer(id) else {
+        let Some(consumer) = self.settler().take_consumer(id) else {
             return;
         };
         if let Some(channel) = self.clients.channels.get_mut(&consumer.channel) {
@@ -214,7 +215,9 @@ impl Shard {
         }
         self.queues.schedule_queue(consumer.queue);
     }
+}
 
+impl Settler<'_> {
     /// Removes the consumers of a queue that is about to be deleted. Returns the consumers whose
     /// connections support `basic.cancel` notifications.
     pub(super) fn take_consumers(&mut self, id: QueueId) -> Vec<Consumer> {

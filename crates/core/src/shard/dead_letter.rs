@@ -14,7 +14,7 @@ use menzil_model::{Fact, Message, QueueId, Sequence, Set};
 
 use super::publish::{Admission, Pending};
 use super::reroute::moved_properties;
-use super::route::is_atomic;
+use super::route::{Router, is_atomic};
 use super::watch::Watch;
 use super::{Clients, DiscardReason, Queues, Shard};
 use crate::api::{ChannelKey, Context};
@@ -22,7 +22,7 @@ use crate::delivery::{HeldPublish, ranges_of};
 use crate::headers::{Death, Notes, Reason, death, delay_of};
 use crate::memory::SlotIndex;
 use crate::queue::{
-    Attempt, DeadLetterContent, DeadLetters, Overflow, PendingDeadLetters, Queue, ReadLimits,
+    Attempt, DeadLetterContent, DeadLetters, Overflow, PendingDeadLetters, ReadLimits,
 };
 use crate::topology::Targets;
 
@@ -329,6 +329,11 @@ impl DeadLetterState {
         self.schedule_refused_copies(queues, watch, by, (message, false), Some(id));
         self.complete_refused_copy(cx, queues, Some(id), 0);
     }
+
+    /// Takes the queues that the previous call left unfinished.
+    pub(super) fn take_unfinished(&mut self) -> Vec<QueueId> {
+        std::mem::take(&mut self.unfinished)
+    }
 }
 
 /// The result of routing a dead letter.
@@ -350,14 +355,6 @@ enum MoveResult {
 }
 
 impl Shard {
-    /// Resumes the queues that the previous call left unfinished.
-    pub(super) fn resume_moves(&mut self, cx: &mut Context<'_>) {
-        for queue in std::mem::take(&mut self.dead_letter_state.unfinished) {
-            self.resume_parked(cx, queue);
-            self.queues.schedule_queue(queue);
-        }
-    }
-
     /// Moves the dead letters that can be moved now. Returns true if the queue must be processed
     /// again.
     pub(super) fn move_dead_letters(
@@ -462,33 +459,36 @@ impl Shard {
             ranges: Ranges::from_slice(&[range]),
             why: reason.why(),
         };
-        let (held, admission, pending) =
-            match self.route_dead_letter(cx, id, reason, (message, is_durable)) {
-                DeadLetterRoute::Queues { held, atomic } => {
-                    let pending_letters = self
-                        .queues
-                        .pending_dead_letters_mut(id, slot)
-                        .filter(|_| waits);
-                    let by = pending_letters
-                        .map(|pending_letters| pending_letters.blocked_by(attempt, &held.targets));
-                    if let Some(by) = by.filter(|by| !by.is_empty()) {
-                        return MoveResult::Refused(by);
-                    }
-                    let mut pending = Pending::default();
-                    pending.chunks = chunks;
-                    self.make_room(cx, &held.targets);
-                    let admission = self.check_admission(cx, &held, atomic, &mut pending);
-                    (held, admission, pending)
+        let (held, admission, pending) = match self.with_router(|router, targets| {
+            router.route_dead_letter(cx, id, reason, (message, is_durable), targets)
+        }) {
+            DeadLetterRoute::Queues { held, atomic } => {
+                let pending_letters = self
+                    .queues
+                    .pending_dead_letters_mut(id, slot)
+                    .filter(|_| waits);
+                let by = pending_letters
+                    .map(|pending_letters| pending_letters.blocked_by(attempt, &held.targets));
+                if let Some(by) = by.filter(|by| !by.is_empty()) {
+                    return MoveResult::Refused(by);
                 }
-                DeadLetterRoute::Unroutable | DeadLetterRoute::Cycle if is_strict => {
-                    return MoveResult::Refused(Vec::new());
-                }
-                route @ (DeadLetterRoute::Unroutable | DeadLetterRoute::Cycle) => {
-                    self.queues.drop_dead_letter(&mut self.watch, id, &route);
-                    self.record_lazy(cx.log, settled, is_durable);
-                    return MoveResult::Done;
-                }
-            };
+                let mut pending = Pending::default();
+                pending.chunks = chunks;
+                self.make_room(cx, &held.targets);
+                let admission = self
+                    .admitter()
+                    .check_admission(cx, &held, atomic, &mut pending);
+                (held, admission, pending)
+            }
+            DeadLetterRoute::Unroutable | DeadLetterRoute::Cycle if is_strict => {
+                return MoveResult::Refused(Vec::new());
+            }
+            route @ (DeadLetterRoute::Unroutable | DeadLetterRoute::Cycle) => {
+                self.queues.drop_dead_letter(&mut self.watch, id, &route);
+                self.record_lazy(cx.log, settled, is_durable);
+                return MoveResult::Done;
+            }
+        };
         if admission.is_disk_full {
             // The disk is full. The entry keeps its existing record until the move can be written.
             return MoveResult::Refused(Vec::new());
@@ -558,14 +558,18 @@ impl Shard {
     /// none.
     fn dead_letter_refused_copy(&mut self, cx: &mut Context<'_>, refused: &Refused) -> u64 {
         let (id, message) = (refused.by, (&*refused.message, refused.was_durable));
-        let route = self.route_dead_letter(cx, id, Reason::MaxLength, message);
+        let route = self.with_router(|router, targets| {
+            router.route_dead_letter(cx, id, Reason::MaxLength, message, targets)
+        });
         let DeadLetterRoute::Queues { held, atomic } = route else {
             self.queues.drop_dead_letter(&mut self.watch, id, &route);
             return 0;
         };
         let mut pending = Pending::default();
         self.make_room(cx, &held.targets);
-        let admission = self.check_admission(cx, &held, atomic, &mut pending);
+        let admission = self
+            .admitter()
+            .check_admission(cx, &held, atomic, &mut pending);
         if !admission.refused_by.is_empty() {
             self.queues.counters.dead_letters_refused += 1;
             self.watch
@@ -600,31 +604,21 @@ impl Shard {
         }
         self.enqueue_message(cx, dead_letter, admission, pending, also)
     }
+}
 
-    /// Builds a dead letter and routes it. The flag in `message` says whether it was stored on
-    /// disk.
+impl Router<'_> {
+    /// Builds a dead letter of queue `id` and routes it.
     fn route_dead_letter(
-        &mut self,
+        &self,
         cx: &Context<'_>,
         id: QueueId,
         reason: Reason,
-        message: (&Message, bool),
-    ) -> DeadLetterRoute {
-        let mut targets = std::mem::take(&mut self.targets);
-        let queue = self.queues.by_id.get(&id);
-        let route = queue
-            .map(|queue| self.find_dead_letter_route(cx, queue, (reason, message), &mut targets));
-        self.targets = targets;
-        route.unwrap_or(DeadLetterRoute::Unroutable)
-    }
-
-    fn find_dead_letter_route(
-        &self,
-        cx: &Context<'_>,
-        queue: &Queue,
-        (reason, (message, was_durable)): (Reason, (&Message, bool)),
+        (message, was_durable): (&Message, bool),
         targets: &mut Targets,
     ) -> DeadLetterRoute {
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return DeadLetterRoute::Unroutable;
+        };
         let Some(DeadLetters {
             exchange,
             routing_key,
@@ -677,10 +671,6 @@ impl Shard {
         held.targets.extend_from_slice(targets.stores());
         let atomic = is_atomic(&definition.arguments);
         DeadLetterRoute::Queues { held, atomic }
-    }
-
-    pub(super) fn resume_in_next_call(&mut self, id: QueueId) {
-        self.dead_letter_state.resume_in_next_call(id);
     }
 }
 

@@ -19,7 +19,7 @@ use menzil_model::{Fact, Message, Name, QueueId, Sequence};
 use super::dead_letter::DeadLetterState;
 use super::publish::{Admission, Pending, extent_of};
 use super::reroute::moved_properties;
-use super::route::is_atomic;
+use super::route::{Router, is_atomic};
 use super::session::{Subscribers, with_topic_notes};
 use super::{Queues, Shard};
 use crate::api::Context;
@@ -29,7 +29,7 @@ use crate::headers::{Notes, negate_delay};
 use crate::queue::{
     ContentState, DeadLetterContent, Item, Overdue, Queue, ReadLimits, sequence_at, time_of,
 };
-use crate::topology::{RoutingKeys, TrieScratch, add_missing};
+use crate::topology::{RoutingKeys, Targets, TrieScratch, add_missing};
 
 /// The maximum number of due messages, and of their bytes, routed in one call.
 const SENT_PER_CALL: usize = 512;
@@ -253,7 +253,10 @@ impl Shard {
         item: Item,
         message: &Arc<Message>,
     ) -> SendResult {
-        let Some(mut route) = self.find_due_route(id, item.durable, message) else {
+        let route = self.with_router(|router, targets| {
+            router.find_due_route(id, item.durable, message, targets)
+        });
+        let Some(mut route) = route else {
             self.drop_unroutable_delayed(cx, id, item, message);
             return SendResult::Removed;
         };
@@ -268,7 +271,9 @@ impl Shard {
         let held = &route.held;
         let mut pending = Pending::default();
         self.make_room(cx, &held.targets);
-        let admission = self.check_admission(cx, held, route.atomic, &mut pending);
+        let admission = self
+            .admitter()
+            .check_admission(cx, held, route.atomic, &mut pending);
         left.extend(self.queues.remaining_queues(&admission, route.atomic));
         let notes = Notes::of(&held.message).with_pending_queues(&left);
         let stays = route.atomic
@@ -294,8 +299,12 @@ impl Shard {
             self.queues.counters.undelayed += 1;
             (vec![gone], item.durable)
         } else {
-            if item.durable {
-                self.persist_queue_ids(cx, &left);
+            // Notes refer to queues by id, so a transient queue's id must not be reused after a
+            // crash.
+            let mut queues = left.iter().filter_map(|id| self.queues.by_id.get(id));
+            if item.durable && !queues.all(Queue::is_durable) {
+                let (exchange, queue) = (self.next_exchange, self.next_queue);
+                self.record(cx, Fact::Numbering { exchange, queue }, true);
             }
             let rest = route.held.message.as_ref().clone().with_notes(&notes);
             let (rest, durable) = self.queues.remainder_fact(cx, (id, item), rest);
@@ -309,25 +318,45 @@ impl Shard {
         }
     }
 
-    /// Persists the id counters if a queue in `ids` is transient. Notes refer to queues by id, and
-    /// a transient queue's id would otherwise be reused after a crash.
-    fn persist_queue_ids(&mut self, cx: &mut Context<'_>, ids: &[QueueId]) {
-        if !ids
-            .iter()
-            .filter_map(|id| self.queues.by_id.get(id))
-            .all(Queue::is_durable)
-        {
-            let (exchange, queue) = (self.next_exchange, self.next_queue);
-            self.record(cx, Fact::Numbering { exchange, queue }, true);
+    /// Drops a due message that is unroutable, and counts and reports it.
+    fn drop_unroutable_delayed(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        item: Item,
+        message: &Message,
+    ) {
+        self.queues.counters.undelayed += 1;
+        // A message that some queues accepted is not unroutable: its remaining queues were deleted.
+        if Notes::of(message).pending_queues().next().is_none() {
+            self.queues.counters.unroutable_delayed += 1;
+            self.delays.sample(&self.queues, id, item, message, false);
+            let exchange = self.queues.exchange_of_store(id);
+            self.watch.record_unroutable_delayed(
+                &self.clients,
+                &self.topology,
+                &self.settings,
+                cx.now,
+                &exchange,
+                message,
+            );
+            let source = super::DiscardSource::Exchange(exchange);
+            self.watch
+                .record_discard_from(source, super::DiscardReason::DelayedUnroutable, 1);
         }
+        let settled = settled(id, item.sequence, Why::Acknowledged);
+        self.record_lazy(cx.log, settled, item.durable);
     }
+}
 
+impl Router<'_> {
     /// Rewrites and routes a due message. Returns `None` if no queue or store matches.
     fn find_due_route(
-        &mut self,
+        &self,
         id: QueueId,
         is_durable: bool,
         message: &Message,
+        targets: &mut Targets,
     ) -> Option<DueRoute> {
         let (exchange, _) = id.store()?;
         let notes = Notes::of(message);
@@ -346,15 +375,13 @@ impl Shard {
         } else {
             let keys = RoutingKeys::new(message.routing_key(), &properties).ok()?;
             let keys = keys.and(notes.keys());
-            let mut targets = std::mem::take(&mut self.targets);
-            let _routed = self
-                .topology
-                .route(exchange, &keys, &properties, &mut targets);
+
+            let _routed = self.topology.route(exchange, &keys, &properties, targets);
             found =
-                self.mqtt_recipients(&targets, (&keys, &properties), &mut TrieScratch::default());
+                self.mqtt_recipients(targets, (&keys, &properties), &mut TrieScratch::default());
             let mut queues = [targets.queues(), targets.stores()].concat();
             add_missing(&mut queues, &found.backlogs);
-            self.targets = targets;
+
             queues
         };
         if queues.is_empty() && found.is_empty() && !found.retains {
@@ -393,36 +420,6 @@ impl Shard {
             atomic: definition.is_some_and(|definition| is_atomic(&definition.arguments)),
             is_remainder: is_rest,
         })
-    }
-
-    /// Drops a due message that is unroutable, and counts and reports it.
-    fn drop_unroutable_delayed(
-        &mut self,
-        cx: &mut Context<'_>,
-        id: QueueId,
-        item: Item,
-        message: &Message,
-    ) {
-        self.queues.counters.undelayed += 1;
-        // A message that some queues accepted is not unroutable: its remaining queues were deleted.
-        if Notes::of(message).pending_queues().next().is_none() {
-            self.queues.counters.unroutable_delayed += 1;
-            self.delays.sample(&self.queues, id, item, message, false);
-            let exchange = self.queues.exchange_of_store(id);
-            self.watch.record_unroutable_delayed(
-                &self.clients,
-                &self.topology,
-                &self.settings,
-                cx.now,
-                &exchange,
-                message,
-            );
-            let source = super::DiscardSource::Exchange(exchange);
-            self.watch
-                .record_discard_from(source, super::DiscardReason::DelayedUnroutable, 1);
-        }
-        let settled = settled(id, item.sequence, Why::Acknowledged);
-        self.record_lazy(cx.log, settled, item.durable);
     }
 }
 

@@ -74,7 +74,7 @@ impl Shard {
         self.delete_unbound_exchanges(&mut cx);
         self.begin_epoch(&mut cx);
         self.start_ingest(&mut cx);
-        self.recover_policies(now);
+        self.refresher().recover_policies(now);
         let mut ids: Vec<_> = self.queues.by_id.keys().copied().collect();
         ids.sort_unstable();
         for id in ids {
@@ -157,7 +157,7 @@ impl Shard {
             if if_unused && self.topology.has_bindings_from(id) {
                 return Err(Refusal::InUse(Object::Exchange(name.clone())));
             }
-            let gone = self.cascade_deleted_exchanges(DeletedObject::Exchange(id));
+            let gone = cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(id));
             self.record_deleted(cx, None, &gone);
             self.watch.routing_changes.1 += 1;
         }
@@ -219,7 +219,7 @@ impl Shard {
     ) -> Result<(), Refusal> {
         if !self.sweep.is_up_to_date() {
             // A policy that enables retention may not have been applied to this exchange yet.
-            self.refresh_exchange(binding.source);
+            self.refresher().refresh_exchange(binding.source);
         }
         let from = replay_from(&self.topology, &self.settings, &binding, cx.now)?;
         if !self.topology.has_binding(&binding) {
@@ -243,50 +243,10 @@ impl Shard {
         if !self.topology.has_binding(&binding) {
             return;
         }
-        let gone = self.cascade_deleted_exchanges(DeletedObject::Binding(binding.source));
+        let gone =
+            cascade_deleted_exchanges(&self.topology, DeletedObject::Binding(binding.source));
         self.record_deleted(cx, Some((Fact::Unbound(binding), durable)), &gone);
         self.watch.routing_changes.1 += 1;
-    }
-
-    /// Returns the exchanges to delete along with `first`: `first` itself if it is an exchange and,
-    /// transitively, the auto-delete exchanges that lose their last outgoing binding.
-    pub(super) fn cascade_deleted_exchanges(&self, first: DeletedObject) -> Vec<ExchangeId> {
-        let mut gone = Vec::new();
-        let mut lost: Map<ExchangeId, usize> = Map::default();
-        // Deleted destinations whose incoming bindings are not counted yet.
-        let mut going: Vec<Destination> = Vec::new();
-        let mut sources = Vec::new();
-        match first {
-            DeletedObject::Binding(source) => {
-                lost.insert(source, 1);
-                sources.push(source);
-            }
-            DeletedObject::Queue(id) => going.push(Destination::Queue(id)),
-            DeletedObject::Exchange(id) => {
-                gone.push(id);
-                going.push(Destination::Exchange(id));
-            }
-        }
-        let mut is_gone: Set<ExchangeId> = gone.iter().copied().collect();
-        loop {
-            for source in sources.drain(..) {
-                let is_last = lost.get(&source) == Some(&self.topology.count_from(source));
-                let exchange = self.topology.exchange_by_id(source);
-                if is_last && exchange.is_some_and(|e| e.auto_delete) && is_gone.insert(source) {
-                    gone.push(source);
-                    going.push(Destination::Exchange(source));
-                }
-            }
-            let Some(destination) = going.pop() else {
-                return gone;
-            };
-            for binding in self.topology.bindings_to(destination) {
-                *lost.entry(binding.source).or_default() += 1;
-                if sources.last() != Some(&binding.source) {
-                    sources.push(binding.source);
-                }
-            }
-        }
     }
 
     /// Writes a deletion and the exchange deletions that it causes as one record.
@@ -322,7 +282,7 @@ impl Shard {
     }
 }
 
-/// The deleted object that starts a cascade; see [`Shard::cascade_deleted_exchanges`].
+/// The deleted object that starts a cascade; see [`cascade_deleted_exchanges`].
 #[derive(Clone, Copy)]
 pub(super) enum DeletedObject {
     /// One binding from that exchange.
@@ -486,4 +446,48 @@ pub(super) fn exchange_pair<'a>(
             .ok_or_else(|| Refusal::NotFound(Object::Exchange(name.clone())))
     };
     Ok([find(&bind.source)?, find(&bind.destination)?])
+}
+
+/// Returns the exchanges to delete along with `first`: `first` itself if it is an exchange and,
+/// transitively, the auto-delete exchanges that lose their last outgoing binding.
+pub(super) fn cascade_deleted_exchanges(
+    topology: &Topology,
+    first: DeletedObject,
+) -> Vec<ExchangeId> {
+    let mut gone = Vec::new();
+    let mut lost: Map<ExchangeId, usize> = Map::default();
+    // Deleted destinations whose incoming bindings are not counted yet.
+    let mut going: Vec<Destination> = Vec::new();
+    let mut sources = Vec::new();
+    match first {
+        DeletedObject::Binding(source) => {
+            lost.insert(source, 1);
+            sources.push(source);
+        }
+        DeletedObject::Queue(id) => going.push(Destination::Queue(id)),
+        DeletedObject::Exchange(id) => {
+            gone.push(id);
+            going.push(Destination::Exchange(id));
+        }
+    }
+    let mut is_gone: Set<ExchangeId> = gone.iter().copied().collect();
+    loop {
+        for source in sources.drain(..) {
+            let is_last = lost.get(&source) == Some(&topology.count_from(source));
+            let exchange = topology.exchange_by_id(source);
+            if is_last && exchange.is_some_and(|e| e.auto_delete) && is_gone.insert(source) {
+                gone.push(source);
+                going.push(Destination::Exchange(source));
+            }
+        }
+        let Some(destination) = going.pop() else {
+            return gone;
+        };
+        for binding in topology.bindings_to(destination) {
+            *lost.entry(binding.source).or_default() += 1;
+            if sources.last() != Some(&binding.source) {
+                sources.push(binding.source);
+            }
+        }
+    }
 }

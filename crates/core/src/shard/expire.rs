@@ -91,7 +91,10 @@ impl Shard {
         self.time_out_gets(&mut cx);
         self.expire_retained(&mut cx);
         self.resume_retained_searches(&mut cx);
-        self.resume_moves(&mut cx);
+        for queue in self.dead_letter_state.take_unfinished() {
+            self.resume_parked(&mut cx, queue);
+            self.queues.schedule_queue(queue);
+        }
         self.queues.retry_paging(now);
         self.advance_replays(&mut cx);
         self.process_pending(&mut cx);

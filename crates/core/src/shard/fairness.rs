@@ -24,12 +24,8 @@ pub(super) struct Reservation {
 }
 
 impl Shard {
-    /// Returns credit to a connection whose output was written to the socket.
-    pub(super) fn drained(&mut self, cx: &mut Context<'_>, id: ConnectionId, bytes: u64) {
-        self.add_credit(cx, id, signed(bytes));
-    }
-
-    fn add_credit(&mut self, cx: &mut Context<'_>, id: ConnectionId, bytes: i64) {
+    /// Returns credit to a connection, for example after its output was written to the socket.
+    pub(super) fn add_credit(&mut self, cx: &mut Context<'_>, id: ConnectionId, bytes: i64) {
         let Some(connection) = self.clients.connections.get_mut(&id) else {
             return;
         };
@@ -186,6 +182,6 @@ fn service_order<'a>(consumers: impl Iterator<Item = &'a Consumer>) -> ServiceOr
     turns
 }
 
-fn signed(bytes: u64) -> i64 {
+pub(super) fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }

@@ -70,7 +70,8 @@ impl Shard {
     pub fn finish_following(&mut self, log: &mut dyn Log) -> bool {
         self.topology.run_cleanup();
         // The time is 0 because `start` sets the time since which each queue is unused.
-        self.refresh_objects(0, objects_per_call(&self.policies));
+        let count = objects_per_call(&self.policies);
+        self.refresher().refresh_objects(0, count);
         // `start` processes every queue, so a follower need not track which ones changed.
         self.queues.scheduled_queues.clear();
         self.take_discards();

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use menzil_model::fact::{Entry, QueueDefinition, Range, Ranges, Why};
 use menzil_model::{CollectionName, Fact, Name, Properties, QueueId, Sequence, Table};
 
-use super::publish::{Admission, Pending};
+use super::publish::{Admission, Admitter, Pending};
 use super::{DiscardReason, DiscardSource, Shard};
 use crate::api::{Context, Log};
 use crate::delivery::HeldPublish;
@@ -252,50 +252,6 @@ impl Shard {
         id
     }
 
-    /// Checks whether a backlog accepts a message that needs `bytes` of journal space.
-    #[inline(never)]
-    pub(super) fn check_backlog(
-        &mut self,
-        cx: &Context<'_>,
-        (id, held): (QueueId, &HeldPublish),
-        (pending, bytes): (&Pending, u64),
-        admission: &mut Admission,
-    ) {
-        let received_at = self.settings.to_wall_clock(cx.now);
-        // A transaction or a delayed message may have been routed before its rule was deleted.
-        let (Some(rules), Some(queue)) = (self.ingest.rules_of(id), self.queues.by_id.get_mut(&id))
-        else {
-            return;
-        };
-        let (behind, _) = pending.load_of(id);
-        let is_full = queue.index.len() + behind >= rules.backlog_max;
-        if !is_full && cx.log.has_room(bytes) {
-            let is_by_topic = TopicNotes::read(held.message.notes()).is_some_and(|notes| {
-                (rules.topics.iter()).any(|filter| matches(filter, notes.topic))
-            });
-            let receipt = Receipt {
-                received_at,
-                is_by_topic,
-            };
-            admission.entries.push(Entry {
-                queue: id,
-                sequence: Sequence(queue.next_sequence.max(received_at * 1000) + behind),
-                expires_at: Some(receipt.encode()),
-                durable: true,
-            });
-        } else if is_full && rules.drops {
-            queue.counters.entered += 1;
-            queue.counters.overflowed += 1;
-            let source = DiscardSource::Collection(queue.definition.name.clone());
-            self.watch
-                .record_discard_from(source, DiscardReason::IngestBacklog, 1);
-        } else {
-            queue.counters.refused += 1;
-            admission.is_disk_full |= !is_full;
-            admission.refused_by.push(id);
-        }
-    }
-
     /// The collections that would store a message that is published to an exchange, by name.
     #[doc(hidden)]
     pub fn collections_reached(
@@ -310,8 +266,11 @@ impl Shard {
         };
         let mut targets = Targets::new();
         let _routed = (self.topology).route(exchange.id, keys, properties, &mut targets);
-        let by_topic =
-            self.mqtt_recipients(&targets, (keys, properties), &mut TrieScratch::default());
+        let by_topic = self.router().mqtt_recipients(
+            &targets,
+            (keys, properties),
+            &mut TrieScratch::default(),
+        );
         let ids = targets.queues().iter().chain(&by_topic.backlogs);
         let backlogs = ids.filter_map(|id| self.ingest.backlogs.get(id));
         let mut names: Vec<_> = backlogs
@@ -380,6 +339,52 @@ impl Shard {
             let effects = &mut Vec::new();
             let mut cx = Context { now, log, effects };
             self.record(&mut cx, Fact::QueueDeleted { id }, true);
+        }
+    }
+}
+
+impl Admitter<'_> {
+    /// Checks whether a backlog accepts a message that needs `bytes` of journal space.
+    #[inline(never)]
+    pub(super) fn check_backlog(
+        &mut self,
+        cx: &Context<'_>,
+        (id, held): (QueueId, &HeldPublish),
+        (pending, bytes): (&Pending, u64),
+        admission: &mut Admission,
+    ) {
+        let received_at = self.settings.to_wall_clock(cx.now);
+        // A transaction or a delayed message may have been routed before its rule was deleted.
+        let (Some(rules), Some(queue)) = (self.ingest.rules_of(id), self.queues.by_id.get_mut(&id))
+        else {
+            return;
+        };
+        let (behind, _) = pending.load_of(id);
+        let is_full = queue.index.len() + behind >= rules.backlog_max;
+        if !is_full && cx.log.has_room(bytes) {
+            let is_by_topic = TopicNotes::read(held.message.notes()).is_some_and(|notes| {
+                (rules.topics.iter()).any(|filter| matches(filter, notes.topic))
+            });
+            let receipt = Receipt {
+                received_at,
+                is_by_topic,
+            };
+            admission.entries.push(Entry {
+                queue: id,
+                sequence: Sequence(queue.next_sequence.max(received_at * 1000) + behind),
+                expires_at: Some(receipt.encode()),
+                durable: true,
+            });
+        } else if is_full && rules.drops {
+            queue.counters.entered += 1;
+            queue.counters.overflowed += 1;
+            let source = DiscardSource::Collection(queue.definition.name.clone());
+            self.watch
+                .record_discard_from(source, DiscardReason::IngestBacklog, 1);
+        } else {
+            queue.counters.refused += 1;
+            admission.is_disk_full |= !is_full;
+            admission.refused_by.push(id);
         }
     }
 }

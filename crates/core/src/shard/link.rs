@@ -44,7 +44,8 @@ impl Links {
             .is_some()
     }
 
-    fn forget(&mut self, id: QueueId, key: ChannelKey) {
+    /// Detaches the link on channel `key` from its queue.
+    pub(super) fn forget(&mut self, id: QueueId, key: ChannelKey) {
         for links in [&mut self.attached, &mut self.waiting] {
             if links
                 .get_mut(&id)
@@ -226,16 +227,6 @@ impl Shard {
             *current = selector;
         }
         Ok(())
-    }
-
-    /// Detaches a link whose channel was closed, and deletes its temporary queue.
-    pub(super) fn detach(&mut self, cx: &mut Context<'_>, key: ChannelKey, link: &Link) {
-        if let Some((id, _)) = link.queue {
-            self.links.forget(id, key);
-            if link.is_temporary {
-                self.delete_queue(cx, id);
-            }
-        }
     }
 
     fn set_credit(

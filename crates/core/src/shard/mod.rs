@@ -65,6 +65,7 @@ use std::sync::Arc;
 use menzil_model::{DeliveryTag, ExchangeId, Fact, Name, QueueId};
 
 use self::clients::{Clients, Connection};
+use self::fairness::signed;
 use self::method::{ACK, PUBLISH, method_of};
 use self::queues::Queues;
 use crate::api::{
@@ -249,7 +250,9 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         match command {
             Command::Request { channel, request } => self.request(&mut cx, channel, request),
-            Command::Drained { connection, bytes } => self.drained(&mut cx, connection, bytes),
+            Command::Drained { connection, bytes } => {
+                self.add_credit(&mut cx, connection, signed(bytes));
+            }
             Command::Fetched { queue, messages } => {
                 self.fetched(&mut cx, queue, messages);
                 self.use_reservation(&mut cx, queue);
@@ -263,7 +266,8 @@ impl Shard {
                 user,
                 cancel_notify,
             } => {
-                self.open_connection(connection, user, cancel_notify);
+                self.clients
+                    .open_connection(&self.settings, connection, user, cancel_notify);
             }
             Command::ConnectionClosed { connection } => {
                 self.close_connection(&mut cx, connection);
@@ -359,7 +363,9 @@ impl Shard {
                 }
             }
             Some(_) => {
-                let done = self.acknowledge_run(&mut cx, channel, delivery_tags);
+                let done = self
+                    .settler()
+                    .acknowledge_run(&mut cx, channel, delivery_tags);
                 if let Err(refusal) = done {
                     self.refuse(&mut cx, channel, refusal, ACK);
                 }
@@ -422,14 +428,19 @@ impl Shard {
             Request::Ack {
                 delivery_tag,
                 multiple,
-            } => self.settle_tags(cx, key, delivery_tag, multiple, Settlement::Acknowledge),
+            } => {
+                self.settler()
+                    .settle_tags(cx, key, delivery_tag, multiple, Settlement::Acknowledge)
+            }
             Request::Reject {
                 delivery_tag,
                 multiple,
                 requeue,
                 method,
-            } => self.reject(cx, key, delivery_tag, multiple, requeue, method),
-            Request::Recover { requeue, reply } => self.recover(cx, key, requeue, reply),
+            } => self
+                .settler()
+                .reject(cx, key, delivery_tag, multiple, requeue, method),
+            Request::Recover { requeue, reply } => self.settler().recover(cx, key, requeue, reply),
             Request::Get { queue, no_ack } => self.get(cx, key, &queue, no_ack),
             Request::Consume(consume) => self.consume(cx, key, consume),
             Request::Cancel {
@@ -510,7 +521,7 @@ impl Shard {
             || !self.queues.arrived.is_empty()
             || self.dead_letter_state.has_pending_work()
         {
-            self.match_arrivals(cx);
+            self.matcher().match_arrivals(cx);
             self.process_scheduled_queues(cx);
         }
     }

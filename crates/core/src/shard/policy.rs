@@ -10,7 +10,7 @@ use menzil_model::{ExchangeId, Fact, Name, QueueId, Value};
 use super::exchange::ensure_disk_space;
 use super::publish::Pending;
 use super::watch::Watch;
-use super::{Queues, Shard};
+use super::{Queues, Shard, ShardSettings};
 use crate::api::{Context, Effects, Log, Refusal};
 use crate::policy::{ObjectKind, POLICIES_MAX, Policies, settings_or_warn};
 use crate::queue::Overflow;
@@ -69,7 +69,29 @@ impl Sweep {
     }
 }
 
+/// The parts of a shard that apply the policies to exchanges and queues.
+pub(super) struct Refresher<'a> {
+    queues: &'a mut Queues,
+    topology: &'a mut Topology,
+    sweep: &'a mut Sweep,
+    watch: &'a mut Watch,
+    policies: &'a Policies,
+    settings: &'a ShardSettings,
+}
+
 impl Shard {
+    #[inline]
+    pub(super) fn refresher(&mut self) -> Refresher<'_> {
+        Refresher {
+            queues: &mut self.queues,
+            topology: &mut self.topology,
+            sweep: &mut self.sweep,
+            watch: &mut self.watch,
+            policies: &self.policies,
+            settings: &self.settings,
+        }
+    }
+
     /// Sets a policy, replacing any of the same name, and returns the journal index to wait for. It
     /// applies immediately to new objects and gradually to existing ones; see
     /// [`Shard::is_applying_policies`].
@@ -135,7 +157,7 @@ impl Shard {
         for _ in 0..objects_per_call(&self.policies) {
             match self.sweep.remaining.pop() {
                 None => break,
-                Some(Destination::Exchange(id)) => self.refresh_exchange(id),
+                Some(Destination::Exchange(id)) => self.refresher().refresh_exchange(id),
                 Some(Destination::Queue(id)) => {
                     any |= self
                         .queues
@@ -156,11 +178,13 @@ impl Shard {
             self.topology.invalidate_routes();
         }
     }
+}
 
+impl Refresher<'_> {
     /// Brings at most `count` objects up to date, and enforces no limits.
     pub(super) fn refresh_objects(&mut self, now: u64, count: usize) {
         if self.sweep.is_due {
-            self.sweep.list_objects(&self.topology, &self.queues);
+            self.sweep.list_objects(self.topology, self.queues);
         }
         for _ in 0..count {
             match self.sweep.remaining.pop() {
@@ -168,7 +192,7 @@ impl Shard {
                 Some(Destination::Exchange(id)) => self.refresh_exchange(id),
                 Some(Destination::Queue(id)) => {
                     self.queues
-                        .refresh_queue(&self.policies, &mut self.watch, now, id);
+                        .refresh_queue(self.policies, self.watch, now, id);
                 }
             }
         }
@@ -214,7 +238,7 @@ impl Shard {
         let retention = Retention::with_policies(&exchange, &given);
         self.topology.set_alternate(id, alternate);
         self.queues
-            .refresh_store(&self.settings, &mut self.topology, &exchange, retention);
+            .refresh_store(self.settings, self.topology, &exchange, retention);
     }
 }
 

@@ -8,8 +8,10 @@ use menzil_model::{Fact, Map, Message, QueueId, Sequence};
 use smallvec::SmallVec;
 
 use super::deduplicate::{Duplicates, PendingKeys, keys_of};
+use super::ingest::Ingest;
 use super::policy::DROPPED_PER_CALL;
-use super::session::with_topic_notes;
+use super::session::{Sessions, with_topic_notes};
+use super::watch::Watch;
 use super::{Clients, Queues, Shard, ShardSettings};
 use crate::api::{ChannelKey, Context, Output, PublishRef, Refusal};
 use crate::delivery::{ConsumerRef, HeldPublish, Mode, PendingPublishIds, PublishId, ranges_of};
@@ -155,7 +157,29 @@ impl Admission {
     }
 }
 
+/// The parts of a shard that decide which recipients accept a message.
+pub(super) struct Admitter<'a> {
+    pub(super) queues: &'a mut Queues,
+    pub(super) sessions: &'a mut Sessions,
+    pub(super) watch: &'a mut Watch,
+    pub(super) clients: &'a Clients,
+    pub(super) ingest: &'a Ingest,
+    pub(super) settings: &'a ShardSettings,
+}
+
 impl Shard {
+    #[inline]
+    pub(super) fn admitter(&mut self) -> Admitter<'_> {
+        Admitter {
+            queues: &mut self.queues,
+            sessions: &mut self.sessions,
+            watch: &mut self.watch,
+            clients: &self.clients,
+            ingest: &self.ingest,
+            settings: &self.settings,
+        }
+    }
+
     pub(super) fn publish(
         &mut self,
         cx: &mut Context<'_>,
@@ -311,7 +335,8 @@ impl Shard {
     ) {
         let mut pending = Pending::default();
         let mut admission =
-            self.check_admission(cx, &held, is_atomic || id.is_some(), &mut pending);
+            self.admitter()
+                .check_admission(cx, &held, is_atomic || id.is_some(), &mut pending);
         if confirm.is_some() && admission.is_refused() {
             admission.withdraw_from_backlogs();
         }
@@ -348,114 +373,6 @@ impl Shard {
             index,
             (&by, &message),
         );
-    }
-
-    /// Checks which targets accept the message. No entry is enqueued yet.
-    pub(super) fn check_admission(
-        &mut self,
-        cx: &mut Context<'_>,
-        held: &HeldPublish,
-        atomic: bool,
-        pending: &mut Pending,
-    ) -> Admission {
-        let mut admission = Admission::default();
-        let mut keys = SmallVec::new();
-        let bytes = pending.durable_bytes + held.message.total_bytes();
-        let persistent = self.queues.is_persistent(held);
-        for id in &held.targets {
-            if id.is_backlog() {
-                self.check_backlog(cx, (*id, held), (pending, bytes), &mut admission);
-                continue;
-            }
-            let Some(queue) = self.queues.by_id.get(id) else {
-                // The queue was deleted before the transaction's commit. Refuse, so that the loss
-                // is not silent.
-                if !id.is_store() {
-                    admission.refused_by.push(*id);
-                }
-                continue;
-            };
-            // A delayed message is stored on disk regardless of its delivery mode.
-            let durable = (persistent || queue.delays()) && queue.definition.durable;
-            let key = self.queues.deduplication_key(*id, held);
-            let original = key.and_then(|key| {
-                self.queues
-                    .find_original(cx.now, (*id, key), durable, &pending.keys)
-            });
-            if let Some(after) = original {
-                // Checked before the limits: a duplicate was already accepted and must not be
-                // refused.
-                admission.duplicates.add(*id, after);
-                continue;
-            }
-            let overflow = queue.settings.overflow;
-            let is_full = overflow != Overflow::DropHead
-                && self
-                    .queues
-                    .is_full(&self.clients, *id, pending, &held.message);
-            let is_disk_full = !is_full && durable && !cx.log.has_room(bytes);
-            if is_full || is_disk_full {
-                admission.is_disk_full |= is_disk_full;
-                admission.refused_by.push(*id);
-                if is_full && overflow == Overflow::RejectPublishDeadLetter {
-                    admission.dead_letters.push(*id);
-                }
-                if let Some(queue) = self.queues.by_id.get_mut(id) {
-                    queue.counters.refused += 1;
-                    queue.counters.refused_for_disk += u64::from(is_disk_full);
-                }
-                continue;
-            }
-            let Some(queue) = self.queues.by_id.get(id) else {
-                continue;
-            };
-            // The TTL of a delayed message starts when it is due.
-            let (at, ttl) = if queue.delays() {
-                (cx.now.saturating_add(held.delay), None)
-            } else {
-                (cx.now, held.ttl)
-            };
-            let behind = pending.of(*id).len() as u64;
-            admission.entries.push(Entry {
-                queue: *id,
-                sequence: queue.sequence_for(held.priority, at, behind),
-                expires_at: queue.expires_at(cx.now, ttl),
-                durable,
-            });
-            if let Some(key) = key {
-                keys.push((*id, key));
-                if pending.is_transaction {
-                    pending.keys.add(*id, key, durable);
-                }
-            }
-        }
-        if !admission.refused_by.is_empty() && atomic {
-            admission.entries.clear();
-            keys.clear();
-        } else {
-            self.admit_to_sessions(cx, held, pending, &mut admission);
-            self.sessions.admit_retained(
-                &mut self.watch,
-                &self.settings.sessions,
-                cx,
-                held,
-                bytes,
-                &mut admission,
-            );
-        }
-        if admission.is_written() {
-            pending.durable_bytes = bytes;
-        }
-        for entry in &admission.entries {
-            if let Some(queue) = self.queues.by_id.get(&entry.queue)
-                && (pending.is_transaction || queue.is_limited())
-            {
-                let weight = queue.weight_of(&held.message);
-                pending.add(entry.queue, entry.sequence, weight, entry.durable);
-            }
-        }
-        admission.keys = keys_of(cx.now, keys);
-        admission
     }
 
     /// Enqueues the message in all accepting queues with one record. The record also holds the
@@ -526,6 +443,116 @@ impl Shard {
                 self.record(cx, Fact::Group(facts), durable)
             }
         }
+    }
+}
+
+impl Admitter<'_> {
+    /// Checks which targets accept the message. No entry is enqueued yet.
+    pub(super) fn check_admission(
+        &mut self,
+        cx: &mut Context<'_>,
+        held: &HeldPublish,
+        atomic: bool,
+        pending: &mut Pending,
+    ) -> Admission {
+        let mut admission = Admission::default();
+        let mut keys = SmallVec::new();
+        let bytes = pending.durable_bytes + held.message.total_bytes();
+        let persistent = self.queues.is_persistent(held);
+        for id in &held.targets {
+            if id.is_backlog() {
+                self.check_backlog(cx, (*id, held), (pending, bytes), &mut admission);
+                continue;
+            }
+            let Some(queue) = self.queues.by_id.get(id) else {
+                // The queue was deleted before the transaction's commit. Refuse, so that the loss
+                // is not silent.
+                if !id.is_store() {
+                    admission.refused_by.push(*id);
+                }
+                continue;
+            };
+            // A delayed message is stored on disk regardless of its delivery mode.
+            let durable = (persistent || queue.delays()) && queue.definition.durable;
+            let key = self.queues.deduplication_key(*id, held);
+            let original = key.and_then(|key| {
+                self.queues
+                    .find_original(cx.now, (*id, key), durable, &pending.keys)
+            });
+            if let Some(after) = original {
+                // Checked before the limits: a duplicate was already accepted and must not be
+                // refused.
+                admission.duplicates.add(*id, after);
+                continue;
+            }
+            let overflow = queue.settings.overflow;
+            let is_full = overflow != Overflow::DropHead
+                && self
+                    .queues
+                    .is_full(self.clients, *id, pending, &held.message);
+            let is_disk_full = !is_full && durable && !cx.log.has_room(bytes);
+            if is_full || is_disk_full {
+                admission.is_disk_full |= is_disk_full;
+                admission.refused_by.push(*id);
+                if is_full && overflow == Overflow::RejectPublishDeadLetter {
+                    admission.dead_letters.push(*id);
+                }
+                if let Some(queue) = self.queues.by_id.get_mut(id) {
+                    queue.counters.refused += 1;
+                    queue.counters.refused_for_disk += u64::from(is_disk_full);
+                }
+                continue;
+            }
+            let Some(queue) = self.queues.by_id.get(id) else {
+                continue;
+            };
+            // The TTL of a delayed message starts when it is due.
+            let (at, ttl) = if queue.delays() {
+                (cx.now.saturating_add(held.delay), None)
+            } else {
+                (cx.now, held.ttl)
+            };
+            let behind = pending.of(*id).len() as u64;
+            admission.entries.push(Entry {
+                queue: *id,
+                sequence: queue.sequence_for(held.priority, at, behind),
+                expires_at: queue.expires_at(cx.now, ttl),
+                durable,
+            });
+            if let Some(key) = key {
+                keys.push((*id, key));
+                if pending.is_transaction {
+                    pending.keys.add(*id, key, durable);
+                }
+            }
+        }
+        if !admission.refused_by.is_empty() && atomic {
+            admission.entries.clear();
+            keys.clear();
+        } else {
+            self.admit_to_sessions(cx, held, pending, &mut admission);
+            self.sessions.admit_retained(
+                self.watch,
+                &self.settings.sessions,
+                cx,
+                held,
+                bytes,
+                &mut admission,
+            );
+        }
+        if admission.is_written() {
+            pending.durable_bytes = bytes;
+        }
+        for entry in &admission.entries {
+            if let Some(queue) = self.queues.by_id.get(&entry.queue)
+                && (pending.is_transaction || queue.is_limited())
+            {
+                let weight = queue.weight_of(&held.message);
+                pending.add(entry.queue, entry.sequence, weight, entry.durable);
+            }
+        }
+        admission.keys = keys_of(cx.now, keys);
+        admission
     }
 }
 

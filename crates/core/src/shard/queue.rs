@@ -4,7 +4,7 @@ use menzil_model::fact::{Binding, Destination, ExchangeDefinition, QueueDefiniti
 use menzil_model::{Fact, Name, QueueId, Table, Value};
 
 use super::consume::send_cancels;
-use super::exchange::{DeletedObject, ensure_disk_space};
+use super::exchange::{DeletedObject, cascade_deleted_exchanges, ensure_disk_space};
 use super::reply::is_reply_name;
 use super::{Clients, Queues, Shard};
 use crate::api::{
@@ -216,8 +216,8 @@ impl Shard {
             // reply.
             self.queues.schedule_queue(id);
         }
-        let gone = self.cascade_deleted_exchanges(DeletedObject::Queue(id));
-        let cancelled = self.take_consumers(id);
+        let gone = cascade_deleted_exchanges(&self.topology, DeletedObject::Queue(id));
+        let cancelled = self.settler().take_consumers(id);
         self.record_deleted(cx, Some((Fact::QueueDeleted { id }, durable)), &gone);
         cancelled
     }

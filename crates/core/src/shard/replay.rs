@@ -72,7 +72,8 @@ impl Replays {
 }
 
 /// The parts of a shard that match retained messages against the binding of a replay.
-struct Matcher<'a> {
+pub(super) struct Matcher<'a> {
+    replays: &'a mut Replays,
     queues: &'a mut Queues,
     targets: &'a mut Targets,
     topology: &'a Topology,
@@ -156,32 +157,8 @@ impl Shard {
         }
     }
 
-    /// Matches newly retained messages against the running replays of their stores.
-    pub(super) fn match_arrivals(&mut self, cx: &Context<'_>) {
-        if self.queues.arrived.is_empty() {
-            return;
-        }
-        for (store, item, message) in std::mem::take(&mut self.queues.arrived) {
-            for id in self.replays.ids() {
-                let Some(mut replay) = self.replays.running.remove(&id) else {
-                    continue;
-                };
-                if replay.store == store && replay.end <= item.sequence {
-                    let content = Some(Arc::clone(&message));
-                    self.matcher().match_entry(
-                        cx,
-                        &mut replay,
-                        InsertPosition::Live,
-                        &Scanned { item, content },
-                    );
-                }
-                self.replays.running.insert(id, replay);
-            }
-        }
-    }
-
     fn advance_replay(&mut self, cx: &mut Context<'_>, id: u64) {
-        self.match_arrivals(cx);
+        self.matcher().match_arrivals(cx);
         let Some(mut replay) = self.replays.running.remove(&id) else {
             return;
         };
@@ -230,25 +207,19 @@ impl Shard {
                 && let Some(mut entries) = replay.waits_for.take()
             {
                 if attach_messages(&mut entries, messages) {
-                    self.drop_unreadable(cx, &replay, &entries);
+                    // Drop the entries that cannot be read, unless another replay is using the store.
+                    let store = self.queues.by_id.get(&replay.store);
+                    if store.and_then(|queue| Some(queue.role.store()?.readers)) == Some(1) {
+                        for lost in entries.iter().filter(|entry| entry.content.is_none()) {
+                            self.drop_damaged(cx, replay.store, lost.item.sequence);
+                        }
+                    }
                     self.matcher().match_entries(cx, &mut replay, entries);
                 } else {
                     replay.waits_for = Some(entries);
                 }
             }
             self.replays.running.insert(id, replay);
-        }
-    }
-
-    /// Drops the entries whose records cannot be read, unless another replay is using the store.
-    fn drop_unreadable(&mut self, cx: &mut Context<'_>, replay: &Replay, entries: &[Scanned]) {
-        let store = self.queues.by_id.get(&replay.store);
-        let readers = store.and_then(|queue| Some(queue.role.store()?.readers));
-        if readers != Some(1) {
-            return;
-        }
-        for lost in entries.iter().filter(|entry| entry.content.is_none()) {
-            self.drop_damaged(cx, replay.store, lost.item.sequence);
         }
     }
 
@@ -349,7 +320,12 @@ impl Shard {
             self.record_transient(cx, fact);
         }
         for queue in queues {
-            self.dispatch_replayed(cx, queue);
+            // Consumers take replayed entries before the length limit drops the excess.
+            if let Some(slot) = self.queues.by_id.slot_of(&queue) {
+                self.dispatch(cx, queue, slot);
+                self.queues.suspend_if_over_limit(queue, slot);
+            }
+            self.queues.schedule_queue(queue);
         }
         Ok(())
     }
@@ -369,17 +345,9 @@ impl Shard {
         self.topology_index = self.topology_index.max(index);
     }
 
-    /// Dispatches replayed entries to consumers before the length limit drops the excess.
-    fn dispatch_replayed(&mut self, cx: &mut Context<'_>, queue: QueueId) {
-        if let Some(slot) = self.queues.by_id.slot_of(&queue) {
-            self.dispatch(cx, queue, slot);
-            self.queues.suspend_if_over_limit(queue, slot);
-        }
-        self.queues.schedule_queue(queue);
-    }
-
-    fn matcher(&mut self) -> Matcher<'_> {
+    pub(super) fn matcher(&mut self) -> Matcher<'_> {
         Matcher {
+            replays: &mut self.replays,
             queues: &mut self.queues,
             targets: &mut self.targets,
             topology: &self.topology,
@@ -523,6 +491,30 @@ impl Matcher<'_> {
                 let queues = targets.queues().iter().chain(targets.stores());
                 // An ingest rule stores messages when they are published, not again in a replay.
                 queues.copied().filter(|id| !id.is_backlog()).collect()
+            }
+        }
+    }
+
+    /// Matches newly retained messages against the running replays of their stores.
+    pub(super) fn match_arrivals(&mut self, cx: &Context<'_>) {
+        if self.queues.arrived.is_empty() {
+            return;
+        }
+        for (store, item, message) in std::mem::take(&mut self.queues.arrived) {
+            for id in self.replays.ids() {
+                let Some(mut replay) = self.replays.running.remove(&id) else {
+                    continue;
+                };
+                if replay.store == store && replay.end <= item.sequence {
+                    let content = Some(Arc::clone(&message));
+                    self.match_entry(
+                        cx,
+                        &mut replay,
+                        InsertPosition::Live,
+                        &Scanned { item, content },
+                    );
+                }
+                self.replays.running.insert(id, replay);
             }
         }
     }

@@ -3,6 +3,7 @@
 use menzil_model::fact::Chunks;
 use menzil_model::{ConnectionId, ExchangeId, Properties, QueueId};
 
+use super::route::Router;
 use super::{Clients, Queues, Shard};
 use crate::queue::{Item, Queue};
 use crate::topology::{IsLocal, Routed, RoutingKeys, Targets};
@@ -29,7 +30,9 @@ impl Shard {
             connection.node = node;
         }
     }
+}
 
+impl Router<'_> {
     /// Routes a publisher's message. If `is_delayed`, routing stops at exchanges that delay
     /// messages.
     pub(super) fn route_from(
@@ -39,7 +42,7 @@ impl Shard {
         is_delayed: bool,
         targets: &mut Targets,
     ) -> Routed {
-        let is_local = self.clients.local_to(&self.queues, publisher);
+        let is_local = self.clients.local_to(self.queues, publisher);
         let is_local = self
             .queues
             .is_replicated

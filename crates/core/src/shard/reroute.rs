@@ -11,6 +11,7 @@ use menzil_model::{DeliveryTag, ExchangeId, Fact, Message, Name, Properties, Que
 
 use super::Shard;
 use super::publish::Pending;
+use super::route::Router;
 use super::session::with_topic_notes;
 use crate::api::{ChannelKey, Context, Effects, Log};
 use crate::arguments::parse_expiration;
@@ -88,7 +89,8 @@ impl Shard {
         let item = item.filter(|item| !item.has_expired(now))?;
         let held = match target {
             ReplayTarget::Queue => route_to_queue(&self.topology, origin, message, &item),
-            ReplayTarget::Exchange => self.route_via_exchange(message, &item),
+            ReplayTarget::Exchange => self
+                .with_router(|router, targets| router.route_via_exchange(message, &item, targets)),
         };
         let moved = held.and_then(|held| {
             // A full queue with `drop-head` would make room by discarding another message.
@@ -115,22 +117,9 @@ impl Shard {
         let queue = self.queues.by_id.get(&delivery.queue);
         let item = queue.and_then(|queue| queue.index.unacked_item(delivery.sequence).copied());
         let item = item.ok_or(MoveError::Unroutable)?;
-        let held = self.route_via_exchange(message, &item)?;
+        let held =
+            self.with_router(|router, targets| router.route_via_exchange(message, &item, targets))?;
         self.move_entry(cx, (delivery.queue, &item), held)
-    }
-
-    fn route_via_exchange(
-        &mut self,
-        message: &Arc<Message>,
-        item: &Item,
-    ) -> Result<HeldPublish, MoveError> {
-        let exchange = self.topology.exchange(message.exchange());
-        let exchange = exchange.ok_or(MoveError::Unroutable)?.id;
-        let properties = moved_properties(message.properties(), item.durable);
-        let mut targets = std::mem::take(&mut self.targets);
-        let held = self.route_moved(exchange, (message, &properties), 0, &mut targets);
-        self.targets = targets;
-        Ok(held)
     }
 
     /// Settles an entry and puts its message into all of the targets, in one record.
@@ -151,7 +140,9 @@ impl Shard {
         if item.is_stored() {
             pending.chunks = self.queues.chunks_to_share(item);
         }
-        let admission = self.check_admission(cx, &held, true, &mut pending);
+        let admission = self
+            .admitter()
+            .check_admission(cx, &held, true, &mut pending);
         if admission.is_refused() {
             return Err(MoveError::Refused);
         }
@@ -171,6 +162,21 @@ impl Shard {
             (vec![settled], item.durable),
         );
         Ok(())
+    }
+}
+
+impl Router<'_> {
+    fn route_via_exchange(
+        &self,
+        message: &Arc<Message>,
+        item: &Item,
+        targets: &mut Targets,
+    ) -> Result<HeldPublish, MoveError> {
+        let exchange = self.topology.exchange(message.exchange());
+        let exchange = exchange.ok_or(MoveError::Unroutable)?.id;
+        let properties = moved_properties(message.properties(), item.durable);
+
+        Ok(self.route_moved(exchange, (message, &properties), 0, targets))
     }
 
     /// Routes a message that the broker moves. Retention stores are not included in the targets.

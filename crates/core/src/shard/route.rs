@@ -3,7 +3,9 @@
 use menzil_model::{ExchangeId, Name, Properties, QueueId};
 use smallvec::SmallVec;
 
-use super::{Clients, Queues, Shard};
+use super::ingest::Ingest;
+use super::session::Sessions;
+use super::{Clients, Queues, Shard, ShardSettings};
 use crate::api::{ChannelKey, Object, PublishRef, Refusal};
 use crate::arguments::parse_expiration;
 use crate::headers::delay_of;
@@ -14,7 +16,29 @@ use crate::topology::{
     RouteDependency, Routed, RoutingKeys, Targets, Topology, TrieScratch, strip_bcc,
 };
 
+/// The parts of a shard that determine which queues, sessions and groups a message reaches.
+pub(super) struct Router<'a> {
+    pub(super) topology: &'a Topology,
+    pub(super) queues: &'a Queues,
+    pub(super) clients: &'a Clients,
+    pub(super) sessions: &'a Sessions,
+    pub(super) ingest: &'a Ingest,
+    pub(super) settings: &'a ShardSettings,
+}
+
 impl Shard {
+    #[inline]
+    pub(super) fn router(&self) -> Router<'_> {
+        Router {
+            topology: &self.topology,
+            queues: &self.queues,
+            clients: &self.clients,
+            sessions: &self.sessions,
+            ingest: &self.ingest,
+            settings: &self.settings,
+        }
+    }
+
     /// Takes the channel's last route if it is valid for this publish, and otherwise computes a new
     /// one.
     pub(super) fn route_of(
@@ -77,8 +101,8 @@ impl Shard {
         }
         let mut targets = std::mem::take(&mut self.targets);
         let request = (exchange, &keys, &properties);
-        let grounds = self.measure_routing(exchange, &mut targets, |shard, targets| {
-            shard.find_targets(request, (key, publish.mandatory), route, targets)
+        let grounds = self.measure_routing(exchange, &mut targets, |router, targets| {
+            router.find_targets(request, (key, publish.mandatory), route, targets)
         });
         self.find_subscribers(&targets, (&keys, &properties), route);
         self.targets = targets;
@@ -100,6 +124,19 @@ impl Shard {
         Ok(())
     }
 
+    /// Calls `route` with the router and the shard's reusable buffer for targets.
+    pub(super) fn with_router<T>(
+        &mut self,
+        route: impl FnOnce(Router<'_>, &mut Targets) -> T,
+    ) -> T {
+        let mut targets = std::mem::take(&mut self.targets);
+        let found = route(self.router(), &mut targets);
+        self.targets = targets;
+        found
+    }
+}
+
+impl Router<'_> {
     /// Finds the target queues in the topology, and returns what the result depends on.
     fn find_targets(
         &self,
@@ -109,7 +146,7 @@ impl Shard {
         targets: &mut Targets,
     ) -> RouteDependency {
         route.delay = delay_of(properties).unwrap_or_default();
-        let topology = &self.topology;
+        let topology = self.topology;
         let request = (exchange, keys, properties);
         let _routed = self.route_from(Some(from.connection), request, route.delay > 0, targets);
         let found = targets.queues().iter().chain(targets.stores());

@@ -3,14 +3,38 @@
 use menzil_model::fact::Why;
 use menzil_model::{DeliveryTag, QueueId};
 
-use super::{Clients, Queues, Shard};
+use super::watch::Watch;
+use super::{Clients, Queues, Shard, ShardSettings};
 use crate::api::{ChannelKey, Context, Refusal, Rejection, Reply};
 use crate::delivery::{Channel, Delivery, HeldSettle, Mode, Settlement};
 use crate::headers::Reason;
 use crate::memory::SlotIndex;
 use crate::queue::{Queue, SettleContext};
+use crate::stream::Streams;
+
+/// The parts of a shard that settle deliveries and remove consumers.
+pub(super) struct Settler<'a> {
+    pub(super) queues: &'a mut Queues,
+    pub(super) clients: &'a mut Clients,
+    pub(super) streams: &'a mut Streams,
+    pub(super) watch: &'a mut Watch,
+    pub(super) settings: &'a ShardSettings,
+}
 
 impl Shard {
+    #[inline]
+    pub(super) fn settler(&mut self) -> Settler<'_> {
+        Settler {
+            queues: &mut self.queues,
+            clients: &mut self.clients,
+            streams: &mut self.streams,
+            watch: &mut self.watch,
+            settings: &self.settings,
+        }
+    }
+}
+
+impl Settler<'_> {
     /// Acknowledges deliveries in order, stopping at the first unknown tag. The queue and consumer
     /// are usually the same, so they are looked up only when they change.
     pub(super) fn acknowledge_run(
@@ -161,7 +185,7 @@ impl Shard {
             return;
         }
         self.clients
-            .release_prefetch(&mut self.queues, (key, slot), delivery);
+            .release_prefetch(self.queues, (key, slot), delivery);
         self.apply_verdict(cx, delivery, verdict);
     }
 
@@ -175,7 +199,7 @@ impl Shard {
     ) {
         if self
             .streams
-            .settle_in_stream(&mut self.queues, delivery, verdict)
+            .settle_in_stream(self.queues, delivery, verdict)
         {
             return;
         }
@@ -190,10 +214,8 @@ impl Shard {
                     .mark_for_dead_letter(queue, delivery.sequence, Reason::Rejected);
             }
             Settlement::Reject => self.queues.settle(queue, delivery.sequence, Why::Rejected),
-            Settlement::Requeue => self
-                .queues
-                .requeue(&mut self.watch, cx.now, delivery, false),
-            Settlement::Fail => self.queues.requeue(&mut self.watch, cx.now, delivery, true),
+            Settlement::Requeue => self.queues.requeue(self.watch, cx.now, delivery, false),
+            Settlement::Fail => self.queues.requeue(self.watch, cx.now, delivery, true),
         }
     }
 
@@ -215,7 +237,7 @@ impl Shard {
         };
         for delivery in channel.deliveries.take_all() {
             self.clients
-                .release_prefetch(&mut self.queues, (key, slot), &delivery);
+                .release_prefetch(self.queues, (key, slot), &delivery);
             self.apply_verdict(cx, &delivery, Settlement::Requeue);
         }
         cx.reply(key, !reply, 0, Reply::RecoverOk);

@@ -37,7 +37,9 @@ impl Shard {
         let mut pending = Pending::of_transaction();
         let mut admissions = Vec::new();
         for held in &transaction.publishes {
-            let admission = self.check_admission(cx, held, false, &mut pending);
+            let admission = self
+                .admitter()
+                .check_admission(cx, held, false, &mut pending);
             if admission.is_refused() {
                 self.queues.counters.refused += 1;
                 self.clients.restore_settles(key, &transaction);
@@ -76,7 +78,8 @@ impl Shard {
             }
             self.queues.schedule_queue(held.delivery.queue);
             if !self.queues.is_recorded(held) {
-                self.apply_verdict(cx, &held.delivery, held.verdict);
+                self.settler()
+                    .apply_verdict(cx, &held.delivery, held.verdict);
             }
         }
         cx.reply(key, false, index, Reply::TxCommitOk);

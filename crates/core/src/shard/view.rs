@@ -5,13 +5,13 @@ use std::sync::Arc;
 use menzil_model::fact::QueueDefinition;
 use menzil_model::{ConnectionId, Name, QueueId, Table};
 
-use super::{Clients, Queues, Shard};
+use super::{Clients, Queues, Shard, ShardSettings};
 use crate::api::ChannelKey;
 use crate::delivery::{Channel, Consumer, ConsumerId, Mode};
 use crate::policy::PoliciesView;
 use crate::queue::{Lag, Queue, QueueCounters, Settings};
 use crate::statistics::{Consumed, Publishes};
-use crate::stream::StreamSummary;
+use crate::stream::{StreamSummary, Streams};
 use crate::topology::VIEW_PAGE_SLOTS;
 
 /// A snapshot of a named queue. Sessions and the stores of exchanges have none.
@@ -127,7 +127,7 @@ impl Shard {
         self.queues
             .by_id
             .get(&self.queue_id(name)?)
-            .map(|queue| self.queue_view(queue))
+            .map(|queue| queue_view(&self.streams, &self.settings, queue))
     }
 
     /// Whether the queue is empty while a consumer waits. Consumers with a negative priority do not
@@ -152,7 +152,7 @@ impl Shard {
             .by_id
             .get(&id)
             .filter(|queue| queue.role.is_named())
-            .map(|queue| self.queue_view(queue))
+            .map(|queue| queue_view(&self.streams, &self.settings, queue))
     }
 
     /// Returns the queues in [`VIEW_PAGE_SLOTS`] slots starting at `from`, in no particular order.
@@ -162,7 +162,7 @@ impl Shard {
         let mut views = Vec::with_capacity(self.queues.by_id.len().min(VIEW_PAGE_SLOTS));
         views.extend(
             some.filter(|queue| queue.role.is_named())
-                .map(|queue| self.queue_view(queue)),
+                .map(|queue| queue_view(&self.streams, &self.settings, queue)),
         );
         Some(views)
     }
@@ -222,25 +222,6 @@ impl Shard {
     pub fn view_policies(&self) -> PoliciesView {
         PoliciesView(self.policies.clone())
     }
-
-    fn queue_view(&self, queue: &Queue) -> QueueView {
-        QueueView {
-            definition: queue.definition.clone(),
-            kind: queue.type_name(),
-            owner: queue.owner,
-            ready: queue.ready_count(),
-            stream: self.streams.stream_summary(&self.settings, queue),
-            ready_bytes: queue.index.ready_bytes(),
-            unsettled: queue.index.unsettled_count() + queue.index.delayed_count(),
-            unsettled_bytes: queue.index.unsettled_bytes(),
-            memory_bytes: queue.memory_bytes(),
-            lag: queue.lag.as_deref().copied(),
-            settings: Arc::clone(&queue.settings),
-            consumers: self.streams.consumer_count(queue),
-            counters: queue.counters,
-            consumed: queue.consumed(),
-        }
-    }
 }
 
 impl Clients {
@@ -290,5 +271,24 @@ fn channel_view(key: ChannelKey, channel: &Channel) -> ChannelView {
         global_prefetch: channel.prefetch_channel,
         publishes: channel.publishes,
         consumed: channel.consumed(),
+    }
+}
+
+fn queue_view(streams: &Streams, settings: &ShardSettings, queue: &Queue) -> QueueView {
+    QueueView {
+        definition: queue.definition.clone(),
+        kind: queue.type_name(),
+        owner: queue.owner,
+        ready: queue.ready_count(),
+        stream: streams.stream_summary(settings, queue),
+        ready_bytes: queue.index.ready_bytes(),
+        unsettled: queue.index.unsettled_count() + queue.index.delayed_count(),
+        unsettled_bytes: queue.index.unsettled_bytes(),
+        memory_bytes: queue.memory_bytes(),
+        lag: queue.lag.as_deref().copied(),
+        settings: Arc::clone(&queue.settings),
+        consumers: streams.consumer_count(queue),
+        counters: queue.counters,
+        consumed: queue.consumed(),
     }
 }

@@ -14,7 +14,6 @@ use super::super::Shard;
 use super::super::clients::Clients;
 use super::super::publish::Pending;
 use super::super::queues::Queues;
-use super::publish::SessionAdmission;
 use super::qos0::is_droppable;
 use super::{SessionSettings, Sessions};
 use crate::api::Context;
@@ -22,6 +21,7 @@ use crate::delivery::HeldPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{DeliveryFlags, Group, GroupAssignment, Member, TopicNotes};
 use crate::queue::{Item, records_of, session_sequence};
+use crate::shard::publish::Admitter;
 
 pub use menzil_model::mqtt::SharedStrategy;
 
@@ -397,7 +397,7 @@ impl Queues {
     }
 }
 
-impl SessionAdmission<'_> {
+impl Admitter<'_> {
     /// Decides whether a group's queue accepts a message. Returns `None` if the queue is full, or
     /// for QoS 0 if no consumer is connected and such messages are not queued.
     pub(super) fn admit_to_group(
@@ -414,7 +414,7 @@ impl SessionAdmission<'_> {
         let is_qos0_group = group.is_some_and(Group::is_qos0);
         let has_consumer = is_attended || !queue.consumers.is_unused();
         let published = TopicNotes::read(publish.message.notes()).unwrap_or_default();
-        if published.qos == 0 && !has_consumer && !self.settings.queue_qos0 {
+        if published.qos == 0 && !has_consumer && !self.settings.sessions.queue_qos0 {
             self.queues.counters.session_offline_dropped += 1;
             return None;
         }
@@ -425,7 +425,7 @@ impl SessionAdmission<'_> {
             self.watch.record_session_limit(
                 self.queues,
                 self.sessions,
-                self.settings,
+                &self.settings.sessions,
                 id,
                 before,
                 1,

@@ -19,6 +19,7 @@ use crate::mqtt::{
     TopicRoute, from_amqp, plain_text, to_amqp,
 };
 use crate::routing::Route;
+use crate::shard::route::Router;
 use crate::topology::{RouteDependency, RoutingKeys, Targets, TrieScratch};
 
 /// Reusable buffers for routing MQTT publishes through the exchange.
@@ -78,11 +79,11 @@ impl Shard {
         let properties = Properties::of_stored(&properties);
         let mut targets = std::mem::take(&mut self.sessions.bridge.targets);
         let keys = RoutingKeys::one(&key);
-        let _somewhere = self.measure_routing(exchange, &mut targets, |shard, targets| {
-            let session = shard.queues.by_id.get(&publisher);
+        let _somewhere = self.measure_routing(exchange, &mut targets, |router, targets| {
+            let session = router.queues.by_id.get(&publisher);
             let client = session.and_then(|queue| queue.role.session()?.connection);
             let from = client.map(|client| client.connection);
-            shard.route_from(from, (exchange, &keys, &properties), false, targets)
+            router.route_from(from, (exchange, &keys, &properties), false, targets)
         });
         let queues = targets.queues().iter().chain(targets.stores());
         let queues = queues.copied().collect();
@@ -90,6 +91,36 @@ impl Shard {
         queues
     }
 
+    /// Adds the MQTT recipients of an AMQP message to its route.
+    pub(in super::super) fn find_subscribers(
+        &mut self,
+        targets: &Targets,
+        routed_by: (&RoutingKeys<'_>, &Properties<'_>),
+        route: &mut Route,
+    ) {
+        if !self.sessions.has_topic_subscribers(&self.ingest) && route.is_plain {
+            return;
+        }
+        let mut scratch = std::mem::take(&mut self.sessions.scratch);
+        let found = self
+            .router()
+            .mqtt_recipients(targets, routed_by, &mut scratch);
+        self.sessions.scratch = scratch;
+        self.budget.spend(found.pattern_steps);
+        for backlog in found.backlogs {
+            if !route.queues().any(|queue| queue == backlog) {
+                // Stores come last.
+                route.targets.insert(0, (backlog, SlotIndex::default()));
+            }
+        }
+        route.groups = found.groups;
+        route.sessions = found.sessions;
+        route.notes = found.notes;
+        route.retains = found.retains;
+    }
+}
+
+impl Router<'_> {
     /// Returns the MQTT recipients of an AMQP message that was routed to `targets`.
     pub(in super::super) fn mqtt_recipients(
         &self,
@@ -101,12 +132,12 @@ impl Shard {
             retains: has_retain_header(properties),
             ..Subscribers::default()
         };
-        if !self.sessions.has_topic_subscribers(&self.ingest) && !found.retains {
+        if !self.sessions.has_topic_subscribers(self.ingest) && !found.retains {
             return found;
         }
         let has_passed = |name: &[u8]| {
             let exchange = self.topology.exchange(name);
-            exchange.is_some_and(|exchange| targets.has_passed(&self.topology, exchange.id))
+            exchange.is_some_and(|exchange| targets.has_passed(self.topology, exchange.id))
         };
         let others = &self.settings.sessions.other_exchanges;
         let has_passed_default = has_passed(self.settings.sessions.exchange.as_bytes());
@@ -137,11 +168,11 @@ impl Shard {
             });
             if !others.is_empty() {
                 let is_there =
-                    |session| has_passed(self.settings.sessions.exchange_of(&self.queues, session));
+                    |session| has_passed(self.settings.sessions.exchange_of(self.queues, session));
                 route.sessions.retain(|target| is_there(target.session));
                 found
                     .groups
-                    .retain(|(queue, _)| self.sessions.any_member(&self.queues, *queue, is_there));
+                    .retain(|(queue, _)| self.sessions.any_member(self.queues, *queue, is_there));
             }
             let is_stored =
                 has_passed_default && self.ingest.find(&topic, scratch, &mut found.backlogs);
@@ -153,7 +184,7 @@ impl Shard {
         route.merge();
         if let Some(topic) = &first {
             self.sessions.retain_permitted(
-                &self.queues,
+                self.queues,
                 topic,
                 &mut route.sessions,
                 &mut found.groups,
@@ -181,32 +212,6 @@ impl Shard {
             .write(&mut found.notes),
         }
         found
-    }
-
-    /// Adds the MQTT recipients of an AMQP message to its route.
-    pub(in super::super) fn find_subscribers(
-        &mut self,
-        targets: &Targets,
-        routed_by: (&RoutingKeys<'_>, &Properties<'_>),
-        route: &mut Route,
-    ) {
-        if !self.sessions.has_topic_subscribers(&self.ingest) && route.is_plain {
-            return;
-        }
-        let mut scratch = std::mem::take(&mut self.sessions.scratch);
-        let found = self.mqtt_recipients(targets, routed_by, &mut scratch);
-        self.sessions.scratch = scratch;
-        self.budget.spend(found.pattern_steps);
-        for backlog in found.backlogs {
-            if !route.queues().any(|queue| queue == backlog) {
-                // Stores come last.
-                route.targets.insert(0, (backlog, SlotIndex::default()));
-            }
-        }
-        route.groups = found.groups;
-        route.sessions = found.sessions;
-        route.notes = found.notes;
-        route.retains = found.retains;
     }
 }
 

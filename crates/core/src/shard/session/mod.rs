@@ -33,7 +33,8 @@ use super::queues::Queues;
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
-    Groups, RetainedTopics, Session, SessionRequest, SubscriptionTree, Translation, shared_filter,
+    DeliveryFlags, Groups, InFlight, RetainedTopics, Session, SessionRequest, SubscriptionTree,
+    Translation, shared_filter,
 };
 use crate::topology::TrieScratch;
 
@@ -167,7 +168,8 @@ impl Shard {
                 self.unsubscribe(cx, (connection, at), packet_id, filters);
             }
             SessionRequest::Acknowledge { packet_id } => {
-                self.handle_puback(cx, (connection, at), packet_id);
+                let is_qos1 = |one: &InFlight| DeliveryFlags::of(one.sequence).qos == 1;
+                self.finish_in_flight(cx, (connection, at), packet_id, is_qos1);
             }
             SessionRequest::Received {
                 packet_id,
@@ -177,7 +179,7 @@ impl Shard {
                 self.handle_pubrel(cx, (connection, at), packet_id);
             }
             SessionRequest::Complete { packet_id } => {
-                self.handle_pubcomp(cx, (connection, at), packet_id);
+                self.finish_in_flight(cx, (connection, at), packet_id, |one| one.is_released);
             }
         }
     }

@@ -36,7 +36,8 @@ impl Shard {
             cx.send_session(connection, 0, ended);
             return;
         }
-        self.open_connection(connection, open.user.clone(), false);
+        self.clients
+            .open_connection(&self.settings, connection, open.user.clone(), false);
         if let Some(id) = self.sessions.clients.get(&open.client_id).copied() {
             // Another user must not get messages that were queued under the owner's permissions.
             let session = self.queues.session_by_id(id);

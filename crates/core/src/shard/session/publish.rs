@@ -5,13 +5,11 @@ use std::sync::Arc;
 use menzil_model::fact::{Entry, SessionChange};
 use menzil_model::{ConnectionId, Fact, Message, QueueId};
 
-use super::super::clients::Clients;
 use super::super::publish::{Admission, Pending};
 use super::super::queues::Queues;
-use super::super::watch::Watch;
 use super::super::{Shard, ShardSettings};
+use super::Sessions;
 use super::bridge::amqp_properties;
-use super::{SessionSettings, Sessions};
 use crate::api::{Context, Effects, Log};
 use crate::delivery::HeldPublish;
 use crate::memory::SlotIndex;
@@ -19,15 +17,7 @@ use crate::mqtt::{
     DeliveryFlags, EndReason, Group, SessionOutput, SessionOwner, SessionTarget, TopicMatch,
     TopicNotes, TopicPublish, TopicRoute, Verdict,
 };
-
-/// The parts of a shard that decide whether a session or group accepts a message.
-pub(super) struct SessionAdmission<'a> {
-    pub(super) sessions: &'a mut Sessions,
-    pub(super) queues: &'a mut Queues,
-    pub(super) watch: &'a mut Watch,
-    clients: &'a Clients,
-    pub(super) settings: &'a SessionSettings,
-}
+use crate::shard::publish::Admitter;
 
 /// The publisher of a message.
 #[derive(Clone, Copy)]
@@ -260,7 +250,9 @@ impl Shard {
         let mut outgoing = HeldPublish::of_topic(message, publish, sessions, route);
         outgoing.persistent |= publisher.force_persistent;
         let mut pending = Pending::default();
-        let mut admission = self.check_admission(cx, &outgoing, is_atomic, &mut pending);
+        let mut admission = self
+            .admitter()
+            .check_admission(cx, &outgoing, is_atomic, &mut pending);
         let is_refused = admission.is_refused();
         self.queues.counters.refused += u64::from(is_refused);
         if is_refused && is_atomic {
@@ -308,6 +300,19 @@ impl Shard {
         (verdict, after)
     }
 
+    /// Closes the connections of sessions that exceeded a limit.
+    pub(in super::super) fn disconnect_over_limit(&mut self, cx: &mut Context<'_>) {
+        for connection in std::mem::take(&mut self.sessions.pending_disconnects) {
+            if self.clients.session_of(connection).is_some() {
+                let output = SessionOutput::Ended(EndReason::LimitReached);
+                cx.send_session(connection, 0, output);
+                self.disconnect_session(cx, connection, (true, None));
+            }
+        }
+    }
+}
+
+impl Admitter<'_> {
     /// Decides which sessions and groups accept a message; call it after deciding for the queues.
     /// The message is written to the journal if a queue stores it, or if it is persistent and a
     /// session or group is durable.
@@ -322,23 +327,16 @@ impl Shard {
         let bytes = pending.durable_bytes + outgoing.message.total_bytes();
         let wants_record = outgoing.persistent
             && self.sessions.has_durable_recipient(
-                &self.queues,
+                self.queues,
                 &outgoing.sessions,
                 &outgoing.groups,
             );
         let has_room = in_queues || !wants_record || cx.log.has_room(bytes);
         let is_stored = in_queues || wants_record && has_room;
-        let mut recipients = SessionAdmission {
-            sessions: &mut self.sessions,
-            queues: &mut self.queues,
-            watch: &mut self.watch,
-            clients: &self.clients,
-            settings: &self.settings.sessions,
-        };
         for target in &outgoing.sessions {
             if wants_record
                 && !has_room
-                && recipients
+                && self
                     .queues
                     .is_session_recorded((target.session, target.slot))
             {
@@ -346,38 +344,82 @@ impl Shard {
                 admission.refused_by.push(target.session);
                 continue;
             }
-            if let Some(entry) =
-                recipients.admit_to_session(cx, outgoing, pending, (target, is_stored))
-            {
+            if let Some(entry) = self.admit_to_session(cx, outgoing, pending, (target, is_stored)) {
                 admission.entries.push(entry);
             }
         }
         for group in &outgoing.groups {
-            if wants_record
-                && !has_room
-                && recipients
-                    .sessions
-                    .is_group_durable(recipients.queues, *group)
-            {
+            if wants_record && !has_room && self.sessions.is_group_durable(self.queues, *group) {
                 admission.is_disk_full = true;
                 admission.refused_by.push(group.0);
             } else if let Some(entry) =
-                recipients.admit_to_group(cx.now, outgoing, pending, (*group, is_stored))
+                self.admit_to_group(cx.now, outgoing, pending, (*group, is_stored))
             {
                 admission.entries.push(entry);
             }
         }
     }
 
-    /// Closes the connections of sessions that exceeded a limit.
-    pub(in super::super) fn disconnect_over_limit(&mut self, cx: &mut Context<'_>) {
-        for connection in std::mem::take(&mut self.sessions.pending_disconnects) {
-            if self.clients.session_of(connection).is_some() {
-                let output = SessionOutput::Ended(EndReason::LimitReached);
-                cx.send_session(connection, 0, output);
-                self.disconnect_session(cx, connection, (true, None));
-            }
+    /// Decides whether a session accepts a message. Returns `None` if the session is full, or for
+    /// QoS 0 if the client is offline and such messages are not queued.
+    fn admit_to_session(
+        &mut self,
+        cx: &Context<'_>,
+        outgoing: &HeldPublish,
+        pending: &Pending,
+        (target, is_stored): (&SessionTarget, bool),
+    ) -> Option<Entry> {
+        let queue = self.queues.by_id.at(target.slot, target.session)?;
+        let session = queue.role.session()?;
+        let published = TopicNotes::read(outgoing.message.notes()).unwrap_or_default();
+        let qos = published.qos.min(target.options.qos());
+        if qos == 0 && session.connection.is_none() && !self.settings.sessions.queue_qos0 {
+            self.queues.drop_offline((target.session, target.slot));
+            return None;
         }
+        let flags = DeliveryFlags {
+            qos,
+            retain: outgoing.retain && target.options.retain_as_published(),
+            sent: false,
+            shared: false,
+        };
+        let (before, bytes_before) = pending.load_of(target.session);
+        let next = queue.sequence_for(flags.bits(), cx.now, before);
+        let is_next = before == 0 && self.clients.ready_connection(queue, next).is_some();
+        let is_over = !is_next
+            && queue.would_exceed_limit(before + 1, bytes_before + outgoing.message.total_bytes());
+        if is_over && !queue.drops_head_for(outgoing.message.total_bytes()) {
+            let client = session.connection;
+            if let Some(queue) = self.queues.by_id.at_mut(target.slot, target.session) {
+                queue.counters.refused += 1;
+            }
+            self.watch.record_session_limit(
+                self.queues,
+                self.sessions,
+                &self.settings.sessions,
+                target.session,
+                before,
+                1,
+            );
+            let disconnects = self.settings.sessions.limit == super::SessionLimit::Disconnect;
+            if let Some(client) = client.filter(|_| disconnects) {
+                self.sessions.pending_disconnects.push(client.connection);
+            }
+            return None;
+        }
+        let sent = is_next && qos > 0;
+        let flags = DeliveryFlags { sent, ..flags };
+        let sequence = queue.sequence_for(flags.bits(), cx.now, before);
+        if qos == 0 {
+            (self.sessions.qos0).add(queue, sequence, outgoing.message.total_bytes());
+        }
+        Some(Entry {
+            queue: target.session,
+            sequence,
+            expires_at: queue.expires_at(cx.now, outgoing.ttl),
+            // QoS 0 is at most once, and a durable entry could be sent again after a crash.
+            durable: is_stored && qos > 0 && queue.definition.durable,
+        })
     }
 }
 
@@ -465,70 +507,6 @@ impl Sessions {
     /// Whether a group's messages are written to the journal.
     fn is_group_durable(&self, queues: &Queues, (id, _): (QueueId, SlotIndex)) -> bool {
         self.group_of(queues, id).is_some_and(Group::is_durable)
-    }
-}
-
-impl SessionAdmission<'_> {
-    /// Decides whether a session accepts a message. Returns `None` if the session is full, or for
-    /// QoS 0 if the client is offline and such messages are not queued.
-    fn admit_to_session(
-        &mut self,
-        cx: &Context<'_>,
-        outgoing: &HeldPublish,
-        pending: &Pending,
-        (target, is_stored): (&SessionTarget, bool),
-    ) -> Option<Entry> {
-        let queue = self.queues.by_id.at(target.slot, target.session)?;
-        let session = queue.role.session()?;
-        let published = TopicNotes::read(outgoing.message.notes()).unwrap_or_default();
-        let qos = published.qos.min(target.options.qos());
-        if qos == 0 && session.connection.is_none() && !self.settings.queue_qos0 {
-            self.queues.drop_offline((target.session, target.slot));
-            return None;
-        }
-        let flags = DeliveryFlags {
-            qos,
-            retain: outgoing.retain && target.options.retain_as_published(),
-            sent: false,
-            shared: false,
-        };
-        let (before, bytes_before) = pending.load_of(target.session);
-        let next = queue.sequence_for(flags.bits(), cx.now, before);
-        let is_next = before == 0 && self.clients.ready_connection(queue, next).is_some();
-        let is_over = !is_next
-            && queue.would_exceed_limit(before + 1, bytes_before + outgoing.message.total_bytes());
-        if is_over && !queue.drops_head_for(outgoing.message.total_bytes()) {
-            let client = session.connection;
-            if let Some(queue) = self.queues.by_id.at_mut(target.slot, target.session) {
-                queue.counters.refused += 1;
-            }
-            self.watch.record_session_limit(
-                self.queues,
-                self.sessions,
-                self.settings,
-                target.session,
-                before,
-                1,
-            );
-            let disconnects = self.settings.limit == super::SessionLimit::Disconnect;
-            if let Some(client) = client.filter(|_| disconnects) {
-                self.sessions.pending_disconnects.push(client.connection);
-            }
-            return None;
-        }
-        let sent = is_next && qos > 0;
-        let flags = DeliveryFlags { sent, ..flags };
-        let sequence = queue.sequence_for(flags.bits(), cx.now, before);
-        if qos == 0 {
-            (self.sessions.qos0).add(queue, sequence, outgoing.message.total_bytes());
-        }
-        Some(Entry {
-            queue: target.session,
-            sequence,
-            expires_at: queue.expires_at(cx.now, outgoing.ttl),
-            // QoS 0 is at most once, and a durable entry could be sent again after a crash.
-            durable: is_stored && qos > 0 && queue.definition.durable,
-        })
     }
 }
 

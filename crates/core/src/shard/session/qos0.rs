@@ -15,6 +15,7 @@ use super::super::queues::Queues;
 use crate::api::Context;
 use crate::mqtt::{DeliveryFlags, Group};
 use crate::queue::{Item, Queue, counter_range};
+use crate::shard::fairness::signed;
 use crate::{Effects, Log};
 
 /// Memory that a queued message takes in addition to its own bytes, approximately.
@@ -141,7 +142,7 @@ impl Shard {
         let ids: Vec<ConnectionId> = of_sessions.map(|(id, _)| *id).collect();
         for id in ids {
             if reserved < before {
-                self.drained(&mut cx, id, before - reserved);
+                self.add_credit(&mut cx, id, signed(before - reserved));
             } else if let Some(connection) = self.clients.connections.get_mut(&id) {
                 connection.spend(reserved - before);
             }
@@ -266,7 +267,7 @@ impl Shard {
         self.record_lazy(log, Fact::Settled { queue, ranges, why }, durable);
         self.sessions.qos0.is_dropping = false;
         if self.queues.can_deliver_head(&self.clients, id) {
-            self.resume_in_next_call(id);
+            self.dead_letter_state.resume_in_next_call(id);
         }
     }
 }

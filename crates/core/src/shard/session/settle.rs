@@ -11,20 +11,9 @@ use crate::mqtt::{DeliveryFlags, EndReason, InFlight, Session, SessionOutput};
 use crate::queue::SettleContext;
 
 impl Shard {
-    /// Handles PUBACK for a QoS 1 message. An unknown packet identifier is ignored.
-    pub(super) fn handle_puback(
-        &mut self,
-        cx: &mut Context<'_>,
-        (connection, at): (ConnectionId, (QueueId, SlotIndex)),
-        packet_id: u16,
-    ) {
-        let is_meant = |one: &InFlight| DeliveryFlags::of(one.sequence).qos == 1;
-        self.finish_in_flight(cx, (connection, at), packet_id, is_meant);
-    }
-
     /// Settles an in-flight entry if the acknowledgement is valid for it, and otherwise disconnects
     /// the client. An unknown packet identifier is ignored.
-    fn finish_in_flight(
+    pub(super) fn finish_in_flight(
         &mut self,
         cx: &mut Context<'_>,
         (connection, at): (ConnectionId, (QueueId, SlotIndex)),
@@ -103,16 +92,6 @@ impl Shard {
             is_known: true,
         };
         cx.send_session(connection, after, output);
-    }
-
-    /// Handles PUBCOMP, which frees the packet identifier.
-    pub(super) fn handle_pubcomp(
-        &mut self,
-        cx: &mut Context<'_>,
-        (connection, at): (ConnectionId, (QueueId, SlotIndex)),
-        packet_id: u16,
-    ) {
-        self.finish_in_flight(cx, (connection, at), packet_id, |one| one.is_released);
     }
 
     /// Handles PUBREL, after which the packet identifier denotes a new message. PUBCOMP waits for

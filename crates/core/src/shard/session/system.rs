@@ -111,7 +111,8 @@ impl Shard {
         let sessions = std::mem::take(&mut route.sessions);
         let outgoing = HeldPublish::of_topic(message, &publish, sessions, &route);
         let (pending, mut admission) = (Pending::default(), Admission::default());
-        self.admit_to_sessions(cx, &outgoing, &pending, &mut admission);
+        self.admitter()
+            .admit_to_sessions(cx, &outgoing, &pending, &mut admission);
         // A `$SYS/` message never displaces a client's message.
         admission.entries.retain(|entry| {
             let queue = self.queues.by_id.get(&entry.queue);
@@ -119,7 +120,8 @@ impl Shard {
         });
         for backlog in &outgoing.targets {
             let room = (&pending, outgoing.message.total_bytes());
-            self.check_backlog(cx, (*backlog, &outgoing), room, &mut admission);
+            self.admitter()
+                .check_backlog(cx, (*backlog, &outgoing), room, &mut admission);
         }
         self.enqueue_message(
             cx,

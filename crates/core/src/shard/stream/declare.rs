@@ -7,7 +7,7 @@ use menzil_model::{ExchangeId, Fact, Name, Properties, QueueId, Set, TableBuilde
 
 use super::Shard;
 use crate::api::{Context, QueueDeclare};
-use crate::shard::exchange::DeletedObject;
+use crate::shard::exchange::{DeletedObject, cascade_deleted_exchanges};
 use crate::shard::queue::{check_new_queue, check_same_queue, new_definition};
 use crate::shard::queues::Queues;
 use crate::stream::{Pairs, StreamError, queue_arguments};
@@ -126,7 +126,8 @@ impl Shard {
             self.delete_queue(cx, partition);
         }
         if let Some(exchange) = self.topology.exchange(name) {
-            let gone = self.cascade_deleted_exchanges(DeletedObject::Exchange(exchange.id));
+            let gone =
+                cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(exchange.id));
             self.record_deleted(cx, None, &gone);
         }
         Ok(())

@@ -30,7 +30,8 @@ pub enum StreamOutcome {
 impl Shard {
     /// Opens a connection whose chunks end at `chunk_bytes`. It is closed like any other.
     pub fn open_stream_client(&mut self, connection: ConnectionId, user: Name, chunk_bytes: u64) {
-        self.open_connection(connection, user, false);
+        self.clients
+            .open_connection(&self.settings, connection, user, false);
         let client = Client {
             chunk_bytes,
             ..Client::default()

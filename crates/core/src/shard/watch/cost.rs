@@ -4,6 +4,7 @@
 use menzil_model::ExchangeId;
 
 use super::Shard;
+use crate::shard::route::Router;
 use crate::topology::Targets;
 
 /// Counters of the work spent on routing.
@@ -36,13 +37,13 @@ impl Shard {
         &mut self,
         exchange: ExchangeId,
         targets: &mut Targets,
-        walk: impl FnOnce(&Self, &mut Targets) -> T,
+        walk: impl FnOnce(Router<'_>, &mut Targets) -> T,
     ) -> T {
         let is_timed = (self.watch.cost_of_all.walks + 1).is_multiple_of(TIMED_EVERY);
         let clock = self.settings.nanoseconds.filter(|_| is_timed);
         let read = || clock.map_or(0, |clock| clock());
         let (visits, began) = (targets.visits(), read());
-        let found = walk(self, targets);
+        let found = walk(self.router(), targets);
         let took = read().saturating_sub(began);
         let own = self.watch.costs.entry(exchange).or_default();
         for cost in [own, &mut self.watch.cost_of_all] {

@@ -150,9 +150,17 @@ impl Shard {
             is_moved: false,
         };
         let (mut cx, mut pending) = (Context { now, log, effects }, Pending::default());
-        let intake = self.check_admission(&mut cx, &held, false, &mut pending);
-        let is_taken = !intake.is_refused();
-        self.enqueue_message(&mut cx, held.message, intake, &pending, (Vec::new(), false));
+        let admission = self
+            .admitter()
+            .check_admission(&mut cx, &held, false, &mut pending);
+        let is_taken = !admission.is_refused();
+        self.enqueue_message(
+            &mut cx,
+            held.message,
+            admission,
+            &pending,
+            (Vec::new(), false),
+        );
         self.process_pending(&mut cx);
         is_taken
     }
