@@ -25,6 +25,7 @@ mod headers;
 mod memory;
 mod mqtt;
 mod policy;
+mod publish_rules;
 mod queue;
 mod retention;
 mod routing;

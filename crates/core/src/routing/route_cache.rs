@@ -14,6 +14,7 @@ use std::hash::{BuildHasher, Hasher as _};
 use menzil_model::{FixedHasher, QueueId};
 
 use crate::memory::SlotIndex;
+use crate::publish_rules;
 use crate::topology::ExchangeSlot;
 
 /// The route of messages without headers, for one exchange and routing key.
@@ -41,7 +42,7 @@ impl CachedRoute {
     /// Whether a message with this delivery mode is written to the journal.
     #[inline]
     pub(crate) fn persists(&self, is_persistent: bool) -> bool {
-        self.is_quorum || is_persistent && self.is_durable
+        publish_rules::is_persistent(is_persistent && self.is_durable, || self.is_quorum)
     }
 }
 

@@ -13,6 +13,7 @@ use super::{Queues, Shard, ShardSettings, auto_delete, deleted_users};
 use crate::memory::SlotIndex;
 use crate::mqtt::group_filter;
 use crate::policy::settings_or_warn;
+use crate::publish_rules as rules;
 use crate::queue::{Item, Queue, RemovalCounter, WindowEntry};
 use crate::stream::Streams;
 use crate::topology::Topology;
@@ -358,7 +359,7 @@ impl Queues {
             entries,
             keys,
         } = published;
-        let stored = entries.iter().any(|entry| entry.durable);
+        let stored = rules::is_stored(&entries);
         let origin = if stored { origin } else { Origin::default() };
         let last = entries.len().saturating_sub(1);
         for (at, entry) in entries.iter().enumerate() {

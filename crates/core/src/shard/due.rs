@@ -26,6 +26,7 @@ use crate::api::Context;
 use crate::arguments::parse_expiration;
 use crate::delivery::HeldPublish;
 use crate::headers::{Notes, negate_delay};
+use crate::publish_rules as rules;
 use crate::queue::{
     ContentState, DeadLetterContent, Item, Overdue, Queue, ReadLimits, sequence_at, time_of,
 };
@@ -260,7 +261,8 @@ impl Shard {
             self.drop_unroutable_delayed(cx, id, item, message);
             return SendResult::Removed;
         };
-        if self.queues.is_persistent(&route.held) && !cx.log.has_room(message.total_bytes()) {
+        let is_persistent = self.queues.is_persistent(&route.held);
+        if !rules::fits_on_disk(cx.log, is_persistent, message.total_bytes()) {
             return SendResult::DiskFull;
         }
         let target_count = route.held.targets.len();

@@ -17,6 +17,7 @@ use crate::api::{
 };
 use crate::delivery::{ConsumerRef, Delivery, Mode};
 use crate::memory::{MessagePool, SlotIndex};
+use crate::publish_rules as rules;
 use crate::queue::Item;
 use crate::routing::Route;
 
@@ -156,8 +157,8 @@ impl Dispatcher<'_> {
         {
             return false;
         }
-        self.queues
-            .confirm(cx, key, confirm, fast.origin.index, true);
+        let after = rules::confirm_waits_for(fast.origin.index, 0);
+        self.queues.confirm(cx, key, confirm, after, true);
         self.queues.counters.routed += u64::from(!route.is_unroutable());
         for target in &route.targets {
             self.deliver_or_enqueue(cx, &mut fast, *target);
@@ -199,7 +200,7 @@ impl Dispatcher<'_> {
         } else {
             Sequence(queue.next_sequence)
         };
-        let durable = fast.origin.index != 0 && queue.is_durable();
+        let durable = rules::is_entry_durable(queue, fast.origin.index != 0);
         // If the delivery mark must be advanced first, enqueue the message and dispatch it
         // normally.
         if durable && queue.mark.due(sequence).is_some() {
@@ -222,14 +223,12 @@ impl Dispatcher<'_> {
             return false;
         };
         let delivery_tag = channel.next_tag();
-        let mut after = if durable {
+        let mark = if durable {
             queue.mark.deliver(sequence)
         } else {
             0
         };
-        if self.queues.is_replicated {
-            after = after.max(fast.origin.index);
-        }
+        let after = rules::delivery_waits_for(fast.origin.index, mark, self.queues.is_replicated);
         queue.next_sequence += 1;
         queue.counters.entered += 1;
         queue.counters.delivered += 1;
@@ -321,7 +320,7 @@ impl Queues {
         fast: &mut FastPublish<'_>,
         is_confirmed: bool,
     ) -> bool {
-        if !cx.log.has_room(fast.extent.total_bytes) {
+        if !rules::fits_on_disk(cx.log, true, fast.extent.total_bytes) {
             return false;
         }
         let (publish, route) = (fast.publish, fast.route);
@@ -339,12 +338,7 @@ impl Queues {
             entries: &entries,
         };
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
-        if is_confirmed {
-            // The confirm must also guarantee that earlier settles are on disk.
-            self.settle_batch.write(cx.log);
-        } else {
-            self.settle_batch.write_if_requested(cx.log);
-        }
+        rules::write_settles(&mut self.settle_batch, cx.log, is_confirmed);
         fast.origin.index = cx.log.append_published(&published, references);
         true
     }
@@ -408,7 +402,7 @@ impl Queues {
             queue: id,
             sequence,
             expires_at,
-            durable: route.is_durable && queue.is_durable(),
+            durable: rules::is_entry_durable(queue, route.is_durable),
         })
     }
 }

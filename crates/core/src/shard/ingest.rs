@@ -21,6 +21,7 @@ use crate::api::{Context, Log};
 use crate::delivery::HeldPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{SubscriptionTree, TopicMatch, TopicNotes, matches};
+use crate::publish_rules;
 use crate::topology::{RoutingKeys, Taps, Targets, TrieScratch, add_missing};
 
 /// All rules of one collection.
@@ -361,7 +362,7 @@ impl Admitter<'_> {
         };
         let (behind, _) = pending.load_of(id);
         let is_full = queue.index.len() + behind >= rules.backlog_max;
-        if !is_full && cx.log.has_room(bytes) {
+        if !is_full && publish_rules::fits_on_disk(cx.log, true, bytes) {
             let is_by_topic = TopicNotes::read(held.message.notes()).is_some_and(|notes| {
                 (rules.topics.iter()).any(|filter| matches(filter, notes.topic))
             });

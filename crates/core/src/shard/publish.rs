@@ -17,6 +17,7 @@ use crate::api::{ChannelKey, Context, Output, PublishRef, Refusal};
 use crate::delivery::{ConsumerRef, HeldPublish, Mode, PendingPublishIds, PublishId, ranges_of};
 use crate::headers::notes_of_bcc;
 use crate::memory::SlotIndex;
+use crate::publish_rules as rules;
 use crate::queue::Overflow;
 use crate::routing::Route;
 
@@ -107,7 +108,7 @@ impl Admission {
 
     /// Whether any entry is durable, so that the entries can read the message from the journal.
     pub(super) fn is_stored(&self) -> bool {
-        self.entries.iter().any(|entry| entry.durable)
+        rules::is_stored(&self.entries)
     }
 
     /// Whether there is any entry or companion fact to apply.
@@ -389,7 +390,8 @@ impl Shard {
         self.queues.count_duplicates(&admission.duplicates);
         let after = admission.duplicates.after;
         if !admission.is_accepted() {
-            return self.record_together(cx, also, is_also_durable).max(after);
+            let index = self.record_together(cx, also, is_also_durable);
+            return rules::confirm_waits_for(index, after);
         }
         let entries = &admission.entries;
         for entry in entries {
@@ -402,7 +404,7 @@ impl Shard {
         let dropped = self.queues.overflow_facts(&self.clients, pending);
         let (published, companions) = admission.into_facts(cx, message, pending.chunks, 0);
         if dropped.is_empty() && also.is_empty() && companions.is_empty() {
-            return self.record(cx, published, durable).max(after);
+            return rules::confirm_waits_for(self.record(cx, published, durable), after);
         }
         if !durable {
             self.record(cx, published, false);
@@ -413,7 +415,7 @@ impl Shard {
                 last = self.record(cx, fact, is_durable).max(last);
             }
             self.queues.record_move_index(moved, last);
-            return after;
+            return rules::confirm_waits_for(0, after);
         }
         let mut group = Vec::with_capacity(1 + companions.len() + also.len() + dropped.len());
         group.push(published);
@@ -422,7 +424,7 @@ impl Shard {
         group.extend(dropped.into_iter().map(|(fact, _)| fact));
         let index = self.record(cx, Fact::Group(group), true);
         self.queues.record_move_index(moved, index);
-        index
+        rules::confirm_waits_for(index, after)
     }
 
     /// Records facts atomically. A single fact is a settle, whose commit no reply waits for.
@@ -473,7 +475,7 @@ impl Admitter<'_> {
                 continue;
             };
             // A delayed message is stored on disk regardless of its delivery mode.
-            let durable = (persistent || queue.delays()) && queue.definition.durable;
+            let durable = rules::is_entry_durable(queue, persistent || queue.delays());
             let key = self.queues.deduplication_key(*id, held);
             let original = key.and_then(|key| {
                 self.queues
@@ -490,7 +492,7 @@ impl Admitter<'_> {
                 && self
                     .queues
                     .is_full(self.clients, *id, pending, &held.message);
-            let is_disk_full = !is_full && durable && !cx.log.has_room(bytes);
+            let is_disk_full = !is_full && !rules::fits_on_disk(cx.log, durable, bytes);
             if is_full || is_disk_full {
                 admission.is_disk_full |= is_disk_full;
                 admission.refused_by.push(*id);
@@ -575,12 +577,12 @@ impl Queues {
         cx.effects.confirm(key, after, sequence, accepted);
     }
 
-    /// Whether durable queues write the message to the journal. A message that reaches a quorum
-    /// queue or a stream is persistent in all of its queues, so that after a crash all have it or
-    /// none does.
+    /// Whether durable queues write the message to the journal.
     pub(super) fn is_persistent(&self, held: &HeldPublish) -> bool {
         let mut queues = held.targets.iter().filter_map(|id| self.by_id.get(id));
-        held.persistent || queues.any(|queue| queue.settings.persists_all())
+        rules::is_persistent(held.persistent, || {
+            queues.any(|queue| queue.settings.persists_all())
+        })
     }
 
     /// Returns the journal index that the transient entries settled by `facts` wait for, since they
@@ -619,7 +621,7 @@ impl Queues {
             return false;
         };
         let (count, bytes) = pending.load_of(id);
-        queue.would_exceed_limit(count + 1, bytes + queue.weight_of(message))
+        rules::exceeds_limit(queue, (count, bytes), queue.weight_of(message))
             && self.immediate_capacity(clients, id) <= count
     }
 

@@ -13,6 +13,7 @@ use super::{Queues, Shard, ShardSettings};
 use crate::api::{Context, Effect, FetchRequest, Object, Refusal};
 use crate::delivery::{BlockedOn, BlockedRequests};
 use crate::memory::READ_BATCH_BYTES_MAX;
+use crate::publish_rules as rules;
 use crate::queue::{Item, Order, Overflow, Scanned, time_of};
 use crate::retention::{MatchRun, Probe, Replay, ReplayMatches, ReplayStart, Requester};
 use crate::topology::{RoutingKeys, Targets, Topology};
@@ -305,7 +306,7 @@ impl Shard {
                 .queues
                 .replay_facts(cx.now, (&mut ahead, class), found, facts);
         }
-        if (!written.is_empty() || bytes > 0) && !cx.log.has_room(bytes) {
+        if !rules::fits_on_disk(cx.log, !written.is_empty() || bytes > 0, bytes) {
             return Err(Refusal::NoRoom);
         }
         let written = match written.len() {

@@ -10,6 +10,7 @@ use crate::api::{ChannelKey, Object, PublishRef, Refusal};
 use crate::arguments::parse_expiration;
 use crate::headers::delay_of;
 use crate::memory::SlotIndex;
+use crate::publish_rules as rules;
 use crate::queue::Order;
 use crate::routing::{CachedRoute, Route, RouteCache};
 use crate::topology::{
@@ -199,13 +200,10 @@ impl Queues {
                 known.is_unlimited = false;
                 continue;
             };
-            known.is_unlimited &= !queue.is_limited() && queue.settings.deduplication.is_none();
-            known.is_unlimited &=
-                queue.groups.is_none() && !id.is_backlog() && !queue.role.is_stream();
+            known.is_unlimited &= rules::accepts_all(*id, queue);
             known.is_durable |= queue.is_durable();
             known.is_quorum |= queue.settings.persists_all();
             known.has_ttl_or_order |= queue.settings.message_ttl.is_some();
-            known.is_unlimited &= !queue.delays();
             known.has_ttl_or_order |= queue.order != Order::Arrival;
         }
         known

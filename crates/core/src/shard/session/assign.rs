@@ -20,6 +20,7 @@ use crate::api::Context;
 use crate::delivery::HeldPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{DeliveryFlags, Group, GroupAssignment, Member, TopicNotes};
+use crate::publish_rules as rules;
 use crate::queue::{Item, records_of, session_sequence};
 use crate::shard::publish::Admitter;
 
@@ -414,14 +415,13 @@ impl Admitter<'_> {
         let is_qos0_group = group.is_some_and(Group::is_qos0);
         let has_consumer = is_attended || !queue.consumers.is_unused();
         let published = TopicNotes::read(publish.message.notes()).unwrap_or_default();
-        if published.qos == 0 && !has_consumer && !self.settings.sessions.queue_qos0 {
+        let queues_qos0 = self.settings.sessions.queue_qos0;
+        if rules::drops_offline(published.qos, has_consumer, queues_qos0) {
             self.queues.counters.session_offline_dropped += 1;
             return None;
         }
         let (before, bytes_before) = pending.load_of(id);
-        let is_over =
-            queue.would_exceed_limit(before + 1, bytes_before + publish.message.total_bytes());
-        if is_over && !queue.drops_head_for(publish.message.total_bytes()) {
+        if rules::is_session_full(queue, (before, bytes_before), publish.message.total_bytes()) {
             self.watch.record_session_limit(
                 self.queues,
                 self.sessions,
@@ -448,7 +448,7 @@ impl Admitter<'_> {
             queue: id,
             sequence,
             expires_at: queue.expires_at(now, publish.ttl),
-            durable: is_stored && published.qos > 0,
+            durable: rules::is_session_entry_durable(is_stored, published.qos, true),
         })
     }
 }

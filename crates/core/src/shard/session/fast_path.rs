@@ -20,6 +20,7 @@ use crate::mqtt::{
     Copy, CopyContent, DeliveryFlags, SessionConnection, SessionTarget, SubscriptionIds,
     TopicPublish, TopicRoute, Verdict,
 };
+use crate::publish_rules as rules;
 use crate::queue::{Item, Queue};
 
 /// What the fast path does with a PUBLISH for one session.
@@ -84,9 +85,12 @@ impl Sessions {
             && (!route.has_durable || queues.write_fast_topic_publish(cx, &mut fast, &steps));
         if is_fast {
             queues.counters.routed += 1;
-            let verdict = (Verdict::Accepted, fast.origin.index);
+            let verdict = (
+                Verdict::Accepted,
+                rules::confirm_waits_for(fast.origin.index, 0),
+            );
             queues.acknowledge_topic_publish(cx, publisher, publish, verdict);
-            let after = fast.origin.index * u64::from(queues.is_replicated);
+            let after = rules::delivery_waits_for(fast.origin.index, 0, queues.is_replicated);
             for (target, step) in route.sessions.iter().zip(&steps) {
                 match step {
                     FastAction::Deliver(client) => {
@@ -195,14 +199,15 @@ impl Queues {
             queue: target.session,
             sequence: queue.sequence_for(DeliveryFlags { sent, ..flags }.bits(), now, 0),
             expires_at: queue.expires_at(now, publish.ttl()),
-            durable: flags.qos > 0 && queue.is_durable(),
+            durable: rules::is_session_entry_durable(true, flags.qos, queue.is_durable()),
         };
-        let waits = || flags.qos > 0 || queue.has_recipient() || settings.queue_qos0;
+        let is_dropped =
+            || rules::drops_offline(flags.qos, queue.has_recipient(), settings.queue_qos0);
         match recipient.or_else(|| clients.overtaking_connection(queue, flags)) {
             Some(client) if flags.qos == 0 => Some(FastAction::Deliver(client)),
             Some(client) => Some(FastAction::DeliverUnacked(client, entry(true))),
-            None if !waits() => Some(FastAction::Dropped),
-            None if queue.would_exceed_limit(1, publish.total_bytes()) => None,
+            None if is_dropped() => Some(FastAction::Dropped),
+            None if rules::exceeds_limit(queue, (0, 0), publish.total_bytes()) => None,
             None => Some(FastAction::Enqueue(entry(false))),
         }
     }
@@ -219,7 +224,7 @@ impl Queues {
             FastAction::Deliver(_) | FastAction::Dropped => None,
         };
         let entries: Entries = steps.iter().filter_map(entry).collect();
-        if !entries.iter().any(|entry| entry.durable) {
+        if !rules::is_stored(&entries) {
             return true;
         }
         let published = PublishedRef {
@@ -231,10 +236,10 @@ impl Queues {
             extent: fast.extent(),
             entries: &entries,
         };
-        if !cx.log.has_room(published.extent.total_bytes) {
+        if !rules::fits_on_disk(cx.log, true, published.extent.total_bytes) {
             return false;
         }
-        self.settle_batch.write(cx.log);
+        rules::write_settles(&mut self.settle_batch, cx.log, true);
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
         fast.origin.index = cx.log.append_published(&published, references);
         true

@@ -17,6 +17,7 @@ use crate::mqtt::{
     DeliveryFlags, EndReason, Group, SessionOutput, SessionOwner, SessionTarget, TopicMatch,
     TopicNotes, TopicPublish, TopicRoute, Verdict,
 };
+use crate::publish_rules as rules;
 use crate::shard::publish::Admitter;
 
 /// The publisher of a message.
@@ -281,8 +282,7 @@ impl Shard {
         let gone = is_lasting_will.then(|| self.queues.will_removed_fact(publisher.session));
         let also = (Vec::from_iter(gone.flatten()), is_lasting_will);
         let after = self.enqueue_message(cx, outgoing.message, admission, &pending, also);
-        // A new leader may discard the record, so in a cluster no copy precedes its commit.
-        let committed = after * u64::from(self.queues.is_replicated);
+        let committed = rules::delivery_waits_for(after, 0, self.queues.is_replicated);
         for (target, client) in &overtaken {
             self.queues.deliver_topic_directly(
                 &mut self.clients,
@@ -331,7 +331,7 @@ impl Admitter<'_> {
                 &outgoing.sessions,
                 &outgoing.groups,
             );
-        let has_room = in_queues || !wants_record || cx.log.has_room(bytes);
+        let has_room = in_queues || rules::fits_on_disk(cx.log, wants_record, bytes);
         let is_stored = in_queues || wants_record && has_room;
         for target in &outgoing.sessions {
             if wants_record
@@ -373,7 +373,8 @@ impl Admitter<'_> {
         let session = queue.role.session()?;
         let published = TopicNotes::read(outgoing.message.notes()).unwrap_or_default();
         let qos = published.qos.min(target.options.qos());
-        if qos == 0 && session.connection.is_none() && !self.settings.sessions.queue_qos0 {
+        let is_connected = session.connection.is_some();
+        if rules::drops_offline(qos, is_connected, self.settings.sessions.queue_qos0) {
             self.queues.drop_offline((target.session, target.slot));
             return None;
         }
@@ -386,9 +387,8 @@ impl Admitter<'_> {
         let (before, bytes_before) = pending.load_of(target.session);
         let next = queue.sequence_for(flags.bits(), cx.now, before);
         let is_next = before == 0 && self.clients.ready_connection(queue, next).is_some();
-        let is_over = !is_next
-            && queue.would_exceed_limit(before + 1, bytes_before + outgoing.message.total_bytes());
-        if is_over && !queue.drops_head_for(outgoing.message.total_bytes()) {
+        let bytes = outgoing.message.total_bytes();
+        if !is_next && rules::is_session_full(queue, (before, bytes_before), bytes) {
             let client = session.connection;
             if let Some(queue) = self.queues.by_id.at_mut(target.slot, target.session) {
                 queue.counters.refused += 1;
@@ -411,14 +411,13 @@ impl Admitter<'_> {
         let flags = DeliveryFlags { sent, ..flags };
         let sequence = queue.sequence_for(flags.bits(), cx.now, before);
         if qos == 0 {
-            (self.sessions.qos0).add(queue, sequence, outgoing.message.total_bytes());
+            (self.sessions.qos0).add(queue, sequence, bytes);
         }
         Some(Entry {
             queue: target.session,
             sequence,
             expires_at: queue.expires_at(cx.now, outgoing.ttl),
-            // QoS 0 is at most once, and a durable entry could be sent again after a crash.
-            durable: is_stored && qos > 0 && queue.definition.durable,
+            durable: rules::is_session_entry_durable(is_stored, qos, queue.is_durable()),
         })
     }
 }

@@ -20,6 +20,7 @@ use crate::mqtt::{
     DeliveryFlags, Options, RetainedCursor, RetainedPage, RetainedTopics, SearchBudget,
     SearchResult, TopicNotes, TopicPublish, shared_filter,
 };
+use crate::publish_rules as rules;
 use crate::queue::{records_of, session_sequence};
 use crate::shard::watch::Watch;
 
@@ -229,7 +230,7 @@ impl Sessions {
         // A deletion frees space, so it may use the reserve of a full disk.
         let is_taken = kept.is_none()
             || limit.is_none()
-                && cx.log.has_room(bytes)
+                && rules::fits_on_disk(cx.log, true, bytes)
                 && (before.is_some() || cx.log.may_grow(notes.topic.len() as u64));
         if is_taken {
             let topic = Bytes::copy_from_slice(notes.topic);

@@ -15,6 +15,7 @@ use crate::api::{Body, Context, Effects, Log};
 use crate::delivery::HeldPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{Options, SessionTarget, TopicPublish, TopicRoute, matches};
+use crate::publish_rules as rules;
 
 /// Statistics of all sessions of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -116,7 +117,7 @@ impl Shard {
         // A `$SYS/` message never displaces a client's message.
         admission.entries.retain(|entry| {
             let queue = self.queues.by_id.get(&entry.queue);
-            queue.is_some_and(|queue| !queue.would_exceed_limit(1, publish.total_bytes()))
+            queue.is_some_and(|queue| !rules::exceeds_limit(queue, (0, 0), publish.total_bytes()))
         });
         for backlog in &outgoing.targets {
             let room = (&pending, outgoing.message.total_bytes());

@@ -8,6 +8,7 @@ use menzil_model::{ConnectionId, Fact, Name, QueueId, Sequence};
 
 use super::Shard;
 use crate::api::{Context, Effects, Log};
+use crate::publish_rules as rules;
 use crate::shard::publish::extent_of;
 use crate::shard::queues::Queues;
 use crate::shard::watch::Watch;
@@ -110,7 +111,7 @@ impl Shard {
         }
         let result = match last_id.filter(|_| first_id.is_some()) {
             Some(last_id) => self.record_batch(cx, publisher, &batch, last_id),
-            None => Ok(stream.index),
+            None => Ok(rules::confirm_waits_for(0, stream.index)),
         };
         if let Some(queue) = self.queues.by_id.get_mut(&publisher.stream) {
             if result.is_ok() {
@@ -134,7 +135,7 @@ impl Shard {
     ) -> Result<u64, StreamError> {
         let id = publisher.stream;
         let message = batch.build(self.settings.chunk_bytes);
-        if !cx.log.has_room(message.total_bytes()) {
+        if !rules::fits_on_disk(cx.log, true, message.total_bytes()) {
             return Err(StreamError::NoRoom);
         }
         let end = self
@@ -172,7 +173,7 @@ impl Shard {
             Fact::Group([published].into_iter().chain(changes).collect())
         };
         self.queues.schedule_queue(id);
-        Ok(self.record(cx, fact, true))
+        Ok(rules::confirm_waits_for(self.record(cx, fact, true), 0))
     }
 }
 

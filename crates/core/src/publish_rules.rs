@@ -1,0 +1,109 @@
+//! The decisions that all publish paths share: AMQP and MQTT, each with a fast path, and streams.
+//!
+//! 1. **Admission.** A recipient accepts a message if it stays within its length limits or may drop
+//!    older entries and, if the message must be written, the disk has room. A fast path never
+//!    refuses a message: it leaves that to the general path.
+//! 2. **Durability.** An entry is durable if its queue is durable and its message is persistent.
+//!    In an MQTT session, the QoS must also be above 0. A message is written to the journal, once,
+//!    if any of its entries is durable. Entries of streams and ingest backlogs are always durable.
+//! 3. **Waiting.** A confirm waits for the commit of the message's record. A delivery or a QoS 0
+//!    copy waits for that record only in a replicated shard, where a new leader may discard it.
+//!    [`Queue::delivered`] adds what an entry that was enqueued or moved must wait for.
+
+use menzil_model::QueueId;
+use menzil_model::fact::Entry;
+
+use crate::api::Log;
+use crate::queue::{Queue, SettleBatch};
+
+/// Whether the queue accepts every message as it is, so that the AMQP fast path may skip all
+/// admission checks except [`fits_on_disk`].
+#[inline]
+pub(crate) fn accepts_all(id: QueueId, queue: &Queue) -> bool {
+    !queue.is_limited()
+        && queue.settings.deduplication.is_none()
+        && queue.groups.is_none()
+        && !id.is_backlog()
+        && !queue.role.is_stream()
+        && !queue.delays()
+}
+
+/// Whether a message of this weight exceeds the queue's length limits. `pending` is the number and
+/// total weight of the entries that are accepted but not yet enqueued.
+#[inline]
+pub(crate) fn exceeds_limit(queue: &Queue, pending: (u64, u64), weight: u64) -> bool {
+    queue.would_exceed_limit(pending.0 + 1, pending.1 + weight)
+}
+
+/// Whether an MQTT session or group is at its limit and cannot drop older entries for a message.
+#[inline]
+pub(crate) fn is_session_full(queue: &Queue, pending: (u64, u64), bytes: u64) -> bool {
+    exceeds_limit(queue, pending, bytes) && !queue.drops_head_for(bytes)
+}
+
+/// Whether an MQTT session or group drops a message because no client is connected.
+#[inline]
+pub(crate) fn drops_offline(qos: u8, is_connected: bool, queues_qos0: bool) -> bool {
+    qos == 0 && !is_connected && !queues_qos0
+}
+
+/// Whether the disk has room for a message. A message that is not written needs none.
+#[inline]
+pub(crate) fn fits_on_disk(log: &dyn Log, is_written: bool, bytes: u64) -> bool {
+    !is_written || log.has_room(bytes)
+}
+
+/// Whether a message is persistent. One that reaches a quorum queue or a stream is persistent in
+/// all of its queues, so that after a crash all have it or none does.
+#[inline]
+pub(crate) fn is_persistent(is_requested: bool, any_persists_all: impl FnOnce() -> bool) -> bool {
+    is_requested || any_persists_all()
+}
+
+/// Whether a message's entry in a queue is durable.
+#[inline]
+pub(crate) fn is_entry_durable(queue: &Queue, is_persistent: bool) -> bool {
+    is_persistent && queue.is_durable()
+}
+
+/// Whether a message's entry in an MQTT session or group is durable. QoS 0 is at most once, and a
+/// durable entry could be sent again after a crash.
+#[inline]
+pub(crate) fn is_session_entry_durable(is_stored: bool, qos: u8, is_durable: bool) -> bool {
+    is_stored && qos > 0 && is_durable
+}
+
+/// Whether a message with these entries is written to the journal.
+#[inline]
+pub(crate) fn is_stored(entries: &[Entry]) -> bool {
+    entries.iter().any(|entry| entry.durable)
+}
+
+/// Writes the buffered settles before a message's record, because a confirm also guarantees that
+/// earlier settles are on disk. Without a confirm, only a client's settle forces the write.
+#[inline]
+pub(crate) fn write_settles(settles: &mut SettleBatch, log: &mut dyn Log, is_confirmed: bool) {
+    if is_confirmed {
+        settles.write(log);
+    } else {
+        settles.write_if_requested(log);
+    }
+}
+
+/// Returns the journal index that a confirm, PUBACK or PUBREC waits for: the message's `record`
+/// and, for a duplicate, the record of the `original`. Each is 0 if there is none.
+#[inline]
+pub(crate) fn confirm_waits_for(record: u64, original: u64) -> u64 {
+    record.max(original)
+}
+
+/// Returns the journal index that a delivery or QoS 0 copy waits for if it is sent without being
+/// enqueued. `mark` is the record of the delivery mark that covers it, or 0 if it needs none.
+#[inline]
+pub(crate) fn delivery_waits_for(record: u64, mark: u64, is_replicated: bool) -> u64 {
+    if is_replicated {
+        record.max(mark)
+    } else {
+        mark
+    }
+}
