@@ -24,7 +24,7 @@ pub(super) struct Template {
     lengths: [usize; 3],
     channel: u16,
     consumer_tag: Name,
-    /// The envelope number from [`Carried::Passing`], or 0 for a stored message.
+    /// The envelope number from [`DeliveryContent::Passing`], or 0 for a stored message.
     envelope_number: u64,
     /// The offset of the delivery tag in `bytes`.
     tag_offset: usize,

@@ -2,7 +2,7 @@
 //!
 //! A shard that is released while a panic unwinds stops the node, because a command may have left
 //! it half changed. These functions catch a panic before the connection releases or takes its
-//! shard. A panic inside a command still stops the node; see `Outlet` in `menzil-node`.
+//! shard. A panic inside a command still stops the node; see `EffectDispatcher` in `menzil-node`.
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
